@@ -11,6 +11,7 @@ use d3b::{Code, Rejection, Value};
 use rusqlite::{Connection, ffi};
 
 use crate::error::sqlite_failure;
+use crate::functions::FunctionCall;
 use crate::{context, limits};
 
 /// A round may report this many calls, or [`GROWTH`] times as many as it has results for.
@@ -137,11 +138,16 @@ impl Calls {
     unsafe fn call(&mut self, context: Context, rows: Option<Vec<Row>>) {
         // SAFETY: guaranteed by the caller.
         unsafe {
+            let call = FunctionCall::new(context, 0, std::ptr::null_mut());
             let function = ffi::sqlite3_user_data(context).addr();
             match rows.map_or(Ok(None), |rows| self.look_up(function, rows)) {
-                Ok(Some(value)) => set_result(context, value),
+                Ok(Some(Value::Null)) => ffi::sqlite3_result_null(context),
+                Ok(Some(Value::Integer(integer))) => call.set_integer(*integer),
+                Ok(Some(Value::Real(real))) => ffi::sqlite3_result_double(context, *real),
+                Ok(Some(Value::Text(text))) => call.set_text(text.as_bytes()),
+                Ok(Some(Value::Blob(blob))) => call.set_blob(blob),
                 Ok(None) => ffi::sqlite3_result_pointer(context, context.cast(), PLACEHOLDER.as_ptr(), None),
-                Err((message, code)) => self.fail(context, &message, code),
+                Err((message, code)) => self.fail(&call, &message, code),
             }
         }
     }
@@ -183,14 +189,9 @@ impl Calls {
     }
 
     /// Raises a plain `SQLITE_ERROR`, because other codes could pass for a local failure. See [`with_error_code`].
-    ///
-    /// # Safety
-    ///
-    /// As for [`Calls::call`].
-    unsafe fn fail(&mut self, context: Context, message: &str, code: i32) {
+    fn fail(&mut self, call: &FunctionCall<'_>, message: &str, code: i32) {
         let message = message[..message.floor_char_boundary(4096)].replace('\0', " ");
-        // SAFETY: guaranteed by the caller. SQLite copies the message.
-        unsafe { ffi::sqlite3_result_error(context, message.as_ptr().cast(), message.len() as c_int) };
+        call.fail(&message);
         self.run.error.get_or_insert((message, code));
     }
 }
@@ -285,61 +286,24 @@ pub(crate) fn has_stalled() -> bool {
 }
 
 /// Copies a call's arguments. Returns `None` if one is a placeholder.
-///
-/// # Safety
-///
-/// The arguments must come from SQLite's current call.
-unsafe fn read_row(count: c_int, values: Values) -> Option<Row> {
-    // SAFETY: guaranteed by the caller. SQLite requires fetching the pointer before the length.
-    let read = |index| unsafe {
-        let value = *values.add(index);
-        let bytes = |start: *const u8| {
-            if start.is_null() {
-                &[][..]
-            } else {
-                std::slice::from_raw_parts(start, ffi::sqlite3_value_bytes(value) as usize)
-            }
-        };
-        Some(CallValue(match ffi::sqlite3_value_type(value) {
-            ffi::SQLITE_INTEGER => Value::Integer(ffi::sqlite3_value_int64(value)),
-            ffi::SQLITE_FLOAT => Value::Real(ffi::sqlite3_value_double(value)),
-            ffi::SQLITE_TEXT => {
-                Value::Text(String::from_utf8_lossy(bytes(ffi::sqlite3_value_text(value))).into_owned())
-            }
-            ffi::SQLITE_BLOB => Value::Blob(bytes(ffi::sqlite3_value_blob(value).cast()).to_vec()),
-            _ if ffi::sqlite3_value_pointer(value, PLACEHOLDER.as_ptr()).is_null() => Value::Null,
-            _ => return None,
-        }))
+fn read_row(call: &FunctionCall<'_>) -> Option<Row> {
+    // SAFETY: arguments are valid during the call.
+    let is_placeholder = |value| !unsafe { ffi::sqlite3_value_pointer(value, PLACEHOLDER.as_ptr()) }.is_null();
+    let read = |index| match call.kind(index) {
+        ffi::SQLITE_INTEGER => Some(Value::Integer(call.integer(index))),
+        ffi::SQLITE_FLOAT => Some(Value::Real(call.real(index))),
+        ffi::SQLITE_TEXT => Some(Value::Text(String::from_utf8_lossy(call.text(index).unwrap_or_default()).into())),
+        ffi::SQLITE_BLOB => Some(Value::Blob(call.blob(index).to_vec())),
+        _ => (!is_placeholder(call.arguments[index])).then_some(Value::Null),
     };
-    (0..usize::try_from(count).unwrap_or(0)).map(read).collect()
-}
-
-/// # Safety
-///
-/// The context must belong to SQLite's current call.
-unsafe fn set_result(context: Context, value: &Value) {
-    // SAFETY: guaranteed by the caller. SQLite copies the bytes.
-    unsafe {
-        let copy = ffi::SQLITE_TRANSIENT();
-        match value {
-            Value::Null => ffi::sqlite3_result_null(context),
-            Value::Integer(integer) => ffi::sqlite3_result_int64(context, *integer),
-            Value::Real(real) => ffi::sqlite3_result_double(context, *real),
-            Value::Text(text) => ffi::sqlite3_result_text64(
-                context,
-                text.as_ptr().cast(),
-                text.len() as u64,
-                copy,
-                ffi::SQLITE_UTF8 as u8,
-            ),
-            Value::Blob(blob) => ffi::sqlite3_result_blob64(context, blob.as_ptr().cast(), blob.len() as u64, copy),
-        }
-    }
+    (0..call.arguments.len()).map(|index| read(index).map(CallValue)).collect()
 }
 
 unsafe extern "C" fn scalar(context: Context, count: c_int, values: Values) {
     // SAFETY: SQLite calls this for a declared function.
-    with_current(|calls| unsafe { calls.call(context, read_row(count, values).map(|row| vec![row])) });
+    with_current(|calls| unsafe {
+        calls.call(context, read_row(&FunctionCall::new(context, count, values)).map(|row| vec![row]))
+    });
 }
 
 fn held_size(row: &Option<Row>) -> usize {
@@ -350,13 +314,14 @@ unsafe extern "C" fn step(context: Context, count: c_int, values: Values) {
     // SAFETY: SQLite calls this for a declared aggregate.
     with_current(|calls| unsafe {
         let group = ffi::sqlite3_aggregate_context(context, 1).addr();
-        let row = read_row(count, values);
+        let call = FunctionCall::new(context, count, values);
+        let row = read_row(&call);
         let size = held_size(&row);
         limits::spend(size as u64);
         if group == 0 {
             ffi::sqlite3_result_error_nomem(context);
         } else if (calls.run.group_bytes + size) as u64 > limits::result_bytes_max() {
-            calls.fail(context, "the arguments of an aggregate function are too large", ffi::SQLITE_TOOBIG);
+            calls.fail(&call, "the arguments of an aggregate function are too large", ffi::SQLITE_TOOBIG);
         } else {
             calls.run.group_bytes += size;
             calls.run.groups.entry(group).or_default().push_back(row);

@@ -9,9 +9,9 @@ use super::{CallError, FunctionCall, Meter};
 const _: () = assert!(UNICODE_VERSION.0 == 16, "other tables need a new execution version, and invalidate indexes");
 
 export! {
-    d3b_text_lower = |call| convert(call, |char| to_lowercase(char)[0]);
-    d3b_text_upper = |call| convert(call, upper);
-    d3b_text_casefold = |call| convert(call, |char| case_folded(char).map_or(0, u32::from));
+    d3b_text_lower = strict(|call| convert(call, |char| to_lowercase(char)[0]));
+    d3b_text_upper = strict(|call| convert(call, upper));
+    d3b_text_casefold = strict(|call| convert(call, |char| case_folded(char).map_or(0, u32::from)));
 }
 
 /// Where the full mapping has several characters, the simple one is the title case or does not exist.

@@ -3,10 +3,11 @@
 //! The engine runs all clients' operations on one connection, but each client must see only its own counts: the values
 //! from before the operation, plus the operation's own changes.
 
-use std::ffi::{CStr, c_int};
+use std::ffi::CStr;
 
 use rusqlite::{Connection, ffi};
 
+use super::FunctionCall;
 use crate::error::sqlite_failure;
 
 /// Client data key for the value of `changes()` before the operation. It applies until a statement of the operation has
@@ -77,30 +78,9 @@ unsafe fn total(connection: *mut ffi::sqlite3) -> i64 {
     unsafe { ffi::sqlite3_total_changes64(connection).wrapping_add(client_data(connection, TOTAL)) }
 }
 
-/// `changes()`.
-///
-/// # Safety
-/// Must only be called by SQLite.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_changes(
-    context: *mut ffi::sqlite3_context,
-    _count: c_int,
-    _arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: the context and its connection are valid during the call.
-    unsafe { ffi::sqlite3_result_int64(context, last(ffi::sqlite3_context_db_handle(context))) }
-}
-
-/// `total_changes()`.
-///
-/// # Safety
-/// Must only be called by SQLite.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_total_changes(
-    context: *mut ffi::sqlite3_context,
-    _count: c_int,
-    _arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: the context and its connection are valid during the call.
-    unsafe { ffi::sqlite3_result_int64(context, total(ffi::sqlite3_context_db_handle(context))) }
+export! {
+    // SAFETY: the connection is open during the call.
+    d3b_changes = uncharged(|call| call.set_integer(unsafe { last(call.connection()) }));
+    // SAFETY: as above.
+    d3b_total_changes = uncharged(|call| call.set_integer(unsafe { total(call.connection()) }));
 }

@@ -41,36 +41,19 @@ impl FunctionCall<'_> {
     }
 }
 
+export! {
+    d3b_charge_reads -> c_int = charged(reads);
+    d3b_charge_patch -> c_int = charged(patch);
+}
+
 /// For functions that scan their first argument once per additional argument.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, with the function's arguments.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_charge_reads(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) -> c_int {
-    // SAFETY: guaranteed by the caller.
-    let call = unsafe { FunctionCall::new(context, count, arguments) };
+fn reads(call: &FunctionCall<'_>) -> c_int {
     let length = if call.arguments.is_empty() { 0 } else { call.length(0) };
     call.charge(length.saturating_mul((call.arguments.len() as u64).saturating_sub(1).max(1)))
 }
 
 /// For `json_patch`, which looks up each key of the patch among the keys of the object.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, with the function's two arguments.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_charge_patch(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) -> c_int {
-    // SAFETY: guaranteed by the caller.
-    let call = unsafe { FunctionCall::new(context, count, arguments) };
+fn patch(call: &FunctionCall<'_>) -> c_int {
     let keys = |index| match call.kind(index) {
         ffi::SQLITE_TEXT => call.text(index).map_or(0, |text| memchr::memchr_iter(b':', text).count() as u64),
         // In JSONB, a key and its value take at least three bytes.
@@ -93,16 +76,14 @@ unsafe extern "C" fn d3b_charge_snippet(
 ) -> c_int {
     let mut matches = 0;
     // SAFETY: guaranteed by the caller.
-    let (call, code) = unsafe {
-        let count = (*api).xInstCount.map_or(ffi::SQLITE_OK, |count| count(row, &mut matches));
-        (FunctionCall::new(context, 0, std::ptr::null_mut()), count)
-    };
+    let code = unsafe { (*api).xInstCount.map_or(ffi::SQLITE_OK, |count| count(row, &mut matches)) };
+    limits::count_call();
     if code != ffi::SQLITE_OK {
         // The function will report the error itself.
         return 1;
     }
     let matches = u64::try_from(matches).unwrap_or(0);
-    call.charge(matches.saturating_mul(matches).saturating_mul(BYTES_PER_ITERATION))
+    FunctionCall { context, arguments: &[] }.charge(matches.saturating_mul(matches).saturating_mul(BYTES_PER_ITERATION))
 }
 
 /// For full-text queries, which are charged by the square of their length. Returns a SQLite result code.

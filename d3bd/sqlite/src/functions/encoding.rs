@@ -40,12 +40,12 @@ fn make_lenient(specification: &mut Specification) {
 }
 
 export! {
-    d3b_sha256 = hash::<Sha256>;
-    d3b_sha384 = hash::<Sha384>;
-    d3b_sha512 = hash::<Sha512>;
-    d3b_encode = encode;
-    d3b_decode = decode;
-    d3b_base64 = base64;
+    d3b_sha256 = strict(hash::<Sha256>);
+    d3b_sha384 = strict(hash::<Sha384>);
+    d3b_sha512 = strict(hash::<Sha512>);
+    d3b_encode = strict(encode);
+    d3b_decode = strict(decode);
+    d3b_base64 = strict(base64);
 }
 
 /// Returns the first argument, and charges for processing it.

@@ -5,8 +5,6 @@
 
 use std::ffi::c_int;
 
-use rusqlite::ffi;
-
 use super::FunctionCall;
 use crate::{limits, random, vfs};
 
@@ -24,37 +22,19 @@ const OPTIONS: &str = "DEFAULT_FOREIGN_KEYS ENABLE_API_ARMOR ENABLE_COLUMN_METAD
     MAX_EXPR_DEPTH=1000 MAX_FUNCTION_ARG=1000 MAX_LIKE_PATTERN_LENGTH=50000 MAX_TRIGGER_DEPTH=1000 \
     MAX_VARIABLE_NUMBER=250000 SOUNDEX THREADSAFE=1 USE_URI";
 
-/// `random()`, seeded by the current context's entry.
-///
-/// # Safety
-///
-/// Must only be called by SQLite.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_random(
-    context: *mut ffi::sqlite3_context,
-    _count: c_int,
-    _arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: the context is valid during the call.
-    unsafe { ffi::sqlite3_result_int64(context, random::next().cast_signed()) }
+export! {
+    d3b_random = uncharged(|call| call.set_integer(random::next().cast_signed()));
+    d3b_randomblob = uncharged(random_blob);
+    d3b_permit_local -> c_int = uncharged(permit_local);
+    d3b_permit_version -> c_int = uncharged(describe_build(0, |call| call.set_text(VERSION.as_bytes())));
+    d3b_permit_source_id -> c_int = uncharged(describe_build(0, |call| call.set_text(SOURCE_ID.as_bytes())));
+    d3b_permit_option_used -> c_int = uncharged(describe_build(1, option_used));
+    d3b_permit_option_get -> c_int = uncharged(describe_build(1, option_get));
 }
 
 /// `randomblob(length)`.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, with one argument.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_randomblob(
-    context: *mut ffi::sqlite3_context,
-    _count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: guaranteed by the caller.
-    let (call, length) = unsafe {
-        let arguments = std::slice::from_raw_parts(arguments, 1);
-        (FunctionCall { context, arguments }, ffi::sqlite3_value_int64(arguments[0]).max(1))
-    };
+fn random_blob(call: &FunctionCall<'_>) {
+    let length = call.integer(0).max(1);
     let Some(mut blob) = call.buffer(usize::try_from(length).unwrap_or(usize::MAX)) else { return };
     if !limits::spend_on_random(length.unsigned_abs()) {
         return call.interrupt();
@@ -64,7 +44,7 @@ unsafe extern "C" fn d3b_randomblob(
         let missing = blob.size - blob.length;
         blob.push(&bytes[..missing.min(bytes.len())]);
     }
-    blob.finish(&call, false);
+    blob.finish(call, false);
 }
 
 /// Whether the current context belongs to an entry.
@@ -75,57 +55,26 @@ extern "C" fn d3b_is_entry() -> c_int {
 
 /// Guards `fts5_source_id()`. Returns 1 if the built-in may proceed. The authorizer denies it in user statements, but
 /// does not see CHECK constraints in an uploaded file.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, with the function's arguments.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_permit_local(
-    context: *mut ffi::sqlite3_context,
-    _count: c_int,
-    _arguments: *mut *mut ffi::sqlite3_value,
-) -> c_int {
+fn permit_local(call: &FunctionCall<'_>) -> c_int {
     if !vfs::is_entry() {
         return 1;
     }
-    let call = FunctionCall { context, arguments: &[] };
-    call.fail(c"this function's result differs between replicas, so it cannot be used in a write");
+    call.fail("this function's result differs between replicas, so it cannot be used in a write");
     0
 }
 
-/// Defines guards that run in place of a built-in while an entry is applied. They return 1 if the built-in may
-/// proceed.
-macro_rules! describe_build {
-    ($($name:ident($count:literal) = $answer:expr;)+) => {
-        $(
-            /// # Safety
-            ///
-            /// Must only be called by SQLite, with the function's arguments.
-            #[unsafe(no_mangle)]
-            unsafe extern "C" fn $name(
-                context: *mut ffi::sqlite3_context,
-                count: c_int,
-                arguments: *mut *mut ffi::sqlite3_value,
-            ) -> c_int {
-                // SQLite also uses `sqlite_version()` as a placeholder for `coalesce()` and others that it normally
-                // inlines, and may call it while planning. All of those take arguments.
-                if count != $count || !vfs::is_entry() {
-                    return 1;
-                }
-                let answer: fn(&FunctionCall<'_>) = $answer;
-                // SAFETY: guaranteed by the caller.
-                answer(&unsafe { FunctionCall::new(context, count, arguments) });
-                0
-            }
-        )+
-    };
-}
-
-describe_build! {
-    d3b_permit_version(0) = |call| call.set_text(VERSION.as_bytes());
-    d3b_permit_source_id(0) = |call| call.set_text(SOURCE_ID.as_bytes());
-    d3b_permit_option_used(1) = option_used;
-    d3b_permit_option_get(1) = option_get;
+/// Returns a guard that runs `answer` in place of a built-in with `count` arguments while an entry is applied. The guard
+/// returns 1 if the built-in may proceed.
+fn describe_build(count: usize, answer: fn(&FunctionCall<'_>)) -> impl Fn(&FunctionCall<'_>) -> c_int {
+    move |call| {
+        // SQLite also uses `sqlite_version()` as a placeholder for `coalesce()` and others that it normally inlines, and
+        // may call it while planning. All of those take arguments.
+        if call.arguments.len() != count || !vfs::is_entry() {
+            return 1;
+        }
+        call.charged(answer);
+        0
+    }
 }
 
 /// `sqlite_compileoption_used(name)`. The prefix `SQLITE_` and the option's value are optional.

@@ -19,10 +19,10 @@
 //! [`register`] adds the rest to a connection: [`crate::txid`], libsql's `vector` and `vector_index`, and the
 //! table-valued functions in `series` and `tables`.
 
-/// Exports functions of the type `fn(&FunctionCall) -> Result<(), CallError>` to the SQLite patches. The result is NULL
-/// if an argument is NULL.
+/// Exports functions that take a [`FunctionCall`] to the SQLite patches. Each is wrapped in the method that runs it:
+/// [`FunctionCall::strict`], [`FunctionCall::charged`] or [`FunctionCall::uncharged`].
 macro_rules! export {
-    ($($name:ident = $function:expr;)+) => {
+    ($($name:ident $(-> $result:ty)? = $run:ident($function:expr);)+) => {
         $(
             /// # Safety
             ///
@@ -32,10 +32,10 @@ macro_rules! export {
                 context: *mut rusqlite::ffi::sqlite3_context,
                 count: std::ffi::c_int,
                 arguments: *mut *mut rusqlite::ffi::sqlite3_value,
-            ) {
+            ) $(-> $result)? {
                 // SAFETY: guaranteed by the caller.
                 let call = unsafe { FunctionCall::new(context, count, arguments) };
-                call.run($function);
+                call.$run($function)
             }
         )+
     };
@@ -59,7 +59,9 @@ mod uuids;
 mod vector;
 pub mod vector_index;
 
-use std::ffi::{CStr, CString, c_char, c_int};
+use std::any::Any;
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::rc::Rc;
 
 use rusqlite::ffi;
 use rusqlite::functions::FunctionFlags;
@@ -99,9 +101,9 @@ pub fn register(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
 }
 
 /// The context and arguments of one SQL function call.
-struct FunctionCall<'c> {
+pub(crate) struct FunctionCall<'c> {
     context: *mut ffi::sqlite3_context,
-    arguments: &'c [*mut ffi::sqlite3_value],
+    pub arguments: &'c [*mut ffi::sqlite3_value],
 }
 
 type Bytes<'c> = &'c [u8];
@@ -123,42 +125,56 @@ fn charge(bytes: u64) -> Result<(), CallError> {
 }
 
 impl<'c> FunctionCall<'c> {
-    /// Wraps a call and charges its fixed cost.
+    /// Wraps a call.
     ///
     /// # Safety
     ///
     /// The arguments must come from SQLite's call of a function, and the call must outlive the result.
-    unsafe fn new(
+    pub(crate) unsafe fn new(
         context: *mut ffi::sqlite3_context,
         count: c_int,
         arguments: *mut *mut ffi::sqlite3_value,
     ) -> FunctionCall<'c> {
-        limits::count_call();
         let count = usize::try_from(count).unwrap_or(0);
         // SAFETY: guaranteed by the caller.
         let arguments = if count == 0 { &[][..] } else { unsafe { std::slice::from_raw_parts(arguments, count) } };
         FunctionCall { context, arguments }
     }
 
-    /// Runs a function unless an argument is NULL, and reports its error.
-    fn run(&self, function: fn(&FunctionCall<'_>) -> Result<(), CallError>) {
+    /// Runs a function that takes about as long as a VDBE step, or that charges for itself.
+    fn uncharged<T>(&self, function: impl FnOnce(&Self) -> T) -> T {
+        function(self)
+    }
+
+    /// Charges the fixed cost of a call, and runs a function.
+    fn charged<T>(&self, function: impl FnOnce(&Self) -> T) -> T {
+        limits::count_call();
+        function(self)
+    }
+
+    /// Like [`FunctionCall::charged`], but the result is NULL if an argument is NULL. Reports the function's error.
+    fn strict(&self, function: fn(&FunctionCall<'_>) -> Result<(), CallError>) {
+        limits::count_call();
         if (0..self.arguments.len()).any(|index| self.kind(index) == ffi::SQLITE_NULL) {
             return;
         }
         match function(self) {
             Ok(()) | Err(CallError::Reported) => {}
-            Err(CallError::Invalid(message)) => {
-                self.fail(&CString::new(message.replace('\0', " ")).unwrap_or_default())
-            }
+            Err(CallError::Invalid(message)) => self.fail(&message),
             Err(CallError::Interrupted) => self.interrupt(),
             // SAFETY: the context is valid during the call.
             Err(CallError::OutOfMemory) => unsafe { ffi::sqlite3_result_error_nomem(self.context) },
         }
     }
 
-    fn integer(&self, index: usize) -> i64 {
+    pub(crate) fn integer(&self, index: usize) -> i64 {
         // SAFETY: arguments are valid during the call.
         unsafe { ffi::sqlite3_value_int64(self.arguments[index]) }
+    }
+
+    pub(crate) fn real(&self, index: usize) -> f64 {
+        // SAFETY: arguments are valid during the call.
+        unsafe { ffi::sqlite3_value_double(self.arguments[index]) }
     }
 
     /// An argument that is not NULL, as text.
@@ -176,13 +192,13 @@ impl<'c> FunctionCall<'c> {
         Some(self.blob(index)).filter(|blob| blob.is_empty() == is_empty).ok_or(CallError::OutOfMemory)
     }
 
-    fn kind(&self, index: usize) -> c_int {
+    pub(crate) fn kind(&self, index: usize) -> c_int {
         // SAFETY: arguments are valid during the call.
         unsafe { ffi::sqlite3_value_type(self.arguments[index]) }
     }
 
     /// An argument as text; `None` for NULL.
-    fn text(&self, index: usize) -> Option<Bytes<'c>> {
+    pub(crate) fn text(&self, index: usize) -> Option<Bytes<'c>> {
         // SAFETY: arguments are valid during the call.
         unsafe { text_of(self.arguments[index]) }
     }
@@ -197,7 +213,7 @@ impl<'c> FunctionCall<'c> {
     }
 
     /// An argument as bytes.
-    fn blob(&self, index: usize) -> Bytes<'c> {
+    pub(crate) fn blob(&self, index: usize) -> Bytes<'c> {
         // SAFETY: arguments are valid during the call. SQLite requires fetching the pointer before the length.
         unsafe {
             let start = ffi::sqlite3_value_blob(self.arguments[index]).cast::<u8>();
@@ -205,23 +221,42 @@ impl<'c> FunctionCall<'c> {
         }
     }
 
-    /// The connection's maximum value length.
-    fn length_max(&self) -> usize {
-        // SAFETY: the connection is only used to read a limit.
-        let limit = unsafe {
-            let connection = ffi::sqlite3_context_db_handle(self.context);
-            ffi::sqlite3_limit(connection, ffi::SQLITE_LIMIT_LENGTH, -1)
-        };
-        usize::try_from(limit).unwrap_or(0)
+    fn connection(&self) -> *mut ffi::sqlite3 {
+        // SAFETY: the context is valid during the call.
+        unsafe { ffi::sqlite3_context_db_handle(self.context) }
     }
 
-    fn set_integer(&self, value: i64) {
+    /// One of the connection's `SQLITE_LIMIT_*` values.
+    fn limit(&self, limit: c_int) -> usize {
+        // SAFETY: the connection is open during the call. A negative value only reads the limit.
+        usize::try_from(unsafe { ffi::sqlite3_limit(self.connection(), limit, -1) }).unwrap_or(0)
+    }
+
+    /// What [`FunctionCall::remember`] stored for an argument, unless the argument may have changed since.
+    fn remembered<T: Any>(&self, index: usize) -> Option<Rc<T>> {
+        // SAFETY: the context is valid during the call, and only `remember` stores data for an argument.
+        let stored = unsafe { ffi::sqlite3_get_auxdata(self.context, index as c_int).cast::<Rc<dyn Any>>().as_ref() };
+        Rc::clone(stored?).downcast().ok()
+    }
+
+    /// Stores the parsed form of an argument. If the argument is constant, SQLite keeps it until the statement ends.
+    fn remember(&self, index: usize, parsed: Rc<dyn Any>) {
+        unsafe extern "C" fn release(parsed: *mut c_void) {
+            // SAFETY: SQLite passes the box created below, exactly once.
+            drop(unsafe { Box::from_raw(parsed.cast::<Rc<dyn Any>>()) });
+        }
+        let parsed = Box::into_raw(Box::new(parsed));
+        // SAFETY: the context is valid during the call. SQLite owns the box, which it may release at once.
+        unsafe { ffi::sqlite3_set_auxdata(self.context, index as c_int, parsed.cast(), Some(release)) };
+    }
+
+    pub(crate) fn set_integer(&self, value: i64) {
         // SAFETY: the context is valid during the call.
         unsafe { ffi::sqlite3_result_int64(self.context, value) }
     }
 
     /// Sets the result to a copy of `text`.
-    fn set_text(&self, text: &[u8]) {
+    pub(crate) fn set_text(&self, text: &[u8]) {
         let start = text.as_ptr().cast();
         let length = text.len() as u64;
         // SAFETY: SQLite copies the text before this returns.
@@ -232,7 +267,7 @@ impl<'c> FunctionCall<'c> {
     }
 
     /// Sets the result to a copy of `blob`.
-    fn set_blob(&self, blob: &[u8]) {
+    pub(crate) fn set_blob(&self, blob: &[u8]) {
         // SAFETY: SQLite copies the bytes before this returns.
         unsafe {
             ffi::sqlite3_result_blob64(self.context, blob.as_ptr().cast(), blob.len() as u64, ffi::SQLITE_TRANSIENT())
@@ -258,7 +293,7 @@ impl<'c> FunctionCall<'c> {
     /// Allocates a SQLite buffer for a result of at most `size` bytes. If it returns `None`, the error has already been
     /// reported to SQLite.
     fn buffer(&self, size: usize) -> Option<ResultBuffer> {
-        if size > self.length_max() {
+        if size > self.limit(ffi::SQLITE_LIMIT_LENGTH) {
             // SAFETY: the context is valid during the call.
             unsafe { ffi::sqlite3_result_error_toobig(self.context) };
             return None;
@@ -274,7 +309,8 @@ impl<'c> FunctionCall<'c> {
         }
     }
 
-    fn fail(&self, message: &CStr) {
+    pub(crate) fn fail(&self, message: &str) {
+        let message = CString::new(message.replace('\0', " ")).unwrap_or_default();
         // SAFETY: the context is valid during the call, and SQLite copies the C string.
         unsafe { ffi::sqlite3_result_error(self.context, message.as_ptr(), -1) }
     }

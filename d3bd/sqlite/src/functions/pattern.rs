@@ -3,8 +3,6 @@
 //! After a mismatch, only the last multi-character wildcard needs to be retried with one more character, because it can
 //! match anything that an earlier one could. The algorithm therefore needs a single backtrack position and no stack.
 
-use std::ffi::{c_int, c_void};
-
 use rusqlite::ffi;
 
 use super::{Bytes, FunctionCall, Meter};
@@ -19,27 +17,17 @@ pub(super) struct Wildcards {
     pub ignores_case: u8,
 }
 
+export! {
+    d3b_like = charged(like);
+}
+
 /// `like(pattern, text)`, `like(pattern, text, escape)` and `glob(pattern, text)`.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, as a function whose user data is a [`Wildcards`].
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_like(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: guaranteed by the caller.
-    let (call, mut wildcards, length_max) = unsafe {
-        let data: *mut c_void = ffi::sqlite3_user_data(context);
-        let connection = ffi::sqlite3_context_db_handle(context);
-        let length_max = ffi::sqlite3_limit(connection, ffi::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, -1);
-        (FunctionCall::new(context, count, arguments), *data.cast::<Wildcards>(), length_max)
-    };
+fn like(call: &FunctionCall<'_>) {
+    // SAFETY: only `d3b_like` calls this, and the patches register it with a `Wildcards` as its user data.
+    let mut wildcards = unsafe { *ffi::sqlite3_user_data(call.context).cast::<Wildcards>() };
     let pattern_length = call.text(0).map_or(0, <[u8]>::len);
-    if pattern_length > usize::try_from(length_max).unwrap_or(0) {
-        return call.fail(c"LIKE or GLOB pattern too complex");
+    if pattern_length > call.limit(ffi::SQLITE_LIMIT_LIKE_PATTERN_LENGTH) {
+        return call.fail("LIKE or GLOB pattern too complex");
     }
     let mut escape = u32::from(wildcards.set);
     if call.arguments.len() == 3 {
@@ -47,7 +35,7 @@ unsafe extern "C" fn d3b_like(
         let mut at = 0;
         escape = read(text, &mut at);
         if text.is_empty() || at != text.len() {
-            return call.fail(c"ESCAPE expression must be a single character");
+            return call.fail("ESCAPE expression must be a single character");
         }
         // The escape character is not a wildcard.
         if escape == u32::from(wildcards.many) {

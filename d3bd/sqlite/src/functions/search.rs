@@ -1,38 +1,30 @@
 //! Linear-time `instr` and `replace`.
 
-use std::ffi::c_int;
-
 use memchr::memmem;
 use rusqlite::ffi;
 
 use super::{Bytes, FunctionCall, text_of};
 use crate::limits;
 
+export! {
+    d3b_instr = charged(instr);
+    d3b_replace = charged(replace);
+}
+
 /// `instr(text, part)`: the 1-based position of the first match, in characters, or in bytes if both are blobs.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, with two arguments.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_instr(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: guaranteed by the caller.
-    let call = unsafe { FunctionCall::new(context, count, arguments) };
+fn instr(call: &FunctionCall<'_>) {
     let kinds = [call.kind(0), call.kind(1)];
     if kinds.contains(&ffi::SQLITE_NULL) {
         return;
     }
     match kinds.map(|kind| kind == ffi::SQLITE_BLOB) {
         [true, true] => {
-            let found = find(&call, call.blob(0), call.blob(1));
+            let found = find(call, call.blob(0), call.blob(1));
             call.set_integer(found.map_or(0, |at| at as i64 + 1));
         }
         [false, false] => {
             let (Some(text), Some(part)) = (call.text(0), call.text(1)) else { return };
-            call.set_integer(position(&call, text, part));
+            call.set_integer(position(call, text, part));
         }
         // Reading an argument as text converts it in place, and the statement may reuse it, so convert copies instead.
         _ => {
@@ -40,8 +32,8 @@ unsafe extern "C" fn d3b_instr(
             unsafe {
                 let copies = [0, 1].map(|index| ffi::sqlite3_value_dup(call.arguments[index]));
                 match copies.map(|copy| text_of(copy)) {
-                    [Some(text), Some(part)] => call.set_integer(position(&call, text, part)),
-                    _ => ffi::sqlite3_result_error_nomem(context),
+                    [Some(text), Some(part)] => call.set_integer(position(call, text, part)),
+                    _ => ffi::sqlite3_result_error_nomem(call.context),
                 }
                 copies.into_iter().for_each(|copy| ffi::sqlite3_value_free(copy));
             }
@@ -71,18 +63,7 @@ fn position(call: &FunctionCall<'_>, text: Bytes<'_>, part: Bytes<'_>) -> i64 {
 }
 
 /// `replace(text, part, by)`.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, with three arguments.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_replace(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: guaranteed by the caller.
-    let call = unsafe { FunctionCall::new(context, count, arguments) };
+fn replace(call: &FunctionCall<'_>) {
     let (Some(text), Some(part)) = (call.text(0), call.text(1)) else { return };
     if part.first().is_none_or(|first| *first == 0) {
         return call.set_text(text);
@@ -105,5 +86,5 @@ unsafe extern "C" fn d3b_replace(
         from = at + part.len();
     }
     result.push(&text[from..]);
-    result.finish(&call, true);
+    result.finish(call, true);
 }

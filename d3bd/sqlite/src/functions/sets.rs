@@ -1,8 +1,6 @@
 //! `trim` and `unhex`, which look up each character of a string in a set. They charge for their work, because the set
 //! may be as long as the string.
 
-use std::ffi::c_int;
-
 use rusqlite::ffi;
 
 use super::pattern::read;
@@ -12,20 +10,15 @@ use super::{Bytes, FunctionCall, Meter};
 const LEFT: usize = 1;
 const RIGHT: usize = 2;
 
+export! {
+    d3b_trim = charged(trim);
+    d3b_unhex = charged(unhex);
+}
+
 /// `trim(text)` and `trim(text, characters)`.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, as a function whose user data is a combination of [`LEFT`] and [`RIGHT`].
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_trim(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: guaranteed by the caller.
-    let (call, ends) =
-        unsafe { (FunctionCall::new(context, count, arguments), ffi::sqlite3_user_data(context) as usize) };
+fn trim(call: &FunctionCall<'_>) {
+    // SAFETY: the context is valid during the call.
+    let ends = unsafe { ffi::sqlite3_user_data(call.context) }.addr();
     let Some(mut text) = call.text(0) else { return };
     let set = if call.arguments.len() == 1 { Some(&b" "[..]) } else { call.text_to_nul(1) };
     let Some(set) = set else { return };
@@ -61,18 +54,7 @@ fn find_in_set(set: Bytes<'_>, meter: &mut Meter, passes: impl Fn(Bytes<'_>) -> 
 }
 
 /// `unhex(text)` and `unhex(text, characters)`. The given characters may appear between digit pairs.
-///
-/// # Safety
-///
-/// Must only be called by SQLite, with one or two arguments.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_unhex(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: guaranteed by the caller.
-    let call = unsafe { FunctionCall::new(context, count, arguments) };
+fn unhex(call: &FunctionCall<'_>) {
     let set = if call.arguments.len() == 1 { Some(&b""[..]) } else { call.text(1) };
     let (Some(text), Some(set)) = (call.text_to_nul(0), set) else { return };
     let Some(mut result) = call.buffer(text.len() / 2) else { return };
@@ -99,5 +81,5 @@ unsafe extern "C" fn d3b_unhex(
             return;
         }
     }
-    result.finish(&call, false);
+    result.finish(call, false);
 }

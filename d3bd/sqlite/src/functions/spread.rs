@@ -7,6 +7,7 @@ use std::ffi::c_int;
 
 use rusqlite::ffi;
 
+use super::FunctionCall;
 use crate::limits;
 
 /// Approximate cost of adding one value, in steps.
@@ -52,21 +53,22 @@ struct Sums {
     squares: Wide,
 }
 
+export! {
+    d3b_spread_step = uncharged(|call| update(call, 1.0));
+    d3b_spread_inverse = uncharged(|call| update(call, -1.0));
+}
+
 /// Adds a row if `sign` is 1, and removes it if `sign` is -1.
-///
-/// # Safety
-///
-/// The context and the value must come from SQLite's call of an aggregate's step or inverse function.
-unsafe fn update(context: *mut ffi::sqlite3_context, value: *mut ffi::sqlite3_value, sign: f64) {
+fn update(call: &FunctionCall<'_>, sign: f64) {
     limits::spend_steps(STEPS_PER_VALUE);
-    // SAFETY: guaranteed by the caller. SQLite's allocations are aligned for floats, and it reports a failed one itself.
-    let (sums, value) = unsafe {
-        if ffi::sqlite3_value_type(value) == ffi::SQLITE_NULL {
-            return;
-        }
-        let sums = ffi::sqlite3_aggregate_context(context, size_of::<Sums>() as c_int).cast::<Sums>().as_mut();
-        (sums, ffi::sqlite3_value_double(value))
-    };
+    if call.kind(0) == ffi::SQLITE_NULL {
+        return;
+    }
+    // SAFETY: only the aggregate's step and inverse functions call this. SQLite's allocations are aligned for floats, and
+    // it reports a failed one itself.
+    let sums =
+        unsafe { ffi::sqlite3_aggregate_context(call.context, size_of::<Sums>() as c_int).cast::<Sums>().as_mut() };
+    let value = call.real(0);
     let Some(sums) = sums else { return };
     if sums.count == 0.0 {
         *sums = Sums { count: 0.0, origin: value, values: Wide::of(0.0), squares: Wide::of(0.0) };
@@ -96,21 +98,7 @@ unsafe fn set_result(context: *mut ffi::sqlite3_context, correction: f64, functi
 }
 
 macro_rules! export_aggregates {
-    (steps { $($step:ident = $sign:literal;)+ } results { $($name:ident = $correction:literal, $function:path;)+ }) => {
-        $(
-            /// # Safety
-            ///
-            /// Must only be called by SQLite, with one argument.
-            #[unsafe(no_mangle)]
-            unsafe extern "C" fn $step(
-                context: *mut ffi::sqlite3_context,
-                _count: c_int,
-                arguments: *mut *mut ffi::sqlite3_value,
-            ) {
-                // SAFETY: guaranteed by the caller.
-                unsafe { update(context, *arguments, $sign) }
-            }
-        )+
+    ($($name:ident = $correction:literal, $function:path;)+) => {
         $(
             /// # Safety
             ///
@@ -125,14 +113,8 @@ macro_rules! export_aggregates {
 }
 
 export_aggregates! {
-    steps {
-        d3b_spread_step = 1.0;
-        d3b_spread_inverse = -1.0;
-    }
-    results {
-        d3b_var_samp = 1.0, std::convert::identity;
-        d3b_var_pop = 0.0, std::convert::identity;
-        d3b_stddev_samp = 1.0, f64::sqrt;
-        d3b_stddev_pop = 0.0, f64::sqrt;
-    }
+    d3b_var_samp = 1.0, std::convert::identity;
+    d3b_var_pop = 0.0, std::convert::identity;
+    d3b_stddev_samp = 1.0, f64::sqrt;
+    d3b_stddev_pop = 0.0, f64::sqrt;
 }

@@ -11,18 +11,18 @@ use crate::{random, vfs};
 const TEXT_BYTES_MAX: usize = 50;
 
 export! {
-    d3b_uuid4 = |call| {
+    d3b_uuid4 = strict(|call| {
         set_text(call, Builder::from_random_bytes(random::for_id(vfs::now_ms()).to_be_bytes()).into_uuid());
         Ok(())
-    };
-    d3b_uuid7 = uuid7;
-    d3b_uuid_str = |call| with_uuid(call, |uuid| set_text(call, uuid));
-    d3b_uuid_blob = |call| with_uuid(call, |uuid| call.set_blob(uuid.as_bytes()));
-    d3b_uuid7_timestamp_ms = |call| with_uuid(call, |uuid| {
+    });
+    d3b_uuid7 = strict(uuid7);
+    d3b_uuid_str = strict(|call| with_uuid(call, |uuid| set_text(call, uuid)));
+    d3b_uuid_blob = strict(|call| with_uuid(call, |uuid| call.set_blob(uuid.as_bytes())));
+    d3b_uuid7_timestamp_ms = strict(|call| with_uuid(call, |uuid| {
         if uuid.get_version_num() == 7 {
             call.set_integer((uuid.as_u128() >> 80) as i64);
         }
-    });
+    }));
 }
 
 fn set_text(call: &FunctionCall<'_>, uuid: Uuid) {

@@ -3,7 +3,7 @@
 //!
 //! All arithmetic is exactly defined by IEEE 754 and has a fixed order, so every CPU produces the same bits.
 
-use std::ffi::{CStr, CString, c_int, c_void};
+use std::ffi::{CStr, c_int};
 use std::rc::Rc;
 
 use rusqlite::{Connection, ffi};
@@ -222,8 +222,8 @@ pub(super) fn register(connection: &Connection) -> rusqlite::Result<()> {
         let (call, function) = unsafe {
             (FunctionCall::new(context, count, values), *ffi::sqlite3_user_data(context).cast::<VectorFunction>())
         };
-        if let Err(message) = function(&call) {
-            call.fail(&CString::new(format!("vector: {message}")).unwrap_or_default());
+        if let Err(message) = call.charged(function) {
+            call.fail(&format!("vector: {message}"));
         } else if !limits::spend(0) {
             call.interrupt();
         }
@@ -273,25 +273,17 @@ fn distance(call: &FunctionCall<'_>, is_cosine: bool) -> Result<(), String> {
 }
 
 /// Parses an argument. For a constant string, SQLite caches the parsed vector until the statement ends.
-fn cached(call: &FunctionCall<'_>, index: u8) -> Result<Rc<Vector>, String> {
-    unsafe extern "C" fn free(vector: *mut c_void) {
-        // SAFETY: SQLite passes the box created below, exactly once.
-        drop(unsafe { Box::from_raw(vector.cast::<Rc<Vector>>()) });
+fn cached(call: &FunctionCall<'_>, index: usize) -> Result<Rc<Vector>, String> {
+    if let Some(known) = call.remembered::<Vector>(index) {
+        limits::spend(known.values.len() as u64 * BYTES_PER_DIMENSION);
+        return Ok(known);
     }
-    // SAFETY: the context is valid during the call, and only this function sets its auxiliary data.
-    unsafe {
-        if let Some(known) = ffi::sqlite3_get_auxdata(call.context, index.into()).cast::<Rc<Vector>>().as_ref() {
-            limits::spend(known.values.len() as u64 * BYTES_PER_DIMENSION);
-            return Ok(Rc::clone(known));
-        }
-        let vector = Rc::new(Vector::of(call, index.into())?);
-        // This memory is not counted toward the limit, so large vectors are not cached.
-        if call.kind(index.into()) == ffi::SQLITE_TEXT && vector.values.len() <= 4_096 {
-            let boxed = Box::into_raw(Box::new(Rc::clone(&vector)));
-            ffi::sqlite3_set_auxdata(call.context, index.into(), boxed.cast(), Some(free));
-        }
-        Ok(vector)
+    let vector = Rc::new(Vector::of(call, index)?);
+    // This memory is not counted toward the limit, so large vectors are not cached.
+    if call.kind(index) == ffi::SQLITE_TEXT && vector.values.len() <= 4_096 {
+        call.remember(index, vector.clone());
     }
+    Ok(vector)
 }
 
 /// A vector index entry stores only the vector's type, see [`super::vector_index`].

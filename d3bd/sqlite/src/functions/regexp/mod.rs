@@ -6,10 +6,7 @@
 mod compile;
 mod matcher;
 
-use std::ffi::{c_int, c_void};
 use std::rc::Rc;
-
-use rusqlite::ffi;
 
 use self::compile::Pattern;
 use self::matcher::Matcher;
@@ -19,31 +16,20 @@ use super::{CallError, FunctionCall, Meter};
 const GROUPS_MAX: usize = 32;
 
 export! {
-    d3b_regexp = |call| is_match(call, &*pattern(call, 0, false)?, 1);
-    d3b_regexpi = |call| is_match(call, &*pattern(call, 0, true)?, 1);
-    d3b_regexp_like = |call| is_match(call, &*pattern(call, 1, false)?, 0);
-    d3b_regexp_capture = capture;
-    d3b_regexp_replace = replace;
+    d3b_regexp = strict(|call| is_match(call, &*pattern(call, 0, false)?, 1));
+    d3b_regexpi = strict(|call| is_match(call, &*pattern(call, 0, true)?, 1));
+    d3b_regexp_like = strict(|call| is_match(call, &*pattern(call, 1, false)?, 0));
+    d3b_regexp_capture = strict(capture);
+    d3b_regexp_replace = strict(replace);
 }
 
 /// Compiles an argument. If it is constant, SQLite keeps the result until the statement ends.
 fn pattern(call: &FunctionCall<'_>, index: usize, ignores_case: bool) -> Result<Rc<Pattern>, CallError> {
-    unsafe extern "C" fn release(pattern: *mut c_void) {
-        // SAFETY: SQLite passes the pointer from `Rc::into_raw` below, once.
-        drop(unsafe { Rc::from_raw(pattern.cast::<Pattern>()) });
-    }
-    // SAFETY: the context is valid during the call, and only this function stores data for the argument.
-    unsafe {
-        let cached = ffi::sqlite3_get_auxdata(call.context, index as c_int).cast::<Pattern>();
-        if !cached.is_null() {
-            Rc::increment_strong_count(cached);
-            return Ok(Rc::from_raw(cached));
-        }
+    if let Some(known) = call.remembered(index) {
+        return Ok(known);
     }
     let pattern = Rc::new(Pattern::new(call.string(index)?, ignores_case)?);
-    let shared = Rc::into_raw(Rc::clone(&pattern)).cast_mut().cast();
-    // SAFETY: the context is valid during the call. SQLite owns one reference, which it may release at once.
-    unsafe { ffi::sqlite3_set_auxdata(call.context, index as c_int, shared, Some(release)) };
+    call.remember(index, pattern.clone());
     Ok(pattern)
 }
 
