@@ -94,10 +94,11 @@ pub fn register(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
         connection.create_scalar_function(name, count, flags, move |_| Err::<bool, _>(message()))?;
     }
     crate::txid::register(connection)?;
-    series::register(connection)?;
     vector::register(connection)?;
-    vector_index::TOP_K.register(connection)?;
-    tables::DATABASE_LIST.register(connection)
+    connection.create_module("generate_series", &tables::MODULE, Some(series::SERIES))?;
+    connection.create_module("stats_seq", &tables::MODULE, Some(series::SERIES))?;
+    connection.create_module("vector_top_k", &tables::MODULE, Some(vector_index::TOP_K))?;
+    connection.create_module("pragma_database_list", &tables::MODULE, Some(tables::DATABASE_LIST))
 }
 
 /// The context and arguments of one SQL function call.

@@ -1,52 +1,61 @@
-//! Table-valued functions whose rows are computed eagerly.
+//! The virtual table module behind all table-valued functions.
 
 use std::borrow::Cow;
 use std::ffi::{CStr, c_int};
+use std::ops::Range;
 
+use rusqlite::ffi;
 use rusqlite::types::Value;
 use rusqlite::vtab::{
     Context, Filters, IndexConstraintOp, IndexInfo, Module, VTab, VTabConfig, VTabConnection, VTabCursor,
 };
-use rusqlite::{Connection, ffi};
 
 use super::FunctionCall;
 use crate::error::sql_error;
 
-pub(super) type TableRows = Vec<Vec<Value>>;
-
-#[derive(Clone, Copy)]
-pub(super) struct TableFunction {
-    pub name: &'static str,
-    /// The CREATE TABLE statement, with one hidden column per argument before the other columns.
-    pub columns: &'static CStr,
-    pub arguments: c_int,
-    /// The call has no context, so it can only read its arguments.
-    pub rows: fn(&Connection, &FunctionCall<'_>) -> rusqlite::Result<TableRows>,
+/// The rows of one call. They differ only in [`TableFunction::key_column`].
+pub(super) struct TableRows {
+    /// That column's values. An integer is also the rowid.
+    pub keys: Box<dyn Iterator<Item = Value>>,
+    /// The values of the columns that follow it. All others are NULL.
+    pub constants: Vec<Value>,
 }
+
+#[derive(Clone)]
+pub(super) struct TableFunction {
+    /// The CREATE TABLE statement.
+    pub columns: &'static CStr,
+    pub key_column: c_int,
+    /// The hidden columns.
+    pub arguments: Range<c_int>,
+    /// Takes one bit for each argument that is given. Returns the estimated cost and number of rows, or an error message.
+    pub plan: fn(c_int) -> Result<(f64, i64), &'static str>,
+    /// Takes the same bits, and those arguments. The call has no context, so it can only read them.
+    pub rows: fn(&FunctionTable, c_int, &FunctionCall<'_>) -> rusqlite::Result<TableRows>,
+}
+
+/// A high cost and few rows make a function the outer loop of a join.
+pub(super) const OUTER_LOOP: (f64, i64) = (1e6, 10);
 
 /// Replaces the built-in, which would expose a replica's file path.
 pub(super) const DATABASE_LIST: TableFunction = TableFunction {
-    name: "pragma_database_list",
     columns: c"CREATE TABLE x(seq, name, file)",
-    arguments: 0,
-    rows: |_, _| Ok(vec![vec![0.into(), "main".to_owned().into(), String::new().into()]]),
+    key_column: 0,
+    arguments: 0..0,
+    plan: |_| Ok(OUTER_LOOP),
+    rows: |_, _, _| {
+        let constants = vec!["main".to_owned().into(), String::new().into()];
+        Ok(TableRows { keys: Box::new(std::iter::once(0.into())), constants })
+    },
 };
 
-impl TableFunction {
-    /// # Errors
-    ///
-    /// Fails if SQLite cannot register the module.
-    pub fn register(self, connection: &Connection) -> rusqlite::Result<()> {
-        const MODULE: Module<FunctionTable> = Module::eponymous_only_module();
-        connection.create_module(self.name, &MODULE, Some(self))
-    }
-}
+pub(super) const MODULE: Module<FunctionTable> = Module::eponymous_only_module();
 
 #[repr(C)]
-struct FunctionTable {
+pub(super) struct FunctionTable {
     base: ffi::sqlite3_vtab,
     function: TableFunction,
-    connection: *mut ffi::sqlite3,
+    pub connection: *mut ffi::sqlite3,
 }
 
 // SAFETY: the pointers belong to the connection, which only one thread uses at a time.
@@ -65,7 +74,7 @@ unsafe impl VTab for FunctionTable {
         _table: &str,
         _arguments: &[&str],
     ) -> rusqlite::Result<(Cow<'static, CStr>, FunctionTable)> {
-        let function = *function.expect("the module is registered with its function");
+        let function = function.expect("the module is registered with its function").clone();
         connection.config(VTabConfig::Innocuous)?;
         // SAFETY: the connection outlives its tables.
         let connection = unsafe { connection.handle() };
@@ -73,69 +82,73 @@ unsafe impl VTab for FunctionTable {
     }
 
     fn best_index(&self, plan: &mut IndexInfo) -> rusqlite::Result<bool> {
-        let TableFunction { name, arguments, .. } = self.function;
-        for column in 0..arguments {
+        let mut given: c_int = 0;
+        for (argument, column) in self.function.arguments.clone().enumerate() {
             let equal = IndexConstraintOp::SQLITE_INDEX_CONSTRAINT_EQ;
-            let found = plan.constraints_and_usages().find(|(it, _)| it.column() == column && it.operator() == equal);
-            let (constraint, mut usage) =
-                found.ok_or_else(|| sql_error(format!("{name} takes {arguments} arguments")))?;
+            let found = plan.constraints_and_usages().filter(|(it, _)| it.column() == column && it.operator() == equal);
+            let Some((constraint, mut usage)) = found.min_by_key(|(it, _)| !it.is_usable()) else { continue };
             if !constraint.is_usable() {
                 return Ok(false);
             }
-            usage.set_argv_index(column + 1);
+            given |= 1 << argument;
+            usage.set_argv_index(given.count_ones().cast_signed());
             usage.set_omit(true);
         }
-        // A high cost and few rows make it the outer loop of a join.
-        plan.set_estimated_cost(1e6);
-        plan.set_estimated_rows(10);
+        let (cost, rows) = (self.function.plan)(given).map_err(sql_error)?;
+        plan.set_idx_num(given);
+        plan.set_estimated_cost(cost);
+        plan.set_estimated_rows(rows);
         Ok(true)
     }
 
     fn open(&self) -> rusqlite::Result<FunctionCursor<'_>> {
-        Ok(FunctionCursor { base: ffi::sqlite3_vtab_cursor::default(), table: self, rows: Vec::new(), at: 0 })
+        let rows = TableRows { keys: Box::new(std::iter::empty()), constants: Vec::new() };
+        Ok(FunctionCursor { base: ffi::sqlite3_vtab_cursor::default(), table: self, rows, key: None, at: 0 })
     }
 }
 
 #[repr(C)]
-struct FunctionCursor<'t> {
+pub(super) struct FunctionCursor<'t> {
     base: ffi::sqlite3_vtab_cursor,
     table: &'t FunctionTable,
     rows: TableRows,
-    at: usize,
+    /// `None` after the last row.
+    key: Option<Value>,
+    at: i64,
 }
 
 // SAFETY: the struct is `repr(C)` and its first field is SQLite's base struct.
 unsafe impl VTabCursor for FunctionCursor<'_> {
-    fn filter(&mut self, _plan: c_int, _text: Option<&CStr>, values: &Filters<'_>) -> rusqlite::Result<()> {
+    fn filter(&mut self, given: c_int, _text: Option<&CStr>, values: &Filters<'_>) -> rusqlite::Result<()> {
         // rusqlite's accessors panic if an allocation hits the operation's memory limit, so use the underlying SQLite
         // values.
         let arguments: Vec<_> = (0..values.len()).map(|at| std::ptr::from_ref(&values[at]).cast_mut().cast()).collect();
-        // SAFETY: this thread is running a statement on the connection, and the borrowed handle does not close it.
-        let connection = unsafe { Connection::from_handle(self.table.connection) }?;
         let call = FunctionCall { context: std::ptr::null_mut(), arguments: &arguments };
-        self.rows = (self.table.function.rows)(&connection, &call)?;
+        self.rows = (self.table.function.rows)(self.table, given, &call)?;
+        self.key = self.rows.keys.next();
         self.at = 0;
         Ok(())
     }
 
     fn next(&mut self) -> rusqlite::Result<()> {
+        self.key = self.rows.keys.next();
         self.at += 1;
         Ok(())
     }
 
     fn eof(&self) -> bool {
-        self.at >= self.rows.len()
+        self.key.is_none()
     }
 
     fn column(&self, context: &mut Context, column: c_int) -> rusqlite::Result<()> {
-        let column = usize::try_from(column - self.table.function.arguments).ok();
-        context.set_result(column.and_then(|column| self.rows.get(self.at)?.get(column)))
+        context.set_result(match usize::try_from(column - self.table.function.key_column) {
+            Ok(0) => self.key.as_ref(),
+            Ok(after) => self.rows.constants.get(after - 1),
+            Err(_) => None,
+        })
     }
 
     fn rowid(&self) -> rusqlite::Result<i64> {
-        Ok(match self.rows.get(self.at).and_then(|row| row.first()) {
-            Some(Value::Integer(id)) => *id,
-            _ => self.at as i64,
-        })
+        Ok(if let Some(Value::Integer(id)) = self.key { id } else { self.at })
     }
 }

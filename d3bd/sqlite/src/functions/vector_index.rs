@@ -8,7 +8,7 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, OptionalExtension as _, ffi, params};
 
 use super::FunctionCall;
-use super::tables::{TableFunction, TableRows};
+use super::tables::{OUTER_LOOP, TableFunction, TableRows};
 use super::vector::{ELEMENTS, Element, Vector, column_type};
 use crate::error::sql_error;
 use crate::indexes::IndexDefinition;
@@ -26,10 +26,12 @@ const FOUND_BYTES_MAX: usize = 8 << 20;
 const BYTES_PER_SEARCH: u64 = 1 << 20;
 
 pub(super) const TOP_K: TableFunction = TableFunction {
-    name: "vector_top_k",
     columns: c"CREATE TABLE x(idx HIDDEN, vector HIDDEN, k HIDDEN, id)",
-    arguments: 3,
-    rows: top_k,
+    key_column: 3,
+    arguments: 0..3,
+    plan: |given| if given == 0b111 { Ok(OUTER_LOOP) } else { Err("vector_top_k takes 3 arguments") },
+    // SAFETY: this thread is running a statement on the connection, and the borrowed handle does not close it.
+    rows: |table, _, call| top_k(&unsafe { Connection::from_handle(table.connection) }?, call),
 };
 
 /// The parts of a vector index, as SQL.
@@ -169,7 +171,8 @@ fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<T
         if bytes > FOUND_BYTES_MAX {
             return Err(sql_error("the vector_top_k result is too large; use a smaller k"));
         }
-        Ok(vec![row.get::<_, Value>(0)?])
+        row.get(0)
     });
-    found?.collect()
+    let keys: Vec<Value> = found?.collect::<Result<_, _>>()?;
+    Ok(TableRows { keys: Box::new(keys.into_iter()), constants: Vec::new() })
 }
