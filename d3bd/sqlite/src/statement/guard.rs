@@ -9,9 +9,9 @@ use std::ffi::{CStr, c_char, c_int};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use d3b::lock;
 use d3b::sql::StatementInfo;
 use d3b::sql::pragma::{self, PragmaRule};
+use d3b::{Code, Rejection, lock};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
 
@@ -72,13 +72,6 @@ pub struct Restriction {
     pub denial_message: &'static str,
 }
 
-/// Why the authorizer denied a statement.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Denial {
-    pub detail: String,
-    pub hint: Option<String>,
-}
-
 /// A table or view that a statement creates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Created {
@@ -124,7 +117,7 @@ struct HookState {
     /// Progress handler calls since preparation of the last statement started.
     calls_of_preparation: AtomicU64,
     /// The first denial since [`Guard::take_denial`].
-    denial: Mutex<Option<Denial>>,
+    denial: Mutex<Option<Rejection>>,
     /// The tables and views that the last statement creates.
     created: Mutex<Vec<Created>>,
     /// The savepoint that the last statement sets, releases or rolls back to.
@@ -294,7 +287,7 @@ impl Guard {
 
     /// Takes the first denial since the last call.
     #[must_use]
-    pub fn take_denial(&self) -> Option<Denial> {
+    pub fn take_denial(&self) -> Option<Rejection> {
         lock(&self.shared.denial).take()
     }
 
@@ -352,9 +345,8 @@ impl Guard {
     /// # Errors
     ///
     /// Fails if the statement reads a table or column that the current mode forbids.
-    pub fn check_prepared(&self, sql: &str) -> Result<(), Denial> {
+    pub fn check_prepared(&self, sql: &str) -> Result<(), Rejection> {
         let mode = self.shared.mode();
-        let deny = |detail: &str, hint: Option<&str>| Denial { detail: detail.into(), hint: hint.map(str::to_owned) };
         if mode == Mode::Internal {
             return Ok(());
         }
@@ -362,18 +354,22 @@ impl Guard {
         let names_rootpage = self.shared.masked_rootpage.load(Ordering::Relaxed)
             && d3b::sql::tokens(sql).any(|token| token.names("rootpage"));
         if names_rootpage || mode != Mode::Read && text::may_join_on_rootpage(sql) {
-            return Err(deny(ROOTPAGE, Some("omit this column, or read it outside a batch or transaction")));
+            return Err(denial(ROOTPAGE, Some("omit this column, or read it outside a batch or transaction")));
         }
         // The check is conservative: it treats every name as a table.
         if text::joins_by_name(sql) {
             for name in d3b::sql::tokens(sql).filter_map(|token| token.name()) {
                 if let Ruling::Deny(detail, hint) = read(mode, &name) {
-                    return Err(deny(detail, hint));
+                    return Err(denial(detail, hint));
                 }
             }
         }
         Ok(())
     }
+}
+
+fn denial(detail: &str, hint: Option<&str>) -> Rejection {
+    Rejection { hint: hint.map(str::to_owned), ..Rejection::new(Code::StatementDenied, detail) }
 }
 
 /// The authorizer's decision for one action.
@@ -442,9 +438,7 @@ impl HookState {
             Ruling::Allow => Authorization::Allow,
             Ruling::Ignore => Authorization::Ignore,
             Ruling::Deny(detail, hint) => {
-                let detail = detail.to_owned();
-                let hint = hint.map(str::to_owned);
-                lock(&self.denial).get_or_insert(Denial { detail, hint });
+                lock(&self.denial).get_or_insert_with(|| denial(detail, hint));
                 Authorization::Deny
             }
         }

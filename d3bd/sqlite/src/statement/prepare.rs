@@ -10,7 +10,7 @@ use foldhash::HashSet;
 use rusqlite::{CachedStatement, Connection, Statement};
 
 use crate::error::OperationError;
-use crate::guard::{Denial, Guard, HIDDEN};
+use crate::guard::{Guard, HIDDEN};
 use crate::rejection::rejection;
 use crate::text::{self, ColumnChange};
 use crate::{context, limits};
@@ -191,10 +191,7 @@ pub fn prepare_single<'c>(
         Err(rusqlite::Error::Empty) => {
             Ok(Err(Rejection::new(Code::BadRequest, "the SQL contains no statement").with_reason(Reason::NoStatement)))
         }
-        Ok(statement) => Ok(match guard.check_prepared(sql) {
-            Ok(()) => Ok(statement),
-            Err(Denial { detail, hint }) => Err(Rejection { hint, ..Rejection::new(Code::StatementDenied, detail) }),
-        }),
+        Ok(statement) => Ok(guard.check_prepared(sql).map(|()| statement)),
         Err(rusqlite::Error::MultipleStatement) => {
             let rejection = Rejection::new(Code::BadRequest, "the SQL contains more than one statement");
             Ok(Err(rejection.with_reason(Reason::MultipleStatements).with_hint("send multiple statements as a batch")))
