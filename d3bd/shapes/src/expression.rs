@@ -52,8 +52,8 @@ pub(super) struct Tables<'t> {
     pub others: Option<&'t [Relation]>,
 }
 
-pub(super) struct Translation<T> {
-    pub output: T,
+pub(super) struct Translation {
+    pub output: String,
     /// A call with constant arguments for each function in `output`, to check that it is deterministic.
     pub calls: BTreeSet<String>,
     /// Queries of other tables, with one column each. `output` has a query's index between two [`PLACEHOLDER`]s where
@@ -62,11 +62,7 @@ pub(super) struct Translation<T> {
 }
 
 /// Translates a predicate.
-pub(super) fn filter(
-    sql: &str,
-    arguments: &BTreeMap<String, String>,
-    tables: Tables<'_>,
-) -> Parsed<Translation<String>> {
+pub(super) fn filter(sql: &str, arguments: &BTreeMap<String, String>, tables: Tables<'_>) -> Parsed<Translation> {
     let mut parser = Parser::new(sql, arguments, tables)?;
     let filter = parser.expression(0)?.sql(Type::Boolean)?;
     parser.finish(filter)
@@ -85,18 +81,8 @@ pub(super) fn subquery_tables(sql: &str) -> Parsed<BTreeSet<String>> {
     if names.len() > SUBQUERIES_MAX { Err(too_many_subqueries()) } else { Ok(names) }
 }
 
-pub(super) struct SortKey {
-    pub sql: String,
-    /// Such as `DESC NULLS FIRST`.
-    pub direction: String,
-}
-
 /// Translates the terms of an ORDER BY clause.
-pub(super) fn order(
-    sql: &str,
-    arguments: &BTreeMap<String, String>,
-    table: &Relation,
-) -> Parsed<Translation<Vec<SortKey>>> {
+pub(super) fn order(sql: &str, arguments: &BTreeMap<String, String>, table: &Relation) -> Parsed<Translation> {
     let mut parser = Parser::new(sql, arguments, Tables { shape: table, others: None })?;
     let mut keys = Vec::new();
     loop {
@@ -111,10 +97,10 @@ pub(super) fn order(
             }
         }
         let nulls = if has_nulls_first { "FIRST" } else { "LAST" };
-        let direction = format!("{} NULLS {nulls}", if is_descending { "DESC" } else { "ASC" });
-        keys.push(SortKey { sql: key.comparable(Type::common([&key])?)?, direction });
+        let direction = if is_descending { "DESC" } else { "ASC" };
+        keys.push(format!("{} {direction} NULLS {nulls}", key.comparable(Type::common([&key])?)?));
         if !parser.eat(",") {
-            return parser.finish(keys);
+            return parser.finish(keys.join(", "));
         }
     }
 }
@@ -189,8 +175,10 @@ impl<'p> Parser<'p> {
         })
     }
 
-    fn finish<T>(self, output: T) -> Parsed<Translation<T>> {
-        self.end()?;
+    fn finish(self, output: String) -> Parsed<Translation> {
+        if !self.tokens.is_empty() {
+            return Err(self.unexpected("an operator or the end"));
+        }
         Ok(Translation { output, calls: self.calls, subqueries: self.subqueries })
     }
 
@@ -204,10 +192,6 @@ impl<'p> Parser<'p> {
 
     fn expect(&mut self, text: &str) -> Parsed<()> {
         if self.eat(text) { Ok(()) } else { Err(self.unexpected(text)) }
-    }
-
-    fn end(&self) -> Parsed<()> {
-        if self.tokens.is_empty() { Ok(()) } else { Err(self.unexpected("an operator or the end")) }
     }
 
     fn name(&mut self) -> Parsed<SqlToken<'p>> {

@@ -26,7 +26,7 @@ use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::reservation::Reservation;
 
-use plan::{CursorRange, SelectedRow, StoredRow, TableIdentity};
+use plan::{CursorRange, StoredRow, TableIdentity};
 use scratch::Scratch;
 use term::redact;
 
@@ -100,60 +100,28 @@ impl ShapeReader<'_> {
     pub fn read(self, plan: &ShapePlan, offset: &ShapeOffset, bytes_max: usize) -> Result<ShapePage, Rejection> {
         let ShapeReader { readers, db, token } = self;
         let committed = readers.progress.committed(db);
-        readers
-            .queries
-            .in_snapshot(db, token, |connection| {
-                if TableIdentity::read(connection, &plan.table)?.as_ref() != Some(&plan.identity) {
-                    return Err(must_refetch("the table was changed or replaced"));
-                }
-                let mut newest = connection.state()?.0;
-                // A client that merges the shapes of several databases waits for the idle ones to catch up.
-                if let ShapeOffset::Following(_) = offset {
-                    newest = newest.max(committed);
-                }
-                let since = match offset {
-                    ShapeOffset::Start | ShapeOffset::Now => newest,
-                    ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => *slot,
-                };
-                if since > newest {
-                    return Err(must_refetch("the database has not reached this offset"));
-                }
-                changes::check(connection, db, since.next(), newest)?;
-                let mut reading =
-                    ShapeReading { connection, plan, since, newest, bytes_max, token, quiet_since: newest };
-                let page = match offset {
-                    ShapeOffset::Start => {
-                        let mut page = reading.copy(&[])?;
-                        if let Some(from_ms) = plan.replay_from_ms {
-                            let slot = changes::rewind(
-                                reading.connection,
-                                newest,
-                                from_ms,
-                                REPLAY_BYTES_MAX,
-                                token.reservation(),
-                                &[&plan.table],
-                            )?;
-                            page.next = ShapeOffset::Following(slot);
-                        }
-                        Ok(page)
-                    }
-                    ShapeOffset::Now => {
-                        let next = ShapeOffset::Following(newest);
-                        Ok(ShapePage {
-                            changes: Vec::new(),
-                            next,
-                            shared: Slot::ZERO,
-                            newest,
-                            memory: token.reservation(),
-                        })
-                    }
-                    ShapeOffset::Copying { after, .. } if plan.is_cursor(after) => reading.copy(after),
-                    ShapeOffset::Copying { .. } => Err(must_refetch("the offset is not valid for this table")),
-                    ShapeOffset::Following(_) => reading.follow(),
-                }?;
-                reading.check_subqueries().map(|()| page)
-            })
-            .map_err(|rejection| if plan.is_restricted { redact(rejection) } else { rejection })
+        let page = readers.queries.in_snapshot(db, token, |connection| {
+            if TableIdentity::read(connection, &plan.table)?.as_ref() != Some(&plan.identity) {
+                return Err(must_refetch("the table was changed or replaced"));
+            }
+            let mut newest = connection.state()?.0;
+            // A client that merges the shapes of several databases waits for the idle ones to catch up.
+            if let ShapeOffset::Following(_) = offset {
+                newest = newest.max(committed);
+            }
+            let since = match offset {
+                ShapeOffset::Start | ShapeOffset::Now => newest,
+                ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => *slot,
+            };
+            if since > newest {
+                return Err(must_refetch("the database has not reached this offset"));
+            }
+            changes::check(connection, db, since.next(), newest)?;
+            let reading =
+                ShapeReading { connection, plan, since, newest, bytes_max, token, quiet_since: newest, scratch: None };
+            reading.page(offset)
+        });
+        page.map_err(|rejection| if plan.is_restricted { redact(rejection) } else { rejection })
     }
 }
 
@@ -161,12 +129,14 @@ fn must_refetch(cause: &str) -> OperationError {
     Rejection::new(Code::SlotCompacted, cause).with_hint("refetch the shape from the start").into()
 }
 
-/// The entry that changed a row.
-struct RowSource {
+/// A change to a row of the table, before it is filtered and projected.
+struct ChangedRow<'r> {
     slot: Slot,
     /// The row's index among the entry's changes.
     index: usize,
     txid: Option<u64>,
+    old: Option<StoredRow<'r>>,
+    new: Option<StoredRow<'r>>,
 }
 
 /// A single read within a database snapshot.
@@ -181,9 +151,31 @@ struct ShapeReading<'r> {
     token: &'r CancelToken,
     /// No entry after this slot can have changed a subquery's result. Starts at the slot of the snapshot.
     quiet_since: Slot,
+    /// Taken when the first changed row is found.
+    scratch: Option<Scratch<'r>>,
 }
 
 impl ShapeReading<'_> {
+    fn page(mut self, offset: &ShapeOffset) -> Result<ShapePage, OperationError> {
+        let ShapeReading { plan, newest, token, .. } = self;
+        let next = ShapeOffset::Following(newest);
+        let mut page = ShapePage { changes: Vec::new(), next, shared: Slot::ZERO, newest, memory: token.reservation() };
+        match offset {
+            ShapeOffset::Start => self.copy(&[], &mut page)?,
+            ShapeOffset::Now => {}
+            ShapeOffset::Copying { after, .. } if plan.is_cursor(after) => self.copy(after, &mut page)?,
+            ShapeOffset::Copying { .. } => return Err(must_refetch("the offset is not valid for this table")),
+            ShapeOffset::Following(_) => self.follow(&mut page)?,
+        }
+        self.scratch.take().map_or(Ok(()), |scratch| scratch.release(self.connection))?;
+        if let (ShapeOffset::Start, Some(from_ms)) = (offset, plan.replay_from_ms) {
+            let memory = token.reservation();
+            let slot = changes::rewind(self.connection, newest, from_ms, REPLAY_BYTES_MAX, memory, &[&plan.table])?;
+            page.next = ShapeOffset::Following(slot);
+        }
+        self.check_subqueries().map(|()| page)
+    }
+
     fn check_subqueries(&self) -> Result<(), OperationError> {
         let subqueries = &self.plan.subqueries;
         if !subqueries.is_verified(self.quiet_since, self.newest) && self.plan.has_stale_subquery(self.connection)? {
@@ -193,17 +185,16 @@ impl ShapeReading<'_> {
         Ok(())
     }
 
-    /// Returns the page of the copy that starts after the cursor `after`, or at the first row if it is empty.
-    fn copy(&mut self, after: &[Value]) -> Result<ShapePage, OperationError> {
+    /// Reads the page of the copy that starts after the cursor `after`, or at the first row if it is empty.
+    fn copy(&mut self, after: &[Value], page: &mut ShapePage) -> Result<(), OperationError> {
         let plan = self.plan;
         // Rows that changed after the copy's slot are restored to their old versions in the scratch table. Their
         // current versions are skipped.
         let mut changed = HashSet::new();
-        let mut scratch = None;
         let mut changed_memory = self.token.reservation();
         let mut slot = if mutant!(ShapePartsReadAtLatest) { self.newest } else { self.since };
         while slot < self.newest {
-            slot = self.changed_rows(slot, &mut scratch, |scratch, _, old, new| {
+            slot = self.changed_rows(slot, |scratch, ChangedRow { old, new, .. }| {
                 for (row, is_old) in [(old, true), (new, false)] {
                     let Some(row) = row else { continue };
                     let cursor = plan.cursor_text(&row);
@@ -217,7 +208,7 @@ impl ShapeReading<'_> {
                     }
                     changed.insert(cursor);
                     if is_old {
-                        scratch.insert(plan, row)?;
+                        scratch.insert(row)?;
                     }
                 }
                 Ok(())
@@ -225,74 +216,59 @@ impl ShapeReading<'_> {
         }
 
         let mut rows = Vec::new();
-        let mut memory = self.token.reservation();
         let mut last = None;
         let connection = self.connection.connection();
         let guard = self.connection.guard();
         guard.set(Mode::Read);
-        plan.select(
-            connection,
-            guard,
-            CursorRange { after, last: &[] },
-            &mut memory,
-            |SelectedRow { cursor, row }, bytes| {
-                if changed.is_empty() || !changed.contains(&plan::literals(&cursor)) {
-                    rows.push(row);
-                }
-                if bytes > PAGE_BYTES_MAX {
-                    let detail = format!("the rows need more than {} MiB of memory", PAGE_BYTES_MAX >> 20);
-                    return Err(Rejection::new(Code::TooLarge, detail)
-                        .with_hint("select fewer rows or columns")
-                        .into());
-                }
-                let may_end = bytes >= self.bytes_max && !plan.is_subset() && size(&cursor) <= CURSOR_BYTES_MAX;
-                last = may_end.then_some(cursor);
-                Ok(!may_end)
-            },
-        )?;
-        if let Some(scratch) = scratch {
+        plan.select(connection, guard, CursorRange { after, last: &[] }, &mut page.memory, |cursor, row, bytes| {
+            if changed.is_empty() || !changed.contains(&plan::literals(&cursor)) {
+                rows.push(row);
+            }
+            if bytes > PAGE_BYTES_MAX {
+                let detail = format!("the rows need more than {} MiB of memory", PAGE_BYTES_MAX >> 20);
+                return Err(Rejection::new(Code::TooLarge, detail).with_hint("select fewer rows or columns").into());
+            }
+            let may_end = bytes >= self.bytes_max && !plan.is_subset() && size(&cursor) <= CURSOR_BYTES_MAX;
+            last = may_end.then_some(cursor);
+            Ok(!may_end)
+        })?;
+        if let Some(scratch) = &self.scratch {
             let range = CursorRange { after, last: last.as_deref().unwrap_or_default() };
-            rows.extend(scratch.select(plan, range, &mut memory)?);
-            scratch.release(self.connection)?;
+            rows.extend(scratch.select(range, &mut page.memory)?);
         }
 
         let slot = self.since;
-        let changes =
+        page.changes =
             rows.into_iter().map(|row| ShapeChange { slot, order: 0, txid: None, old: None, new: Some(row) }).collect();
-        let next = last.map_or(ShapeOffset::Following(slot), |after| ShapeOffset::Copying { slot, after });
-        Ok(ShapePage { changes, next, shared: Slot::ZERO, newest: self.newest, memory })
+        page.next = last.map_or(ShapeOffset::Following(slot), |after| ShapeOffset::Copying { slot, after });
+        Ok(())
     }
 
-    /// Returns the next changes. A row that enters or leaves the filter, or whose key changes, appears as an insert or
+    /// Reads the next changes. A row that enters or leaves the filter, or whose key changes, appears as an insert or
     /// a delete.
-    fn follow(&mut self) -> Result<ShapePage, OperationError> {
-        let plan = self.plan;
-        let mut changes = Vec::new();
-        let mut scratch = None;
-        let mut memory = self.token.reservation();
-        let last =
-            self.changed_rows(self.since, &mut scratch, |scratch, RowSource { slot, index, txid }, old, new| {
-                // A key change takes two places.
-                let order = 2 * index;
-                let [old, new] =
-                    [old, new].map(|row| row.map_or(Ok(None), |row| scratch.evaluate(plan, row, &mut memory)));
-                if memory.bytes() > PAGE_BYTES_MAX {
-                    return Err(must_refetch("the changed rows are too large for one response"));
+    fn follow(&mut self, page: &mut ShapePage) -> Result<(), OperationError> {
+        let ShapePage { changes, memory, .. } = page;
+        let last = self.changed_rows(self.since, |scratch, ChangedRow { slot, index, txid, old, new }| {
+            // A key change takes two places.
+            let order = 2 * index;
+            let [old, new] = [old, new].map(|row| row.map_or(Ok(None), |row| scratch.evaluate(row, memory)));
+            if memory.bytes() > PAGE_BYTES_MAX {
+                return Err(must_refetch("the changed rows are too large for one response"));
+            }
+            match (old?, new?) {
+                (old, new) if old == new => {}
+                (Some(old), Some(new)) if old.key != new.key => {
+                    changes.push(ShapeChange { slot, order, txid, old: Some(old), new: None });
+                    changes.push(ShapeChange { slot, order: order + 1, txid, old: None, new: Some(new) });
                 }
-                match (old?, new?) {
-                    (old, new) if old == new => {}
-                    (Some(old), Some(new)) if old.key != new.key => {
-                        changes.push(ShapeChange { slot, order, txid, old: Some(old), new: None });
-                        changes.push(ShapeChange { slot, order: order + 1, txid, old: None, new: Some(new) });
-                    }
-                    (old, new) => changes.push(ShapeChange { slot, order, txid, old, new }),
-                }
-                Ok(())
-            })?;
-        scratch.map_or(Ok(()), |scratch| scratch.release(self.connection))?;
+                (old, new) => changes.push(ShapeChange { slot, order, txid, old, new }),
+            }
+            Ok(())
+        })?;
         let milestone = changes::milestone(self.connection, self.since, last)?;
-        let shared = milestone.max(changes.last().map(|change| change.slot)).unwrap_or_default();
-        Ok(ShapePage { changes, next: ShapeOffset::Following(last), shared, newest: self.newest, memory })
+        page.shared = milestone.max(changes.last().map(|change| change.slot)).unwrap_or_default();
+        page.next = ShapeOffset::Following(last);
+        Ok(())
     }
 
     /// Reads one page of the change feed after slot `after`, and calls `take` for each changed row of the table.
@@ -300,13 +276,7 @@ impl ShapeReading<'_> {
     fn changed_rows(
         &mut self,
         after: Slot,
-        scratch: &mut Option<Scratch>,
-        mut take: impl FnMut(
-            &Scratch,
-            RowSource,
-            Option<StoredRow<'_>>,
-            Option<StoredRow<'_>>,
-        ) -> Result<(), OperationError>,
+        mut take: impl FnMut(&Scratch<'_>, ChangedRow<'_>) -> Result<(), OperationError>,
     ) -> Result<Slot, OperationError> {
         let page = changes::read(self.connection, after.next(), self.newest, self.bytes_max, self.token.reservation())?;
         if page.next > self.newest {
@@ -325,13 +295,13 @@ impl ShapeReading<'_> {
                 changes.rows.iter().enumerate().filter(|(_, row)| changes.tables[row.table].name == self.plan.table)
             {
                 let [old, new] = row.rowids;
-                let scratch = match scratch {
+                let scratch = match &mut self.scratch {
                     Some(scratch) => scratch,
-                    None => scratch.insert(Scratch::take(self.connection, self.plan, self.token)?),
+                    None => self.scratch.insert(Scratch::take(self.connection, self.plan, self.token)?),
                 };
                 let old = row.old.as_deref().map(|values| StoredRow { rowid: old, values });
-                let source = RowSource { slot: *slot, index, txid: changes.txid };
-                take(scratch, source, old, row.new.as_deref().map(|values| StoredRow { rowid: new, values }))?;
+                let new = row.new.as_deref().map(|values| StoredRow { rowid: new, values });
+                take(scratch, ChangedRow { slot: *slot, index, txid: changes.txid, old, new })?;
             }
         }
         Ok(page.next.previous())

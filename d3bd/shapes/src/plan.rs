@@ -97,11 +97,6 @@ pub(super) enum ValueSource {
     Column(usize),
 }
 
-pub(super) struct SelectedRow {
-    pub cursor: Vec<Value>,
-    pub row: ShapeRow,
-}
-
 /// The cursor range `(after, last]`. An empty cursor means unbounded.
 #[derive(Clone, Copy, Default)]
 pub(super) struct CursorRange<'c> {
@@ -277,7 +272,7 @@ impl ShapePlan {
         values.len() == self.cursor.len()
     }
 
-    /// Calls `take` for each of the shape's rows in `connection`, in order, until it returns false. Each row is charged
+    /// Calls `take` with each cursor and row of the shape in `connection`, in order, until it returns false. Each row is charged
     /// to `memory` before it is copied, and `take` also receives the running total.
     pub(super) fn select(
         &self,
@@ -285,7 +280,7 @@ impl ShapePlan {
         guard: &Guard,
         range: CursorRange<'_>,
         memory: &mut Reservation,
-        mut take: impl FnMut(SelectedRow, usize) -> Result<bool, OperationError>,
+        mut take: impl FnMut(Vec<Value>, ShapeRow, usize) -> Result<bool, OperationError>,
     ) -> Result<(), OperationError> {
         let CursorRange { after, last } = range;
         let mut sql = self.select.clone();
@@ -312,7 +307,7 @@ impl ShapePlan {
                 let values = cursor.split_off(self.cursor.len());
                 let row = self.row(&cursor, values);
                 memory.grow(row.key.len())?;
-                if !take(SelectedRow { row, cursor }, memory.bytes())? {
+                if !take(cursor, row, memory.bytes())? {
                     break;
                 }
             }
@@ -531,8 +526,7 @@ impl FilterChecker {
         }
         let translation = expression::order(sql, arguments, &self.visible)?;
         self.check_deterministic(translation.calls)?;
-        let keys: Vec<String> = translation.output.iter().map(|key| format!("{} {}", key.sql, key.direction)).collect();
-        let order = format!(" ORDER BY {}", keys.join(", "));
+        let order = format!(" ORDER BY {}", translation.output);
         self.check_visible(&format!("{order} LIMIT 1"))?;
         Ok(order)
     }

@@ -14,26 +14,25 @@ use super::plan::{CursorRange, ShapePlan, ShapeRow, StoredRow};
 /// Number of scratch tables that a connection caches for later reads.
 const CACHED_MAX: usize = 4;
 
-pub(super) struct Scratch {
-    /// The CREATE TABLE statement.
-    definition: String,
+pub(super) struct Scratch<'p> {
+    plan: &'p ShapePlan,
     connection: Connection,
     guard: Guard,
 }
 
-impl Scratch {
+impl<'p> Scratch<'p> {
     /// Returns an empty scratch table whose statements are interrupted when the read is cancelled.
     ///
     /// # Errors
     ///
     /// Fails if the scratch table cannot be created or its transaction cannot be started.
-    pub fn take(reader: &mut ReadConnection, plan: &ShapePlan, token: &CancelToken) -> Result<Scratch, OperationError> {
-        let definition = plan.identity.definition.clone();
-        let (connection, guard) = match reader.scratch_tables.remove(&definition) {
+    pub fn take(reader: &mut ReadConnection, plan: &'p ShapePlan, token: &CancelToken) -> Result<Self, OperationError> {
+        let definition = &plan.identity.definition;
+        let (connection, guard) = match reader.scratch_tables.remove(definition) {
             Some(cached) => cached,
-            None => filter_functions::open_scratch_table(&definition, &plan.identity.encoding)?,
+            None => filter_functions::open_scratch_table(definition, &plan.identity.encoding)?,
         };
-        let mut scratch = Scratch { definition, connection, guard };
+        let mut scratch = Scratch { plan, connection, guard };
         scratch.run("BEGIN")?;
         let token = token.clone();
         scratch.connection.progress_handler(STEPS_PER_CALL, Some(move || token.is_cancelled()))?;
@@ -51,17 +50,18 @@ impl Scratch {
         if reader.scratch_tables.len() >= CACHED_MAX {
             reader.scratch_tables.clear();
         }
-        reader.scratch_tables.insert(self.definition, (self.connection, self.guard));
+        reader.scratch_tables.insert(self.plan.identity.definition.clone(), (self.connection, self.guard));
         Ok(())
     }
 
     /// # Errors
     ///
     /// Fails if a value cannot be bound or the insert fails.
-    pub fn insert(&self, plan: &ShapePlan, row: StoredRow<'_>) -> Result<(), OperationError> {
-        let mut insert = self.connection.prepare_cached(&plan.insert).map_err(|error| failure(error, &self.guard))?;
+    pub fn insert(&self, row: StoredRow<'_>) -> Result<(), OperationError> {
+        let mut insert =
+            self.connection.prepare_cached(&self.plan.insert).map_err(|error| failure(error, &self.guard))?;
         let rowid = Value::Integer(row.rowid);
-        for (index, source) in plan.inserted.iter().enumerate() {
+        for (index, source) in self.plan.inserted.iter().enumerate() {
             arguments::bind_one(&mut insert, index + 1, row.value(*source, &rowid), &self.guard)?;
         }
         insert.raw_execute().map(drop).map_err(|error| failure(error, &self.guard))
@@ -72,15 +72,10 @@ impl Scratch {
     /// # Errors
     ///
     /// Fails if the shape's SQL fails or the result exceeds the memory limit.
-    pub fn select(
-        &self,
-        plan: &ShapePlan,
-        range: CursorRange<'_>,
-        memory: &mut Reservation,
-    ) -> Result<Vec<ShapeRow>, OperationError> {
+    pub fn select(&self, range: CursorRange<'_>, memory: &mut Reservation) -> Result<Vec<ShapeRow>, OperationError> {
         let mut rows = Vec::new();
-        plan.select(&self.connection, &self.guard, range, memory, |selected, _| {
-            rows.push(selected.row);
+        self.plan.select(&self.connection, &self.guard, range, memory, |_, row, _| {
+            rows.push(row);
             Ok(true)
         })?;
         Ok(rows)
@@ -91,18 +86,13 @@ impl Scratch {
     /// # Errors
     ///
     /// Fails if the shape's SQL fails or the result exceeds the memory limit.
-    pub fn evaluate(
-        &self,
-        plan: &ShapePlan,
-        row: StoredRow<'_>,
-        memory: &mut Reservation,
-    ) -> Result<Option<ShapeRow>, OperationError> {
-        if let Some(row) = plan.without_sql(row, memory)? {
+    pub fn evaluate(&self, row: StoredRow<'_>, memory: &mut Reservation) -> Result<Option<ShapeRow>, OperationError> {
+        if let Some(row) = self.plan.without_sql(row, memory)? {
             return Ok(Some(row));
         }
-        self.insert(plan, row)?;
-        let selected = self.select(plan, CursorRange::default(), memory)?.pop();
-        self.run(&plan.delete)?;
+        self.insert(row)?;
+        let selected = self.select(CursorRange::default(), memory)?.pop();
+        self.run(&self.plan.delete)?;
         Ok(selected)
     }
 
