@@ -406,8 +406,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                     self.local.upgrade.next_deadline(),
                     active.to_apply.as_ref().map(|_| active.batching.until).filter(|at| *at > self.local.now.ticks),
                 ];
-                let others = [core.next_deadline(), writes.next_deadline(), reads.next_deadline()];
-                let locks = [locks.next_deadline(), lock_requests.next_deadline()];
+                let others = [core.next_deadline(), writes.next_deadline(), reads.deadlines.next_deadline()];
+                let locks = [locks.next_deadline(), lock_requests.pending.next_deadline()];
                 next = own.into_iter().chain(others).chain(locks).flatten().fold(next, Ticks::min);
             }
             Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) => next = next.min(hello_at),

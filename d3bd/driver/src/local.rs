@@ -3,7 +3,7 @@
 use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::formation::Hello;
-use d3b_paxos::types::Now;
+use d3b_paxos::types::{Now, Ticks};
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
 use crate::active::{Active, Context};
@@ -168,12 +168,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         for (ticket, failure) in active.writes.take_all(&unavailable) {
             self.effects.push(Effect::WriteDone { ticket, result: Err(failure) });
         }
-        for ticket in active.lock_requests.take_all() {
-            self.effects
-                .push(Effect::LockDone { ticket, result: Err(crate::LockFailure::Unavailable(unavailable.clone())) });
-        }
-        for ticket in active.reads.take_all() {
-            self.effects.push(Effect::ReadDone { ticket, result: Err(unavailable.clone()) });
-        }
+        active.fail_waiters(Ticks(u64::MAX), &unavailable, &mut self.effects);
     }
 }

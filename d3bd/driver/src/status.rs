@@ -259,7 +259,7 @@ impl<S: Storage> Active<S> {
             reads: self.reads.len(),
             proposals: self.proposals.len() + held,
             offers: self.offers.len(),
-            locks: locks + self.lock_requests.len(),
+            locks: locks + self.lock_requests.pending.len(),
             members: 0,
             batches: self.dependent.len(),
         }

@@ -36,7 +36,7 @@ pub struct Operator {
     random: Random,
     pending: Vec<PendingRequest>,
     /// The last ticket issued. Client tickets are always lower.
-    ticket: u64,
+    pub(super) ticket: u64,
 }
 
 impl Operator {

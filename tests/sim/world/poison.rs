@@ -126,7 +126,8 @@ impl<M: Machine> World<M> {
         self.note(1_800 + u64::from(id.0), |_| format!("*** the operator voids slot {slot}"));
         let request = MemberRequest::Change(Change::Void { slot });
         let deadline = Ticks(now.ticks.0 + 5_000);
-        self.event(id, Event::MemberRequest { ticket: Ticket(u64::MAX), request, deadline })
+        self.operator.ticket += 1;
+        self.event(id, Event::MemberRequest { ticket: Ticket(self.operator.ticket), request, deadline })
     }
 
     /// Whether the members can void the entry automatically: all are up, stalled at it, and certain that they never

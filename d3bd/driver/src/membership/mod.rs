@@ -14,6 +14,7 @@ use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Status, Storage, StorageError};
 
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage};
+use crate::requests::deadlines::Deadlines;
 use crate::{DurabilityProof, Effect, Local, Stage, StartState};
 
 /// The maximum number of pending membership requests.
@@ -38,7 +39,7 @@ pub(crate) struct Members {
     /// Leader only: changes awaiting a reply from the core.
     proposed: BTreeMap<ProposalId, RequestOrigin>,
     /// Requests forwarded to the leader, with their deadlines.
-    forwarded: BTreeMap<Ticket, Ticks>,
+    forwarded: Deadlines,
     /// When the leader next checks for automatic changes.
     pub(crate) next_check_at: Ticks,
     /// The configuration of the last [`Effect::Connect`].
@@ -58,7 +59,7 @@ impl Members {
 
     /// Returns the earliest request deadline.
     pub(crate) fn next_deadline(&self) -> Option<Ticks> {
-        self.forwarded.values().min().copied()
+        self.forwarded.next_deadline()
     }
 }
 
@@ -85,7 +86,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
                 self.end_member_request(RequestOrigin::Client(ticket), Err(MemberFailure::Overloaded));
             }
             Some(leader) => {
-                self.members.forwarded.insert(ticket, deadline);
+                self.members.forwarded.insert(ticket, deadline, ());
                 let message = PeerMessage::MemberRequest { ticket, request };
                 self.local.effects.push(Effect::Send { to: leader, message });
             }
@@ -114,7 +115,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
 
     /// Handles the leader's response to a forwarded request.
     pub(crate) fn handle_member_reply(&mut self, ticket: Ticket, result: Result<Slot, MemberFailure>) {
-        if self.members.forwarded.remove(&ticket).is_some() {
+        if self.members.forwarded.remove(ticket).is_some() {
             self.local.effects.push(Effect::MemberRequestDone { ticket, result });
         }
     }
@@ -410,16 +411,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     }
 
     pub(crate) fn expire_member_requests(&mut self) {
-        let now = self.local.now.ticks;
-        let expired: Vec<Ticket> = self
-            .members
-            .forwarded
-            .iter()
-            .filter(|(_, deadline)| **deadline <= now)
-            .map(|(ticket, _)| *ticket)
-            .collect();
-        for ticket in expired {
-            self.members.forwarded.remove(&ticket);
+        for ticket in self.members.forwarded.take_due(self.local.now.ticks) {
             self.local.effects.push(Effect::MemberRequestDone { ticket, result: Err(MemberFailure::NoLeader) });
         }
     }

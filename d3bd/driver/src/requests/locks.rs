@@ -15,6 +15,7 @@ use d3b_paxos::types::Ticks;
 
 use crate::event::LockRequest;
 use crate::message::{LockGrant, LockOwner, LockUpdate};
+use crate::requests::deadlines::Deadlines;
 use crate::requests::writes::{HOLD_MAX, Source};
 
 /// A lock expires this long after its grant or last renewal.
@@ -277,8 +278,7 @@ impl LockQueue {
 /// This replica's lock requests that have no reply yet.
 #[derive(Debug, Default)]
 pub(crate) struct LockRequests {
-    pending: BTreeMap<Ticket, LockRequest>,
-    by_deadline: BTreeSet<(Ticks, Ticket)>,
+    pub(crate) pending: Deadlines<LockRequest>,
     /// The requests that the current leader may not have.
     unsent: BTreeSet<Ticket>,
 }
@@ -289,62 +289,32 @@ impl LockRequests {
         if self.pending.len() >= WAITING_MAX {
             return false;
         }
-        self.by_deadline.insert((request.deadline, request.ticket));
         self.unsent.insert(request.ticket);
-        self.pending.insert(request.ticket, request);
+        self.pending.insert(request.ticket, request.deadline, request);
         true
-    }
-
-    pub(crate) fn has_unsent(&self) -> bool {
-        !self.unsent.is_empty()
     }
 
     /// Returns the requests to send to the leader.
     pub(crate) fn take_unsent(&mut self) -> Vec<LockRequest> {
         let unsent = std::mem::take(&mut self.unsent);
-        unsent.iter().filter_map(|ticket| self.pending.get(ticket).cloned()).collect()
+        unsent.iter().filter_map(|ticket| self.pending.get_mut(*ticket).cloned()).collect()
     }
 
     /// Marks all requests for resending.
     pub(crate) fn send_again(&mut self) {
-        self.unsent = self.pending.keys().copied().collect();
+        self.unsent = self.pending.iter_mut().map(|(ticket, _)| ticket).collect();
     }
 
     /// Removes a request. Returns false if it is not pending.
     pub(crate) fn remove(&mut self, ticket: Ticket) -> bool {
-        let Some(request) = self.pending.remove(&ticket) else { return false };
-        self.by_deadline.remove(&(request.deadline, ticket));
         self.unsent.remove(&ticket);
-        debug_assert_eq!(self.by_deadline.len(), self.pending.len(), "each request must have exactly one deadline");
-        true
+        self.pending.remove(ticket).is_some()
     }
 
     /// Removes a transaction's request, and returns its ticket.
     pub(crate) fn withdraw(&mut self, key: &IdempotencyKey) -> Option<Ticket> {
-        let ticket = self.pending.values().find(|request| request.owner.key == *key).map(|request| request.ticket);
-        ticket.filter(|ticket| self.remove(*ticket))
-    }
-
-    /// Removes and returns the requests that have timed out.
-    pub(crate) fn take_expired(&mut self, now: Ticks) -> Vec<Ticket> {
-        let mut expired = Vec::new();
-        while let Some(&(_, ticket)) = self.by_deadline.first().filter(|(deadline, _)| *deadline <= now) {
-            self.remove(ticket);
-            expired.push(ticket);
-        }
-        expired
-    }
-
-    pub(crate) fn take_all(&mut self) -> Vec<Ticket> {
-        std::mem::take(self).pending.into_keys().collect()
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.pending.len()
-    }
-
-    pub(crate) fn next_deadline(&self) -> Option<Ticks> {
-        self.by_deadline.first().map(|(deadline, _)| *deadline)
+        let (ticket, _) = self.pending.iter_mut().find(|(_, request)| request.owner.key == *key)?;
+        self.remove(ticket).then_some(ticket)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The lifecycle of client requests: writes and their blobs, write locks, and reads.
 
+pub(crate) mod deadlines;
 pub(crate) mod locks;
 pub(crate) mod offers;
 pub(crate) mod reads;
@@ -91,7 +92,7 @@ impl<S: Storage> Active<S> {
     /// Passes queued writes, write lock requests and reads to the leader.
     pub(crate) fn route_requests<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
         if self.writes.len() + self.reads.len() > 0
-            || self.lock_requests.len() > 0
+            || self.lock_requests.pending.len() > 0
             || self.leadership.leader == Some(ctx.me())
         {
             self.batching.suspend(ctx.now.ticks);
@@ -227,7 +228,7 @@ impl<S: Storage> Active<S> {
 
     /// Sends queued lock requests to the leader, if there is one.
     fn route_lock_requests<D>(&mut self, ctx: &mut Context<'_, D>) {
-        let Some(leader) = self.leadership.leader.filter(|_| self.lock_requests.has_unsent()) else { return };
+        let Some(leader) = self.leadership.leader else { return };
         for LockRequest { ticket, owner, busy_until, .. } in self.lock_requests.take_unsent() {
             let timeout_ms = busy_until.0.saturating_sub(ctx.now.ticks.0);
             if leader == ctx.me() {
@@ -378,11 +379,17 @@ impl<S: Storage> Active<S> {
         for (ticket, failure) in self.writes.take_expired(ctx.now.ticks) {
             ctx.effects.push(Effect::WriteDone { ticket, result: Err(failure) });
         }
-        for ticket in self.lock_requests.take_expired(ctx.now.ticks) {
-            ctx.effects.push(Effect::LockDone { ticket, result: Err(LockFailure::Unavailable(Unavailable::NoQuorum)) });
+        self.fail_waiters(ctx.now.ticks, &Unavailable::NoQuorum, ctx.effects);
+    }
+
+    /// Fails the lock requests and reads whose deadline is at or before `until`.
+    pub(crate) fn fail_waiters<D>(&mut self, until: Ticks, reason: &Unavailable, effects: &mut Vec<Effect<D>>) {
+        for ticket in self.lock_requests.pending.due(until) {
+            self.lock_requests.remove(ticket);
+            effects.push(Effect::LockDone { ticket, result: Err(LockFailure::Unavailable(reason.clone())) });
         }
-        for ticket in self.reads.take_expired(ctx.now.ticks) {
-            ctx.effects.push(Effect::ReadDone { ticket, result: Err(Unavailable::NoQuorum) });
+        for ticket in self.reads.take_expired(until) {
+            effects.push(Effect::ReadDone { ticket, result: Err(reason.clone()) });
         }
     }
 }

@@ -1,11 +1,12 @@
 //! Linearizable reads that are waiting for a read index. Each read then waits for its own database outside the driver.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use d3b::Ticket;
 use d3b_paxos::types::{ReadId, Ticks};
 
 use crate::event::ReadRequest;
+use crate::requests::deadlines::Deadlines;
 
 /// The maximum number of pending reads. Further reads are rejected.
 const READS_MAX: usize = 65_536;
@@ -14,8 +15,7 @@ const READS_MAX: usize = 65_536;
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     next_id: u64,
-    deadlines: BTreeMap<Ticket, Ticks>,
-    by_deadline: BTreeSet<(Ticks, Ticket)>,
+    pub(crate) deadlines: Deadlines,
     /// Reads that have not been submitted to the core yet.
     queued: Vec<Ticket>,
     /// Reads waiting for a read index, grouped by their shared request.
@@ -28,8 +28,7 @@ impl Reads {
         if self.deadlines.len() >= READS_MAX {
             return false;
         }
-        self.deadlines.insert(request.ticket, request.deadline);
-        self.by_deadline.insert((request.deadline, request.ticket));
+        self.deadlines.insert(request.ticket, request.deadline, ());
         self.queued.push(request.ticket);
         self.check();
         true
@@ -39,18 +38,16 @@ impl Reads {
         let in_flight: usize = self.in_flight.values().map(Vec::len).sum();
         let waiting = self.queued.len() + in_flight;
         debug_assert_eq!(waiting, self.deadlines.len(), "each read must be either queued or in flight");
-        debug_assert_eq!(self.by_deadline.len(), self.deadlines.len(), "each read must have exactly one deadline");
     }
 
     /// Batches all queued reads into one read-index request, and returns its ID.
     pub(crate) fn next_request(&mut self) -> Option<ReadId> {
-        let tickets: Vec<Ticket> = self.queued.drain(..).filter(|ticket| self.deadlines.contains_key(ticket)).collect();
-        if tickets.is_empty() {
+        if self.queued.is_empty() {
             return None;
         }
         self.next_id += 1;
         let id = ReadId(self.next_id);
-        self.in_flight.insert(id, tickets);
+        self.in_flight.insert(id, std::mem::take(&mut self.queued));
         Some(id)
     }
 
@@ -58,9 +55,7 @@ impl Reads {
     pub(crate) fn confirm(&mut self, id: ReadId) -> Vec<Ticket> {
         let tickets = self.in_flight.remove(&id).unwrap_or_default();
         for ticket in &tickets {
-            if let Some(deadline) = self.deadlines.remove(ticket) {
-                self.by_deadline.remove(&(deadline, *ticket));
-            }
+            self.deadlines.remove(*ticket);
         }
         self.check();
         tickets
@@ -90,35 +85,16 @@ impl Reads {
 
     /// Removes and returns the reads that have timed out. Later confirmations for them are ignored.
     pub(crate) fn take_expired(&mut self, now: Ticks) -> Vec<Ticket> {
-        let mut expired = Vec::new();
-        while let Some(&(deadline, ticket)) = self.by_deadline.first() {
-            if deadline > now {
-                break;
-            }
-            self.by_deadline.pop_first();
-            self.deadlines.remove(&ticket);
-            expired.push(ticket);
-        }
+        let expired = self.deadlines.take_due(now);
         if !expired.is_empty() {
             // Without a leader, nothing is submitted to the core, so `queued` would grow without bound.
-            self.queued.retain(|ticket| self.deadlines.contains_key(ticket));
+            self.queued.retain(|ticket| self.deadlines.deadline(*ticket).is_some());
             for tickets in self.in_flight.values_mut() {
-                tickets.retain(|ticket| self.deadlines.contains_key(ticket));
+                tickets.retain(|ticket| self.deadlines.deadline(*ticket).is_some());
             }
             self.check();
         }
         expired
-    }
-
-    /// Removes and returns all reads. Later confirmations for them are ignored.
-    pub(crate) fn take_all(&mut self) -> Vec<Ticket> {
-        let all = std::mem::replace(self, Reads { next_id: self.next_id, ..Reads::default() });
-        all.deadlines.into_keys().collect()
-    }
-
-    /// Returns the earliest read deadline.
-    pub(crate) fn next_deadline(&self) -> Option<Ticks> {
-        self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 }
 
@@ -137,7 +113,7 @@ mod tests {
         let id = reads.next_request().unwrap();
         assert_eq!(reads.next_request(), None);
         assert_eq!(reads.confirm(id), [Ticket(1), Ticket(2)]);
-        assert_eq!(reads.next_deadline(), None);
+        assert_eq!(reads.deadlines.next_deadline(), None);
     }
 
     #[test]
@@ -168,6 +144,6 @@ mod tests {
             reads.add(&request(ticket, 10 + ticket));
             reads.take_expired(Ticks(10 + ticket));
         }
-        assert!(!reads.has_queued() && reads.deadlines.is_empty() && reads.queued.is_empty());
+        assert!(!reads.has_queued() && reads.deadlines.len() == 0 && reads.queued.is_empty());
     }
 }

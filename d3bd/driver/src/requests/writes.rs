@@ -10,7 +10,8 @@ use bytes::Bytes;
 use d3b::{BlobReference, Digest, ReplicaId, Slot, Ticket, mutant};
 use d3b_paxos::types::Ticks;
 
-use crate::event::{WriteFailure, WriteRequest};
+use crate::event::{Unavailable, WriteFailure, WriteRequest};
+use crate::requests::deadlines::Deadlines;
 
 /// The maximum number of in-flight writes from local clients. Further writes are rejected.
 const WRITES_MAX: usize = 16_384;
@@ -35,11 +36,12 @@ const LOCK_GRACE: Ticks = Ticks(3_000);
 const EXTENSION_STEP: Ticks = Ticks(1_000);
 
 /// The stage of an in-flight write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum WriteStage {
     /// Waiting for a majority to store its blob.
     Offering,
     /// Waiting to be sent to a leader. No leader has it, unless `in_doubt` is set.
+    #[default]
     Routing,
     /// Sent to a leader, which may have proposed it.
     Sent {
@@ -50,14 +52,13 @@ enum WriteStage {
     },
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PendingWrite {
     command: Bytes,
     blob: Option<BlobReference>,
     /// When a majority last confirmed the blob.
     held_at: Ticks,
     busy_until: Option<Ticks>,
-    deadline: Ticks,
     /// The unused part of [`WriteRequest::extension`].
     extension: Ticks,
     /// Whether its slot was chosen at an earlier deadline. A later leader change does not undo that.
@@ -74,19 +75,12 @@ impl PendingWrite {
     fn may_be_proposed(&self) -> bool {
         self.in_doubt || matches!(self.stage, WriteStage::Sent { .. })
     }
-
-    /// Requeues the write. The previous leader may have proposed it.
-    fn send_again(&mut self) {
-        self.stage = WriteStage::Routing;
-        self.in_doubt = true;
-    }
 }
 
 /// In-flight writes from local clients.
 #[derive(Debug, Default)]
 pub(crate) struct Writes {
-    pending: BTreeMap<Ticket, PendingWrite>,
-    by_deadline: BTreeSet<(Ticks, Ticket)>,
+    pending: Deadlines<PendingWrite>,
     /// Every write in [`WriteStage::Routing`] that is not in `rejected`.
     routing: BTreeSet<Ticket>,
     /// Writes that a replica has rejected. They are resent after a short delay.
@@ -124,9 +118,7 @@ impl Writes {
             return Err(WriteFailure::Overloaded);
         }
         let WriteRequest { ticket, command, blob, busy_until, deadline, extension } = request;
-        debug_assert!(!self.pending.contains_key(&ticket), "a ticket identifies one write");
         self.bytes += command.len();
-        self.by_deadline.insert((deadline, ticket));
         let stage = match &blob {
             Some(reference) => {
                 self.offering.entry(reference.digest).or_default().insert(ticket);
@@ -137,22 +129,8 @@ impl Writes {
                 WriteStage::Routing
             }
         };
-        let held_at = Ticks(0);
-        self.pending.insert(
-            ticket,
-            PendingWrite {
-                command,
-                blob,
-                held_at,
-                busy_until,
-                deadline,
-                extension,
-                is_chosen: false,
-                stage,
-                in_doubt: false,
-                attempts: 0,
-            },
-        );
+        let write = PendingWrite { command, blob, busy_until, extension, stage, ..PendingWrite::default() };
+        self.pending.insert(ticket, deadline, write);
         Ok(())
     }
 
@@ -161,7 +139,7 @@ impl Writes {
     pub(crate) fn blob_held_by_majority(&mut self, held: &BlobReference, now: Ticks) -> Vec<Ticket> {
         let mut completed = Vec::new();
         for ticket in self.offering.remove(&held.digest).unwrap_or_default() {
-            if let Some(pending) = self.pending.get_mut(&ticket) {
+            if let Some(pending) = self.pending.get_mut(ticket) {
                 debug_assert_eq!(pending.stage, WriteStage::Offering, "a write is not sent before its blob is stored");
                 if pending.command.is_empty() {
                     completed.push(ticket);
@@ -181,11 +159,7 @@ impl Writes {
     /// timeout.
     pub(crate) fn extend_blob_deadline(&mut self, digest: &Digest, now: Ticks) {
         for ticket in self.offering.get(digest).into_iter().flatten() {
-            if let Some(pending) = self.pending.get_mut(ticket) {
-                self.by_deadline.remove(&(pending.deadline, *ticket));
-                pending.deadline = pending.deadline.max(Ticks(now.0 + FETCH_TIMEOUT.0));
-                self.by_deadline.insert((pending.deadline, *ticket));
-            }
+            self.pending.postpone(*ticket, Ticks(now.0 + FETCH_TIMEOUT.0));
         }
     }
 
@@ -198,7 +172,8 @@ impl Writes {
     pub(crate) fn take_routable(&mut self, leader: ReplicaId, now: Ticks) -> Routable {
         let mut routable = Routable::default();
         for ticket in std::mem::take(&mut self.routing) {
-            let Some(pending) = self.pending.get_mut(&ticket) else { continue };
+            let time_left = self.pending.deadline(ticket).map_or(0, |deadline| deadline.0.saturating_sub(now.0));
+            let Some(pending) = self.pending.get_mut(ticket) else { continue };
             debug_assert_eq!(pending.stage, WriteStage::Routing, "a write is sent again only after it was requeued");
             match pending.blob {
                 Some(reference) if now.0 > pending.held_at.0 + BLOB_CONFIRMATION_TTL.0 => {
@@ -212,7 +187,7 @@ impl Writes {
                     pending.stage = WriteStage::Sent { to: leader, at: now, proposed: None };
                     pending.attempts = pending.attempts.saturating_add(1);
                     // The leader's reply must arrive before the deadline, or the outcome would be unknown.
-                    let hold_max = HOLD_MAX.0.min(pending.deadline.0.saturating_sub(now.0) / 2);
+                    let hold_max = HOLD_MAX.0.min(time_left / 2);
                     let hold = pending.busy_until.map(|until| Ticks(until.0.saturating_sub(now.0).min(hold_max)));
                     routable.commands.push(RoutedWrite { ticket, command: pending.command.clone(), hold });
                 }
@@ -232,7 +207,7 @@ impl Writes {
 
     /// Records that the replica to which a write was sent has proposed it.
     pub(crate) fn proposed(&mut self, ticket: Ticket, by: ReplicaId, slot: Slot) {
-        if let Some(PendingWrite { stage: WriteStage::Sent { to, proposed, .. }, .. }) = self.pending.get_mut(&ticket)
+        if let Some(PendingWrite { stage: WriteStage::Sent { to, proposed, .. }, .. }) = self.pending.get_mut(ticket)
             && *to == by
         {
             *proposed = Some(slot);
@@ -242,7 +217,7 @@ impl Writes {
     /// Records that the replica to which a write was sent has not proposed it and never will. Replies from other
     /// replicas belong to an earlier attempt and are ignored.
     pub(crate) fn not_proposed(&mut self, ticket: Ticket, by: ReplicaId) {
-        let Some(pending) = self.pending.get_mut(&ticket) else { return };
+        let Some(pending) = self.pending.get_mut(ticket) else { return };
         if let WriteStage::Sent { to, proposed: None, .. } = pending.stage
             && to == by
         {
@@ -259,7 +234,7 @@ impl Writes {
     /// Handles a full queue on the replica to which a write was sent. The write fails if it was definitely never
     /// proposed, and otherwise stays pending.
     pub(crate) fn overloaded(&mut self, ticket: Ticket, by: ReplicaId) -> Option<WriteFailure> {
-        let pending = self.pending.get(&ticket)?;
+        let pending = self.pending.get_mut(ticket)?;
         match pending.stage {
             WriteStage::Sent { to, proposed: None, .. } if to == by && !pending.in_doubt => {
                 self.remove(ticket);
@@ -272,7 +247,7 @@ impl Writes {
     /// Handles a write that the leader has returned because its database is locked. The write is resent until its busy
     /// timeout ends. It then fails, unless an earlier attempt may have been proposed.
     pub(crate) fn locked(&mut self, ticket: Ticket, by: ReplicaId, now: Ticks) -> Option<WriteFailure> {
-        let pending = self.pending.get_mut(&ticket)?;
+        let pending = self.pending.get_mut(ticket)?;
         // A late reply also settles its attempt.
         pending.attempts = pending.attempts.saturating_sub(1);
         pending.in_doubt &= pending.attempts > 0;
@@ -282,9 +257,7 @@ impl Writes {
         if pending.busy_until.is_some_and(|until| now < until) {
             pending.stage = WriteStage::Routing;
             self.routing.insert(ticket);
-            self.by_deadline.remove(&(pending.deadline, ticket));
-            pending.deadline = pending.deadline.max(Ticks(now.0 + LOCK_GRACE.0));
-            self.by_deadline.insert((pending.deadline, ticket));
+            self.pending.postpone(ticket, Ticks(now.0 + LOCK_GRACE.0));
         } else if pending.in_doubt && !mutant!(BusyWhileInDoubt) {
             self.not_proposed(ticket, by);
         } else {
@@ -297,30 +270,28 @@ impl Writes {
     /// Requeues all sent writes after a change of leader or ballot, since the old leader may have lost them.
     pub(crate) fn leader_changed(&mut self) {
         self.retry_rejected();
-        for (ticket, pending) in &mut self.pending {
-            if matches!(pending.stage, WriteStage::Sent { .. }) {
-                pending.send_again();
-                self.routing.insert(*ticket);
-            }
-        }
+        self.send_again(|stage| matches!(stage, WriteStage::Sent { .. }));
     }
 
     /// Requeues writes that the leader has not acknowledged in time.
     pub(crate) fn retry_unacknowledged(&mut self, now: Ticks) {
-        for (ticket, pending) in &mut self.pending {
-            let WriteStage::Sent { at, proposed: None, .. } = pending.stage else { continue };
-            if now.0 >= at.0 + FORWARD_TIMEOUT.0 {
-                pending.send_again();
-                self.routing.insert(*ticket);
-            }
+        let is_late = |at: Ticks| now.0 >= at.0 + FORWARD_TIMEOUT.0;
+        self.send_again(|stage| matches!(stage, WriteStage::Sent { at, proposed: None, .. } if is_late(at)));
+    }
+
+    /// Requeues writes that may be lost. The leader to which they were sent may also have proposed them.
+    fn send_again(&mut self, may_be_lost: impl Fn(WriteStage) -> bool) {
+        for (ticket, pending) in self.pending.iter_mut().filter(|(_, pending)| may_be_lost(pending.stage)) {
+            pending.stage = WriteStage::Routing;
+            pending.in_doubt = true;
+            self.routing.insert(ticket);
         }
     }
 
     /// Removes a completed write. Returns false if it is not pending.
     pub(crate) fn remove(&mut self, ticket: Ticket) -> bool {
-        let Some(pending) = self.pending.remove(&ticket) else { return false };
+        let Some(pending) = self.pending.remove(ticket) else { return false };
         self.bytes -= pending.command.len();
-        self.by_deadline.remove(&(pending.deadline, ticket));
         self.routing.remove(&ticket);
         self.rejected.remove(&ticket);
         if let (WriteStage::Offering, Some(reference)) = (pending.stage, pending.blob)
@@ -331,24 +302,20 @@ impl Writes {
                 self.offering.remove(&reference.digest);
             }
         }
-        debug_assert_eq!(self.by_deadline.len(), self.pending.len(), "each write must have exactly one deadline");
-        debug_assert!(!self.pending.is_empty() || self.bytes == 0 && self.offering.is_empty(), "a write has leaked");
+        debug_assert!(self.pending.len() > 0 || self.bytes == 0 && self.offering.is_empty(), "a write has leaked");
         true
     }
 
     /// Extends the deadlines that are due for writes whose slot is at most `chosen`. Only the engine has yet to finish them.
     pub(crate) fn extend_chosen(&mut self, chosen: Slot, now: Ticks) {
-        let due: Vec<_> = self.by_deadline.range(..=(now, Ticket(u64::MAX))).copied().collect();
-        for (deadline, ticket) in due {
-            let pending = self.pending.get_mut(&ticket).expect("every deadline belongs to a pending write");
+        for ticket in self.pending.due(now) {
+            let pending = self.pending.get_mut(ticket).expect("every deadline belongs to a pending write");
             pending.is_chosen |=
                 matches!(pending.stage, WriteStage::Sent { proposed: Some(slot), .. } if slot <= chosen);
             if pending.is_chosen {
                 let step = pending.extension.0.min(EXTENSION_STEP.0);
                 pending.extension.0 -= step;
-                pending.deadline = Ticks(now.0 + step);
-                self.by_deadline.remove(&(deadline, ticket));
-                self.by_deadline.insert((pending.deadline, ticket));
+                self.pending.postpone(ticket, Ticks(now.0 + step));
             }
         }
     }
@@ -356,17 +323,14 @@ impl Writes {
     /// Removes and returns the writes that have timed out, with their errors.
     pub(crate) fn take_expired(&mut self, now: Ticks) -> Vec<(Ticket, WriteFailure)> {
         let mut expired = Vec::new();
-        while let Some(&(deadline, ticket)) = self.by_deadline.first() {
-            if deadline > now {
-                break;
-            }
-            let pending = self.pending.get(&ticket).expect("every deadline belongs to a pending write");
+        for ticket in self.pending.due(now) {
+            let pending = self.pending.get_mut(ticket).expect("every deadline belongs to a pending write");
             let failure = if pending.may_be_proposed() {
                 WriteFailure::OutcomeUnknown
             } else if pending.stage == WriteStage::Offering {
                 WriteFailure::BlobNotHeld
             } else {
-                crate::event::Unavailable::NoQuorum.into()
+                Unavailable::NoQuorum.into()
             };
             self.remove(ticket);
             expired.push((ticket, failure));
@@ -375,18 +339,17 @@ impl Writes {
     }
 
     /// Removes and returns all writes, with their errors, because this replica has become unavailable.
-    pub(crate) fn take_all(&mut self, unavailable: &crate::event::Unavailable) -> Vec<(Ticket, WriteFailure)> {
-        let all = std::mem::take(self);
+    pub(crate) fn take_all(&mut self, unavailable: &Unavailable) -> Vec<(Ticket, WriteFailure)> {
         let failure = |pending: &PendingWrite| match pending.may_be_proposed() {
             true => WriteFailure::OutcomeUnknown,
             false => unavailable.clone().into(),
         };
-        all.pending.iter().map(|(ticket, pending)| (*ticket, failure(pending))).collect()
+        std::mem::take(self).pending.iter_mut().map(|(ticket, pending)| (ticket, failure(pending))).collect()
     }
 
     /// Returns the earliest write deadline.
     pub(crate) fn next_deadline(&self) -> Option<Ticks> {
-        self.by_deadline.first().map(|(deadline, _)| *deadline)
+        self.pending.next_deadline()
     }
 }
 
@@ -402,7 +365,7 @@ pub(crate) enum Source {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::Unavailable;
+    use Unavailable;
 
     fn request(ticket: u64, deadline: u64) -> WriteRequest {
         WriteRequest {
