@@ -165,9 +165,8 @@ impl<S: Storage> Active<S> {
             }
             self.core.step(ctx.now, Input::Message(envelope))?;
         }
-        let is_valid = sender_matches && self.core.dropped() == dropped;
-        if !is_valid && ctx.peers.should_warn(from, ctx.now.ticks) {
-            tracing::warn!(peer = %from, "dropped an invalid consensus message");
+        if !sender_matches || self.core.dropped() != dropped {
+            tracing::warn!(peer = %from, recurring = true, "dropped an invalid consensus message");
         }
         Ok(())
     }

@@ -37,8 +37,6 @@ pub(crate) struct Repairs {
 #[derive(Debug, Clone, Default)]
 struct Attempts {
     failed: u32,
-    /// Whether the lack of a usable source has been logged.
-    is_stuck: bool,
     /// The voters whose copy is also corrupt.
     corrupt_on: BTreeSet<ReplicaId>,
     /// When the next attempt may start, or `None` until the engine has stopped serving the database.
@@ -97,9 +95,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
             self.local.effects.push(Effect::RepairDatabase { database, from });
             return;
         }
-        for (database, attempts) in self.repairs.corrupt.iter_mut().filter(|(_, attempts)| !attempts.is_stuck) {
+        for (database, attempts) in &self.repairs.corrupt {
             if attempts.next_at.is_some_and(|at| at.0 + STUCK_TIMEOUT.0 <= self.local.now.ticks.0) {
-                attempts.is_stuck = true;
                 tracing::error!(
                     %database,
                     recurring = true,
@@ -159,7 +156,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
                 let backoff = (first.0 << attempts.failed.min(16)).min(BACKOFF.1.0);
                 attempts.next_at = Some(Ticks(now.0 + backoff));
                 attempts.failed += 1;
-                attempts.is_stuck = false;
                 if matches!(failure, RepairFailure::Corrupt(_)) {
                     attempts.corrupt_on.insert(from);
                     if voters.iter().all(|id| *id == me || attempts.corrupt_on.contains(id)) {

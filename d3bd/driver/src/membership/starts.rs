@@ -45,8 +45,6 @@ pub(crate) struct StartState {
     newer: Option<Configuration>,
     /// Members to acknowledge once their start IDs are durable.
     pending_acks: BTreeMap<ReplicaId, StartId>,
-    /// The start IDs of rolled-back disks that have already been logged.
-    reported: BTreeMap<ReplicaId, StartId>,
 }
 
 impl StartState {
@@ -318,9 +316,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
                 self.local.effects.push(Effect::PersistStarts(Box::new(self.starts.known.clone())));
             }
             StartCheck::RolledBack => {
-                if self.starts.reported.insert(from, id) != Some(id) {
-                    tracing::warn!(peer = %from, "a peer's disk was rolled back: its last recorded start is missing from its history");
-                }
+                tracing::warn!(peer = %from, start = id.0, recurring = true, "a peer's disk was rolled back: its last recorded start is missing from its history");
                 self.local.effects.push(Effect::Send {
                     to: from,
                     message: PeerMessage::start(StartMessage::RolledBack { start: id }),

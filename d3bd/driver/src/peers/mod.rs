@@ -12,9 +12,6 @@ use d3b_paxos::types::{Configuration, Ticks};
 use crate::message::About;
 use crate::{GOSSIP_INTERVAL, Stall};
 
-/// The minimum interval between warnings about invalid messages from one peer.
-const WARNING_INTERVAL: Ticks = Ticks(10_000);
-
 /// The last known state of a peer.
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
@@ -35,8 +32,6 @@ pub(crate) struct Peer {
     pub(crate) failed: Option<(Vec<FailedEntry>, Ticks)>,
     /// The last account or token change that it has reported as applied.
     pub(crate) accounts_changed: Slot,
-    /// When a warning about its invalid messages was last logged.
-    warned_at: Option<Ticks>,
 }
 
 /// All replicas that have sent a message to this one.
@@ -138,16 +133,6 @@ impl Peers {
     pub(crate) fn gossiping(&self) -> impl Iterator<Item = ReplicaId> {
         self.peers.iter().filter(|(_, peer)| peer.applied.is_some()).map(|(id, _)| *id)
     }
-
-    /// Returns whether to log an invalid message from a peer. Rate-limited so that one peer cannot flood the log.
-    pub(crate) fn should_warn(&mut self, of: ReplicaId, now: Ticks) -> bool {
-        let peer = self.entry(of);
-        let due = peer.warned_at.is_none_or(|at| now.0 >= at.0 + WARNING_INTERVAL.0);
-        if due {
-            peer.warned_at = Some(now);
-        }
-        due
-    }
 }
 
 /// Returns whether `at` is within the last three gossip rounds. Followers exchange little else.
@@ -158,15 +143,6 @@ pub(crate) fn is_recent(at: Option<Ticks>, now: Ticks) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn rate_limits_warnings_per_peer() {
-        let mut peers = Peers::default();
-        assert!(peers.should_warn(ReplicaId(2), Ticks(5)));
-        assert!(!peers.should_warn(ReplicaId(2), Ticks(10_004)));
-        assert!(peers.should_warn(ReplicaId(3), Ticks(10_004)));
-        assert!(peers.should_warn(ReplicaId(2), Ticks(10_005)));
-    }
 
     /// A replica on a rolled-back disk reports a lower slot than before, but its high-water mark is retained.
     #[test]
