@@ -30,7 +30,7 @@ pub mod transactions;
 
 use std::collections::BTreeMap;
 
-use d3b::{BlobReference, ReplicaId, Slot, SqliteVersion, mutant};
+use d3b::{ReplicaId, Slot, SqliteVersion, mutant};
 use d3b_paxos::formation::Formation;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, ChangeError, Configuration, Now, PersistId, Ticks};
@@ -46,7 +46,6 @@ pub use health::disk_space::{Blocked, DiskReport, Need, need};
 pub use health::fingerprints::Divergence;
 pub use health::quarantine::Repair;
 pub use health::scrub::{ComparisonPlanner, ScrubAction};
-pub use log::catch_up::CatchUp;
 pub use log::retention::Retention;
 pub use membership::join::{DiskState, bootstrap_target};
 pub use message::{
@@ -62,7 +61,7 @@ use health::disk_space::Disks;
 use health::quarantine::{FingerprintStore, Health, Quarantine};
 use health::repair::Repairs;
 use local::Local;
-use log::catch_up::Snapshots;
+use log::catch_up::{CatchUp, Snapshots};
 use membership::formation::missing;
 use membership::sqlite_upgrade::SqliteUpgrade;
 use membership::starts::{StartExchange, StartState};
@@ -298,8 +297,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::FileUnavailable(slot) => self.snapshots().skip_by_snapshot(slot),
             Event::BlobFetched { from, reference, result } => self.local.reply_to_offer(from, reference, result),
             Event::BlobFetching { from, reference } => {
-                let message = PeerMessage::BlobFetching { digest: reference.digest };
-                self.local.effects.push(Effect::Send { to: from, message });
+                self.local.send(from, PeerMessage::BlobFetching { digest: reference.digest })
             }
             Event::Write(request) => self.local.begin_write(request),
             Event::Read(request) => self.local.begin_read(&request),
@@ -312,7 +310,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::Rebuild { force } => self.snapshots().handle_rebuild(force),
             Event::Corrupt(databases) => self.health().handle_corrupt(&databases),
             Event::FailedEntries(entries) => self.local.handle_failed(entries),
-            Event::AccountsChanged(slot) => self.local.send_to_members(|_| true, &PeerMessage::AccountsChanged(slot)),
+            Event::AccountsChanged(slot) => self.local.send_to_members(&PeerMessage::AccountsChanged(slot)),
             Event::DatabaseRepaired { database, result } => self.health().handle_repaired(database, result),
             Event::ChainsRead { .. } if self.local.core().is_none() => {}
             Event::ChainsRead { asker, found } => {
@@ -337,7 +335,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::Disk(disk) => self.local.handle_disk(disk),
             Event::SnapshotTaken { to, result } => self.snapshots().reply_to_snapshot_request(to, result),
             Event::SnapshotProgress { manifest, here, of } => {
-                self.snapshots().handle_snapshot_progress(manifest, here..of)
+                self.snapshots().handle_snapshot_progress(manifest, here, of)
             }
             Event::SnapshotStaged { manifest, result } => self.snapshots().handle_snapshot_staged(manifest, result),
             // A quarantined replica does not compact its log, because the rebuild snapshot must not end before the log
@@ -503,9 +501,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             PeerMessage::LockUpdate(owner, update) => {
                 self.local.with_active(|active, ctx| active.locks.update(&owner, update, ctx.now.ticks))
             }
-            PeerMessage::BlobOffer { digest, size } => {
-                self.local.effects.push(Effect::FetchBlob { from, reference: BlobReference { digest, size } });
-            }
+            PeerMessage::BlobOffer(reference) => self.local.effects.push(Effect::FetchBlob { from, reference }),
             PeerMessage::BlobHeld { digest } => {
                 self.local.with_active(|active, ctx| active.handle_blob_held(ctx, from, &digest))
             }
@@ -523,14 +519,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             }
             PeerMessage::MemberReply { ticket, result } => self.membership().handle_member_reply(ticket, result),
             PeerMessage::SnapshotRequest => self.snapshots().handle_snapshot_request(from),
-            PeerMessage::SnapshotReady { slot, digest, size, vouched } => {
-                self.snapshots().handle_snapshot_ready(from, slot, BlobReference { digest, size }, vouched);
+            PeerMessage::SnapshotReady { slot, manifest, vouched } => {
+                self.snapshots().handle_snapshot_ready(from, slot, manifest, vouched);
             }
             PeerMessage::SnapshotUnavailable { reason } => self.snapshots().handle_snapshot_unavailable(from, &reason),
             PeerMessage::Start { message, checksum } => {
                 self.start_exchange().handle_start_message(from, message, checksum)?
             }
-            PeerMessage::Stalled { slot, certain } => self.local.handle_stalled(from, Stall { slot, certain }),
+            PeerMessage::Stalled(stall) => self.local.handle_stalled(from, stall),
             PeerMessage::FailedEntries(entries) => {
                 self.local.peers.entry(from).failed = Some((entries, self.local.now.ticks));
             }
@@ -562,7 +558,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Reply::Behind { peer, .. } => return self.snapshots().begin_catch_up(peer, false),
             Reply::Superseded { configuration } => return self.membership().handle_superseded(&configuration),
             Reply::Proposed { id, slot, .. } => (id, ForwardResult::Proposed { slot }),
-            Reply::NotLeader { id, leader } => (id, ForwardResult::NotLeader { leader }),
+            Reply::NotLeader { id, .. } => (id, ForwardResult::NotLeader),
             Reply::Overloaded { id } => (id, ForwardResult::Overloaded),
             Reply::ReadFailed { id } => return self.local.with_active(|active, _| active.reads.fail(id)),
             Reply::TransferEnded { .. } => return,

@@ -3,7 +3,7 @@
 use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::formation::Hello;
-use d3b_paxos::types::{Now, Ticks};
+use d3b_paxos::types::{Configuration, Now, Ticks};
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
 use crate::active::{Active, Context};
@@ -57,10 +57,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.try_with_active(|active, ctx| active.core.step(ctx.now, input))
     }
 
-    pub(crate) fn send_to_members(&mut self, to: impl Fn(ReplicaId) -> bool, message: &PeerMessage) {
+    pub(crate) fn send(&mut self, to: ReplicaId, message: PeerMessage) {
+        self.effects.push(Effect::Send { to, message });
+    }
+
+    pub(crate) fn send_to_members(&mut self, message: &PeerMessage) {
         self.with_active(|active, ctx| {
             for &id in active.core.configuration().members.keys() {
-                if id != ctx.me() && to(id) {
+                if id != ctx.me() {
                     ctx.send(id, message.clone());
                 }
             }
@@ -69,12 +73,16 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 
     /// Returns whether `id` is a read replica. For the local replica, the disk ID decides even before it joins.
     pub(crate) fn is_reader(&self, id: ReplicaId) -> bool {
+        let by_disk = || id == self.me() && self.start.settings.disk.is_for_reader();
+        self.configuration().map_or_else(by_disk, |configuration| configuration.is_reader(id))
+    }
+
+    /// Returns the last adopted configuration of an active or quarantined replica.
+    pub(crate) fn configuration(&self) -> Option<&Configuration> {
         match &self.stage {
-            Stage::Active(active) => active.core.configuration().is_reader(id),
-            Stage::Quarantined(quarantine) => quarantine.configuration.is_reader(id),
-            Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) => {
-                id == self.me() && self.start.settings.disk.is_for_reader()
-            }
+            Stage::Active(active) => Some(active.core.configuration()),
+            Stage::Quarantined(quarantine) => Some(&quarantine.configuration),
+            Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) => None,
         }
     }
 
@@ -114,7 +122,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     pub(crate) fn send_configuration(&mut self, to: ReplicaId) {
         let Some(replica) = self.core() else { return };
         let hello = Hello { disk: self.start.settings.disk, formed: Some(replica.configuration().clone()) };
-        self.effects.push(Effect::Send { to, message: PeerMessage::Formation(hello) });
+        self.send(to, PeerMessage::Formation(hello));
     }
 
     /// Permanently evicts this replica.
@@ -149,16 +157,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// Sends [`Local::about`] to a newly connected peer without waiting for the next gossip round.
     pub(crate) fn send_about(&mut self, to: ReplicaId) {
         if self.core().is_some_and(|replica| replica.configuration().members.contains_key(&to)) {
-            let message = self.about();
-            self.effects.push(Effect::Send { to, message });
+            self.send(to, self.about());
         }
     }
 
     /// Sends [`Local::about`] to the other members.
     pub(crate) fn broadcast_about(&mut self) {
         self.disks.disk_reported = self.disks.disk;
-        let message = self.about();
-        self.send_to_members(|_| true, &message);
+        self.send_to_members(&self.about());
     }
 
     /// Leaves the active stage, failing all in-flight requests.

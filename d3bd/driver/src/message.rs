@@ -2,13 +2,17 @@
 
 use bytes::Bytes;
 use d3b::entry::FailedEntry;
-use d3b::{Client, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot, SqliteVersion, Ticket};
+use d3b::{
+    BlobReference, Client, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot, SqliteVersion,
+    Ticket,
+};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::starts::StartMessage;
 use d3b_paxos::types::{Change, ChangeError};
 use serde::{Deserialize, Serialize};
 
+use crate::health::crash_loop::Stall;
 use crate::health::disk_space::DiskReport;
 
 /// A message between replicas. Any message may be lost or delayed.
@@ -48,11 +52,7 @@ pub enum PeerMessage {
     /// Renews, releases or withdraws a write lock.
     LockUpdate(LockOwner, LockUpdate),
     /// The sender has durably stored this blob, and asks the receiver to fetch it.
-    BlobOffer {
-        digest: Digest,
-        /// The blob size, in bytes.
-        size: u64,
-    },
+    BlobOffer(BlobReference),
     /// The sender has durably stored the offered blob.
     BlobHeld { digest: Digest },
     /// The sender failed to fetch the offered blob.
@@ -87,9 +87,7 @@ pub enum PeerMessage {
     SnapshotReady {
         /// The snapshot contains every entry up to this slot.
         slot: Slot,
-        digest: Digest,
-        /// The manifest size, in bytes.
-        size: u64,
+        manifest: BlobReference,
         /// The sender's SQLite version, if the sender was authoritative when it took the snapshot.
         vouched: Option<SqliteVersion>,
     },
@@ -111,12 +109,7 @@ pub enum PeerMessage {
         checksum: u64,
     },
     /// The sender is stalled at a poison entry.
-    Stalled {
-        /// The slot of the poison entry.
-        slot: Slot,
-        /// Whether the sender has definitely never applied it.
-        certain: bool,
-    },
+    Stalled(Stall),
     /// Requests the hash chains of the sender's unverified databases from an authoritative replica.
     ChainsRequest(Vec<DatabaseId>),
     /// An authoritative replica's response: each database's hash chain as of the given slot.
@@ -284,10 +277,7 @@ pub enum ForwardResult {
     /// The command was proposed. It will be chosen in this slot unless the leader changes.
     Proposed { slot: Slot },
     /// The receiver is not the leader, and did not propose the command.
-    NotLeader {
-        /// The current leader, if the receiver knows it.
-        leader: Option<ReplicaId>,
-    },
+    NotLeader,
     /// The leader's queue is full, so it did not propose the command.
     Overloaded,
     /// A transaction still holds the database's write lock, so the leader did not propose the command.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use d3b::api::LinkProblem;
+use d3b::api::{CatchingUp, LinkProblem};
 use d3b::{ClusterId, DatabaseId, DiskId, ReplicaId, Slot, SqliteVersion};
 use d3b_paxos::types::{Ballot, Configuration, Epoch, LogTime, Ticks, Voided};
 use d3b_paxos::{Role, Storage};
 
-use super::{CatchUp, Divergence, Driver, SETTLED_MAX, Stage, missing};
+use super::{Divergence, Driver, SETTLED_MAX, Stage, missing};
 use crate::DurabilityProof;
 use crate::active::Active;
 use crate::event::waiting_for;
@@ -120,7 +120,7 @@ pub struct DriverStatus {
     pub voided: Voided,
     pub disk: DiskId,
     /// The snapshot that this replica has requested or is downloading.
-    pub catch_up: Option<CatchUp>,
+    pub catch_up: Option<CatchingUp>,
     /// The current leader, if known.
     pub leader: Option<ReplicaId>,
     /// The highest promised ballot.
@@ -324,7 +324,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             is_comparing: self.local.core().is_some_and(|core| self.local.upgrade.is_comparing(core.configuration())),
             voided: Voided::default(),
             disk: self.local.start.settings.disk,
-            catch_up: self.catch_up.clone(),
+            catch_up: self.catch_up.as_ref().map(|catch_up| catch_up.progress),
             leader: None,
             ballot: self.local.start.promised,
             commit: self.local.applied,
@@ -449,7 +449,7 @@ impl DriverStatus {
             text.push_str("; relaying requests during a SQLite upgrade");
         }
         if let Some(catch_up) = &self.catch_up {
-            text.push_str(&format!("; {}", catch_up.to_api()));
+            text.push_str(&format!("; {catch_up}"));
         }
         for link in self.members.iter().filter(|member| !member.is_reader).filter_map(|member| member.link.as_ref()) {
             text.push_str(&format!("; {}", link.problem));

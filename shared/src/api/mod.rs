@@ -439,7 +439,7 @@ pub struct LinkProblem {
 }
 
 /// Progress of a snapshot transfer.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CatchingUp {
     /// The ID of the replica sending the snapshot.
     pub from: u32,

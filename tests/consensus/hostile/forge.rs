@@ -129,7 +129,7 @@ impl Forge {
                 hold_ms: self.random.percent(50).then(|| self.number()),
             },
             14 => PeerMessage::ForwardReply { ticket: Ticket(self.number()), result: self.forward_result() },
-            15 => PeerMessage::BlobOffer { digest: self.digest(), size: self.number() },
+            15 => PeerMessage::BlobOffer(d3b::BlobReference { digest: self.digest(), size: self.number() }),
             16 => PeerMessage::BlobHeld { digest: self.digest() },
             17 => PeerMessage::BlobFetchFailed { digest: self.digest(), reason: "x".repeat(self.index(1_000)) },
             18 => {
@@ -181,7 +181,7 @@ impl Forge {
     fn forward_result(&mut self) -> ForwardResult {
         match self.random.below(4) {
             0 => ForwardResult::Proposed { slot: self.slot() },
-            1 => ForwardResult::NotLeader { leader: self.random.percent(50).then(|| self.id()) },
+            1 => ForwardResult::NotLeader,
             2 => ForwardResult::Locked,
             _ => ForwardResult::Overloaded,
         }

@@ -26,13 +26,13 @@ pub(super) fn allowed_in_quarantine(message: &PeerMessage) -> bool {
         | PeerMessage::BlobFetchFailed { .. }
         // Its record of other replicas' starts is unaffected.
         | PeerMessage::Start { message: StartMessage::Recorded { .. } | StartMessage::RolledBack { .. }, .. }
-        | PeerMessage::ForwardReply { result: ForwardResult::NotLeader { .. }, .. }
+        | PeerMessage::ForwardReply { result: ForwardResult::NotLeader, .. }
         | PeerMessage::MemberReply { result: Err(_), .. } => true,
         PeerMessage::Paxos(_)
         | PeerMessage::Formation(_)
         | PeerMessage::Forward { .. }
         | PeerMessage::ForwardReply { .. }
-        | PeerMessage::BlobOffer { .. }
+        | PeerMessage::BlobOffer(_)
         | PeerMessage::Gossip { .. }
         | PeerMessage::Contents { .. }
         | PeerMessage::About(_)
@@ -47,7 +47,7 @@ pub(super) fn allowed_in_quarantine(message: &PeerMessage) -> bool {
         | PeerMessage::LockUpdate(..)
         | PeerMessage::FailedEntries(_)
         | PeerMessage::AccountsChanged(_)
-        | PeerMessage::Stalled { .. } => false,
+        | PeerMessage::Stalled(_) => false,
     }
 }
 

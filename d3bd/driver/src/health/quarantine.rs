@@ -149,7 +149,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         if !sends_fingerprints {
             // A majority on a new SQLite version must not outvote the replica whose results clients received.
             let message = PeerMessage::Gossip { applied: self.local.applied, fingerprints: Vec::new() };
-            return self.local.send_to_members(|_| true, &message);
+            return self.local.send_to_members(&message);
         }
         self.review_corrupt();
         let chains = self.fingerprints.chains.next_gossip();
@@ -160,9 +160,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
             if self.local.is_reader(self.local.me()) { Default::default() } else { (chains.clone(), contents.clone()) };
         digests.extend(self.fingerprints.corrupt.iter().map(|(database, (slot, _))| (*database, *slot, CORRUPT)));
         digests.extend(self.repairs.corrupt().map(|database| (database, Slot::ZERO, CORRUPT)));
-        self.local.send_to_members(|_| true, &PeerMessage::Gossip { applied: self.local.applied, fingerprints });
+        self.local.send_to_members(&PeerMessage::Gossip { applied: self.local.applied, fingerprints });
         if !digests.is_empty() {
-            self.local.send_to_members(|_| true, &PeerMessage::Contents { digests });
+            self.local.send_to_members(&PeerMessage::Contents { digests });
         }
         // A peer's fingerprint for a slot may have arrived before the local one was available, and so was never
         // compared.
@@ -318,11 +318,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// 4. all voters;
     /// 5. read replicas, since a sole voter has no other source.
     pub(crate) fn healthy_members(&self) -> Vec<ReplicaId> {
-        let configuration = match &self.local.stage {
-            Stage::Active(active) => active.core.configuration(),
-            Stage::Quarantined(quarantine) => &quarantine.configuration,
-            Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) => return Vec::new(),
-        };
+        let Some(configuration) = self.local.configuration() else { return Vec::new() };
         let others: Vec<ReplicaId> = configuration.voters().filter(|id| *id != self.local.me()).collect();
         let is_heard = |id: &ReplicaId| *id != self.local.me() && self.local.is_reachable(*id);
         let heard: Vec<ReplicaId> = others.iter().copied().filter(is_heard).collect();
@@ -625,12 +621,7 @@ pub(crate) mod tests {
             start.applied = Slot(12);
             let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
             let reference = d3b::BlobReference { digest: d3b::Digest([1; 32]), size: 1 };
-            let message = PeerMessage::SnapshotReady {
-                slot: Slot(slot),
-                digest: reference.digest,
-                size: reference.size,
-                vouched: None,
-            };
+            let message = PeerMessage::SnapshotReady { slot: Slot(slot), manifest: reference, vouched: None };
             driver.handle(now(1), Event::Peer { from: ReplicaId(2), message }).unwrap();
             let effects = std::mem::take(&mut driver.local.effects);
             let fetches = |effect: &Effect<Written>| matches!(effect, Effect::FetchSnapshot { .. });

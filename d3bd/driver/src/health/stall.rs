@@ -80,7 +80,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 
     pub(crate) fn broadcast_failed(&mut self) {
         if !self.failed.is_empty() {
-            self.send_to_members(|_| true, &PeerMessage::FailedEntries(self.failed.clone()));
+            self.send_to_members(&PeerMessage::FailedEntries(self.failed.clone()));
         }
     }
 
@@ -146,7 +146,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// Reports a local stall to the other members, and requests a snapshot from any member that has applied the entry.
     pub(crate) fn broadcast_stall(&mut self) {
         let Some(stall) = self.local.stalled() else { return };
-        self.local.send_to_members(|_| true, &PeerMessage::Stalled { slot: stall.slot, certain: stall.certain });
+        self.local.send_to_members(&PeerMessage::Stalled(stall));
         if self.local.applied == stall.slot.previous() {
             self.snapshots().skip_by_snapshot(stall.slot);
         }
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn voids_entry_if_no_member_can_have_applied_it() {
-        let stalled_at = |slot, certain| PeerMessage::Stalled { slot, certain };
+        let stalled_at = |slot, certain| PeerMessage::Stalled(Stall { slot, certain });
         let applied = |applied| PeerMessage::Gossip { applied, fingerprints: Vec::new() };
         let check = |last: Vec<PeerMessage>, expected: bool| {
             let mut driver = stalled(&[]);
@@ -242,7 +242,7 @@ mod tests {
         check(Some(gossip), SLOT, Err(MemberFailure::Applied(ReplicaId(2), SLOT)));
         let behind = PeerMessage::Gossip { applied: Slot(1), fingerprints: Vec::new() };
         check(Some(behind), SLOT, Err(MemberFailure::NotReached(ReplicaId(2), SLOT)));
-        check(Some(PeerMessage::Stalled { slot: SLOT, certain: false }), SLOT, Ok(()));
+        check(Some(PeerMessage::Stalled(Stall { slot: SLOT, certain: false })), SLOT, Ok(()));
     }
 
     #[test]
@@ -301,7 +301,7 @@ mod tests {
         let promised = PeerMessage::FailedEntries(failed(true));
         for (own, third, expected) in [
             (true, promised.clone(), true),
-            (true, PeerMessage::Stalled { slot: SLOT, certain: true }, true),
+            (true, PeerMessage::Stalled(Stall { slot: SLOT, certain: true }), true),
             (true, PeerMessage::FailedEntries(failed(false)), false),
             (true, PeerMessage::Gossip { applied: Slot(1), fingerprints: Vec::new() }, false),
             (false, promised.clone(), false),

@@ -18,13 +18,14 @@ const RETRY_INTERVAL: Ticks = Ticks(5_000);
 /// The delay before resending a snapshot request that was rejected or got no response.
 const REQUEST_INTERVAL: Ticks = Ticks(1_000);
 
+const NOT_ACTIVE: &str = "this replica is not an active member";
+
 /// A snapshot that this replica has requested or is downloading.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CatchUp {
+#[derive(Debug, Clone)]
+pub(crate) struct CatchUp {
     /// The peer that provides the snapshot.
-    pub from: ReplicaId,
-    /// The byte range that remains, from the bytes downloaded so far to the total size.
-    pub missing: std::ops::Range<u64>,
+    from: ReplicaId,
+    pub(crate) progress: CatchingUp,
     /// When the catch-up is aborted unless it makes progress.
     deadline: Ticks,
     /// When the request may be resent, if the peer has not responded or had no snapshot yet.
@@ -35,14 +36,6 @@ pub struct CatchUp {
     rebuild: bool,
     /// See [`PeerMessage::SnapshotReady`].
     vouched: Option<SqliteVersion>,
-}
-
-impl CatchUp {
-    /// Returns the progress in its API representation.
-    #[must_use]
-    pub fn to_api(&self) -> CatchingUp {
-        CatchingUp { from: self.from.0, bytes: self.missing.start, of: self.missing.end }
-    }
 }
 
 /// Serves snapshots to peers, and obtains them for this replica.
@@ -62,15 +55,15 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             let should_resend = current.from == from && current.manifest.is_none() && now >= current.request_at;
             if should_resend {
                 current.request_at = request_at;
-                self.local.effects.push(Effect::Send { to: from, message: PeerMessage::SnapshotRequest });
+                self.local.send(from, PeerMessage::SnapshotRequest);
             }
             return;
         }
         tracing::info!(peer = %from, "requesting a snapshot");
         let deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
-        *self.catch_up =
-            Some(CatchUp { from, missing: 0..0, deadline, request_at, manifest: None, rebuild, vouched: None });
-        self.local.effects.push(Effect::Send { to: from, message: PeerMessage::SnapshotRequest });
+        let progress = CatchingUp { from: from.0, bytes: 0, of: 0 };
+        *self.catch_up = Some(CatchUp { from, progress, deadline, request_at, manifest: None, rebuild, vouched: None });
+        self.local.send(from, PeerMessage::SnapshotRequest);
     }
 
     /// Skips an entry that this replica cannot apply by requesting a snapshot from a member that has applied it. Either
@@ -95,10 +88,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             return self.local.effects.push(Effect::TakeSnapshot { to: from, configuration, above: Slot::ZERO });
         }
         let Some(core) = self.local.core().filter(|_| !self.local.is_removed()) else {
-            let message =
-                PeerMessage::SnapshotUnavailable { reason: "this replica is not an active member".to_owned() };
-            self.local.effects.push(Effect::Send { to: from, message });
-            return;
+            return self.reply_to_snapshot_request(from, Err(NOT_ACTIVE.to_owned()));
         };
         let configuration = core.configuration().clone();
         // An active peer's applied slot is known, and a snapshot is only useful to it if it goes beyond that slot.
@@ -112,17 +102,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         let message = match result {
             // This replica was quarantined while taking the snapshot, so the snapshot cannot be trusted.
             Ok(_) if !matches!(self.local.stage, Stage::Active(_)) => {
-                PeerMessage::SnapshotUnavailable { reason: "this replica is not an active member".to_owned() }
+                PeerMessage::SnapshotUnavailable { reason: NOT_ACTIVE.to_owned() }
             }
-            Ok((slot, manifest)) => PeerMessage::SnapshotReady {
-                slot,
-                digest: manifest.digest,
-                size: manifest.size,
-                vouched: self.local.upgrade.vouches_for(slot),
-            },
+            Ok((slot, manifest)) => {
+                PeerMessage::SnapshotReady { slot, manifest, vouched: self.local.upgrade.vouches_for(slot) }
+            }
             Err(reason) => PeerMessage::SnapshotUnavailable { reason },
         };
-        self.local.effects.push(Effect::Send { to, message });
+        self.local.send(to, message);
     }
 
     pub(crate) fn handle_snapshot_ready(
@@ -189,10 +176,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
     }
 
-    pub(crate) fn handle_snapshot_progress(&mut self, manifest: Digest, missing: std::ops::Range<u64>) {
+    pub(crate) fn handle_snapshot_progress(&mut self, manifest: Digest, bytes: u64, of: u64) {
         let now = self.local.now.ticks;
         if let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.manifest == Some(manifest)) {
-            catch_up.missing = missing;
+            catch_up.progress = CatchingUp { bytes, of, ..catch_up.progress };
             catch_up.deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
         }
     }
@@ -217,15 +204,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
     }
 
-    /// Ends a failed catch-up. A lagging replica starts another when the leader next reports that it is behind; a
-    /// rebuild moves on to the next peer.
-    fn end_catch_up(&mut self) {
-        let Some(failed) = self.catch_up.take() else { return };
-        if failed.rebuild {
-            self.rebuild_from_after(failed.from);
-        }
-    }
-
     /// Requests a snapshot from the healthy member with the next ID above `after`, wrapping around if necessary.
     pub(crate) fn rebuild_from_after(&mut self, after: ReplicaId) {
         let others = self.healthy_members();
@@ -235,10 +213,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
     }
 
-    /// Aborts a catch-up that has timed out.
+    /// Aborts a catch-up that has timed out. A lagging replica starts another when the leader next reports that it is
+    /// behind; a rebuild moves on to the next peer.
     pub(crate) fn expire_catch_up(&mut self) {
-        if self.catch_up.as_ref().is_some_and(|it| self.local.now.ticks >= it.deadline) {
-            self.end_catch_up();
+        let expired = self.catch_up.take_if(|it| self.local.now.ticks >= it.deadline);
+        if let Some(CatchUp { from, rebuild: true, .. }) = expired {
+            self.rebuild_from_after(from);
         }
     }
 }

@@ -87,8 +87,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             }
             Some(leader) => {
                 self.members.forwarded.insert(ticket, deadline, ());
-                let message = PeerMessage::MemberRequest { ticket, request };
-                self.local.effects.push(Effect::Send { to: leader, message });
+                self.local.send(leader, PeerMessage::MemberRequest { ticket, request });
             }
         }
         Ok(())
@@ -169,10 +168,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     fn end_member_request(&mut self, origin: RequestOrigin, result: Result<Slot, MemberFailure>) {
         match origin {
             RequestOrigin::Client(ticket) => self.local.effects.push(Effect::MemberRequestDone { ticket, result }),
-            RequestOrigin::Peer(to, ticket) => {
-                let message = PeerMessage::MemberReply { ticket, result };
-                self.local.effects.push(Effect::Send { to, message });
-            }
+            RequestOrigin::Peer(to, ticket) => self.local.send(to, PeerMessage::MemberReply { ticket, result }),
             RequestOrigin::Leader => {
                 if let Err(failure) = result {
                     tracing::debug!(%failure, "automatic configuration change deferred");

@@ -288,7 +288,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     fn request_newer_configuration(&mut self, from: ReplicaId, known: Epoch) {
         if self.local.core().is_some_and(|core| core.configuration().epoch < known) && self.local.leader().is_none() {
             let hello = Hello { disk: self.local.start.settings.disk, formed: None };
-            self.local.effects.push(Effect::Send { to: from, message: PeerMessage::Formation(hello) });
+            self.local.send(from, PeerMessage::Formation(hello));
         }
     }
 
@@ -317,10 +317,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
             }
             StartCheck::RolledBack => {
                 tracing::warn!(peer = %from, start = id.0, recurring = true, "a peer's disk was rolled back: its last recorded start is missing from its history");
-                self.local.effects.push(Effect::Send {
-                    to: from,
-                    message: PeerMessage::start(StartMessage::RolledBack { start: id }),
-                });
+                self.local.send(from, PeerMessage::start(StartMessage::RolledBack { start: id }));
             }
             StartCheck::Invalid => {}
         }
@@ -340,7 +337,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         // Ignore slots beyond the local log, which this replica cannot confirm.
         let held = acknowledged.max(applied).unwrap_or(Slot::ZERO).min(last);
         let message = StartMessage::Recorded { disk: self.local.start.settings.disk, start, held };
-        self.local.effects.push(Effect::Send { to, message: PeerMessage::start(message) });
+        self.local.send(to, PeerMessage::start(message));
     }
 }
 

@@ -69,11 +69,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         command: Bytes,
         hold: Option<Ticks>,
     ) -> Result<(), StorageError> {
-        if let Some((active, mut ctx)) = self.active() {
-            return active.propose_for_peer(&mut ctx, from, ticket, command, hold);
-        }
-        let result = ForwardResult::NotLeader { leader: None };
-        self.effects.push(Effect::Send { to: from, message: PeerMessage::ForwardReply { ticket, result } });
+        let result = match self.active() {
+            Some((active, _)) if active.proposals.len() >= FORWARDED_MAX => ForwardResult::Overloaded,
+            Some((active, mut ctx)) if active.removed.is_none() => {
+                return active.propose(&mut ctx, PendingCommand { source: Source::Peer(from, ticket), command }, hold);
+            }
+            Some(_) | None => ForwardResult::NotLeader,
+        };
+        self.send(from, PeerMessage::ForwardReply { ticket, result });
         Ok(())
     }
 
@@ -84,7 +87,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
             Ok(()) => PeerMessage::BlobHeld { digest },
             Err(reason) => PeerMessage::BlobFetchFailed { digest, reason },
         };
-        self.effects.push(Effect::Send { to: from, message });
+        self.send(from, message);
     }
 }
 
@@ -174,25 +177,6 @@ impl<S: Storage> Active<S> {
         self.core.step(ctx.now, Input::Propose(Proposal { id, command, seed, budget, earliest_ms }))
     }
 
-    fn propose_for_peer<D>(
-        &mut self,
-        ctx: &mut Context<'_, D>,
-        from: ReplicaId,
-        ticket: Ticket,
-        command: Bytes,
-        hold: Option<Ticks>,
-    ) -> Result<(), StorageError> {
-        let result = if self.proposals.len() >= FORWARDED_MAX {
-            ForwardResult::Overloaded
-        } else if self.removed.is_some() {
-            ForwardResult::NotLeader { leader: None }
-        } else {
-            return self.propose(ctx, PendingCommand { source: Source::Peer(from, ticket), command }, hold);
-        };
-        ctx.send(from, PeerMessage::ForwardReply { ticket, result });
-        Ok(())
-    }
-
     /// Routes the core's reply to a proposal back to the write's origin.
     pub(crate) fn end_proposal<D>(&mut self, ctx: &mut Context<'_, D>, id: ProposalId, result: ForwardResult) {
         if let Some(source) = self.proposals.remove(&id) {
@@ -217,7 +201,7 @@ impl<S: Storage> Active<S> {
     ) {
         let failure = match result {
             ForwardResult::Proposed { slot } => return self.writes.proposed(ticket, by, slot),
-            ForwardResult::NotLeader { .. } => return self.writes.not_proposed(ticket, by),
+            ForwardResult::NotLeader => return self.writes.not_proposed(ticket, by),
             ForwardResult::Overloaded => self.writes.overloaded(ticket, by),
             ForwardResult::Locked => self.writes.locked(ticket, by, ctx.now.ticks),
         };
@@ -321,35 +305,26 @@ impl<S: Storage> Active<S> {
 
     /// Offers a blob to the other members, unless it is already on offer.
     fn offer<D>(&mut self, ctx: &mut Context<'_, D>, reference: BlobReference) {
-        let is_new = self.offers.begin(reference, ctx.me(), ctx.now.ticks);
-        let held = self.offers.enough(&reference.digest, self.core.configuration());
-        if is_new {
+        if self.offers.begin(reference, ctx.me(), ctx.now.ticks) {
             self.send_offer(ctx, reference);
         }
-        if let Some(held) = held {
-            self.blob_held_by_majority(ctx, &held);
-        }
+        // A sole voter is a majority.
+        self.handle_blob_held(ctx, ctx.me(), &reference.digest);
     }
 
     fn send_offer<D>(&mut self, ctx: &mut Context<'_, D>, reference: BlobReference) {
         // Read replicas do not count toward the majority, and would compete for bandwidth. They fetch the blob when its
         // entry arrives.
-        let message = PeerMessage::BlobOffer { digest: reference.digest, size: reference.size };
         for to in self.core.configuration().without_readers().filter(|id| *id != ctx.start.settings.id) {
-            ctx.send(to, message.clone());
+            ctx.send(to, PeerMessage::BlobOffer(reference));
         }
     }
 
-    /// Handles a member's confirmation that it has stored an offered blob.
+    /// Records that a member has stored an offered blob. A majority unblocks the writes that were waiting for it, and
+    /// completes those without a command.
     pub(crate) fn handle_blob_held<D>(&mut self, ctx: &mut Context<'_, D>, from: ReplicaId, digest: &Digest) {
-        if let Some(reference) = self.offers.held_by(digest, from, self.core.configuration()) {
-            self.blob_held_by_majority(ctx, &reference);
-        }
-    }
-
-    /// Unblocks the writes that were waiting for a blob. Writes without a command are now complete.
-    fn blob_held_by_majority<D>(&mut self, ctx: &mut Context<'_, D>, held: &BlobReference) {
-        for ticket in self.writes.blob_held_by_majority(held, ctx.now.ticks) {
+        let Some(held) = self.offers.held_by(digest, from, self.core.configuration()) else { return };
+        for ticket in self.writes.blob_held_by_majority(&held, ctx.now.ticks) {
             let result = Ok((ctx.applied, Ok(OperationResult::Results(Vec::new()))));
             ctx.effects.push(Effect::WriteDone { ticket, result });
         }

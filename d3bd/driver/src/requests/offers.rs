@@ -43,15 +43,9 @@ impl Offers {
         holder: ReplicaId,
         configuration: &Configuration,
     ) -> Option<BlobReference> {
-        let offer = self.offers.get_mut(digest)?;
-        offer.holders.insert(holder);
-        self.enough(digest, configuration)
-    }
-
-    /// Completes the offer and returns the blob if a majority of voters has stored it. Learners do not count: a blob on
-    /// only a minority of voters is lost if that minority fails.
-    pub(crate) fn enough(&mut self, digest: &Digest, configuration: &Configuration) -> Option<BlobReference> {
-        let holders = &self.offers.get(digest)?.holders;
+        let holders = &mut self.offers.get_mut(digest)?.holders;
+        holders.insert(holder);
+        // Learners do not count: a blob on only a minority of voters is lost if that minority fails.
         if configuration.voters().filter(|id| holders.contains(id)).count() < configuration.majority() {
             return None;
         }
@@ -112,7 +106,7 @@ mod tests {
         let mut offers = Offers::default();
         assert!(offers.begin(reference, ReplicaId(1), Ticks(0)));
         assert!(!offers.begin(reference, ReplicaId(1), Ticks(0)));
-        assert_eq!(offers.enough(&reference.digest, &voters(3)), None);
+        assert_eq!(offers.held_by(&reference.digest, ReplicaId(1), &voters(3)), None);
         assert_eq!(offers.held_by(&reference.digest, ReplicaId(1), &voters(3)), None, "a holder is counted only once");
         assert_eq!(offers.held_by(&reference.digest, ReplicaId(3), &voters(3)), Some(reference));
         assert_eq!(offers.held_by(&reference.digest, ReplicaId(2), &voters(3)), None);

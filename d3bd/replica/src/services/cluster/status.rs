@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use d3b::api::{ClusterInfo, OutOfServiceDatabase, ReplicaInfo};
 use d3b::{ApiError, Code, ReplicaId, Slot};
-use d3b_driver::{CatchUp, DriverStatus, MemberStatus, Phase, Unavailable};
+use d3b_driver::{DriverStatus, MemberStatus, Phase, Unavailable};
 
 use super::backup_status::BackupState;
 use crate::net::peer::PeerNetwork;
@@ -79,7 +79,7 @@ impl ClusterView {
             disk: status.disk.to_string(),
             execution: status.execution,
             sqlite: status.release.to_string(),
-            catching_up: status.catch_up.as_ref().map(CatchUp::to_api),
+            catching_up: status.catch_up,
             commit: status.commit.0,
             applied: status.applied.0,
             state: if self.removal.is_removed() { "evicted" } else { status.phase.name() }.to_owned(),
