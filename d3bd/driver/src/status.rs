@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 
 use d3b::api::{CatchingUp, LinkProblem};
 use d3b::{ClusterId, DatabaseId, DiskId, ReplicaId, Slot, SqliteVersion};
-use d3b_paxos::types::{Ballot, Configuration, Epoch, LogTime, Ticks, Voided};
-use d3b_paxos::{Role, Storage};
+use d3b_paxos::types::{Ballot, Epoch, LogTime, Ticks, Voided};
+use d3b_paxos::{Replica, Role, Status, Storage};
 
 use super::{Divergence, Driver, SETTLED_MAX, Stage, missing};
 use crate::DurabilityProof;
-use crate::active::Active;
 use crate::event::waiting_for;
 use crate::health::disk_space::DiskReport;
-use crate::health::quarantine::Quarantine;
 use crate::message::UpgradeStatus;
 
 /// A replica's lifecycle phase and consensus role.
@@ -100,6 +98,8 @@ impl MemberStatus {
 /// A snapshot of a replica's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DriverStatus {
+    /// Once [`Driver::outline`] differs from this, a new status must be published.
+    pub outline: Outline,
     pub phase: Phase,
     /// The cluster ID, or `None` until the cluster is formed.
     pub cluster: Option<ClusterId>,
@@ -160,30 +160,6 @@ pub struct DriverStatus {
 }
 
 impl DriverStatus {
-    fn set_configuration(&mut self, configuration: &Configuration) {
-        self.cluster = Some(configuration.cluster);
-        self.epoch = configuration.epoch;
-        self.configured_at = configuration.slot;
-        self.next_id = configuration.next_id;
-        self.execution = configuration.execution;
-        self.release = configuration.sqlite.release;
-        self.voided = configuration.voided.clone();
-    }
-
-    /// Returns the fields whose changes are published immediately.
-    #[must_use]
-    pub fn outline(&self) -> Outline {
-        let DriverStatus { leader, ballot, epoch, start_known, .. } = *self;
-        Outline {
-            phase: self.phase.name(),
-            leader,
-            ballot,
-            epoch,
-            start_known,
-            takes_requests: self.sqlite.takes_requests(),
-        }
-    }
-
     /// Returns the other members in the order in which to contact them. Reachable members come first, because an
     /// unreachable one costs a timeout. Read replicas may be remote, so they follow the voters, and are omitted if
     /// unreachable.
@@ -251,56 +227,55 @@ pub struct Load {
     pub batches: usize,
 }
 
-impl<S: Storage> Active<S> {
-    fn load(&self) -> Load {
-        let (held, locks) = self.locks.len();
-        Load {
-            writes: self.writes.len(),
-            reads: self.reads.len(),
-            proposals: self.proposals.len() + held,
-            offers: self.offers.len(),
-            locks: locks + self.lock_requests.pending.len(),
-            members: 0,
-            batches: self.dependent.len(),
-        }
-    }
-
-    fn pending(&self) -> Pending {
-        Pending { log: self.writing_since.is_some(), round: self.reads.has_in_flight() }
-    }
-}
-
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     #[must_use]
     pub fn load(&self) -> Load {
-        let load = self.local.stage.as_active().map(Active::load).unwrap_or_default();
-        Load { members: self.members.len(), ..load }
+        let members = self.members.len();
+        let Some(active) = self.local.stage.as_active() else { return Load { members, ..Load::default() } };
+        let (held, locks) = active.locks.len();
+        Load {
+            writes: active.writes.len(),
+            reads: active.reads.len(),
+            proposals: active.proposals.len() + held,
+            offers: active.offers.len(),
+            locks: locks + active.lock_requests.pending.len(),
+            members,
+            batches: active.dependent.len(),
+        }
     }
 
     #[must_use]
     pub fn pending(&self) -> Pending {
-        self.local.stage.as_active().map(Active::pending).unwrap_or_default()
+        let Some(active) = self.local.stage.as_active() else { return Pending::default() };
+        Pending { log: active.writing_since.is_some(), round: active.reads.has_in_flight() }
     }
 
-    /// Returns the same result as [`DriverStatus::outline`], without building the full status.
+    /// Returns the fields whose changes are published immediately, without building the full status.
     #[must_use]
     pub fn outline(&self) -> Outline {
-        let ballot = self.local.start.promised;
-        let start_known = !self.starts.is_waiting();
-        let takes_requests = self.local.upgrade.standing().takes_requests();
-        let fixed = |phase| Outline { phase, leader: None, ballot, epoch: Epoch(0), start_known, takes_requests };
+        let core = self.local.core();
+        Outline {
+            phase: self.phase().name(),
+            leader: core.and_then(Replica::leader),
+            ballot: core.map_or(self.local.start.promised, Replica::promised),
+            epoch: self.local.configuration().map_or(Epoch(0), |configuration| configuration.epoch),
+            start_known: !self.starts.is_waiting(),
+            takes_requests: self.local.upgrade.standing().takes_requests(),
+        }
+    }
+
+    fn phase(&self) -> Phase {
         match &self.local.stage {
-            Stage::Active(active) => Outline {
-                phase: if active.removed.is_some() { "evicted" } else { phase(active.core.role()).name() },
-                leader: active.core.leader(),
-                ballot: active.core.promised(),
-                epoch: active.core.configuration().epoch,
-                start_known,
-                takes_requests,
+            Stage::Active(active) => match (&active.removed, active.core.role()) {
+                (Some(reason), _) => Phase::Evicted { reason: reason.clone() },
+                (None, Role::Follower) => Phase::Follower,
+                (None, Role::PreCandidate | Role::Candidate) => Phase::Candidate,
+                (None, Role::Leader) => Phase::Leader,
             },
-            Stage::Forming(_) | Stage::Adopting => fixed("forming"),
-            Stage::Evicted(_) => fixed("evicted"),
-            Stage::Quarantined(quarantine) => Outline { epoch: quarantine.configuration.epoch, ..fixed("quarantined") },
+            Stage::Forming(formation) => Phase::Forming { missing: missing(formation) },
+            Stage::Adopting => Phase::Forming { missing: Vec::new() },
+            Stage::Evicted(reason) => Phase::Evicted { reason: reason.clone() },
+            Stage::Quarantined(quarantine) => Phase::Quarantined { reason: quarantine.reason.clone() },
         }
     }
 
@@ -312,30 +287,37 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 
     #[must_use]
     pub fn status(&self) -> DriverStatus {
-        let mut status = DriverStatus {
-            phase: Phase::Forming { missing: Vec::new() },
-            cluster: None,
-            epoch: Epoch(0),
-            configured_at: Slot::ZERO,
-            next_id: ReplicaId(0),
-            execution: self.local.start.execution,
-            release: self.local.start.sqlite,
+        let outline @ Outline { leader, ballot, epoch, start_known, .. } = self.outline();
+        let (commit, applied) = self.progress();
+        let start = &self.local.start;
+        let configuration = self.local.configuration();
+        let active = self.local.stage.as_active();
+        let core = self.local.core().map(Replica::status);
+        DriverStatus {
+            outline,
+            phase: self.phase(),
+            cluster: configuration.map(|it| it.cluster),
+            epoch,
+            configured_at: configuration.map_or(Slot::ZERO, |it| it.slot),
+            next_id: configuration.map_or(ReplicaId::UNASSIGNED, |it| it.next_id),
+            execution: configuration.map_or(start.execution, |it| it.execution),
+            release: configuration.map_or(start.sqlite, |it| it.sqlite.release),
             sqlite: self.local.upgrade.standing(),
             is_comparing: self.local.core().is_some_and(|core| self.local.upgrade.is_comparing(core.configuration())),
-            voided: Voided::default(),
-            disk: self.local.start.settings.disk,
+            voided: configuration.map(|it| it.voided.clone()).unwrap_or_default(),
+            disk: start.settings.disk,
             catch_up: self.catch_up.as_ref().map(|catch_up| catch_up.progress),
-            leader: None,
-            ballot: self.local.start.promised,
-            commit: self.local.applied,
-            applied: self.local.applied,
-            last: self.local.start.last,
-            base: self.local.start.base,
-            log_time: None,
-            leader_heard_at: None,
-            settled_at: None,
-            start_known: !self.starts.is_waiting(),
-            members: Vec::new(),
+            leader,
+            ballot,
+            commit,
+            applied,
+            last: core.as_ref().map_or(start.last, |core| core.last),
+            base: core.as_ref().map_or(start.base, |core| core.base),
+            log_time: active.and_then(|active| active.core.log_time()),
+            leader_heard_at: active.and_then(|active| active.leadership.heard_at),
+            settled_at: active.and_then(|active| active.leadership.settled_at),
+            start_known,
+            members: self.member_list(core.as_ref()),
             divergences: self.fingerprints.divergences(),
             disputed: self.local.core().map_or_else(BTreeSet::new, |core| {
                 self.fingerprints.disputed(self.local.me(), &core.configuration().voters().collect::<Vec<_>>())
@@ -343,53 +325,22 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             incidents: self.fingerprints.incidents,
             stalled: self.local.stalled().map(|stall| stall.slot),
             limiting_disk: self.local.client_limiting_disk(),
-        };
-        match &self.local.stage {
-            Stage::Active(active) => self.add_active(active, &mut status),
-            Stage::Forming(formation) => {
-                status.phase = Phase::Forming { missing: missing(formation) };
-                let members = self.local.start.replicas.iter().map(|(id, peer)| self.member(*id, peer));
-                status.members = members.collect();
-            }
-            Stage::Adopting => {}
-            Stage::Evicted(reason) => status.phase = Phase::Evicted { reason: reason.clone() },
-            Stage::Quarantined(quarantine) => {
-                let Quarantine { reason, configuration, base: _ } = &**quarantine;
-                status.phase = Phase::Quarantined { reason: reason.clone() };
-                status.set_configuration(configuration);
-                let members = configuration.members.iter().map(|(id, member)| self.member(*id, &member.peer));
-                status.members = members.collect();
-            }
         }
-        status
     }
 
-    fn add_active(&self, active: &Active<S>, status: &mut DriverStatus) {
-        let core = active.core.status();
-        status.phase = phase(core.role);
-        status.log_time = active.core.log_time();
-        status.leader_heard_at = active.leadership.heard_at;
-        status.settled_at = active.leadership.settled_at;
-        let configuration = active.core.configuration();
-        status.set_configuration(configuration);
-        if let Some(reason) = &active.removed {
-            status.phase = Phase::Evicted { reason: reason.clone() };
+    fn member_list(&self, core: Option<&Status>) -> Vec<MemberStatus> {
+        if let Stage::Forming(_) = self.local.stage {
+            return self.local.start.replicas.iter().map(|(id, peer)| self.member(*id, peer)).collect();
         }
-        status.leader = core.leader;
-        status.ballot = core.promised;
-        status.commit = core.commit;
-        status.last = core.last;
-        status.base = core.base;
-        let members = configuration.members.iter().map(|(id, member)| {
-            let votes = member.votes;
-            let replaces = member.replaces;
-            let disk = Some(member.disk);
-            let member = MemberStatus { votes, replaces, disk, ..self.member(*id, &member.peer) };
+        let members = self.local.configuration().into_iter().flat_map(|it| &it.members).map(|(id, member)| {
+            let known = self.member(*id, &member.peer);
+            let Some(core) = core else { return known };
             // Followers acknowledge entries to the leader more often than they gossip.
             let acknowledged = core.peers.get(id).map(|peer| peer.applied).filter(|slot| *slot > Slot::ZERO);
-            MemberStatus { applied: member.applied.max(acknowledged), ..member }
+            let applied = known.applied.max(acknowledged);
+            MemberStatus { votes: member.votes, replaces: member.replaces, disk: Some(member.disk), applied, ..known }
         });
-        status.members = members.collect();
+        members.collect()
     }
 
     fn member(&self, id: ReplicaId, peer: &str) -> MemberStatus {
@@ -416,14 +367,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             is_disk_full: self.local.is_disk_full(id),
             sqlite: self.local.upgrade.status_of(id),
         }
-    }
-}
-
-fn phase(role: Role) -> Phase {
-    match role {
-        Role::Follower => Phase::Follower,
-        Role::PreCandidate | Role::Candidate => Phase::Candidate,
-        Role::Leader => Phase::Leader,
     }
 }
 

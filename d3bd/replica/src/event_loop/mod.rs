@@ -105,7 +105,7 @@ impl EventLoop {
         let (chosen, applied) = self.driver.progress();
         let reached = Reached { written: self.effects.reader.last(), chosen, applied };
         self.effects.steps.lock().expect("mutex poisoned").note(reached, now.clock_ms);
-        let changed = self.driver.outline() != self.status.borrow().outline();
+        let changed = self.driver.outline() != self.status.borrow().outline;
         if changed || now.ticks.0 >= self.published_at.0 + STATUS_AGE_MAX.0 {
             self.published_at = now.ticks;
             self.publish();
