@@ -74,7 +74,7 @@ impl<S: Storage> Active<S> {
         Active {
             core,
             removed: None,
-            leadership: Leadership::new(),
+            leadership: Leadership::default(),
             writes: Writes::default(),
             reads: Reads::default(),
             offers: Offers::default(),

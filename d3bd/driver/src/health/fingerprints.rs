@@ -59,17 +59,13 @@ pub(crate) enum ComparisonVerdict {
 }
 
 /// The fingerprint history of one local database.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct History {
     newest: VecDeque<(Slot, [u8; 16])>,
     samples: [VecDeque<(Slot, [u8; 16])>; BLOCKS.len()],
 }
 
 impl History {
-    fn new() -> History {
-        History { newest: VecDeque::new(), samples: [const { VecDeque::new() }; BLOCKS.len()] }
-    }
-
     fn last(&self) -> Option<Slot> {
         self.newest.back().map(|(slot, _)| *slot)
     }
@@ -127,7 +123,7 @@ impl PeerFingerprints {
 }
 
 /// Local database fingerprints, and those received from peers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Fingerprints {
     /// The maximum number of database histories. The least recently modified are evicted first.
     databases_max: usize,
@@ -148,22 +144,12 @@ pub(crate) struct Fingerprints {
 
 impl Fingerprints {
     pub(crate) fn new(databases_max: usize, received_max: usize) -> Fingerprints {
-        Fingerprints {
-            databases_max,
-            received_max,
-            histories: BTreeMap::new(),
-            by_slot: BTreeSet::new(),
-            received: BTreeMap::new(),
-            divergences: BTreeMap::new(),
-            agreed: BTreeMap::new(),
-            split: BTreeSet::new(),
-            cursor: None,
-        }
+        Fingerprints { databases_max, received_max, ..Fingerprints::default() }
     }
 
     /// Records a local database's fingerprint as of `slot`.
     pub(crate) fn record(&mut self, database: DatabaseId, slot: Slot, fingerprint: [u8; 16]) {
-        let history = self.histories.entry(database).or_insert_with(History::new);
+        let history = self.histories.entry(database).or_default();
         if let Some(last) = history.last() {
             if slot <= last {
                 return;

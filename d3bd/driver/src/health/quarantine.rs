@@ -252,12 +252,17 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
             let me = self.local.me();
             match self.fingerprints.of(kind).evaluate((database, slot), me, &voters) {
                 Some(ComparisonVerdict::Minority { majority, here, there }) => {
-                    let reason = reason(kind, database, slot, &majority, here, there);
+                    let [here, there] = [here, there].map(u128::from_be_bytes);
+                    let what = if kind == FingerprintKind::Chain { "fingerprint" } else { "content" };
+                    let majority = majority.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                    let reason = format!(
+                        "at slot {slot}, the {what} of database {database} is {here:032x} on this replica but \
+                         {there:032x} on a majority (replicas {majority})"
+                    );
                     if database == DatabaseId::catalogue() {
-                        self.snapshots().quarantine(reason);
-                    } else {
-                        self.stop_serving(database, reason);
+                        return self.snapshots().quarantine(reason);
                     }
+                    self.stop_serving(database, reason);
                 }
                 Some(ComparisonVerdict::Split) => tracing::error!(
                     %database,
@@ -332,30 +337,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         let both = gossiping.iter().copied().filter(|id| others.contains(id)).collect();
         [both, gossiping, heard, others, readers].into_iter().find(|some| !some.is_empty()).unwrap_or_default()
     }
-}
-
-/// Describes a divergence for operators.
-fn reason(
-    kind: FingerprintKind,
-    database: DatabaseId,
-    slot: Slot,
-    majority: &[ReplicaId],
-    here: [u8; 16],
-    there: [u8; 16],
-) -> String {
-    let hex = |fingerprint: [u8; 16]| format!("{:032x}", u128::from_be_bytes(fingerprint));
-    let what = match kind {
-        FingerprintKind::Chain => "fingerprint",
-        FingerprintKind::Content => "content",
-    };
-    let majority: Vec<String> = majority.iter().map(ToString::to_string).collect();
-    format!(
-        "at slot {slot}, the {what} of database {database} is {} on this replica but {} on a majority (replicas \
-         {})",
-        hex(here),
-        hex(there),
-        majority.join(", ")
-    )
 }
 
 #[cfg(test)]

@@ -35,25 +35,15 @@ pub struct Retention {
     durable: Slot,
     /// The first slot in the log, after any compaction in progress.
     base: Slot,
-    /// The files required to apply each entry. Covers slots above `after`, up to and including `upto`.
-    needed_to_apply: BTreeMap<Slot, Vec<Digest>>,
-    /// The media files referenced by each entry in the same range.
-    media: BTreeMap<Slot, Vec<Digest>>,
+    /// The files that each entry references. Covers slots above `after`, up to and including `upto`.
+    referenced: BTreeMap<Slot, Vec<(Needed, BlobReference)>>,
     after: Slot,
     upto: Slot,
 }
 
 impl Retention {
     pub(crate) fn new(me: ReplicaId, base: Slot, durable: Slot) -> Retention {
-        Retention {
-            me,
-            durable,
-            base,
-            needed_to_apply: BTreeMap::new(),
-            media: BTreeMap::new(),
-            after: Slot::ZERO,
-            upto: Slot::ZERO,
-        }
+        Retention { me, durable, base, referenced: BTreeMap::new(), after: Slot::ZERO, upto: Slot::ZERO }
     }
 
     /// Every entry up to this slot is durable in every local database.
@@ -113,8 +103,12 @@ impl Retention {
         if !self.scan(log, files_of, after)? {
             return Ok(None);
         }
-        let mut retained: HashSet<Digest> = self.needed_to_apply.values().flatten().copied().collect();
-        retained.extend(copied.into_iter().flat_map(|slot| self.media.range(slot..)).flat_map(|(_, files)| files));
+        let mut retained = HashSet::new();
+        for (slot, files) in &self.referenced {
+            let is_copied = copied.is_some_and(|first| first <= *slot);
+            let kept = files.iter().filter(|(needed, _)| is_copied || *needed == Needed::ToApply);
+            retained.extend(kept.map(|(_, file)| file.digest));
+        }
         let mut next = self.durable.next();
         loop {
             let records = log.read(next, Slot(u64::MAX), CHUNK_BYTES)?;
@@ -127,20 +121,19 @@ impl Retention {
     /// Collects the files for rule 3 from entries above `after`, skipping entries that an earlier call has scanned.
     /// Returns false if the scan limit was reached.
     fn scan(&mut self, log: &impl Storage, files_of: FilesOf<'_>, after: Slot) -> Result<bool, StorageError> {
-        self.media.retain(|slot, _| *slot > after);
         if after >= self.durable {
-            self.needed_to_apply.clear();
+            self.referenced.clear();
             self.after = self.durable;
             self.upto = self.durable;
             return Ok(true);
         }
         if after < self.after || after > self.upto {
             // The cache covers a different range, for example because a member that is further behind has reported in.
-            self.needed_to_apply.clear();
+            self.referenced.clear();
             self.upto = after;
         }
         self.after = after;
-        self.needed_to_apply = self.needed_to_apply.split_off(&after.next());
+        self.referenced = self.referenced.split_off(&after.next());
         let mut remaining = SCAN_BYTES;
         while self.upto < self.durable {
             if remaining == 0 {
@@ -151,10 +144,7 @@ impl Retention {
             for record in &records {
                 remaining = remaining.saturating_sub(record.entry.size());
                 let files = files_of(record);
-                for (kind, found) in [(Needed::ToApply, &mut self.needed_to_apply), (Needed::Later, &mut self.media)] {
-                    let digests: Vec<Digest> = files.iter().filter(|it| it.0 == kind).map(|it| it.1.digest).collect();
-                    found.extend((!digests.is_empty()).then_some((record.slot, digests)));
-                }
+                self.referenced.extend((!files.is_empty()).then_some((record.slot, files)));
             }
             self.upto = last;
         }
@@ -191,8 +181,8 @@ mod tests {
     fn check(retention: &mut Retention, after: u64, durable: u64, expected: &[u64]) {
         retention.synced(Slot(durable));
         assert!(retention.scan(&Uploads, &files_of, Slot(after)).unwrap());
-        assert_eq!(retention.needed_to_apply.keys().map(|slot| slot.0).collect::<Vec<_>>(), expected);
-        assert!(retention.needed_to_apply.iter().all(|(slot, found)| *found == [file(*slot).digest]));
+        assert_eq!(retention.referenced.keys().map(|slot| slot.0).collect::<Vec<_>>(), expected);
+        assert!(retention.referenced.iter().all(|(slot, found)| *found == [(Needed::ToApply, file(*slot))]));
     }
 
     #[test]

@@ -7,10 +7,10 @@ use d3b_paxos::{Replica, Storage};
 use crate::SETTLED_MAX;
 
 /// The local view of the leader.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Leadership {
     pub(crate) leader: Option<ReplicaId>,
-    ballot: Ballot,
+    ballot: Option<Ballot>,
     /// The last known leader and its ballot. Pending writes were forwarded to it.
     forwarded_to: Option<(ReplicaId, Ballot)>,
     /// When the leader was last heard from. On the leader itself, when it last had a quorum.
@@ -25,18 +25,6 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
-    pub(crate) fn new() -> Leadership {
-        Leadership {
-            leader: None,
-            ballot: Ballot::ZERO,
-            forwarded_to: None,
-            heard_at: None,
-            since: None,
-            catching_up: None,
-            settled_at: None,
-        }
-    }
-
     /// Reads the leader and ballot from the core. Returns true if either has changed, in which case writes forwarded to
     /// the old leader may be lost.
     pub(crate) fn update<S: Storage>(&mut self, core: &Replica<S>, me: ReplicaId, now: Ticks) -> bool {
@@ -45,7 +33,7 @@ impl Leadership {
         if leader == Some(me) {
             self.heard_at = Some(now);
         }
-        if (leader, ballot) == (self.leader, self.ballot) {
+        if (leader, Some(ballot)) == (self.leader, self.ballot) {
             return false;
         }
         // A leader that reappears with the same ballot has not lost any writes.
@@ -60,7 +48,7 @@ impl Leadership {
             Some(_) | None => {}
         }
         self.leader = leader;
-        self.ballot = ballot;
+        self.ballot = Some(ballot);
         self.since = leader.map(|_| now);
         self.catching_up = None;
         changed
