@@ -24,7 +24,6 @@ const FIRST_EXECUTION: u32 = 1;
 
 /// The cluster's members and cluster-wide settings.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(from = "StoredConfiguration", into = "StoredConfiguration")]
 pub struct Configuration {
     pub cluster: ClusterId,
     pub epoch: Epoch,
@@ -58,34 +57,6 @@ impl ActiveSqlite {
     #[must_use]
     pub fn founding(release: SqliteVersion) -> ActiveSqlite {
         ActiveSqlite { release, since: Slot::ZERO, source: ReplicaId(0), exact: Slot::ZERO }
-    }
-}
-
-/// The on-disk and wire representation of a configuration.
-type StoredConfiguration = (ClusterId, Epoch, Slot, BTreeMap<ReplicaId, Member>, ReplicaId, StoredVersions, Voided);
-
-#[derive(Serialize, Deserialize)]
-enum StoredVersions {
-    Named(u32, ActiveSqlite),
-    /// The original format stored only the execution version here. It was always 1, which is this variant's index.
-    First,
-}
-
-impl From<StoredConfiguration> for Configuration {
-    fn from(stored: StoredConfiguration) -> Configuration {
-        let (cluster, epoch, slot, members, next_id, versions, voided) = stored;
-        let (execution, sqlite) = match versions {
-            StoredVersions::Named(execution, sqlite) => (execution, sqlite),
-            StoredVersions::First => (FIRST_EXECUTION, ActiveSqlite::founding(SqliteVersion::FIRST)),
-        };
-        Configuration { cluster, epoch, slot, members, next_id, execution, sqlite, voided }
-    }
-}
-
-impl From<Configuration> for StoredConfiguration {
-    fn from(configuration: Configuration) -> StoredConfiguration {
-        let Configuration { cluster, epoch, slot, members, next_id, execution, sqlite, voided } = configuration;
-        (cluster, epoch, slot, members, next_id, StoredVersions::Named(execution, sqlite), voided)
     }
 }
 

@@ -240,8 +240,9 @@ mod tests {
     fn sample(state: &str, requests: &RequestCounters) -> String {
         let cluster: ClusterInfo = serde_json::from_value(serde_json::json!({
             "cluster": "c", "replica": 1, "leader": 1, "ballot": "1.1", "epoch": 3, "commit": 9, "applied": 8,
-            "state": state, "divergent": [],
-            "replicas": [{ "id": 2, "peer": "p:1", "role": "voter", "applied": 7, "lag": 2, "reachable": true }],
+            "state": state, "divergent": [], "damaged": [], "next_id": 3, "disk": "d", "execution": 1, "sqlite": "3",
+            "replicas": [{ "id": 2, "peer": "p:1", "role": "voter", "applied": 7, "lag": 2, "reachable": true,
+                           "disk_full": false, "relays": false }],
             "backup": { "url": "s3://b", "age_ms": 2500, "settled": 0 },
             "certificates": [{ "purpose": "http", "expires": "2027-01-01T00:00:00Z", "days_left": 9 }],
         }))

@@ -308,19 +308,14 @@ pub struct ClusterInfo {
     /// The configuration number, incremented by each membership change.
     pub epoch: u64,
     /// The lowest replica ID that has never been used.
-    #[serde(default)]
     pub next_id: u32,
     /// The [`DiskId`](crate::DiskId) of the replica.
-    #[serde(default)]
     pub disk: String,
     /// The execution version (SQL semantics) used for new entries.
-    #[serde(default)]
     pub execution: u32,
     /// The active SQLite version, which produces the results that clients receive.
-    #[serde(default)]
     pub sqlite: String,
     /// Snapshot transfer progress, if the replica needs a snapshot.
-    #[serde(default)]
     pub catching_up: Option<CatchingUp>,
     /// The replica's highest known chosen slot.
     pub commit: u64,
@@ -331,10 +326,9 @@ pub struct ClusterInfo {
     /// All members.
     pub replicas: Vec<ReplicaInfo>,
     /// Databases whose fingerprints differ between replicas. Normally empty.
-    #[serde(default)]
     pub divergent: Vec<Divergence>,
     /// Databases that are out of service on this replica because their files are corrupt.
-    #[serde(default, rename = "damaged")]
+    #[serde(rename = "damaged")]
     pub corrupt: Vec<OutOfServiceDatabase>,
     /// Integrity problems by database name. Limited to 100, and to databases the caller can read.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -385,13 +379,11 @@ pub struct ReplicaInfo {
     /// `voter`, or `learner` until it has caught up. A `reader` follows the log and never votes.
     pub role: String,
     /// The member to be removed when this one has caught up.
-    #[serde(default)]
     pub replaces: Option<u32>,
     /// The former member that this one has replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced: Option<u32>,
     /// The number of files the member still has to fetch, as last reported.
-    #[serde(default)]
     pub files_missing: Option<u64>,
     /// The member's last applied slot, as last reported.
     pub applied: Option<u64>,
@@ -410,14 +402,11 @@ pub struct ReplicaInfo {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<u64>,
     /// Whether the member is rejecting or delaying writes because its disk is full.
-    #[serde(default)]
     pub disk_full: bool,
     /// The member's SQLite version, as last reported.
-    #[serde(default)]
     pub sqlite: Option<String>,
     /// Whether the member relays requests to other replicas, because its SQLite version is not the active one or its
     /// databases have not been compared yet.
-    #[serde(default)]
     pub relays: bool,
 }
 
@@ -503,7 +492,6 @@ pub struct AddReplica {
     /// The peer address.
     pub peer: String,
     /// The member to remove when the new replica becomes a voter.
-    #[serde(default)]
     pub replaces: Option<u32>,
 }
 
@@ -512,7 +500,6 @@ pub struct AddReplica {
 #[serde(deny_unknown_fields)]
 pub struct TransferRequest {
     /// The ID of the next leader. If omitted, the current leader picks one.
-    #[serde(default)]
     pub to: Option<u32>,
 }
 
@@ -628,7 +615,6 @@ pub struct Version {
     /// As in [`ClusterInfo::execution`].
     pub execution: u32,
     /// The port on which the replica listens for other replicas.
-    #[serde(default)]
     pub peer_port: u16,
 }
 
