@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::sql::StatementInfo;
-use crate::sql::pragma::{self, NO_OPERATION, Pragma, PragmaRule, is_true};
+use crate::sql::pragma::{self, NO_OPERATION, Pragma, PragmaRule, TuningValues, is_true};
 use crate::{StatementResult, Value};
 
 /// A boolean PRAGMA that changes what later statements do. Only [`Flag::ForeignKeys`] is on by default.
@@ -70,44 +70,14 @@ pub enum Setting {
     Tuning(&'static str, TuningValues),
 }
 
-/// The values that a [`Setting::Tuning`] takes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TuningValues {
-    /// Any integer.
-    Integer,
-    /// 0 or 1.
-    Boolean,
-    /// One of these keywords or its index, which is what a query returns.
-    Level(&'static [&'static str]),
-    /// One of these keywords. The first is the default.
-    Keyword(&'static [&'static str]),
-}
-
-const TUNING: [(&str, TuningValues); 15] = [
-    ("analysis_limit", TuningValues::Integer),
-    ("automatic_index", TuningValues::Boolean),
-    ("cache_size", TuningValues::Integer),
-    ("cell_size_check", TuningValues::Boolean),
-    ("checkpoint_fullfsync", TuningValues::Boolean),
-    ("fullfsync", TuningValues::Boolean),
-    ("journal_mode", TuningValues::Keyword(&["wal", "delete", "truncate", "persist", "memory", "off"])),
-    ("journal_size_limit", TuningValues::Integer),
-    ("mmap_size", TuningValues::Integer),
-    ("read_uncommitted", TuningValues::Boolean),
-    ("soft_heap_limit", TuningValues::Integer),
-    ("synchronous", TuningValues::Level(&["off", "normal", "full", "extra"])),
-    ("temp_store", TuningValues::Level(&["default", "file", "memory"])),
-    ("threads", TuningValues::Integer),
-    ("wal_autocheckpoint", TuningValues::Integer),
-];
-
 impl Setting {
     /// Returns the setting that a statement sets or queries.
     pub fn of(statement: &StatementInfo) -> Option<Setting> {
         let name = &statement.pragma()?.name;
-        let tuning = TUNING.into_iter().map(|(name, values)| Setting::Tuning(name, values));
-        let mut all = Flag::all().map(Setting::Flag).chain([Setting::BusyTimeout]).chain(tuning);
-        all.find(|setting| setting.name() == name)
+        match pragma::PRAGMAS.iter().find(|(known, _)| known == name)? {
+            (name, PragmaRule::Setting(_, Some(values))) => Some(Setting::Tuning(name, *values)),
+            _ => Flag::all().map(Setting::Flag).chain([Setting::BusyTimeout]).find(|setting| setting.name() == name),
+        }
     }
 
     fn name(self) -> &'static str {
@@ -204,7 +174,7 @@ impl Settings {
                 let keyword = known.and_then(|index| keywords.get(usize::try_from(index).ok()?));
                 (name, Value::Text((*keyword.unwrap_or(&keywords[0])).to_owned()))
             }
-            (Setting::Tuning(..), Some(PragmaRule::Setting(default))) => {
+            (Setting::Tuning(..), Some(PragmaRule::Setting(default, _))) => {
                 (name, Value::Integer(known.or(default.parse().ok()).unwrap_or(0)))
             }
             (Setting::Tuning(..), rule) => unreachable!("{name} is tuning, but has the rule {rule:?}"),
@@ -224,6 +194,5 @@ mod tests {
             let is_switch = Flag::SWITCHES.iter().chain(&[Flag::ForeignKeys]).any(|flag| flag.name() == *name);
             assert_eq!(is_switch, *rule == PragmaRule::Switch, "{name}");
         }
-        assert!(TUNING.iter().all(|(name, _)| matches!(pragma::rule(name), Some(PragmaRule::Setting(_)))));
     }
 }

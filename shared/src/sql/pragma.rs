@@ -18,8 +18,8 @@ pub enum PragmaRule {
     /// Changes the behavior of writes until the end of the batch, transaction or stream.
     Switch,
     /// A setting that cannot change the result of a successful statement. Querying returns this SQL value, and setting it
-    /// has no effect.
-    Setting(&'static str),
+    /// has no effect. If its values are given, a session remembers the one that was set.
+    Setting(&'static str, Option<TuningValues>),
     /// A setting that promises behavior. Querying returns this SQL value, and another value is rejected with the reason.
     Pinned(&'static str, &'static str),
     /// A command that has no effect. This statement supplies its result.
@@ -30,7 +30,21 @@ pub enum PragmaRule {
     Denied(&'static str),
 }
 
+/// The values that a [`PragmaRule::Setting`] takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TuningValues {
+    /// Any integer.
+    Integer,
+    /// 0 or 1.
+    Boolean,
+    /// One of these keywords or its index, which is what a query returns.
+    Level(&'static [&'static str]),
+    /// One of these keywords. The first is the default.
+    Keyword(&'static [&'static str]),
+}
+
 use PragmaRule::{Command, Denied, Deterministic, Fixed, Local, Only, Pinned, Setting, Stored, Switch};
+use TuningValues::{Boolean, Integer, Keyword, Level};
 
 /// A statement that does nothing, and has no columns.
 pub const NO_OPERATION: &str = "PRAGMA no_operation";
@@ -39,31 +53,31 @@ const DEPRECATED: &str = "it is deprecated in SQLite and would change other clie
 
 /// All PRAGMAs in the bundled SQLite, sorted by name.
 pub const PRAGMAS: &[(&str, PragmaRule)] = &[
-    ("analysis_limit", Setting("0")),
+    ("analysis_limit", Setting("0", Some(Integer))),
     ("application_id", Stored),
     ("auto_vacuum", Fixed),
-    ("automatic_index", Setting("1")),
-    ("busy_timeout", Setting("0")),
-    ("cache_size", Setting("-2000")),
-    ("cache_spill", Setting("483")),
+    ("automatic_index", Setting("1", Some(Boolean))),
+    ("busy_timeout", Setting("0", None)),
+    ("cache_size", Setting("-2000", Some(Integer))),
+    ("cache_spill", Setting("483", None)),
     ("case_sensitive_like", Only(false, "it applies only to libsql streams; use GLOB for case-sensitive matching")),
-    ("cell_size_check", Setting("1")),
-    ("checkpoint_fullfsync", Setting("0")),
+    ("cell_size_check", Setting("1", Some(Boolean))),
+    ("checkpoint_fullfsync", Setting("0", Some(Boolean))),
     ("collation_list", Local),
     ("compile_options", Local),
     ("count_changes", Only(false, DEPRECATED)),
     ("data_version", Local),
     ("database_list", Command("SELECT * FROM temp.pragma_database_list")),
-    ("default_cache_size", Setting("-2000")),
+    ("default_cache_size", Setting("-2000", None)),
     ("defer_foreign_keys", Switch),
-    ("empty_result_callbacks", Setting("0")),
+    ("empty_result_callbacks", Setting("0", None)),
     ("encoding", Fixed),
     ("foreign_key_check", Deterministic),
     ("foreign_key_list", Deterministic),
     ("foreign_keys", Switch),
     ("freelist_count", Local),
     ("full_column_names", Only(false, DEPRECATED)),
-    ("fullfsync", Setting("0")),
+    ("fullfsync", Setting("0", Some(Boolean))),
     ("function_list", Local),
     ("hard_heap_limit", Pinned("0", "the server enforces its own memory limits")),
     ("ignore_check_constraints", Switch),
@@ -72,12 +86,12 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("index_list", Deterministic),
     ("index_xinfo", Deterministic),
     ("integrity_check", Local),
-    ("journal_mode", Setting("'wal'")),
-    ("journal_size_limit", Setting("-1")),
+    ("journal_mode", Setting("'wal'", Some(Keyword(&["wal", "delete", "truncate", "persist", "memory", "off"])))),
+    ("journal_size_limit", Setting("-1", Some(Integer))),
     ("legacy_alter_table", Switch),
     ("locking_mode", Pinned("'normal'", "a client cannot lock others out; use a transaction")),
     ("max_page_count", Pinned("4294967294", "page counts differ between replicas; limit the size with d3bctl quota")),
-    ("mmap_size", Setting("0")),
+    ("mmap_size", Setting("0", Some(Integer))),
     ("module_list", Local),
     ("optimize", Command("SELECT NULL AS optimize WHERE 0")),
     ("page_count", Local),
@@ -85,24 +99,24 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("pragma_list", Local),
     ("query_only", Pinned("0", "it applies only to scripts and libsql streams; use a read-only token instead")),
     ("quick_check", Local),
-    ("read_uncommitted", Setting("0")),
+    ("read_uncommitted", Setting("0", Some(Boolean))),
     ("recursive_triggers", Switch),
     ("reverse_unordered_selects", Pinned("0", "use ORDER BY to choose the order of rows")),
     ("schema_version", Stored),
-    ("secure_delete", Setting("2")),
+    ("secure_delete", Setting("2", None)),
     ("short_column_names", Only(true, DEPRECATED)),
     ("shrink_memory", Command(NO_OPERATION)),
-    ("soft_heap_limit", Setting("0")),
-    ("synchronous", Setting("2")),
+    ("soft_heap_limit", Setting("0", Some(Integer))),
+    ("synchronous", Setting("2", Some(Level(&["off", "normal", "full", "extra"])))),
     ("table_info", Deterministic),
     ("table_list", Deterministic),
     ("table_xinfo", Deterministic),
-    ("temp_store", Setting("0")),
+    ("temp_store", Setting("0", Some(Level(&["default", "file", "memory"])))),
     ("temp_store_directory", Denied("it refers to a directory on the server")),
-    ("threads", Setting("0")),
-    ("trusted_schema", Setting("0")),
+    ("threads", Setting("0", Some(Integer))),
+    ("trusted_schema", Setting("0", None)),
     ("user_version", Stored),
-    ("wal_autocheckpoint", Setting("1000")),
+    ("wal_autocheckpoint", Setting("1000", Some(Integer))),
     ("wal_checkpoint", Command("SELECT 0 AS busy, -1 AS log, -1 AS checkpointed")),
     ("writable_schema", Switch),
 ];
@@ -183,14 +197,14 @@ impl Pragma {
         let name = self.name.as_str();
         Some(match (rule(name)?, &self.value) {
             (Command(sql), _) => sql.to_owned(),
-            (Setting(_), value) if name == "busy_timeout" => {
+            (Setting(..), value) if name == "busy_timeout" => {
                 format!("SELECT {} AS timeout", value.as_ref().and_then(|it| it.parse::<u32>().ok()).unwrap_or(0))
             }
             (Pinned(..), Some(value)) if !keeps_pinned(name, value) => return None,
-            (Setting(_) | Pinned(..), Some(_)) if !ECHOED.split(' ').any(|known| known == name) => {
+            (Setting(..) | Pinned(..), Some(_)) if !ECHOED.split(' ').any(|known| known == name) => {
                 NO_OPERATION.to_owned()
             }
-            (Setting(result) | Pinned(result, _), _) => {
+            (Setting(result, _) | Pinned(result, _), _) => {
                 format!("SELECT {result} AS {}", name.trim_start_matches("default_"))
             }
             _ => return None,

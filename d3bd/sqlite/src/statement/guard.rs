@@ -633,15 +633,15 @@ impl HookState {
             (_, PragmaRule::Denied(reason), _) => Ruling::Deny("this PRAGMA is not available", Some(reason)),
             // A setting only gets here as a table-valued function, such as `pragma_journal_mode`. See
             // `Pragma::substitute`.
-            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_) | PragmaRule::Pinned(..), None)
+            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(..) | PragmaRule::Pinned(..), None)
                 if mode == Mode::Read =>
             {
                 Ruling::Allow
             }
-            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_) | PragmaRule::Pinned(..), None) => {
+            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(..) | PragmaRule::Pinned(..), None) => {
                 Ruling::Deny(PHYSICAL, Some("send it as a separate query, outside a batch or transaction"))
             }
-            (_, PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..) | PragmaRule::Setting(_), Some(_))
+            (_, PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..) | PragmaRule::Setting(..), Some(_))
             | (_, PragmaRule::Command(_) | PragmaRule::Pinned(..), _) => Ruling::Ignore,
         }
     }
