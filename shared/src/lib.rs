@@ -45,7 +45,7 @@ pub use util::fair_share::Client;
 pub use util::splitmix::splitmix64;
 pub use util::sync::lock;
 pub use util::test_override::test_override;
-pub use util::text::{percent_encoded, shortened, truncate_bytes};
+pub use util::text::{percent_encoded, shortened, shortened_bytes, truncate_bytes};
 pub use util::time::parse_duration;
 pub use values::rows::{RowSink, SinkClosed, Value, ValueRef};
 

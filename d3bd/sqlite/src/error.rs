@@ -6,24 +6,12 @@ use rusqlite::{ErrorCode, ffi};
 use crate::context;
 
 /// Why an operation or read did not complete.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub enum OperationError {
     /// It was rejected. For an entry this is the outcome, identical on every replica.
     Rejected(Rejection),
     /// A local SQLite failure.
     Failed(rusqlite::Error),
-}
-
-impl From<Rejection> for OperationError {
-    fn from(rejection: Rejection) -> OperationError {
-        OperationError::Rejected(rejection)
-    }
-}
-
-impl From<rusqlite::Error> for OperationError {
-    fn from(error: rusqlite::Error) -> OperationError {
-        OperationError::Failed(error)
-    }
 }
 
 /// Whether an error indicates a corrupt database file.

@@ -13,13 +13,6 @@ use crate::limits::{self, Excess, Failure, READ_VALUE_BYTES_MAX, value_bytes_max
 /// Maximum error message length, in bytes. SQLite's messages may quote values of any size.
 const MESSAGE_BYTES_MAX: usize = 16 << 10;
 
-fn truncated(message: &str) -> String {
-    if message.len() <= MESSAGE_BYTES_MAX {
-        return message.to_owned();
-    }
-    format!("{}...", String::from_utf8_lossy(&message.as_bytes()[..MESSAGE_BYTES_MAX]))
-}
-
 /// Converts a SQLite error into a deterministic rejection.
 ///
 /// # Errors
@@ -29,6 +22,7 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
     if guard.has_preempted() {
         return Err(error);
     }
+    let truncated = |message: &str| d3b::shortened_bytes(message, MESSAGE_BYTES_MAX);
     let (cause, message, offset) = match &error {
         rusqlite::Error::SqliteFailure(cause, message) => (*cause, message.as_deref().map(truncated), None),
         rusqlite::Error::SqlInputError { error: cause, msg, offset, .. } => {

@@ -98,7 +98,7 @@ pub(crate) fn verify<'a>(token: &str, accounts: &'a Accounts, now_ms: u64) -> Re
 fn find_key<'a>(token: &str, accounts: &'a Accounts) -> Result<&'a Token> {
     let kid = jsonwebtoken::decode_header(token).map_err(|error| malformed(&error))?.kid;
     let kid = kid.ok_or_else(|| invalid("the header has no \"kid\"", "set it to the ID of the signing key"))?;
-    accounts.token_by_id(&kid).filter(|key| key.new.is_key()).ok_or_else(|| {
+    accounts.tokens.by_id(&kid).filter(|key| key.new.is_key()).ok_or_else(|| {
         let cause = format!("unknown signing key {:?}", d3b::truncate_bytes(&kid, 64));
         invalid(&cause, "it may have been rotated or deleted; d3bctl token list shows the current keys")
     })

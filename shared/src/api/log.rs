@@ -19,7 +19,7 @@ impl LogEntryInfo {
     /// Adds a statement, truncated if it is long.
     pub fn add_short(&mut self, sql: &str) {
         self.shortened |= sql.len() > SHORT_TEXT_BYTES_MAX;
-        self.sql.push(truncate(sql));
+        self.sql.push(crate::shortened_bytes(sql, SHORT_TEXT_BYTES_MAX));
     }
 
     /// Adds `count` occurrences of a statement. Statements that perform the same operation on the same table are
@@ -32,12 +32,12 @@ impl LogEntryInfo {
         match self.sql.iter().position(|known| crate::truncate_bytes(head(known), SHORT_TEXT_BYTES_MAX) == wanted) {
             Some(index) => {
                 if self.counts[index] == 1 {
-                    self.sql[index] = truncate(common);
+                    self.sql[index] = crate::shortened_bytes(common, SHORT_TEXT_BYTES_MAX);
                 }
                 self.counts[index] += count;
             }
             None if self.sql.len() < SHORT_STATEMENTS_MAX => {
-                self.sql.push(truncate(if count == 1 { sql } else { common }));
+                self.sql.push(crate::shortened_bytes(if count == 1 { sql } else { common }, SHORT_TEXT_BYTES_MAX));
                 self.counts.push(count);
             }
             None => {}
@@ -104,11 +104,6 @@ impl LogEntryInfo {
     fn repeated(&self) -> impl Iterator<Item = &String> {
         self.sql.iter().zip(&self.counts).filter(|(_, count)| **count > 1).map(|(sql, _)| sql)
     }
-}
-
-fn truncate(sql: &str) -> String {
-    let prefix = crate::truncate_bytes(sql, SHORT_TEXT_BYTES_MAX);
-    if prefix.len() < sql.len() { format!("{prefix}...") } else { sql.to_owned() }
 }
 
 /// Returns a DML statement up to and including its table name. Other statements are returned unchanged.

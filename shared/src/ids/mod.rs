@@ -327,18 +327,13 @@ fn check_account_name(text: &str) -> Result<(), String> {
 }
 
 /// An SQLite version, encoded like `SQLITE_VERSION_NUMBER`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Display, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[display("{}.{}.{}", _0 / 1_000_000, _0 / 1_000 % 1_000, _0 % 1_000)]
 pub struct SqliteVersion(pub u32);
 
 impl SqliteVersion {
     /// The version shipped with d3b 0.1.0, assumed for files that do not record one.
     pub const FIRST: SqliteVersion = SqliteVersion(3_054_001);
-}
-
-impl fmt::Display for SqliteVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.0 / 1_000_000, self.0 / 1_000 % 1_000, self.0 % 1_000)
-    }
 }
 
 #[cfg(test)]

@@ -427,11 +427,6 @@ impl Accounts {
         token.expires_ms.is_none_or(|expires| now_ms < expires).then_some(token)
     }
 
-    /// Looks up a token or key by its ID, whether or not it has expired.
-    pub fn token_by_id(&self, id: &str) -> Option<&Token> {
-        self.tokens.by_id(id)
-    }
-
     /// Returns true if `name` refers to the same account here and in `backup`, or exists in neither.
     pub fn agree_on(&self, backup: &Accounts, name: &str) -> bool {
         let Ok(name) = AccountName::new(name) else { return true };

@@ -77,23 +77,23 @@ impl Origin {
     }
 }
 
-/// An error decoding a command. All replicas reject such an entry identically.
+/// An error decoding a command or a restore manifest. All replicas reject such an entry identically.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input is empty.
-    #[error("the command is empty")]
+    #[error("the data is empty")]
     Empty,
-    /// A newer version of d3b encoded the command.
-    #[error("unsupported command version {0}: this version of d3b reads version {VERSION}")]
+    /// A newer version of d3b encoded the input.
+    #[error("this version of d3b cannot read format version {0}")]
     Version(u8),
     /// The bytes after the version cannot be decoded.
-    #[error("malformed command: {0}")]
+    #[error("malformed data: {0}")]
     Malformed(postcard::Error),
     /// The command has a [`Serial`], which only plain SQL may have.
     #[error("the command has a serial number but is not plain SQL")]
     Serial,
-    /// The command is followed by trailing bytes.
-    #[error("{0} trailing bytes after the command")]
+    /// The value is followed by trailing bytes.
+    #[error("{0} trailing bytes after the data")]
     Trailing(usize),
 }
 
@@ -126,15 +126,8 @@ pub fn encode(command: &Command) -> Vec<u8> {
 ///
 /// Returns a [`DecodeError`] if the bytes are not exactly one valid command of the current version.
 pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
-    let (&version, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
-    if version != VERSION {
-        return Err(DecodeError::Version(version));
-    }
-    let (((_, limits, deduplication, counters, author, origin), operation), rest): ((CommandHead, Operation), _) =
-        postcard::take_from_bytes(body).map_err(DecodeError::Malformed)?;
-    if !rest.is_empty() {
-        return Err(DecodeError::Trailing(rest.len()));
-    }
+    let ((_, limits, deduplication, counters, author, origin), operation): (CommandHead, Operation) =
+        decode_versioned(bytes, VERSION)?;
     let (key, request, serial) = match deduplication {
         Deduplication::Key(key, request) => (key, request, None),
         Deduplication::Serial(_) if !operation.may_have_serial() => {
@@ -143,6 +136,16 @@ pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
         Deduplication::Serial(serial) => (origin.key(), Digest([0; 32]), Some(serial)),
     };
     Ok(Command { origin, author, serial, counters, limits, keyed: KeyedOperation { key, request, operation } })
+}
+
+/// Decodes a version byte that is followed by exactly one value.
+pub(super) fn decode_versioned<'a, T: Deserialize<'a>>(bytes: &'a [u8], supported: u8) -> Result<T, DecodeError> {
+    let (&version, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
+    if version != supported {
+        return Err(DecodeError::Version(version));
+    }
+    let (value, rest) = postcard::take_from_bytes(body).map_err(DecodeError::Malformed)?;
+    if rest.is_empty() { Ok(value) } else { Err(DecodeError::Trailing(rest.len())) }
 }
 
 /// The variants of [`DatabaseOperation`](crate::DatabaseOperation), in the same order.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::command::{DecodeError, decode_versioned};
 use crate::{BlobReference, DatabaseId, DatabaseName, Slot};
 
 /// The version byte at the start of every encoded manifest.
@@ -46,17 +47,6 @@ pub struct RestoredDatabase {
     pub file: BlobReference,
 }
 
-/// An error decoding a [`RestoreManifest`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RestoreManifestError {
-    /// The manifest was encoded by a newer version of d3b.
-    #[error("unsupported restore manifest version {0}: this version of d3b reads version {VERSION}")]
-    Version(u8),
-    /// The bytes cannot be decoded.
-    #[error("malformed restore manifest")]
-    Malformed,
-}
-
 impl RestoreManifest {
     /// Encodes the manifest.
     pub fn encode(&self) -> Vec<u8> {
@@ -68,15 +58,8 @@ impl RestoreManifest {
     /// # Errors
     ///
     /// Fails if the bytes are malformed or have an unsupported version.
-    pub fn decode(bytes: &[u8]) -> Result<RestoreManifest, RestoreManifestError> {
-        match bytes.split_first() {
-            Some((&VERSION, body)) => match postcard::take_from_bytes(body) {
-                Ok((manifest, [])) => Ok(manifest),
-                Ok(_) | Err(_) => Err(RestoreManifestError::Malformed),
-            },
-            Some((version, _)) => Err(RestoreManifestError::Version(*version)),
-            None => Err(RestoreManifestError::Malformed),
-        }
+    pub fn decode(bytes: &[u8]) -> Result<RestoreManifest, DecodeError> {
+        decode_versioned(bytes, VERSION)
     }
 
     /// Returns the files a replica needs in order to apply the restore: the catalogue, then every database.

@@ -4,11 +4,12 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_e
 
 /// Truncates a string to at most `length_max` bytes, at a character boundary.
 pub fn truncate_bytes(text: &str, length_max: usize) -> &str {
-    let mut end = text.len().min(length_max);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
+    &text[..text.floor_char_boundary(length_max)]
+}
+
+/// Like [`truncate_bytes`], and appends `...` if anything was removed.
+pub fn shortened_bytes(text: &str, length_max: usize) -> String {
+    if text.len() > length_max { format!("{}...", truncate_bytes(text, length_max)) } else { text.to_owned() }
 }
 
 /// Truncates a string to `characters_max` characters, appending `...` if anything was removed.

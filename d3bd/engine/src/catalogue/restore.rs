@@ -107,7 +107,7 @@ fn locate(reference: BlobReference, blobs: &dyn Blobs) -> Result<BackupLookup, A
     }
     let manifest = match RestoreManifest::decode(&bytes) {
         Ok(manifest) => manifest,
-        Err(error) => return rejected(error.to_string()),
+        Err(error) => return rejected(format!("invalid restore manifest: {error}")),
     };
     let mut paths = Vec::new();
     for file in manifest.files() {

@@ -197,7 +197,7 @@ async fn issue(ctx: &RequestContext, new: NewToken, token: String) -> Result<Res
 async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let KeyRotation { public_key } = ctx.read_json().await?;
     let known = ctx.services().reads.accounts().await?;
-    let old = known.token_by_id(&id).filter(|key| key.new.algorithm().is_some() && may_manage(ctx, key));
+    let old = known.tokens.by_id(&id).filter(|key| key.new.algorithm().is_some() && may_manage(ctx, key));
     let old = old.ok_or_else(|| {
         ApiError::new(Code::NotFound, format!("signing key {id} does not exist"))
             .with_hint("in d3bctl token list, signing keys are the rows with an algorithm")
