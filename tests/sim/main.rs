@@ -59,7 +59,7 @@ enum RunSize {
     Disks,
     /// Three seconds of mostly transactions
     Transactions,
-    /// Three seconds of renames and quota changes, always on the real engine
+    /// Three seconds of renames, branches, rollbacks and quota changes, always on the real engine
     Tenants,
     /// Weeks of continuous backups to an unreliable store; operations are restores
     Backups,

@@ -85,10 +85,15 @@ fn fixed_seeds_with_transactions() {
 #[ignore = "soak"]
 fn fixed_seeds_with_tenants() {
     let options = RunOptions { scale: Scale::Tenants, ..options(MachineKind::Real) };
-    let reports = (0..10).map(|seed| run(seed, options).unwrap_or_else(|failure| panic!("{failure}")));
-    let runs: Vec<_> = reports.map(|report| report.tenants).collect();
+    let run = |seed| run(seed, options).unwrap_or_else(|failure| panic!("{failure}"));
+    let reports: Vec<_> = (0..10).map(run).collect();
+    let runs: Vec<_> = reports.iter().map(|report| report.tenants).collect();
     println!("{runs:?}");
-    assert!(runs.iter().any(|it| it.inserted > 0 && it.over_quota > 0 && it.renamed > 0));
+    let is_covered = |it: &sim::TenantCoverage| {
+        ![it.inserted, it.over_quota, it.renamed, it.branched, it.rolled_back, it.resent_to_successor].contains(&0)
+    };
+    let covered = reports.iter().find(|report| is_covered(&report.tenants)).expect("no run reached every case");
+    assert_eq!(*covered, run(covered.seed), "the run is not deterministic");
 }
 
 #[test]
@@ -395,7 +400,9 @@ fn catches_engine_mutants() {
         Mutant::OpenTransactionNotAwaited,
     ];
     let all = all.map(|mutant| (mutant, "fixed_seeds_with_engine"));
-    for (mutant, test) in [(Mutant::NamesResolvedAsOfNow, "fixed_seeds_with_tenants")].into_iter().chain(all) {
+    let tenants =
+        [Mutant::NamesResolvedAsOfNow, Mutant::KeysLostOnReplace].map(|mutant| (mutant, "fixed_seeds_with_tenants"));
+    for (mutant, test) in tenants.into_iter().chain(all) {
         let mut process = Command::new(std::env::current_exe().expect("failed to locate test binary"));
         process.args(["--include-ignored", "--exact", test]).env(mutants::ENV_VAR, format!("{mutant:?}"));
         let output = process.env("RUST_BACKTRACE", "0").output().expect("failed to run test binary");

@@ -8,7 +8,7 @@ use d3b_driver::WriteFailure;
 use super::machine::file_value;
 use super::scenario::Scenario;
 use super::shapes::SimCopy;
-use super::tenants::{TenantCoverage, TenantRequest};
+use super::tenants::TenantRequest;
 use super::transactions::SimTransaction;
 use super::transfers::{BankTransfer, Program};
 use super::workload::{self, Register};
@@ -119,7 +119,6 @@ pub struct ClientHistory {
     pub conflicts: u32,
     /// A shape subscriber's local copy.
     pub live: SimCopy,
-    pub tenants: TenantCoverage,
     next_token: u64,
 }
 
@@ -147,7 +146,7 @@ impl ClientHistory {
             Some(Observed::Unknown) => Fate::Unknown,
             Some(Observed::Value(_)) => Fate::Refused,
         };
-        if let Register::Tenant(TenantRequest::Insert(_)) = request.register {
+        if let Register::Tenant(_) = request.register {
             self.fates.insert(request.token, fate);
         }
         if let Register::SetUp(_) | Register::Tenant(_) = request.register {

@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::entry::{Applied, ChosenEntry, FingerprintRead};
 use d3b::{
-    Counters, DatabaseId, Digest, Rejection, ReplicaId, ResultParts, RowSink, SinkClosed, Slot, Statement,
-    StatementResult, Transaction, ValueRef,
+    BlobReference, Counters, DatabaseId, Digest, Rejection, ReplicaId, ResultParts, RowSink, SinkClosed, Slot,
+    Statement, StatementResult, Transaction, ValueRef, command,
 };
+use d3b_driver::entries::{Needed, blob_named_by};
 use d3b_driver::transactions::Snapshot;
 use d3b_engine::checksum;
 use d3b_engine::overlay::{RowidSource, StepStamp};
@@ -27,10 +28,12 @@ use tempfile::TempDir;
 use super::SimMutant;
 use super::machine::{Audit, Machine, ScrubbedContent, file_value};
 use super::shapes::{LIVE_ROWS, SimCopy};
-use super::tenants;
+use super::tenants::{self, TenantCopy, TenantRows};
 use super::transfers::{BankAccount, BankOverlay};
 use super::workload::{self, DATABASE, Register, TEMPORARY};
 use d3b_tests::rng::Random;
+
+const TENANT_TOKENS: &str = "SELECT token FROM done ORDER BY rowid";
 
 /// One replica's database files.
 #[derive(Debug)]
@@ -58,12 +61,13 @@ pub struct Real {
     results: RefCell<Vec<Applied>>,
     directory: PathBuf,
     synced: Synced,
+    blobs: QueuedBlobs,
     /// Cache of the blobs referenced by the databases, with the applied slot it was computed at.
     referenced: RefCell<Option<(Slot, Vec<Digest>)>>,
 }
 
 /// Creates a temporary directory, on tmpfs if available.
-fn temporary_directory() -> TempDir {
+pub(super) fn temporary_directory() -> TempDir {
     let memory = Path::new("/dev/shm");
     let made =
         if memory.is_dir() { TempDir::with_prefix_in("d3b-sim-", memory) } else { TempDir::with_prefix("d3b-sim-") };
@@ -108,6 +112,7 @@ impl Machine for Real {
             engine: RefCell::new(engine),
             directory,
             synced,
+            blobs: QueuedBlobs::default(),
             referenced: RefCell::default(),
             order: Cell::new(seed),
             results: RefCell::default(),
@@ -150,6 +155,16 @@ impl Machine for Real {
         copied.map_err(|error| error.to_string())?.map(|_| directory).ok_or_else(|| "not ready".to_owned())
     }
 
+    fn copy_tenant(&self, name: &'static str) -> Option<TenantCopy> {
+        let id = self.readers().catalogue.resolve(&workload::name(name)).ok()??;
+        let rows = self.tokens(name, TENANT_TOKENS).ok()?;
+        let after = self.applied();
+        let directory = self.copy_database(id, after).ok()?;
+        let bytes = std::fs::read(directory.path().join("copy")).expect("temp file I/O failed");
+        let blob = BlobReference { digest: Digest::of(&bytes), size: bytes.len() as u64 };
+        Some(TenantCopy { name, id, after, rows, blob, directory })
+    }
+
     fn end_repair(
         &mut self,
         database: DatabaseId,
@@ -167,12 +182,15 @@ impl Machine for Real {
         Ok(repaired.map(|(slot, chain)| (slot, chain.0)))
     }
 
-    fn apply(&mut self, entries: &[ChosenEntry<'_>], _: &dyn Blobs) -> Result<ApplyResult, String> {
+    fn apply(&mut self, entries: &[ChosenEntry<'_>], blobs: &dyn Blobs) -> Result<ApplyResult, String> {
+        // Simulated reads cannot wait for a database, so an entry is only queued once its blob is on the disk.
+        let needs_blob = entries.iter().find_map(|entry| Some((entry.slot, self.blobs.add(entry, blobs).err()?)));
+        let entries = &entries[..entries.partition_point(|entry| needs_blob.is_none_or(|(slot, _)| entry.slot < slot))];
         self.work(entries).map_err(|fatal| format!("{fatal}: {:?}", std::error::Error::source(&fatal)))?;
         if self.engine.get_mut().scheduler.load().suspended > 0 {
             return Err(format!("a job keeps failing: {:?}", self.engine.get_mut().readers().pool.corrupt()));
         }
-        Ok(ApplyResult { applied: self.results.take(), needs_blob: None })
+        Ok(ApplyResult { applied: self.results.take(), needs_blob })
     }
 
     fn has_applied(&mut self, entry: &ChosenEntry<'_>) -> bool {
@@ -364,19 +382,18 @@ impl Machine for Real {
     }
 
     fn audit(&self) -> Result<Audit, String> {
-        let mut stored = self.rows(DATABASE, "SELECT token FROM done UNION ALL SELECT token FROM transferred")?;
-        let mut contents = String::new();
+        let mut tokens = BTreeMap::new();
+        for token in self.tokens(DATABASE, "SELECT token FROM done UNION ALL SELECT token FROM transferred")? {
+            *tokens.entry(token).or_default() += 1;
+        }
+        let mut tenants = TenantRows::new();
         for name in self.rows("schemas", "SELECT name FROM tables ORDER BY 1")? {
             if tenants::NAMES.contains(&name.as_str()) {
-                let rows = self.rows(&name, "SELECT token FROM done ORDER BY rowid")?;
-                contents.push_str(&format!("{name}: {rows:?}\n"));
-                stored.extend(rows);
+                let rows = self.tokens(&name, TENANT_TOKENS)?;
+                tenants.insert(name, rows);
             }
         }
-        let mut tokens = BTreeMap::new();
-        for row in stored {
-            *tokens.entry(row.parse().map_err(|_| format!("invalid token {row}"))?).or_default() += 1;
-        }
+        let mut contents = format!("{tenants:?}\n");
         for (db, sql) in [
             (DATABASE, "SELECT * FROM kv ORDER BY 1"),
             (DATABASE, "SELECT rowid, * FROM done ORDER BY 1"),
@@ -389,7 +406,7 @@ impl Machine for Real {
         }
         let media = self.readers().metadata.media_list(&workload::name(DATABASE), None, 1_000);
         contents.push_str(&format!("{:?}", media.map_err(|rejection| rejection.detail)?));
-        Ok(Audit { tokens, contents })
+        Ok(Audit { tokens, tenants, contents })
     }
 }
 
@@ -435,15 +452,29 @@ impl BankOverlay for d3b_engine::overlay::Overlay {
     }
 }
 
-/// Simulated database uploads have no blobs.
-struct NoBlobs;
+/// The files of the queued entries. A deferred entry may need its file long after it was queued.
+#[derive(Debug, Default)]
+struct QueuedBlobs(BTreeMap<Digest, PathBuf>);
 
-impl Blobs for NoBlobs {
+impl QueuedBlobs {
+    /// Adds the file that an entry needs, if any. Fails with its reference if it is not on the disk.
+    fn add(&mut self, entry: &ChosenEntry<'_>, disk: &dyn Blobs) -> Result<(), BlobReference> {
+        let Some(Ok(command)) = entry.command.map(command::decode) else { return Ok(()) };
+        if let Some((Needed::ToApply, blob)) = blob_named_by(&command.keyed.operation) {
+            self.0.insert(blob.digest, disk.path(&blob.digest).ok_or(blob)?);
+        }
+        Ok(())
+    }
+}
+
+impl Blobs for QueuedBlobs {
     fn path(&self, digest: &Digest) -> Option<PathBuf> {
-        panic!("the engine unexpectedly requested blob {digest}")
+        Some(self.0.get(digest).expect("the engine requested a blob that no entry needs").clone())
     }
 
-    fn set_aside(&self, _: &Digest) {}
+    fn set_aside(&self, digest: &Digest) {
+        panic!("blob {digest} is corrupt");
+    }
 }
 
 impl Real {
@@ -467,7 +498,7 @@ impl Real {
             self.results.borrow_mut().extend(engine.publish().applied);
             if !jobs.is_empty() {
                 let mut job = jobs.swap_remove(self.below(jobs.len()));
-                job.run(&NoBlobs);
+                job.run(&self.blobs);
                 engine.end_job(job)?;
             } else if count == 0 {
                 return Ok(());
@@ -494,6 +525,10 @@ impl Real {
 
     fn readers_of(&self, db: &str) -> Readers {
         self.readers_after(Demand::All(Some(&workload::name(db))))
+    }
+
+    fn tokens(&self, db: &str, sql: &str) -> Result<Vec<u64>, String> {
+        self.rows(db, sql)?.iter().map(|row| row.parse().map_err(|_| format!("invalid token {row}"))).collect()
     }
 
     /// Runs a query and formats each row as a line.

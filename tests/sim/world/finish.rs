@@ -264,7 +264,13 @@ impl<M: Machine> World<M> {
                 other.contents
             );
         }
-        self.check_exactly_once(audit)?;
+        let mut tokens = audit.tokens.clone();
+        if self.scenario.has_tenants {
+            // Branches duplicate a tenant's tokens and rollbacks remove them, so the model tells which took effect.
+            let chosen = self.oracle.core.chosen().range(..=self.nodes[first].applied());
+            tokens.extend(self.tenants.check(chosen, &audit.tenants)?.into_iter().map(|token| (token, 1)));
+        }
+        self.check_exactly_once(&tokens)?;
         self.check_transfers(audit)?;
         self.check_files(healthy, *first)?;
         for (register, operations) in &self.history.operations {
@@ -275,9 +281,9 @@ impl<M: Machine> World<M> {
         Ok(())
     }
 
-    fn check_exactly_once(&self, audit: &Audit) -> Result<(), Violation> {
+    fn check_exactly_once(&self, tokens: &BTreeMap<u64, u32>) -> Result<(), Violation> {
         for (token, fate) in &self.history.fates {
-            let count = audit.tokens.get(token).copied().unwrap_or(0);
+            let count = tokens.get(token).copied().unwrap_or(0);
             let right = match fate {
                 Fate::Acknowledged => count == 1,
                 Fate::Refused => count == 0,
@@ -285,7 +291,7 @@ impl<M: Machine> World<M> {
             };
             ensure!(right, "request {token} ({fate:?}) took effect {count} times");
         }
-        for (token, count) in &audit.tokens {
+        for (token, count) in tokens {
             ensure!(*count <= 1, "request {token} took effect {count} times");
         }
         Ok(())

@@ -16,8 +16,8 @@
 //! replicas must have the same data.
 //!
 //! In some runs, clients transfer money between accounts ([`transfers`]), in locking and concurrent transactions
-//! ([`transactions`]) that the production transaction host serves ([`host`]). In others, databases are renamed and their
-//! quotas change ([`tenants`]).
+//! ([`transactions`]) that the production transaction host serves ([`host`]). In others, databases are renamed, branched
+//! and rolled back, and their quotas change ([`tenants`]).
 //!
 //! The state machine is either the real engine ([`engine`]) or a fake ([`machine`]) that is fast enough to explore many
 //! more schedules. The same seed always produces the same events, which [`RunReport::digest`] verifies.
@@ -208,7 +208,7 @@ fn run_on<M: Machine>(seed: u64, options: RunOptions) -> Result<RunReport, RunFa
             committed: world.history.committed,
             conflicts: world.history.conflicts,
             transactions: world.transactions.coverage,
-            tenants: world.history.tenants,
+            tenants: world.tenants.coverage,
             copies_compared: world.history.live.compared,
             installed: world.installed,
             quarantined: world.quarantined,

@@ -20,6 +20,7 @@ use d3b_engine::overlay::StepStamp;
 use d3b_engine::{ApplyResult, Blobs};
 
 use super::SimMutant;
+use super::tenants::{TenantCopy, TenantRows};
 use super::transfers::{BankAccount, BankOverlay};
 use super::workload::{
     self, ACCOUNT, ACCOUNTS, CHANGE, DELETE, POISON, Register, SWAP, TOKEN, TOTAL, TRANSFERRED, WRITE,
@@ -31,6 +32,7 @@ use d3b_tests::rng::Random;
 pub struct Audit {
     /// Number of times each request took effect.
     pub tokens: BTreeMap<u64, u32>,
+    pub tenants: TenantRows,
     /// All data as text. Identical on replicas that have applied the same entries.
     pub contents: String,
 }
@@ -130,6 +132,11 @@ pub trait Machine: Sized {
     /// Fails if no copy can be made, for example because the database is corrupt here.
     fn copy_database(&self, database: DatabaseId, _after: Slot) -> Result<Self::Copy, String> {
         Err(format!("{database} cannot be copied individually"))
+    }
+
+    /// Copies a tenant, if it exists and can be read. Only the real engine has tenants.
+    fn copy_tenant(&self, _name: &'static str) -> Option<TenantCopy> {
+        None
     }
 
     /// See [`d3b_engine::Engine::end_repair`].
@@ -798,6 +805,7 @@ impl Machine for Fake {
             *tokens.entry(token.unsigned_abs()).or_default() += 1;
         }
         Ok(Audit {
+            tenants: TenantRows::new(),
             tokens,
             contents: format!("{rows:?} {files:?} {accounts:?} {transferred:?} {database:?} {fingerprint:x}"),
         })

@@ -15,6 +15,7 @@ use super::clients::{ClientStage, SimClient, SimRequest, may_retry, may_take_eff
 use super::host::Executor;
 use super::machine::Machine;
 use super::oracle::{Violation, ensure};
+use super::tenants::LOST_RESPONSES_PERCENT;
 use super::transactions::{TransactionPhase, Transactions};
 use super::workload::{self, Register};
 use super::world::{SimEvent, World};
@@ -38,6 +39,12 @@ impl<M: Machine> World<M> {
         match std::mem::replace(&mut self.clients[index].stage, ClientStage::Idle) {
             ClientStage::Idle => {
                 let Some(request) = self.next_request(index) else { return Ok(()) };
+                if let Register::Tenant(tenant) = request.register
+                    && self.prepare_tenant_request(tenant, request.token).is_none()
+                {
+                    self.rest(index);
+                    return Ok(());
+                }
                 self.history.begin(&request);
                 self.submit(index, request)
             }
@@ -132,6 +139,7 @@ impl<M: Machine> World<M> {
                 let client_key = request.key.clone().filter(|_| reservation.is_none());
                 let operation = reservation
                     .or(transaction.map(|it| DatabaseOperation::Transaction(it).on(workload::name(workload::DATABASE))))
+                    .or_else(|| self.tenants.operation(request.token).cloned())
                     .unwrap_or_else(|| workload::operation(request.register, request.action, request.token, !M::REAL));
                 let busy_until = operation.waits_for_lock().then(|| Ticks(now.ticks.0 + busy_ms.min(timeout_ms)));
                 let blob = operation.blob();
@@ -146,6 +154,7 @@ impl<M: Machine> World<M> {
                 let needs_serial = request.key.is_none() && operation.may_have_serial();
                 let serial = needs_serial.then(|| process.serials.begin(ticket));
                 let key = client_key.unwrap_or_else(|| origin.key());
+                self.tenants.sent(origin, request.token);
                 let digest = Digest::of(&request.token.to_le_bytes());
                 let keyed = KeyedOperation { key, request: digest, operation };
                 let command = Bytes::from(command::encode(&Command {
@@ -214,7 +223,8 @@ impl<M: Machine> World<M> {
                     },
                 ..
             } => Some(workload::blob(*value).digest),
-            ClientStage::Waiting { .. } | ClientStage::Idle | ClientStage::Sending(_) | ClientStage::Done => None,
+            ClientStage::Waiting { request, .. } => Some(self.tenants.operation(request.token)?.blob()?.digest),
+            ClientStage::Idle | ClientStage::Sending(_) | ClientStage::Done => None,
         });
         files.collect()
     }
@@ -306,8 +316,9 @@ impl<M: Machine> World<M> {
                 ensure!(self.node(id).applied() >= slot, "{id} responds from slot {slot} before it has applied it");
                 ensure!(!self.node(id).awaits_rebuild, "{id} is quarantined and acknowledges a write");
                 self.check_shown(id)?;
-                if let Register::Tenant(tenant) = request.register {
-                    self.history.tenants.record(tenant, &outcome);
+                if matches!(request.register, Register::Tenant(_)) && self.random.percent(LOST_RESPONSES_PERCENT) {
+                    self.take_back(index, request, true);
+                    return Ok(());
                 }
                 let observed = observe(&request, &outcome);
                 // The outcome depends on the data, and that of a corrupted replica is wrong.

@@ -160,7 +160,8 @@ pub enum Scale {
     Disks,
     /// Three seconds of mostly transactions, with leader changes and crashes.
     Transactions,
-    /// Three seconds of renames and quota changes, with leader changes and crashes. It always uses the real engine.
+    /// Three seconds of renames, branches, rollbacks and quota changes, with leader changes and crashes. It always
+    /// uses the real engine.
     Tenants,
 }
 
@@ -355,7 +356,7 @@ impl Scenario {
             Scale::Tenants => Scenario {
                 replicas: 3,
                 forms: false,
-                clients: 4,
+                clients: 6,
                 rest_us: 10_000,
                 has_tenants: true,
                 changes_us: None,

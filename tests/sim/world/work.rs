@@ -9,6 +9,7 @@ use super::machine::Machine;
 use super::node::Node;
 use super::oracle::{Violation, ensure};
 use super::snapshots::configuration_of;
+use super::tenants::HeldBlobs;
 use super::upgrades::executed_by;
 use super::world::{SimEvent, World};
 
@@ -99,7 +100,8 @@ impl<M: Machine> World<M> {
             Some(before) => entries.truncate(before),
             None => {}
         }
-        let progress = match process.machine.apply(&entries, &node.disk.blobs) {
+        let blobs = HeldBlobs { disk: &node.disk.blobs, tenants: &self.tenants };
+        let progress = match process.machine.apply(&entries, &blobs) {
             Ok(progress) => progress,
             Err(why) => return self.exit_for_upgrade(id, &why),
         };

@@ -62,7 +62,7 @@ pub enum Register {
     Accounts,
     /// Not a register: a step in setting up [`DATABASE`].
     SetUp(usize),
-    /// Not a register: a write to a tenant, or a change of its name or quota.
+    /// Not a register: a write to a tenant, or a catalogue change that concerns one.
     Tenant(TenantRequest),
 }
 
@@ -142,8 +142,7 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
             Operation::from(CatalogueChange::Delete { name: name(TEMPORARY), discard_keys: false })
         }
         (Register::SetUp(step), RegisterAction::Write(_)) => set_up(step),
-        (Register::Tenant(request), _) => request.operation(token),
-        (Register::Accounts, _)
+        (Register::Accounts | Register::Tenant(_), _)
         | (Register::File(_) | Register::Database | Register::SetUp(_), RegisterAction::Swap { .. })
         | (Register::SetUp(_), RegisterAction::Delete)
         | (_, RegisterAction::Read) => panic!("{register:?} does not support {action:?}"),

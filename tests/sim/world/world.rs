@@ -23,6 +23,7 @@ use super::oracle::{SimOracle, Violation, ensure};
 use super::queue::Queue;
 use super::repairs::allowed_in_quarantine;
 use super::scenario::{Fault, Scenario};
+use super::tenants::Tenants;
 use super::trace::{describe, fact};
 use super::transactions::TransactionOracle;
 use d3b_tests::rng::Random;
@@ -101,6 +102,7 @@ pub struct World<M: Machine> {
     pub(super) network: SimNetwork,
     pub(super) oracle: SimOracle,
     pub(super) transactions: TransactionOracle,
+    pub(super) tenants: Tenants,
     pub(super) clients: Vec<SimClient>,
     pub(super) history: ClientHistory,
     pub(super) operator: Operator,
@@ -161,6 +163,7 @@ impl<M: Machine> World<M> {
             oracle,
             transactions: TransactionOracle::default(),
             clients,
+            tenants: Tenants::default(),
             history: ClientHistory::default(),
             operator,
             volumes: Volumes::default(),
