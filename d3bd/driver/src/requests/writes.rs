@@ -365,7 +365,6 @@ pub(crate) enum Source {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Unavailable;
 
     fn request(ticket: u64, deadline: u64) -> WriteRequest {
         WriteRequest {
