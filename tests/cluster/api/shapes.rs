@@ -436,7 +436,7 @@ fn filters_select_the_same_rows_as_postgres() {
         ("(id = 1", "expected )"),
         ("name = 'x''", "unterminated quote"),
         ("id = 1;", "semicolon"),
-        ("id = #b", "found #"),
+        ("id = #b", "no value for #b"),
         ("id::int = 1", "syntax error"),
         ("id = (SELECT 1)", "subquery"),
         ("id IN t", "subquery"),
