@@ -130,12 +130,12 @@ pub fn rule(name: &str) -> Option<PragmaRule> {
     PRAGMAS.iter().find(|(known, _)| *known == name).map(|(_, rule)| *rule)
 }
 
-/// Parses a boolean PRAGMA value the way SQLite does. Of a number, only the lowest byte of its integer part counts.
+/// Parses a boolean PRAGMA value the way SQLite does. Of a number, only an integer part that fits in 32 bits counts.
 pub fn is_true(value: &str) -> bool {
     let number = value.strip_prefix('+').unwrap_or(value).to_ascii_lowercase();
     let (digits, radix) = number.strip_prefix("0x").map_or((number.as_str(), 10), |hex| (hex, 16));
     let digits = digits.split(|c: char| !c.is_digit(radix)).next().unwrap_or_default();
-    ["on", "yes", "true"].contains(&number.as_str()) || i32::from_str_radix(digits, radix).is_ok_and(|it| it % 256 != 0)
+    ["on", "yes", "true"].contains(&number.as_str()) || i32::from_str_radix(digits, radix).is_ok_and(|it| it != 0)
 }
 
 /// Whether setting a [`PragmaRule::Pinned`] PRAGMA to `value` asks for the behavior that it already has.
@@ -144,6 +144,7 @@ pub fn keeps_pinned(name: &str, value: &str) -> bool {
         "locking_mode" => !value.eq_ignore_ascii_case("exclusive"),
         // Applications lift the limit by setting it to a default of some SQLite version.
         "max_page_count" => value.parse::<i64>().is_ok_and(|pages| !(1..1_073_741_823).contains(&pages)),
+        "hard_heap_limit" => value.parse::<i64>().is_ok_and(|bytes| bytes <= 0),
         _ => !is_true(value),
     }
 }

@@ -30,6 +30,7 @@ const CASES: &[&str] = &[
     "SAVEPOINT a; RELEASE b",
     // PRAGMAs.
     "PRAGMA foreign_keys; PRAGMA foreign_keys = OFF; PRAGMA foreign_keys; INSERT INTO t VALUES(1, 7); SELECT p FROM t",
+    // In SQLite 3.55, 256 is true: see `getSafetyLevel` in its pragma.c.
     "PRAGMA foreign_keys = 1.0; PRAGMA foreign_keys; PRAGMA foreign_keys = 256; PRAGMA foreign_keys; \
      PRAGMA foreign_keys = +0X1; PRAGMA foreign_keys; PRAGMA foreign_keys = -1; PRAGMA foreign_keys",
     "BEGIN; PRAGMA foreign_keys = OFF; PRAGMA foreign_keys; COMMIT; PRAGMA foreign_keys",
