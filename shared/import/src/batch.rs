@@ -169,6 +169,21 @@ fn with_parameters(plan: &Plan, columns: &[usize], rows: usize) -> String {
     plan.insert_sql(columns, &vec![vec!["?"; columns.len()].join(",").as_str(); rows])
 }
 
+impl Insert {
+    /// Checks the size that the row has in a script, where a NUL takes five bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if that exceeds `bytes_max`.
+    pub fn within(self, bytes_max: usize) -> Result<Insert, Diagnostic> {
+        let escapes = |value: &Value| if let Value::Text(text) = value { 4 * text.matches('\0').count() } else { 0 };
+        if self.values.iter().map(|value| value.as_ref().size() + escapes(value)).sum::<usize>() > bytes_max {
+            return Err(Diagnostic::new(self.line, format!("the row exceeds {} MiB as SQL", bytes_max >> 20)));
+        }
+        Ok(self)
+    }
+}
+
 fn literal(value: &Value) -> String {
     match value {
         Value::Null => "NULL".to_owned(),

@@ -1,7 +1,7 @@
 //! The first pass: finds the columns, their types and their NULL markers, and decides how each field is stored.
 
 use std::borrow::{Borrow, Cow};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 
 use d3b::Value;
@@ -209,14 +209,15 @@ impl Plan {
         });
         let reserved: HashSet<String> = given.clone().map(str::to_ascii_lowercase).collect();
         let mut used = HashSet::new();
+        let mut last_numbers = HashMap::new();
         for (index, (given, field)) in given.zip(&row.fields).enumerate() {
             let base = if given.is_empty() { format!("c{}", index + 1) } else { given.to_owned() };
             let mut name = base.clone();
-            let mut number = 1;
+            let number = last_numbers.entry(base.to_ascii_lowercase()).or_insert(1);
             while name != given && reserved.contains(&name.to_ascii_lowercase())
                 || !used.insert(name.to_ascii_lowercase())
             {
-                number += 1;
+                *number += 1;
                 name = format!("{base}_{number}");
             }
             let quotes_text = has_header && matches!(field, Field::Quoted(_));

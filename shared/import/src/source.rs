@@ -17,6 +17,8 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 const SAMPLE_BYTES: usize = 64 << 10;
 const SAMPLE_ROWS: u64 = 100;
 
+type Observer<'a> = &'a dyn Fn(&[u8]) -> io::Result<()>;
+
 /// A regular file with UTF-8 text.
 pub struct ImportFile {
     pub file: File,
@@ -48,12 +50,18 @@ struct Survey {
 }
 
 impl Source {
-    /// Detects the format from the extension of `name` and from the content, unless `options` specify it.
+    /// Detects the format from the extension of `name` and from the content, unless `options` specify it. `observe` is as
+    /// in [`Source::rows`].
     ///
     /// # Errors
     ///
     /// Fails if the file is unreadable or ambiguous, or if an option does not apply to its format.
-    pub fn detect(file: ImportFile, name: &Path, options: &ImportOptions) -> Result<Source, Diagnostic> {
+    pub fn detect(
+        file: ImportFile,
+        name: &Path,
+        options: &ImportOptions,
+        observe: Observer<'_>,
+    ) -> Result<Source, Diagnostic> {
         let mut source = Source { file, dialect: None, may_be_document: false, ignores_quotes: false };
         let mut sample = Vec::new();
         source.open()?.take(SAMPLE_BYTES as u64).read_to_end(&mut sample).map_err(|error| Diagnostic::new(1, error))?;
@@ -97,10 +105,10 @@ impl Source {
         let mut dialect = match options.delimiter.or(declared_delimiter(sample.as_bytes())) {
             Some(delimiter) => Dialect { delimiter, quote },
             None if options.format == Some(FileFormat::Tsv) => usual,
-            None => source.detect_delimiter(usual, &sample)?,
+            None => source.detect_delimiter(usual, &sample, observe)?,
         };
         if dialect.delimiter == b'\t' && options.quote.is_none() && !first.starts_with('"') {
-            dialect = source.detect_quoting(dialect)?;
+            dialect = source.detect_quoting(dialect, observe)?;
             source.ignores_quotes = dialect.quote.is_none();
         }
         Ok(Source { dialect: Some(dialect), ..source })
@@ -111,11 +119,11 @@ impl Source {
         self.dialect.map(|dialect| dialect.delimiter.into())
     }
 
-    fn detect_delimiter(&self, usual: Dialect, sample: &str) -> Result<Dialect, Diagnostic> {
+    fn detect_delimiter(&self, usual: Dialect, sample: &str, observe: Observer<'_>) -> Result<Dialect, Diagnostic> {
         let mut candidates = Vec::new();
         for delimiter in DELIMITERS {
             let dialect = Dialect { delimiter, ..usual };
-            let survey = self.survey(dialect, SAMPLE_ROWS)?;
+            let survey = self.survey(dialect, SAMPLE_ROWS, observe)?;
             if survey.width > 1 && delimiter == b'\t' && usual.delimiter == b'\t' {
                 return Ok(dialect);
             }
@@ -143,10 +151,10 @@ impl Source {
     }
 
     /// Many TSV files have no quoting. In those, treating a leading `"` as a quote would merge rows.
-    fn detect_quoting(&self, quoted: Dialect) -> Result<Dialect, Diagnostic> {
+    fn detect_quoting(&self, quoted: Dialect, observe: Observer<'_>) -> Result<Dialect, Diagnostic> {
         let unquoted = Dialect { quote: None, ..quoted };
-        let survey = self.survey(quoted, u64::MAX)?;
-        if survey.is_regular && !survey.has_multiline_rows || !self.survey(unquoted, u64::MAX)?.is_regular {
+        let survey = self.survey(quoted, u64::MAX, observe)?;
+        if survey.is_regular && !survey.has_multiline_rows || !self.survey(unquoted, u64::MAX, observe)?.is_regular {
             return Ok(quoted);
         }
         if survey.is_regular {
@@ -156,8 +164,9 @@ impl Source {
         Ok(unquoted)
     }
 
-    fn survey(&self, dialect: Dialect, rows_max: u64) -> Result<Survey, Diagnostic> {
-        let mut reader = CsvReader::new(self.open()?, dialect, self.file.row_bytes_max);
+    fn survey(&self, dialect: Dialect, rows_max: u64, observe: Observer<'_>) -> Result<Survey, Diagnostic> {
+        let input = BufReader::new(Observed { input: self.open()?, observe });
+        let mut reader = CsvReader::new(input, dialect, self.file.row_bytes_max);
         let mut survey = Survey::default();
         for _ in 0..rows_max {
             match reader.next() {
@@ -167,7 +176,10 @@ impl Source {
                     survey.width = row.fields.len();
                     survey.has_multiline_rows |= reader.line > row.line;
                 }
-                Ok(Some(_)) | Err(_) => return Ok(survey),
+                // An interrupted survey says nothing about the dialect.
+                Ok(Some(_)) | Err(_) => {
+                    return observe(&[]).map(|()| survey).map_err(|error| Diagnostic::new(1, error));
+                }
             }
         }
         Ok(Survey { is_regular: true, ..survey })

@@ -270,3 +270,18 @@ fn console_import_bounds_rows() {
         assert_eq!(error.detail, format!("line 1: {expected}"));
     }
 }
+
+#[test]
+fn console_import_bounds_what_a_small_file_can_cost() {
+    let cluster = Cluster::start();
+    cluster.create("shop");
+    let import = |table: &str, markers: &[&str], file: &str| {
+        let request = json!({"file": "t.csv", "table": table, "options": {"create": true, "null": markers}});
+        let url = cluster.replica(1).url("/v1/db/shop/import");
+        cluster.http.send("POST", &url, &[], format!("{request}\nx\n{file}").as_bytes())
+    };
+    import(&"t".repeat(20_000), &[], &"1\n".repeat(1_000)).expect_error(Code::TooLarge);
+    assert!(import("t", &["-"; 33], "1\n").expect(400).text().contains("NULL markers"));
+    assert!(import("t", &[], &"\0".repeat(4 << 20)).expect(400).text().contains("as SQL"));
+    import("t", &["-"], "1\n").expect(200);
+}

@@ -38,7 +38,7 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     let unreadable = |error| unreadable(import, error);
     let InputFile { file, length } = InputFile::open(path)?;
     let file = ImportFile { file, start: 0, row_bytes_max: ROW_BYTES_MAX };
-    let source = Source::detect(file, path, options).map_err(unreadable)?;
+    let source = Source::detect(file, path, options, &|_| Ok(())).map_err(unreadable)?;
     let progress = |verb| Indicator::bytes(&session.settings, format!("{verb} {}", path.display()), Some(length));
     let mut hasher = Hasher::new();
     let mut plan =

@@ -4,14 +4,15 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use d3b::api::RequestOutcome;
 use d3b::api::log::{IMPORT_FILE_ID_BYTES, IMPORT_KEY};
 use d3b::json::{Style, write_array};
-use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
+use d3b::script::{INLINE_BYTES_MAX, ScriptText};
 use d3b::{ApiError, Code, Counters, DatabaseName, IdempotencyKey, Value, ValueRef};
 use d3b_import::{Batch, Diagnostic, ImportFile, ImportOptions, Insert, Plan, ScriptPart, Source, TableColumn};
+use d3b_replica::client::StreamContext;
 use d3b_replica::{Services, blocking};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -35,6 +36,12 @@ const REQUEST_BYTES_MAX: u64 = 1 << 20;
 const FILE_BYTES_MAX: u64 = 512 << 20;
 const ROW_BYTES_MAX: usize = 16 << 20;
 const SCRIPT_BYTES_MAX: u64 = 2 << 30;
+/// The SQL may be this much longer than the body, beyond [`ROW_BYTES_MAX`]. Names are repeated for each row.
+const EXPANSION_MAX: usize = 32;
+/// Each field is compared with all NULL markers.
+const NULL_MARKERS_MAX: usize = 32;
+/// The timeout for reading the file once is this, plus one second per MiB.
+const PASS_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// The memory that is charged for an import: one batch, and this many copies of a row.
 const BATCH_MEMORY_BYTES: usize = 16 << 20;
 const ROW_COPIES: usize = 5;
@@ -90,11 +97,13 @@ async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
         spool.write(chunk).await?;
     }
     let file = spool.into_file().await?;
-    let mut memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
-    memory.grow(BATCH_MEMORY_BYTES + ROW_COPIES * size.min(ROW_BYTES_MAX))?;
+    let memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
+    // An abandoned preview may still hold its share.
+    let memory =
+        memory.wait_for_more(BATCH_MEMORY_BYTES + ROW_COPIES * size.min(ROW_BYTES_MAX), ctx.deadline()).await?;
     let ended = CancellationToken::new();
     let _guard = ended.clone().drop_guard();
-    let limits = Limits { ended, pass: timeout(size as u64), _memory: memory };
+    let limits = Limits { ended, pass: PASS_TIMEOUT_MIN + Duration::from_secs(size as u64 >> 20), _memory: memory };
 
     let mut import = blocking(move || Import::read(file, limits)).await??;
     let notes = import.plan.settle(&import.source);
@@ -103,7 +112,9 @@ async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     }
     notes.map_err(invalid)?;
     let services = Arc::clone(ctx.services());
-    let (text, import) = blocking(move || (import.script(&services, SCRIPT_BYTES_MAX.min(upload_max)), import)).await?;
+    let bytes_max = SCRIPT_BYTES_MAX.min(upload_max).min((ROW_BYTES_MAX + EXPANSION_MAX * size) as u64);
+    let request = StreamContext::begin();
+    let (text, import) = blocking(move || (request.work(|| import.script(&services, bytes_max)), import)).await?;
     match query::run_script(db, text?, Counters::default(), ctx).await {
         Err(error) => Err(blocking(move || import.locate(error)).await?),
         response => response,
@@ -118,7 +129,7 @@ fn invalid(error: Diagnostic) -> ApiError {
 struct Limits {
     ended: CancellationToken,
     /// The timeout for reading the file once.
-    pass: std::time::Duration,
+    pass: Duration,
     _memory: Memory,
 }
 
@@ -146,8 +157,11 @@ impl Import {
         let read = BufReader::new((&file).take(REQUEST_BYTES_MAX)).read_line(&mut line);
         let start = read.map_err(|error| bad_request(format!("invalid request body: {error}")))? as u64;
         let request: ImportRequest = statement::read(&line)?;
+        if request.options.null.len() > NULL_MARKERS_MAX {
+            return Err(bad_request(format!("an import can have at most {NULL_MARKERS_MAX} NULL markers")));
+        }
         let file = ImportFile { file, start, row_bytes_max: ROW_BYTES_MAX };
-        let source = Source::detect(file, &request.file, &request.options).map_err(invalid)?;
+        let source = Source::detect(file, &request.file, &request.options, &limits.observer()).map_err(invalid)?;
         let mut plan = Plan::read(&source, &request.table, &request.options, limits.observer()).map_err(invalid)?;
         if !request.options.create {
             plan.match_columns(&request.existing);
@@ -159,7 +173,10 @@ impl Import {
     }
 
     fn inserts(&self) -> Result<impl Iterator<Item = Result<Insert, Diagnostic>>> {
-        Ok(self.plan.inserts(self.source.rows(self.limits.observer()).map_err(invalid)?))
+        Ok(self
+            .plan
+            .inserts(self.source.rows(self.limits.observer()).map_err(invalid)?)
+            .map(|row| row?.within(ROW_BYTES_MAX)))
     }
 
     /// An error in `notes` is part of the preview, because the user needs the columns to correct it.
@@ -211,7 +228,13 @@ impl Import {
         let chunks =
             futures_util::stream::iter(std::iter::once(Ok(start)).chain(rest).map(|text| text.map(Into::into)));
         let store = async { upload(chunks, services, bytes_max).await?.finish().await };
-        tokio::runtime::Handle::current().block_on(store).map(ScriptText::Blob)
+        tokio::runtime::Handle::current().block_on(store).map(ScriptText::Blob).map_err(|error| match error.code {
+            Code::TooLarge => {
+                ApiError::new(Code::TooLarge, format!("the statements for this file exceed {bytes_max} bytes"))
+                    .with_hint("use d3bctl import, or shorter table and column names")
+            }
+            _ => error,
+        })
     }
 
     /// Replaces an error's location in the script with its lines in the file.
