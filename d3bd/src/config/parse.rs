@@ -143,7 +143,7 @@ pub(super) fn parse_grace(text: &str) -> Result<Duration, String> {
     if grace < GRACE_MIN { Err(format!("must be at least {GRACE_MIN:?}")) } else { Ok(grace) }
 }
 
-/// Parses a byte count with an optional `KiB`, `MiB`, `GiB` or `TiB` suffix.
+/// Parses a non-zero [`ByteSize`](d3b::api::ByteSize::parse).
 pub(super) fn parse_size(text: &str) -> Result<u64, String> {
     let bytes = d3b::api::ByteSize::parse(text).map(|size| size.0).filter(|bytes| *bytes > 0);
     bytes.ok_or_else(|| "must be a number of bytes greater than zero, such as 500MiB or 64GiB".to_owned())
