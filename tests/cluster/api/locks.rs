@@ -306,6 +306,10 @@ fn statement_without_effect_needs_the_lock_only_if_it_does_in_sqlite() {
         }
     }
     holder.run("INSERT INTO t(n) VALUES(1); COMMIT");
-    other.run("BEGIN; CREATE TABLE IF NOT EXISTS u(n); COMMIT; SELECT * FROM u");
+    other.run("PRAGMA busy_timeout = 60000; BEGIN; CREATE TABLE IF NOT EXISTS u(n); COMMIT; SELECT * FROM u");
+    other.run("BEGIN; DROP TABLE IF EXISTS w");
+    holder.run("CREATE TABLE w(n)");
+    assert!(other.try_run("INSERT INTO u VALUES(1)").unwrap_err().contains("serialization failure"));
+    other.run("ROLLBACK; SELECT * FROM w");
     cluster.assert_same_everywhere();
 }

@@ -219,12 +219,10 @@ impl Writes {
         // Most of the time is left for the write.
         let options =
             ReadOptions::linearizable(Instant::now() + deadline.saturating_duration_since(Instant::now()) / 4);
-        for sql in statements {
-            if !self.reads.inspect(db.clone(), sql, options).await.is_ok_and(|it| it.is_no_op) {
-                return false;
-            }
-        }
-        true
+        let inspected = self.reads.on_database(db.clone(), options, move |readers, db, token| {
+            Ok(statements.iter().all(|sql| readers.queries.inspect(db, sql, token).is_ok_and(|it| it.is_no_op)))
+        });
+        inspected.await.unwrap_or(false)
     }
 
     /// Applies backpressure to a write. Small writes need no permit, because the connection limit bounds their total

@@ -87,6 +87,9 @@ pub(crate) fn repeat(
         calls: calls.as_ref(),
         ..OperationContext::default()
     };
+    // The result of a conditional statement does not show whether it had anything to do.
+    let was_no_op = step.reads && step.statement.sql.is_conditional();
+    let version = was_no_op.then(|| database.schema_version()).transpose()?;
     let outcome = context.run(|| run(database, step)).0?;
     if rowids.borrow().has_collided && !mutant!(PinnedRowidOverwrites) {
         return Ok(Err(conflict(
@@ -95,7 +98,7 @@ pub(crate) fn repeat(
     }
     let differs = digest(&outcome, step.shown) != step.result_digest && !mutant!(ResultsNotCompared);
     // An error with the same message may roll back the transaction here even though it did not for the client.
-    if !differs && !database.has_ended() {
+    if !differs && !database.has_ended() && (!was_no_op || version == Some(database.schema_version()?)) {
         return Ok(Ok(()));
     }
     Ok(Err(match outcome {
