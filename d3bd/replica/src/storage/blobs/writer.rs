@@ -166,7 +166,14 @@ impl AsyncBlobWriter {
         end: impl FnOnce(BlobWriter) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let mut writer = self.take().await?;
-        blocking(move || writer.write(&self.chunk).and_then(|()| end(*writer))).await?
+        blocking(move || {
+            // A write checks the free space, which a file that is already complete does not need.
+            if !self.chunk.is_empty() {
+                writer.write(&self.chunk)?;
+            }
+            end(*writer)
+        })
+        .await?
     }
 
     async fn take(&mut self) -> io::Result<Box<BlobWriter>> {
