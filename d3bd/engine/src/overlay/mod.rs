@@ -625,12 +625,6 @@ impl Overlay {
         let violated = self.database.has_deferred_violations().map_err(|error| failed(&error))?;
         if violated { Err(deferred_violation()) } else { Ok(()) }
     }
-
-    /// Returns the transaction to propose for commit.
-    #[must_use]
-    pub fn into_transaction(self) -> Transaction {
-        self.transaction
-    }
 }
 
 fn keeps_schema(statement: &StatementInfo) -> bool {

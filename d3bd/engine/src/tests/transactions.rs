@@ -330,7 +330,8 @@ fn aborted_transaction_cannot_be_committed_later() {
     let mut lab = shop();
     let mut overlay = begin(&mut lab);
     run(&mut overlay, "INSERT INTO t(x) VALUES(1)").result.unwrap();
-    let transaction = overlay.into_transaction();
+    let transaction = overlay.transaction().clone();
+    drop(overlay);
     let aborted = Transaction { steps: vec![], ..transaction.clone() };
     let request = Digest::of(b"the transaction");
     let mut send = |transaction: Transaction| {
