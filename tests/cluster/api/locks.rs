@@ -263,6 +263,7 @@ fn transaction_does_not_continue_in_the_next_database_with_its_name() {
     }
     writer.run("ROLLBACK");
     assert_eq!(count(), json!([[0]]));
+    assert_eq!(writer.run("SELECT count(*) FROM t"), Some(0), "without a transaction, a stream follows its name");
 }
 
 #[test]
@@ -312,4 +313,31 @@ fn statement_without_effect_needs_the_lock_only_if_it_does_in_sqlite() {
     assert!(other.try_run("INSERT INTO u VALUES(1)").unwrap_err().contains("serialization failure"));
     other.run("ROLLBACK; SELECT * FROM w");
     cluster.assert_same_everywhere();
+}
+
+/// See `docs/reference/differences-from-sqlite.md`.
+#[test]
+fn statements_without_effect_differ_from_sqlite_as_documented() {
+    const NO_OP: &str = "DROP TABLE IF EXISTS u";
+    let (cluster, [mut holder, mut other, _]) = shop("600s");
+    let replica = cluster.replica(2);
+    let batch = |count, timeout: &str| {
+        let body = json!({"statements": vec![json!({"sql": NO_OP}); count]});
+        replica.post(&format!("/v1/db/shop/batch?timeout={timeout}"), &body)
+    };
+    let script = |bytes: usize, timeout: &str| {
+        let url = replica.url(&format!("/v1/db/shop/script?timeout={timeout}"));
+        cluster.http.send("POST", &url, &[], format!("{NO_OP:bytes$}").as_bytes())
+    };
+    holder.run("BEGIN IMMEDIATE");
+    batch(256, "20s").expect(200);
+    script(16 << 10, "20s").expect(200);
+    batch(257, "3500ms").expect_error(Code::Busy);
+    holder.run("SELECT 1");
+    script((16 << 10) + 1, "3500ms").expect_error(Code::Busy);
+    other.run("PRAGMA busy_timeout = 0; BEGIN");
+    other.fails("INSERT INTO u VALUES(1)", LOCKED);
+    assert_eq!(other.run("ROLLBACK; PRAGMA defer_foreign_keys = 1; SELECT 1; PRAGMA defer_foreign_keys"), Some(0));
+    other.run("PRAGMA query_only = 1");
+    assert!(other.try_run(NO_OP).unwrap_err().contains("readonly"));
 }
