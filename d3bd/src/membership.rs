@@ -113,7 +113,7 @@ pub fn leave(arguments: &MembershipArguments, settings: ReplicaSettings) -> Resu
     })
 }
 
-/// Repeats `attempt` until it succeeds, fails for good, or `timeout` has passed.
+/// Repeats `attempt` until it succeeds, fails permanently, or `timeout` has passed.
 fn retry(
     timeout: Duration,
     mut settings: ReplicaSettings,

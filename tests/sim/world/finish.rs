@@ -266,7 +266,7 @@ impl<M: Machine> World<M> {
         }
         let mut tokens = audit.tokens.clone();
         if self.scenario.has_tenants {
-            // Branches duplicate a tenant's tokens and rollbacks remove them, so the model tells which took effect.
+            // Branches duplicate a tenant's tokens and rollbacks remove them, so the model determines which took effect.
             let chosen = self.oracle.core.chosen().range(..=self.nodes[first].applied());
             tokens.extend(self.tenants.check(chosen, &audit.tenants)?.into_iter().map(|token| (token, 1)));
         }

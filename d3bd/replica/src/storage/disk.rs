@@ -200,7 +200,7 @@ impl DiskSpace {
         self.check(bytes.saturating_add(self.reserve()))
     }
 
-    /// Returns whether there is room for data that is only nice to have, such as cached files.
+    /// Returns whether there is free space for optional data, such as cached files.
     pub(crate) fn has_surplus(self) -> bool {
         self.check(self.reserve().saturating_mul(4)).is_ok()
     }

@@ -102,7 +102,7 @@ impl CatalogueReader {
         self.pool.read(DatabaseId::catalogue(), deadline(), |connection| Ok(read(connection)?))
     }
 
-    /// Runs `read` on the database that has a name. Fails with `db-not-found` if there is none, or if it was renamed meanwhile.
+    /// Runs `read` on the database that has a name. Fails with `db-not-found` if there is none, or if it was renamed concurrently.
     pub(crate) fn read_database<T>(
         &self,
         db: &DatabaseName,
