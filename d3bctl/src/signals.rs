@@ -12,6 +12,7 @@ use std::process::Command;
 use std::sync::Mutex;
 
 use d3b::client::HttpClient;
+use nix::sys::signal::{SigSet, Signal};
 
 /// Incomplete files to remove on interrupt.
 static UNFINISHED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -67,42 +68,23 @@ pub fn install(interactive: bool) {
 /// Starts the signal thread. Must be called before any other thread is spawned, because threads inherit the signal
 /// mask.
 pub fn listen(mut on_signal: impl FnMut(i32) + Send + 'static) {
-    // SAFETY: the set is initialized by sigemptyset before it is read; the calls touch nothing else.
-    let set = unsafe {
-        let mut set = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
-        libc::sigemptyset(set.as_mut_ptr());
-        let mut set = set.assume_init();
-        for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-            libc::sigaddset(&raw mut set, signal);
-        }
-        if libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) != 0 {
-            // Fall back to the default signal actions.
-            return;
-        }
-        set
-    };
-    std::thread::spawn(move || {
-        let mut signal = 0;
-        // SAFETY: both pointers are to live values of this thread.
-        while unsafe { libc::sigwait(&raw const set, &raw mut signal) } == 0 {
-            on_signal(signal);
-        }
-    });
+    let set = Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP;
+    // If this fails, the default signal actions apply.
+    if set.thread_block().is_ok() {
+        std::thread::spawn(move || {
+            while let Ok(signal) = set.wait() {
+                on_signal(signal as i32);
+            }
+        });
+    }
 }
 
 /// Builds an `sh -c` command with all signals unblocked, so that Ctrl-C reaches it.
 pub fn program(line: &str) -> Command {
     let mut command = Command::new("sh");
     command.arg("-c").arg(line);
-    // SAFETY: both calls are async-signal-safe, and sigemptyset initializes the set before it is read.
-    unsafe {
-        command.pre_exec(|| {
-            let mut none = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
-            libc::sigemptyset(none.as_mut_ptr());
-            libc::sigprocmask(libc::SIG_SETMASK, none.as_ptr(), std::ptr::null_mut());
-            Ok(())
-        });
-    }
+    // SAFETY: setting the signal mask is async-signal-safe, and nothing is allocated.
+    unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
     command
 }
 

@@ -2,16 +2,12 @@
 //!
 //! Its API is async, but [`transport`] blocks the calling thread, so this store works with or without a runtime.
 
-mod digests;
 mod error;
 mod profile;
 mod transport;
 
 use std::collections::HashSet;
 use std::error::Error;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
 
 use bytes::Bytes;
 use d3b::{ApiError, Code};
@@ -21,6 +17,7 @@ use object_store::multipart::MultipartStore as _;
 use object_store::path::Path;
 use object_store::signer::{SignedUrlOptions, Signer as _};
 use object_store::{ObjectStoreExt as _, RetryConfig};
+use pollster::block_on;
 
 use super::{Bucket, FolderListing, ObjectPieces, StoreSettings};
 
@@ -50,7 +47,6 @@ impl S3Store {
         let client = builder
             .with_bucket_name(bucket)
             .with_http_connector(transport)
-            .with_crypto_provider(Arc::new(digests::RingDigests))
             // The transport retries instead. Retries in `object_store` need a runtime's timers.
             .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
             // Every server supports a plain DELETE, and accepts it for a missing key.
@@ -167,22 +163,4 @@ fn is_plain_name(name: &str) -> bool {
 
 fn bad_setting(detail: impl Into<String>) -> ApiError {
     ApiError::new(Code::BadRequest, detail.into())
-}
-
-/// Runs a future on the current thread. It is pending only while another thread refreshes the credentials.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    struct Unparker(Thread);
-    impl Wake for Unparker {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    let mut future = std::pin::pin!(future);
-    let waker = Waker::from(Arc::new(Unparker(thread::current())));
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(result) => return result,
-            Poll::Pending => thread::park(),
-        }
-    }
 }
