@@ -3,6 +3,7 @@
 import os
 import signal
 import sqlite3
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -46,6 +47,16 @@ with ThreadPoolExecutor() as pool:
         db.interrupt()
     assert running.result() == "interrupted"
 
+# An interrupt does not stop a running write. This one is known to be running, because it waits for the write lock.
+holder = connect()
+holder.execute("BEGIN IMMEDIATE")
+with ThreadPoolExecutor() as pool:
+    running = pool.submit(lambda: db.execute("UPDATE counter SET n = n /* interrupted */").rowcount)
+    assert any(b"interrupted" in subprocess.check_output(["d3bctl", "requests", "list"]) for _ in range(1000))
+    db.interrupt()
+    holder.execute("ROLLBACK")
+    assert running.result() == 1
+
 # Threads share one connection, and have their own.
 with ThreadPoolExecutor(4) as pool:
     list(pool.map(lambda at: (db if at % 2 else connect()).execute(f"UPDATE counter SET n = n + 1 -- {at}"), range(20)))
@@ -79,6 +90,12 @@ assert "writing from a user-defined function" in other.execute("SELECT write()")
 other.create_function("lower", 1, str.lower)
 connect().execute("CREATE TRIGGER folded AFTER UPDATE ON counter BEGIN INSERT INTO log VALUES(lower('A')); END")
 assert "lower" in error_of(other, "UPDATE counter SET n = 0")
+
+# A new connection does not ignore it in another client's view either.
+connect().execute("CREATE VIEW shouted AS SELECT upper('a')")
+reopened = connect()
+reopened.create_function("upper", 1, lambda _: "redefined")
+assert reopened.execute("SELECT * FROM shouted").fetchall() == [("redefined",)]
 
 # In a transaction, or with a user-defined function, a result is limited to 64 MiB.
 for start, column in [("BEGIN", "1"), ("", "one()")]:
