@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn aborts_result_that_exceeds_limits() {
-        let pool = d3b_replica::PermitPool::new("KiB of memory", 64);
+        let pool = d3b_replica::PermitPool::new("KiB of memory", 128);
         let memory = || crate::server::memory::Memory::new(&pool, d3b::Client::Host);
         let explained = |flag: &sink::Overflow| {
             let [other, too_large] = [Code::SqlError, Code::TooLarge].map(|code| ApiError::new(code, ""));

@@ -1,7 +1,7 @@
 //! The fair-share rule for limited resources such as memory and read permits.
 //!
-//! A client may acquire more only if its new total is at most what was free beforehand. A client that acquires small
-//! amounts therefore stops at half, which leaves capacity for the next one. A single large request can take more.
+//! A client may acquire more only if its new total is at most what was free beforehand, and at most half of the
+//! resource. That leaves capacity for the next client, so half of a pool must hold the largest request.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AccountName, DatabaseName, Identity};
 
-/// Returns true if a client that holds `held` may acquire `amount` more while `free` is available.
+/// Returns true if a client that holds `held` may acquire `amount` more while `free` of `total` is available.
 #[must_use]
-pub fn may_take(held: u64, amount: u64, free: u64) -> bool {
-    held.saturating_add(amount) <= free
+pub fn may_take(held: u64, amount: u64, free: u64, total: u64) -> bool {
+    held.saturating_add(amount) <= free.min(total.div_ceil(2))
 }
 
 /// The unit of fair-share accounting: an account, a tenant, or otherwise an address.
@@ -64,14 +64,20 @@ mod tests {
         let mut allocations = Vec::new();
         while free > 0 {
             let mut held = 0;
-            while may_take(held, 1, free) {
+            while may_take(held, 1, free, 64) {
                 held += 1;
                 free -= 1;
             }
             allocations.push(held);
         }
         assert_eq!(allocations, [32, 16, 8, 4, 2, 1, 1]);
-        assert!(may_take(0, 1, 1) && !may_take(0, 2, 1) && !may_take(u64::MAX, 1, u64::MAX - 1));
+        assert!(may_take(0, 1, 1, 1) && !may_take(0, 2, 1, 64) && !may_take(u64::MAX, 1, u64::MAX, u64::MAX));
+    }
+
+    #[test]
+    fn large_request_stops_at_half() {
+        assert!(may_take(0, 32, 64, 64) && !may_take(0, 33, 64, 64));
+        assert!(may_take(8, 24, 56, 64) && !may_take(8, 25, 56, 64));
     }
 
     #[test]

@@ -337,7 +337,8 @@ impl Scheduler {
         let is_within_fair_share = |entry: &QueuedEntry| {
             let client = entry.client();
             let held = self.running.iter().filter(|(_, job)| job.as_ref().is_some_and(|job| job.0 == client)).count();
-            may_take(held as u64, 1, self.options.jobs_max.saturating_sub(self.running.len()) as u64)
+            let total = self.options.jobs_max as u64;
+            may_take(held as u64, 1, total.saturating_sub(self.running.len() as u64), total)
         };
         matches!(record.state, RecordState::Idle | RecordState::Ready)
             && id != DatabaseId::catalogue()

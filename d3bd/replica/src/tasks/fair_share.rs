@@ -18,12 +18,12 @@ pub struct PermitPool {
 struct Pool {
     /// Name of the resource in error messages, such as "read permits".
     what: &'static str,
-    total: u64,
     state: Mutex<PoolState>,
 }
 
 #[derive(Debug)]
 struct PoolState {
+    total: u64,
     /// Permits not held by any client.
     free: u64,
     /// Clients that hold or are waiting for permits.
@@ -58,8 +58,8 @@ impl PermitPool {
     /// Creates a pool of `total` permits. `what` names them in error messages, such as "read permits".
     #[must_use]
     pub fn new(what: &'static str, total: u64) -> PermitPool {
-        let state = PoolState { free: total, clients: HashMap::new(), waiting: VecDeque::new() };
-        PermitPool { pool: Arc::new(Pool { what, total, state: Mutex::new(state) }) }
+        let state = PoolState { total, free: total, clients: HashMap::new(), waiting: VecDeque::new() };
+        PermitPool { pool: Arc::new(Pool { what, state: Mutex::new(state) }) }
     }
 
     /// Acquires `amount` permits for `client` without waiting.
@@ -69,7 +69,7 @@ impl PermitPool {
     /// Returns `overloaded` if that would exceed the client's fair-share limit.
     pub fn take(&self, client: &Client, amount: u64) -> Result<Permit, ApiError> {
         let taken = self.pool.lock().take(client, amount);
-        if taken { Ok(self.permit(client, amount)) } else { Err(self.pool.overloaded(client)) }
+        if taken { Ok(self.permit(client, amount)) } else { Err(self.pool.overloaded(client, amount)) }
     }
 
     /// Acquires `amount` permits for `client`, waiting until `deadline`. Waiting clients are served round-robin,
@@ -89,14 +89,15 @@ impl PermitPool {
         };
         match tokio::time::timeout_at(deadline.into(), reply).await {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(self.pool.overloaded(client)),
+            Ok(Err(_)) | Err(_) => Err(self.pool.overloaded(client, amount)),
         }
     }
 
     /// Returns the number of permits held by all clients.
     #[must_use]
     pub fn taken(&self) -> u64 {
-        self.pool.total - self.pool.lock().free
+        let state = self.pool.lock();
+        state.total - state.free
     }
 
     fn permit(&self, client: &Client, amount: u64) -> Permit {
@@ -113,7 +114,7 @@ impl Permit {
     pub fn grow(&mut self, more: u64) -> Result<(), ApiError> {
         let taken = self.pool.lock().take(&self.client, more);
         if !taken {
-            return Err(self.pool.overloaded(&self.client));
+            return Err(self.pool.overloaded(&self.client, more));
         }
         self.amount += more;
         Ok(())
@@ -134,7 +135,11 @@ impl Drop for Permit {
             state.release(&self.client, self.amount);
             let granted = state.grant();
             let held = || state.clients.values().map(|holder| holder.held).sum::<u64>();
-            debug_assert_eq!(state.free + held(), pool.total, "every permit must be either free or held by one client");
+            debug_assert_eq!(
+                state.free + held(),
+                state.total,
+                "every permit must be either free or held by one client"
+            );
             granted
         };
         for (client, amount, reply) in granted {
@@ -149,10 +154,15 @@ impl Pool {
         lock(&self.state)
     }
 
-    fn overloaded(&self, client: &Client) -> ApiError {
+    fn overloaded(&self, client: &Client, amount: u64) -> ApiError {
         let what = self.what;
-        let total = self.total;
-        match self.lock().clients.get(client).map_or(0, |holder| holder.held) {
+        let state = self.lock();
+        let total = state.total;
+        match state.clients.get(client).map_or(0, |holder| holder.held) {
+            0 if !may_take(0, amount, total, total) => {
+                ApiError::new(Code::Overloaded, format!("the request needs {amount} of {total} {what}"))
+                    .with_hint("one client can hold half; send or select less data at a time")
+            }
             0 => ApiError::new(Code::Overloaded, format!("other clients hold too many of the {total} {what}"))
                 .with_hint("retry shortly, or use another replica"),
             held => ApiError::new(Code::Overloaded, format!("{client} holds {held} of {total} {what}"))
@@ -164,8 +174,8 @@ impl Pool {
 impl PoolState {
     fn take(&mut self, client: &Client, amount: u64) -> bool {
         match self.clients.get_mut(client) {
-            Some(holder) if may_take(holder.held, amount, self.free) => holder.held += amount,
-            None if may_take(0, amount, self.free) => {
+            Some(holder) if may_take(holder.held, amount, self.free, self.total) => holder.held += amount,
+            None if may_take(0, amount, self.free, self.total) => {
                 self.clients.insert(client.clone(), ClientState { held: amount, requests: VecDeque::new() });
             }
             Some(_) | None => return false,
@@ -216,7 +226,7 @@ impl PoolState {
                 holder.requests.pop_front();
             }
             let next = holder.requests.front();
-            let fits = next.is_some_and(|next| may_take(holder.held, next.amount, self.free));
+            let fits = next.is_some_and(|next| may_take(holder.held, next.amount, self.free, self.total));
             match if fits { holder.requests.pop_front() } else { None } {
                 Some(Waiter { amount, reply }) => {
                     holder.held += amount;
@@ -263,6 +273,7 @@ mod tests {
     #[test]
     fn limits_client_to_half_and_releases_on_drop() {
         let permits = PermitPool::new("read permits", 8);
+        assert_eq!(permits.take(&client(1), 5).unwrap_err().detail, "the request needs 5 of 8 read permits");
         let mut held: Vec<Permit> = (0..4).map(|_| permits.take(&client(1), 1).unwrap()).collect();
         let overloaded = permits.take(&client(1), 1).unwrap_err();
         assert_eq!((overloaded.code, overloaded.retry_after), (Code::Overloaded, Some(1)));

@@ -135,7 +135,7 @@ impl ReadPool {
     pub fn claim(&self, client: ReadingClient, size: u64, total_max: u64) -> bool {
         let held = self.clients[client.0].fetch_add(size, Ordering::Relaxed);
         let free = total_max.saturating_sub(self.total.fetch_add(size, Ordering::Relaxed));
-        let is_allowed = may_take(held, size, free);
+        let is_allowed = may_take(held, size, free, total_max);
         if !is_allowed {
             self.release(client, size);
         }
