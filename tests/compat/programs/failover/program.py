@@ -3,7 +3,6 @@
 import os
 import signal
 import sqlite3
-import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -47,15 +46,10 @@ with ThreadPoolExecutor() as pool:
         db.interrupt()
     assert running.result() == "interrupted"
 
-# An interrupt does not stop a running write. This one is known to be running, because it waits for the write lock.
-holder = connect()
-holder.execute("BEGIN IMMEDIATE")
-with ThreadPoolExecutor() as pool:
-    running = pool.submit(lambda: db.execute("UPDATE counter SET n = n /* interrupted */").rowcount)
-    assert any(b"interrupted" in subprocess.check_output(["d3bctl", "requests", "list"]) for _ in range(1000))
-    db.interrupt()
-    holder.execute("ROLLBACK")
-    assert running.result() == 1
+# An interrupt does not stop a running write.
+writer = connect()
+writer.create_function("interrupt", 0, lambda: writer.interrupt() or 0)
+assert writer.execute("UPDATE counter SET n = interrupt() RETURNING n").fetchall() == [(0,)]
 
 # Threads share one connection, and have their own.
 with ThreadPoolExecutor(4) as pool:
