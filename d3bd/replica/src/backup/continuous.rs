@@ -267,7 +267,7 @@ impl Term {
         let has_base = Cell::new(false);
         let step = || {
             let TermState { shipped, skipped: skipped_now, .. } = *self.state();
-            let Some(shipped) = shipped else { return Ok(Next::Postponed(POLL_INTERVAL / 2)) };
+            let shipped = shipped.expect("the shipper has resumed");
             skipped.set(skipped_now);
             let done = retention_task.round(&self.repository, &*self, shipped);
             has_base.set(done.is_ok() && retention_task.base.is_some());
@@ -286,6 +286,10 @@ impl Term {
             Err(StepFailure { retry_after: pause, ..detail.into() })
         };
         let needs_snapshot = || self.state().skipped > skipped.get() || (has_base.get() && self.distrusts_snapshot());
+        // Rounds start once the shipper has resumed, which it may not do within this term.
+        if !self.wait(Duration::MAX, || self.state().shipped.is_some()) {
+            return;
+        }
         let worker = self.worker("retention", RETENTION).backoff(2 * TICK, round);
         worker.run_blocking(step, |pause| self.wait(pause, needs_snapshot));
     }

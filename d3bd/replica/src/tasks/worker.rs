@@ -28,10 +28,8 @@ pub type Step = Result<Next, StepFailure>;
 /// When the next step runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
-    /// The step succeeded. The next one runs after this pause.
+    /// The step succeeded or had nothing to do, which ends an earlier failure. The next one runs after this pause.
     After(Duration),
-    /// Nothing was attempted, so an earlier failure still stands. The next step runs after this pause.
-    Postponed(Duration),
     /// The worker ends.
     Done,
 }
@@ -154,7 +152,6 @@ impl Worker {
         debug_assert!(self.failing.is_some() || self.logged.is_empty(), "a success forgets the logged failures");
         match step {
             Ok(Next::Done) => None,
-            Ok(Next::Postponed(pause)) => Some(pause),
             Ok(Next::After(pause)) => {
                 (self.on_status)(None);
                 if self.failing.take().is_some() {
@@ -198,9 +195,8 @@ mod tests {
     #[test]
     fn backs_off_until_a_step_succeeds() {
         let throttled = Err(StepFailure { retry_after: 99 * SECOND, ..String::new().into() });
-        let postponed = Ok(Next::Postponed(Duration::ZERO));
         let succeeded = Ok(Next::After(50 * SECOND));
-        let steps = [failure("a"), failure("b"), postponed, failure("b"), throttled, succeeded, failure("a")];
+        let steps = [failure("a"), failure("b"), failure("b"), throttled, succeeded, failure("a")];
         let mut steps = steps.into_iter();
         let mut pauses = Vec::new();
         let sleep = |pause: Duration| {
@@ -209,7 +205,7 @@ mod tests {
         };
         let worker = Worker::new("test").backoff(2 * SECOND, 8 * SECOND);
         worker.run_blocking(|| steps.next().unwrap_or(Ok(Next::Done)), sleep);
-        assert!(matches!(pauses[..], [1..=2, 2..=4, 0, 4..=8, 99, 50, 1..=2]), "{pauses:?}");
+        assert!(matches!(pauses[..], [1..=2, 2..=4, 4..=8, 99, 50, 1..=2]), "{pauses:?}");
     }
 
     #[tokio::test]
@@ -217,8 +213,7 @@ mod tests {
         let (sender, statuses) = channel();
         let worker = Worker::new("test").backoff(Duration::ZERO, Duration::ZERO);
         let worker = worker.on_status(move |failure| sender.send(failure.map(ToString::to_string)).unwrap());
-        let mut steps =
-            [failure("a"), Ok(Next::Postponed(Duration::ZERO)), Ok(Next::After(Duration::ZERO))].into_iter();
+        let mut steps = [failure("a"), Ok(Next::After(Duration::ZERO))].into_iter();
         worker.run(async move || steps.next().unwrap_or(Ok(Next::Done))).await;
         assert_eq!(Vec::from_iter(statuses), [Some("a".to_owned()), None]);
     }

@@ -67,7 +67,7 @@ impl MediaMover {
     fn step(&mut self, interval: Duration) -> Step {
         lower_priority();
         let started_at = SystemTime::now();
-        let Some(census) = self.census() else { return Ok(Next::Postponed(POLL_INTERVAL)) };
+        let Some(census) = self.census() else { return Ok(Next::After(POLL_INTERVAL)) };
         match self.round(&census, started_at) {
             Err(error) if !self.stop.asked() => Err(error.into()),
             Ok(()) | Err(_) => Ok(Next::After(interval)),
