@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::sink::{SinkChange, SinkProgress, StoredSink};
-use d3b::{Author, DatabaseName, Identity, Slot};
+use d3b::{Author, DatabaseName, Slot};
 use d3b_replica::{Level, ReadOptions, Services, WriteOptions};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until};
@@ -141,8 +141,7 @@ impl SinkSupervisor {
         if updates.is_empty() {
             return Ok(());
         }
-        let author = Author { identity: Identity::Operator, ..Author::anyone(None) };
-        let options = WriteOptions::new(author, Instant::now() + TIMEOUT);
+        let options = WriteOptions::new(Author::operator(), Instant::now() + TIMEOUT);
         self.outbox.services.sinks.change(SinkChange::Report(updates), options).await.map(drop)
     }
 }

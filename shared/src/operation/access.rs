@@ -161,6 +161,11 @@ pub struct Author {
 }
 
 impl Author {
+    /// Creates the author of writes that a replica proposes on its own behalf.
+    pub fn operator() -> Author {
+        Author { identity: Identity::Operator, ..Author::anyone(None) }
+    }
+
     /// Creates an anonymous author.
     pub fn anyone(address: Option<IpAddr>) -> Author {
         Author { identity: Identity::Anyone, address, proof: Proof::None, checked_at: Slot::ZERO }

@@ -14,8 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use d3b::access::Proof;
-use d3b::{Author, BlobReference, DatabaseId, DatabaseName, DatabaseOperation, Digest, Identity, Slot, lock};
+use d3b::{Author, BlobReference, DatabaseId, DatabaseName, DatabaseOperation, Digest, Slot, lock};
 use d3b_driver::{ComparisonPlanner, Event, Phase, ScrubAction};
 use d3b_engine::reader::{PinnedSnapshot, Readers};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
@@ -308,8 +307,7 @@ impl ScrubRound {
     /// Proposes a comparison, and waits until this replica has scrubbed its snapshot. Returns false if the proposal fails.
     fn compare(&self, db: DatabaseName) -> bool {
         let Scrubber { writes, runtime, readers, stop, .. } = &self.scrubber;
-        let author = Author { identity: Identity::Operator, address: None, proof: Proof::None, checked_at: Slot::ZERO };
-        let options = WriteOptions::new(author, Instant::now() + COMPARE_TIMEOUT);
+        let options = WriteOptions::new(Author::operator(), Instant::now() + COMPARE_TIMEOUT);
         if let Err(error) = runtime.block_on(writes.write(DatabaseOperation::Compare.on(db), options)) {
             tracing::debug!(error = error.detail, "cannot propose a content comparison");
             return false;
