@@ -134,6 +134,12 @@ impl Host {
         Ok(step)
     }
 
+    /// Returns whether a write may still have to request the lock. If not, [`Intent::needs_lock`] makes no difference.
+    #[must_use]
+    pub fn lacks_lock(&self, turn: &Turn) -> bool {
+        self.open.get(&turn.id).is_some_and(|hosted| hosted.needs_lock(hosted.may_write))
+    }
+
     /// Starts to renew the lease of the lock that a [`Step::Lock`] has requested.
     pub fn lock_granted(&mut self, now: Ticks, turn: &Turn) {
         debug_assert!(turn.requested_lock.is_some(), "only a requested lock is granted");

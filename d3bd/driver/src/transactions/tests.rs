@@ -62,6 +62,20 @@ fn updates(host: &mut Host) -> Vec<LockUpdate> {
 }
 
 #[test]
+fn only_deferred_transaction_lacks_the_lock_until_it_writes() {
+    let mut host = Host::new(SETTINGS);
+    for (number, mode) in
+        (1..).zip([TransactionMode::Deferred, TransactionMode::Immediate, TransactionMode::Concurrent])
+    {
+        let (mut turn, step) = begin(&mut host, number, mode);
+        succeed(&mut host, &mut turn, step);
+        assert_eq!(host.lacks_lock(&turn), mode == TransactionMode::Deferred);
+    }
+    let turn = write(&mut host, 4, TransactionMode::Deferred);
+    assert!(!host.lacks_lock(&turn));
+}
+
+#[test]
 fn idle_transaction_loses_its_lock_and_then_ends() {
     let mut host = Host::new(SETTINGS);
     let mut turn = write(&mut host, 1, TransactionMode::Deferred);

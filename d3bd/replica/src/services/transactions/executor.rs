@@ -167,7 +167,6 @@ impl Executor {
     /// Starts a transaction once a permit is available.
     pub(super) async fn begin(
         self: &Arc<Self>,
-
         db: DatabaseName,
         options: BeginOptions,
     ) -> Result<TransactionId, Rejection> {
@@ -212,7 +211,6 @@ impl Executor {
     /// Executes an action on a local transaction. `cancelled` interrupts a running statement.
     pub(super) async fn act(
         self: &Arc<Self>,
-
         id: TransactionId,
         db: &DatabaseName,
         time_max: Duration,
@@ -378,7 +376,6 @@ impl Request {
     /// Performs one step. `opened` holds a new overlay until it is adopted.
     async fn perform(
         &mut self,
-
         step: Step,
         extension: Duration,
         opened: &mut Option<Overlay>,
@@ -442,7 +439,6 @@ impl Request {
     /// executed there.
     async fn open(
         &mut self,
-
         predecessors: Vec<(Slot, Bytes)>,
         deadline: Instant,
     ) -> Result<Option<Overlay>, Rejection> {
@@ -497,7 +493,6 @@ impl Request {
     /// Runs a statement until it finishes or is cancelled.
     async fn run(
         mut self,
-
         request: StatementRequest,
         deadline: Instant,
         time_max: Duration,
@@ -511,7 +506,8 @@ impl Request {
         };
         let StatementRequest { statement, functions, context, shown, extension, .. } = request;
         let mut cancelled = std::pin::pin!(cancelled);
-        if statement.sql.is_conditional() {
+        // This only decides about the lock. Taking it may change the snapshot, so the overlay decides what the statement did.
+        if statement.sql.is_conditional() && self.executor.decide(|host, _| host.lacks_lock(&self.turn)) {
             self.prepare_statement(Intent { needs_lock: false, ..intent }, extension, &mut cancelled).await?;
             let inspection;
             (self, inspection) = Box::pin(self.inspect(statement.sql.clone(), time_max)).await?;
