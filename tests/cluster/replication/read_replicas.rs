@@ -79,6 +79,8 @@ fn role_never_changes_by_accident() {
         ChildProcess::spawn(command.args(["--listen", &format!("127.0.0.1:{}", free_port())]).args(flags))
     };
     wait_until("the read replica is unreachable", || !cluster.replica(1).cluster_info().replicas[1].reachable);
+    let invalid = cluster.replica(1).post("/v1/cluster/replicas", &json!({"id": 3, "disk": "xyz", "peer": peer}));
+    assert_eq!(invalid.expect_error(Code::BadRequest).detail, r#"invalid disk ID "xyz""#);
     let add = json!({"id": 3, "disk": "ab".repeat(16), "peer": peer, "replaces": 2});
     let rejection = cluster.replica(1).post("/v1/cluster/replicas", &add).expect_error(Code::Precondition);
     assert!(rejection.detail.contains("replica 2 is a read replica"), "{rejection:?}");

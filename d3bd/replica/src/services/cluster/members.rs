@@ -31,7 +31,8 @@ impl Members {
     /// if the cluster is unavailable.
     pub async fn add_replica(&self, request: AddReplica, deadline: Instant) -> Result<MembersChanged, ApiError> {
         let AddReplica { id, disk, peer, replaces } = request;
-        let disk: DiskId = disk.parse().map_err(|_| ApiError::new(Code::BadRequest, "invalid disk ID {disk:?}"))?;
+        let disk: DiskId =
+            disk.parse().map_err(|_| ApiError::new(Code::BadRequest, format!("invalid disk ID {disk:?}")))?;
         if id == 0 || !crate::settings::is_address(&peer) {
             let hint = "GET /v1/cluster on the new replica returns its ID, disk ID and peer address";
             return Err(
