@@ -55,6 +55,7 @@ use crate::storage::removal::Removal;
 use crate::storage::snapshot::exchange::{LocalDatabases, SnapshotFetcher, Snapshotter};
 use crate::storage::snapshot::{self, PublishedSnapshot};
 use crate::tasks::fair_share::PermitPool;
+use crate::tasks::mailbox::Mailbox;
 use crate::tasks::process::{Clock, Stop};
 use crate::tasks::throttle::RateLimiter;
 use crate::workers::scrub::{self, Scrubber};
@@ -154,7 +155,7 @@ impl OpenReplica {
         identity::prepare(&mut settings)?;
         let directory = |source| ReplicaError::Directory { path: given.data_dir.clone(), source };
         make_directory(&settings.data_dir).map_err(directory)?;
-        let events = Events::new(EVENTS_MAX, event_loop::kind);
+        let events = Mailbox::new(EVENTS_MAX, event_loop::kind);
         let stop = Arc::new(Stop::default());
         let log = open_log(&settings, &events, &stop)?;
         log.meta.configuration.as_ref().map_or(Ok(()), |formed| identity::check_cluster(formed, &settings))?;

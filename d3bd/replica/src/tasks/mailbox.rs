@@ -9,9 +9,11 @@
 use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 use std::thread::{JoinHandle, Thread};
 use std::time::{Duration, Instant};
+
+use d3b::lock;
 
 /// Maximum number of handler calls that a sender makes per event.
 const CALLS_MAX: u32 = 4;
@@ -47,18 +49,8 @@ pub(crate) enum Refused {
     Closed,
 }
 
-/// A cloneable handle for sending events to a handler.
+/// A queue of events, and their handler.
 pub(crate) struct Mailbox<E> {
-    shared: Arc<MailboxState<E>>,
-}
-
-impl<E> Clone for Mailbox<E> {
-    fn clone(&self) -> Mailbox<E> {
-        Mailbox { shared: Arc::clone(&self.shared) }
-    }
-}
-
-struct MailboxState<E> {
     events_max: usize,
     kind: fn(&E) -> u8,
     queue: Mutex<EventQueue<E>>,
@@ -85,17 +77,16 @@ struct RunningHandler<E> {
 impl<E: Send + 'static> Mailbox<E> {
     /// Creates a mailbox without a handler, which buffers up to `events_max` events. `kind` maps an event to a single
     /// bit.
-    pub(crate) fn new(events_max: usize, kind: fn(&E) -> u8) -> Mailbox<E> {
+    pub(crate) fn new(events_max: usize, kind: fn(&E) -> u8) -> Arc<Mailbox<E>> {
         let queue = EventQueue { events: VecDeque::new(), kinds: 0, closed: false };
-        let shared = MailboxState {
+        Arc::new(Mailbox {
             events_max,
             kind,
             queue: Mutex::new(queue),
             running: Mutex::new(None),
             waiting: AtomicU8::new(0),
             thread: OnceLock::new(),
-        };
-        Mailbox { shared: Arc::new(shared) }
+        })
     }
 
     /// Starts the handler. The thread exits soon after `is_over` returns true, and returns the handler unless it
@@ -105,28 +96,28 @@ impl<E: Send + 'static> Mailbox<E> {
     ///
     /// Fails if the thread cannot be spawned.
     pub(crate) fn start<H: Handler<E>>(
-        &self,
+        self: &Arc<Self>,
         name: &str,
         handler: H,
         is_over: impl Fn() -> bool + Send + 'static,
     ) -> std::io::Result<JoinHandle<Option<H>>> {
-        assert!(self.shared.thread.get().is_none(), "a mailbox has only one handler");
+        assert!(self.thread.get().is_none(), "a mailbox has only one handler");
         let running = RunningHandler { handler: Box::new(handler), wakes_at: Instant::now() };
-        *self.shared.running.lock().expect("no handler has run yet") = Some(running);
-        let shared = Arc::clone(&self.shared);
+        *self.running.lock().expect("no handler has run yet") = Some(running);
+        let mailbox = Arc::clone(self);
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-            let handler: Box<dyn Any> = shared.run(&is_over)?;
+            let handler: Box<dyn Any> = mailbox.run(&is_over)?;
             handler.downcast().ok().map(|handler| *handler)
         })?;
-        let _ = self.shared.thread.set(thread.thread().clone());
+        let _ = self.thread.set(thread.thread().clone());
         Ok(thread)
     }
 
     /// Sends an event, ignoring the queue limit. Use only for kinds of events that are few at any time. The sender runs
     /// the handler at most once, because it has other work to do.
     pub(crate) fn send(&self, event: E) {
-        if self.shared.push(event, usize::MAX).is_ok() {
-            self.shared.call(1);
+        if self.push(event, usize::MAX).is_ok() {
+            self.call(1);
         }
     }
 
@@ -136,33 +127,33 @@ impl<E: Send + 'static> Mailbox<E> {
     ///
     /// Fails if the queue is full or the handler has stopped.
     pub(crate) fn try_send(&self, event: E) -> Result<(), Refused> {
-        self.shared.push(event, self.shared.events_max)?;
-        self.shared.call(CALLS_MAX);
+        self.push(event, self.events_max)?;
+        self.call(CALLS_MAX);
         Ok(())
     }
 
     /// Returns the number of queued events.
     pub(crate) fn len(&self) -> usize {
-        self.shared.queue().events.len()
+        self.queue().events.len()
     }
 
     /// Makes the handler publish its state now. Does nothing if the handler is not running.
     pub(crate) fn publish(&self) {
-        if let Ok(mut running) = self.shared.running.lock()
+        if let Ok(mut running) = self.running.lock()
             && let Some(running) = running.as_mut()
         {
             running.handler.publish();
         }
+        // A sender that found the handler locked has left its event to this thread.
+        self.call(0);
     }
 
     /// Drains the queue of a mailbox that has no handler.
     #[cfg(test)]
     pub(crate) fn take(&self) -> Vec<E> {
-        self.shared.queue().events.drain(..).collect()
+        self.queue().events.drain(..).collect()
     }
-}
 
-impl<E: 'static> MailboxState<E> {
     fn queue(&self) -> MutexGuard<'_, EventQueue<E>> {
         self.queue.lock().expect("mutex poisoned")
     }
@@ -189,19 +180,17 @@ impl<E: 'static> MailboxState<E> {
         kinds & !self.waiting.load(Ordering::SeqCst) != 0
     }
 
-    /// Calls the handler while events are due, up to `calls_max` times.
+    /// Calls the handler while events are due, up to `calls_max` times. Wakes the mailbox's thread for the rest.
     fn call(&self, calls_max: u32) {
         for _ in 0..calls_max {
             if !self.is_due() {
                 return;
             }
             match self.running.try_lock() {
-                Ok(mut running) => match &mut *running {
-                    Some(running) => {
-                        self.call_once(running);
-                    }
-                    None => return,
-                },
+                Ok(mut running) => {
+                    let Some(running) = &mut *running else { return };
+                    self.call_once(running);
+                }
                 // The thread running the handler rechecks `is_due` when it finishes.
                 Err(TryLockError::WouldBlock) => return,
                 // The handler panicked. The mailbox thread cleans up.
@@ -258,19 +247,10 @@ impl<E: 'static> MailboxState<E> {
                 std::thread::park_timeout(wakes_at.saturating_duration_since(Instant::now()));
             }
         }
-        let rest = {
-            let mut queue = self.queue();
-            queue.closed = true;
-            std::mem::take(&mut queue.events)
-        };
-        drop(rest);
-        match self.running.lock() {
-            Ok(mut running) => running.take().map(|running| running.handler),
-            Err(poisoned) => {
-                drop(PoisonError::into_inner(poisoned).take());
-                None
-            }
-        }
+        self.queue().closed = true;
+        let _undelivered = std::mem::take(&mut self.queue().events);
+        let running = lock(&self.running).take()?;
+        (!self.running.is_poisoned()).then_some(running.handler)
     }
 }
 
@@ -334,7 +314,7 @@ mod tests {
         }
     }
 
-    fn rounds() -> (Mailbox<TestEvent>, Receiver<()>, Rounds) {
+    fn rounds() -> (Arc<Mailbox<TestEvent>>, Receiver<()>, Rounds) {
         let (start_round, round_starts) = channel();
         let work = Rounds { start_round, in_flight: Vec::new(), next: Vec::new(), calls: Arc::default(), busy: false };
         (Mailbox::new(10_000, kind), round_starts, work)
@@ -374,6 +354,23 @@ mod tests {
         writer.join().unwrap();
         let (reply, _response) = channel();
         assert_eq!(mailbox.try_send(TestEvent::Request(reply)), Err(Refused::Closed));
+    }
+
+    #[test]
+    fn publishing_hands_over_events_that_it_held_up() {
+        let (mailbox, _round_starts, work) = rounds();
+        let (woken, wakeup) = channel();
+        let sleeper = std::thread::spawn(move || {
+            std::thread::park();
+            woken.send(())
+        });
+        mailbox.thread.set(sleeper.thread().clone()).unwrap();
+        let mut running = lock(&mailbox.running);
+        *running = Some(RunningHandler { handler: Box::new(work), wakes_at: Instant::now() });
+        mailbox.send(TestEvent::Ended);
+        drop(running);
+        mailbox.publish();
+        wakeup.recv_timeout(Duration::from_secs(60)).expect("the mailbox's thread is woken");
     }
 
     #[test]

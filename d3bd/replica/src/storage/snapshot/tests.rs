@@ -23,9 +23,9 @@ use super::*;
 use crate::net::peer::Connect;
 use crate::net::peer::PeerStream;
 use crate::storage::blobs::{BlobStore, Fetcher, OnServed};
-use crate::storage::events::Events;
 use crate::storage::log::{self, OpenLog};
 use crate::storage::snapshot::exchange::SnapshotFetcher;
+use crate::tasks::mailbox::Mailbox;
 use d3b_driver::Event;
 use d3b_driver::entries::chosen_entry;
 
@@ -371,7 +371,7 @@ async fn resumes_interrupted_snapshot_fetch() {
     let taken = take_snapshot(source.path(), None);
     let target = replica(3, 2);
     let blobs = open_blobs(target.path());
-    let events = Events::new(100, crate::event_loop::kind);
+    let events = Mailbox::new(100, crate::event_loop::kind);
     let received = events.clone();
     let fetching = SnapshotFetcher {
         data_dir: target.path().to_owned(),
