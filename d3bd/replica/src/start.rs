@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use d3b::backoff::Backoff;
 use d3b::fs::{is_disk_full, sync_directory};
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_driver::entries::chosen_entry;
@@ -70,8 +71,8 @@ const APPLIER_REQUESTS_MAX: usize = 16;
 const RELAYS_MAX: usize = 64;
 /// How long a leader that is shutting down waits for another replica to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before retrying the leadership transfer.
-const TRANSFER_RETRY_DELAY: Duration = Duration::from_millis(400);
+/// Maximum delay before retrying the leadership transfer.
+const TRANSFER_RETRY_DELAY: Duration = Duration::from_millis(600);
 /// No further WAL checkpoints are started after this long during shutdown.
 const FINAL_CHECKPOINT_MAX: Duration = Duration::from_secs(1);
 /// How far log time may run ahead of the clocks of a majority, in milliseconds.
@@ -488,25 +489,19 @@ impl RunningReplica {
     /// Transfers leadership before shutdown, if this replica is the leader, to minimize the time without one. Retries
     /// if this replica wins the next election itself because the others are slow.
     pub async fn hand_over(&self) {
-        let me = self.services.driver.replica;
-        let mut status = self.services.driver.status.clone();
-        let deadline = tokio::time::Instant::now() + TRANSFER_TIMEOUT;
+        let driver = &self.services.driver;
+        let handed_over = |status: &DriverStatus| status.leader.is_some_and(|leader| leader != driver.replica);
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        let mut backoff = Backoff::new(TRANSFER_RETRY_DELAY, TRANSFER_RETRY_DELAY);
         let mut asked = false;
-        while tokio::time::Instant::now() < deadline {
-            let (leads, others) = {
-                let status = status.borrow();
-                let others = status.members.iter().any(|member| member.id != me && member.votes && member.reachable);
-                (status.phase == Phase::Leader, others)
-            };
-            if leads && others {
-                asked |= self.services.driver.send(Event::TransferLeadership).is_ok();
-            }
+        while Instant::now() < deadline {
+            let status = Arc::clone(&driver.status.borrow());
             // If all replicas stop at once, none is left to take over.
-            if !asked || !others {
+            if !status.members.iter().any(|member| member.id != driver.replica && member.votes && member.reachable) {
                 return;
             }
-            let handed_over = status.wait_for(|status| status.leader.is_some_and(|leader| leader != me));
-            if tokio::time::timeout(TRANSFER_RETRY_DELAY, handed_over).await.is_ok() {
+            asked |= status.phase == Phase::Leader && driver.send(Event::TransferLeadership).is_ok();
+            if !asked || driver.wait_for(Instant::now() + backoff.next_delay(), handed_over).await != Ok(false) {
                 return;
             }
         }

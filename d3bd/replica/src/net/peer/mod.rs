@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use d3b::backoff::Backoff;
 use d3b::{ClusterId, ReplicaId};
 use d3b_driver::{DurabilityProof, PeerMessage};
 use d3b_paxos::types::Configuration;
@@ -54,6 +55,8 @@ const BUFFER_BYTES_MAX: usize = 1 << 20;
 const ACCEPTED_MAX: usize = 1_024;
 /// Maximum number of pending handshakes.
 const HANDSHAKES_MAX: usize = 64;
+/// Maximum pause after a failure to accept a connection.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Transport configuration.
 pub struct PeerConfig {
@@ -497,6 +500,7 @@ async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, on_stream:
     };
     let permits = Arc::new(Semaphore::new(ACCEPTED_MAX));
     let mut handshakes = Handshakes::new(HANDSHAKES_MAX);
+    let mut backoff = Backoff::new(ACCEPT_PAUSE, ACCEPT_PAUSE);
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
@@ -511,7 +515,7 @@ async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, on_stream:
             Err(error) => {
                 // Probably out of file descriptors. Wait for other connections to close.
                 tracing::warn!(%error, recurring = true, "failed to accept a peer connection");
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                tokio::time::sleep(backoff.next_delay()).await;
             }
         }
     }

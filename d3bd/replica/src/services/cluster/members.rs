@@ -15,6 +15,8 @@ use crate::services::request::errors::unavailable;
 
 /// Initial backoff before retrying a request that failed for a transient reason.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Maximum time before a leadership transfer is requested again.
+const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Changes the membership and the leader.
 pub struct Members {
@@ -95,18 +97,15 @@ impl Members {
             let why = to.map_or("there is no other voter".to_owned(), |to| format!("replica {to} is not a voter"));
             return Err(ApiError::new(Code::Precondition, why));
         }
-        let done = |status: &DriverStatus| match to {
-            Some(to) => status.leader == Some(to),
-            None => status.leader.is_some() && status.leader != before,
-        };
+        let done = |status: &DriverStatus| status.leader.is_some_and(may_lead);
+        let mut backoff = Backoff::new(TRANSFER_RETRY_DELAY, TRANSFER_RETRY_DELAY);
         while !done(&self.driver.status()) {
             self.send_request(MemberRequest::Transfer(to), deadline).await.or_else(|failure| match failure {
                 MemberFailure::NoLeader => Ok(Slot::ZERO),
                 failure => Err(member_error(failure)),
             })?;
-            // The leader first brings the target up to date, and may remain leader if that fails. Retry after one
-            // second.
-            let retry_at = (Instant::now() + Duration::from_secs(1)).min(deadline);
+            // The leader first brings the target up to date, and may remain leader if that fails.
+            let retry_at = (Instant::now() + backoff.next_delay()).min(deadline);
             if !self.driver.wait_for(retry_at, &done).await? && Instant::now() >= deadline {
                 return Err(ApiError::new(Code::Precondition, "leadership transfer timed out")
                     .with_hint("check reachability and replication lag with GET /v1/cluster"));
