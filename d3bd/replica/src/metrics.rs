@@ -12,7 +12,7 @@ const BOUNDS: [u64; 15] = [
 ];
 
 /// A latency histogram.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Histogram {
     buckets: [AtomicU64; BOUNDS.len() + 1],
     nanoseconds: AtomicU64,
@@ -34,11 +34,6 @@ impl Histogram {
         self.add(started_at.elapsed());
     }
 
-    /// Returns a guard that records the elapsed time on drop.
-    pub(crate) fn stopwatch(&self) -> Stopwatch<'_> {
-        Stopwatch { histogram: self, started_at: Instant::now() }
-    }
-
     pub(crate) fn read(&self) -> HistogramReading {
         let buckets = self.buckets.each_ref().map(|bucket| bucket.load(Relaxed));
         HistogramReading { buckets, nanoseconds: self.nanoseconds.load(Relaxed) }
@@ -57,23 +52,6 @@ impl Histogram {
     /// Returns the sum of all observations in seconds.
     pub fn seconds(&self) -> f64 {
         self.nanoseconds.load(Relaxed) as f64 / 1e9
-    }
-}
-
-impl Default for Histogram {
-    fn default() -> Histogram {
-        Histogram::new()
-    }
-}
-
-pub(crate) struct Stopwatch<'h> {
-    histogram: &'h Histogram,
-    started_at: Instant,
-}
-
-impl Drop for Stopwatch<'_> {
-    fn drop(&mut self) {
-        self.histogram.add_since(self.started_at);
     }
 }
 

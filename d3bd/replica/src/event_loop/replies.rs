@@ -4,6 +4,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use d3b::{Outcome, Serial, Slot, Ticket};
 use foldhash::HashMap;
+use scopeguard::ScopeGuard;
 use tokio::sync::oneshot;
 
 use crate::storage::blobs::BlobPin;
@@ -13,11 +14,7 @@ use d3b_driver::{LockFailure, LockGrant, MemberFailure, SerialCounter, Unavailab
 type WriteResult = Result<(Slot, Outcome), WriteFailure>;
 
 /// A write awaiting the driver's reply.
-#[derive(Debug)]
-struct ExpectedWrite {
-    sender: oneshot::Sender<WriteResult>,
-    _held: HeldForWrite,
-}
+type ExpectedWrite = (oneshot::Sender<WriteResult>, HeldForWrite);
 
 /// The blob pin and the permit that a write holds until the driver replies, even if the client disconnects.
 type HeldForWrite = (Option<BlobPin>, Option<Permit>);
@@ -55,16 +52,21 @@ impl Replies {
         let (sender, receiver) = oneshot::channel();
         let mut pending = self.pending();
         if !pending.closed {
-            let earlier = pending.writes.insert(ticket, ExpectedWrite { sender, _held: held });
+            let earlier = pending.writes.insert(ticket, (sender, held));
             assert!(earlier.is_none(), "two writes with one ticket would get each other's outcome");
         }
         receiver
     }
 
-    /// Assigns a serial number to a write without an idempotency key. The number is released by [`UnsentWrite`] or by
+    /// Assigns a serial number to a write without an idempotency key. The number is released by [`Self::unsent`] or by
     /// the driver's reply.
     pub(crate) fn number_write(&self, ticket: Ticket) -> Serial {
         self.pending().serials.begin(ticket)
+    }
+
+    /// Returns a guard that unregisters a write if it is rejected or abandoned. Disarm it once the driver has the write.
+    pub(crate) fn unsent(&self, ticket: Ticket) -> ScopeGuard<Ticket, impl FnOnce(Ticket)> {
+        scopeguard::guard(ticket, |ticket| drop(self.end_write(ticket)))
     }
 
     fn end_write(&self, ticket: Ticket) -> Option<ExpectedWrite> {
@@ -75,8 +77,7 @@ impl Replies {
 
     /// Wakes the task waiting for a write.
     pub(crate) fn write_done(&self, ticket: Ticket, result: WriteResult) {
-        let expected = self.end_write(ticket);
-        if let Some(ExpectedWrite { sender, _held }) = expected {
+        if let Some((sender, _held)) = self.end_write(ticket) {
             // The client may have disconnected. If the write has a key, it can still look up the outcome.
             let _ = sender.send(result);
         }
@@ -89,25 +90,6 @@ impl Replies {
         *self.reads.senders() = None;
         *self.member_requests.senders() = None;
         *self.locks.senders() = None;
-    }
-}
-
-/// A guard that unregisters a write if it is rejected or abandoned before it reaches the driver.
-pub(crate) struct UnsentWrite<'r> {
-    pub(crate) replies: &'r Replies,
-    pub(crate) ticket: Ticket,
-}
-
-impl UnsentWrite<'_> {
-    /// Disarms the guard. The driver's reply now unregisters the write.
-    pub(crate) fn sent(self) {
-        std::mem::forget(self);
-    }
-}
-
-impl Drop for UnsentWrite<'_> {
-    fn drop(&mut self) {
-        self.replies.end_write(self.ticket);
     }
 }
 
@@ -134,7 +116,7 @@ impl<T> Waiters<T> {
             let earlier = senders.insert(ticket, sender);
             assert!(earlier.is_none(), "two requests with one ticket would get each other's reply");
         }
-        let registration = Registration { waiters: self, ticket };
+        let registration = scopeguard::guard(ticket, |ticket| drop(self.remove(ticket)));
         async move {
             let _registration = registration;
             receiver.await.ok()
@@ -149,17 +131,6 @@ impl<T> Waiters<T> {
 
     fn remove(&self, ticket: Ticket) -> Option<oneshot::Sender<T>> {
         self.senders().as_mut()?.remove(&ticket)
-    }
-}
-
-struct Registration<'w, T> {
-    waiters: &'w Waiters<T>,
-    ticket: Ticket,
-}
-
-impl<T> Drop for Registration<'_, T> {
-    fn drop(&mut self) {
-        self.waiters.remove(self.ticket);
     }
 }
 
@@ -182,10 +153,10 @@ mod tests {
         let replies = Replies::default();
         let [refused, sent] = [1, 2].map(Ticket).map(|ticket| {
             replies.number_write(ticket);
-            UnsentWrite { replies: &replies, ticket }
+            replies.unsent(ticket)
         });
         drop(refused);
-        sent.sent();
+        ScopeGuard::into_inner(sent);
         assert_eq!(replies.number_write(Ticket(3)), Serial { number: 3, oldest: 2 });
     }
 

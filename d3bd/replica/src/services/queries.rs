@@ -150,7 +150,7 @@ impl Queries {
         options: ReadOptions,
         mut sink: S,
     ) -> Result<(S, Slot), ApiError> {
-        let _stopwatch = metrics::QUERIES.stopwatch();
+        let _stopwatch = scopeguard::guard(Instant::now(), |started_at| metrics::QUERIES.add_since(started_at));
         let options = match options.result_bytes_max {
             None => options,
             Some(_) => {
@@ -184,7 +184,7 @@ impl Queries {
             }
         };
         let running = self.statements.begin(&db, StatementKind::read(&statement.sql));
-        let listed = Arc::clone(&running.statement);
+        let listed = Arc::clone(&running);
         self.reads
             .on_database(db, options, move |readers, db, token| {
                 let _stream = stream;

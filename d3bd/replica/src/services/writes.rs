@@ -16,6 +16,7 @@ use d3b::{
 };
 use d3b_driver::{DriverStatus, Event, WriteFailure, WriteRequest};
 use d3b_paxos::types::Ticks;
+use scopeguard::ScopeGuard;
 
 use super::driver::DriverClient;
 use super::files::upload::{Uploads, is_large};
@@ -25,7 +26,6 @@ use super::request::errors::{about, busy, unavailable};
 use super::request::options::{ReadOptions, WriteOptions};
 use super::request::statements::{StatementKind, StatementList};
 use crate::error::stopping;
-use crate::event_loop::replies::UnsentWrite;
 use crate::storage::blobs::BlobStore;
 use crate::tasks::fair_share::{Permit, PermitPool};
 
@@ -115,7 +115,7 @@ impl Writes {
         let busy_until = waits_for_lock.then(|| self.driver.clock.ticks(busy_until));
         let ticket = self.driver.ticket();
         let origin = Origin { replica: self.driver.replica, incarnation: self.driver.incarnation, ticket };
-        let unsent = UnsentWrite { replies: &self.driver.replies, ticket };
+        let unsent = self.driver.replies.unsent(ticket);
         // A write with a file can wait minutes to be proposed. A serial number would keep all later ones from being
         // discarded for that long.
         let has_serial = options.key.is_none() && operation.may_have_serial();
@@ -145,7 +145,7 @@ impl Writes {
             deadline: self.driver.clock.ticks(options.deadline),
             extension: Ticks(options.extension.as_secs().saturating_mul(1_000)),
         }))?;
-        unsent.sent();
+        ScopeGuard::into_inner(unsent);
         let started_at = Instant::now();
         // Without a reply, the process is shutting down. The write may have been proposed.
         let outcome = reply.await.unwrap_or(Err(WriteFailure::OutcomeUnknown));
@@ -154,7 +154,7 @@ impl Writes {
             crate::metrics::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
             write_failure(failure, &db, stored.as_ref()).with_db(db.as_str())
         })?;
-        running.statement.set_outcome(slot, &outcome);
+        running.set_outcome(slot, &outcome);
         Ok(WriteResponse { result: outcome.map_err(|rejection| about(&db, rejection))?, slot, key: stored })
     }
 
@@ -203,9 +203,9 @@ impl Writes {
             deadline,
             extension: Ticks(0),
         };
-        let unsent = UnsentWrite { replies: &self.driver.replies, ticket };
+        let unsent = self.driver.replies.unsent(ticket);
         self.driver.send(Event::Write(request))?;
-        unsent.sent();
+        ScopeGuard::into_inner(unsent);
         match reply.await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(failure)) => Err(ApiError::new(Code::NoQuorum, failure.to_string())),

@@ -33,15 +33,6 @@ const RECENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request waits for a cancelled read to stop.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Cancels a read when the awaiting task is dropped, which happens when the client disconnects.
-struct CancelOnDrop(CancelToken);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
-}
-
 /// How long after corruption is detected requests wait for the database to be repaired.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -282,15 +273,16 @@ pub(crate) async fn run_cancellable<T: Send + 'static>(
 ) -> Result<T, Rejection> {
     let request = client::current();
     client::check(request.as_deref())?;
-    let cancel = CancelOnDrop(CancelToken::until(deadline).of_client(&client::current_client()));
-    let token = cancel.0.clone();
+    let token = CancelToken::until(deadline).of_client(&client::current_client());
+    // This future is dropped when the client disconnects.
+    let cancel = scopeguard::guard(token.clone(), |token| token.cancel());
     let mut running = blocking(move || read(&token));
     tokio::select! {
         finished = &mut running => return finished?,
         () = tokio::time::sleep_until(deadline.into()) => {}
         () = client::gone(request.as_deref()) => {}
     }
-    cancel.0.cancel();
+    cancel.cancel();
     let finished = tokio::time::timeout(CANCEL_TIMEOUT, running).await;
     client::check(request.as_deref())?;
     finished.map_err(|_| timed_out())??

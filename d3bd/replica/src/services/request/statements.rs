@@ -1,6 +1,7 @@
 //! Tracks running statements, to list them, cancel reads and log slow statements.
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
@@ -67,7 +68,11 @@ impl StatementList {
     }
 
     /// Registers a statement for the current request until the returned guard is dropped.
-    pub(crate) fn begin(&self, db: &DatabaseName, work: StatementKind) -> ListedStatement<'_> {
+    pub(crate) fn begin(
+        &self,
+        db: &DatabaseName,
+        work: StatementKind,
+    ) -> impl Deref<Target = Arc<RunningStatement>> + use<'_> {
         let rows = AtomicU64::new(0);
         let slot = AtomicU64::new(0);
         let request = client::current();
@@ -76,22 +81,11 @@ impl StatementList {
         let statement = Arc::new(RunningStatement { request, db, started_at, work, rows, slot });
         let number = self.next.fetch_add(1, Relaxed);
         lock(&self.statements).insert(number, Arc::clone(&statement));
-        ListedStatement { running: self, number, statement }
-    }
-}
-
-/// Guard that unregisters a running statement on drop.
-pub(crate) struct ListedStatement<'r> {
-    running: &'r StatementList,
-    number: u64,
-    pub statement: Arc<RunningStatement>,
-}
-
-impl Drop for ListedStatement<'_> {
-    fn drop(&mut self) {
-        let listed = lock(&self.running.statements).remove(&self.number);
-        debug_assert!(listed.is_some(), "a statement is listed until its guard is dropped");
-        self.statement.log(self.running.slow);
+        scopeguard::guard(statement, move |statement| {
+            let listed = lock(&self.statements).remove(&number);
+            debug_assert!(listed.is_some(), "a statement is listed until its guard is dropped");
+            statement.log(self.slow);
+        })
     }
 }
 

@@ -170,7 +170,7 @@ impl Transactions {
         match reply {
             Ok(TransactionReply::Ran { result, open }) => {
                 if let Ok(result) = &result {
-                    running.statement.set_rows(result.rows_affected.max(result.rows.len() as u64));
+                    running.set_rows(result.rows_affected.max(result.rows.len() as u64));
                 }
                 Ok(Round::Complete(StepResult { result, open }))
             }
