@@ -2,8 +2,7 @@
 //! closes a client's connections on demand.
 
 use std::error::Error;
-use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::io;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -15,7 +14,7 @@ use hyper::{Request, Response, Uri};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::peer::{Connect, PeerStream};
@@ -94,7 +93,7 @@ impl PeerConnector {
 }
 
 impl tower_service::Service<Uri> for PeerConnector {
-    type Response = TokioIo<PeerConnection>;
+    type Response = TokioIo<Box<dyn PeerIo>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -106,48 +105,18 @@ impl tower_service::Service<Uri> for PeerConnector {
         let connect = Connect::clone(&self.0);
         Box::pin(async move {
             let to = uri.host().unwrap_or_default().parse().map_err(io::Error::other)?;
-            Ok(TokioIo::new(PeerConnection(connect(to).await?)))
+            Ok(TokioIo::new(Box::new(connect(to).await?) as Box<dyn PeerIo>))
         })
     }
 }
 
-/// Wraps [`PeerStream`], a foreign type, to implement [`Connection`] for it.
-pub struct PeerConnection(PeerStream);
+/// A peer stream as a local type, so that [`Connection`] can be implemented for it.
+pub trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl Connection for PeerConnection {
+impl PeerIo for PeerStream {}
+
+impl Connection for Box<dyn PeerIo> {
     fn connected(&self) -> Connected {
         Connected::new()
-    }
-}
-
-impl AsyncRead for PeerConnection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for PeerConnection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, buf)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }

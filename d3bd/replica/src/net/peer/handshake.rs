@@ -3,6 +3,7 @@
 //! Both sides authenticate with an HMAC ([RFC 2104](https://www.rfc-editor.org/rfc/rfc2104)) keyed by the cluster key,
 //! which is never sent. Each side contributes a fresh nonce to prevent replay.
 
+use std::mem::discriminant;
 use std::time::Duration;
 
 use d3b::{ClusterId, ReplicaId};
@@ -89,28 +90,12 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Names the kind of failure, without anything that the peer has chosen.
-    pub(super) fn kind(&self) -> &'static str {
+    /// Identifies the kind of failure, without anything that the peer has chosen.
+    pub(super) fn kind(&self) -> String {
         match self {
-            HandshakeError::Frame(FrameError::Io(_)) => "io",
-            HandshakeError::Frame(FrameError::TooLong { .. }) => "length",
-            HandshakeError::Frame(FrameError::Version(_)) => "version",
-            HandshakeError::Frame(FrameError::Checksum) => "checksum",
-            HandshakeError::Frame(FrameError::Malformed(_)) => "malformed",
-            HandshakeError::Frame(FrameError::Trailing(_)) => "trailing",
-            HandshakeError::Tls(rustls::Error::InvalidCertificate(_)) => "certificate",
-            HandshakeError::Tls(_) => "tls",
-            HandshakeError::Silent => "silent",
-            HandshakeError::TimedOut(_) => "time",
-            HandshakeError::Magic => "magic",
-            HandshakeError::Version { .. } => "protocol",
-            HandshakeError::Key => "key",
-            HandshakeError::Cluster { .. } => "cluster",
-            HandshakeError::Unexpected(_) => "unexpected",
-            HandshakeError::Unassigned => "unassigned",
-            HandshakeError::Refused(_) => "refused",
-            HandshakeError::Evicted => "evicted",
-            HandshakeError::TooManyConnections => "crowded",
+            HandshakeError::Frame(error) => format!("frame {:?}", discriminant(error)),
+            HandshakeError::Tls(rustls::Error::InvalidCertificate(_)) => "certificate".to_owned(),
+            error => format!("{:?}", discriminant(error)),
         }
     }
 
@@ -123,17 +108,7 @@ impl HandshakeError {
             HandshakeError::Frame(FrameError::Io(error)) => {
                 matches!(error.kind(), HostUnreachable | NetworkUnreachable | TimedOut)
             }
-            HandshakeError::Frame(_)
-            | HandshakeError::Tls(_)
-            | HandshakeError::Magic
-            | HandshakeError::Version { .. }
-            | HandshakeError::Key
-            | HandshakeError::Cluster { .. }
-            | HandshakeError::Unexpected(_)
-            | HandshakeError::Unassigned
-            | HandshakeError::Refused(_)
-            | HandshakeError::Evicted
-            | HandshakeError::TooManyConnections => false,
+            _ => false,
         }
     }
 }
@@ -184,11 +159,6 @@ enum HandshakeResponse {
     Newest(u8),
     /// The accepting side has no ID yet.
     Unassigned,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct KeyProof {
-    proof: [u8; 32],
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -276,7 +246,7 @@ pub(super) async fn connect(
             return Err(HandshakeError::Unexpected(replica));
         }
         same_cluster(myself.cluster, cluster)?;
-        let proof = KeyProof { proof: transcript.proof(&key, b"connects") };
+        let proof = transcript.proof(&key, b"connects");
         stream.write_all(&frame::encode(&proof)).await?;
         match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
             HandshakeVerdict::Welcome => Ok(VerifiedPeer { replica, http, dialer_removed: false }),
@@ -324,7 +294,7 @@ pub(super) async fn accept(
         let transcript = Transcript { hello: &hello, replica, cluster, nonce: &nonce };
         let proof = transcript.proof(&key, b"accepts");
         stream.write_all(&frame::encode(&HandshakeResponse::Hello { replica, cluster, http, nonce, proof })).await?;
-        let KeyProof { proof } = frame::read(stream, HANDSHAKE_MAX, &mut body).await?;
+        let proof = frame::read(stream, HANDSHAKE_MAX, &mut body).await?;
         if let Err(error) = transcript.check(&key, b"connects", &proof) {
             stream.write_all(&frame::encode(&HandshakeVerdict::Refused { reason: error.to_string() })).await?;
             return Err(error);

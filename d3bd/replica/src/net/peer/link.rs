@@ -1,21 +1,19 @@
 //! The outgoing message connection to one peer.
 
-use std::io::ErrorKind;
+use std::os::fd::AsFd as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use d3b::ReplicaId;
 use d3b::backoff::Backoff;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf};
-use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedWriteHalf;
+use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio_util::either::Either;
 
 use super::handshake::{ConnectionPurpose, HandshakeError};
 use super::rejections::{Subject, warn};
-use super::{FrameSink, NetworkState, PeerEvent, PeerStream, WriteMode};
+use super::{FrameSink, NetworkState, PeerEvent, PeerStream};
 
 /// Maximum number of messages, and approximate number of bytes, per write. The backlog for a peer that was unreachable
 /// can be much larger and must not be copied all at once.
@@ -37,10 +35,14 @@ pub(super) struct QueueReceiver {
 
 impl QueueReceiver {
     /// Publishes the new connection to senders, or `None` when disconnected.
-    fn open(&self, connection: Option<WriteMode>) {
+    fn open(&self, connection: Option<&PeerStream>) {
         let mut line = self.line.lock().expect("mutex poisoned");
-        debug_assert_ne!(line.connection.is_some(), connection.is_some(), "a link has one connection at a time");
-        line.connection = connection;
+        debug_assert_ne!(line.is_connected, connection.is_some(), "a link has one connection at a time");
+        line.is_connected = connection.is_some();
+        line.direct = match connection {
+            Some(Either::Left(plain)) => plain.as_fd().try_clone_to_owned().ok().map(Into::into),
+            Some(Either::Right(_)) | None => None,
+        };
     }
 
     fn drain(&mut self) {
@@ -69,7 +71,10 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
                 backoff.reset();
                 // Messages queued while disconnected are stale. The driver resends what is still needed.
                 end.drain();
-                if !write_all(stream, &mut end).await {
+                end.open(Some(&stream));
+                let is_open = write_queued(stream, &mut end).await;
+                end.open(None);
+                if !is_open {
                     return;
                 }
                 tracing::debug!(peer = %to, "disconnected");
@@ -101,30 +106,7 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
 }
 
 /// Writes until the connection ends. Returns `false` if the link itself was closed.
-async fn write_all(stream: PeerStream, end: &mut QueueReceiver) -> bool {
-    let is_open = match stream {
-        Either::Left(stream) => {
-            let (incoming, outgoing) = stream.into_split();
-            let outgoing = Arc::new(outgoing);
-            end.open(Some(WriteMode::Direct(Arc::clone(&outgoing))));
-            let outgoing: Either<_, WriteHalf<TcpStream>> = Either::Left(outgoing);
-            write_queued(incoming, outgoing, end).await
-        }
-        Either::Right(stream) => {
-            let (incoming, outgoing) = tokio::io::split(stream);
-            end.open(Some(WriteMode::Queue));
-            write_queued(incoming, Either::Right(outgoing), end).await
-        }
-    };
-    end.open(None);
-    is_open
-}
-
-async fn write_queued(
-    mut incoming: impl AsyncRead + Unpin,
-    mut outgoing: Either<Arc<OwnedWriteHalf>, impl AsyncWrite + Unpin>,
-    end: &mut QueueReceiver,
-) -> bool {
+async fn write_queued(mut stream: PeerStream, end: &mut QueueReceiver) -> bool {
     let mut frames = Vec::new();
     let mut buffer = Vec::new();
     loop {
@@ -136,7 +118,7 @@ async fn write_queued(
                 }
             }
             // The peer never writes on this connection, so the read completes only when it disconnects.
-            _ = incoming.read(&mut nothing) => return true,
+            _ = stream.read(&mut nothing) => return true,
         }
         let mut taken = frames.drain(..).peekable();
         while let Some(frame) = taken.next() {
@@ -145,10 +127,7 @@ async fn write_queued(
             if buffer.len() < BATCH_BYTES && taken.peek().is_some() {
                 continue;
             }
-            let written = match &mut outgoing {
-                Either::Left(connection) => write_steadily(connection, &buffer).await,
-                Either::Right(connection) => encrypt_steadily(connection, &buffer).await,
-            };
+            let written = write_steadily(&mut stream, &buffer).await;
             let queued = end.bytes.fetch_sub(buffer.len(), Ordering::AcqRel);
             debug_assert!(
                 queued >= buffer.len(),
@@ -168,23 +147,7 @@ async fn write_queued(
 
 /// Writes all bytes, as long as the peer accepts some within each [`WRITE_TIMEOUT`]. An overall timeout would
 /// disconnect peers on slow networks. Returns `false` if the connection is no longer usable.
-async fn write_steadily(connection: &OwnedWriteHalf, mut bytes: &[u8]) -> bool {
-    while !bytes.is_empty() {
-        match tokio::time::timeout(WRITE_TIMEOUT, connection.writable()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) | Err(_) => return false,
-        }
-        match connection.try_write(bytes) {
-            Ok(written) if written > 0 => bytes = &bytes[written..],
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Ok(_) | Err(_) => return false,
-        }
-    }
-    true
-}
-
-/// Like [`write_steadily`], for a TLS connection.
-async fn encrypt_steadily(connection: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> bool {
+async fn write_steadily(connection: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
         match tokio::time::timeout(WRITE_TIMEOUT, connection.write(bytes)).await {
             Ok(Ok(written)) if written > 0 => bytes = &bytes[written..],
@@ -202,7 +165,7 @@ mod tests {
     #[tokio::test]
     async fn tolerates_slow_peer_and_detects_closed_connection() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let here = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut here = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let mut there = listener.accept().await.unwrap().0;
         // Larger than the kernel's socket buffers.
         let bytes = vec![7; 32 << 20];
@@ -216,9 +179,8 @@ mod tests {
             }
             drop(there);
         };
-        let (_incoming, outgoing) = here.into_split();
-        let (written, ()) = tokio::join!(write_steadily(&outgoing, &bytes), slow);
+        let (written, ()) = tokio::join!(write_steadily(&mut here, &bytes), slow);
         assert!(written);
-        assert!(!write_steadily(&outgoing, &bytes).await);
+        assert!(!write_steadily(&mut here, &bytes).await);
     }
 }

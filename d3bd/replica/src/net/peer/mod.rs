@@ -12,7 +12,7 @@ mod link;
 mod rejections;
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -27,7 +27,6 @@ use futures_util::future::BoxFuture;
 use rustix::net::sockopt;
 use tokio::io::AsyncRead;
 use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
@@ -175,24 +174,10 @@ struct Outgoing {
 struct FrameSink {
     /// Frames that the next flush writes in one call.
     frames: Vec<u8>,
-    connection: Option<WriteMode>,
-}
-
-/// How frames are written to a connection.
-enum WriteMode {
-    /// Senders write directly, which avoids waking the link's task.
-    Direct(Arc<OwnedWriteHalf>),
-    /// All writes go through the link's task, which owns the TLS session.
-    Queue,
-}
-
-impl FrameSink {
-    fn direct(&self) -> Option<&OwnedWriteHalf> {
-        match &self.connection {
-            Some(WriteMode::Direct(connection)) => Some(connection),
-            Some(WriteMode::Queue) | None => None,
-        }
-    }
+    is_connected: bool,
+    /// A second descriptor for the non-blocking socket. Senders write to it directly, which avoids waking the link's task.
+    /// With TLS, all writes go through that task, which owns the session.
+    direct: Option<std::net::TcpStream>,
 }
 
 impl Outgoing {
@@ -208,9 +193,9 @@ impl Outgoing {
         }
         let mut frames = std::mem::take(&mut line.frames);
         // Frames in the queue were sent earlier, so they go first.
-        let direct = line.direct().filter(|_| self.bytes.load(Ordering::Acquire) == 0);
+        let direct = line.direct.as_ref().filter(|_| self.bytes.load(Ordering::Acquire) == 0);
         // Treat an error as a zero-length write. The link's task will also see it and reconnect.
-        let written = direct.and_then(|connection| connection.try_write(&frames).ok()).unwrap_or(0);
+        let written = direct.and_then(|mut connection| connection.write(&frames).ok()).unwrap_or(0);
         if written == frames.len() {
             if frames.capacity() <= BUFFER_BYTES_MAX {
                 frames.clear();
@@ -255,7 +240,7 @@ impl PeerNetwork {
     /// Adopts the addresses that another replica has observed, for the peers that this one is not connected to.
     pub(crate) fn suggest_addresses(&self, addresses: &BTreeMap<ReplicaId, IpAddr>) {
         for (id, address) in addresses {
-            if self.shared.link(*id).is_some_and(|link| link.line().connection.is_none()) {
+            if self.shared.link(*id).is_some_and(|link| !link.line().is_connected) {
                 self.shared.observed.lock().expect("mutex poisoned").insert(*id, *address);
             }
         }
@@ -299,11 +284,8 @@ impl PeerNetwork {
         let mut line = outgoing.line();
         let before = line.frames.len();
         let has_checksums = outgoing.version.load(Ordering::Relaxed) >= 2;
-        frame::encode_to(
-            &mut line.frames,
-            message,
-            if has_checksums { FrameVersion::Checked } else { FrameVersion::Plain },
-        );
+        let version = if has_checksums { FrameVersion::Checked } else { FrameVersion::Plain };
+        frame::encode_to(&mut line.frames, message, version);
         let length = line.frames.len() - before;
         let waiting = outgoing.bytes.load(Ordering::Relaxed) + before;
         if length > frame::BODY_MAX || waiting + length > QUEUE_BYTES_MAX {
@@ -345,9 +327,7 @@ impl PeerNetwork {
         let shared = Arc::clone(&self.shared);
         Arc::new(move |to| {
             let shared = Arc::clone(&shared);
-            Box::pin(async move {
-                shared.connect(to, purpose).await.map_err(|error| std::io::Error::other(error.to_string()))
-            })
+            Box::pin(async move { shared.connect(to, purpose).await.map_err(std::io::Error::other) })
         })
     }
 }
@@ -474,22 +454,16 @@ impl NetworkState {
 }
 
 /// Disables Nagle's algorithm, and enables keepalives and timeouts to detect a dead or stuck peer.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 fn prepare(stream: &TcpStream, unacknowledged_max: Duration) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(5))?;
     sockopt::set_tcp_keepcnt(stream, 3)?;
-    set_user_timeout(stream, unacknowledged_max)
-}
-
-/// Sets `TCP_USER_TIMEOUT`, which closes a connection whose data stays unacknowledged. The option is Linux-only;
-/// elsewhere, the write timeout closes the connection.
-fn set_user_timeout(stream: &TcpStream, unacknowledged: Duration) -> std::io::Result<()> {
+    // Elsewhere, the write timeout closes a connection whose data stays unacknowledged.
     #[cfg(target_os = "linux")]
-    sockopt::set_tcp_user_timeout(stream, u32::try_from(unacknowledged.as_millis()).unwrap_or(u32::MAX))?;
-    #[cfg(not(target_os = "linux"))]
-    let _ = (stream, unacknowledged);
+    sockopt::set_tcp_user_timeout(stream, u32::try_from(unacknowledged_max.as_millis()).unwrap_or(u32::MAX))?;
     Ok(())
 }
 
@@ -537,14 +511,13 @@ async fn accept_one(
     if let Ok(local) = stream.local_addr() {
         shared.observed.lock().expect("mutex poisoned").insert(shared.config.replica, local.ip().to_canonical());
     }
-    let secured = match &shared.config.tls {
-        None => Ok(Either::Left(stream)),
-        Some(tls) => {
-            let secured = async { Ok(Either::Right(Box::new(tls.accept_peer(stream).await?))) };
-            handshake::within(handshake::TIMEOUT, secured).await
-        }
+    let secured = async {
+        Ok(match &shared.config.tls {
+            None => Either::Left(stream),
+            Some(tls) => Either::Right(Box::new(tls.accept_peer(stream).await?)),
+        })
     };
-    let mut stream = match secured {
+    let mut stream = match handshake::within(handshake::TIMEOUT, secured).await {
         Ok(stream) => stream,
         Err(error) => return warn(remote, &error),
     };
