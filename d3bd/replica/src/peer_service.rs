@@ -1,12 +1,11 @@
 //! Serves the streams that peers open: membership requests, relayed requests, and HTTP for blobs, locally hosted
 //! transactions, database copies, the backup status and log, and metrics history.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
@@ -52,9 +51,12 @@ impl PeerService {
         }
     }
 
-    async fn handle_request(self: Arc<Self>, request: Request<Incoming>) -> Response<blobs::BlobBody> {
+    async fn handle_request(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> Result<Response<blobs::BlobBody>, StatusCode> {
         if let Some(copy) = request.uri().path().strip_prefix(repair::PATH) {
-            return self.copier.clone().respond(copy);
+            return Ok(self.copier.clone().respond(copy));
         }
         let body = match request.uri().path() {
             remote::PATH => remote::handle_request(request, &self.transactions).await,
@@ -71,23 +73,20 @@ impl PeerService {
             }
             _ => return blobs::handle_request(request, self.blobs.clone(), Arc::clone(&self.on_served)).await,
         };
-        match body {
-            Ok(body) => Response::new(Full::new(body).map_err(|never| match never {}).boxed_unsync()),
-            Err(status) => blobs::status(status),
-        }
+        Ok(Response::new(Full::new(body?).map_err(|never| match never {}).boxed_unsync()))
     }
 }
 
 /// Serves HTTP requests on a stream until the peer closes it.
-pub(crate) async fn serve_http<F: Future<Output = Response<blobs::BlobBody>>>(
+pub(crate) async fn serve_http<F: Future<Output = Result<Response<blobs::BlobBody>, StatusCode>>>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     handle: impl Fn(Request<Incoming>) -> F,
 ) {
-    let service = hyper::service::service_fn(move |request| handle(request).map(Ok::<_, Infallible>));
+    let respond = move |request| handle(request).unwrap_or_else(blobs::status).never_error();
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(stream), hyper::service::service_fn(respond));
     if let Err(error) = connection.await {
         tracing::debug!(%error, "incoming peer HTTP connection failed");
     }

@@ -3,7 +3,6 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use d3b::{ApiError, Code};
@@ -64,9 +63,7 @@ pub(crate) struct TempFile(pub(crate) PathBuf);
 
 impl TempFile {
     pub(crate) fn new(blobs: &BlobStore) -> TempFile {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        TempFile(blobs.temporary_directory().join(format!("snapshot-{}-{number}", std::process::id())))
+        TempFile(blobs.temporary_path("snapshot"))
     }
 }
 

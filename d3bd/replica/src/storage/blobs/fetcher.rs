@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use d3b::{BlobReference, Digest, ReplicaId};
 use futures_util::future::{BoxFuture, Shared};
-use futures_util::{FutureExt as _, Stream};
+use futures_util::{FutureExt as _, Stream, TryStreamExt as _};
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::RANGE;
@@ -256,21 +256,9 @@ impl Fetcher {
 
 async fn next_frame(body: &mut Incoming, source: ReplicaId) -> Result<Option<Bytes>, FetchError> {
     let failed = |reason: String| FetchError::Connection { replica: source, reason };
-    loop {
-        let frame = tokio::time::timeout(IDLE_TIMEOUT, body.frame())
-            .await
-            .map_err(|_| failed("timed out reading the response body".to_owned()))?;
-        match frame {
-            None => return Ok(None),
-            Some(Err(error)) => return Err(failed(error.to_string())),
-            // Trailers are ignored.
-            Some(Ok(frame)) => {
-                if let Ok(bytes) = frame.into_data() {
-                    return Ok(Some(bytes));
-                }
-            }
-        }
-    }
+    let bytes = tokio::time::timeout(IDLE_TIMEOUT, body.into_data_stream().try_next()).await;
+    let bytes = bytes.map_err(|_| failed("timed out reading the response body".to_owned()))?;
+    bytes.map_err(|error| failed(error.to_string()))
 }
 
 #[cfg(test)]

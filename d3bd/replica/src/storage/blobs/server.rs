@@ -1,5 +1,6 @@
 //! The peer endpoint for blobs: `GET /blobs/SHA256`, optionally with `Range: bytes=FROM-` or `bytes=FROM-LAST`.
 
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ use super::{BlobStore, blob_stream};
 use crate::tasks::blocking::blocking;
 use crate::tasks::throttle::RateLimiter;
 
-pub type BlobBody = UnsyncBoxBody<Bytes, std::io::Error>;
+pub type BlobBody = UnsyncBoxBody<Bytes, io::Error>;
 
 /// Called when a peer requests a blob and for each chunk sent. Returns the rate limit for the transfer, if any.
 pub type OnServed = Arc<dyn Fn(&Digest) -> Option<Arc<RateLimiter>> + Send + Sync>;
@@ -33,32 +34,24 @@ pub async fn handle_request(
     request: Request<hyper::body::Incoming>,
     store: BlobStore,
     on_served: OnServed,
-) -> Response<BlobBody> {
+) -> Result<Response<BlobBody>, StatusCode> {
     if request.method() != Method::GET {
-        return status(StatusCode::METHOD_NOT_ALLOWED);
+        return Err(StatusCode::METHOD_NOT_ALLOWED);
     }
     let digest = request.uri().path().strip_prefix("/blobs/").and_then(|name| name.parse::<Digest>().ok());
-    let Some(digest) = digest else { return status(StatusCode::NOT_FOUND) };
+    let digest = digest.ok_or(StatusCode::NOT_FOUND)?;
     on_served(&digest);
     let opening = store.clone();
-    let opened = blocking(move || {
-        let file = opening.open_file(&digest)?;
-        let size = file.metadata()?.len();
-        Ok::<_, std::io::Error>((file, size))
-    });
-    let (file, size) = match opened.await {
-        Ok(Ok(opened)) => opened,
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => return status(StatusCode::NOT_FOUND),
-        Ok(Err(_)) | Err(_) => return status(StatusCode::INTERNAL_SERVER_ERROR),
+    let failed = |error: io::Error| match error.kind() {
+        // A blob that turns out to be corrupt has been set aside.
+        io::ErrorKind::NotFound | io::ErrorKind::InvalidData => StatusCode::NOT_FOUND,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let Some((from, length)) = range(&request, size) else { return status(StatusCode::RANGE_NOT_SATISFIABLE) };
+    let opened = blocking(move || opening.open_file(&digest).and_then(|file| Ok((file.metadata()?.len(), file))));
+    let (size, file) = opened.await.map_err(io::Error::from).flatten().map_err(failed)?;
+    let (from, length) = range(&request, size).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?;
     assert!(from + length <= size, "reading past the end would set an intact blob aside");
-    let stream = match blob_stream(&store, file, BlobReference { digest, size }, from, length).await {
-        Ok(stream) => stream,
-        // The blob was just found corrupt and set aside.
-        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => return status(StatusCode::NOT_FOUND),
-        Err(_) => return status(StatusCode::INTERNAL_SERVER_ERROR),
-    };
+    let stream = blob_stream(&store, file, BlobReference { digest, size }, from, length).await.map_err(failed)?;
     let paced = stream.and_then(move |chunk| {
         let wait = on_served(&digest).map_or(Duration::ZERO, |rate| rate.wait(chunk.len() as u64, Instant::now()));
         async move {
@@ -77,7 +70,7 @@ pub async fn handle_request(
         let value = format!("bytes {from}-{last}/{size}");
         response.headers_mut().insert(CONTENT_RANGE, value.try_into().expect("digits are a valid header value"));
     }
-    response
+    Ok(response)
 }
 
 /// Returns the offset and length of the requested range, defaulting to the whole blob. Returns `None` if the range is

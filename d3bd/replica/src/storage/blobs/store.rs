@@ -9,7 +9,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use d3b::fs::{hash_file, if_exists, sync_directory};
@@ -31,11 +31,10 @@ pub struct BlobStore {
     shared: Arc<StoreState>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct StoreState {
     directory: PathBuf,
     temporary: PathBuf,
-    next: AtomicU64,
     /// Pin count of each blob. Pinned blobs are not collected.
     ///
     /// The lock is also held while a blob is removed, installed or touched. Otherwise a blob that looks old could be
@@ -55,7 +54,7 @@ pub struct BlobPin {
 
 impl Drop for BlobPin {
     fn drop(&mut self) {
-        let mut pins = self.shared.pins();
+        let mut pins = lock(&self.shared.pins);
         debug_assert!(pins.contains_key(&self.digest), "a blob stays pinned until its last pin is dropped");
         if let Some(count) = pins.get_mut(&self.digest) {
             *count -= 1;
@@ -63,13 +62,6 @@ impl Drop for BlobPin {
                 pins.remove(&self.digest);
             }
         }
-    }
-}
-
-impl StoreState {
-    fn pins(&self) -> MutexGuard<'_, BTreeMap<Digest, usize>> {
-        // At worst, a panic leaves a count that pins a file for too long.
-        lock(&self.pins)
     }
 }
 
@@ -100,15 +92,7 @@ impl BlobStore {
         if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             sync_directory(parent)?;
         }
-        let shared = StoreState {
-            directory: directory.to_owned(),
-            temporary,
-            next: AtomicU64::new(0),
-            pins: Mutex::default(),
-            chunks: ChunkCache::default(),
-            has_set_aside: AtomicBool::new(false),
-            bucket: OnceLock::new(),
-        };
+        let shared = StoreState { directory: directory.to_owned(), temporary, ..StoreState::default() };
         Ok(BlobStore { shared: Arc::new(shared) })
     }
 
@@ -129,7 +113,7 @@ impl BlobStore {
     /// Removes the local copy of a file that is safe in the bucket, unless it is pinned or still in its grace period at
     /// `now`.
     pub(crate) fn evict(&self, digest: &Digest, grace: Duration, now: SystemTime) -> bool {
-        let pins = self.shared.pins();
+        let pins = lock(&self.shared.pins);
         !pins.contains_key(digest) && self.remove_if_old(&self.location(digest), grace, now).is_some()
     }
 
@@ -142,7 +126,7 @@ impl BlobStore {
     /// Pins a blob against garbage collection. The blob need not exist yet.
     #[must_use]
     pub fn pin(&self, digest: &Digest) -> BlobPin {
-        *self.shared.pins().entry(*digest).or_default() += 1;
+        *lock(&self.shared.pins).entry(*digest).or_default() += 1;
         BlobPin { shared: Arc::clone(&self.shared), digest: *digest }
     }
 
@@ -196,9 +180,13 @@ impl BlobStore {
     ///
     /// Fails if the temporary file cannot be created.
     pub fn writer(&self, size_max: u64) -> io::Result<BlobWriter> {
-        let number = self.shared.next.fetch_add(1, Ordering::Relaxed);
-        let path = self.shared.temporary.join(format!("upload-{}-{number}", std::process::id()));
-        BlobWriter::create(self.clone(), path, size_max)
+        BlobWriter::create(self.clone(), self.temporary_path("upload"), size_max)
+    }
+
+    /// Returns an unused path in the temporary directory, even if a thread from before an in-process restart is still writing.
+    pub(crate) fn temporary_path(&self, prefix: &str) -> PathBuf {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        self.shared.temporary.join(format!("{prefix}-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)))
     }
 
     /// Stores a small blob and pins it.
@@ -229,14 +217,17 @@ impl BlobStore {
         File::open(self.location(digest))
     }
 
+    /// Moves a file into or out of the store, but never while a blob is being collected.
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let _guard = lock(&self.shared.pins);
+        std::fs::rename(from, to)
+    }
+
     /// Renames a corrupt blob so that it is treated as missing. The file is kept for inspection.
     pub(crate) fn set_aside(&self, digest: &Digest) {
         let location = self.location(digest);
         let aside = location.with_extension("damaged");
-        let moved = {
-            let _guard = self.shared.pins();
-            std::fs::rename(&location, &aside)
-        };
+        let moved = self.rename(&location, &aside);
         self.shared.has_set_aside.store(true, Ordering::Relaxed);
         tracing::error!(%digest, path = %aside.display(), ?moved, "corrupt file detected and set aside");
     }
@@ -271,7 +262,7 @@ impl BlobStore {
     /// Fails if the file cannot be touched or synced.
     pub fn renew(&self, digest: &Digest) -> io::Result<bool> {
         let file = {
-            let _guard = self.shared.pins();
+            let _guard = lock(&self.shared.pins);
             let Some(file) = if_exists(self.open_file(digest))? else { return Ok(false) };
             file.set_modified(SystemTime::now())?;
             file
@@ -322,7 +313,7 @@ impl BlobStore {
                     (false, Ok(digest)) => referenced(digest),
                     (false, Err(_)) => true,
                 };
-                let pins = self.shared.pins();
+                let pins = lock(&self.shared.pins);
                 let wanted = wanted || digest.is_ok_and(|digest| pins.contains_key(&digest));
                 if !wanted && let Some(bytes) = self.remove_if_old(&entry.path(), grace, now) {
                     collected.count += 1;
@@ -356,10 +347,7 @@ impl BlobStore {
         // Another thread may have created the subdirectory without syncing it yet. This is cheap if there is nothing to
         // sync.
         sync_directory(&self.shared.directory)?;
-        {
-            let _guard = self.shared.pins();
-            std::fs::rename(path, &location)?;
-        }
+        self.rename(path, &location)?;
         sync_directory(parent)
     }
 
@@ -395,13 +383,9 @@ impl BlobStore {
     /// Durably moves a blob out of the store. Returns `false` if it is not in the store.
     pub(crate) fn take_out(&self, digest: &Digest, to: &Path) -> io::Result<bool> {
         let location = self.location(digest);
-        {
-            let _guard = self.shared.pins();
-            match std::fs::rename(&location, to) {
-                Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::NotFound && !location.exists() => return Ok(false),
-                Err(error) => return Err(error),
-            }
+        match self.rename(&location, to) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !location.exists() => return Ok(false),
+            moved => moved?,
         }
         for path in [to, &location] {
             sync_directory(path.parent().expect("a file path has a parent"))?;

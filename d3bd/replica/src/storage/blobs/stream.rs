@@ -142,18 +142,16 @@ impl BlobReader {
             return None;
         }
         let (start, length) = self.next_chunk();
-        let mut buffer = self.buffers.take(length);
         // On an error or EOF, fall back to the blocking read, which reports it.
-        read_cached(&self.file, buffer.as_mut_slice(), start).ok().filter(|read| *read == length)?;
-        Some(self.verify(start, &buffer.filled(length)))
+        let chunk = self.buffers.fill(length, |buffer| read_cached(&self.file, buffer, start)).ok()?;
+        Some(self.verify(start, &chunk))
     }
 
     /// Reads the next chunk. Blocks.
     fn read(&mut self) -> io::Result<Bytes> {
         let (start, length) = self.next_chunk();
-        let mut buffer = self.buffers.take(length);
-        match self.file.read_exact_at(buffer.as_mut_slice(), start) {
-            Ok(()) => self.verify(start, &buffer.filled(length)),
+        match self.buffers.fill(length, |buffer| self.file.read_exact_at(buffer, start)) {
+            Ok(chunk) => self.verify(start, &chunk),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(corrupt(&self.store, self.blob)),
             Err(error) => Err(error),
         }
@@ -182,15 +180,15 @@ impl BlobReader {
     }
 }
 
-/// Reads from the page cache only, without waiting for the disk.
+/// Fills `buffer` from the page cache only, without waiting for the disk.
 #[cfg(target_os = "linux")]
-fn read_cached(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-    let slices = &mut [io::IoSliceMut::new(buffer)];
-    Ok(rustix::io::preadv2(file, slices, at, rustix::io::ReadWriteFlags::NOWAIT)?)
+fn read_cached(file: &File, buffer: &mut [u8], at: u64) -> io::Result<()> {
+    let read = rustix::io::preadv2(file, &mut [io::IoSliceMut::new(buffer)], at, rustix::io::ReadWriteFlags::NOWAIT)?;
+    if read == buffer.len() { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
 }
 
 #[cfg(not(target_os = "linux"))]
-fn read_cached(_: &File, _: &mut [u8], _: u64) -> io::Result<usize> {
+fn read_cached(_: &File, _: &mut [u8], _: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
