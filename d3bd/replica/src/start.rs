@@ -411,7 +411,6 @@ impl OpenReplica {
             repairer,
             applier_requests: applier_requests.clone(),
             fetcher: fetcher.clone(),
-            blobs: blobs.clone(),
             fetching: Arc::default(),
             runtime: host.runtime.clone(),
             stop: Arc::clone(&stop),

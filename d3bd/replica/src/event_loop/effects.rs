@@ -16,12 +16,11 @@ use crate::event_loop::replies::Replies;
 use crate::event_loop::timeline::Timeline;
 use crate::net::addresses::addresses;
 use crate::net::peer::PeerNetwork;
-use crate::storage::blobs::{BlobStore, Fetcher};
+use crate::storage::blobs::Fetcher;
 use crate::storage::events::{DriverEvent, Events};
 use crate::storage::log::{Durable, Log, LogReader};
 use crate::storage::markers;
 use crate::storage::snapshot::exchange::{CopyPurpose, SnapshotFetcher};
-use crate::tasks::blocking::blocking;
 use crate::tasks::process::Stop;
 
 /// How long a snapshot fetch waits for the local databases to become durable.
@@ -42,7 +41,6 @@ pub(crate) struct EffectRunner {
     pub(crate) replies: Arc<Replies>,
     pub(crate) cluster: watch::Sender<Option<ClusterId>>,
     pub(crate) events: Events,
-    pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,
     /// Fetches snapshots for this replica.
     pub(crate) snapshots: SnapshotFetcher,
@@ -118,11 +116,8 @@ impl EffectRunner {
                 self.log.persist_configuration(configuration, move |_| stop.request_restart());
             }
             Effect::TakeSnapshot { to, configuration, above } => {
-                if self
-                    .applier_requests
-                    .try_send(ApplierRequest::Copy(CopyPurpose::Snapshot { to, configuration, above }))
-                    .is_err()
-                {
+                let request = ApplierRequest::Copy(CopyPurpose::Snapshot { to, configuration, above });
+                if self.applier_requests.try_send(request).is_err() {
                     let result = Err("too many snapshot requests are queued".to_owned());
                     return Some(Event::SnapshotTaken { to, result });
                 }
@@ -130,9 +125,7 @@ impl EffectRunner {
             Effect::FetchSnapshot { from, manifest, rebuild } => self.fetch_snapshot(from, manifest, rebuild),
             Effect::InstallSnapshot { manifest } => match self.snapshots.schedule_install(manifest) {
                 Ok(()) => self.stop.request_restart(),
-                Err(reason) => {
-                    return Some(Event::SnapshotStaged { manifest, result: Err(reason) });
-                }
+                Err(reason) => return Some(Event::SnapshotStaged { manifest, result: Err(reason) }),
             },
             Effect::MemberRequestDone { ticket, result } => self.replies.member_requests.done(ticket, result),
             Effect::CompactLog(base) => self.log.cut(base),
@@ -151,15 +144,13 @@ impl EffectRunner {
 
     fn fetch_snapshot(&self, from: ReplicaId, manifest: BlobReference, rebuild: bool) {
         let mut snapshots = self.snapshots.clone();
-        snapshots.local.take_if(|_| rebuild);
-        let (reply, checkpointed) = tokio::sync::oneshot::channel();
-        if !rebuild {
-            // Only durable databases are reused. If there is no checkpoint, more of them are fetched.
-            let _ = self.applier_requests.try_send(ApplierRequest::Checkpoint(reply));
-        }
+        let applier = self.applier_requests.clone();
         self.runtime.spawn(async move {
-            if !rebuild {
-                let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, checkpointed).await;
+            if rebuild {
+                snapshots.local = None;
+            } else {
+                // Only durable databases are reused. If there is no checkpoint, more of them are fetched.
+                let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, applier.ask(ApplierRequest::Checkpoint)).await;
             }
             snapshots.run(from, manifest).await;
         });
@@ -171,32 +162,15 @@ impl EffectRunner {
             // The peer repeated its offer while the fetch is in flight. The driver reports that to the peer.
             return Some(Event::BlobFetching { from, reference });
         }
-        let blobs = self.blobs.clone();
         let fetcher = self.fetcher.clone();
         let events = self.events.clone();
         let fetching = Arc::clone(&self.fetching);
         self.runtime.spawn(async move {
-            let result = store_blob(&blobs, &fetcher, from, reference).await;
+            let result = fetcher.hold(reference, from).await.map_err(|error| error.to_string());
             let was_fetching = fetching.lock().expect("mutex poisoned").remove(&(from, reference.digest));
             debug_assert!(was_fetching, "only one task fetches an offered blob");
             let _ = events.try_send(Event::BlobFetched { from, reference, result });
         });
         None
     }
-}
-
-/// Ensures that a blob is durable locally, and restarts its grace period.
-async fn store_blob(
-    blobs: &BlobStore,
-    fetcher: &Fetcher,
-    from: ReplicaId,
-    reference: BlobReference,
-) -> Result<(), String> {
-    let store = blobs.clone();
-    let digest = reference.digest;
-    let renewed = blocking(move || store.renew(&digest)).await?;
-    if renewed.map_err(|error| error.to_string())? {
-        return Ok(());
-    }
-    fetcher.fetch(reference, &[from]).await.map_err(|error| error.to_string())
 }

@@ -70,8 +70,8 @@ impl Services {
         published: PublishedSnapshot,
         relayed: mpsc::Receiver<PeerStream>,
     ) -> Services {
-        let ClusterView { driver, reads, backup, .. } = &**cluster;
-        let EffectRunner { reader: log, peers, blobs, fetcher, applier_requests: applier, .. } = effects;
+        let ClusterView { driver, reads, backup, blobs, .. } = &**cluster;
+        let EffectRunner { reader: log, peers, fetcher, applier_requests: applier, .. } = effects;
         let remote = PermitPool::new("peer request permits", 256);
         let exports = PermitPool::new("export permits", 16);
         let statements = Arc::new(StatementList::new(driver.replica, settings.slow));
@@ -140,7 +140,6 @@ impl Services {
                 driver: Arc::clone(driver),
                 reads: Arc::clone(reads),
                 writes: Arc::clone(&writes),
-
                 permits: PermitPool::new("sink read permits", 8),
             },
             restores: Restores {

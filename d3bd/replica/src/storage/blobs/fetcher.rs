@@ -103,6 +103,13 @@ impl Fetcher {
         fetch.await
     }
 
+    /// Ensures that a blob is durable locally, and restarts its grace period.
+    pub(crate) async fn hold(&self, blob: BlobReference, source: ReplicaId) -> Result<(), FetchError> {
+        let store = self.store.clone();
+        let is_renewed = blocking(move || store.renew(&blob.digest)).await??;
+        if is_renewed { Ok(()) } else { self.fetch(blob, &[source]).await }
+    }
+
     /// Ensures that a media file is either on the local disk or safely in the bucket.
     pub(crate) async fn secure(&self, blob: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {
         let Some(bucket) = self.store.bucket() else { return self.fetch(blob, sources).await };

@@ -16,7 +16,7 @@ use crate::storage::blobs::{BlobStore, Fetcher};
 use crate::storage::copies::{self, OneAtATime};
 use crate::storage::events::Events;
 use crate::storage::log::LogReader;
-use crate::storage::snapshot::{self, Manifest, ManifestDatabase, PublishedSnapshot, Reservation, Staging, TakeError};
+use crate::storage::snapshot::{self, Manifest, PublishedSnapshot, Reservation, Staging, TakeError};
 use crate::tasks::blocking::blocking;
 use crate::tasks::process::Stop;
 use crate::tasks::throttle::RateLimiter;
@@ -115,8 +115,7 @@ impl Snapshotter {
         }
         // One of the snapshot's blobs may have been set aside as corrupt, and no peer has a copy.
         let is_complete = |(reference, manifest): &(BlobReference, Arc<Manifest>)| {
-            let mut files = manifest.databases.iter().map(|database| &database.file).chain([reference]);
-            files.all(|file| self.blobs.contains(&file.digest))
+            manifest.files().chain([reference]).all(|file| self.blobs.contains(&file.digest))
         };
         if let Some((reference, manifest)) =
             self.published.current().filter(|(_, manifest)| manifest.slot > above).filter(is_complete)
@@ -198,11 +197,16 @@ pub(crate) struct LocalDatabases {
 }
 
 impl LocalDatabases {
-    /// Whether the local file can take the place of the snapshot's. Reads the whole file if its state matches.
-    fn has(&self, database: &ManifestDatabase) -> bool {
-        !self.stop.asked()
-            && self.is_trusted(database.id)
-            && self.readers.images.has_durable_copy(database.id, database.slot, Fingerprint(database.fingerprint))
+    /// Marks the missing databases that this replica already has as reused. Reads every local file whose state matches.
+    fn reuse_unchanged(&self, mut staging: Staging) -> Staging {
+        let missing = staging.missing();
+        let unchanged = missing.iter().filter_map(|file| staging.find(&file.digest)).filter(|database| {
+            !self.stop.asked()
+                && self.is_trusted(database.id)
+                && self.readers.images.has_durable_copy(database.id, database.slot, Fingerprint(database.fingerprint))
+        });
+        staging.reused = unchanged.map(|database| database.id).collect();
+        staging
     }
 
     fn is_trusted(&self, id: DatabaseId) -> bool {
@@ -227,9 +231,7 @@ pub(crate) struct SnapshotFetcher {
 impl SnapshotFetcher {
     /// Fetches a snapshot file by file, skipping unchanged databases and files fetched by earlier attempts.
     pub(crate) async fn run(self, from: ReplicaId, manifest: BlobReference) {
-        let Some(permit) = self.busy.begin() else {
-            return;
-        };
+        let Some(permit) = self.busy.begin() else { return };
         let result = self.fetch(from, manifest).await;
         drop(permit);
         let _ = self.events.try_send(Event::SnapshotStaged { manifest: manifest.digest, result });
@@ -242,11 +244,11 @@ impl SnapshotFetcher {
         let data_dir = self.data_dir.clone();
         let blobs = self.blobs.clone();
         let mut staging = on_blocking_thread(move || Staging::begin(&data_dir, &manifest, &blobs)).await?;
-        let of = total_size(staging.manifest().databases.iter().map(|database| &database.file));
+        let of = total_size(staging.manifest().files());
         let slot = staging.manifest().slot;
         let report = |here| _ = self.events.try_send(Event::SnapshotProgress { manifest: manifest.digest, here, of });
-        if let Some(local) = &self.local {
-            staging = find_unchanged(staging, local.clone(), || report(0)).await?;
+        if let Some(local) = self.local.clone() {
+            staging = with_progress(blocking(move || local.reuse_unchanged(staging)), || report(0)).await?;
         }
         loop {
             // A database may have turned out to be corrupt while the others were fetched.
@@ -278,23 +280,15 @@ impl SnapshotFetcher {
 
     /// Fetches one file, reporting the number of bytes received so far.
     async fn fetch_file(&self, file: BlobReference, from: ReplicaId, report: impl Fn(u64)) -> Result<(), String> {
-        let sources = [from];
-        let fetched = self.fetcher.fetch(file, &sources);
-        tokio::pin!(fetched);
-        let mut progress_timer = tokio::time::interval(PROGRESS_INTERVAL);
         let mut known = 0;
-        loop {
-            tokio::select! {
-                result = &mut fetched => return result.map_err(|error| error.to_string()),
-                _ = progress_timer.tick() => {
-                    let grown = self.blobs.partial_length(&file.digest);
-                    if grown > known {
-                        known = grown;
-                        report(grown);
-                    }
-                }
+        let report_growth = || {
+            let grown = self.blobs.partial_length(&file.digest);
+            if grown > known {
+                known = grown;
+                report(grown);
             }
-        }
+        };
+        with_progress(self.fetcher.fetch(file, &[from]), report_growth).await.map_err(|error| error.to_string())
     }
 
     /// Schedules the fetched snapshot for installation at the next startup.
@@ -304,29 +298,18 @@ impl SnapshotFetcher {
     /// Fails if this snapshot is not staged, or on a file system error.
     pub(crate) fn schedule_install(&self, manifest: Digest) -> Result<(), String> {
         let staged = self.staged.lock().expect("mutex poisoned").take();
-        match staged {
-            Some((digest, staging)) if digest == manifest => {
-                staging.schedule_install().map_err(|error| crate::error::with_causes(&error))
-            }
-            Some(_) | None => Err("the snapshot is not staged".to_owned()),
-        }
+        let (_, staging) = staged.filter(|(digest, _)| *digest == manifest).ok_or("the snapshot is not staged")?;
+        staging.schedule_install().map_err(|error| with_causes(&error))
     }
 }
 
-/// Marks the missing databases that this replica already has as reused. Calls `report` periodically.
-async fn find_unchanged(mut staging: Staging, local: LocalDatabases, report: impl Fn()) -> Result<Staging, String> {
-    let found = blocking(move || {
-        let missing = staging.missing();
-        let databases = missing.iter().filter_map(|file| staging.find(&file.digest));
-        staging.reused = databases.filter(|database| local.has(database)).map(|database| database.id).collect();
-        staging
-    });
-    tokio::pin!(found);
-    let mut progress_timer = tokio::time::interval(PROGRESS_INTERVAL);
+/// Awaits `work`, calling `report` periodically.
+async fn with_progress<T>(work: impl Future<Output = T>, mut report: impl FnMut()) -> T {
+    let mut work = std::pin::pin!(work);
     loop {
-        tokio::select! {
-            staging = &mut found => return Ok(staging?),
-            _ = progress_timer.tick() => report(),
+        report();
+        if let Ok(output) = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+            return output;
         }
     }
 }

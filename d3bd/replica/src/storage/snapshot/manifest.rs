@@ -122,7 +122,7 @@ impl Manifest {
         let slots = [self.slot, self.record.slot, self.configuration.slot];
         let slots = slots.into_iter().chain(self.databases.iter().map(|database| database.slot));
         let ids: BTreeSet<DatabaseId> = self.databases.iter().map(|database| database.id).collect();
-        let files: BTreeSet<Digest> = self.databases.iter().map(|database| database.file.digest).collect();
+        let files: BTreeSet<Digest> = self.files().map(|file| file.digest).collect();
         match () {
             () if self.slot == Slot::ZERO || self.record.slot != self.slot => Err("the record does not match the slot"),
             // The log is stored in SQLite, whose integers are signed.
@@ -133,6 +133,11 @@ impl Manifest {
             () if files.len() != self.databases.len() => Err("a file is listed twice"),
             () => Ok(()),
         }
+    }
+
+    /// Returns the databases' files.
+    pub fn files(&self) -> impl Iterator<Item = &BlobReference> {
+        self.databases.iter().map(|database| &database.file)
     }
 
     /// Returns the start of the log for a replica that installs this snapshot.

@@ -3,10 +3,10 @@
 //! There is at most one. It is deleted after an hour without fetches, or earlier if only read replicas need it and it
 //! holds back too much of the log.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use d3b::fs::if_exists;
@@ -27,23 +27,16 @@ const NEEDED_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The published snapshot, shared by clones. Its files stay pinned across restarts.
 #[derive(Debug, Clone)]
 pub struct PublishedSnapshot {
-    shared: Arc<SharedSnapshot>,
-}
-
-#[derive(Debug)]
-struct SharedSnapshot {
     /// Path of the [`PUBLISHED`] file.
     path: PathBuf,
-    state: Mutex<PublishedState>,
+    state: Arc<Mutex<PublishedState>>,
 }
 
 #[derive(Debug, Default)]
 struct PublishedState {
     current: Option<CurrentSnapshot>,
-    /// The slots of snapshots and backups in progress, by reservation number.
-    reserved: BTreeMap<u64, Slot>,
-    /// The last reservation number issued.
-    next: u64,
+    /// The slots of snapshots and backups in progress.
+    reserved: Vec<Weak<Slot>>,
     /// When a voter or learner last requested a snapshot. `None` if only read replicas have done so since the last
     /// withdrawal.
     needed_at: Option<Instant>,
@@ -52,21 +45,7 @@ struct PublishedState {
 /// A guard that retains the log from a given slot, for a snapshot or backup in progress.
 #[derive(Debug)]
 pub struct Reservation {
-    shared: Arc<SharedSnapshot>,
-    number: u64,
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        let reserved = self.shared.lock().reserved.remove(&self.number);
-        debug_assert!(reserved.is_some(), "only its guard ends a reservation");
-    }
-}
-
-impl SharedSnapshot {
-    fn lock(&self) -> MutexGuard<'_, PublishedState> {
-        self.state.lock().expect("mutex poisoned")
-    }
+    _slot: Arc<Slot>,
 }
 
 #[derive(Debug)]
@@ -98,7 +77,7 @@ impl PublishedSnapshot {
             if_exists(std::fs::read(&path))?.and_then(|text| load(str::from_utf8(&text).ok()?.trim(), blobs, now));
         let needed_at = current.is_some().then_some(now);
         let state = Mutex::new(PublishedState { current, needed_at, ..PublishedState::default() });
-        let published = PublishedSnapshot { shared: Arc::new(SharedSnapshot { path, state }) };
+        let published = PublishedSnapshot { path, state: Arc::new(state) };
         if published.current().is_none() {
             published.forget()?;
         }
@@ -108,17 +87,17 @@ impl PublishedSnapshot {
     /// Retains the log from `slot` while a snapshot or backup is in progress.
     #[must_use]
     pub fn reserve(&self, slot: Slot) -> Reservation {
-        let mut state = self.shared.lock();
-        state.next += 1;
-        let number = state.next;
-        state.reserved.insert(number, slot);
-        Reservation { shared: Arc::clone(&self.shared), number }
+        let mut state = self.lock();
+        state.reserved.retain(|earlier| earlier.strong_count() > 0);
+        let slot = Arc::new(slot);
+        state.reserved.push(Arc::downgrade(&slot));
+        Reservation { _slot: slot }
     }
 
     /// Returns the lowest reserved slot. Files referenced by later entries must also be kept.
     #[must_use]
     pub fn reserved(&self) -> Option<Slot> {
-        self.shared.lock().reserved.values().min().copied()
+        self.lock().reserved.iter().filter_map(Weak::upgrade).map(|slot| *slot).min()
     }
 
     /// Publishes a snapshot, replacing the previous one.
@@ -129,8 +108,8 @@ impl PublishedSnapshot {
     pub fn publish(&self, taken: Taken, now: Instant) -> io::Result<()> {
         let Taken { manifest, reference, pins } = taken;
         let text = format!("{} {}\n", reference.digest, reference.size);
-        let mut state = self.shared.lock();
-        write_atomically(&self.shared.path, "new", text.as_bytes())?;
+        let mut state = self.lock();
+        write_atomically(&self.path, "new", text.as_bytes())?;
         state.current = Some(CurrentSnapshot::new(manifest, reference, pins, now));
         Ok(())
     }
@@ -138,7 +117,7 @@ impl PublishedSnapshot {
     /// Returns the published snapshot's manifest blob and manifest.
     #[must_use]
     pub fn current(&self) -> Option<(BlobReference, Arc<Manifest>)> {
-        let state = self.shared.lock();
+        let state = self.lock();
         state.current.as_ref().map(|current| (current.reference, Arc::clone(&current.manifest)))
     }
 
@@ -146,19 +125,13 @@ impl PublishedSnapshot {
     /// because a replica that installs the snapshot needs the entries that follow.
     #[must_use]
     pub fn slot(&self) -> Option<Slot> {
-        let state = self.shared.lock();
-        state
-            .current
-            .as_ref()
-            .map(|current| current.manifest.slot)
-            .into_iter()
-            .chain(state.reserved.values().copied())
-            .min()
+        // In this order, because a snapshot is published before its reservation ends.
+        self.reserved().into_iter().chain(self.current().map(|(_, manifest)| manifest.slot)).min()
     }
 
     /// Records a blob fetch. Returns whether the blob belongs to the published snapshot.
     pub fn fetched(&self, digest: &Digest, now: Instant) -> bool {
-        let mut state = self.shared.lock();
+        let mut state = self.lock();
         let current = state.current.as_mut().filter(|current| current.digests.contains(digest));
         current.map(|current| current.used = now).is_some()
     }
@@ -169,7 +142,7 @@ impl PublishedSnapshot {
     ///
     /// Fails if the pointer file cannot be removed.
     pub fn expire(&self, now: Instant) -> io::Result<()> {
-        let mut state = self.shared.lock();
+        let mut state = self.lock();
         let unused = |current: &CurrentSnapshot| now.saturating_duration_since(current.used) >= UNUSED_MAX;
         if state.current.as_ref().is_some_and(unused) {
             // Remove the pointer first: the files must exist as long as it does.
@@ -182,7 +155,7 @@ impl PublishedSnapshot {
 
     /// Withdraws the snapshot if it has a copy of a suspect database, so that neither a peer nor the next snapshot uses that copy.
     pub fn withdraw_if_contains(&self, is_suspect: impl Fn(&DatabaseId) -> bool) {
-        let mut state = self.shared.lock();
+        let mut state = self.lock();
         let withdrawn = state.current.take_if(|current| current.manifest.databases.iter().any(|it| is_suspect(&it.id)));
         if withdrawn.is_some()
             && let Err(error) = self.forget()
@@ -193,7 +166,7 @@ impl PublishedSnapshot {
 
     /// Records that a voter or learner has requested a snapshot.
     pub fn needed(&self, now: Instant) {
-        self.shared.lock().needed_at = Some(now);
+        self.lock().needed_at = Some(now);
     }
 
     /// Withdraws a snapshot that only read replicas need, once the log exceeds its limit by the snapshot's size and a
@@ -203,27 +176,30 @@ impl PublishedSnapshot {
     ///
     /// Fails if the pointer file cannot be removed.
     pub fn withdraw_if_costly(&self, now: Instant, cut_due: impl FnOnce(u64) -> Option<Slot>) -> io::Result<()> {
-        let mut state = self.shared.lock();
+        let mut state = self.lock();
         let is_needed = state.needed_at.is_some_and(|at| now.saturating_duration_since(at) < NEEDED_MAX);
         let Some(CurrentSnapshot { manifest, .. }) = state.current.as_ref().filter(|_| !is_needed) else {
             return Ok(());
         };
-        if cut_due(manifest.databases.iter().map(|database| database.file.size).sum()) > Some(manifest.slot) {
+        if cut_due(manifest.files().map(|file| file.size).sum()) > Some(manifest.slot) {
             self.forget()?;
             state.current = None;
         }
         Ok(())
     }
 
+    fn lock(&self) -> MutexGuard<'_, PublishedState> {
+        self.state.lock().expect("mutex poisoned")
+    }
+
     fn forget(&self) -> io::Result<()> {
-        remove_file(&self.shared.path)
+        remove_file(&self.path)
     }
 }
 
 impl CurrentSnapshot {
     fn new(manifest: Manifest, reference: BlobReference, pins: Vec<BlobPin>, now: Instant) -> CurrentSnapshot {
-        let files = manifest.databases.iter().map(|database| database.file.digest);
-        let digests = files.chain([reference.digest]).collect();
+        let digests = manifest.files().chain([&reference]).map(|file| file.digest).collect();
         CurrentSnapshot { reference, manifest: Arc::new(manifest), digests, used: now, _pins: pins }
     }
 }
@@ -233,11 +209,6 @@ fn load(text: &str, blobs: &BlobStore, now: Instant) -> Option<CurrentSnapshot> 
     let (digest, size) = text.split_once(' ')?;
     let reference = BlobReference { digest: digest.parse().ok()?, size: size.parse().ok()? };
     let manifest = Manifest::load(blobs, &reference).ok()?;
-    let digests = manifest.databases.iter().map(|database| database.file.digest).chain([reference.digest]);
-    let pins = digests.map(|digest| {
-        let pin = blobs.pin(&digest);
-        blobs.contains(&digest).then_some(pin)
-    });
-    let pins = pins.collect::<Option<Vec<BlobPin>>>()?;
+    let pins = manifest.files().chain([&reference]).map(|file| blobs.pin_uploaded(file).ok()).collect::<Option<_>>()?;
     Some(CurrentSnapshot::new(manifest, reference, pins, now))
 }
