@@ -20,8 +20,6 @@ use crate::storage::log::OpenLog;
 const PLACEHOLDER: &str = "databases.empty";
 /// Where a lone replica moves its old databases before replaying the log.
 const REPLACED: &str = "databases.corrupt";
-/// Number of bytes of records to read at a time.
-const READ_BYTES: usize = 4 << 20;
 
 /// Opens the engine. If the replica must be rebuilt from a peer, also returns the reason; the engine is then empty and
 /// rejects all reads.
@@ -70,17 +68,14 @@ pub(crate) fn open_engine(
 
 /// Returns whether every entry since slot 1 is available locally, along with the blobs it needs.
 fn is_replayable(log: &OpenLog, blobs: &BlobStore) -> Result<bool, ReplicaError> {
-    let mut next = Slot(1);
-    if log.meta.base > next {
+    if log.meta.base > Slot(1) {
         return Ok(false);
     }
-    while next <= log.last {
-        let records = log.reader.records(next, log.last, READ_BYTES)?;
-        let mut needed = records.iter().flat_map(|record| blobs_of(record, blobs));
+    for record in log.reader.scan(Slot(1), log.last) {
+        let mut needed = blobs_of(&record?, blobs).into_iter();
         if needed.any(|(when, blob)| when == Needed::ToApply && blob.size > 0 && !blobs.contains(&blob.digest)) {
             return Ok(false);
         }
-        next = records.last().map_or(log.last, |record| record.slot).next();
     }
     Ok(true)
 }

@@ -91,7 +91,7 @@ impl LogView {
         if slot < self.log.base() {
             return Err(compacted(slot, self.log.base()));
         }
-        let Some(mut entry) = self.read(slot, slot)?.first().map(describe_record) else {
+        let Some(mut entry) = self.log.records(slot, slot, 0).map_err(read_error)?.first().map(describe_record) else {
             let detail = format!("slot {slot} does not exist yet; the log ends at slot {}", self.log.last());
             return Err(ApiError::new(Code::NotFound, detail));
         };
@@ -99,13 +99,6 @@ impl LogView {
         let outcome_database = outcome_database(&entry);
         self.complete(&mut entry, outcome_database);
         Ok(entry)
-    }
-
-    fn read(&self, from: Slot, upto: Slot) -> Result<Vec<Record>, ApiError> {
-        self.log.records(from, upto, READ_BYTES).map_err(|error| match error {
-            LogError::Compacted { slot, base } => compacted(slot, base),
-            error => ApiError::new(Code::Internal, error.to_string()),
-        })
     }
 
     /// Returns whether the entry's database has since been dropped or replaced. `created` caches each database's
@@ -145,6 +138,13 @@ fn outcome_database(entry: &LogEntryInfo) -> Option<DatabaseName> {
     }
 }
 
+fn read_error(error: LogError) -> ApiError {
+    match error {
+        LogError::Compacted { slot, base } => compacted(slot, base),
+        error => ApiError::new(Code::Internal, error.to_string()),
+    }
+}
+
 fn compacted(slot: Slot, base: Slot) -> ApiError {
     if slot == Slot::ZERO {
         return ApiError::new(Code::BadRequest, "invalid slot 0: slots start at 1");
@@ -168,18 +168,13 @@ struct LogSearch<'a> {
 impl LogSearch<'_> {
     /// Searches the slots `next..=last`. Returns the first slot that was not searched.
     fn forwards(&mut self, mut next: Slot, last: Slot) -> Result<Slot, ApiError> {
-        loop {
-            let records = self.view.read(next, last)?;
-            if records.is_empty() {
-                return Ok(next);
+        for record in self.view.log.scan(next, last) {
+            if !self.take(&record.map_err(read_error)?) {
+                break;
             }
-            for record in &records {
-                if !self.take(record) {
-                    return Ok(record.slot);
-                }
-                next = record.slot.next();
-            }
+            next = next.next();
         }
+        Ok(next)
     }
 
     /// Searches backwards from `end`. Returns the exclusive upper bound for the next page, or `None` if there are no
@@ -188,10 +183,10 @@ impl LogSearch<'_> {
         let mut window_length = 1;
         while end >= self.view.log.base() && end > Slot::ZERO {
             let start = Slot((end.0 + 1).saturating_sub(window_length).max(1)).max(self.view.log.base());
-            let records = match self.view.read(start, end) {
+            let records = match self.view.log.records(start, end, READ_BYTES) {
                 // The log was compacted concurrently, so there are no older entries.
-                Err(error) if error.code == Code::SlotCompacted => break,
-                read => read?,
+                Err(LogError::Compacted { .. }) => break,
+                read => read.map_err(read_error)?,
             };
             let Some(read_to) = records.last().map(|record| record.slot) else { break };
             if read_to < end {

@@ -1,7 +1,7 @@
 //! Preallocates the WAL file. A write that extends a file forces the next fsync to also write metadata. On ext4, that
 //! fsync waits for the disk four times, versus twice if the blocks have been written before.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -28,7 +28,9 @@ pub(super) fn extend_with_zeros(path: &Path, bytes: u64) -> io::Result<bool> {
     }
     let file = OpenOptions::new().write(true).open(path)?;
     let length = file.metadata()?.len();
-    match fill(&file, length, bytes) {
+    let zeros = vec![0; CHUNK_BYTES];
+    let fill = |at: u64| file.write_all_at(&zeros[..(bytes - at).min(CHUNK_BYTES as u64) as usize], at);
+    match (length..bytes).step_by(CHUNK_BYTES).try_for_each(fill) {
         Ok(()) => file.sync_all().map(|()| true),
         Err(error) if is_disk_full(&error) => {
             file.set_len(length)?;
@@ -36,15 +38,4 @@ pub(super) fn extend_with_zeros(path: &Path, bytes: u64) -> io::Result<bool> {
         }
         Err(error) => Err(error),
     }
-}
-
-fn fill(file: &File, from: u64, to: u64) -> io::Result<()> {
-    let zeros = vec![0; CHUNK_BYTES];
-    let mut at = from;
-    while at < to {
-        let chunk = usize::try_from(to - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
-        file.write_all_at(&zeros[..chunk], at)?;
-        at += chunk as u64;
-    }
-    Ok(())
 }

@@ -16,6 +16,8 @@ use super::{LogError, LogMeta, check, store};
 
 /// Size of the in-memory cache of recent records, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
+/// Number of bytes of records that [`LogReader::scan`] reads at a time.
+const SCAN_BYTES: usize = 4 << 20;
 
 /// The newest durable records, shared by the writer and all readers.
 #[derive(Debug)]
@@ -56,10 +58,8 @@ impl RecordCache {
         let mut newest = self.newest();
         newest.base = newest.base.max(base);
         newest.extent.cut(base);
-        while newest.records.front().is_some_and(|record| record.slot < base) {
-            if let Some(record) = newest.records.pop_front() {
-                newest.bytes -= record.entry.size();
-            }
+        while let Some(record) = newest.records.pop_front_if(|record| record.slot < base) {
+            newest.bytes -= record.entry.size();
         }
         debug_assert!(!newest.records.is_empty() || newest.bytes == 0, "an empty cache has no bytes");
     }
@@ -201,6 +201,17 @@ impl LogReader {
         }
     }
 
+    /// Iterates over the records `from..=upto` with bounded memory. Ends after an error of [`Self::records`].
+    pub fn scan(&self, from: Slot, upto: Slot) -> impl Iterator<Item = Result<Record, LogError>> {
+        let mut next = Some(from);
+        let chunks = std::iter::from_fn(move || {
+            let chunk = self.records(next?, upto, SCAN_BYTES);
+            next = chunk.iter().flatten().next_back().map(|record| record.slot.next());
+            Some(chunk.map_or_else(|error| vec![Err(error)], |records| records.into_iter().map(Ok).collect()))
+        });
+        chunks.flatten()
+    }
+
     fn check_base(&self, slot: Slot) -> Result<(), LogError> {
         let base = self.base();
         if slot < base { Err(LogError::Compacted { slot, base }) } else { Ok(()) }
@@ -251,12 +262,8 @@ impl LogReader {
 
 impl Clone for LogReader {
     fn clone(&self) -> LogReader {
-        LogReader {
-            directory: self.directory.clone(),
-            access: self.access,
-            cache: Arc::clone(&self.cache),
-            file: Mutex::new(None),
-        }
+        let cache = Arc::clone(&self.cache);
+        LogReader { directory: self.directory.clone(), access: self.access, cache, file: Mutex::new(None) }
     }
 }
 

@@ -9,9 +9,6 @@ use super::directory::Directory;
 use super::store::{self, Access, Store};
 use super::{LogError, LogMeta, LogReader, open_offline};
 
-/// Number of bytes of records to read at a time.
-const READ_BYTES: usize = 4 << 20;
-
 /// The log of a stopped replica. Holds the directory lock, so the replica cannot start.
 #[derive(Debug)]
 pub struct Survivor {
@@ -40,14 +37,8 @@ impl Survivor {
         let (_, meta) = store::open_reader(directory, Access::Unverified)?;
         let configuration = meta.configuration.clone().ok_or_else(missing)?;
         let reader = open_offline(directory)?;
-        Ok(Survivor {
-            _directory: locked,
-            path: directory.to_owned(),
-            last: reader.last(),
-            reader,
-            meta,
-            configuration,
-        })
+        let last = reader.last();
+        Ok(Survivor { _directory: locked, path: directory.to_owned(), reader, meta, configuration, last })
     }
 
     /// Returns the last entry's log time in milliseconds since the Unix epoch, or `None` if the log is empty.
@@ -59,7 +50,7 @@ impl Survivor {
         if self.last < self.meta.base {
             return Ok(None);
         }
-        let records = self.reader.records(self.last, self.last, READ_BYTES)?;
+        let records = self.reader.records(self.last, self.last, 0)?;
         Ok(records.first().map(|record| record.entry.stamp.time_ms))
     }
 
@@ -78,37 +69,23 @@ impl Survivor {
         let mut next_id = old.next_id;
         let mut execution = old.execution;
         let mut voided = old.voided.clone();
-        let mut next = applied.next().max(self.meta.base);
-        while next <= self.last {
-            let records = self.reader.records(next, self.last, READ_BYTES)?;
-            let Some(end) = records.last().map(|record| record.slot) else { break };
-            for record in &records {
-                if let Payload::Configuration(pending) = &record.entry.payload {
-                    if pending.epoch > epoch {
-                        voided = pending.voided.clone();
-                    }
-                    epoch = epoch.max(pending.epoch);
-                    next_id = next_id.max(pending.next_id);
-                    execution = execution.max(pending.execution);
+        for record in self.reader.scan(applied.next().max(self.meta.base), self.last) {
+            if let Payload::Configuration(pending) = record?.entry.payload {
+                if pending.epoch > epoch {
+                    voided = pending.voided.clone();
                 }
+                epoch = epoch.max(pending.epoch);
+                next_id = next_id.max(pending.next_id);
+                execution = execution.max(pending.execution);
             }
-            next = end.next();
         }
         let peer = old.members.get(&self.meta.replica).map(|member| member.peer.clone()).unwrap_or_default();
         let members = [(self.meta.replica, Member::voter(self.meta.disk, peer))].into();
         // The configuration governs every slot above `applied`. It does not claim that the log holds the chosen values
         // below that.
         let sqlite = ActiveSqlite { since: old.sqlite.since.min(applied), ..old.sqlite };
-        Ok(Configuration {
-            cluster,
-            epoch: Epoch(epoch.0 + 1),
-            slot: applied,
-            members,
-            next_id,
-            execution,
-            sqlite,
-            voided,
-        })
+        let epoch = Epoch(epoch.0 + 1);
+        Ok(Configuration { cluster, epoch, slot: applied, members, next_id, execution, sqlite, voided })
     }
 
     /// Durably adopts a configuration, keeping the promise and the records. Clears the flag with which the old members

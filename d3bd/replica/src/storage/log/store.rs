@@ -24,7 +24,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension as _, params};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::extent::{ROW_BYTES, RecordSize};
 use super::{LogError, io, preallocate, sqlite};
@@ -72,7 +72,8 @@ struct Adopted {
 /// The log thread's write connection.
 #[derive(Debug)]
 pub(super) struct Store {
-    path: PathBuf,
+    /// The path of `log.sqlite3`.
+    pub(super) path: PathBuf,
     connection: Connection,
     disk: DiskId,
 }
@@ -106,11 +107,6 @@ impl Store {
         read_meta(&self.connection)
     }
 
-    /// The path of `log.sqlite3`.
-    pub(super) fn path(&self) -> PathBuf {
-        self.path.clone()
-    }
-
     /// Preallocates `bytes` for the WAL. Returns `false` and does nothing if the disk is too small or too full.
     pub(super) fn preallocate_wal(&self, bytes: u64) -> Result<bool, LogError> {
         let path = self.path.with_file_name(format!("{FILE}-wal"));
@@ -133,17 +129,14 @@ impl Store {
         let cutting = || sqlite("compacting the log");
         let mut bytes = 0;
         let mut upto = None;
-        {
-            let mut select = self
-                .connection
-                .prepare_cached("SELECT slot, length(entry) FROM records WHERE slot < ? ORDER BY slot LIMIT ?")
-                .map_err(cutting())?;
-            let mut rows = select.query(params![slot_to_sql(base), rows_max]).map_err(cutting())?;
-            while bytes < bytes_max
-                && let Some(row) = rows.next().map_err(cutting())?
-            {
-                upto = Some(row.get::<_, i64>(0).map_err(cutting())?);
-                bytes += row.get::<_, u64>(1).map_err(cutting())?;
+        let sql = "SELECT slot, length(entry) FROM records WHERE slot < ? ORDER BY slot LIMIT ?";
+        let mut select = self.connection.prepare_cached(sql).map_err(cutting())?;
+        for row in select.query_map(params![slot_to_sql(base), rows_max], |row| row.try_into()).map_err(cutting())? {
+            let (slot, length): (i64, u64) = row.map_err(cutting())?;
+            upto = Some(slot);
+            bytes += length;
+            if bytes >= bytes_max {
+                break;
             }
         }
         let Some(upto) = upto else { return Ok(None) };
@@ -155,9 +148,7 @@ impl Store {
         self.connection.execute_batch("PRAGMA synchronous = FULL").map_err(cutting())?;
         match removed {
             Ok(_) => Ok(Some(bytes)),
-            Err(error) if matches!(error.sqlite_error_code(), Some(ErrorCode::DiskFull | ErrorCode::DatabaseBusy)) => {
-                Ok(None)
-            }
+            Err(error) if is_temporary(&error) => Ok(None),
             Err(error) => Err(cutting()(error)),
         }
     }
@@ -183,9 +174,7 @@ impl Store {
             Ok(!is_busy?)
         };
         match erase() {
-            Err(error) if matches!(error.sqlite_error_code(), Some(ErrorCode::DiskFull | ErrorCode::DatabaseBusy)) => {
-                Ok(false)
-            }
+            Err(error) if is_temporary(&error) => Ok(false),
             erased => erased.map_err(sqlite("erasing deleted log records")),
         }
     }
@@ -300,6 +289,11 @@ fn insert(connection: &Connection, disk: DiskId, records: &[Record]) -> rusqlite
     Ok(())
 }
 
+/// Returns whether maintenance has failed without harm, because of a full disk or another connection.
+fn is_temporary(error: &rusqlite::Error) -> bool {
+    matches!(error.sqlite_error_code(), Some(ErrorCode::DiskFull | ErrorCode::DatabaseBusy))
+}
+
 /// Reads the ballot from the first two columns.
 fn ballot_of(row: &rusqlite::Row<'_>) -> rusqlite::Result<Ballot> {
     Ok(Ballot { round: row.get::<_, i64>(0)?.cast_unsigned(), replica: ReplicaId(row.get(1)?) })
@@ -312,9 +306,7 @@ pub(super) fn checkpoint(connection: &Connection) -> Result<bool, LogError> {
         connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)));
     match moved {
         Ok((busy, frames, moved)) => Ok(!busy && frames == moved),
-        Err(error) if matches!(error.sqlite_error_code(), Some(ErrorCode::DiskFull | ErrorCode::DatabaseBusy)) => {
-            Ok(false)
-        }
+        Err(error) if is_temporary(&error) => Ok(false),
         Err(error) => Err(sqlite("checkpointing the log's WAL")(error)),
     }
 }
@@ -344,7 +336,7 @@ fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogE
         ("format", VERSION.to_string().into_bytes()),
         ("replica", replica.to_string().into_bytes()),
         ("disk", disk.to_string().into_bytes()),
-        ("promised", seal(disk, "promised", encode(&Ballot::ZERO))),
+        ("promised", seal(disk, "promised", &Ballot::ZERO)),
     ] {
         put(&connection, key, &value).map_err(sqlite("writing the log's identity"))?;
     }
@@ -557,11 +549,12 @@ pub(super) fn missing(slot: Slot) -> LogError {
     LogError::InvalidRecord { location: format!("at slot {slot}"), reason: MISSING.to_owned() }
 }
 
-/// Appends a checksum of the disk ID, the key and the value.
-fn seal(disk: DiskId, key: &str, mut value: Vec<u8>) -> Vec<u8> {
-    let checksum = seal_checksum(disk, key, &value);
-    value.extend_from_slice(&checksum.to_le_bytes());
-    value
+/// Encodes a value, followed by a checksum of the disk ID, the key and that encoding.
+fn seal(disk: DiskId, key: &str, value: &impl Serialize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode_to(&mut bytes, value);
+    bytes.extend(seal_checksum(disk, key, &bytes).to_le_bytes());
+    bytes
 }
 
 /// Verifies and strips the checksum. Returns `None` on a mismatch.
@@ -571,11 +564,7 @@ fn unseal<'a>(disk: DiskId, key: &str, sealed: &'a [u8]) -> Option<&'a [u8]> {
 }
 
 fn seal_checksum(disk: DiskId, key: &str, value: &[u8]) -> u64 {
-    let mut hasher = Xxh3::new();
-    hasher.update(&disk.0);
-    hasher.update(key.as_bytes());
-    hasher.update(value);
-    hasher.digest()
+    xxh3_64(&[&disk.0, key.as_bytes(), value].concat())
 }
 
 fn checksum(disk: DiskId, slot: Slot, ballot: Ballot, entry: &[u8]) -> u64 {
@@ -588,23 +577,13 @@ fn checksum(disk: DiskId, slot: Slot, ballot: Ballot, entry: &[u8]) -> u64 {
     hasher.digest()
 }
 
-fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    encode_to(&mut bytes, value);
-    bytes
-}
-
 fn encode_to<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
     bytes.push(ENTRY_VERSION);
     postcard::to_io(value, bytes).expect("serialization cannot fail");
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (version, body) = bytes.split_first()?;
-    if *version != ENTRY_VERSION {
-        return None;
-    }
-    postcard::from_bytes(body).ok()
+    postcard::from_bytes(bytes.strip_prefix(&[ENTRY_VERSION])?).ok()
 }
 
 /// SQLite integers are signed, but slots never get near the limit.
@@ -622,7 +601,7 @@ fn put(connection: &Connection, key: &str, value: &[u8]) -> rusqlite::Result<()>
 }
 
 fn put_sealed(connection: &Connection, disk: DiskId, key: &str, value: &impl Serialize) -> rusqlite::Result<()> {
-    put(connection, key, &seal(disk, key, encode(value)))
+    put(connection, key, &seal(disk, key, value))
 }
 
 fn get(connection: &Connection, key: &str) -> rusqlite::Result<Option<Vec<u8>>> {

@@ -90,11 +90,9 @@ pub struct Log {
     requests: Arc<Sender<LogRequest>>,
     /// Whether a write is waiting for disk space.
     waits: Arc<AtomicBool>,
-    /// Aborts that wait.
+    /// Aborts that wait, and the scan.
     closing: Arc<AtomicBool>,
-    writer: JoinHandle<()>,
-    checkpointer: JoinHandle<()>,
-    surveyor: JoinHandle<()>,
+    threads: [JoinHandle<()>; 3],
 }
 
 impl Log {
@@ -109,7 +107,7 @@ impl Log {
         let (requests, inbox) = channel();
         let (stop, stopped) = sync_channel::<()>(0);
         let wal = Arc::new(Wal::default());
-        let path = store.path();
+        let path = store.path.clone();
         // Durably checkpoint any frames left by a crash, so that the first batch resets the WAL.
         store.finish_checkpoint()?;
         let bytes_max =
@@ -124,30 +122,39 @@ impl Log {
             *shared.failure.lock().expect("mutex poisoned") = failure;
         };
         let checkpointer = spawn("d3bd-wal", Box::new(work))?;
-        let closed = Arc::new(AtomicBool::new(false));
+        let closing = Arc::new(AtomicBool::new(false));
         let surveyed = path.clone();
         let known = Arc::clone(&cache);
-        let ended = Arc::clone(&closed);
+        let ended = Arc::clone(&closing);
         // Read before the first write, or new records would be counted twice.
-        let ends = cache.ends();
-        let surveyor = spawn("d3bd-survey", Box::new(move || survey(&surveyed, ends, &known, &ended)))?;
+        let (base, last) = cache.ends();
+        let work = move || {
+            if let Err(error) = survey(&surveyed, base, last, &known, &ended) {
+                tracing::warn!(%error, "cannot measure the log; automatic compaction is disabled");
+            }
+        };
+        let surveyor = spawn("d3bd-survey", Box::new(work))?;
         let waits = Arc::default();
-        let closing = Arc::default();
         let retry = WriteRetry {
             spare: Reserve::of(path.parent().unwrap_or(&path)),
             waits: Arc::clone(&waits),
             closing: Arc::clone(&closing),
         };
         let work = move || {
-            let writer = LogThread { store, cache, wal, cutting: None, erasing: Vec::new(), retry };
-            writer.run(&inbox, &on_durable);
-            closed.store(true, Ordering::Relaxed);
+            let mut writer = LogThread { store, cache, wal, cutting: None, erasing: Vec::new(), retry };
+            match writer.run(&inbox, &on_durable) {
+                // The log may be closed while a write is waiting for disk space.
+                Ok(()) | Err(LogError::Full { .. }) => {}
+                Err(error) => on_durable(Err(error)),
+            }
+            writer.retry.closing.store(true, Ordering::Relaxed);
+            drop(writer);
             // Release the lock last, after all writes.
             drop(stop);
             drop(directory);
         };
         let writer = spawn("d3bd-log", Box::new(work))?;
-        Ok(Log { requests: Arc::new(requests), waits, closing, writer, checkpointer, surveyor })
+        Ok(Log { requests: Arc::new(requests), waits, closing, threads: [writer, checkpointer, surveyor] })
     }
 
     /// Writes a batch. The [`OnDurable`] callback is called when it is durable.
@@ -187,10 +194,9 @@ impl Log {
 
     /// Finishes pending writes, stops the threads and unlocks the directory.
     pub fn close(self) {
-        let Log { requests, closing, writer, checkpointer, surveyor, .. } = self;
-        closing.store(true, Ordering::Relaxed);
-        drop(requests);
-        for thread in [writer, checkpointer, surveyor] {
+        self.closing.store(true, Ordering::Relaxed);
+        drop(self.requests);
+        for thread in self.threads {
             if thread.join().is_err() {
                 tracing::error!("a log thread panicked");
             }
@@ -245,7 +251,7 @@ impl WriteRetry {
 impl LogThread {
     /// Runs until the log is closed or a write fails. A failed write is never retried: the kernel may have dropped the
     /// dirty pages, and a later fsync would report success.
-    fn run(mut self, inbox: &Receiver<LogRequest>, on_durable: &OnDurable) {
+    fn run(&mut self, inbox: &Receiver<LogRequest>, on_durable: &OnDurable) -> Result<(), LogError> {
         // An earlier process may have left a compaction unfinished.
         self.cutting = Some(self.cache.ends().0);
         let mut batches = 0;
@@ -253,32 +259,22 @@ impl LogThread {
             // Compact when idle, and periodically under load.
             let request = if self.cutting.is_some() { inbox.try_recv() } else { inbox.recv().map_err(Into::into) };
             let idle = matches!(request, Err(TryRecvError::Empty));
-            let result = match request {
-                Ok(request) => self.handle(request, on_durable),
-                Err(TryRecvError::Empty) => Ok(()),
-                Err(TryRecvError::Disconnected) => {
-                    // Otherwise another program that opens the log would checkpoint it and invalidate the checksums.
-                    if let Err(error) = self.store.finish_checkpoint() {
-                        tracing::warn!(%error, "final WAL checkpoint of the log failed");
-                    }
-                    return;
-                }
-            };
+            match request {
+                Ok(request) => self.handle(request, on_durable)?,
+                Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => break,
+            }
             batches += 1;
-            let outcome = match result {
-                Ok(()) if idle || batches >= BATCHES_PER_CUT => {
-                    batches = 0;
-                    self.remove()
-                }
-                other => other,
-            };
-            match outcome {
-                Ok(()) => {}
-                // The log was closed while a write was waiting for disk space.
-                Err(LogError::Full { .. }) => return,
-                Err(error) => return on_durable(Err(error)),
+            if idle || batches >= BATCHES_PER_CUT {
+                batches = 0;
+                self.remove()?;
             }
         }
+        // Otherwise another program that opens the log would checkpoint it and invalidate the checksums.
+        if let Err(error) = self.store.finish_checkpoint() {
+            tracing::warn!(%error, "final WAL checkpoint of the log failed");
+        }
+        Ok(())
     }
 
     /// Handles one request. An error stops the writer.
@@ -325,16 +321,12 @@ impl LogThread {
     fn remove(&mut self) -> Result<(), LogError> {
         let Some(base) = self.cutting else { return Ok(()) };
         assert!(base <= self.cache.ends().0, "only records below the log base may be deleted");
-        match self.store.remove_below(base, CUT_RECORDS, CUT_BYTES)? {
-            Some(bytes) => {
-                self.wal.bytes.fetch_add(bytes, Ordering::Relaxed);
-                self.finish_checkpoint()
-            }
-            None => {
-                self.cutting = None;
-                self.erase(base)
-            }
-        }
+        let Some(bytes) = self.store.remove_below(base, CUT_RECORDS, CUT_BYTES)? else {
+            self.cutting = None;
+            return self.erase(base);
+        };
+        self.wal.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.finish_checkpoint()
     }
 
     /// Serves the waiting erasure requests.
@@ -365,31 +357,22 @@ impl LogThread {
 }
 
 /// Measures the records present at startup, in batches. Nothing blocks on the result.
-fn survey(path: &Path, (base, last): (Slot, Slot), cache: &RecordCache, closed: &AtomicBool) {
-    match sizes(path, base, last, closed) {
-        Ok(Some(older)) => cache.complete(older),
-        Ok(None) => {}
-        // Without the sizes, the log is never compacted.
-        Err(error) => tracing::warn!(%error, "cannot measure the log; automatic compaction is disabled"),
-    }
-}
-
-fn sizes(path: &Path, base: Slot, last: Slot, closed: &AtomicBool) -> Result<Option<Extent>, LogError> {
+fn survey(path: &Path, mut next: Slot, last: Slot, cache: &RecordCache, closed: &AtomicBool) -> Result<(), LogError> {
     let connection =
         connect(path, OpenFlags::SQLITE_OPEN_READ_ONLY).map_err(sqlite("opening the log to measure it"))?;
     connection.busy_timeout(Duration::from_secs(10)).map_err(sqlite("opening the log to measure it"))?;
     let mut extent = Extent::default();
-    let mut next = base;
     while next <= last {
         if closed.load(Ordering::Relaxed) {
-            return Ok(None);
+            return Ok(());
         }
         let sizes = super::store::sizes(&connection, next, last, SIZES)?;
         let Some(end) = sizes.last() else { break };
         next = end.slot.next();
         sizes.into_iter().for_each(|size| extent.add(size));
     }
-    Ok(Some(extent))
+    cache.complete(extent);
+    Ok(())
 }
 
 /// The checkpointer thread, which exits with the writer. Nothing is retried, because an fsync can succeed after a
