@@ -53,6 +53,7 @@ const ATTEMPTS_MAX: u32 = 8;
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The components that the scrubber uses.
+#[derive(Clone)]
 pub(crate) struct Scrubber {
     pub(crate) driver: Arc<DriverClient>,
     /// Proposes comparisons.
@@ -75,62 +76,29 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<Vec<JoinHandle<()>>> {
     }
     let stop = Arc::clone(&scrubber.stop);
     let new_speed = || Arc::new(ScrubSpeed { bytes_per_second, owed: Mutex::default(), stop: Arc::clone(&stop) });
-    let readers = scrubber.readers.clone();
-    let events = scrubber.driver.events.clone();
+    let suspects = scrubber.clone();
     let speed = new_speed();
     // A round can take hours, so databases in which a read hit corruption are checked immediately.
     let check_suspects = move || {
-        let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
-        readers.pool.take_suspect().into_iter().for_each(|id| report(&events, id, readers.scrubber.scrub(id, &pace)));
+        suspects.readers.pool.take_suspect().into_iter().for_each(|id| suspects.scrub(id, speed.clone()));
         speed.rest();
         Ok(Next::After(SUSPECT_INTERVAL))
     };
     let mut round =
         ScrubRound { speed: new_speed(), scrubber, planner: Arc::default(), missing: BTreeMap::new(), cut: Slot::ZERO };
-    let comparer = Comparer {
-        snapshots: round.scrubber.readers.comparisons.subscribe(),
-        readers: round.scrubber.readers.clone(),
-        events: round.scrubber.driver.events.clone(),
-        speed: Arc::clone(&round.speed),
-        planner: Arc::clone(&round.planner),
-    };
+    let snapshots = round.scrubber.readers.comparisons.subscribe();
+    // Comparisons share the planner and the rate limit of the regular rounds.
+    let comparer = round.clone();
     Ok(vec![
         Worker::new("suspects").spawn(&stop, check_suspects)?,
-        std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn(move || comparer.run())?,
+        std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn(move || comparer.scrub_pinned(&snapshots))?,
         Worker::new("scrub").spawn(&stop, move || Ok(Next::After(round.run())))?,
     ])
 }
 
-/// Scrubs the snapshots that comparison entries pin.
-struct Comparer {
-    snapshots: Receiver<PinnedSnapshot>,
-    readers: Readers,
-    events: Events,
-    /// Shared with the regular rounds, so that comparisons count against the same rate limit.
-    speed: Arc<ScrubSpeed>,
-    planner: Arc<Mutex<ComparisonPlanner>>,
-}
-
-impl Comparer {
-    /// Each snapshot gets its own thread, because the WAL of its database grows while it waits. The engine bounds their number.
-    fn run(self) {
-        let Comparer { snapshots, readers, events, speed, planner } = self;
-        let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
-        std::thread::scope(|scope| {
-            while !speed.stop.asked() {
-                let Ok(snapshot) = snapshots.recv_timeout(PAUSE) else { continue };
-                lock(&planner).note_compared(snapshot.database, snapshot.image.slot());
-                let scrub = || {
-                    let snapshot = snapshot;
-                    report(&events, snapshot.database, readers.scrubber.scrub_pinned(snapshot, &pace));
-                };
-                if let Err(error) =
-                    std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn_scoped(scope, scrub)
-                {
-                    tracing::warn!(%error, "skipping a content comparison: cannot spawn a thread");
-                }
-            }
-        });
+impl Scrubber {
+    fn scrub(&self, id: DatabaseId, pace: Arc<dyn ScrubPace>) {
+        report(&self.driver.events, id, self.readers.scrubber.scrub(id, &pace));
     }
 }
 
@@ -208,6 +176,7 @@ impl ScrubPace for ScrubSpeed {
 }
 
 /// State of the main scrubber thread.
+#[derive(Clone)]
 struct ScrubRound {
     scrubber: Scrubber,
     speed: Arc<ScrubSpeed>,
@@ -264,7 +233,6 @@ impl ScrubRound {
     }
 
     fn databases(&self) {
-        let pace: Arc<dyn ScrubPace> = Arc::clone(&self.speed) as Arc<dyn ScrubPace>;
         // The structure check runs at full speed, and a large catalogue would compete with the start of the replica.
         let catalogue = self.scrubber.readers.metadata.database(&DatabaseName::catalogue());
         if !self.speed.read(catalogue.map_or(0, |info| info.size)) || !self.speed.rest() {
@@ -275,7 +243,7 @@ impl ScrubRound {
         while !ids.is_empty() {
             for id in ids {
                 if !self.is_compared_through_log(id) {
-                    report(&self.scrubber.driver.events, id, self.scrubber.readers.scrubber.scrub(id, &pace));
+                    self.scrubber.scrub(id, self.speed.clone());
                 }
                 if !self.speed.read(DATABASE_BYTES_MIN) || !self.speed.rest() {
                     return;
@@ -316,19 +284,34 @@ impl ScrubRound {
         true
     }
 
+    /// Scrubs the snapshots that comparison entries pin. Each gets its own thread, because the WAL of its database grows while
+    /// it waits. The engine bounds their number.
+    fn scrub_pinned(&self, snapshots: &Receiver<PinnedSnapshot>) {
+        let Scrubber { driver, readers, stop, .. } = &self.scrubber;
+        let pace = &(Arc::clone(&self.speed) as Arc<dyn ScrubPace>);
+        std::thread::scope(|scope| {
+            while !stop.asked() {
+                let Ok(snapshot) = snapshots.recv_timeout(PAUSE) else { continue };
+                let id = snapshot.database;
+                lock(&self.planner).note_compared(id, snapshot.image.slot());
+                let scrub = move || report(&driver.events, id, readers.scrubber.scrub_pinned(snapshot, pace));
+                let thread = std::thread::Builder::new().name("d3bd-compare".to_owned());
+                if let Err(error) = thread.spawn_scoped(scope, scrub) {
+                    tracing::warn!(%error, "skipping a content comparison: cannot spawn a thread");
+                }
+            }
+        });
+    }
+
     fn blobs(&mut self) {
         for (digest, attempts) in std::mem::take(&mut self.missing) {
             self.fetch(digest, None, attempts);
         }
         for first in 0..=u8::MAX {
-            let digests = match self.scrubber.blobs.list(first) {
-                Ok(digests) => digests,
-                Err(error) => {
-                    tracing::error!(%error, "cannot list the blobs");
-                    continue;
-                }
-            };
-            for digest in digests {
+            let digests = self.scrubber.blobs.list(first);
+            for digest in
+                digests.inspect_err(|error| tracing::error!(%error, "cannot list the blobs")).unwrap_or_default()
+            {
                 self.blob(digest);
                 if !self.speed.read(BLOB_BYTES_MIN) || !self.speed.rest() {
                     return;
