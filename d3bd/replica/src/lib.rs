@@ -45,7 +45,7 @@ mod workers;
 
 pub use d3b_driver::transactions::TransactionId;
 pub use d3b_engine::overlay::StepResult;
-pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage};
+pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage, StoredRequest};
 pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
 pub use d3b_engine::{SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
 pub use d3b_shapes::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
@@ -55,8 +55,6 @@ pub use backup::api::{BackupStream, RestoreResponse, RestoreSource};
 pub use fatal::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
 pub use net::{handshakes, http_client, tls};
-pub use services::catalogue::databases::StoredRequest;
-pub use services::catalogue::sinks::SinkSlots;
 pub use services::cluster::metrics::Measurements;
 pub use services::cluster::relay::Relay;
 pub use services::files::media::MediaFile;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use d3b::position::HistoryId;
 use d3b::sink::{SinkBacklog, SinkProgress, SinkSource, StoredSink};
 use d3b::{Code, Slot};
-use d3b_replica::{Next, Services, SinkPage, SinkSlots, StepFailure, Worker};
+use d3b_replica::{Next, Services, SinkPage, StepFailure, Worker};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
@@ -150,8 +150,10 @@ impl Delivery {
         let (read_max, pack_max) =
             if state.is_streaming { (PREPARED_BYTES_MAX / 4, PREPARED_BYTES_MAX) } else { (BODY_BYTES_MAX, 0) };
         let encode = move |read: SinkPage| (pack(&sink, &read, from, pack_max), read.page.next > written);
-        let slots = SinkSlots { from: from.slot, written };
-        self.outbox.services.sinks.read(&self.sink.db, id, slots, read_max, encode).await
+        let sinks = &self.outbox.services.sinks;
+        sinks
+            .read(&self.sink.db, written, move |feeds, db| feeds.sink_page(db, id, from.slot, read_max).map(encode))
+            .await
     }
 
     /// Sends the first batch.
@@ -189,7 +191,8 @@ impl Delivery {
         let step = async move || {
             let written = *writes.borrow_and_update();
             let from = progress.borrow().next;
-            match self.outbox.services.sinks.backlog(&self.sink.db, id, SinkSlots { from, written }).await {
+            let sinks = &self.outbox.services.sinks;
+            match sinks.read(&self.sink.db, written, move |feeds, db| feeds.backlog(db, id, from)).await {
                 Ok(backlog) => self.update(|progress| progress.backlog = backlog),
                 // Change data capture is disabled, and only a new entry can enable it.
                 Err(error) if error.code == Code::Precondition => {}

@@ -83,7 +83,7 @@ pub trait RowidSource: Send {
 }
 
 /// The result of running a statement on an overlay.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct StepResult {
     /// A rejected statement has no effect, except for any partial effects that SQLite keeps.
     pub result: Result<StatementResult, Rejection>,

@@ -142,8 +142,9 @@ async fn schema(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
 }
 
 pub(super) async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut RequestContext) -> Result<Response> {
-    let StoredRequest { key, slot, time, outcome } =
-        ctx.services().databases.request_outcome(db.clone(), key, ctx.read_options()).await?;
+    let StoredRequest { slot, time_ms, outcome, .. } =
+        ctx.services().databases.request_outcome(db.clone(), key.clone(), ctx.read_options()).await?;
+    let time = d3b::time::rfc3339(time_ms);
     let slot = ctx.history(&db).await.position(slot);
     let (outcome, answer) = match outcome {
         Ok(result) => (

@@ -8,11 +8,11 @@ use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, Schema};
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{
     ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
-    Operation, Outcome, Rejection, Slot, Statement,
+    Operation, Rejection, Slot, Statement,
 };
 use d3b_engine::CheckedUpload;
 use d3b_engine::checksum::VerifiedFile;
-use d3b_engine::reader::{ChangesPage, DatabasePage};
+use d3b_engine::reader::{ChangesPage, DatabasePage, StoredRequest};
 use d3b_shapes::{ShapePage, ShapePlan, ShapeReader};
 use futures_util::Stream;
 
@@ -20,6 +20,7 @@ use super::quotas::Quotas;
 use crate::error::io_error;
 use crate::services::reads::{Reads, run_cancellable};
 use crate::services::request::client::{acquire_permit, holding};
+use crate::services::request::errors::about;
 use crate::services::request::options::{ReadOptions, WriteOptions};
 use crate::services::writes::{WriteResponse, Writes};
 use crate::storage::blobs::BlobStore;
@@ -132,23 +133,15 @@ impl Databases {
         key: IdempotencyKey,
         options: ReadOptions,
     ) -> Result<StoredRequest, ApiError> {
-        self.reads
-            .on_database(db, options, move |readers, db, _| {
-                let stored = readers.metadata.request(db, &key)?;
-                let Some(stored) = stored else {
-                    let detail = "no request with this idempotency key has been executed";
-                    let hint =
-                        "the request may still be in flight, or its key may have expired (keys are kept for 24 hours)";
-                    return Err(Rejection::new(Code::NotFound, detail).with_hint(hint));
-                };
-                Ok(StoredRequest {
-                    key,
-                    slot: stored.slot,
-                    time: d3b::time::rfc3339(stored.time_ms),
-                    outcome: stored.outcome,
-                })
-            })
-            .await
+        let stored =
+            self.reads.on_database(db.clone(), options, move |readers, db, _| readers.metadata.request(db, &key));
+        stored.await?.ok_or_else(|| {
+            ApiError::new(Code::NotFound, "no request with this idempotency key has been executed")
+                .with_hint(
+                    "the request may still be in flight, or its key may have expired (keys are kept for 24 hours)",
+                )
+                .with_db(db.as_str())
+        })
     }
 
     /// Creates a consistent copy of a database, excluding d3b's internal tables.
@@ -329,17 +322,6 @@ impl Databases {
     }
 }
 
-/// The stored outcome of a request with an idempotency key.
-#[derive(Debug)]
-pub struct StoredRequest {
-    pub key: IdempotencyKey,
-    /// The slot of the log entry that executed the request.
-    pub slot: Slot,
-    /// Log time at that slot, in RFC 3339 format.
-    pub time: String,
-    pub outcome: Outcome,
-}
-
 /// A database copy being sent to a client. The file is already unlinked, so closing it frees its space.
 #[derive(Debug)]
 pub struct ExportedFile {
@@ -380,12 +362,8 @@ pub(crate) fn file_id(name: &DatabaseName) -> FileId {
 
 pub(crate) fn fence_catalogue(name: &DatabaseName) -> Result<(), ApiError> {
     if name.is_catalogue() {
-        return Err(ApiError::new(
-            Code::Forbidden,
-            "schemas is the catalogue and cannot be uploaded, replaced or dropped",
-        )
-        .with_hint("use a different database name")
-        .with_db(name.as_str()));
+        let detail = "schemas is the catalogue and cannot be uploaded, replaced or dropped";
+        return Err(about(name, Rejection::new(Code::Forbidden, detail).with_hint("use a different database name")));
     }
     Ok(())
 }

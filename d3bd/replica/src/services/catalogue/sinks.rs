@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::api::sinks::SinkChanged;
-use d3b::sink::{SINKS_EXECUTION, SinkBacklog, SinkChange, StoredSink};
-use d3b::{ApiError, Code, DatabaseId, DatabaseName, DatabaseOperation, Operation, OperationResult, Rejection, Slot};
-use d3b_engine::reader::{ChangeFeeds, Demand, SinkPage};
+use d3b::sink::{SINKS_EXECUTION, SinkChange, StoredSink};
+use d3b::{ApiError, Code, DatabaseName, DatabaseOperation, Operation, OperationResult, Rejection, Slot};
+use d3b_engine::reader::{ChangeFeeds, Demand};
 
 use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
@@ -18,15 +18,6 @@ use crate::tasks::fair_share::PermitPool;
 
 /// How long a sink read waits for a long-running write before reading only the earlier changes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The slot range of a sink read.
-#[derive(Debug, Clone, Copy)]
-pub struct SinkSlots {
-    /// The first slot to read.
-    pub from: Slot,
-    /// The read sees entries up to this slot, unless one of them is long-running.
-    pub written: Slot,
-}
 
 /// Lists and modifies sinks, and reads the changes to deliver to them.
 pub struct Sinks {
@@ -76,7 +67,8 @@ impl Sinks {
         Ok(SinkChanged { id: id.cast_unsigned(), slot: written.slot.0 })
     }
 
-    /// Reads about `bytes_max` bytes of changes and runs `encode` on them on the same thread.
+    /// Runs a read for a sink. Sinks have their own permit pool, so that thousands of them cannot starve clients. The read
+    /// sees entries up to the slot `written`, unless one of them is long-running.
     ///
     /// # Errors
     ///
@@ -84,36 +76,8 @@ impl Sinks {
     pub async fn read<T: Send + 'static>(
         &self,
         db: &DatabaseName,
-        id: DatabaseId,
-        SinkSlots { from, written }: SinkSlots,
-        bytes_max: usize,
-        encode: impl FnOnce(SinkPage) -> T + Send + 'static,
-    ) -> Result<T, ApiError> {
-        self.on_changes(db, id, written, move |reader, db, id| reader.sink_page(db, id, from, bytes_max).map(encode))
-            .await
-    }
-
-    /// Measures the changes that [`Self::read`] would return.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`Self::read`].
-    pub async fn backlog(
-        &self,
-        db: &DatabaseName,
-        id: DatabaseId,
-        SinkSlots { from, written }: SinkSlots,
-    ) -> Result<SinkBacklog, ApiError> {
-        self.on_changes(db, id, written, move |reader, db, id| reader.backlog(db, id, from)).await
-    }
-
-    /// Runs a read for a sink. Sinks have their own permit pool, so that thousands of them cannot starve clients.
-    async fn on_changes<T: Send + 'static>(
-        &self,
-        db: &DatabaseName,
-        id: DatabaseId,
         written: Slot,
-        read: impl FnOnce(&ChangeFeeds, &DatabaseName, DatabaseId) -> Result<T, Rejection> + Send + 'static,
+        read: impl FnOnce(&ChangeFeeds, &DatabaseName) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, ApiError> {
         let _ = self.reads.wait(Demand::All(Some(db)), written, Instant::now() + WRITE_TIMEOUT).await;
         let permit = acquire_permit(&self.permits, None).await?;
@@ -122,7 +86,7 @@ impl Sinks {
         let result = blocking(move || {
             let _permit = permit;
             readers.catalogue.check_served(&db)?;
-            read(&readers.feeds, &db, id)
+            read(&readers.feeds, &db)
         });
         let result = result.await??;
         self.driver.check_quarantine()?;

@@ -558,9 +558,7 @@ impl Request {
             Ok(StepResult { result: Err(rejection), open: false }) if rejection.code == Code::Conflict => {
                 Err(host.conflict(now, &self.turn, rejection))
             }
-            Ok(StepResult { result, open }) => {
-                host.executed(&self.turn, execution, open).map(|()| TransactionReply::Ran { result, open })
-            }
+            Ok(step) => host.executed(&self.turn, execution, step.open).map(|()| TransactionReply::Ran(step)),
             Err(calls) => {
                 let context = host.suspend(&self.turn, execution)?;
                 Ok(TransactionReply::Incomplete(MissingResults { calls, context }))

@@ -14,7 +14,7 @@ use d3b::functions::{MissingResults, Round, StepFunctions};
 use d3b::sql::Sql;
 use d3b::{
     ApiError, Author, Client, Code, Counters, DatabaseName, DatabaseOperation, Digest, Rejection, ReplicaId,
-    ResultParts, Slot, Statement, StatementResult,
+    ResultParts, Slot, Statement,
 };
 use d3b_driver::transactions::{Commit, Finished, Settlement, TransactionId};
 use d3b_engine::overlay::StepResult;
@@ -93,7 +93,7 @@ enum TransactionAction {
 /// The response to a [`TransactionAction`].
 #[derive(Debug, Serialize, Deserialize)]
 enum TransactionReply {
-    Ran { result: Result<StatementResult, Rejection>, open: bool },
+    Ran(StepResult),
     Incomplete(MissingResults),
     Inspected(Option<Inspection>),
     Finished(Finished),
@@ -167,16 +167,15 @@ impl Transactions {
             self.notify(&db, id, TransactionAction::RollBack).await;
             return Err(about(&db, cancelled));
         }
-        match reply {
-            Ok(TransactionReply::Ran { result, open }) => {
-                if let Ok(result) = &result {
+        match reply.map_err(|rejection| about(&db, rejection))? {
+            TransactionReply::Ran(step) => {
+                if let Ok(result) = &step.result {
                     running.set_rows(result.rows_affected.max(result.rows.len() as u64));
                 }
-                Ok(Round::Complete(StepResult { result, open }))
+                Ok(Round::Complete(step))
             }
-            Ok(TransactionReply::Incomplete(missing)) => Ok(Round::Incomplete(missing)),
-            Ok(other) => Err(unexpected(&other)),
-            Err(rejection) => Err(about(&db, rejection)),
+            TransactionReply::Incomplete(missing) => Ok(Round::Incomplete(missing)),
+            other => Err(unexpected(&other)),
         }
     }
 
@@ -238,10 +237,8 @@ impl Transactions {
     /// Fails if the hosting replica is unreachable. That replica rolls the transaction back when it times out.
     pub async fn roll_back(&self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<bool, ApiError> {
         let reply = self.act(&db, id, TransactionAction::RollBack, deadline).await;
-        Ok(matches!(
-            reply.map_err(|rejection| about(&db, rejection))?,
-            TransactionReply::RolledBack { may_commit: true }
-        ))
+        let reply = reply.map_err(|rejection| about(&db, rejection))?;
+        Ok(matches!(reply, TransactionReply::RolledBack { may_commit: true }))
     }
 
     /// Sends an action whose failure only delays cleanup. Waits for it only if the client's next request depends on it.
