@@ -1,6 +1,5 @@
 //! Requests to the driver, and what its published status means for a request.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -129,9 +128,7 @@ impl DriverClient {
     pub(crate) fn log_time_ms(&self) -> Result<u64, Rejection> {
         // The published status will do. A fresh one has to wait for the driver.
         let published = self.status.borrow().log_time;
-        let Some((time, at)) = published.or_else(|| self.status().log_time) else {
-            return Err(Rejection::new(Code::NotReady, "this replica has not heard from a leader yet"));
-        };
+        let (time, at) = published.or_else(|| self.status().log_time).ok_or_else(no_leader_yet)?;
         // Both instants are rounded, and the estimate must not be ahead of the leader.
         let elapsed = self.clock.ticks(Instant::now()).0.saturating_sub(at.0).saturating_sub(1);
         Ok(time.after(Ticks(elapsed)))
@@ -152,12 +149,8 @@ impl DriverClient {
     /// Fails while this replica is quarantined. Its data has diverged from the majority, so not even a stale read may
     /// return it.
     pub(crate) fn check_quarantine(&self) -> Result<(), ApiError> {
-        match &self.status.borrow().phase {
-            Phase::Quarantined { reason } => Err(unavailable(Unavailable::Quarantined { reason: reason.clone() })),
-            Phase::Forming { .. } | Phase::Follower | Phase::Candidate | Phase::Leader | Phase::Evicted { .. } => {
-                Ok(())
-            }
-        }
+        let Phase::Quarantined { reason } = &self.status.borrow().phase else { return Ok(()) };
+        Err(unavailable(Unavailable::Quarantined { reason: reason.clone() }))
     }
 
     pub(crate) fn has_full_disk(&self) -> bool {
@@ -188,20 +181,18 @@ impl DriverClient {
 
     /// Fails if the last contact with the leader was more than `bound` ago.
     pub(crate) fn check_staleness(&self, bound: Duration) -> Result<(), ApiError> {
-        let status = self.status();
-        let now = self.clock.ticks(Instant::now());
-        let age = status.leader_heard_at.map(|heard| Duration::from_millis(now.0.saturating_sub(heard.0)));
-        match age {
-            Some(age) if age <= bound => Ok(()),
-            Some(age) => {
-                let detail = format!(
-                    "last contact with the leader was {} ms ago, which exceeds the staleness limit of {} ms",
-                    age.as_millis(),
-                    bound.as_millis()
-                );
-                Err(ApiError::new(Code::NotReady, detail))
-            }
-            None => Err(ApiError::new(Code::NotReady, "this replica has not heard from a leader yet")),
+        let heard_at = self.status().leader_heard_at.ok_or_else(no_leader_yet)?;
+        let age = self.clock.ticks(Instant::now()).0.saturating_sub(heard_at.0);
+        let limit = bound.as_millis();
+        if u128::from(age) <= limit {
+            return Ok(());
         }
+        let detail =
+            format!("last contact with the leader was {age} ms ago, which exceeds the staleness limit of {limit} ms");
+        Err(ApiError::new(Code::NotReady, detail))
     }
+}
+
+fn no_leader_yet() -> Rejection {
+    Rejection::new(Code::NotReady, "this replica has not heard from a leader yet")
 }

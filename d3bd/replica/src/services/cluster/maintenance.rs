@@ -1,7 +1,6 @@
 //! Maintenance operations on a single replica: checkpoint, log compaction, verification and rebuild. A replica also
 //! performs these automatically.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -70,8 +69,7 @@ impl Maintenance {
         let base = self.log.base();
         let (reply, done) = oneshot::channel();
         self.log_eraser.erase(move |is_erased| _ = reply.send(is_erased));
-        let is_erased = tokio::time::timeout_at(deadline.into(), done).await.map_err(|_| timed_out())?;
-        let is_erased = is_erased.map_err(|_| stopping())?;
+        let is_erased = within(deadline, async { done.await.map_err(|_| stopping()) }).await?;
         let cause = match (must_erase, base < upto, is_erased) {
             (false, ..) | (true, false, true) => return Ok(base),
             (true, true, _) => format!("slot {base} is not applied yet, or a backup or a new snapshot still needs it"),
@@ -119,21 +117,16 @@ impl Maintenance {
     /// Returns `precondition` if the replica is not quarantined, unless `force` is set and a peer is reachable.
     pub fn rebuild(&self, force: bool) -> Result<(), ApiError> {
         let status = self.driver.status();
-        if matches!(status.phase, Phase::Quarantined { .. }) {
+        let has_peer = status.members.iter().any(|member| member.id != self.driver.replica && member.reachable);
+        if matches!(status.phase, Phase::Quarantined { .. }) || force && has_peer {
             return self.driver.send(Event::Rebuild { force });
         }
         if force {
-            if !status.members.iter().any(|member| member.id != self.driver.replica && member.reachable) {
-                return Err(ApiError::new(Code::Precondition, "cannot rebuild: no other replica is reachable")
-                    .with_hint("start another replica first"));
-            }
-            return self.driver.send(Event::Rebuild { force });
+            return Err(ApiError::new(Code::Precondition, "cannot rebuild: no other replica is reachable")
+                .with_hint("start another replica first"));
         }
-        Err(ApiError::new(
-            Code::Precondition,
-            "this replica is not quarantined; it repairs corrupt databases automatically",
-        )
-        .with_hint("use force=true to replace its databases anyway"))
+        let detail = "this replica is not quarantined; it repairs corrupt databases automatically";
+        Err(ApiError::new(Code::Precondition, detail).with_hint("use force=true to replace its databases anyway"))
     }
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use d3b::api::{MediaInfo, MediaList};
 use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, Rejection};
 use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{StreamExt as _, TryFutureExt as _};
 
 use crate::error::io_error;
 use crate::services::driver::DriverClient;
@@ -15,7 +15,7 @@ use crate::services::reads::Reads;
 use crate::services::request::client::{acquire_permit, holding};
 use crate::services::request::errors::bucket_error;
 use crate::services::request::options::ReadOptions;
-use crate::storage::blobs::{BlobStore, Fetcher};
+use crate::storage::blobs::{BlobStore, Fetcher, blob_stream};
 use crate::tasks::blocking::{blocking, on_own_thread};
 use crate::tasks::fair_share::PermitPool;
 
@@ -81,13 +81,7 @@ impl Media {
     /// # Errors
     ///
     /// Returns `not-ready` if no source can provide the file.
-    pub async fn bytes(
-        &self,
-        media: &MediaFile,
-        offset: u64,
-        length: u64,
-    ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + Send + use<>, ApiError> {
-        use futures_util::future::Either;
+    pub async fn bytes(&self, media: &MediaFile, offset: u64, length: u64) -> Result<MediaBytes, ApiError> {
         let blobs = self.blobs.clone();
         let digest = media.digest;
         let local = blocking(move || blobs.open_file(&digest)).await?;
@@ -95,27 +89,20 @@ impl Media {
         if let Some(bucket) = self.blobs.bucket() {
             bucket.known().entry(digest).and_modify(|copy| copy.used = Some(SystemTime::now()));
         }
-        match async { crate::storage::blobs::blob_stream(&self.blobs, local?, blob, offset, length).await }.await {
-            Ok(stream) => Ok(Either::Left(stream)),
-            Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::InvalidData) => {
-                // Try the more likely source first. Prefer the bucket's error, which is more informative.
-                let peer = self.read_peer(blob, offset, length);
-                let bucket = self.read_bucket(blob, offset, length);
-                let stream = if self.blobs.is_in_bucket(&digest) {
-                    match bucket.await.transpose() {
-                        Some(Ok(stream)) => stream,
-                        Some(Err(error)) => peer.await.map_err(|_| error)?,
-                        None => peer.await?,
-                    }
-                } else {
-                    match peer.await {
-                        Ok(stream) => stream,
-                        Err(error) => bucket.await?.ok_or(error)?,
-                    }
-                };
-                Ok(Either::Right(stream))
-            }
-            Err(error) => Err(io_error(error)),
+        match async { blob_stream(&self.blobs, local?, blob, offset, length).await }.await {
+            Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::InvalidData) => {}
+            local => return Ok(local.map_err(io_error)?.boxed()),
+        }
+        // Try the more likely source first. Prefer the bucket's error, which is more informative.
+        let peer = self.read_peer(blob, offset, length);
+        let bucket = self.read_bucket(blob, offset, length);
+        if !self.blobs.is_in_bucket(&digest) {
+            return peer.or_else(|error| async { bucket.await?.ok_or(error) }).await;
+        }
+        match bucket.await {
+            Ok(Some(stream)) => Ok(stream),
+            Ok(None) => peer.await,
+            Err(error) => peer.await.map_err(|_| error),
         }
     }
 

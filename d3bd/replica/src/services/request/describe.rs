@@ -1,7 +1,5 @@
 //! Human-readable descriptions of Paxos log entries.
 
-use std::fmt::Write as _;
-
 use d3b::access::NewToken;
 use d3b::api::log::SHORT_STATEMENTS_MAX;
 use d3b::api::{ByteSize, LogEntryInfo};
@@ -109,9 +107,7 @@ impl EntryForm {
         let mut value = |value: &Value| -> serde_json::Value {
             is_truncated |= value.as_ref().size() > bytes_max;
             match value {
-                Value::Text(text) if text.len() > bytes_max => {
-                    format!("{}...", d3b::truncate_bytes(text, bytes_max)).into()
-                }
+                Value::Text(text) => d3b::shortened_bytes(text, bytes_max).into(),
                 Value::Blob(blob) if blob.len() > bytes_max => {
                     format!("(a blob of {})", ByteSize(blob.len() as u64)).into()
                 }
@@ -191,19 +187,11 @@ fn describe_configuration(configuration: &Configuration) -> String {
         let members = configuration.members.iter().filter(|(_, it)| (it.votes, it.is_reader()) == (votes, reads));
         members.map(|(id, _)| id.to_string()).collect::<Vec<_>>().join(", ")
     };
-    let learners = join(false, false);
-    let readers = join(false, true);
-    let reading = if readers.is_empty() { String::new() } else { format!("; readers {readers}") };
-    let learning = if learners.is_empty() { String::new() } else { format!("; learning {learners}") };
-    let Configuration { epoch, execution, .. } = configuration;
-    let voided = configuration.voided.slots().map(|slot| slot.to_string()).collect::<Vec<_>>().join(", ");
-    let voiding = if voided.is_empty() { String::new() } else { format!("; voided slots {voided}") };
-    format!(
-        "epoch {}: replicas {}{learning}{reading}; SQLite {}; execution version {execution}{voiding}",
-        epoch.0,
-        join(true, false),
-        configuration.sqlite.release
-    )
+    let section = |name: &str, list: String| if list.is_empty() { list } else { format!("; {name} {list}") };
+    let members = join(true, false) + &section("learning", join(false, false)) + &section("readers", join(false, true));
+    let Configuration { epoch, execution, sqlite, voided, .. } = configuration;
+    let voided = section("voided slots", voided.slots().map(|slot| slot.to_string()).collect::<Vec<_>>().join(", "));
+    format!("epoch {}: replicas {members}; SQLite {}; execution version {execution}{voided}", epoch.0, sqlite.release)
 }
 
 /// Fills in `entry` from a command, and returns the command's statements.
@@ -298,17 +286,11 @@ fn describe_media_change(change: &MediaChange) -> String {
 fn describe_catalogue_change(change: &CatalogueChange) -> String {
     match change {
         CatalogueChange::Upload { blob, mode, .. } => {
-            let mut description = match mode {
-                InsertMode::Replace => "create or replace database".to_owned(),
-                InsertMode::CreateOnly => "create database".to_owned(),
-            };
+            let verb = if *mode == InsertMode::Replace { "create or replace" } else { "create" };
             match blob {
-                Some(blob) => {
-                    let _ = write!(description, " from a file of {} bytes, sha256 {}", blob.size, blob.digest);
-                }
-                None => description.push_str(", empty"),
+                Some(blob) => format!("{verb} database from a file of {} bytes, sha256 {}", blob.size, blob.digest),
+                None => format!("{verb} database, empty"),
             }
-            description
         }
         CatalogueChange::Delete { .. } => "drop database".to_owned(),
         CatalogueChange::RawUpload { file_id, blob, .. } => {

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::api::{RequestList, RunningRequest};
@@ -151,13 +151,12 @@ impl StatementList {
         let statements: Vec<_> = lock(&self.statements).values().cloned().collect();
         let requests = statements.iter().filter_map(|statement| {
             let request = statement.request.as_ref().filter(|request| is_visible(&request.author.identity))?;
-            let started_at =
-                SystemTime::now().checked_sub(statement.started_at.elapsed())?.duration_since(UNIX_EPOCH).ok()?;
+            let age_ms = u64::try_from(statement.started_at.elapsed().as_millis()).ok()?;
             Some(RunningRequest {
                 id: request.id.clone(),
                 account: request.author.identity.name(),
                 db: statement.db.to_string(),
-                since: d3b::time::rfc3339(u64::try_from(started_at.as_millis()).ok()?),
+                since: d3b::time::rfc3339(d3b::time::now_ms().checked_sub(age_ms)?),
                 kind: if matches!(statement.work, StatementKind::Write(_)) { "write" } else { "read" }.to_owned(),
                 statement: d3b::truncate_bytes(&statement.work.text(), TEXT_BYTES_MAX).to_owned(),
             })

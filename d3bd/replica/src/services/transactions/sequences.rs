@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::{Duration, Instant};
 
-use d3b::{ApiError, Author, Code, DatabaseId, DatabaseName, DatabaseOperation, OperationResult, Value, lock};
+use d3b::{Author, Code, DatabaseId, DatabaseName, DatabaseOperation, OperationResult, Value, lock};
 use d3b_driver::transactions::RowidBlock;
 use d3b_engine::overlay::RowidSource;
 use d3b_paxos::types::Ticks;
@@ -55,12 +55,21 @@ impl TransactionRowids {
     fn reserve(&self, writes: Arc<Writes>, table: &str, count: u32, deadline: Instant) -> Option<i64> {
         let db = self.db.clone();
         let table = table.to_owned();
-        let author = self.author.clone();
+        let options = WriteOptions::new(self.author.clone(), deadline);
+        let options = WriteOptions { busy_timeout: Some(RESERVE_BUSY_TIMEOUT), ..options };
         // The write runs on another thread: this one is inside SQLite, with a statement's limits and clock.
         let (sender, reply) = mpsc::sync_channel(1);
-        self.runtime
-            .spawn(async move { sender.send(reserve_rowids(&writes, db, table, count, author, deadline).await.ok()) });
-        reply.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()?
+        self.runtime.spawn(async move {
+            let reserve = |gap| DatabaseOperation::ReserveRowids { table: table.clone(), count, gap }.on(db.clone());
+            let response = match writes.write(reserve(0), options.clone()).await {
+                Err(error) if error.code == Code::Busy => writes.write(reserve(LOCK_HOLDER_ROWIDS), options).await,
+                response => response,
+            };
+            sender.send(response.ok())
+        });
+        let response = reply.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()??;
+        let OperationResult::Results(results) = response.result else { return None };
+        if let Value::Integer(first) = results.first()?.rows.first()?.first()? { Some(*first) } else { None }
     }
 }
 
@@ -85,32 +94,4 @@ impl RowidSource for TransactionRowids {
         block.refill(now(), first, size);
         block.take(now())
     }
-}
-
-/// Reserves `count` rowids, and returns the first.
-async fn reserve_rowids(
-    writes: &Writes,
-    db: DatabaseName,
-    table: String,
-    count: u32,
-    author: Author,
-    deadline: Instant,
-) -> Result<i64, ApiError> {
-    let options = WriteOptions { busy_timeout: Some(RESERVE_BUSY_TIMEOUT), ..WriteOptions::new(author, deadline) };
-    let reserve = |gap| {
-        writes.write(
-            DatabaseOperation::ReserveRowids { table: table.clone(), count, gap }.on(db.clone()),
-            options.clone(),
-        )
-    };
-    let response = match reserve(0).await {
-        Err(error) if error.code == Code::Busy => reserve(LOCK_HOLDER_ROWIDS).await,
-        response => response,
-    };
-    if let OperationResult::Results(results) = response?.result
-        && let Some(Value::Integer(first)) = results.iter().flat_map(|result| &result.rows).flatten().next()
-    {
-        return Ok(*first);
-    }
-    Err(ApiError::new(Code::Internal, "a rowid reservation returned no rowid"))
 }
