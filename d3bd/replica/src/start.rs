@@ -247,9 +247,8 @@ impl OpenReplica {
         // Retain the entire log until the leader has reported the backup's progress.
         let held = settings.backup.as_ref().map(|_| (published.clone(), published.reserve(Slot::ZERO)));
         let (relays, relayed) = mpsc::channel(RELAYS_MAX);
-        let removal = Removal::open(&settings.data_dir)
-            .map(Arc::new)
-            .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?;
+        let directory = |source| ReplicaError::Directory { path: settings.data_dir.clone(), source };
+        let removal = Arc::new(Removal::open(&settings.data_dir).map_err(directory)?);
         let config = PeerConfig {
             replica: settings.id,
             version: peer::VERSION,
@@ -293,7 +292,7 @@ impl OpenReplica {
             repair: Repair {
                 quarantined: markers::QUARANTINED
                     .read(&settings.data_dir)
-                    .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?
+                    .map_err(directory)?
                     .or(lost_catalogue.clone())
                     .or_else(|| markers::catalogue_regression(engine.resume_after(), base)),
                 // A checksum mismatch proves that the fault is local.
@@ -445,7 +444,9 @@ impl OpenReplica {
         );
         disk_monitor::watch(&settings.data_dir, disk_pressure, events.clone(), &stop)
             .map_err(ReplicaError::no_thread)?;
-        let event_loop = EventLoop::new(driver, effects, watchdog, clock, status, Arc::clone(&stop), host.alive);
+        let now = clock.now().ticks;
+        let event_loop =
+            EventLoop { driver, effects, watchdog, clock, status, alive: host.alive, alive_at: now, published_at: now };
         let ended = Arc::clone(&stop);
         let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
         host.runtime.spawn(stop.cancels(enroller.run(is_new)));
@@ -520,7 +521,7 @@ impl RunningReplica {
         driver.thread().unpark();
         let event_loop = driver.join().ok().flatten();
         let event_loop = event_loop.ok_or_else(|| ReplicaError::Poisoned("the driver panicked".to_owned()))?;
-        let EffectRunner { replies, log, applier, .. } = event_loop.into_effects();
+        let EffectRunner { replies, log, applier, .. } = event_loop.effects;
         // Wake the clients that are still waiting on the driver, so that they fail now instead of timing out.
         replies.close();
         for _ in scrubber.into_iter().filter_map(|thread| thread.join().err()) {

@@ -19,7 +19,7 @@ use crate::event_loop::timeline::Reached;
 use crate::storage::events::DriverEvent;
 use crate::storage::log::{Durable, LogReader};
 use crate::tasks::mailbox::{After, Handler};
-use crate::tasks::process::{Clock, Stop};
+use crate::tasks::process::Clock;
 use effects::EffectRunner;
 
 /// Maximum age of the published status. Changes to its [outline](DriverStatus::outline) are published immediately.
@@ -46,36 +46,17 @@ pub(crate) fn kind(event: &DriverEvent) -> u8 {
 
 /// The driver and the state needed to execute its effects.
 pub(crate) struct EventLoop {
-    driver: Driver<LogReader, Durable>,
-    effects: EffectRunner,
-    watchdog: Watchdog,
-    clock: Clock,
-    status: watch::Sender<Arc<DriverStatus>>,
-    stop: Arc<Stop>,
-    alive: fn(),
-    alive_at: Ticks,
-    published_at: Ticks,
+    pub(crate) driver: Driver<LogReader, Durable>,
+    pub(crate) effects: EffectRunner,
+    pub(crate) watchdog: Watchdog,
+    pub(crate) clock: Clock,
+    pub(crate) status: watch::Sender<Arc<DriverStatus>>,
+    pub(crate) alive: fn(),
+    pub(crate) alive_at: Ticks,
+    pub(crate) published_at: Ticks,
 }
 
 impl EventLoop {
-    pub(crate) fn new(
-        driver: Driver<LogReader, Durable>,
-        effects: EffectRunner,
-        watchdog: Watchdog,
-        clock: Clock,
-        status: watch::Sender<Arc<DriverStatus>>,
-        stop: Arc<Stop>,
-        alive: fn(),
-    ) -> EventLoop {
-        let now = clock.now().ticks;
-        EventLoop { driver, effects, watchdog, clock, status, stop, alive, alive_at: now, published_at: now }
-    }
-
-    /// Drops the driver and returns the effect runner, for a clean shutdown.
-    pub(crate) fn into_effects(self) -> EffectRunner {
-        self.effects
-    }
-
     fn run(&mut self, burst: VecDeque<DriverEvent>) -> Result<(), d3b_paxos::StorageError> {
         let now = self.clock.now();
         for event in burst {
@@ -117,7 +98,7 @@ impl EventLoop {
 impl Handler<DriverEvent> for EventLoop {
     fn handle(&mut self, burst: VecDeque<DriverEvent>) -> After {
         if let Err(error) = self.run(burst) {
-            self.stop.fatal(format!("cannot read the log: {error}"));
+            self.effects.stop.fatal(format!("cannot read the log: {error}"));
         }
         let pending = self.driver.pending();
         let waiting = if pending.log { WITH_LOG } else { 0 } | if pending.round { WITH_ROUND } else { 0 };

@@ -1,18 +1,16 @@
 //! Runs blocking work, such as file I/O, off the async threads.
 
-use std::future::Future;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
 use d3b::{ApiError, Code, Rejection};
+use futures_util::future::{MapErr, TryFutureExt as _};
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 /// Runs `work` on Tokio's blocking pool and returns a future for its result. The work continues if the future is
 /// dropped.
 pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
     let (sender, result) = oneshot::channel();
     start(Box::new(move || drop(sender.send(work()))));
-    BlockingTask(result)
+    result.map_err(|_| NoResult)
 }
 
 /// Like [`blocking`] if `is_slow` is set. Otherwise runs `work` on the current thread.
@@ -35,16 +33,10 @@ pub async fn blocking_if<T: Send + 'static>(
 pub async fn blocking_future<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, NoResult> {
-    let (_waiting, dropped) = oneshot::channel::<()>();
+    let dropped = CancellationToken::new();
+    let _waiting = dropped.clone().drop_guard();
     let runtime = tokio::runtime::Handle::current();
-    let cancellable = async {
-        tokio::select! {
-            biased;
-            _ = dropped => Err(NoResult),
-            output = future => Ok(output),
-        }
-    };
-    blocking(move || runtime.block_on(cancellable)).await?
+    blocking(move || runtime.block_on(dropped.run_until_cancelled(future))).await?.ok_or(NoResult)
 }
 
 /// Like [`blocking`], but on a dedicated thread, for object store requests. A hung store then neither starves the pool
@@ -55,7 +47,7 @@ pub(crate) fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send +
     if let Err(error) = std::thread::Builder::new().name("d3bd-bucket".to_owned()).spawn(work) {
         tracing::error!(%error, "cannot spawn a thread");
     }
-    BlockingTask(result)
+    result.map_err(|_| NoResult)
 }
 
 /// Takes a boxed closure, so that Tokio's large task code is instantiated only once.
@@ -80,16 +72,7 @@ pub(crate) fn lower_priority() {
 }
 
 /// A future for the result of [`blocking`].
-#[derive(Debug)]
-pub struct BlockingTask<T>(oneshot::Receiver<T>);
-
-impl<T> Future for BlockingTask<T> {
-    type Output = Result<T, NoResult>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map_err(|_| NoResult)
-    }
-}
+pub type BlockingTask<T> = MapErr<oneshot::Receiver<T>, fn(oneshot::error::RecvError) -> NoResult>;
 
 /// The work panicked, or never started because the process is exiting.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
