@@ -10,19 +10,12 @@ use tokio::sync::oneshot;
 
 /// A pool of permits that limits how many each client may hold. Clones refer to the same pool.
 #[derive(Debug, Clone)]
-pub struct PermitPool {
-    pool: Arc<Pool>,
-}
-
-#[derive(Debug)]
-struct Pool {
-    /// Name of the resource in error messages, such as "read permits".
-    what: &'static str,
-    state: Mutex<PoolState>,
-}
+pub struct PermitPool(Arc<Mutex<PoolState>>);
 
 #[derive(Debug)]
 struct PoolState {
+    /// Name of the resource in error messages, such as "read permits".
+    what: &'static str,
     total: u64,
     /// Permits not held by any client.
     free: u64,
@@ -49,7 +42,7 @@ struct Waiter {
 /// One or more acquired permits, released on drop.
 #[derive(Debug)]
 pub struct Permit {
-    pool: Arc<Pool>,
+    pool: PermitPool,
     client: Client,
     amount: u64,
 }
@@ -58,8 +51,8 @@ impl PermitPool {
     /// Creates a pool of `total` permits. `what` names them in error messages, such as "read permits".
     #[must_use]
     pub fn new(what: &'static str, total: u64) -> PermitPool {
-        let state = PoolState { total, free: total, clients: HashMap::new(), waiting: VecDeque::new() };
-        PermitPool { pool: Arc::new(Pool { what, state: Mutex::new(state) }) }
+        let state = PoolState { what, total, free: total, clients: HashMap::new(), waiting: VecDeque::new() };
+        PermitPool(Arc::new(Mutex::new(state)))
     }
 
     /// Acquires `amount` permits for `client` without waiting.
@@ -68,8 +61,8 @@ impl PermitPool {
     ///
     /// Returns `overloaded` if that would exceed the client's fair-share limit.
     pub fn take(&self, client: &Client, amount: u64) -> Result<Permit, ApiError> {
-        let taken = self.pool.lock().take(client, amount);
-        if taken { Ok(self.permit(client, amount)) } else { Err(self.pool.overloaded(client, amount)) }
+        let taken = self.lock().take(client, amount);
+        if taken { Ok(self.permit(client, amount)) } else { Err(self.overloaded(client, amount)) }
     }
 
     /// Acquires `amount` permits for `client`, waiting until `deadline`. Waiting clients are served round-robin,
@@ -80,7 +73,7 @@ impl PermitPool {
     /// Returns `overloaded` if the deadline passes.
     pub async fn wait(&self, client: &Client, amount: u64, deadline: Instant) -> Result<Permit, ApiError> {
         let reply = {
-            let mut state = self.pool.lock();
+            let mut state = self.lock();
             if state.take(client, amount) {
                 drop(state);
                 return Ok(self.permit(client, amount));
@@ -89,19 +82,38 @@ impl PermitPool {
         };
         match tokio::time::timeout_at(deadline.into(), reply).await {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(self.pool.overloaded(client, amount)),
+            Ok(Err(_)) | Err(_) => Err(self.overloaded(client, amount)),
         }
     }
 
     /// Returns the number of permits held by all clients.
     #[must_use]
     pub fn taken(&self) -> u64 {
-        let state = self.pool.lock();
+        let state = self.lock();
         state.total - state.free
     }
 
     fn permit(&self, client: &Client, amount: u64) -> Permit {
-        Permit { pool: Arc::clone(&self.pool), client: client.clone(), amount }
+        Permit { pool: self.clone(), client: client.clone(), amount }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
+        lock(&self.0)
+    }
+
+    fn overloaded(&self, client: &Client, amount: u64) -> ApiError {
+        let state = self.lock();
+        let PoolState { what, total, .. } = *state;
+        match state.clients.get(client).map_or(0, |holder| holder.held) {
+            0 if !may_take(0, amount, total, total) => {
+                ApiError::new(Code::Overloaded, format!("the request needs {amount} of {total} {what}"))
+                    .with_hint("one client can hold half; send or select less data at a time")
+            }
+            0 => ApiError::new(Code::Overloaded, format!("other clients hold too many of the {total} {what}"))
+                .with_hint("retry shortly, or use another replica"),
+            held => ApiError::new(Code::Overloaded, format!("{client} holds {held} of {total} {what}"))
+                .with_hint("the remainder is reserved for other clients; wait for some of your requests to finish"),
+        }
     }
 }
 
@@ -144,29 +156,7 @@ impl Drop for Permit {
         };
         for (client, amount, reply) in granted {
             // If the request was just abandoned, this releases the permit again.
-            drop(reply.send(Permit { pool: Arc::clone(pool), client, amount }));
-        }
-    }
-}
-
-impl Pool {
-    fn lock(&self) -> MutexGuard<'_, PoolState> {
-        lock(&self.state)
-    }
-
-    fn overloaded(&self, client: &Client, amount: u64) -> ApiError {
-        let what = self.what;
-        let state = self.lock();
-        let total = state.total;
-        match state.clients.get(client).map_or(0, |holder| holder.held) {
-            0 if !may_take(0, amount, total, total) => {
-                ApiError::new(Code::Overloaded, format!("the request needs {amount} of {total} {what}"))
-                    .with_hint("one client can hold half; send or select less data at a time")
-            }
-            0 => ApiError::new(Code::Overloaded, format!("other clients hold too many of the {total} {what}"))
-                .with_hint("retry shortly, or use another replica"),
-            held => ApiError::new(Code::Overloaded, format!("{client} holds {held} of {total} {what}"))
-                .with_hint("the remainder is reserved for other clients; wait for some of your requests to finish"),
+            drop(reply.send(Permit { pool: pool.clone(), client, amount }));
         }
     }
 }
@@ -222,12 +212,8 @@ impl PoolState {
         {
             let holder = self.clients.get_mut(&client).expect("a waiting client is registered");
             debug_assert!(!holder.requests.is_empty(), "a client waits only while it has requests");
-            while holder.requests.front().is_some_and(|request| request.reply.is_closed()) {
-                holder.requests.pop_front();
-            }
-            let next = holder.requests.front();
-            let fits = next.is_some_and(|next| may_take(holder.held, next.amount, self.free, self.total));
-            match if fits { holder.requests.pop_front() } else { None } {
+            while holder.requests.pop_front_if(|request| request.reply.is_closed()).is_some() {}
+            match holder.requests.pop_front_if(|next| may_take(holder.held, next.amount, self.free, self.total)) {
                 Some(Waiter { amount, reply }) => {
                     holder.held += amount;
                     self.free -= amount;
@@ -286,7 +272,7 @@ mod tests {
         assert_eq!(overloaded.detail, "other clients hold too many of the 8 read permits");
         held.clear();
         drop(other);
-        assert_eq!((permits.taken(), permits.pool.lock().clients.len()), (0, 0));
+        assert_eq!((permits.taken(), permits.lock().clients.len()), (0, 0));
     }
 
     #[tokio::test]
@@ -305,7 +291,7 @@ mod tests {
         let third = poll(one.as_mut()).expect("served before the busy client's last request").unwrap();
         drop(third);
         drop(poll(more.as_mut()).unwrap().unwrap());
-        assert_eq!((permits.taken(), permits.pool.lock().clients.len()), (0, 0));
+        assert_eq!((permits.taken(), permits.lock().clients.len()), (0, 0));
     }
 
     #[tokio::test]
@@ -322,6 +308,6 @@ mod tests {
         assert_eq!(permits.taken(), 2, "the permit is granted to the waiting client");
         drop(granted);
         drop(second);
-        assert_eq!((permits.taken(), permits.pool.lock().clients.len()), (0, 0));
+        assert_eq!((permits.taken(), permits.lock().clients.len()), (0, 0));
     }
 }
