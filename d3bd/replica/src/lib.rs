@@ -50,8 +50,8 @@ pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
 pub use d3b_engine::{SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
 pub use d3b_shapes::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 
-pub use backup::RestoreTarget;
-pub use backup::api::{BackupStream, RestoreResponse, RestoreSource};
+pub use backup::api::RestoreSource;
+pub use backup::{BackupStream, RestoreTarget};
 pub use fatal::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
 pub use net::{handshakes, http_client, tls};

@@ -144,7 +144,7 @@ impl LoggedEntry {
         numbers_of(&Digest::of(&self.bytes))[0]
     }
 
-    /// Encodes the entry for a [log part](crate::archive::log_part).
+    /// Encodes the entry for a log part of an archive.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_extend(&self.recorded, self.bytes.to_vec()).expect("serializing to a Vec cannot fail")
     }
@@ -204,7 +204,7 @@ impl Repository {
         self.store.put(&key, sealed.into()).map(|()| key)
     }
 
-    fn get(&self, key: &str) -> Result<Vec<u8>, ApiError> {
+    pub(crate) fn get(&self, key: &str) -> Result<Vec<u8>, ApiError> {
         let name = key.rsplit_once('.').map_or(key, |(name, _)| name);
         let compressed = cipher::open(self.cipher.as_deref(), name, self.store.get(key)?)?;
         let size = zstd::zstd_safe::get_frame_content_size(&compressed).ok().flatten();
@@ -299,14 +299,8 @@ impl Repository {
     /// Lists the snapshots at or after a slot, oldest first.
     pub(crate) fn snapshots_from(&self, least: u64) -> Result<Vec<SnapshotName>, ApiError> {
         let name = |Named { numbers: [from, slot, time_ms, hash, taken_ms], key, .. }| {
-            (least <= from && from <= slot && slot < u64::MAX).then_some(SnapshotName {
-                from,
-                slot,
-                time_ms,
-                hash,
-                taken_ms,
-                key,
-            })
+            let name = SnapshotName { from, slot, time_ms, hash, taken_ms, key };
+            (least <= from && from <= slot && slot < u64::MAX).then_some(name)
         };
         Ok(self.list("snapshots")?.into_iter().filter_map(name).collect())
     }
@@ -381,28 +375,6 @@ impl Repository {
         Ok(())
     }
 
-    /// Reads the given parts and passes them to `write`. The data is verified only if this returns `Ok`.
-    ///
-    /// # Errors
-    ///
-    /// Returns `digest-mismatch` if the file is corrupt, or an error from the store or `write`.
-    pub fn read_file<E: From<ApiError>>(
-        &self,
-        file: &BackupFile,
-        keys: &[&String],
-        mut write: impl FnMut(Vec<u8>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut hasher = Hasher::new();
-        for keys in keys.chunks(self.threads) {
-            for part in self.each(keys, |key| self.get(key))? {
-                hasher.update(&part);
-                write(part)?;
-            }
-        }
-        let key = keys.first().map_or("an empty file", |key| key);
-        if hasher.finish() == file.blob.digest { Ok(()) } else { Err(corrupt(key, "file digest mismatch").into()) }
-    }
-
     /// Maps `work` over `items` in parallel, preserving order.
     ///
     /// # Errors
@@ -456,7 +428,7 @@ fn numbers_of(digest: &Digest) -> [u64; 2] {
     [0, 1].map(|at| u64::from_be_bytes(digest.0.as_chunks().0[at]))
 }
 
-fn corrupt(key: &str, cause: impl std::fmt::Display) -> ApiError {
+pub(crate) fn corrupt(key: &str, cause: impl std::fmt::Display) -> ApiError {
     ApiError::new(Code::DigestMismatch, format!("object {key} is corrupt: {cause}"))
         .with_hint("a different restore point may not need this object")
 }

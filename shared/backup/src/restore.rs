@@ -2,20 +2,27 @@
 //! different point is never substituted.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::mem::take;
 use std::sync::OnceLock;
 
 use d3b::api::backup::{BackupSpan, BackupVerified};
 use d3b::restore::RestorePoint;
 use d3b::time::rfc3339;
-use d3b::{ApiError, Code, mutant};
+use d3b::{ApiError, Code, Digest, Hasher, mutant};
 
+use crate::archive::{Header, LogRange, StagedRestore, log_part};
 use crate::repository::{
-    BackupFile, EntryScope, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, fork, gaps,
+    BackupFile, EntryScope, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, corrupt, fork,
+    gaps,
 };
 use crate::retention::unless_corrupt;
 
 /// How many of the newest segments to try for the list of voided slots, in case some are corrupt.
 const SEGMENTS_TRIED: usize = 3;
+/// Approximate size of each log part of a [`StagedRestore`], in bytes.
+const LOG_PART_BYTES: usize = 4 << 20;
+/// How many parts of one file are read at a time. Several files are read concurrently.
+const FILE_THREADS_MAX: usize = 3;
 
 /// A listing of all snapshots and segments.
 pub struct Inventory {
@@ -33,14 +40,7 @@ impl Inventory {
     ///
     /// Fails if the store cannot be listed.
     pub fn read(repository: &Repository) -> Result<Inventory, ApiError> {
-        let snapshots = repository.snapshots()?;
-        let segments = snapshots.first().map(|oldest| repository.segments(oldest.from, u64::MAX)).transpose()?;
-        Ok(Inventory {
-            repository: repository.clone(),
-            snapshots,
-            segments: segments.unwrap_or_default(),
-            newest_contents: OnceLock::new(),
-        })
+        Inventory::with_log(repository, repository.snapshots()?, u64::MAX)
     }
 
     /// Lists only what a restore to `point` needs: the two snapshots before it, and the log up to the next snapshot.
@@ -57,6 +57,11 @@ impl Inventory {
         });
         let upto = snapshots.get(before).map_or(u64::MAX, |next| next.slot);
         snapshots.drain(..before.saturating_sub(2));
+        Inventory::with_log(repository, snapshots, upto)
+    }
+
+    /// Lists the log from the oldest of `snapshots` up to the slot `upto`.
+    fn with_log(repository: &Repository, snapshots: Vec<SnapshotName>, upto: u64) -> Result<Inventory, ApiError> {
         let segments = snapshots.first().map(|oldest| repository.segments(oldest.from, upto)).transpose()?;
         let segments = segments.unwrap_or_default();
         Ok(Inventory { repository: repository.clone(), snapshots, segments, newest_contents: OnceLock::new() })
@@ -193,16 +198,8 @@ impl Inventory {
         snapshot.files.retain(|file| selection.needs_file(file));
         snapshot.header.databases.retain(|it| it.name == d3b::DatabaseName::CATALOGUE || selection.has(&it.name));
         snapshot.files.iter().try_for_each(|file| repository.parts(&index, file).map(drop))?;
-        Ok(RestorePlan {
-            snapshot,
-            slot,
-            voided: self.voided(slot)?,
-            index,
-            selection,
-            hash: name.hash,
-            segments,
-            reader,
-        })
+        let voided = self.voided(slot)?;
+        Ok(RestorePlan { snapshot, slot, voided, index, selection, hash: name.hash, segments, reader })
     }
 
     /// Returns the voided slots for a restore to `slot`. An entry is voided after it is chosen, so the newest segment
@@ -236,7 +233,7 @@ impl Inventory {
             let copies = &plan.snapshot.header.databases;
             corrupt =
                 corrupt.take().or_else(|| copies.iter().find_map(|it| Some((it.name.clone(), it.damage.clone()?))));
-            let mut files = plan.read_log(|_, _| {
+            let mut files = plan.read_log(false, |_, _| {
                 entries += 1;
                 Ok::<(), ApiError>(())
             })?;
@@ -362,31 +359,14 @@ impl RestorePlan {
     /// Passes each entry and its slot to `visit`, in order, and returns the deduplicated files that the snapshot and
     /// the entries need. The entries are verified only if this returns `Ok`.
     ///
+    /// If `is_selective`, this skips segments that only write to other databases, and returns no files for entries outside
+    /// [`RestorePlan::selection`]. The entry at the target slot is never skipped.
+    ///
     /// # Errors
     ///
     /// Returns `precondition` for a fork, `digest-mismatch` if an object is missing or corrupt, or an error from the
     /// store or `visit`.
     pub fn read_log<E: From<ApiError>>(
-        &self,
-        visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
-    ) -> Result<Vec<BackupFile>, E> {
-        self.read(false, visit)
-    }
-
-    /// Like [`RestorePlan::read_log`], but skips segments that only write to other databases, and returns no files for
-    /// entries outside [`RestorePlan::selection`]. The entry at the target slot is never skipped.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`RestorePlan::read_log`].
-    pub fn read_selected_log<E: From<ApiError>>(
-        &self,
-        visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
-    ) -> Result<Vec<BackupFile>, E> {
-        self.read(true, visit)
-    }
-
-    fn read<E: From<ApiError>>(
         &self,
         is_selective: bool,
         mut visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
@@ -429,6 +409,37 @@ impl RestorePlan {
         Ok(files)
     }
 
+    /// Passes the log to `put`, in parts. `encode` returns [`LoggedEntry::encode`], or `None` to omit an entry. Returns the
+    /// description of the restore, and the files that the caller still has to stage.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`RestorePlan::read_log`], or if `put` fails.
+    pub fn stage_log<E: From<ApiError>>(
+        &self,
+        is_selective: bool,
+        mut encode: impl FnMut(u64, &LoggedEntry) -> Result<Option<Vec<u8>>, E>,
+        mut put: impl FnMut(Vec<u8>) -> Result<Digest, E>,
+    ) -> Result<(StagedRestore, Vec<BackupFile>), E> {
+        let mut log: Vec<(LogRange, Digest)> = Vec::new();
+        let mut records = Vec::new();
+        let mut count = 0;
+        let files = self.read_log(is_selective, |last, entry| {
+            if let Some(record) = encode(last, entry)? {
+                records.extend(record);
+                count += 1;
+            }
+            if records.len() >= LOG_PART_BYTES || last == self.slot {
+                let first = log.last().map_or(self.snapshot.header.from, |(range, _)| range.last) + 1;
+                log.push((LogRange { first, last }, put(log_part(take(&mut count), &take(&mut records)))?));
+            }
+            Ok::<(), E>(())
+        })?;
+        let blobs = files.iter().map(|file| file.blob.into()).collect();
+        let header = Header { slot: self.slot, blobs, ..self.snapshot.header.clone() };
+        Ok((StagedRestore { header, log, voided: self.voided.clone() }, files))
+    }
+
     /// Reads a file part by part. The data is verified only if this returns `Ok`.
     ///
     /// # Errors
@@ -437,11 +448,18 @@ impl RestorePlan {
     pub fn read_file<E: From<ApiError>>(
         &self,
         file: &BackupFile,
-        write: impl FnMut(Vec<u8>) -> Result<(), E>,
+        mut write: impl FnMut(Vec<u8>) -> Result<(), E>,
     ) -> Result<(), E> {
         let repository = &self.reader.repository;
-        // Limit the threads per file, since several files are read concurrently.
-        let limited = Repository { threads: repository.threads.min(3), ..repository.clone() };
-        limited.read_file(file, &repository.parts(&self.index, file)?, write)
+        let keys = repository.parts(&self.index, file)?;
+        let mut hasher = Hasher::new();
+        for keys in keys.chunks(repository.threads.min(FILE_THREADS_MAX)) {
+            for part in repository.each(keys, |key| repository.get(key))? {
+                hasher.update(&part);
+                write(part)?;
+            }
+        }
+        let key = keys.first().map_or("an empty file", |key| key);
+        if hasher.finish() == file.blob.digest { Ok(()) } else { Err(corrupt(key, "file digest mismatch").into()) }
     }
 }

@@ -65,7 +65,7 @@ impl BaseSnapshot {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RetentionTask {
     /// Retention period, in milliseconds.
     keep_ms: u64,
@@ -81,8 +81,11 @@ pub struct RetentionTask {
     listed: ((u64, u64), u64),
 }
 
-/// The store's contents at the start of a round.
-struct Listing {
+/// What the steps of a round work with, including the store's contents at its start.
+struct Round<'a> {
+    repository: &'a Repository,
+    source: &'a dyn DatabaseSource,
+    now_ms: u64,
     snapshots: Vec<SnapshotName>,
     /// Only segments with entries after slot `after`.
     segments: Vec<SegmentName>,
@@ -93,14 +96,7 @@ struct Listing {
 impl RetentionTask {
     /// `settled` is the previous leader's value, or 0.
     pub fn new(keep_ms: u64, settled: u64) -> RetentionTask {
-        RetentionTask {
-            keep_ms,
-            settled,
-            base: None,
-            corrupt: Vec::new(),
-            rounds: VecDeque::new(),
-            listed: ((0, 0), 0),
-        }
+        RetentionTask { keep_ms, settled, ..RetentionTask::default() }
     }
 
     /// Runs one round. `shipped` is the last slot the shipper has uploaded.
@@ -122,27 +118,19 @@ impl RetentionTask {
         let after = from.min(self.settled.max(oldest).max(last_unavailable(source)));
         let segments = repository.segments(after, u64::MAX)?;
         let files = repository.files()?;
-        let listing = Listing { snapshots, segments, files, after };
-        let done = self.repair_and_snapshot(repository, source, &listing, shipped, now_ms);
+        let round = Round { repository, source, now_ms, snapshots, segments, files, after };
+        let done = self.repair_and_snapshot(&round, shipped);
         // After a fork, the objects may belong to the other cluster.
         if done.as_ref().is_err_and(|error| error.code == Code::Precondition) {
             return done;
         }
         // Only deletion frees space in a full store, so a failed upload must not prevent it.
-        let announced = self.announce_expiry(repository, source, &listing.snapshots, &listing.files, now_ms);
-        done.and(announced).and(self.delete(repository, now_ms))
+        done.and(self.announce_expiry(&round)).and(self.delete(repository, now_ms))
     }
 
     /// Runs the repair and snapshot steps.
-    fn repair_and_snapshot(
-        &mut self,
-        repository: &Repository,
-        source: &dyn DatabaseSource,
-        listing: &Listing,
-        shipped: u64,
-        now_ms: u64,
-    ) -> Result<(), ApiError> {
-        let Listing { ref snapshots, ref segments, ref files, after } = *listing;
+    fn repair_and_snapshot(&mut self, round: &Round<'_>, shipped: u64) -> Result<(), ApiError> {
+        let Round { repository, source, now_ms, ref snapshots, ref segments, ref files, after } = *round;
         let from = snapshots.last().map_or(shipped, |newest| newest.from);
         let had_base = self.base.is_some();
         // The store may have lost the base snapshot or a settled entry's file. Clearing the base forces all segments to
@@ -153,7 +141,7 @@ impl RetentionTask {
         if let Some(newest) = snapshots.last() {
             check_history(source, newest.slot, newest.hash).inspect_err(|_| self.base = None)?;
         }
-        let broken = self.repair(repository, source, segments, files, after, shipped)?;
+        let broken = self.repair(round, segments, after, shipped)?;
         let newest =
             snapshots.last().map(|newest| unless_corrupt(repository.read_snapshot(newest))).transpose()?.flatten();
         let usable = newest.as_ref().filter(|list| broken <= from && is_complete(repository, files, list));
@@ -168,14 +156,14 @@ impl RetentionTask {
             || source.distrusts_snapshot()
             || usable.is_none_or(|list| self.is_due(list, segments, now_ms))
         {
-            let header = take_snapshot(repository, source, newest.as_ref(), files, snapshots.last())?;
+            let header = take_snapshot(round, newest.as_ref())?;
             let least = snapshots.last().map_or(broken, |newest| broken.max(newest.from));
             if header.from < least {
                 return Err(ApiError::new(Code::NotReady, format!("could not yet take a snapshot after slot {least}")));
             }
             // The databases may be at an earlier slot than the one where the first shipper started.
             let segments = repository.segments(header.from, after)?;
-            let broken = self.repair(repository, source, &segments, files, header.from, after)?;
+            let broken = self.repair(round, &segments, header.from, after)?;
             self.set_base((broken <= header.from).then_some(&header), shipped);
         }
         while let Some(&(then_ms, slot)) = self.rounds.front()
@@ -200,15 +188,8 @@ impl RetentionTask {
     }
 
     /// Re-uploads anything missing for slots `after + 1..=upto`. Returns the last slot that cannot be repaired, or 0.
-    fn repair(
-        &mut self,
-        repository: &Repository,
-        log: &dyn LogSource,
-        segments: &[SegmentName],
-        files: &FileIndex,
-        after: u64,
-        upto: u64,
-    ) -> Result<u64, ApiError> {
+    fn repair(&mut self, round: &Round<'_>, segments: &[SegmentName], after: u64, upto: u64) -> Result<u64, ApiError> {
+        let Round { repository, source: log, ref files, .. } = *round;
         // Settled entries may be missing files that the base snapshot does not need, but a different snapshot might.
         let checked = self.base.map_or(0, |_| self.settled);
         let mut broken = 0;
@@ -261,14 +242,8 @@ impl RetentionTask {
     }
 
     /// Marks as expired all snapshots older than the one needed for the start of the retention period.
-    fn announce_expiry(
-        &self,
-        repository: &Repository,
-        source: &dyn DatabaseSource,
-        snapshots: &[SnapshotName],
-        files: &FileIndex,
-        now_ms: u64,
-    ) -> Result<(), ApiError> {
+    fn announce_expiry(&self, round: &Round<'_>) -> Result<(), ApiError> {
+        let Round { repository, source, now_ms, ref snapshots, ref files, .. } = *round;
         let mut durable =
             snapshots.iter().filter(|it| it.taken_ms.saturating_add(SETTLE_MS.min(self.keep_ms)) <= now_ms);
         let retained = durable.rfind(|snapshot| snapshot.time_ms.saturating_add(self.keep_ms) <= now_ms);
@@ -342,18 +317,12 @@ pub(crate) fn unless_corrupt<T>(read: Result<T, ApiError>) -> Result<Option<T>, 
     read.map(Some).or_else(|error| if error.code == Code::DigestMismatch { Ok(None) } else { Err(error) })
 }
 
-fn take_snapshot(
-    repository: &Repository,
-    source: &dyn DatabaseSource,
-    previous: Option<&SnapshotList>,
-    index: &FileIndex,
-    newest: Option<&SnapshotName>,
-) -> Result<Header, ApiError> {
-    let stored = previous.iter().flat_map(|list| &list.files).filter(|file| repository.parts(index, file).is_ok());
+fn take_snapshot(round: &Round<'_>, previous: Option<&SnapshotList>) -> Result<Header, ApiError> {
+    let Round { repository, source, ref files, .. } = *round;
+    let stored = previous.iter().flat_map(|list| &list.files).filter(|file| repository.parts(files, file).is_ok());
     let tags = stored.map(|file| (file.blob.digest, file.tag)).collect();
-    let after = newest.map_or(0, |newest| newest.from);
     let tag = source.range().1 + 1;
-    let mut upload = SnapshotUpload { previous, repository, log: source, index, after, tag, tags, files: Vec::new() };
+    let mut upload = SnapshotUpload { previous, round, tag, tags, files: Vec::new() };
     let list = SnapshotList { header: source.snapshot(&mut upload)?, files: upload.files };
     let Header { from, slot, time_ms, .. } = list.header;
     let name = [from, slot, time_ms, hash_at(source, slot)?, source.now_ms()];
@@ -366,11 +335,7 @@ fn take_snapshot(
 pub struct SnapshotUpload<'a> {
     /// The newest snapshot in the store.
     pub previous: Option<&'a SnapshotList>,
-    repository: &'a Repository,
-    log: &'a dyn LogSource,
-    index: &'a FileIndex,
-    /// Files with a higher tag are retained at least as long as the newest snapshot.
-    after: u64,
+    round: &'a Round<'a>,
     /// Tag for newly uploaded files.
     tag: u64,
     /// Tags of the files in the previous snapshot and in this one.
@@ -381,11 +346,14 @@ pub struct SnapshotUpload<'a> {
 impl SnapshotUpload<'_> {
     /// Returns the tag under which the file is already stored, if any.
     pub fn find(&self, blob: BlobReference) -> Option<u64> {
+        let Round { repository, snapshots, files, .. } = self.round;
+        // Files with a higher tag are retained at least as long as the newest snapshot.
+        let after = snapshots.last().map_or(0, |newest| newest.from);
         self.tags.get(&blob.digest).copied().or_else(|| {
-            let parts = self.index.0.get(&self.repository.id(&blob))?.keys();
-            let tags = parts.filter(|(tag, part)| *part == 0 && *tag > self.after).map(|(tag, _)| *tag);
+            let parts = files.0.get(&repository.id(&blob))?.keys();
+            let tags = parts.filter(|(tag, part)| *part == 0 && *tag > after).map(|(tag, _)| *tag);
             let file = |tag| BackupFile { blob, tag, db: None, is_media: false };
-            tags.filter(|tag| self.repository.parts(self.index, &file(*tag)).is_ok()).max()
+            tags.filter(|tag| repository.parts(files, &file(*tag)).is_ok()).max()
         })
     }
 
@@ -404,10 +372,10 @@ impl SnapshotUpload<'_> {
         media: &[BlobReference],
     ) -> Result<(), ApiError> {
         if let Some(new) = self.register(db, blob, false) {
-            self.repository.put_file(&new, content)?;
+            self.round.repository.put_file(&new, content)?;
         }
         let new: Vec<BackupFile> = media.iter().filter_map(|blob| self.register(db, *blob, true)).collect();
-        if put_files(self.repository, self.log, &new.iter().collect::<Vec<_>>())? > 0 {
+        if put_files(self.round.repository, self.round.source, &new.iter().collect::<Vec<_>>())? > 0 {
             let detail = format!("a media file of database {} is missing on all replicas", db.unwrap_or_default());
             return Err(ApiError::new(Code::MediaNotFound, detail).with_hint("upload the file again, or delete it"));
         }

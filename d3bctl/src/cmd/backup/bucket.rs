@@ -12,11 +12,11 @@ use d3b::client::{Body, HttpClient, Method, Request};
 use d3b::restore::RestorePoint;
 use d3b::time::{now_ms, rfc3339};
 use d3b::{ApiError, Code, Digest};
-use d3b_backup::archive::{self, LogRange, StagedRestore};
+use d3b_backup::archive;
 use d3b_backup::cipher::Cipher;
-use d3b_backup::repository::Repository;
+use d3b_backup::repository::{LoggedEntry, Repository};
 use d3b_backup::restore::{Inventory, RestorePlan};
-use d3b_backup::store::{self, StoreSettings};
+use d3b_backup::store::{self, Bucket, StoreSettings};
 use serde::de::DeserializeOwned;
 
 use crate::cli::{BackupCommand, RestoreArguments, StoreOptions, TIMEOUT_MAX};
@@ -27,8 +27,6 @@ use crate::session::{CATALOGUE, Session, print_error};
 
 /// Larger files are spooled to a temporary file on their way to the cluster.
 const MEMORY_BYTES_MAX: u64 = 32 << 20;
-/// Approximate size of each log part sent to the cluster.
-const LOG_BYTES: usize = 8 << 20;
 
 impl From<ApiError> for CliError {
     fn from(error: ApiError) -> CliError {
@@ -42,19 +40,14 @@ impl From<ApiError> for CliError {
     }
 }
 
-fn store_settings(url: &str, options: &StoreOptions) -> StoreSettings {
-    let StoreOptions { s3_endpoint, s3_region, s3_credentials_file, .. } = options.clone();
-    StoreSettings {
-        url: url.to_owned(),
-        endpoint: s3_endpoint,
-        region: s3_region,
-        credentials_file: s3_credentials_file,
-    }
+fn open_store(url: &str, options: &StoreOptions) -> Result<Arc<dyn Bucket>> {
+    let StoreOptions { s3_endpoint: endpoint, s3_region: region, s3_credentials_file, .. } = options.clone();
+    Ok(store::open(&StoreSettings { url: url.to_owned(), endpoint, region, credentials_file: s3_credentials_file })?)
 }
 
 /// Returns a repository for each cluster with backups at `url`. Fails if there is none.
 fn repositories(url: &str, options: &StoreOptions) -> Result<Vec<Repository>> {
-    let store = store::open(&store_settings(url, options))?;
+    let store = open_store(url, options)?;
     let cipher = options.key_file.as_deref().map(Cipher::read).transpose()?.map(Arc::new);
     let mut clusters = store.list("")?.folders;
     clusters
@@ -97,7 +90,7 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
     match command {
         BackupCommand::Check(_) => {
             let checks: Vec<StoreCheck> = match &location.url {
-                Some(url) => store::check(&*store::open(&store_settings(url, &location.options))?),
+                Some(url) => store::check(&*open_store(url, &location.options)?),
                 None => query_cluster(session, Request::post(&["v1", "backup", "check"]))?,
             };
             output.list(&json(&checks), CHECK_COLUMNS, &checks)?;
@@ -259,23 +252,15 @@ struct Stager<'a> {
 }
 
 impl Stager<'_> {
-    /// Returns the digest of the [`StagedRestore`].
+    /// Returns the digest of the [`archive::StagedRestore`].
     fn send(&self, plan: &RestorePlan) -> Result<Digest> {
-        let mut header = plan.snapshot.header.clone();
-        let progress = Indicator::items(&self.session.settings, "copying the log", plan.slot - header.from);
-        let mut log = Vec::new();
-        let mut records = Vec::new();
-        let mut first = header.from + 1;
-        let files = plan.read_log(|last, entry| {
-            records.extend(entry.encode());
+        let progress =
+            Indicator::items(&self.session.settings, "copying the log", plan.slot - plan.snapshot.header.from);
+        let encode = |_, entry: &LoggedEntry| {
             progress.add(1);
-            if records.len() >= LOG_BYTES || last == plan.slot {
-                log.push((LogRange { first, last }, self.put_bytes(archive::log_part(last + 1 - first, &records))?));
-                first = last + 1;
-                records = Vec::new();
-            }
-            Ok::<(), CliError>(())
-        })?;
+            Ok(Some(entry.encode()))
+        };
+        let (list, files) = plan.stage_log(false, encode, |part| self.put_bytes(part))?;
         drop(progress);
         let bytes = files.iter().map(|file| file.blob.size).sum();
         let progress = Indicator::bytes(&self.session.settings, "copying files", Some(bytes));
@@ -295,9 +280,7 @@ impl Stager<'_> {
             };
             self.put(file.blob.digest, content).map(|is_new| progress.add(if is_new { 0 } else { file.blob.size }))
         })?;
-        header.slot = plan.slot;
-        header.blobs = files.iter().map(|file| file.blob.into()).collect();
-        self.put_bytes(json(&StagedRestore { header, log, voided: plan.voided.clone() }))
+        self.put_bytes(json(&list))
     }
 
     fn put_bytes(&self, bytes: Vec<u8>) -> Result<Digest> {

@@ -20,8 +20,8 @@ use d3b_engine::reader::Demand;
 use d3b_engine::{CheckError, DatabaseError, LiveDatabase, Readers};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use super::api::{Backups, MEDIA_MAX, OFFERS_MAX};
-use super::{RestoreTarget, replay};
+use super::api::{Backups, OFFERS_MAX, restore_database};
+use super::replay::{RestoreTarget, replay};
 use crate::error::io_error;
 use crate::services::catalogue::databases::{fence_catalogue, file_id};
 use crate::services::catalogue::quotas::Quotas;
@@ -353,7 +353,7 @@ impl Branches {
         let unpacked = self.backups.download(plan).await.map_err(hide_store)?;
         let target =
             RestoreTarget { point: RestorePoint::End, database: Some((name.clone(), name)), accepts_mismatch: false };
-        let restored = self.on_copy_thread(deadline, move |_, blobs| replay(&unpacked, &target, blobs)).await?;
+        let restored = self.on_copy_thread(deadline, move |_, _| replay(&unpacked, &target)).await?;
         let Some(only) = restored.manifest.databases.first().filter(|_| restored.unverified.is_empty()) else {
             let problem = restored.left_out.iter().chain(&restored.unverified).next().map_or("", |it| &it.problem);
             let detail = format!("database {db} cannot be restored to {}: {problem}", describe(point));
@@ -371,20 +371,10 @@ impl Branches {
         copy: DatabaseCopy,
         mut options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
-        if copy.media.len() > MEDIA_MAX {
-            return Err(ApiError::new(Code::TooLarge, format!("the database has more than {MEDIA_MAX} media files")));
-        }
+        let change = restore_database(name, owner, copy.file, &copy.media, origin)?;
         let deadline = options.deadline;
         let media = futures_util::stream::iter(copy.media.clone()).map(Ok);
         media.try_for_each_concurrent(OFFERS_MAX, |file| self.retain_media(file, deadline)).await?;
-        let change = CatalogueChange::RestoreDatabase {
-            file_id: file_id(&name),
-            name,
-            owner,
-            blob: copy.file,
-            media: copy.media.clone(),
-            origin: Box::new(origin),
-        };
         self.quotas.check_file(&change, None, &mut options.deadline).await?;
         self.writes.write(Operation::from(change), options).await
     }

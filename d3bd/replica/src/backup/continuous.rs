@@ -28,7 +28,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use super::api::Backups;
-use crate::backup::{self, BackupContext};
+use super::create::BackupJob;
 use crate::error::{io_error, stopping};
 use crate::services::cluster::backup_status::{LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
 use crate::settings::BackupSettings;
@@ -99,10 +99,8 @@ async fn borrow(backups: Arc<Backups>, slot: u64) -> Option<Vec<Record>> {
     let backups = &backups;
     let path = &format!("{LOG_PATH}{slot}");
     let ask = |peer| async move {
-        let records: Vec<Record> = postcard::from_bytes(
-            &backups.fetcher.peers.call(peer, path, Bytes::new(), LOG_BYTES_MAX as usize).await.ok()?,
-        )
-        .ok()?;
+        let response = backups.fetcher.peers.call(peer, path, Bytes::new(), LOG_BYTES_MAX as usize).await.ok()?;
+        let records: Vec<Record> = postcard::from_bytes(&response).ok()?;
         let fits = records.iter().zip(slot.max(1)..).all(|(record, due)| record.slot.0 == due);
         (fits && records.last()?.slot.0 > slot).then_some(records)
     };
@@ -217,7 +215,11 @@ impl Term {
     }
 
     /// Runs a future on the replica's runtime and blocks on it. Fails if the runtime shuts down first.
-    fn call<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> Result<T, ApiError> {
+    fn call<F>(&self, request: impl FnOnce(Arc<Backups>) -> F) -> Result<F::Output, ApiError>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let request = request(Arc::clone(&self.backups));
         let (reply, receiver) = tokio::sync::oneshot::channel();
         self.runtime.spawn(async move { drop(reply.send(request.await)) });
         receiver.blocking_recv().map_err(|_| stopping())
@@ -226,21 +228,19 @@ impl Term {
     /// Uploads all entries that were chosen at `started_at`.
     fn ship(&self, shipper: &mut Option<Shipper>, started_at: Instant) -> Result<(), ApiError> {
         // This also confirms leadership, and waits until the entries are available locally.
-        let backups = Arc::clone(&self.backups);
-        let chosen = self.call(async move { backups.reads.read_index(started_at + 5 * TICK).await })??;
+        let chosen = self.call(|backups| async move { backups.reads.read_index(started_at + 5 * TICK).await })??;
         let shipper = match shipper {
             Some(shipper) => shipper,
             none => none.insert(Shipper::resume(&self.repository, self)?),
         };
         let upto = self.range().1;
         // A deferred entry has no fingerprint yet. A slow one is uploaded without it, and its database's next entry covers both.
-        let backups = Arc::clone(&self.backups);
-        drop(
-            self.call(async move { backups.reads.wait(Demand::Quick(None), Slot(upto), Instant::now() + TICK).await })?,
-        );
+        let deadline = Instant::now() + TICK;
+        let _ =
+            self.call(|backups| async move { backups.reads.wait(Demand::Quick(None), Slot(upto), deadline).await })?;
         while shipper.shipped < upto {
             let is_cut = shipper.shipped < last_unavailable(self);
-            let borrowed = is_cut.then(|| self.call(borrow(Arc::clone(&self.backups), shipper.shipped))).transpose()?;
+            let borrowed = is_cut.then(|| self.call(|backups| borrow(backups, shipper.shipped))).transpose()?;
             let done = match borrowed.flatten() {
                 Some(records) => shipper.ship(&self.repository, &BorrowedLog { term: self, records }, upto),
                 None => shipper.ship(&self.repository, self, upto),
@@ -316,13 +316,10 @@ impl Term {
 
     /// Ensures that a file is on the local disk. Returns `false` if no replica can provide it.
     fn fetch(&self, blob: BlobReference) -> Result<bool, ApiError> {
-        let backups = &self.backups;
-        if backups.blobs.contains(&blob.digest) {
+        if self.backups.blobs.contains(&blob.digest) {
             return Ok(true);
         }
-        let fetcher = backups.fetcher.clone();
-        let others = backups.driver.other_replicas();
-        match self.call(async move { fetcher.fetch(blob, &others).await })? {
+        match self.call(|backups| async move { backups.fetcher.fetch(blob, &backups.driver.other_replicas()).await })? {
             Ok(()) => Ok(true),
             Err(error @ FetchError::Disk(_)) => Err(ApiError::new(Code::DiskFull, error.to_string())),
             // The retention task will retry. Log shipping must not wait for a replica that is down.
@@ -345,13 +342,8 @@ impl Term {
         let record = Record { ballot: Ballot { round: 0, replica: ReplicaId(0) }, ..record };
         let bytes = Bytes::from(postcard::to_allocvec(&record).expect("serialization cannot fail"));
         let recorded = self.backups.reads.readers.outcomes.recorded(record.slot);
-        Ok(LoggedEntry {
-            time_ms: record.entry.stamp.time_ms,
-            bytes,
-            files,
-            scope: scope_of(&record, recorded),
-            recorded,
-        })
+        let scope = scope_of(&record, recorded);
+        Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files, scope, recorded })
     }
 }
 
@@ -438,22 +430,14 @@ impl DatabaseSource for Term {
 
     fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, ApiError> {
         let incidents = self.backups.driver.status.borrow().incidents;
-        let backups = Arc::clone(&self.backups);
         let whole = !self.found_corruption.load(Ordering::Relaxed);
-        let (mut source, request) = self.call(async move { backups.begin(whole, SystemTime::now()).await })??;
-        let backups = &self.backups;
-        let context = BackupContext {
-            log: &backups.log,
-            blobs: &backups.blobs,
-            readers: &backups.reads.readers,
-            abandoned: &|| self.has_ended(),
-        };
+        let job = self.call(|backups| BackupJob::begin(backups, whole, SystemTime::now()))??;
         let previous = upload.previous.into_iter().flat_map(|list| &list.header.databases);
         let intact = previous.filter(|it| it.damage.is_none() && upload.find(it.file.into()).is_some());
         let earlier = intact.map(|it| (it.id.as_str(), it)).collect();
         // Each copy is uploaded immediately, so that only one is on disk at a time.
-        let header = backup::copy_all(&mut source, request, &context, Some(&earlier), &mut |copy| {
-            let _pins: Vec<_> = copy.media.iter().map(|blob| context.blobs.pin(&blob.digest)).collect();
+        let header = job.copy_all(&|| self.has_ended(), Some(&earlier), &mut |copy| {
+            let _pins: Vec<_> = copy.media.iter().map(|blob| self.backups.blobs.pin(&blob.digest)).collect();
             let content: &mut dyn Read = match &copy.file {
                 Some(file) => &mut File::open(&file.0).map_err(io_error)?,
                 None => &mut io::empty(),

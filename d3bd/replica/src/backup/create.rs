@@ -3,94 +3,53 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::time::SystemTime;
 
-use d3b::api::CorruptDatabase;
+use bytes::Bytes;
+use d3b::api::{ClusterInfo, CorruptDatabase};
 use d3b::{ApiError, BlobReference, Code, Digest, Slot};
-use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, Header, LogRange};
+use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, ArchivedMember, Header, LogRange};
 use d3b_engine::snapshot::Listed;
-use d3b_engine::{Corruption, DatabaseError, DatabaseImage, Readers, SnapshotSource};
+use d3b_engine::{Corruption, DatabaseError, DatabaseImage};
+use futures_util::Stream;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
+use super::api::Backups;
 use super::records;
-use crate::storage::blobs::{BlobPin, BlobStore};
+use crate::apply::ApplierRequest;
+use crate::storage::blobs::BlobPin;
 use crate::storage::copies::{self, TempFile, copy_error};
 use crate::storage::disk::hash_database;
 use crate::storage::entry_blobs::blobs_of;
-use crate::storage::log::{LogError, LogReader};
-use crate::storage::snapshot::exchange::BackupSource;
+use crate::storage::log::LogError;
+use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
+use crate::tasks::blocking::blocking;
 use crate::tasks::throttle::RateLimiter;
 
 /// Size of one log part in the archive, in bytes, unless a single record is larger.
 const LOG_BYTES: usize = 4 << 20;
+/// Number of archive bytes to send at a time.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum number of chunks buffered for the client.
+const CHUNKS_MAX: usize = 4;
 
-/// Backup options, and cluster metadata for the archive header.
-pub(crate) struct BackupRequest {
-    pub(crate) cluster: String,
-    pub(crate) members: Vec<archive::ArchivedMember>,
-    /// Whether to fail if a local database is corrupt. Another replica may have an intact copy.
-    pub(crate) whole: bool,
+/// A backup in progress. Pins the log until dropped.
+pub(super) struct BackupJob {
+    backups: Arc<Backups>,
+    checkpoint: BackupSource,
+    cluster: ClusterInfo,
     /// When the backup was requested. It contains every write acknowledged before then.
-    pub(crate) time: SystemTime,
+    time: SystemTime,
 }
 
-/// The components that a backup uses.
-pub(crate) struct BackupContext<'a> {
-    pub(crate) log: &'a LogReader,
-    pub(crate) blobs: &'a BlobStore,
-    pub(crate) readers: &'a Readers,
-    /// Returns whether the client has disconnected.
-    pub(crate) abandoned: &'a dyn Fn() -> bool,
-}
-
-/// A backup that is ready to be streamed. Pins its files and the log until dropped.
-pub(crate) struct PreparedBackup {
-    pub(crate) header: Header,
+/// A backup that is ready to be sent to a client. Pins its files until dropped.
+pub struct BackupStream {
+    pub header: Header,
+    job: BackupJob,
     files: Vec<TempFile>,
     _pins: Vec<BlobPin>,
-    _backup: BackupSource,
-    log: LogReader,
-    blobs: BlobStore,
-    readers: Readers,
-}
-
-/// Copies all databases, and determines the blobs and log range that belong in the backup. A corrupt database is copied
-/// as is or omitted. Blocks.
-///
-/// # Errors
-///
-/// Fails if a database is corrupt and `whole` is set, no reachable replica has a required file, the disk is full, or
-/// the client has disconnected.
-pub(crate) fn prepare(
-    mut backup: BackupSource,
-    request: BackupRequest,
-    context: &BackupContext<'_>,
-    fetch: &dyn Fn(BlobReference) -> Result<(), String>,
-) -> Result<PreparedBackup, ApiError> {
-    let mut files = Vec::new();
-    let mut needed: BTreeMap<Digest, (u64, BlobNeed)> = BTreeMap::new();
-    let header = copy_all(&mut backup, request, context, None, &mut |copy| {
-        files.extend(copy.file);
-        needed.extend(copy.media.iter().map(|blob| (blob.digest, (blob.size, BlobNeed::Media))));
-        Ok(())
-    })?;
-    let mut pins: Vec<_> = needed.keys().map(|digest| context.blobs.pin(digest)).collect();
-    let first = scan(context, Slot(header.from), Slot(header.slot), |slot, BlobReference { digest, size }| {
-        let need = if slot.0 > header.from { BlobNeed::ReplayedEntry } else { BlobNeed::EarlierEntry };
-        let (_, known) = needed.entry(digest).or_insert_with(|| {
-            pins.push(context.blobs.pin(&digest));
-            (size, need)
-        });
-        *known = need.max(*known);
-    })?;
-    let mut blobs = Vec::new();
-    for (digest, (size, need)) in needed {
-        let blob = BlobReference { digest, size };
-        blobs.extend(secure(context.blobs, blob, need, fetch)?.then(|| archive::File::from(blob)));
-    }
-    let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
-    let log = context.log.clone();
-    let blobs = context.blobs.clone();
-    Ok(PreparedBackup { header, files, _pins: pins, _backup: backup, log, blobs, readers: context.readers.clone() })
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Why an archive includes a blob, from the weakest reason to the strongest.
@@ -104,39 +63,6 @@ enum BlobNeed {
     Media,
 }
 
-/// Makes a blob available for the archive, if possible. Returns whether it is.
-fn secure(
-    store: &BlobStore,
-    blob: BlobReference,
-    need: BlobNeed,
-    fetch: &dyn Fn(BlobReference) -> Result<(), String>,
-) -> Result<bool, ApiError> {
-    if store.contains(&blob.digest) {
-        return Ok(true);
-    }
-    if need == BlobNeed::EarlierEntry {
-        // An object with a tombstone could be deleted before it is sent.
-        let Some(bucket) = store.bucket().filter(|bucket| bucket.takes(&blob)) else { return Ok(false) };
-        return Ok(bucket.folder()?.live_copy(&blob)?.is_some());
-    }
-    let Err(error) = fetch(blob) else { return Ok(true) };
-    if need == BlobNeed::Media {
-        return Err(ApiError::new(Code::NotReady, format!("cannot fetch a media file: {error}"))
-            .with_hint("check which replicas are reachable with GET /v1/cluster"));
-    }
-    tracing::warn!(digest = %blob.digest, error, "a file referenced by a recent entry is missing from the backup");
-    Ok(false)
-}
-
-fn internal(detail: String) -> ApiError {
-    ApiError::new(Code::NotReady, detail).with_hint("use another replica")
-}
-
-fn not_copied(error: DatabaseError) -> ApiError {
-    let hint = "another replica may have an intact copy; without whole=true, the database is omitted";
-    if let DatabaseError::Corrupt(_) = error { copy_error(error).with_hint(hint) } else { copy_error(error) }
-}
-
 /// A database of a backup.
 pub(crate) struct BackupCopy {
     pub(crate) database: ArchivedDatabase,
@@ -148,130 +74,219 @@ pub(crate) struct BackupCopy {
 /// The copies that an incremental backup already has, by database ID.
 pub(crate) type EarlierCopies<'a> = HashMap<&'a str, &'a ArchivedDatabase>;
 
-/// Passes a copy of each database to `add`, and returns the archive header, without blobs. `earlier` is set for an incremental
-/// backup. Blocks.
-pub(crate) fn copy_all(
-    backup: &mut BackupSource,
-    request: BackupRequest,
-    context: &BackupContext<'_>,
-    earlier: Option<&EarlierCopies<'_>>,
-    add: &mut dyn FnMut(BackupCopy) -> Result<(), ApiError>,
-) -> Result<Header, ApiError> {
-    backup.source.accepts_corrupt = !request.whole;
-    let source = &backup.source;
-    let mut databases = Vec::new();
-    let mut left_out = Vec::new();
-    for (listed, image) in source.images().map_err(not_copied)? {
-        match image.and_then(|image| copy_one(source, &listed, image, context, earlier)) {
-            Ok(copy) => {
-                databases.push(copy.database.clone());
-                add(copy)?;
-            }
-            Err(DatabaseError::Corrupt(Corruption { reason: problem, .. })) if source.may_omit(listed.id) => {
-                tracing::warn!(error = problem, "database omitted from the backup");
-                left_out.push(CorruptDatabase { id: listed.id.to_string(), name: listed.name.to_string(), problem });
-            }
-            Err(error) => return Err(not_copied(error)),
+impl BackupJob {
+    /// Waits for the checkpoint that starts a backup. If `whole` is set, a corrupt database fails the backup: another replica
+    /// may have an intact copy.
+    pub(super) async fn begin(backups: Arc<Backups>, whole: bool, time: SystemTime) -> Result<BackupJob, ApiError> {
+        let mut checkpoint = backups.applier.ask(|reply| ApplierRequest::Copy(CopyPurpose::Backup(reply))).await?;
+        checkpoint.source.accepts_corrupt = !whole;
+        backups.driver.check_release()?;
+        Ok(BackupJob { cluster: backups.cluster.describe(), backups, checkpoint, time })
+    }
+
+    /// Copies all databases, and determines the blobs and log range that belong in the backup. A corrupt database is copied
+    /// as is or omitted. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a database is corrupt and `whole` is set, no reachable replica has a required file, the disk is full, or
+    /// the client has disconnected.
+    pub(super) fn prepare(
+        self,
+        abandoned: &dyn Fn() -> bool,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<BackupStream, ApiError> {
+        let mut files = Vec::new();
+        let mut needed: BTreeMap<Digest, (u64, BlobNeed)> = BTreeMap::new();
+        let header = self.copy_all(abandoned, None, &mut |copy| {
+            files.extend(copy.file);
+            needed.extend(copy.media.iter().map(|blob| (blob.digest, (blob.size, BlobNeed::Media))));
+            Ok(())
+        })?;
+        let mut pins: Vec<_> = needed.keys().map(|digest| self.backups.blobs.pin(digest)).collect();
+        let first = self.scan(Slot(header.from), Slot(header.slot), |slot, BlobReference { digest, size }| {
+            let need = if slot.0 > header.from { BlobNeed::ReplayedEntry } else { BlobNeed::EarlierEntry };
+            let (_, known) = needed.entry(digest).or_insert_with(|| {
+                pins.push(self.backups.blobs.pin(&digest));
+                (size, need)
+            });
+            *known = need.max(*known);
+        })?;
+        let mut blobs = Vec::new();
+        for (digest, (size, need)) in needed {
+            let blob = BlobReference { digest, size };
+            blobs.extend(self.secure(blob, need)?.then(|| archive::File::from(blob)));
         }
+        let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
+        Ok(BackupStream { header, job: self, files, _pins: pins, _permit: permit })
     }
-    // No copy contains an entry above `slot`, and the log holds every entry up to there.
-    let from = source.slot();
-    let slot = context.readers.progress.queued();
-    let time_at = |slot: Slot| {
-        let slot = slot.max(context.log.base());
-        let records = context.log.records(slot, slot, 0).map_err(|error| internal(error.to_string()))?;
-        Ok::<u64, ApiError>(records.first().map_or(0, |record| record.entry.stamp.time_ms))
-    };
-    Ok(Header {
-        format: archive::FORMAT,
-        d3b: env!("CARGO_PKG_VERSION").to_owned(),
-        execution: d3b_engine::EXECUTION,
-        cluster: request.cluster,
-        time: d3b::time::rfc3339(d3b::time::milliseconds(request.time)),
-        slot: slot.0,
-        time_ms: time_at(slot)?,
-        from: from.0,
-        from_ms: time_at(from)?,
-        members: request.members,
-        databases,
-        left_out,
-        blobs: Vec::new(),
-        log: LogRange { first: from.0 + 1, last: slot.0 },
-    })
-}
 
-/// Copies one database, unless its earlier copy has the same contents.
-fn copy_one(
-    source: &SnapshotSource,
-    listed: &Listed,
-    image: DatabaseImage,
-    context: &BackupContext<'_>,
-    earlier: Option<&EarlierCopies<'_>>,
-) -> Result<BackupCopy, DatabaseError> {
-    let unlimited = RateLimiter::new(0);
-    let mut pace = copies::pace(context.blobs, &unlimited, context.abandoned);
-    let id = listed.id.to_string();
-    let name = listed.name.to_string();
-    let slot = image.slot().0;
-    let fingerprint = image.fingerprint().to_string();
-    let media = image.media()?;
-    // The earlier copy may have come from a replica that has since been repaired.
-    let contents = earlier.and_then(|_| image.digest(&mut pace)).map(|it| format!("{:032x}", u128::from_be_bytes(it)));
-    if let Some(&earlier) = earlier.and_then(|earlier| earlier.get(id.as_str()))
-        && source.may_reuse(listed.id)
-        && contents.is_some()
-        && (earlier.slot, &earlier.fingerprint, &earlier.contents) == (slot, &fingerprint, &contents)
-    {
-        // The file may have been renamed before the earlier copy, but after that snapshot's catalogue.
-        return Ok(BackupCopy { database: ArchivedDatabase { name, ..earlier.clone() }, file: None, media });
-    }
-    let to = TempFile::new(context.blobs);
-    let damage = source.copy(listed, image, &to.0, &mut pace)?;
-    let hasher = hash_database(&to.0, &mut |_| pace(0))?;
-    let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
-    let database = ArchivedDatabase { name, id, slot, fingerprint, contents, damage, file };
-    Ok(BackupCopy { database, file: Some(to), media })
-}
-
-/// Reads the log up to `slot` and calls `visit` for each referenced file. Returns the first slot of the log.
-fn scan(
-    context: &BackupContext<'_>,
-    from: Slot,
-    slot: Slot,
-    mut visit: impl FnMut(Slot, BlobReference),
-) -> Result<Slot, ApiError> {
-    let mut first = context.log.base().max(Slot(1)).min(from.next());
-    let mut next = first;
-    while next <= slot {
-        let records = match context.log.records(next, slot, LOG_BYTES) {
-            Ok(records) => records,
-            // A compaction was in progress when the backup started.
-            Err(LogError::Compacted { base, .. }) if base <= from.next() => {
-                first = base;
-                next = base;
-                continue;
-            }
-            Err(error) => return Err(internal(format!("cannot read the log: {error}"))),
-        };
-        for record in &records {
-            blobs_of(record, context.blobs).into_iter().for_each(|(_, reference)| visit(record.slot, reference));
+    /// Makes a blob available for the archive, if possible. Returns whether it is.
+    fn secure(&self, blob: BlobReference, need: BlobNeed) -> Result<bool, ApiError> {
+        let Backups { blobs: store, fetcher, driver, .. } = &*self.backups;
+        if store.contains(&blob.digest) {
+            return Ok(true);
         }
-        let Some(last) = records.last() else {
-            return Err(internal(format!("slot {next} is missing from the log")));
-        };
-        next = last.slot.next();
+        if need == BlobNeed::EarlierEntry {
+            // An object with a tombstone could be deleted before it is sent.
+            let Some(bucket) = store.bucket().filter(|bucket| bucket.takes(&blob)) else { return Ok(false) };
+            return Ok(bucket.folder()?.live_copy(&blob)?.is_some());
+        }
+        let fetched = tokio::runtime::Handle::current().block_on(fetcher.secure(blob, &driver.other_replicas()));
+        let Err(error) = fetched else { return Ok(true) };
+        if need == BlobNeed::Media {
+            return Err(ApiError::new(Code::NotReady, format!("cannot fetch a media file: {error}"))
+                .with_hint("check which replicas are reachable with GET /v1/cluster"));
+        }
+        tracing::warn!(digest = %blob.digest, %error, "a file referenced by a recent entry is missing from the backup");
+        Ok(false)
     }
-    Ok(first)
+
+    /// Passes a copy of each database to `add`, and returns the archive header, without blobs. `earlier` is set for an incremental
+    /// backup. Blocks.
+    pub(super) fn copy_all(
+        &self,
+        abandoned: &dyn Fn() -> bool,
+        earlier: Option<&EarlierCopies<'_>>,
+        add: &mut dyn FnMut(BackupCopy) -> Result<(), ApiError>,
+    ) -> Result<Header, ApiError> {
+        let source = &self.checkpoint.source;
+        let mut databases = Vec::new();
+        let mut left_out = Vec::new();
+        for (listed, image) in source.images().map_err(not_copied)? {
+            match image.and_then(|image| self.copy_one(&listed, image, abandoned, earlier)) {
+                Ok(copy) => {
+                    databases.push(copy.database.clone());
+                    add(copy)?;
+                }
+                Err(DatabaseError::Corrupt(Corruption { reason: problem, .. })) if source.may_omit(listed.id) => {
+                    tracing::warn!(error = problem, "database omitted from the backup");
+                    left_out.push(CorruptDatabase {
+                        id: listed.id.to_string(),
+                        name: listed.name.to_string(),
+                        problem,
+                    });
+                }
+                Err(error) => return Err(not_copied(error)),
+            }
+        }
+        // No copy contains an entry above `slot`, and the log holds every entry up to there.
+        let from = source.slot();
+        let slot = self.backups.reads.readers.progress.queued();
+        let time_at = |slot: Slot| {
+            let slot = slot.max(self.backups.log.base());
+            let records = self.backups.log.records(slot, slot, 0).map_err(|error| internal(error.to_string()))?;
+            Ok::<u64, ApiError>(records.first().map_or(0, |record| record.entry.stamp.time_ms))
+        };
+        let members = self.cluster.replicas.iter().cloned();
+        Ok(Header {
+            format: archive::FORMAT,
+            d3b: env!("CARGO_PKG_VERSION").to_owned(),
+            execution: d3b_engine::EXECUTION,
+            cluster: self.cluster.cluster.clone(),
+            time: d3b::time::rfc3339(d3b::time::milliseconds(self.time)),
+            slot: slot.0,
+            time_ms: time_at(slot)?,
+            from: from.0,
+            from_ms: time_at(from)?,
+            members: members.map(|it| ArchivedMember { id: it.id, peer: it.peer, role: it.role }).collect(),
+            databases,
+            left_out,
+            blobs: Vec::new(),
+            log: LogRange { first: from.0 + 1, last: slot.0 },
+        })
+    }
+
+    /// Copies one database, unless its earlier copy has the same contents.
+    fn copy_one(
+        &self,
+        listed: &Listed,
+        image: DatabaseImage,
+        abandoned: &dyn Fn() -> bool,
+        earlier: Option<&EarlierCopies<'_>>,
+    ) -> Result<BackupCopy, DatabaseError> {
+        let unlimited = RateLimiter::new(0);
+        let mut pace = copies::pace(&self.backups.blobs, &unlimited, abandoned);
+        let id = listed.id.to_string();
+        let name = listed.name.to_string();
+        let slot = image.slot().0;
+        let fingerprint = image.fingerprint().to_string();
+        let media = image.media()?;
+        // The earlier copy may have come from a replica that has since been repaired.
+        let contents =
+            earlier.and_then(|_| image.digest(&mut pace)).map(|it| format!("{:032x}", u128::from_be_bytes(it)));
+        if let Some(&earlier) = earlier.and_then(|earlier| earlier.get(id.as_str()))
+            && self.checkpoint.source.may_reuse(listed.id)
+            && contents.is_some()
+            && (earlier.slot, &earlier.fingerprint, &earlier.contents) == (slot, &fingerprint, &contents)
+        {
+            // The file may have been renamed before the earlier copy, but after that snapshot's catalogue.
+            return Ok(BackupCopy { database: ArchivedDatabase { name, ..earlier.clone() }, file: None, media });
+        }
+        let to = TempFile::new(&self.backups.blobs);
+        let damage = self.checkpoint.source.copy(listed, image, &to.0, &mut pace)?;
+        let hasher = hash_database(&to.0, &mut |_| pace(0))?;
+        let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
+        let database = ArchivedDatabase { name, id, slot, fingerprint, contents, damage, file };
+        Ok(BackupCopy { database, file: Some(to), media })
+    }
+
+    /// Reads the log up to `slot` and calls `visit` for each referenced file. Returns the first slot of the log.
+    fn scan(&self, from: Slot, slot: Slot, mut visit: impl FnMut(Slot, BlobReference)) -> Result<Slot, ApiError> {
+        let mut first = self.backups.log.base().max(Slot(1)).min(from.next());
+        let mut next = first;
+        while next <= slot {
+            let records = match self.backups.log.records(next, slot, LOG_BYTES) {
+                Ok(records) => records,
+                // A compaction was in progress when the backup started.
+                Err(LogError::Compacted { base, .. }) if base <= from.next() => {
+                    first = base;
+                    next = base;
+                    continue;
+                }
+                Err(error) => return Err(internal(format!("cannot read the log: {error}"))),
+            };
+            for record in &records {
+                blobs_of(record, &self.backups.blobs)
+                    .into_iter()
+                    .for_each(|(_, reference)| visit(record.slot, reference));
+            }
+            next = records.last().ok_or_else(|| internal(format!("slot {next} is missing from the log")))?.slot.next();
+        }
+        Ok(first)
+    }
 }
 
-impl PreparedBackup {
+fn internal(detail: String) -> ApiError {
+    ApiError::new(Code::NotReady, detail).with_hint("use another replica")
+}
+
+fn not_copied(error: DatabaseError) -> ApiError {
+    let hint = "another replica may have an intact copy; without whole=true, the database is omitted";
+    if let DatabaseError::Corrupt(_) = error { copy_error(error).with_hint(hint) } else { copy_error(error) }
+}
+
+impl BackupStream {
+    /// Streams the archive. An error ends the stream and leaves the archive incomplete.
+    pub fn into_stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send {
+        let (sender, mut receiver) = mpsc::channel(CHUNKS_MAX);
+        drop(blocking(move || {
+            if let Err(error) = self.write(io::BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(sender.clone()))) {
+                tracing::warn!(%error, "backup stream aborted");
+                // The client may have disconnected.
+                drop(sender.blocking_send(Err(error)));
+            }
+        }));
+        futures_util::stream::poll_fn(move |context| receiver.poll_recv(context))
+    }
+
     /// Writes the archive. Blocks.
     ///
     /// # Errors
     ///
     /// Fails if a file or the log cannot be read, or if writing to `to` fails. The archive is then incomplete, which
     /// readers detect.
-    pub(crate) fn stream(mut self, to: impl Write) -> io::Result<()> {
+    fn write(mut self, to: impl Write) -> io::Result<()> {
         let mut writer = ArchiveWriter::begin(to, &self.header)?;
         // Each copy is deleted as soon as it is sent.
         for (database, file) in self.header.databases.iter().zip(self.files.drain(..)) {
@@ -283,12 +298,12 @@ impl PreparedBackup {
         let mut next = Slot(self.header.log.first);
         let last = Slot(self.header.log.last);
         while next <= last {
-            let records =
-                self.log.records(next, last, LOG_BYTES).map_err(|error| io::Error::other(error.to_string()))?;
+            let records = self.job.backups.log.records(next, last, LOG_BYTES).map_err(io::Error::other)?;
             let Some(end) = records.last().map(|record| record.slot) else {
                 return Err(io::Error::other(format!("slot {next} is missing from the log")));
             };
-            let recorded: Vec<_> = records.iter().map(|record| self.readers.outcomes.recorded(record.slot)).collect();
+            let outcomes = &self.job.backups.reads.readers.outcomes;
+            let recorded: Vec<_> = records.iter().map(|record| outcomes.recorded(record.slot)).collect();
             writer.log(next.0, end.0, &records::encode(&records.into_iter().zip(recorded).collect::<Vec<_>>()))?;
             next = end.next();
         }
@@ -296,17 +311,32 @@ impl PreparedBackup {
     }
 
     fn blob(&self, writer: &mut ArchiveWriter<impl Write>, file: &archive::File) -> io::Result<()> {
-        let digest: Digest = file.sha256;
-        if let Some(bucket) = self.blobs.bucket().filter(|_| !self.blobs.contains(&digest)) {
+        let blobs = &self.job.backups.blobs;
+        let digest = file.sha256;
+        if let Some(bucket) = blobs.bucket().filter(|_| !blobs.contains(&digest)) {
             let reader = bucket.open((*file).into(), 0..file.size).map_err(|error| io::Error::other(error.detail))?;
             return writer.blob(file, &mut reader.ok_or(io::ErrorKind::NotFound)?);
         }
-        let written = writer.blob(file, &mut self.blobs.open_file(&digest)?);
+        let written = writer.blob(file, &mut blobs.open_file(&digest)?);
         if let Err(error) = &written
             && matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
         {
-            self.blobs.set_aside(&digest);
+            blobs.set_aside(&digest);
         }
         written
+    }
+}
+
+/// A writer that sends its bytes to a channel.
+struct ChannelWriter(mpsc::Sender<io::Result<Bytes>>);
+
+impl Write for ChannelWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }

@@ -4,7 +4,7 @@
 //! Like a snapshot, a backup is fuzzy: databases are copied while writes continue, so each copy is at a different slot.
 //! The archive also contains the log, which a restore uses to bring all databases to the same slot:
 //!
-//! 1. The replica that receives the request [unpacks](`Unpacked`) the archive.
+//! 1. The replica that receives the request [unpacks](unpack) the archive.
 //! 2. It [replays](`replay`) the archived log on the databases, using a temporary engine.
 //! 3. It offers the resulting files to the other replicas and proposes the restore operation.
 //!
@@ -21,23 +21,5 @@ mod records;
 mod replay;
 mod unpack;
 
-pub(crate) use create::{BackupContext, BackupRequest, PreparedBackup, copy_all, prepare};
+pub use create::BackupStream;
 pub use replay::RestoreTarget;
-pub(crate) use replay::{RestoredFiles, replay};
-pub(crate) use unpack::Unpacked;
-
-use d3b::{ApiError, Code};
-use d3b_backup::archive::ArchiveError;
-
-use crate::error::io_error;
-
-/// Converts an archive error to an API error.
-pub(crate) fn archive_error(error: ArchiveError) -> ApiError {
-    match error {
-        ArchiveError::Visitor(error) | ArchiveError::Source(error) => io_error(error),
-        ArchiveError::Truncated(_) | ArchiveError::Corrupt(_) => ApiError::new(Code::DigestMismatch, error.to_string())
-            .with_hint("nothing was restored; check the archive with d3bctl backup --verify FILE"),
-        ArchiveError::NotAnArchive(_) | ArchiveError::Format(_) => ApiError::new(Code::BadRequest, error.to_string())
-            .with_hint("nothing was restored; only archives created by d3bctl backup can be restored"),
-    }
-}

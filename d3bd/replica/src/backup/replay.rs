@@ -15,10 +15,10 @@ use d3b_engine::{
 };
 use d3b_paxos::types::Payload;
 
-use super::Unpacked;
 use super::records::{self, ArchivedRecord};
+use super::unpack::Unpacked;
 use crate::error::io_error;
-use crate::storage::blobs::{BlobPin, BlobStore};
+use crate::storage::blobs::BlobPin;
 use d3b_driver::entries::chosen_entry;
 
 /// What to restore.
@@ -56,13 +56,8 @@ pub(crate) struct RestoredFiles {
 ///
 /// Fails if the archive does not cover the recovery point, is missing a required file or is corrupt, or if the disk is
 /// full. A database that cannot be restored is not an error, but is listed in [`RestoredFiles::left_out`].
-pub(crate) fn replay(
-    unpacked: &Unpacked,
-    target: &RestoreTarget,
-    store: &BlobStore,
-) -> Result<RestoredFiles, ApiError> {
-    let log = ArchivedLog { unpacked };
-    let (slot, time_ms) = log.find(target.point)?;
+pub(crate) fn replay(unpacked: &Unpacked, target: &RestoreTarget) -> Result<RestoredFiles, ApiError> {
+    let (slot, time_ms) = unpacked.resolve(target.point)?;
     // A single-database restore does not have the other databases' files, which the engine would log as local
     // corruption.
     let _quiet =
@@ -72,8 +67,8 @@ pub(crate) fn replay(
     if replay.engine.resume_after().0 != unpacked.header.from {
         return Err(corrupt("the catalogue's slot does not match the header"));
     }
-    let voided = log.voided()?;
-    log.each(slot, &mut |records| {
+    let voided = unpacked.voided_slots()?;
+    unpacked.read_log(slot, |records| {
         let entries: Vec<_> = records.iter().map(|(it, _)| chosen_entry(it, voided.contains(&it.slot))).collect();
         let recorded = |slot| records[records.binary_search_by_key(&slot, |(it, _)| it.slot).ok()?].1;
         replay.apply(&entries, recorded, unpacked).map_err(not_replayed)
@@ -81,14 +76,7 @@ pub(crate) fn replay(
     if replay.engine.applied() != slot {
         return Err(corrupt("the log has gaps"));
     }
-    let only = target.database.as_ref().map(|(name, _)| name);
-    let described =
-        only.map(|name| replay.engine.readers().metadata.database(name)).transpose().map_err(|rejection| ApiError {
-            detail: format!("at slot {slot} of the backup, {}", rejection.detail),
-            ..rejection.into()
-        })?;
-    let owner = described.map(|database| database.owner).unwrap_or_default();
-    Collector { unpacked, store, pins: Vec::new() }.collect(replay, target, slot, time_ms, owner)
+    collect(unpacked, replay, target, time_ms)
 }
 
 fn corrupt(reason: &str) -> ApiError {
@@ -130,20 +118,15 @@ fn describe_mismatch(slot: Slot) -> String {
     format!("{}; an admin can accept the result with d3bctl restore --accept-mismatch", ReplayError::Mismatch(slot))
 }
 
-/// The log of the unpacked archives.
-struct ArchivedLog<'a> {
-    unpacked: &'a Unpacked,
-}
-
-impl ArchivedLog<'_> {
+impl Unpacked {
     /// Calls `visit` with batches of the records that the database copies may be missing, in order, up to `upto`.
-    fn each(
+    fn read_log(
         &self,
         upto: Slot,
-        visit: &mut dyn FnMut(&[ArchivedRecord]) -> Result<(), ApiError>,
+        mut visit: impl FnMut(&[ArchivedRecord]) -> Result<(), ApiError>,
     ) -> Result<(), ApiError> {
-        let mut next = self.unpacked.header.from + 1;
-        for (first, (last, path)) in &self.unpacked.log {
+        let mut next = self.header.from + 1;
+        for (first, (last, path)) in &self.log {
             if *last < next || *first > upto.0 {
                 continue;
             }
@@ -151,7 +134,7 @@ impl ArchivedLog<'_> {
                 return Err(corrupt("the log has gaps"));
             }
             let bytes = std::fs::read(path).map_err(io_error)?;
-            let is_sparse = self.unpacked.scope != ReplayScope::All;
+            let is_sparse = self.scope != ReplayScope::All;
             let mut records = records::decode(&bytes, *first, *last, is_sparse).map_err(|reason| corrupt(&reason))?;
             records.retain(|(record, _)| (next..=upto.0).contains(&record.slot.0));
             visit(&records)?;
@@ -162,9 +145,9 @@ impl ArchivedLog<'_> {
 
     /// Returns the voided slots. Also reads past the recovery point, because an entry is voided after it is chosen and
     /// applying it would crash the process.
-    fn voided(&self) -> Result<BTreeSet<Slot>, ApiError> {
-        let mut voided: BTreeSet<Slot> = self.unpacked.voided.iter().copied().map(Slot).collect();
-        self.each(self.last(), &mut |records| {
+    fn voided_slots(&self) -> Result<BTreeSet<Slot>, ApiError> {
+        let mut voided: BTreeSet<Slot> = self.voided.iter().copied().map(Slot).collect();
+        self.read_log(self.last_slot(), |records| {
             for (record, _) in records {
                 if let Payload::Configuration(configuration) = &record.entry.payload {
                     voided.extend(configuration.voided.slots());
@@ -175,17 +158,17 @@ impl ArchivedLog<'_> {
         Ok(voided)
     }
 
-    fn last(&self) -> Slot {
-        let lasts = self.unpacked.log.values().map(|(last, _)| *last);
-        Slot(lasts.max().unwrap_or_default().max(self.unpacked.header.slot))
+    fn last_slot(&self) -> Slot {
+        let lasts = self.log.values().map(|(last, _)| *last);
+        Slot(lasts.max().unwrap_or_default().max(self.header.slot))
     }
 
     /// Resolves the recovery point to a slot and its log time. The state after an entry is valid until the next entry,
     /// and the final state until the newest archive was taken.
-    fn find(&self, point: RestorePoint) -> Result<(Slot, u64), ApiError> {
-        let header = &self.unpacked.header;
+    fn resolve(&self, point: RestorePoint) -> Result<(Slot, u64), ApiError> {
+        let header = &self.header;
         let least = header.slot_min();
-        let last = self.last();
+        let last = self.last_slot();
         let upto = match point {
             RestorePoint::End => Slot(header.slot),
             RestorePoint::Slot(slot) => Slot(slot),
@@ -210,11 +193,11 @@ impl ArchivedLog<'_> {
             }
         };
         visit(Slot(header.from), header.from_ms);
-        self.each(upto, &mut |records| {
+        self.read_log(upto, |records| {
             records.iter().for_each(|(record, _)| visit(record.slot, record.entry.stamp.time_ms));
             Ok(())
         })?;
-        let end_ms = time_ms.max(self.unpacked.taken_ms);
+        let end_ms = time_ms.max(self.taken_ms);
         let is_later = matches!(point, RestorePoint::Time(wanted_ms) if wanted_ms > end_ms);
         if let Some(found) = found.filter(|_| !is_later) {
             return Ok(found);
@@ -235,141 +218,136 @@ impl ArchivedLog<'_> {
 }
 
 /// Writes the restored files to the blob store.
-struct Collector<'a> {
-    unpacked: &'a Unpacked,
-    store: &'a BlobStore,
-    pins: Vec<BlobPin>,
+fn collect(
+    unpacked: &Unpacked,
+    replay: Replay,
+    target: &RestoreTarget,
+    time_ms: u64,
+) -> Result<RestoredFiles, ApiError> {
+    let Unpacked { header, store, .. } = unpacked;
+    let Replay { mut engine, mismatches } = replay;
+    let only = target.database.as_ref().map(|(name, _)| name);
+    let slot = engine.applied();
+    let described = only.map(|name| engine.readers().metadata.database(name)).transpose().map_err(|rejection| {
+        ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
+    })?;
+    let owner = described.map(|database| database.owner).unwrap_or_default();
+    let refused = |id| mismatches.get(&id).filter(|_| !target.accepts_mismatch).map(|slot| describe_mismatch(*slot));
+    // The restore of one database does not use the catalogue, and may not have replayed all of its entries.
+    if let Some(problem) = refused(DatabaseId::catalogue()).filter(|_| only.is_none()) {
+        let detail = format!("the catalogue cannot be restored: {problem}");
+        return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was restored"));
+    }
+    let accounts = engine.readers().catalogue.accounts()?;
+    let mut source = engine.begin_snapshot().map_err(unusable)?;
+    // No connection may be open when a file is moved.
+    drop(engine);
+    source.accepts_corrupt = true;
+    let path = unpacked.copies().join("catalogue");
+    let mut images = source.images().map_err(copy_error)?;
+    let (listed, image) = images.next().expect("the catalogue comes first");
+    let mut pace = |bytes| store.space()?.for_file(bytes);
+    image.and_then(|image| source.copy(&listed, image, &path, &mut pace)).map_err(copy_error)?;
+    let mut pins = Vec::new();
+    let mut keep = |(reference, pin): (BlobReference, BlobPin)| {
+        pins.push(pin);
+        reference
+    };
+    let mut databases = Vec::new();
+    let mut left_out = Vec::new();
+    let mut ids = Vec::new();
+    let staged = header.databases.iter().filter(|it| unpacked.is_staged(&it.file.sha256));
+    let staged: BTreeMap<_, _> = staged.filter(|_| only.is_none()).map(|it| (&it.id, it)).collect();
+    let mut media = BTreeMap::new();
+    for (listed, image) in images.filter(|(listed, _)| only.is_none_or(|name| *name == listed.name)) {
+        let id = listed.id.to_string();
+        let stored = image.and_then(|image| match refused(listed.id) {
+            Some(mismatch) => Err(DatabaseError::Corrupt(mismatch.into())),
+            None => Ok((image.media()?, store_database(unpacked, &source, &listed, image, staged.get(&id).copied())?)),
+        });
+        match stored {
+            Ok((files, file)) => {
+                media.extend(files.into_iter().map(|file| (file.digest, file)));
+                databases.push(RestoredDatabase { id: listed.id, name: listed.name, file: keep(file) });
+            }
+            Err(DatabaseError::Corrupt(corruption)) => {
+                // The backup may have recorded a more specific reason.
+                let known = header.left_out.iter().find(|known| known.id == id);
+                let problem = known.map_or(corruption.reason, |known| known.problem.clone());
+                left_out.push(CorruptDatabase { problem, id, name: listed.name.to_string() });
+                ids.push(listed.id);
+            }
+            Err(error) => return Err(copy_error(error)),
+        }
+    }
+    if !ids.is_empty() {
+        leave_out(&path, &ids).map_err(copy_error)?;
+    }
+    let catalogue = keep(store.import_database(&path, &mut |_| Ok(())).map_err(io_error)?);
+    let media: Vec<BlobReference> = media.into_values().collect();
+    for reference in &media {
+        let path = unpacked.path(&reference.digest).ok_or_else(|| {
+            let detail = format!(
+                "media files that existed at slot {slot} are not in any archive, because they were deleted \
+                 before the later backup was taken"
+            );
+            ApiError::new(Code::NotFound, detail).with_hint("try a different slot")
+        })?;
+        if unpacked.is_staged(&reference.digest) {
+            keep((*reference, store.pin(&reference.digest)));
+        } else if *reference != keep(store.import(&path, &mut |_| Ok(())).map_err(io_error)?) {
+            return Err(corrupt("a media file's size does not match its database record"));
+        }
+    }
+    let is_restored =
+        |id: &str| id == DatabaseId::catalogue().to_string() || databases.iter().any(|it| it.id.to_string() == id);
+    let marked = header.databases.iter().filter_map(|it| {
+        Some(CorruptDatabase { problem: it.damage.clone()?, id: it.id.clone(), name: it.name.clone() })
+    });
+    let catalogue_name = DatabaseName::catalogue();
+    let restored = databases.iter().map(|it| (it.id, &it.name));
+    let restored = restored.chain(only.is_none().then(|| (DatabaseId::catalogue(), &catalogue_name)));
+    let accepted = restored.filter_map(|(id, name)| {
+        let problem = ReplayError::Mismatch(*mismatches.get(&id)?).to_string();
+        Some(CorruptDatabase { problem, id: id.to_string(), name: name.to_string() })
+    });
+    let unverified = marked.filter(|it| is_restored(&it.id)).chain(accepted).collect();
+    let cluster = header.cluster.clone();
+    let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
+    let reference = keep(store.put(&manifest.encode()).map_err(io_error)?);
+    Ok(RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, pins })
 }
 
-impl Collector<'_> {
-    fn collect(
-        mut self,
-        replay: Replay,
-        target: &RestoreTarget,
-        slot: Slot,
-        time_ms: u64,
-        owner: String,
-    ) -> Result<RestoredFiles, ApiError> {
-        let Replay { mut engine, mismatches } = replay;
-        let only = target.database.as_ref().map(|(name, _)| name);
-        let refused =
-            |id| mismatches.get(&id).filter(|_| !target.accepts_mismatch).map(|slot| describe_mismatch(*slot));
-        // The restore of one database does not use the catalogue, and may not have replayed all of its entries.
-        if let Some(problem) = refused(DatabaseId::catalogue()).filter(|_| only.is_none()) {
-            let detail = format!("the catalogue cannot be restored: {problem}");
-            return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was restored"));
-        }
-        let accounts = engine.readers().catalogue.accounts()?;
-        let mut source = engine.begin_snapshot().map_err(unusable)?;
-        // No connection may be open when a file is moved.
-        drop(engine);
-        source.accepts_corrupt = true;
-        let path = self.unpacked.copies().join("catalogue");
-        let mut images = source.images().map_err(copy_error)?;
-        let (listed, image) = images.next().expect("the catalogue comes first");
-        let mut pace = |bytes| self.store.space()?.for_file(bytes);
-        image.and_then(|image| source.copy(&listed, image, &path, &mut pace)).map_err(copy_error)?;
-        let mut databases = Vec::new();
-        let mut left_out = Vec::new();
-        let mut ids = Vec::new();
-        let staged = self.unpacked.header.databases.iter().filter(|it| self.unpacked.is_staged(&it.file.sha256));
-        let staged: BTreeMap<_, _> = staged.filter(|_| only.is_none()).map(|it| (&it.id, it)).collect();
-        let mut media = BTreeMap::new();
-        for (listed, image) in images.filter(|(listed, _)| only.is_none_or(|name| *name == listed.name)) {
-            let id = listed.id.to_string();
-            let stored = image.and_then(|image| match refused(listed.id) {
-                Some(mismatch) => Err(DatabaseError::Corrupt(mismatch.into())),
-                None => Ok((image.media()?, self.store_database(&source, &listed, image, staged.get(&id).copied())?)),
-            });
-            match stored {
-                Ok((files, file)) => {
-                    media.extend(files.into_iter().map(|file| (file.digest, file)));
-                    databases.push(RestoredDatabase { id: listed.id, name: listed.name, file });
-                }
-                Err(DatabaseError::Corrupt(corruption)) => {
-                    // The backup may have recorded a more specific reason.
-                    let known = self.unpacked.header.left_out.iter().find(|known| known.id == id);
-                    let problem = known.map_or(corruption.reason, |known| known.problem.clone());
-                    left_out.push(CorruptDatabase { problem, id, name: listed.name.to_string() });
-                    ids.push(listed.id);
-                }
-                Err(error) => return Err(copy_error(error)),
-            }
-        }
-        if !ids.is_empty() {
-            leave_out(&path, &ids).map_err(copy_error)?;
-        }
-        let catalogue = self.keep(self.store.import_database(&path, &mut |_| Ok(())).map_err(io_error)?);
-        let media: Vec<BlobReference> = media.into_values().collect();
-        for reference in &media {
-            let path = self.unpacked.path(&reference.digest).ok_or_else(|| {
-                let detail = format!(
-                    "media files that existed at slot {slot} are not in any archive, because they were deleted \
-                     before the later backup was taken"
-                );
-                ApiError::new(Code::NotFound, detail).with_hint("try a different slot")
-            })?;
-            if self.unpacked.is_staged(&reference.digest) {
-                self.pins.push(self.store.pin(&reference.digest));
-            } else if *reference != self.keep(self.store.import(&path, &mut |_| Ok(())).map_err(io_error)?) {
-                return Err(corrupt("a media file's size does not match its database record"));
-            }
-        }
-        let is_restored =
-            |id: &str| id == DatabaseId::catalogue().to_string() || databases.iter().any(|it| it.id.to_string() == id);
-        let marked = self.unpacked.header.databases.iter().filter_map(|it| {
-            Some(CorruptDatabase { problem: it.damage.clone()?, id: it.id.clone(), name: it.name.clone() })
-        });
-        let catalogue_name = DatabaseName::catalogue();
-        let restored = databases.iter().map(|it| (it.id, &it.name));
-        let restored = restored.chain(only.is_none().then(|| (DatabaseId::catalogue(), &catalogue_name)));
-        let accepted = restored.filter_map(|(id, name)| {
-            let problem = ReplayError::Mismatch(*mismatches.get(&id)?).to_string();
-            Some(CorruptDatabase { problem, id: id.to_string(), name: name.to_string() })
-        });
-        let unverified = marked.filter(|it| is_restored(&it.id)).chain(accepted).collect();
-        let cluster = self.unpacked.header.cluster.clone();
-        let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
-        let reference = self.keep(self.store.put(&manifest.encode()).map_err(io_error)?);
-        Ok(RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, pins: self.pins })
+/// Checks that a database can be restored, and moves it to the blob store. `staged` is its file there before the replay.
+fn store_database(
+    unpacked: &Unpacked,
+    source: &SnapshotSource,
+    listed: &Listed,
+    image: DatabaseImage,
+    staged: Option<&ArchivedDatabase>,
+) -> Result<(BlobReference, BlobPin), DatabaseError> {
+    let path = unpacked.copies().join(listed.id.to_string());
+    let working = unpacked.databases().join(format!("{}.sqlite3", listed.id));
+    // If no entry changed the database, the staged file is the result. Its working copy is validated instead.
+    let unchanged = staged.filter(|staged| staged.slot == image.slot().0);
+    if unchanged.is_some() {
+        drop(image);
+        checksum::rename(&working, &path)?;
+    } else {
+        source.copy(listed, image, &path, &mut |bytes| unpacked.store.space()?.for_file(bytes))?;
     }
-
-    /// Checks that a database can be restored, and moves it to the blob store. `staged` is its file there before the replay.
-    fn store_database(
-        &mut self,
-        source: &SnapshotSource,
-        listed: &Listed,
-        image: DatabaseImage,
-        staged: Option<&ArchivedDatabase>,
-    ) -> Result<BlobReference, DatabaseError> {
-        let path = self.unpacked.copies().join(listed.id.to_string());
-        let working = self.unpacked.databases().join(format!("{}.sqlite3", listed.id));
-        // If no entry changed the database, the staged file is the result. Its working copy is validated instead.
-        let unchanged = staged.filter(|staged| staged.slot == image.slot().0);
-        if unchanged.is_some() {
-            drop(image);
-            checksum::rename(&working, &path)?;
-        } else {
-            source.copy(listed, image, &path, &mut |bytes| self.store.space()?.for_file(bytes))?;
-        }
-        check_restorable(&path, listed.id).map_err(|error| match error {
-            CheckError::Rejected(rejection) => DatabaseError::Corrupt(rejection.detail.into()),
-            local => std::io::Error::other(local).into(),
-        })?;
-        let stored = match unchanged {
-            Some(staged) => (staged.file.into(), self.store.pin(&staged.file.sha256)),
-            None => self.store.import_database(&path, &mut |_| Ok(()))?,
-        };
-        // Free the disk space early.
-        checksum::discard(&path);
-        checksum::discard(&working);
-        Ok(self.keep(stored))
-    }
-
-    fn keep(&mut self, (reference, pin): (BlobReference, BlobPin)) -> BlobReference {
-        self.pins.push(pin);
-        reference
-    }
+    check_restorable(&path, listed.id).map_err(|error| match error {
+        CheckError::Rejected(rejection) => DatabaseError::Corrupt(rejection.detail.into()),
+        local => std::io::Error::other(local).into(),
+    })?;
+    let stored = match unchanged {
+        Some(staged) => (staged.file.into(), unpacked.store.pin(&staged.file.sha256)),
+        None => unpacked.store.import_database(&path, &mut |_| Ok(()))?,
+    };
+    // Free the disk space early.
+    checksum::discard(&path);
+    checksum::discard(&working);
+    Ok(stored)
 }
 
 fn copy_error(error: DatabaseError) -> ApiError {

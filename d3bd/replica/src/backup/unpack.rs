@@ -1,31 +1,30 @@
 //! Unpacks an archive to disk, verifying it along the way.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use d3b::{ApiError, Code, DatabaseId, Digest};
-use d3b_backup::archive::{self, Header, Part, StagedRestore, Visitor};
+use d3b_backup::archive::{self, ArchiveError, Header, Item, LogRange, Part, StagedRestore};
 use d3b_engine::ReplayScope;
+use tempfile::TempDir;
 
-use super::archive_error;
 use crate::error::io_error;
 use crate::storage::blobs::{BlobPin, BlobStore};
 
+/// Maps the first slot of each log part to its last slot and file.
+type LogParts = BTreeMap<u64, (u64, PathBuf)>;
+
 /// The files of an archive, in a temporary directory that is removed on drop.
 pub(crate) struct Unpacked {
-    directory: tempfile::TempDir,
-    store: BlobStore,
+    directory: TempDir,
+    pub(crate) store: BlobStore,
     /// The header of the first archive.
     pub(crate) header: Header,
-    /// The last slot unpacked so far.
-    last: u64,
     /// When the last archive was taken, in milliseconds since the Unix epoch.
     pub(crate) taken_ms: u64,
-    /// Maps the first slot of each log part to its last slot and file.
-    pub(crate) log: BTreeMap<u64, (u64, PathBuf)>,
-    blobs: BTreeSet<Digest>,
+    pub(crate) log: LogParts,
     /// Slots voided by entries past the end of this log.
     pub(crate) voided: Vec<u64>,
     /// The log may omit the writes to other databases.
@@ -35,31 +34,26 @@ pub(crate) struct Unpacked {
 }
 
 impl Unpacked {
-    /// Unpacks an archive.
+    /// Unpacks an archive. If `more` is set, archives of later backups follow it, and add their log and blobs.
     ///
     /// # Errors
     ///
-    /// Fails if the archive is corrupt or the disk is full. No files are left behind.
-    pub(crate) fn first(from: &mut dyn BufRead, store: &BlobStore) -> Result<Unpacked, ApiError> {
+    /// Fails if an archive is corrupt or does not continue the earlier ones, or if the disk is full. No files are left behind.
+    pub(crate) fn archives(from: &mut dyn BufRead, mut more: bool, store: &BlobStore) -> Result<Unpacked, ApiError> {
         let directory = make_directory(store).map_err(io_error)?;
-        let mut unpacker = Unpacker::new(directory.path(), store, None);
-        let header = archive::read(from, &mut unpacker).map_err(archive_error)?;
-        let Unpacker { log, blobs, .. } = unpacker;
-        seal_databases(directory.path(), &header)?;
-        let last = header.slot;
-        let taken_ms = taken_ms(&header);
-        Ok(Unpacked {
-            directory,
-            store: store.clone(),
-            header,
-            last,
-            taken_ms,
-            log,
-            blobs,
-            voided: Vec::new(),
-            scope: ReplayScope::All,
-            staged: BTreeMap::new(),
-        })
+        let mut unpacker = Unpacker { directory: directory.path(), store, before: None, log: LogParts::new() };
+        let header = unpacker.unpack(from)?;
+        let mut taken_ms = time_of(&header);
+        while more {
+            taken_ms = taken_ms.max(time_of(&unpacker.unpack(from)?));
+            more = !matches!(from.fill_buf(), Ok([]));
+        }
+        if !matches!(from.fill_buf(), Ok([])) {
+            return Err(ApiError::new(Code::BadRequest, "unexpected data after the end of the archive")
+                .with_hint("use log=true if archives of later backups follow"));
+        }
+        let log = unpacker.log;
+        Ok(Unpacked { taken_ms, ..Unpacked::seal(directory, header, log, store.clone())? })
     }
 
     /// Loads the [`StagedRestore`] with digest `list` from the blob store.
@@ -71,7 +65,7 @@ impl Unpacked {
         let _pin = store.pin(list);
         let list = File::open(staged_path(list, store)?).map_err(io_error)?.take(d3b::restore::BYTES_MAX);
         let list = serde_json::from_reader(io::BufReader::new(list)).map_err(|error| malformed(&error.to_string()))?;
-        Unpacked::from_list(list, store)
+        Unpacked::from_list(list, ReplayScope::All, store)
     }
 
     /// Like [`Unpacked::staged`], for a list that is already in memory.
@@ -79,7 +73,7 @@ impl Unpacked {
     /// # Errors
     ///
     /// Same as [`Unpacked::staged`].
-    pub(crate) fn from_list(list: StagedRestore, store: &BlobStore) -> Result<Unpacked, ApiError> {
+    pub(crate) fn from_list(list: StagedRestore, scope: ReplayScope, store: &BlobStore) -> Result<Unpacked, ApiError> {
         let mut staged = BTreeMap::new();
         let mut path = |digest: &Digest| {
             staged.insert(*digest, store.pin(digest));
@@ -95,55 +89,27 @@ impl Unpacked {
         header.blobs.iter().try_for_each(|file| path(&file.sha256).map(drop))?;
         let directory = make_directory(store).map_err(io_error)?;
         for database in &header.databases {
-            let to = directory.path().join(format!("databases/{}.sqlite3", database.id.parse::<DatabaseId>()?));
+            let to = database_path(directory.path(), &database.id)?;
             let from = path(&database.file.sha256)?;
             let space = store.space().map_err(io_error)?;
             space.for_file(database.file.size).and_then(|()| std::fs::copy(from, to)).map_err(io_error)?;
         }
-        seal_databases(directory.path(), &header)?;
-        let last = header.slot;
-        let blobs = BTreeSet::new();
-        Ok(Unpacked {
-            directory,
-            store: store.clone(),
-            header,
-            last,
-            taken_ms: 0,
-            log,
-            blobs,
-            voided,
-            scope: ReplayScope::All,
-            staged,
-        })
+        Ok(Unpacked { voided, scope, staged, ..Unpacked::seal(directory, header, log, store.clone())? })
+    }
+
+    /// Computes page checksums for the databases in `directory`.
+    fn seal(directory: TempDir, header: Header, log: LogParts, store: BlobStore) -> Result<Unpacked, ApiError> {
+        for database in &header.databases {
+            let path = database_path(directory.path(), &database.id)?;
+            d3b_engine::checksum::seal(&path, &path, &database.file.sha256).map_err(io_error)?;
+        }
+        let staged = BTreeMap::new();
+        Ok(Unpacked { directory, store, header, taken_ms: 0, log, voided: Vec::new(), scope: ReplayScope::All, staged })
     }
 
     /// Returns whether a file is already in the blob store.
     pub(crate) fn is_staged(&self, digest: &Digest) -> bool {
         self.staged.contains_key(digest)
-    }
-
-    /// Adds the log and blobs of a later archive from the same cluster.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`Unpacked::first`]. Also fails if there is a gap between its log and the earlier ones.
-    pub(crate) fn later(&mut self, from: &mut dyn BufRead) -> Result<(), ApiError> {
-        let directory = self.directory.path().to_owned();
-        let mut unpacker = Unpacker::new(&directory, &self.store, Some((&self.header.cluster, self.last)));
-        unpacker.blobs = std::mem::take(&mut self.blobs);
-        let result = archive::read(from, &mut unpacker);
-        let Unpacker { log, blobs, mismatch, .. } = unpacker;
-        self.blobs = blobs;
-        self.log.extend(log);
-        match (result, mismatch) {
-            (_, Some(mismatch)) => Err(ApiError::new(Code::BadRequest, mismatch)),
-            (Err(error), None) => Err(archive_error(error)),
-            (Ok(later), None) => {
-                self.last = self.last.max(later.slot);
-                self.taken_ms = self.taken_ms.max(taken_ms(&later));
-                Ok(())
-            }
-        }
     }
 
     /// The directory of the unpacked databases.
@@ -168,7 +134,7 @@ fn malformed(cause: &str) -> ApiError {
     ApiError::new(Code::BadRequest, format!("malformed file list: {cause}"))
 }
 
-fn make_directory(store: &BlobStore) -> io::Result<tempfile::TempDir> {
+fn make_directory(store: &BlobStore) -> io::Result<TempDir> {
     let directory = tempfile::Builder::new().prefix("restore-").tempdir_in(store.temporary_directory())?;
     for name in ["databases", "blobs", "log", "copies"] {
         std::fs::create_dir(directory.path().join(name))?;
@@ -176,16 +142,12 @@ fn make_directory(store: &BlobStore) -> io::Result<tempfile::TempDir> {
     Ok(directory)
 }
 
-/// Computes page checksums for the unpacked databases.
-fn seal_databases(directory: &Path, header: &Header) -> Result<(), ApiError> {
-    for database in &header.databases {
-        let path = directory.join(format!("databases/{}.sqlite3", database.id.parse::<DatabaseId>()?));
-        d3b_engine::checksum::seal(&path, &path, &database.file.sha256).map_err(io_error)?;
-    }
-    Ok(())
+/// Fails if `id`, which comes from a client, is not a database ID.
+fn database_path(directory: &Path, id: &str) -> Result<PathBuf, ApiError> {
+    Ok(directory.join(format!("databases/{}.sqlite3", id.parse::<DatabaseId>()?)))
 }
 
-fn taken_ms(header: &Header) -> u64 {
+fn time_of(header: &Header) -> u64 {
     d3b::time::parse(&header.time).unwrap_or_default()
 }
 
@@ -194,7 +156,7 @@ impl d3b_engine::Blobs for Unpacked {
         if self.is_staged(digest) {
             return self.store.path(digest);
         }
-        self.blobs.contains(digest).then(|| self.directory.path().join("blobs").join(digest.to_string()))
+        Some(self.directory.path().join(format!("blobs/{digest}"))).filter(|path| path.exists())
     }
 
     /// Does nothing: the digests were verified when the archive was unpacked, and each file is used only once.
@@ -207,87 +169,70 @@ struct Unpacker<'a> {
     store: &'a BlobStore,
     /// For a later archive: the first archive's cluster, and the last slot unpacked so far. Only the log and blobs of a
     /// later archive are unpacked.
-    before: Option<(&'a str, u64)>,
-    /// The databases already contain every entry up to this slot.
-    from: u64,
-    /// Why this archive does not continue the first one.
-    mismatch: Option<String>,
-    file: Option<File>,
-    log: BTreeMap<u64, (u64, PathBuf)>,
-    blobs: BTreeSet<Digest>,
+    before: Option<(String, u64)>,
+    log: LogParts,
 }
 
-impl<'a> Unpacker<'a> {
-    fn new(directory: &'a Path, store: &'a BlobStore, before: Option<(&'a str, u64)>) -> Unpacker<'a> {
-        let mismatch = None;
-        let file = None;
-        let log = BTreeMap::new();
-        let blobs = BTreeSet::new();
-        Unpacker { directory, store, before, from: 0, mismatch, file, log, blobs }
-    }
-
-    fn destination(&mut self, part: &Part) -> Option<PathBuf> {
-        match part {
-            Part::Database(_) if self.before.is_some() => None,
-            Part::Database(database) => Some(self.directory.join("databases").join(format!("{}.sqlite3", database.id))),
-            Part::Blob(file) => {
-                let fresh = self.blobs.insert(file.sha256);
-                fresh.then(|| self.directory.join("blobs").join(file.sha256.to_string()))
-            }
-            Part::Log { last, .. } if *last <= self.from => None,
-            Part::Log { first, last } => {
-                let kind = if self.before.is_some() { "later" } else { "log" };
-                let path = self.directory.join("log").join(format!("{kind}-{first}-{last}"));
-                self.log.insert(*first, (*last, path.clone()));
-                Some(path)
-            }
-        }
-    }
-}
-
-impl Visitor for Unpacker<'_> {
-    fn header(&mut self, header: &Header) -> io::Result<()> {
-        self.from = header.from;
-        if let Some((cluster, last)) = self.before {
-            self.from = last;
-            self.mismatch = if header.cluster != cluster {
-                Some("the later backup is from a different cluster".to_owned())
-            } else if header.log.first > last + 1 {
-                let first = header.log.first;
-                Some(format!(
-                    "the later backup's log starts at slot {first}, but the preceding one ends at slot {last}; \
-                     also provide the backups in between, oldest first"
-                ))
-            } else {
-                None
-            };
-            if self.mismatch.is_some() {
-                return Err(io::Error::other("the later backup does not continue the first one"));
-            }
-        }
-        self.store.space()?.for_file(header.bytes())
-    }
-
-    fn begin(&mut self, part: &Part, length: u64) -> io::Result<()> {
-        self.store.space()?.for_file(length)?;
-        self.file = match self.destination(part) {
-            Some(path) => Some(File::options().read(true).write(true).create_new(true).open(path)?),
-            None => None,
+impl Unpacker<'_> {
+    fn unpack(&mut self, from: &mut dyn BufRead) -> Result<Header, ApiError> {
+        let mut file = None;
+        let mut visit = |header: &Header, item: Item<'_>| match item {
+            Item::Header => self.check(header),
+            Item::Begin(part, length) => self.create(header, part, length).map(|new| file = new).map_err(io_error),
+            Item::Bytes(bytes) => file.as_mut().map_or(Ok(()), |file| file.write_all(bytes)).map_err(io_error),
+            Item::End => file.take().map_or(Ok(()), |file| file.sync_all()).map_err(io_error),
         };
-        Ok(())
+        let header = archive::read(from, &mut visit).map_err(archive_error)?;
+        let (_, last) = self.before.get_or_insert((header.cluster.clone(), 0));
+        *last = header.slot.max(*last);
+        Ok(header)
     }
 
-    fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match &mut self.file {
-            Some(file) => file.write_all(bytes),
-            None => Ok(()),
-        }
+    /// Checks that an archive continues the earlier ones, and fits on the disk.
+    fn check(&self, header: &Header) -> Result<(), ApiError> {
+        let first = header.log.first;
+        let detail = match &self.before {
+            Some((cluster, _)) if header.cluster != *cluster => {
+                "the later backup is from a different cluster".to_owned()
+            }
+            Some((_, last)) if first > last + 1 => format!(
+                "the later backup's log starts at slot {first}, but the preceding one ends at slot {last}; \
+                 also provide the backups in between, oldest first"
+            ),
+            _ => return self.store.space().and_then(|space| space.for_file(header.bytes())).map_err(io_error),
+        };
+        Err(ApiError::new(Code::BadRequest, detail))
     }
 
-    fn end(&mut self) -> io::Result<()> {
-        match self.file.take() {
-            Some(file) => file.sync_all(),
-            None => Ok(()),
-        }
+    /// Creates the file for a part, unless the restore does not need it.
+    fn create(&mut self, header: &Header, part: Part<'_>, length: u64) -> io::Result<Option<File>> {
+        self.store.space()?.for_file(length)?;
+        let covered = self.before.as_ref().map_or(header.from, |(_, last)| *last);
+        let path = match part {
+            Part::Database(database) if self.before.is_none() => {
+                self.directory.join(archive::database_name(&database.id))
+            }
+            Part::Blob(file) => self.directory.join(format!("blobs/{}", file.sha256)),
+            Part::Log(LogRange { first, last }) if last > covered => {
+                let path = self.directory.join(format!("log/{first}-{last}"));
+                self.log.insert(first, (last, path.clone()));
+                path
+            }
+            Part::Database(_) | Part::Log(_) => return Ok(None),
+        };
+        // An earlier archive may have had the same blob.
+        (!path.exists()).then(|| File::create_new(path)).transpose()
+    }
+}
+
+/// Converts an archive error to an API error.
+fn archive_error(error: ArchiveError) -> ApiError {
+    match error {
+        ArchiveError::Visitor(error) => error,
+        ArchiveError::Source(error) => io_error(error),
+        ArchiveError::Truncated(_) | ArchiveError::Corrupt(_) => ApiError::new(Code::DigestMismatch, error.to_string())
+            .with_hint("nothing was restored; check the archive with d3bctl backup --verify FILE"),
+        ArchiveError::NotAnArchive(_) | ArchiveError::Format(_) => ApiError::new(Code::BadRequest, error.to_string())
+            .with_hint("nothing was restored; only archives created by d3bctl backup can be restored"),
     }
 }

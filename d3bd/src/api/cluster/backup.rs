@@ -65,7 +65,7 @@ struct BackupQuery {
 
 async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response> {
     let backup = ctx.services().backups.take(query.whole.0, ctx.deadline()).await?;
-    let slot = d3b::Slot(backup.header().slot);
+    let slot = d3b::Slot(backup.header.slot);
     let name = format!("d3b-{slot}.d3b");
     let mut response = streams::response(backup.into_stream());
     set_header(&mut response, "content-type", archive::MEDIA_TYPE);
@@ -156,38 +156,24 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
         (Some(_), true) => return Err(bad_request("staged and own are mutually exclusive")),
         (Some(digest), false) => RestoreSource::Staged(digest.parse()?),
         (None, true) => RestoreSource::Own,
-        (None, false) => RestoreSource::Archive { more: query.log.0 },
+        (None, false) => RestoreSource::Archive {
+            body: Box::pin(futures_util::stream::try_unfold(ctx.take_body(), |mut body| async {
+                Ok(body.next().await?.map(|chunk| (chunk, body)))
+            })),
+            more: query.log.0,
+        },
     };
     let target = RestoreTarget { point: restore_point, database, accepts_mismatch: query.accept_mismatch.0 };
     let key = ctx.idempotency_key()?;
-    let mut writer = ctx.services().restores.begin_restore(target, source, key.as_ref(), ctx.deadline()).await?;
-    let mut body = ctx.take_body();
-    while let Some(chunk) = body.next().await? {
-        // Writing stops at the first error; `finish_restore` reports it.
-        if !writer.write(chunk).await {
-            break;
-        }
-    }
+    let deadline = ctx.deadline();
     let services = Arc::clone(ctx.services());
     let options = |manifest: &d3b::Digest| {
         let mut options = ctx.write_options(&DatabaseName::catalogue(), &[b"restore", &manifest.0])?;
         options.deadline = ctx.options.timeout.deadline_or(RESTORE_TIMEOUT);
         Ok(options)
     };
-    let restored = services.restores.finish_restore(writer, options).await?;
-    let body = Restore {
-        slot: restored.write.slot.0,
-        cluster: restored.cluster,
-        restored_slot: restored.slot,
-        restored_time: d3b::time::rfc3339(restored.time_ms),
-        databases: restored.databases as u64,
-        media: restored.media as u64,
-        revived: restored.revived,
-        skipped: restored.skipped,
-        left_out: restored.left_out,
-        unverified: restored.unverified,
-    };
-    Ok(with_write_headers(json(&body), &restored.write, History::default()))
+    let (restored, write) = services.restores.restore(target, source, key, deadline, options).await?;
+    Ok(with_write_headers(json(&restored), &write, History::default()))
 }
 
 pub(crate) fn parse_time(time: &str) -> Result<u64> {

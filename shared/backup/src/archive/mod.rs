@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use d3b::api::CorruptDatabase;
 use d3b::{BlobReference, Digest, Hasher};
 
-pub use read::{ArchiveError, Part, Visitor, read, verify};
+pub use read::{ArchiveError, Item, Part, read, verify};
 pub use write::ArchiveWriter;
 
 /// Archive format version.
@@ -151,7 +151,7 @@ impl Header {
 pub struct StagedRestore {
     /// `header.slot` is the restore target.
     pub header: Header,
-    /// Log parts; see [`log_part`].
+    /// The log parts, in the same encoding as in an archive.
     pub log: Vec<(LogRange, Digest)>,
     /// Voided slots, which must be skipped during replay.
     pub voided: Vec<u64>,
@@ -162,7 +162,7 @@ pub const LOG_VERSION: u8 = 1;
 
 /// Builds a log part from `count` concatenated entries. Each is a record and an optional
 /// [`RecordedState`](d3b::entry::RecordedState), encoded with postcard.
-pub fn log_part(count: u64, records: &[u8]) -> Vec<u8> {
+pub(crate) fn log_part(count: u64, records: &[u8]) -> Vec<u8> {
     [&postcard::to_extend(&count, vec![LOG_VERSION]).expect("serializing an integer cannot fail"), records].concat()
 }
 
@@ -193,7 +193,8 @@ impl Checksum {
     }
 }
 
-fn database_name(id: &str) -> String {
+/// Returns the path of a database in an archive.
+pub fn database_name(id: &str) -> String {
     format!("databases/{id}.sqlite3")
 }
 

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
 
 use super::{
-    ArchivedDatabase, BUFFER_BYTES, Checksum, FORMAT, File, HEADER, HEADER_BYTES_MAX, Header, LOG_BYTES_MAX, TRAILER,
-    Trailer, blob_name, database_name,
+    ArchivedDatabase, BUFFER_BYTES, Checksum, FORMAT, File, HEADER, HEADER_BYTES_MAX, Header, LOG_BYTES_MAX, LogRange,
+    TRAILER, Trailer, blob_name, database_name,
 };
-use d3b::{Digest, Hasher};
+use d3b::{ApiError, Digest, Hasher};
 
 /// Maximum trailer size.
 const TRAILER_BYTES_MAX: u64 = 4 << 10;
@@ -32,58 +32,41 @@ pub enum ArchiveError {
     /// Reading from the source failed.
     #[error("cannot read backup")]
     Source(#[source] io::Error),
-    /// The [`Visitor`] returned an error.
+    /// The visitor returned an error.
     #[error(transparent)]
-    Visitor(io::Error),
+    Visitor(#[from] ApiError),
 }
 
 /// An archive entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
-    /// A database copy.
-    Database(ArchivedDatabase),
-    Blob(File),
-    /// A run of log records.
-    Log {
-        first: u64,
-        last: u64,
-    },
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Part<'a> {
+    Database(&'a ArchivedDatabase),
+    Blob(&'a File),
+    Log(LogRange),
+}
+
+/// A step in reading an archive.
+#[derive(Debug, Clone, Copy)]
+pub enum Item<'a> {
+    /// The header has been checked. This comes first.
+    Header,
+    /// The start of a part, with its length in bytes.
+    Begin(Part<'a>, u64),
+    /// A chunk of the current part.
+    Bytes(&'a [u8]),
+    /// The end of the part. The digest of a database or blob has been verified.
+    End,
 }
 
 /// Receives the contents of an archive. Reading stops at the first error.
-pub trait Visitor {
-    /// Called first, with the header.
-    ///
-    /// # Errors
-    ///
-    /// Return an error to reject the archive.
-    fn header(&mut self, header: &Header) -> io::Result<()>;
-    /// Called at the start of each part, with its length in bytes.
-    ///
-    /// # Errors
-    ///
-    /// Return an error if the part cannot be stored.
-    fn begin(&mut self, part: &Part, length: u64) -> io::Result<()>;
-    /// Called with each chunk of the current part.
-    ///
-    /// # Errors
-    ///
-    /// Return an error if the chunk cannot be stored.
-    fn bytes(&mut self, bytes: &[u8]) -> io::Result<()>;
-    /// Called at the end of each part. For databases and blobs, the digest has been verified by then.
-    ///
-    /// # Errors
-    ///
-    /// Return an error if the part cannot be stored.
-    fn end(&mut self) -> io::Result<()>;
-}
+type Visitor<'a> = &'a mut dyn FnMut(&Header, Item<'_>) -> Result<(), ApiError>;
 
 /// Reads one archive without consuming any input past its end.
 ///
 /// # Errors
 ///
 /// Fails if the archive is invalid, or if `from` or the visitor fails. See [`ArchiveError`].
-pub fn read(from: &mut dyn BufRead, visitor: &mut dyn Visitor) -> Result<Header, ArchiveError> {
+pub fn read(from: &mut dyn BufRead, visitor: Visitor<'_>) -> Result<Header, ArchiveError> {
     let source = ArchiveSource { from, failed: None };
     let mut decoder = zstd::Decoder::with_buffer(source).map_err(ArchiveError::Source)?.single_frame();
     decoder.window_log_max(27).map_err(ArchiveError::Source)?;
@@ -92,12 +75,7 @@ pub fn read(from: &mut dyn BufRead, visitor: &mut dyn Visitor) -> Result<Header,
     let result = reader.read(&mut archive);
     let mut decoder = archive.into_inner();
     let result = result.and_then(|header| finish(&mut decoder).map(|()| header));
-    let failed = decoder.get_mut().failed.take();
-    match (result, failed) {
-        (Err(ArchiveError::Visitor(error)), _) => Err(ArchiveError::Visitor(error)),
-        (_, Some(error)) => Err(ArchiveError::Source(error)),
-        (result, None) => result,
-    }
+    decoder.get_mut().failed.take().map_or(result, |error| Err(ArchiveError::Source(error)))
 }
 
 /// Verifies that `from` contains exactly one intact archive. Calls `progress` with the number of bytes verified so far.
@@ -106,38 +84,15 @@ pub fn read(from: &mut dyn BufRead, visitor: &mut dyn Visitor) -> Result<Header,
 ///
 /// Fails like [`read`], and with [`ArchiveError::Corrupt`] if data follows the archive.
 pub fn verify(from: &mut dyn BufRead, progress: &mut dyn FnMut(&Header, u64)) -> Result<Header, ArchiveError> {
-    struct Verifier<'a> {
-        header: Option<Header>,
-        bytes: u64,
-        progress: &'a mut dyn FnMut(&Header, u64),
-    }
-    impl Visitor for Verifier<'_> {
-        fn header(&mut self, header: &Header) -> io::Result<()> {
-            self.header = Some(header.clone());
-            Ok(())
+    let mut verified = 0;
+    let header = read(from, &mut |header, item| {
+        if let Item::Bytes(bytes) = item {
+            verified += bytes.len() as u64;
+            progress(header, verified);
         }
-
-        fn begin(&mut self, _: &Part, _: u64) -> io::Result<()> {
-            Ok(())
-        }
-
-        fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-            self.bytes += bytes.len() as u64;
-            if let Some(header) = &self.header {
-                (self.progress)(header, self.bytes);
-            }
-            Ok(())
-        }
-
-        fn end(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-    let header = read(from, &mut Verifier { header: None, bytes: 0, progress })?;
-    match from.fill_buf().map_err(ArchiveError::Source)?.is_empty() {
-        true => Ok(header),
-        false => Err(data_after_end()),
-    }
+        Ok(())
+    })?;
+    if from.fill_buf().map_err(ArchiveError::Source)?.is_empty() { Ok(header) } else { Err(data_after_end()) }
 }
 
 fn data_after_end() -> ArchiveError {
@@ -147,7 +102,7 @@ fn data_after_end() -> ArchiveError {
 /// Consumes the padding after the last entry. This reaches the end of the zstd frame, where zstd verifies its checksum.
 fn finish(decoder: &mut dyn Read) -> Result<(), ArchiveError> {
     let mut tail = Vec::new();
-    decoder.take(TAIL_BYTES_MAX).read_to_end(&mut tail).map_err(|error| decoding_error(&error))?;
+    decoder.take(TAIL_BYTES_MAX).read_to_end(&mut tail).map_err(decoding_error)?;
     if tail.len() as u64 == TAIL_BYTES_MAX || tail.iter().any(|byte| *byte != 0) {
         return Err(data_after_end());
     }
@@ -155,7 +110,7 @@ fn finish(decoder: &mut dyn Read) -> Result<(), ArchiveError> {
 }
 
 /// Classifies a zstd or tar error.
-fn decoding_error(error: &io::Error) -> ArchiveError {
+fn decoding_error(error: io::Error) -> ArchiveError {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         ArchiveError::Truncated("unexpected end of file".to_owned())
     } else {
@@ -196,15 +151,15 @@ impl BufRead for ArchiveSource<'_> {
 }
 
 struct ArchiveReader<'a> {
-    visitor: &'a mut dyn Visitor,
+    visitor: Visitor<'a>,
     checksum: Checksum,
     buffer: Vec<u8>,
 }
 
 impl ArchiveReader<'_> {
     fn read<R: Read>(mut self, archive: &mut tar::Archive<R>) -> Result<Header, ArchiveError> {
-        let entries = archive.entries().map_err(|error| decoding_error(&error))?;
-        let mut entries = entries.map(|entry| entry.map_err(|error| decoding_error(&error)));
+        let entries = archive.entries().map_err(decoding_error)?;
+        let mut entries = entries.map(|entry| entry.map_err(decoding_error));
         let header = match entries.next() {
             Some(Ok(entry)) => self.read_header(entry)?,
             // If even the first entry is unreadable, the file is not an archive.
@@ -212,14 +167,14 @@ impl ArchiveReader<'_> {
             Some(Err(error)) => return Err(error),
             None => return Err(ArchiveError::NotAnArchive("the file is empty".to_owned())),
         };
-        self.visitor.header(&header).map_err(ArchiveError::Visitor)?;
+        (self.visitor)(&header, Item::Header)?;
         let mut next =
             || entries.next().unwrap_or_else(|| Err(ArchiveError::Truncated("the trailer is missing".to_owned())));
         for database in &header.databases {
-            self.read_part(next()?, &database_name(&database.id), &Part::Database(database.clone()))?;
+            self.read_part(next()?, &header, Part::Database(database))?;
         }
         for file in &header.blobs {
-            self.read_part(next()?, &blob_name(file), &Part::Blob(*file))?;
+            self.read_part(next()?, &header, Part::Blob(file))?;
         }
         let mut slot = header.log.first;
         while slot <= header.log.last {
@@ -232,7 +187,7 @@ impl ArchiveReader<'_> {
             if entry.size() > LOG_BYTES_MAX {
                 return Err(ArchiveError::Corrupt(format!("{name} is too large ({} bytes)", entry.size())));
             }
-            self.read_part(entry, &name, &Part::Log { first: slot, last })?;
+            self.read_part(entry, &header, Part::Log(LogRange { first: slot, last }))?;
             slot = last + 1;
         }
         self.read_trailer(next()?)?;
@@ -268,14 +223,16 @@ impl ArchiveReader<'_> {
     fn read_part<R: Read>(
         &mut self,
         mut entry: tar::Entry<'_, R>,
-        name: &str,
-        part: &Part,
+        header: &Header,
+        part: Part<'_>,
     ) -> Result<(), ArchiveError> {
-        let file = match part {
-            Part::Database(ArchivedDatabase { file, .. }) | Part::Blob(file) => Some(file),
-            Part::Log { .. } => None,
-        };
         let found = name_of(&entry)?;
+        let (name, file) = match part {
+            Part::Database(database) => (database_name(&database.id), Some(&database.file)),
+            Part::Blob(file) => (blob_name(file), Some(file)),
+            // The range was parsed from the name.
+            Part::Log(_) => (found.clone(), None),
+        };
         let length = entry.size();
         if found != name {
             return Err(ArchiveError::Corrupt(format!("expected {name}, found {found}")));
@@ -283,18 +240,14 @@ impl ArchiveReader<'_> {
         if let Some(file) = file.filter(|file| file.size != length) {
             return Err(ArchiveError::Corrupt(format!("{name} has {length} bytes, expected {}", file.size)));
         }
-        self.checksum.begin(name, length);
-        self.visitor.begin(part, length).map_err(ArchiveError::Visitor)?;
+        self.checksum.begin(&name, length);
+        (self.visitor)(header, Item::Begin(part, length))?;
         let mut hasher = Hasher::new();
-        loop {
-            let read = entry.read(&mut self.buffer).map_err(|error| decoding_error(&error))?;
-            if read == 0 {
-                break;
-            }
+        while let read @ 1.. = entry.read(&mut self.buffer).map_err(decoding_error)? {
             let bytes = &self.buffer[..read];
             self.checksum.hasher.update(bytes);
             hasher.update(bytes);
-            self.visitor.bytes(bytes).map_err(ArchiveError::Visitor)?;
+            (self.visitor)(header, Item::Bytes(bytes))?;
         }
         if hasher.length() != length {
             return Err(ArchiveError::Truncated(format!("unexpected end of file in {name}")));
@@ -303,7 +256,7 @@ impl ArchiveReader<'_> {
         if let Some(file) = file.filter(|file| file.sha256 != found) {
             return Err(ArchiveError::Corrupt(format!("{name} has SHA-256 {found}, expected {}", file.sha256)));
         }
-        self.visitor.end().map_err(ArchiveError::Visitor)
+        Ok((self.visitor)(header, Item::End)?)
     }
 
     fn read_trailer<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<(), ArchiveError> {
@@ -331,7 +284,7 @@ fn name_of<R: Read>(entry: &tar::Entry<'_, R>) -> Result<String, ArchiveError> {
 
 fn read_all(entry: &mut dyn Read, length: u64) -> Result<Vec<u8>, ArchiveError> {
     let mut bytes = Vec::new();
-    entry.take(length).read_to_end(&mut bytes).map_err(|error| decoding_error(&error))?;
+    entry.take(length).read_to_end(&mut bytes).map_err(decoding_error)?;
     if bytes.len() as u64 != length {
         return Err(ArchiveError::Truncated("unexpected end of file in the header or trailer".to_owned()));
     }

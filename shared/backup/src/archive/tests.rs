@@ -1,7 +1,5 @@
 //! Tests with intact, truncated, modified and unrelated files.
 
-use std::io;
-
 use super::*;
 use d3b::DatabaseId;
 
@@ -58,43 +56,30 @@ fn check(bytes: &[u8]) -> Result<Header, ArchiveError> {
     verify(&mut &*bytes, &mut |_, _| {})
 }
 
-/// Collects the name and content of each part.
-#[derive(Default)]
-struct PartCollector(Vec<(String, Vec<u8>)>);
-
-impl Visitor for PartCollector {
-    fn header(&mut self, _: &Header) -> io::Result<()> {
+/// Returns the header, and the name and content of each part.
+fn read_parts(from: &mut &[u8]) -> Result<(Header, Vec<(String, Vec<u8>)>), ArchiveError> {
+    let mut parts = Vec::new();
+    let header = read(from, &mut |_, item| {
+        match item {
+            Item::Begin(Part::Database(database), _) => parts.push((database.name.clone(), Vec::new())),
+            Item::Begin(Part::Blob(file), _) => parts.push((file.size.to_string(), Vec::new())),
+            Item::Begin(Part::Log(log), _) => parts.push((format!("{} to {}", log.first, log.last), Vec::new())),
+            Item::Bytes(bytes) => parts.last_mut().unwrap().1.extend_from_slice(bytes),
+            Item::Header | Item::End => {}
+        }
         Ok(())
-    }
-
-    fn begin(&mut self, part: &Part, _: u64) -> io::Result<()> {
-        let name = match part {
-            Part::Database(database) => database.name.clone(),
-            Part::Blob(file) => file.size.to_string(),
-            Part::Log { first, last } => format!("{first} to {last}"),
-        };
-        self.0.push((name, Vec::new()));
-        Ok(())
-    }
-
-    fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.last_mut().unwrap().1.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn end(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    })?;
+    Ok((header, parts))
 }
 
 #[test]
 fn round_trip() {
     let bytes = archive(&header());
-    let mut seen = PartCollector::default();
-    assert_eq!(read(&mut bytes.as_slice(), &mut seen).unwrap(), header());
-    let names: Vec<&str> = seen.0.iter().map(|(name, _)| name.as_str()).collect();
+    let (found, seen) = read_parts(&mut bytes.as_slice()).unwrap();
+    assert_eq!(found, header());
+    let names: Vec<&str> = seen.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(names, ["schemas", "shop", "5", "8 to 12", "13 to 14"]);
-    assert!(seen.0[1].1 == IMAGE && seen.0[2].1 == CAT);
+    assert!(seen[1].1 == IMAGE && seen[2].1 == CAT);
     assert_eq!((header().slot_min(), header().bytes()), (11, 70_026));
 }
 
@@ -103,7 +88,7 @@ fn stops_reading_at_end_of_archive() {
     let both = [archive(&header()), archive(&header())].concat();
     let mut rest = both.as_slice();
     for _ in 0..2 {
-        read(&mut rest, &mut PartCollector::default()).unwrap();
+        read_parts(&mut rest).unwrap();
     }
     assert!(rest.is_empty());
     assert!(matches!(check(&both), Err(ArchiveError::Corrupt(_))));
@@ -122,10 +107,7 @@ fn rejects_truncation_at_any_offset() {
 #[test]
 fn bit_flips_are_detected_or_harmless() {
     let bytes = archive(&header());
-    let read = |bytes: &[u8]| {
-        let mut seen = PartCollector::default();
-        read(&mut &*bytes, &mut seen).map(|header| (header, seen.0))
-    };
+    let read = |mut bytes: &[u8]| read_parts(&mut bytes);
     let whole = read(&bytes).unwrap();
     let mut harmless = 0;
     for at in 0..bytes.len() {

@@ -89,7 +89,7 @@ impl AgreedLog {
 pub(super) fn rebuild(plan: &RestorePlan) -> Result<[Option<TinyDatabase>; 3], ApiError> {
     let mut log = Vec::new();
     let mut contents = HashMap::<Digest, Vec<u8>>::new();
-    let files = plan.read_log(|slot, entry| {
+    let files = plan.read_log(false, |slot, entry| {
         log.extend((!plan.voided.contains(&slot)).then(|| (slot, entry.bytes.clone())));
         Ok::<(), ApiError>(())
     })?;
