@@ -155,6 +155,14 @@ pub struct LockRequest {
     pub deadline: Ticks,
 }
 
+/// A range of entries to apply. All of them are chosen, and durable in this replica's log.
+#[derive(Debug)]
+pub struct ApplyRange {
+    pub slots: RangeInclusive<Slot>,
+    /// The voided slots in `slots`. The engine rejects these entries without executing them.
+    pub voided: Vec<Slot>,
+}
+
 /// The engine's progress on a range of entries.
 #[derive(Debug)]
 pub struct ApplyReport {
@@ -222,12 +230,7 @@ pub enum Effect<D> {
     /// Send messages that were waiting for a log batch, which is now durable.
     SendDependent { proof: D, messages: Vec<(ReplicaId, PeerMessage)> },
     /// Apply entries. Completed by [`Event::Applied`].
-    Apply {
-        /// The slots to apply. All of them are chosen and locally durable.
-        range: RangeInclusive<Slot>,
-        /// The voided slots in the range, which the engine rejects instead of executing.
-        voided: Vec<Slot>,
-    },
+    Apply(ApplyRange),
     /// Reject an entry from [`Event::FailedEntries`] instead of executing it, because the cluster has voided it.
     Void(FailedEntry),
     /// Fetch a blob from the peer that offered it. Completed by [`Event::BlobFetched`], or by [`Event::BlobFetching`]
@@ -342,7 +345,7 @@ pub enum LockFailure {
 }
 
 /// The reason that a corrupt database could not be replaced with a peer's copy.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RepairFailure {
     /// The peer's copy is also corrupt.
     #[error("the peer's copy is also corrupt: {0}")]

@@ -38,8 +38,8 @@ use d3b_paxos::{CoreSettings, Input, Ready, Replica, Reply, Restored, Storage, S
 
 pub use apply::batching::CLIENT_ACTIVITY_WINDOW;
 pub use event::{
-    ApplyReport, Effect, Event, LockFailure, LockRequest, OwnOutcome, Process, ReadRequest, RepairFailure, Unavailable,
-    UpgradeMarker, WriteFailure, WriteRequest,
+    ApplyRange, ApplyReport, Effect, Event, LockFailure, LockRequest, OwnOutcome, Process, ReadRequest, RepairFailure,
+    Unavailable, UpgradeMarker, WriteFailure, WriteRequest,
 };
 pub use health::crash_loop::{CrashEvidence, CrashHistory, Stall};
 pub use health::disk_space::{Blocked, DiskReport, Need, need};

@@ -181,7 +181,7 @@ impl DriverCluster {
                     self.send(id, to, message);
                 }
             }
-            Effect::Apply { range, .. } => {
+            Effect::Apply(d3b_driver::ApplyRange { slots: range, .. }) => {
                 let first = *range.start();
                 let last = *range.end();
                 let records = node.disk.log.read(first, last, usize::MAX).expect("failed to read log");

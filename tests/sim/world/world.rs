@@ -450,7 +450,7 @@ impl<M: Machine> World<M> {
                 let _ = proof;
                 messages.into_iter().try_for_each(|(to, message)| self.send(id, to, message))
             }
-            Effect::Apply { range, voided } => {
+            Effect::Apply(d3b_driver::ApplyRange { slots: range, voided }) => {
                 let node = self.node(id);
                 let Some(process) = &mut node.process else { return Ok(()) };
                 ensure!(process.to_apply.is_none(), "{id} was asked to apply {range:?} while still applying");

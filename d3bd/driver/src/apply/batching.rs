@@ -44,7 +44,7 @@ mod tests {
         active.consumed = active.dispatched;
         active.to_apply = Some(active.dispatched.next()..=Slot(slot));
         driver.decide(now(at)).unwrap().into_iter().find_map(|effect| match effect {
-            Effect::Apply { range, .. } => Some(range.end().0),
+            Effect::Apply(crate::ApplyRange { slots: range, .. }) => Some(range.end().0),
             _ => None,
         })
     }

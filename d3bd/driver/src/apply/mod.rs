@@ -3,11 +3,10 @@
 pub(crate) mod batching;
 
 use d3b::Code;
-use d3b_paxos::types::Voided;
 use d3b_paxos::{Input, Storage, StorageError};
 
 use crate::active::{Active, Context};
-use crate::{ApplyReport, Driver, DurabilityProof, Effect, OwnOutcome, WriteFailure};
+use crate::{ApplyRange, ApplyReport, Driver, DurabilityProof, Effect, OwnOutcome, WriteFailure};
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// Handles a report from the engine, and completes the writes that it covers.
@@ -40,12 +39,11 @@ impl<S: Storage> Active<S> {
         if start > end {
             return;
         }
-        let in_range = |voided: &Voided| voided.slots().filter(|slot| (start..=end).contains(slot)).collect();
-        let voided = in_range(&self.core.configuration().voided);
+        let voided = self.core.configuration().voided.slots().filter(|slot| (start..=end).contains(slot)).collect();
         debug_assert!(start > self.dispatched, "an entry was dispatched twice");
         self.dispatched = end;
         self.batching.begin(ctx.now.ticks);
-        ctx.effects.push(Effect::Apply { range: start..=end, voided });
+        ctx.effects.push(Effect::Apply(ApplyRange { slots: start..=end, voided }));
     }
 
     /// Responds to the clients whose writes were applied. `finished` means that the engine is ready for the next range.

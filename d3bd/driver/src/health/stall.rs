@@ -273,7 +273,7 @@ mod tests {
             active.to_apply = Some(SLOT..=Slot(7));
             driver.local.with_active(Active::apply_next);
             std::mem::take(&mut driver.local.effects).into_iter().find_map(|effect| match effect {
-                Effect::Apply { range, voided } => Some((range, voided)),
+                Effect::Apply(crate::ApplyRange { slots: range, voided }) => Some((range, voided)),
                 _ => None,
             })
         };

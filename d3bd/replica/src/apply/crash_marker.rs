@@ -40,8 +40,6 @@ const BLOCKS: usize = 8 << 10;
 const SLOT_BITS: u32 = 48;
 /// Size of the marker in bytes.
 const MARKER_BYTES: usize = 16;
-/// Size of the checksum in bytes.
-const CHECKSUM_BYTES: usize = 8;
 
 /// State left behind by the previous process.
 #[derive(Debug, Default)]
@@ -91,9 +89,7 @@ impl CrashMarker {
         let acknowledged = mark.as_ref().map(|mark| *mark.start()).filter(was_acknowledged).unwrap_or(acknowledged);
         let crash_history = crash_history.after(CrashEvidence { mark, acknowledged, boot: boot_id(), durable, last });
         let body = postcard::to_allocvec(&(&crash_history, reached)).map_err(io::Error::other)?;
-        let mut bytes = vec![0; MARKER_BYTES];
-        bytes.extend_from_slice(&xxh3_64(&body).to_le_bytes());
-        bytes.extend_from_slice(&body);
+        let bytes = [&[0; MARKER_BYTES][..], &xxh3_64(&body).to_le_bytes(), &body].concat();
         // Replace the marker and the history in one rename, so that the next process cannot count the same crash twice.
         let temporary = data_dir.join(TEMPORARY);
         let write = || {
@@ -173,17 +169,13 @@ fn read(data_dir: &Path) -> io::Result<PreviousState> {
         (Some(applied), Some(Slot::ZERO)) => (None, applied),
         _ => (None, Slot::ZERO),
     };
-    let body = bytes.get(MARKER_BYTES + CHECKSUM_BYTES..).unwrap_or_default();
-    let sum = bytes
-        .get(MARKER_BYTES..MARKER_BYTES + CHECKSUM_BYTES)
-        .and_then(|sum| sum.try_into().ok())
-        .map(u64::from_le_bytes);
-    let body = if sum == Some(xxh3_64(body)) { body } else { &[] };
-    let (crash_history, rest) = postcard::take_from_bytes(body).unwrap_or_default();
+    let intact = |(sum, body): &(&[u8; 8], &[u8])| **sum == xxh3_64(body).to_le_bytes();
+    let body = bytes.get(MARKER_BYTES..).and_then(<[u8]>::split_first_chunk).filter(intact);
+    let (crash_history, reached): (_, Slot) =
+        body.and_then(|(_, body)| postcard::from_bytes(body).ok()).unwrap_or_default();
     // Without the marker, it is unknown what was acknowledged. An empty history assumes the worst, as after a power
     // failure.
     let crash_history = if slot(0).and(slot(8)).is_some() { crash_history } else { CrashHistory::default() };
-    let reached: Slot = postcard::from_bytes(rest).unwrap_or_default();
     let reached = reached.max(mark.as_ref().map_or(acknowledged, |mark| *mark.end()));
     Ok(PreviousState { mark, acknowledged, crash_history, reached })
 }

@@ -43,7 +43,7 @@ impl Sweeps {
 }
 
 /// A sweep in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Sweep {
     /// Live blobs found so far.
     referenced: HashSet<Digest>,
@@ -113,13 +113,10 @@ impl ApplierParts {
             return Ok(());
         }
         sweeps.sweep_after = started_at + PAUSE_MIN;
-        let mut sweep = match sweeps.sweep.take() {
-            Some(sweep) => sweep,
-            None => match self.begin_sweep(sweeps)? {
-                Some(sweep) => sweep,
-                None => return Ok(()),
-            },
-        };
+        if sweeps.sweep.is_none() {
+            sweeps.sweep = self.begin_sweep(sweeps)?;
+        }
+        let Some(mut sweep) = sweeps.sweep.take() else { return Ok(()) };
         // The deletions that the sweep observed must be durable. Otherwise the databases would reference the deleted
         // blobs again after a power failure.
         let durable = self.retention.durable();
@@ -162,9 +159,7 @@ impl ApplierParts {
             let size_min = bucket.settings.size_min;
             Some(CensusRequest { reply, size_min, large: HashMap::new() })
         });
-        let sweep =
-            Sweep { referenced, scan: MediaScan::default(), began_at, seen: None, took: Duration::ZERO, census };
-        Ok(Some(sweep).filter(|_| !is_empty))
+        Ok((!is_empty).then(|| Sweep { referenced, began_at, census, ..Sweep::default() }))
     }
 
     /// Deletes unreferenced blobs. Returns `false` if deletion is not allowed right now.
@@ -175,11 +170,8 @@ impl ApplierParts {
         sweep.referenced.extend(&files);
         // An unreadable database may reference any blob, and this replica may have the only copy.
         let is_complete = !sweep.scan.is_incomplete;
-        match self.blobs.collect(
-            &|digest| !is_complete || sweep.referenced.contains(digest),
-            self.grace,
-            SystemTime::now(),
-        ) {
+        let is_live = |digest: &Digest| !is_complete || sweep.referenced.contains(digest);
+        match self.blobs.collect(&is_live, self.grace, SystemTime::now()) {
             Ok(collected) if collected.count > 0 => {
                 tracing::info!(files = collected.count, bytes = collected.bytes, "deleted unreferenced files");
             }

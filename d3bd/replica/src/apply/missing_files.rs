@@ -1,16 +1,17 @@
 //! Counts the media files that are missing on this replica, and schedules fetching them.
 //!
-//! The [`Prefetcher`] tracks pending fetches, but its list is incomplete after a restart or after it has dropped some
+//! The prefetcher tracks pending fetches, but its list is incomplete after a restart or after it has dropped some
 //! files. In those cases, a scan checks every media file of every database.
 
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::{BlobReference, Slot};
-use d3b_engine::{Engine, Fatal, MediaScan};
+use d3b_driver::Event;
+use d3b_engine::{Fatal, MediaScan};
 
+use super::ApplierParts;
 use crate::error::with_causes;
-use crate::storage::blobs::{BlobStore, Prefetcher};
 
 /// The pause after a scan or a garbage collection sweep, as a multiple of its duration.
 pub(crate) const SWEEP_PAUSE: u32 = 20;
@@ -20,13 +21,6 @@ pub(crate) const PART: Duration = Duration::from_millis(10);
 pub(crate) const PART_PAUSE: u32 = 9;
 /// Maximum delay before rescanning for files that are still missing. Slow scans extend it.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-
-/// The contents of [`d3b_driver::Event::MissingFiles`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct FileCount {
-    pub(crate) count: Option<u64>,
-    pub(crate) scanned: Slot,
-}
 
 /// Tracks the number of missing files and schedules scans.
 #[derive(Debug)]
@@ -46,8 +40,8 @@ pub(crate) struct MissingFiles {
     found: Option<u64>,
     /// The applied slot when that scan started.
     scanned: Slot,
-    /// The count last reported to the driver.
-    reported: FileCount,
+    /// The contents of the last [`Event::MissingFiles`].
+    reported: (Option<u64>, Slot),
     /// Whether this replica was a voter or read replica at the last call to [`MissingFiles::poll`].
     had_role: bool,
 }
@@ -80,7 +74,7 @@ impl MissingFiles {
             scan: None,
             found: None,
             scanned: Slot::ZERO,
-            reported: FileCount::default(),
+            reported: (None, Slot::ZERO),
             had_role: false,
         }
     }
@@ -90,15 +84,11 @@ impl MissingFiles {
         self.scan.is_some()
     }
 
-    /// Advances the scan if it is due, and passes missing files to the prefetcher. Returns the number of missing files
-    /// if it has changed since the last call.
-    pub(crate) fn poll(
-        &mut self,
-        engine: &Engine,
-        blobs: &BlobStore,
-        prefetcher: &Prefetcher,
-        has_role: bool,
-    ) -> Option<FileCount> {
+    /// Advances the scan if it is due, and passes missing files to the prefetcher. Reports the number of missing files
+    /// to the driver if it has changed.
+    pub(crate) fn poll(&mut self, parts: &ApplierParts) {
+        let ApplierParts { engine, blobs, prefetcher, .. } = parts;
+        let has_role = parts.status.borrow().has_final_role(parts.process.replica);
         // Read `waiting` before `has_forgotten`, or a file that the prefetcher drops in between would be missed by
         // both.
         let waiting = prefetcher.waiting();
@@ -115,7 +105,7 @@ impl MissingFiles {
         if self.needs_scan
             && !pauses
             && (self.is_scanning() || self.is_due(waiting))
-            && let Err(error) = self.advance_scan(engine, blobs, prefetcher, has_role)
+            && let Err(error) = self.advance_scan(parts, has_role)
         {
             tracing::warn!(error = with_causes(&error), "scan for missing media files failed; will retry");
             let retry_at = Instant::now() + PAUSE_MAX;
@@ -123,9 +113,9 @@ impl MissingFiles {
         }
         debug_assert!(self.needs_scan || !self.is_scanning(), "the count is unknown until a scan has finished");
         let count = if self.needs_scan { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
-        let known = FileCount { count, scanned: self.scanned };
-        let before = std::mem::replace(&mut self.reported, known);
-        (known != before).then_some(known)
+        if std::mem::replace(&mut self.reported, (count, self.scanned)) != self.reported {
+            parts.events.send(Event::MissingFiles { count, scanned: self.scanned });
+        }
     }
 
     /// Records that more files may be missing than the last scan found.
@@ -143,13 +133,8 @@ impl MissingFiles {
         now >= latest || now >= earliest && self.awaits_prefetch && waiting == 0
     }
 
-    fn advance_scan(
-        &mut self,
-        engine: &Engine,
-        blobs: &BlobStore,
-        prefetcher: &Prefetcher,
-        has_role: bool,
-    ) -> Result<(), Fatal> {
+    fn advance_scan(&mut self, parts: &ApplierParts, has_role: bool) -> Result<(), Fatal> {
+        let ApplierParts { engine, blobs, prefetcher, .. } = parts;
         let mut scan = self.scan.take().unwrap_or_else(|| Scan { began_at: engine.applied(), ..Scan::default() });
         let started_at = Instant::now();
         let mut visit = |reference: BlobReference| {

@@ -4,14 +4,13 @@
 mod checkpoints;
 pub(crate) mod crash_marker;
 mod gc;
-pub(crate) mod missing_files;
+mod missing_files;
 mod pool;
 pub(crate) mod repair;
 mod replay;
 pub(crate) mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, channel};
@@ -22,7 +21,7 @@ use std::time::{Duration, Instant};
 use d3b::entry::FailedEntry;
 use d3b::{ApiError, BlobReference, Code, DatabaseId, Operation, Slot};
 use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
-use d3b_driver::{ApplyReport, DriverStatus, Event, Process, Retention};
+use d3b_driver::{ApplyRange, ApplyReport, DriverStatus, Event, Process, Retention};
 use d3b_engine::{ApplyResult, Engine, Fatal, Fingerprint, Job};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Record;
@@ -39,10 +38,11 @@ use crate::storage::log::{LogReader, Reserve};
 use crate::storage::snapshot::PublishedSnapshot;
 use crate::storage::snapshot::exchange::{CopyPurpose, Snapshotter};
 use crate::tasks::process::{Clock, Stop};
+use crate::tasks::worker::{Next, StepFailure, Worker};
 use checkpoints::Checkpoints;
 use crash_marker::CrashMarker;
 use gc::Sweeps;
-use missing_files::{FileCount, MissingFiles};
+use missing_files::MissingFiles;
 use replay::Replays;
 
 /// Number of bytes of entries to read from the log at a time.
@@ -59,8 +59,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 /// Minimum delay between the steps of [`Engine::audit`].
 const AUDIT_INTERVAL: Duration = Duration::from_millis(100);
-/// Delay before retrying a blob that no peer could provide.
-const FETCH_RETRY: Duration = Duration::from_millis(500);
+/// Initial and maximum backoff for a blob that no peer could provide.
+const FETCH_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const FETCH_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Approximate log retention limits. The log is compacted when it exceeds either.
 #[derive(Debug, Clone, Copy)]
@@ -88,20 +89,20 @@ pub(crate) enum EngineOrder {
 #[derive(Debug)]
 pub(crate) enum ApplierRequest {
     /// Make every applied entry durable in the databases. The reply is the last durable slot.
-    Checkpoint(tokio::sync::oneshot::Sender<Slot>),
+    Checkpoint(oneshot::Sender<Slot>),
     /// Checkpoint, then compact the log up to `upto` or the highest safe slot below it. The reply is the new log base.
-    Cut { upto: Slot, reply: tokio::sync::oneshot::Sender<Slot> },
+    Cut { upto: Slot, reply: oneshot::Sender<Slot> },
     /// Start copying all databases.
     Copy(CopyPurpose),
     /// Suspend the entries for a corrupt database. The reply is the last slot that a replacement copy must contain, or
     /// `None` if the database needs no repair or cannot be repaired now.
-    BeginRepair { database: DatabaseId, reply: tokio::sync::oneshot::Sender<Option<Slot>> },
+    BeginRepair { database: DatabaseId, reply: oneshot::Sender<Option<Slot>> },
     /// Finish the repair that started at `after`. See [`Engine::end_repair`].
     EndRepair {
         database: DatabaseId,
         after: Slot,
         copy: Option<PathBuf>,
-        reply: tokio::sync::oneshot::Sender<Option<(Slot, Fingerprint)>>,
+        reply: oneshot::Sender<Option<(Slot, Fingerprint)>>,
     },
 }
 
@@ -176,14 +177,6 @@ pub(crate) struct ApplierParts {
     pub(crate) stop: Arc<Stop>,
 }
 
-/// A range of entries to apply. All of them are chosen, and durable in this replica's log.
-#[derive(Debug)]
-pub(crate) struct ApplyRange {
-    pub(crate) slots: RangeInclusive<Slot>,
-    /// The voided slots in `slots`. The engine rejects these entries without executing them.
-    pub(crate) voided: Vec<Slot>,
-}
-
 /// Starts the applier threads. They exit when the returned sender is dropped.
 pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, JoinHandle<()>)> {
     let (work, inbox) = channel();
@@ -236,8 +229,8 @@ struct Applier {
     is_idle: bool,
     /// A suspect entry that an earlier process has already applied. It is not marked again.
     unmarked: Option<Slot>,
-    /// Fetches the file that the catalogue is waiting for.
-    fetching: Option<AbortOnDropHandle<()>>,
+    /// The entry that is waiting for a file, that file, and the task that fetches it.
+    fetching: Option<((Slot, BlobReference), AbortOnDropHandle<()>)>,
     /// The out-of-service databases last reported to the driver.
     reported_corrupt: BTreeSet<DatabaseId>,
     /// The last reported values of [`d3b_engine::Failures::entries`] and [`Engine::accounts_changed`].
@@ -416,8 +409,9 @@ impl Applier {
                 self.note_files(result.slot, &operation);
             }
         }
-        let fetching = self.fetching.take().filter(|task| !task.is_finished());
-        self.fetching = needs_blob.map(|(slot, file)| fetching.unwrap_or_else(|| self.fetch(slot, file)));
+        let fetching = self.fetching.take().filter(|(needed, task)| Some(*needed) == needs_blob && !task.is_finished());
+        self.fetching =
+            needs_blob.map(|(slot, file)| fetching.unwrap_or_else(|| ((slot, file), self.fetch(slot, file))));
         let ApplierParts { engine, disk_pressure, progress, events, process, .. } = &self.parts;
         let applied = engine.applied();
         if self.reported_accounts < engine.accounts_changed() {
@@ -459,24 +453,17 @@ impl Applier {
         let ApplierParts { engine, marks, stop, .. } = &self.parts;
         self.stage = ApplierStage::Failed;
         engine.scheduler.interrupt();
+        let Failure { cause, is_full } = failure;
         if engine.scheduler.take_corrupt().iter().any(|(id, _)| *id == DatabaseId::catalogue()) {
-            marks.clear(engine.queued());
-            tracing::error!(cause = failure.cause, "the catalogue is corrupt; restarting to recover it");
-            if !stop.asked() {
-                stop.request_restart();
-            }
-            return;
-        }
-        if !failure.is_full {
-            return stop.fatal(failure.cause);
+            tracing::error!(cause, "the catalogue is corrupt; restarting to recover it");
+        } else if is_full {
+            tracing::error!(cause, "the disk is full; restarting to wait for free space and reapply entries");
+            disk::pause_after_full();
+        } else {
+            return stop.fatal(cause);
         }
         marks.clear(engine.queued());
-        tracing::error!(
-            cause = failure.cause,
-            "the disk is full; restarting to wait for free space and reapply entries"
-        );
         if !stop.asked() {
-            disk::pause_after_full();
             stop.request_restart();
         }
     }
@@ -488,26 +475,25 @@ impl Applier {
         }
     }
 
-    /// Fetches a database file that an entry needs before it can be applied.
+    /// Fetches a database file that an entry needs before it can be applied. Retries until the handle is dropped.
     fn fetch(&self, slot: Slot, reference: BlobReference) -> AbortOnDropHandle<()> {
         let ApplierParts { fetcher, sources, events, runtime, .. } = &self.parts;
         let fetcher = fetcher.clone();
-        let sources = sources();
+        let sources = sources.clone();
         let events = events.clone();
         let waker = self.waker.clone();
-        AbortOnDropHandle::new(runtime.spawn(async move {
-            let Err(error) = fetcher.fetch(reference, &sources).await else { return waker.wake() };
-            tracing::warn!(
-                %slot,
-                digest = %reference.digest,
-                %error,
-                hint = "start a replica that has the file, and check this replica's free disk space",
-                recurring = true,
-                "failed to fetch a required file; will retry"
-            );
-            events.send(Event::FileUnavailable(slot));
-            tokio::time::sleep(FETCH_RETRY).await;
-        }))
+        let step = async move || {
+            if let Err(error) = fetcher.fetch(reference, &sources()).await {
+                events.send(Event::FileUnavailable(slot));
+                let detail = format!("failed to fetch file {}, which slot {slot} requires: {error}", reference.digest);
+                let hint = "start a replica that has the file, and check this replica's free disk space";
+                return Err(StepFailure { hint: Some(hint.to_owned()), ..detail.into() });
+            }
+            waker.wake();
+            Ok(Next::Done)
+        };
+        let worker = Worker::new("fetch").backoff(FETCH_BACKOFF_MIN, FETCH_BACKOFF_MAX).log_after(Duration::ZERO);
+        AbortOnDropHandle::new(runtime.spawn(worker.run(step)))
     }
 
     /// Tracks the files that an applied entry references or releases, and prefetches its media files. Unlike database
@@ -580,12 +566,7 @@ impl Applier {
         if parts.engine.scheduler.load().is_changing_catalogue || !parts.has_catalogue {
             return Ok(());
         }
-        let has_role = parts.status.borrow().has_final_role(parts.process.replica);
-        if let Some(FileCount { count, scanned }) =
-            self.missing_files.poll(&parts.engine, &parts.blobs, &parts.prefetcher, has_role)
-        {
-            parts.events.send(Event::MissingFiles { count, scanned });
-        }
+        self.missing_files.poll(parts);
         // A sweep must see every unreadable database, because this replica may have the only copy of its blobs.
         if self.next_audit.is_some() { Ok(()) } else { parts.sweep(&mut self.sweeps) }
     }

@@ -17,8 +17,6 @@ use http_body_util::{BodyExt as _, Empty, StreamBody};
 use hyper::body::Frame;
 use hyper::header::HOST;
 use hyper::{Request, Response, StatusCode};
-use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 
 use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::error::with_causes;
@@ -38,14 +36,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size: a few hours of keepalives plus an error message.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// The response to a copy request.
-#[derive(Debug, Serialize, Deserialize)]
-enum CopyResponse {
-    /// The blob that holds the copy.
-    Blob(BlobReference),
-    /// The database is corrupt on the responding replica too.
-    Corrupt(String),
-    Failed(String),
+/// The response to a copy request: the blob that holds the copy.
+type CopyResponse = Result<BlobReference, RepairFailure>;
+
+fn failed(cause: impl ToString) -> RepairFailure {
+    RepairFailure::Other(cause.to_string())
 }
 
 /// Copies databases for other replicas, one at a time.
@@ -86,7 +81,7 @@ impl Copier {
     /// Copies a database into the blob store, which keeps the copy for its grace period.
     fn copy(&self, id: DatabaseId, after: Slot) -> CopyResponse {
         if !matches!(markers::QUARANTINED.read(&self.data_dir), Ok(None)) {
-            return CopyResponse::Failed("this replica is quarantined".to_owned());
+            return Err(failed("this replica is quarantined"));
         }
         let to = TempFile::new(&self.blobs);
         let mut pace = |bytes: u64| {
@@ -95,13 +90,10 @@ impl Copier {
             Ok(())
         };
         match self.readers.images.copy_database(id, after, &to.0, &mut pace) {
-            Ok(None) => CopyResponse::Failed(format!("database {id} is not available for copying")),
-            Ok(Some(_)) => match self.blobs.import_database(&to.0, &mut pace) {
-                Ok((reference, _pin)) => CopyResponse::Blob(reference),
-                Err(error) => CopyResponse::Failed(error.to_string()),
-            },
-            Err(DatabaseError::Corrupt(corrupt)) => CopyResponse::Corrupt(corrupt.to_string()),
-            Err(error) => CopyResponse::Failed(with_causes(&error)),
+            Ok(None) => Err(failed(format!("database {id} is not available for copying"))),
+            Ok(Some(_)) => Ok(self.blobs.import_database(&to.0, &mut pace).map_err(failed)?.0),
+            Err(DatabaseError::Corrupt(corrupt)) => Err(RepairFailure::Corrupt(corrupt.to_string())),
+            Err(error) => Err(failed(with_causes(&error))),
         }
     }
 }
@@ -127,77 +119,61 @@ impl Repairer {
     }
 
     async fn repair(&self, database: DatabaseId, from: ReplicaId) -> Result<(Slot, [u8; 16]), RepairFailure> {
-        let other = RepairFailure::Other;
-        let started = self.ask_applier(|reply| ApplierRequest::BeginRepair { database, reply }).await.map_err(other)?;
-        let after = started.ok_or_else(|| other("the database is in service or was dropped".to_owned()))?;
+        let started = self.applier_requests.ask(|reply| ApplierRequest::BeginRepair { database, reply }).await;
+        let after = started.map_err(failed)?.ok_or_else(|| failed("the database is in service or was dropped"))?;
         let fetched = self.fetch(database, after, from).await;
         // End the repair even without a copy, so that suspended entries resume.
         let copy = fetched.as_ref().ok().cloned();
-        let unused = copy.clone();
         let end = |reply| ApplierRequest::EndRepair { database, after, copy, reply };
-        let repaired = self.ask_applier(end).await.map_err(other)?;
-        fetched?;
-        if let (None, Some(copy)) = (repaired, unused) {
+        let repaired = self.applier_requests.ask(end).await.map_err(failed)?;
+        let copy = fetched?;
+        let Some((slot, Fingerprint(chain))) = repaired else {
             // On failure, the file is removed at the next startup.
             let _ = blocking(move || checksum::discard(&copy)).await;
-        }
-        let (slot, Fingerprint(chain)) = repaired.ok_or_else(|| other("the copy arrived too late".to_owned()))?;
+            return Err(failed("the copy arrived too late"));
+        };
         tracing::info!(%database, %after, "repaired a database from another replica");
         Ok((slot, chain))
     }
 
-    async fn ask_applier<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> ApplierRequest) -> Result<T, String> {
-        self.applier_requests.ask(request).await.map_err(|error| error.detail)
-    }
-
     /// Fetches a copy into the database directory.
     async fn fetch(&self, database: DatabaseId, after: Slot, from: ReplicaId) -> Result<PathBuf, RepairFailure> {
-        let reference = match self.ask_for_copy(database, after, from).await.map_err(RepairFailure::Other)? {
-            CopyResponse::Blob(reference) => reference,
-            CopyResponse::Corrupt(reason) => return Err(RepairFailure::Corrupt(reason)),
-            CopyResponse::Failed(reason) => return Err(RepairFailure::Other(reason)),
-        };
+        let reference = self.ask_for_copy(database, after, from).await?;
         let _pin = self.blobs.pin(&reference.digest);
-        let fetched = self.fetcher.fetch(reference, &[from]).await;
-        fetched.map_err(|error| RepairFailure::Other(error.to_string()))?;
+        self.fetcher.fetch(reference, &[from]).await.map_err(failed)?;
         let blobs = self.blobs.clone();
         let copy = self.directory.join(format!("{database}.copy.tmp"));
-        let destination = copy.clone();
         // Reindex, because the peer may run a different SQLite version.
         let take = move || {
             // SQLite would apply the WAL of an earlier attempt to the new copy.
-            d3b::fs::if_exists(std::fs::remove_file(destination.with_extension("tmp-wal")))?;
-            if !blobs.take_out(&reference.digest, &destination)? {
+            d3b::fs::if_exists(std::fs::remove_file(copy.with_extension("tmp-wal")))?;
+            if !blobs.take_out(&reference.digest, &copy)? {
                 return Err(io::ErrorKind::NotFound.into());
             }
-            checksum::seal(&destination, &destination, &reference.digest)?;
-            reindex_file(&destination)
+            checksum::seal(&copy, &copy, &reference.digest)?;
+            reindex_file(&copy).map(|()| copy)
         };
-        match blocking(take).await {
-            Ok(Ok(())) => Ok(copy),
-            moved => Err(RepairFailure::Other(format!("cannot use the copy: {moved:?}"))),
-        }
+        blocking(take).await.map_err(failed)?.map_err(|error| failed(format!("cannot use the copy: {error}")))
     }
 
-    async fn ask_for_copy(&self, database: DatabaseId, after: Slot, from: ReplicaId) -> Result<CopyResponse, String> {
+    async fn ask_for_copy(&self, database: DatabaseId, after: Slot, from: ReplicaId) -> CopyResponse {
         let request =
             Request::post(format!("{PATH}{database}/{after}")).header(HOST, "peer").body(Empty::<Bytes>::new());
-        let request = request.map_err(|error| error.to_string())?;
-        let timed_out = |_| "request timed out".to_owned();
-        let response =
-            tokio::time::timeout(IDLE_TIMEOUT, self.fetcher.peers.send(from, request)).await.map_err(timed_out)??;
+        let timed_out = |_| failed("request timed out");
+        let sent = self.fetcher.peers.send(from, request.map_err(failed)?);
+        let response = tokio::time::timeout(IDLE_TIMEOUT, sent).await.map_err(timed_out)?.map_err(failed)?;
         if response.status() != StatusCode::OK {
-            return Err(format!("unexpected HTTP status {}", response.status()));
+            return Err(failed(format!("unexpected HTTP status {}", response.status())));
         }
         let mut body = response.into_body();
         let mut json = Vec::new();
         while let Some(frame) = tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await.map_err(timed_out)? {
-            let frame = frame.map_err(|error| error.to_string())?;
+            let frame = frame.map_err(failed)?;
             json.extend_from_slice(frame.data_ref().map_or(&[], |bytes| bytes));
             if json.len() > RESPONSE_BYTES_MAX {
-                return Err("the response is too large".to_owned());
+                return Err(failed("the response is too large"));
             }
         }
-        serde_json::from_slice(&json).map_err(|error| error.to_string())
+        serde_json::from_slice(&json).map_err(failed)?
     }
 }

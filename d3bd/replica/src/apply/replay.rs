@@ -14,10 +14,7 @@ use d3b_engine::{Fatal, LocalRepair};
 
 use super::{ApplierParts, ApplierWaker, CHUNK_BYTES};
 use crate::error::with_causes;
-use crate::storage::blobs::BlobStore;
 use crate::storage::copies;
-use crate::storage::log::LogReader;
-use crate::tasks::process::Stop;
 use crate::tasks::throttle::RateLimiter;
 
 /// Initial and maximum backoff after a failed replay of a database.
@@ -77,48 +74,33 @@ fn spawn(database: DatabaseId, mut replay: LocalRepair, parts: &ApplierParts, wa
     let last = replay.last();
     let base = parts.retention.base();
     let reservation = parts.published.reserve(base);
-    let source = LogSource {
-        log: parts.log.clone(),
-        base,
-        voided: parts.status.borrow().voided.slots().collect(),
-        blobs: parts.blobs.clone(),
-        stop: Arc::clone(&parts.stop),
+    let log = parts.log.clone();
+    let voided = parts.status.borrow().voided.clone();
+    let blobs = parts.blobs.clone();
+    let stop = Arc::clone(&parts.stop);
+    let feed = move || -> Result<_, Box<dyn std::error::Error>> {
+        let unlimited = RateLimiter::new(0);
+        let mut pace = copies::pace(&blobs, &unlimited, || stop.asked());
+        let mut next = replay.start(base, &mut pace)?;
+        while next <= last {
+            pace(0)?;
+            let records = log.records(next, last, CHUNK_BYTES)?;
+            next = records.last().ok_or_else(|| format!("slot {next} is missing from the log"))?.slot.next();
+            let entries = records.iter().map(|record| chosen_entry(record, voided.contains(record.slot)));
+            replay.apply(&entries.collect::<Vec<_>>(), &blobs)?;
+        }
+        Ok((replay.finish()?, replay))
     };
     let (sender, result) = channel();
     let work = move || {
-        let copy = source.feed(&mut replay).map_err(|error| with_causes(&*error));
+        let copy = feed().map_err(|error| with_causes(&*error));
         drop(reservation);
         // The applier may have stopped.
-        drop(sender.send(copy.map(|copy| (copy, replay))));
+        drop(sender.send(copy));
         waker.wake();
     };
     let thread = std::thread::Builder::new().name("d3bd-replay".to_owned()).stack_size(d3b_engine::STACK_BYTES);
     // A failure drops the sender, which `poll` reports.
     drop(thread.spawn(work));
     RunningReplay { database, last, result }
-}
-
-struct LogSource {
-    log: LogReader,
-    /// The first slot of the log.
-    base: Slot,
-    voided: Vec<Slot>,
-    blobs: BlobStore,
-    stop: Arc<Stop>,
-}
-
-impl LogSource {
-    fn feed(&self, replay: &mut LocalRepair) -> Result<PathBuf, Box<dyn std::error::Error>> {
-        let unlimited = RateLimiter::new(0);
-        let mut pace = copies::pace(&self.blobs, &unlimited, || self.stop.asked());
-        let mut next = replay.start(self.base, &mut pace)?;
-        while next <= replay.last() {
-            pace(0)?;
-            let records = self.log.records(next, replay.last(), CHUNK_BYTES)?;
-            next = records.last().ok_or_else(|| format!("slot {next} is missing from the log"))?.slot.next();
-            let entries = records.iter().map(|record| chosen_entry(record, self.voided.contains(&record.slot)));
-            replay.apply(&entries.collect::<Vec<_>>(), &self.blobs)?;
-        }
-        Ok(replay.finish()?)
-    }
 }

@@ -11,7 +11,7 @@ use d3b_driver::{Effect, Event};
 use tokio::sync::watch;
 
 use crate::apply::repair::Repairer;
-use crate::apply::{ApplierRequest, ApplierRequests, ApplyRange, EngineOrder, Work};
+use crate::apply::{ApplierRequest, ApplierRequests, EngineOrder, Work};
 use crate::event_loop::replies::Replies;
 use crate::event_loop::timeline::Timeline;
 use crate::net::addresses::addresses;
@@ -75,13 +75,10 @@ impl EffectRunner {
             Effect::Send { to, message } => self.peers.send(to, &message),
             Effect::SendDependent { proof, messages } => self.peers.send_dependent(&proof, messages),
             // These may depend on a marker that could not be written.
-            Effect::Apply { .. } | Effect::InstallSnapshot { .. }
-                if self.stop.asked() && self.stop.cause().is_some() => {}
+            Effect::Apply(_) | Effect::InstallSnapshot { .. } if self.stop.asked() && self.stop.cause().is_some() => {}
             // The driver sends the next range only after the previous one, so the queue stays short. The applier may
             // have exited.
-            Effect::Apply { range, voided } => {
-                drop(self.applier.send(Work::Apply(ApplyRange { slots: range, voided })))
-            }
+            Effect::Apply(range) => drop(self.applier.send(Work::Apply(range))),
             Effect::FetchBlob { from, reference } => return self.fetch(from, reference),
             Effect::PersistQuarantine(reason) => {
                 if let Err(error) = markers::QUARANTINED.write(&self.data_dir, &reason) {
