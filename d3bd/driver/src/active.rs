@@ -11,10 +11,11 @@ use d3b_paxos::{Input, Ready, Replica, Reply, Storage, StorageError};
 
 use crate::apply::batching::Batching;
 use crate::peers::leadership::Leadership;
+use crate::requests::Requester;
 use crate::requests::locks::{LockRequests, Locks};
 use crate::requests::offers::Offers;
 use crate::requests::reads::Reads;
-use crate::requests::writes::{Source, Writes};
+use crate::requests::writes::Writes;
 use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, SqliteUpgrade, Start};
 
 /// The consensus core and all in-flight requests.
@@ -31,7 +32,7 @@ pub(crate) struct Active<S> {
     pub(crate) locks: Locks,
     pub(crate) lock_requests: LockRequests,
     /// Proposals awaiting a reply from the core, with their origins.
-    pub(crate) proposals: BTreeMap<ProposalId, Source>,
+    pub(crate) proposals: BTreeMap<ProposalId, Requester>,
     last_proposal: u64,
     /// Messages that must not be sent until their log batch is durable.
     pub(crate) dependent: BTreeMap<PersistId, Vec<Envelope>>,

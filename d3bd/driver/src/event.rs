@@ -393,6 +393,10 @@ pub(crate) fn waiting_for(missing: &[ReplicaId]) -> String {
     if missing.is_empty() {
         return "this replica is not a member yet: waiting for the cluster to form or to add it".to_owned();
     }
-    let ids: Vec<_> = missing.iter().map(ToString::to_string).collect();
-    format!("the cluster is forming: waiting for replica {}", ids.join(", "))
+    format!("the cluster is forming: waiting for replica {}", list_ids(missing.iter().copied()))
+}
+
+/// Formats replica IDs as `1, 2, 3`.
+pub(crate) fn list_ids(ids: impl IntoIterator<Item = ReplicaId>) -> String {
+    ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
 }

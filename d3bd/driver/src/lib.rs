@@ -28,7 +28,7 @@ mod requests;
 mod status;
 pub mod transactions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use d3b::{ReplicaId, Slot, SqliteVersion, mutant};
 use d3b_paxos::formation::Formation;
@@ -43,7 +43,6 @@ pub use event::{
 };
 pub use health::crash_loop::{CrashEvidence, CrashHistory, Stall};
 pub use health::disk_space::{Blocked, DiskReport, Need, need};
-pub use health::fingerprints::Divergence;
 pub use health::quarantine::Repair;
 pub use health::scrub::{ComparisonPlanner, ScrubAction};
 pub use log::retention::Retention;
@@ -68,6 +67,7 @@ use membership::starts::{StartExchange, StartState};
 use membership::{MEMBERS_INTERVAL, Members, Membership};
 use peers::Peers;
 use peers::connectivity::PeerLinks;
+use requests::locks::PendingCommand;
 
 /// The interval between hello messages while the cluster is forming.
 const HELLO_INTERVAL: Ticks = Ticks(200);
@@ -248,14 +248,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             return Ok(());
         }
         self.local.upgrade.review(&configuration, None, self.local.now.ticks, &mut self.local.effects);
-        let restored = Restored {
-            configuration,
-            commit_durable: self.local.start.commit_durable,
-            promised: self.local.start.promised,
-            base: self.local.start.base,
-            last: self.local.start.last,
-            applied: self.local.applied,
-        };
+        let Start { commit_durable, promised, base, last, .. } = self.local.start;
+        let restored = Restored { configuration, commit_durable, promised, base, last, applied: self.local.applied };
         let replica = Replica::new(self.local.start.settings.clone(), restored, self.storage.clone(), self.local.now);
         self.local.stage = Stage::Active(Box::new(Active::new(replica, self.local.applied)));
         if let Some(Stall { slot, .. }) = self.local.stalled() {
@@ -487,7 +481,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             }
             PeerMessage::Formation(message) => self.handle_formation(from, message),
             PeerMessage::Forward { ticket, command, hold_ms } => {
-                self.local.handle_forward(from, ticket, command, hold_ms.map(Ticks))?
+                self.local.handle_forward(PendingCommand { source: (from, ticket), command }, hold_ms.map(Ticks))?
             }
             PeerMessage::ForwardReply { ticket, result } => {
                 self.local.with_active(|active, ctx| active.handle_forward_reply(ctx, from, ticket, result))
@@ -515,7 +509,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             PeerMessage::Contents { digests } => self.health().handle_contents(from, &digests),
             PeerMessage::About(about) => self.membership().handle_about(from, about),
             PeerMessage::MemberRequest { ticket, request } => {
-                self.membership().handle_member_request(from, ticket, request)?
+                self.membership().handle_member_request((from, ticket), request)?
             }
             PeerMessage::MemberReply { ticket, result } => self.membership().handle_member_reply(ticket, result),
             PeerMessage::SnapshotRequest => self.snapshots().handle_snapshot_request(from),
@@ -577,15 +571,18 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     }
 
     fn health(&mut self) -> Health<'_, S, D> {
-        Health {
-            local: &mut self.local,
-            fingerprints: &mut self.fingerprints,
-            repairs: &mut self.repairs,
-            catch_up: &mut self.catch_up,
-        }
+        let Driver { local, fingerprints, repairs, catch_up, .. } = self;
+        Health { local, fingerprints, repairs, catch_up }
     }
 
     fn start_exchange(&mut self) -> StartExchange<'_, S, D> {
         StartExchange { local: &mut self.local, starts: &mut self.starts }
     }
+}
+
+/// Appends to a queue of at most `max` items. Returns the oldest item if it had to be evicted.
+fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) -> Option<T> {
+    let evicted = if queue.len() >= max { queue.pop_front() } else { None };
+    queue.push_back(item);
+    evicted
 }

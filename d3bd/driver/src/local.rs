@@ -107,6 +107,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.peers.is_reachable(id, self.now.ticks) && !self.links.is_broken(id)
     }
 
+    /// Returns whether a member is this replica or a reachable peer.
+    pub(crate) fn is_present(&self, id: ReplicaId) -> bool {
+        id == self.me() || self.is_reachable(id)
+    }
+
     /// Returns the reason that this replica does not accept requests, if any.
     pub(crate) fn unavailable(&self) -> Option<Unavailable> {
         match &self.stage {
@@ -133,7 +138,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 
     /// Returns the number of files that this replica still has to fetch, or `None` if unknown. On a learner, a scan
     /// from before the current configuration proves nothing, because its databases may still have been empty.
-    pub(crate) fn missing_files(&self) -> Option<u64> {
+    fn missing_files(&self) -> Option<u64> {
         let me = self.me();
         let is_stale = self.core().map(Replica::configuration).is_some_and(|configuration| {
             !configuration.votes(me) && !configuration.is_reader(me) && self.disks.files_scanned < configuration.slot
@@ -141,30 +146,28 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.disks.missing_files.filter(|count| *count > 0 || !is_stale || mutant!(StaleFileCount))
     }
 
-    /// Builds the message that describes this replica's capabilities and disk state.
-    pub(crate) fn about(&self) -> PeerMessage {
-        // A leader on an older build mistakes a read replica for a learner, and would promote it if it reported no
-        // missing files.
-        let missing_files = self.missing_files().filter(|count| *count > 0 || !self.is_reader(self.me()));
-        PeerMessage::About(About {
-            execution: self.start.execution,
-            missing_files,
-            disk: self.disks.disk,
-            sqlite: self.upgrade.standing(),
-        })
+    /// Describes this replica's capabilities and disk state.
+    pub(crate) fn about(&self) -> About {
+        let sqlite = self.upgrade.standing();
+        About { execution: self.start.execution, missing_files: self.missing_files(), disk: self.disks.disk, sqlite }
+    }
+
+    /// Returns a member's last known [`Local::about`].
+    pub(crate) fn about_member(&self, id: ReplicaId) -> Option<About> {
+        if id == self.me() { Some(self.about()) } else { self.peers.about(id) }
     }
 
     /// Sends [`Local::about`] to a newly connected peer without waiting for the next gossip round.
     pub(crate) fn send_about(&mut self, to: ReplicaId) {
         if self.core().is_some_and(|replica| replica.configuration().members.contains_key(&to)) {
-            self.send(to, self.about());
+            self.send(to, PeerMessage::About(self.about()));
         }
     }
 
     /// Sends [`Local::about`] to the other members.
     pub(crate) fn broadcast_about(&mut self) {
         self.disks.disk_reported = self.disks.disk;
-        self.send_to_members(&self.about());
+        self.send_to_members(&PeerMessage::About(self.about()));
     }
 
     /// Leaves the active stage, failing all in-flight requests.

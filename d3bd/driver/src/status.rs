@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use d3b::api::{CatchingUp, LinkProblem};
+use d3b::api::{CatchingUp, Divergence, LinkProblem};
 use d3b::{ClusterId, DatabaseId, DiskId, ReplicaId, Slot, SqliteVersion};
 use d3b_paxos::types::{Ballot, Epoch, LogTime, Ticks, Voided};
 use d3b_paxos::{Replica, Role, Status, Storage};
 
-use super::{Divergence, Driver, SETTLED_MAX, Stage, missing};
+use super::{Driver, SETTLED_MAX, Stage, missing};
 use crate::DurabilityProof;
 use crate::event::waiting_for;
 use crate::health::disk_space::DiskReport;
@@ -186,6 +186,35 @@ impl DriverStatus {
     pub fn is_settled(&self, now: Ticks) -> bool {
         self.settled_at.is_some_and(|settled| now.0 <= settled.0 + SETTLED_MAX.0)
     }
+
+    /// Returns a one-line summary of the replica's state.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let mut text = match &self.phase {
+            Phase::Forming { missing } => waiting_for(missing),
+            Phase::Follower => match self.leader {
+                Some(leader) => format!("following replica {leader}"),
+                None => "no leader".to_owned(),
+            },
+            Phase::Candidate => "campaigning".to_owned(),
+            Phase::Leader => "leading".to_owned(),
+            Phase::Evicted { reason } => format!("evicted: {reason}"),
+            Phase::Quarantined { reason } => format!("quarantined: {reason}"),
+        };
+        if let Some(slot) = self.stalled {
+            text.push_str(&format!("; stalled at slot {slot}"));
+        }
+        if !self.sqlite.is_authoritative {
+            text.push_str("; relaying requests during a SQLite upgrade");
+        }
+        if let Some(catch_up) = &self.catch_up {
+            text.push_str(&format!("; {catch_up}"));
+        }
+        for link in self.members.iter().filter(|member| !member.is_reader).filter_map(|member| member.link.as_ref()) {
+            text.push_str(&format!("; {}", link.problem));
+        }
+        text
+    }
 }
 
 /// The status fields whose changes are published immediately, because other parts of the daemon wait on them.
@@ -344,11 +373,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     }
 
     fn member(&self, id: ReplicaId, peer: &str) -> MemberStatus {
-        let about = if id == self.local.me() {
-            self.local.missing_files()
-        } else {
-            self.local.peers.about(id).and_then(|it| it.missing_files)
-        };
         MemberStatus {
             id,
             peer: peer.to_owned(),
@@ -356,7 +380,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             votes: !self.local.is_reader(id),
             is_reader: self.local.is_reader(id),
             replaces: None,
-            missing_files: about,
+            missing_files: self.local.about_member(id).and_then(|about| about.missing_files),
             applied: self.local.peers.applied(id),
             compared: self.fingerprints.agreed(id),
             reachable: self.local.is_reachable(id),
@@ -367,36 +391,5 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             is_disk_full: self.local.is_disk_full(id),
             sqlite: self.local.upgrade.status_of(id),
         }
-    }
-}
-
-impl DriverStatus {
-    /// Returns a one-line summary of the replica's state.
-    #[must_use]
-    pub fn summary(&self) -> String {
-        let mut text = match &self.phase {
-            Phase::Forming { missing } => waiting_for(missing),
-            Phase::Follower => match self.leader {
-                Some(leader) => format!("following replica {leader}"),
-                None => "no leader".to_owned(),
-            },
-            Phase::Candidate => "campaigning".to_owned(),
-            Phase::Leader => "leading".to_owned(),
-            Phase::Evicted { reason } => format!("evicted: {reason}"),
-            Phase::Quarantined { reason } => format!("quarantined: {reason}"),
-        };
-        if let Some(slot) = self.stalled {
-            text.push_str(&format!("; stalled at slot {slot}"));
-        }
-        if !self.sqlite.is_authoritative {
-            text.push_str("; relaying requests during a SQLite upgrade");
-        }
-        if let Some(catch_up) = &self.catch_up {
-            text.push_str(&format!("; {catch_up}"));
-        }
-        for link in self.members.iter().filter(|member| !member.is_reader).filter_map(|member| member.link.as_ref()) {
-            text.push_str(&format!("; {}", link.problem));
-        }
-        text
     }
 }

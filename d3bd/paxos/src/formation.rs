@@ -89,20 +89,9 @@ impl Formation {
         } else {
             None
         };
-        let met = BTreeMap::from([(id, disk)]);
         let executions = BTreeMap::from([(id, execution)]);
-        let mut formation = Formation {
-            id,
-            disk,
-            replicas,
-            seed,
-            may_bootstrap: true,
-            met,
-            executions,
-            sqlite,
-            excluded_from: None,
-            result,
-        };
+        let joining = Formation::join(id, disk, replicas);
+        let mut formation = Formation { seed, may_bootstrap: true, executions, sqlite, result, ..joining };
         formation.form_if_complete();
         formation
     }

@@ -425,31 +425,18 @@ impl<S: Storage> Replica<S> {
     #[must_use]
     pub fn status(&self) -> Status {
         let acceptor = &self.common.acceptor;
-        let mut barrier_chosen = false;
-        let mut transferring = false;
-        let mut peers = BTreeMap::new();
-        let (role, last) = match &self.state {
-            RoleState::Follower(_) => (Role::Follower, acceptor.last()),
-            RoleState::PreCandidate(_) => (Role::PreCandidate, acceptor.last()),
-            RoleState::Candidate(_) => (Role::Candidate, acceptor.last()),
-            RoleState::Leader(leader) => {
-                barrier_chosen = leader.barrier_chosen();
-                transferring = leader.transferring();
-                peers = leader.peer_status(&self.common);
-                (Role::Leader, acceptor.upto())
-            }
-        };
+        let leader = if let RoleState::Leader(leader) = &self.state { Some(leader) } else { None };
         Status {
-            role,
+            role: self.role(),
             leader: self.leader(),
             promised: acceptor.promised(),
             commit: acceptor.commit(),
             applied: self.common.applied,
-            last,
+            last: if leader.is_some() { acceptor.upto() } else { acceptor.last() },
             base: acceptor.base(),
-            barrier_chosen,
-            peers,
-            transferring,
+            barrier_chosen: leader.is_some_and(Leader::barrier_chosen),
+            peers: leader.map_or_else(BTreeMap::new, |leader| leader.peer_status(&self.common)),
+            transferring: leader.is_some_and(Leader::transferring),
             votes: self.common.votes() && !self.common.voting_disabled,
             changing: acceptor.is_changing(),
             dropped: self.common.dropped.0,

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Configuration, Epoch};
 
 /// A random ID for one start of a replica.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct StartId(pub u64);
 

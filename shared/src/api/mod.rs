@@ -513,7 +513,7 @@ pub struct MembersChanged {
 }
 
 /// A database whose fingerprint differs between two replicas at the same slot.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Divergence {
     /// The database ID.
     pub id: String,

@@ -216,13 +216,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         }
         self.disks.disk = Some(disk);
         self.update_limiting_disk();
-        let reported = self.disks.disk_reported;
-        let has_shrunk =
-            reported.is_some_and(|reported| disk.writes < reported.writes / 8 * 7 || disk.waits != reported.waits);
-        if has_shrunk
-            && reported.is_some_and(|reported| {
-                budget(reported.writes.min(disk.writes), disk.database, 0, WriteLimits::DEFAULT).is_some()
-            })
+        if let Some(reported) = self.disks.disk_reported
+            && (disk.writes < reported.writes / 8 * 7 || disk.waits != reported.waits)
+            && budget(reported.writes.min(disk.writes), disk.database, 0, WriteLimits::DEFAULT).is_some()
         {
             self.broadcast_about();
         }
@@ -241,14 +237,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     pub(crate) fn update_limiting_disk(&mut self) {
         let Some(core) = self.core() else { return };
         let configuration = core.configuration();
-        let members = configuration.without_readers().filter_map(|id| {
-            let disk = if id == self.me() {
-                self.disks.disk
-            } else {
-                self.peers.about(id).and_then(|about| about.disk).filter(|_| self.is_reachable(id))
-            };
-            Some((id, configuration.votes(id), disk?))
-        });
+        let present = configuration.without_readers().filter(|id| self.is_present(*id));
+        let members = present.filter_map(|id| Some((id, configuration.votes(id), self.about_member(id)?.disk?)));
         self.disks.limiting_disk = least(members, configuration.majority());
     }
 

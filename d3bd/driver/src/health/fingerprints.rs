@@ -9,7 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
+use d3b::api::Divergence;
 use d3b::{DatabaseId, ReplicaId, Slot};
+
+use crate::push_bounded;
 
 /// The number of recent fingerprints kept per database.
 const NEWEST_MAX: usize = 64;
@@ -27,20 +30,6 @@ const GOSSIP_FINGERPRINTS_MAX: usize = 512;
 pub(crate) type DatabaseSlot = (DatabaseId, Slot);
 /// A database's fingerprint as of a slot.
 pub(crate) type Fingerprint = (DatabaseId, Slot, [u8; 16]);
-
-/// A database that has diverged between this replica and a peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Divergence {
-    pub database: DatabaseId,
-    /// The slot at which the fingerprints differ.
-    pub slot: Slot,
-    /// The local fingerprint.
-    pub here: [u8; 16],
-    /// The peer whose fingerprint differs.
-    pub replica: ReplicaId,
-    /// The peer's fingerprint.
-    pub there: [u8; 16],
-}
 
 /// The result of comparing the voters' fingerprints for one database at one slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,10 +61,10 @@ impl History {
 
     fn record(&mut self, slot: Slot, fingerprint: [u8; 16]) {
         let before = self.last().unwrap_or(Slot::ZERO);
-        push(&mut self.newest, (slot, fingerprint), NEWEST_MAX);
+        push_bounded(&mut self.newest, (slot, fingerprint), NEWEST_MAX);
         for (block, samples) in BLOCKS.iter().zip(&mut self.samples) {
             if slot.0 >> block != before.0 >> block {
-                push(samples, (slot, fingerprint), SAMPLES_MAX);
+                push_bounded(samples, (slot, fingerprint), SAMPLES_MAX);
             }
         }
     }
@@ -95,13 +84,6 @@ impl History {
     }
 }
 
-fn push<T>(list: &mut VecDeque<T>, item: T, max: usize) {
-    list.push_back(item);
-    if list.len() > max {
-        list.pop_front();
-    }
-}
-
 /// The most recent fingerprints received from one peer, evicted in FIFO order.
 #[derive(Debug, Default)]
 struct PeerFingerprints {
@@ -111,13 +93,10 @@ struct PeerFingerprints {
 
 impl PeerFingerprints {
     fn observe(&mut self, key: DatabaseSlot, fingerprint: [u8; 16], max: usize) {
-        if self.fingerprints_by_slot.insert(key, fingerprint).is_none() {
-            self.order.push_back(key);
-            if self.order.len() > max
-                && let Some(oldest) = self.order.pop_front()
-            {
-                self.fingerprints_by_slot.remove(&oldest);
-            }
+        if self.fingerprints_by_slot.insert(key, fingerprint).is_none()
+            && let Some(oldest) = push_bounded(&mut self.order, key, max)
+        {
+            self.fingerprints_by_slot.remove(&oldest);
         }
     }
 }
@@ -168,7 +147,7 @@ impl Fingerprints {
     /// Like `record`, but replaces an existing fingerprint for the same slot. A content digest can change without a new
     /// entry if the disk corrupts data.
     pub(crate) fn record_again(&mut self, database: DatabaseId, slot: Slot, fingerprint: [u8; 16]) {
-        if self.histories.get(&database).and_then(History::last) == Some(slot) {
+        if self.last(database) == Some(slot) {
             self.histories.remove(&database);
             self.by_slot.remove(&(slot, database));
         }
@@ -245,7 +224,7 @@ impl Fingerprints {
         for &(database, slot, there) in reported.iter().take(GOSSIP_FINGERPRINTS_MAX) {
             received.observe((database, slot), there, self.received_max);
             let Some(here) = self.histories.get(&database).and_then(|history| history.find(slot)) else { continue };
-            let known = self.divergences.get(&(database, replica)).map(|divergence| divergence.slot);
+            let known = self.divergences.get(&(database, replica)).map(|divergence| Slot(divergence.slot));
             if here == there {
                 if known.is_some_and(|known| known > slot) {
                     continue;
@@ -263,7 +242,8 @@ impl Fingerprints {
             }
             agreed.remove(&database);
             if known.is_none() {
-                let divergence = Divergence { database, slot, here, replica, there };
+                let [here, there] = [here, there].map(|it| format!("{:032x}", u128::from_be_bytes(it)));
+                let divergence = Divergence { id: database.to_string(), slot: slot.0, here, replica: replica.0, there };
                 self.divergences.insert((database, replica), divergence.clone());
                 found.push(divergence);
             }
@@ -281,13 +261,9 @@ impl Fingerprints {
     ) -> Option<ComparisonVerdict> {
         let here = self.find(key.0, key.1)?;
         let mut groups: BTreeMap<[u8; 16], Vec<ReplicaId>> = BTreeMap::new();
+        let reported = |voter| self.received.get(voter)?.fingerprints_by_slot.get(&key).copied();
         for voter in voters {
-            let fingerprint = if *voter == me {
-                Some(here)
-            } else {
-                self.received.get(voter).and_then(|h| h.fingerprints_by_slot.get(&key)).copied()
-            };
-            if let Some(fingerprint) = fingerprint {
+            if let Some(fingerprint) = if *voter == me { Some(here) } else { reported(voter) } {
                 groups.entry(fingerprint).or_default().push(*voter);
             }
         }
@@ -310,12 +286,8 @@ impl Fingerprints {
         let keys = (database, Slot::ZERO)..=(database, Slot(u64::MAX));
         let differs = |other: &&ReplicaId| {
             let Some(other) = self.received.get(other) else { return false };
-            let last = received
-                .fingerprints_by_slot
-                .range(keys.clone())
-                .rev()
-                .find_map(|(key, fingerprint)| Some(fingerprint == other.fingerprints_by_slot.get(key)?));
-            last == Some(false)
+            let mut latest = received.fingerprints_by_slot.range(keys.clone()).rev();
+            latest.find_map(|(key, there)| Some(there != other.fingerprints_by_slot.get(key)?)).unwrap_or(false)
         };
         others.iter().filter(differs).count()
     }

@@ -7,11 +7,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use d3b::api::Divergence;
 use d3b::{DatabaseId, ReplicaId, Slot, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Configuration;
 
-use crate::health::fingerprints::{ComparisonVerdict, Divergence, Fingerprint, Fingerprints};
+use crate::event::list_ids;
+use crate::health::fingerprints::{ComparisonVerdict, Fingerprint, Fingerprints};
 use crate::message::PeerMessage;
 use crate::{CatchUp, DurabilityProof, Effect, Local, Repairs, Snapshots, Stage};
 
@@ -237,7 +239,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         {
             return;
         }
-        for Divergence { database, slot, .. } in self.fingerprints.of(kind).observe(from, reported) {
+        for Divergence { id: database, slot, .. } in self.fingerprints.of(kind).observe(from, reported) {
             tracing::error!(peer = %from, %database, %slot, ?kind, "database has diverged from a peer's copy");
             self.fingerprints.incidents += 1;
         }
@@ -254,7 +256,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
                 Some(ComparisonVerdict::Minority { majority, here, there }) => {
                     let [here, there] = [here, there].map(u128::from_be_bytes);
                     let what = if kind == FingerprintKind::Chain { "fingerprint" } else { "content" };
-                    let majority = majority.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                    let majority = list_ids(majority);
                     let reason = format!(
                         "at slot {slot}, the {what} of database {database} is {here:032x} on this replica but \
                          {there:032x} on a majority (replicas {majority})"

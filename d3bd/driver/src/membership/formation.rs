@@ -46,7 +46,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         for to in self.local.start.replicas.keys().filter(|id| **id != self.local.start.settings.id) {
             // The order matters: a replica forms the cluster as soon as it has every hello, using the execution
             // versions reported by then.
-            for message in [self.local.about(), PeerMessage::Formation(formation.hello())] {
+            for message in [PeerMessage::About(self.local.about()), PeerMessage::Formation(formation.hello())] {
                 self.local.effects.push(Effect::Send { to: *to, message });
             }
         }

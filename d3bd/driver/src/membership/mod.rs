@@ -13,7 +13,9 @@ use d3b::{DiskId, ReplicaId, Slot, Ticket, mutant};
 use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Status, Storage, StorageError};
 
+use crate::event::list_ids;
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage};
+use crate::requests::Requester;
 use crate::requests::deadlines::Deadlines;
 use crate::{DurabilityProof, Effect, Local, Stage, StartState};
 
@@ -24,14 +26,8 @@ const PROMOTION_LAG_MAX: u64 = 256;
 /// How often the leader checks for automatic changes.
 pub(crate) const MEMBERS_INTERVAL: Ticks = Ticks(200);
 
-/// The origin of a request, which receives the response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RequestOrigin {
-    Client(Ticket),
-    Peer(ReplicaId, Ticket),
-    /// An automatic change by the leader.
-    Leader,
-}
+/// Who receives the response to a request. `None` for an automatic change by the leader.
+type RequestOrigin = Option<Requester>;
 
 /// Pending membership requests, and the leader's state for automatic changes.
 #[derive(Debug, Default)]
@@ -78,12 +74,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         request: MemberRequest,
         deadline: Ticks,
     ) -> Result<(), StorageError> {
-        let leader = self.local.leader().filter(|_| self.local.unavailable().is_none());
-        match leader {
-            None => self.end_member_request(RequestOrigin::Client(ticket), Err(MemberFailure::NoLeader)),
-            Some(leader) if leader == self.local.me() => self.submit(RequestOrigin::Client(ticket), request)?,
+        let origin = Some((self.local.me(), ticket));
+        match self.local.leader().filter(|_| self.local.unavailable().is_none()) {
+            None => self.end_member_request(origin, Err(MemberFailure::NoLeader)),
+            Some(leader) if leader == self.local.me() => self.submit(origin, request)?,
             Some(_) if self.members.forwarded.len() >= PENDING_MAX => {
-                self.end_member_request(RequestOrigin::Client(ticket), Err(MemberFailure::Overloaded));
+                self.end_member_request(origin, Err(MemberFailure::Overloaded));
             }
             Some(leader) => {
                 self.members.forwarded.insert(ticket, deadline, ());
@@ -96,20 +92,17 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     /// Handles a request forwarded by a peer.
     pub(crate) fn handle_member_request(
         &mut self,
-        from: ReplicaId,
-        ticket: Ticket,
+        from: Requester,
         request: MemberRequest,
     ) -> Result<(), StorageError> {
-        let origin = RequestOrigin::Peer(from, ticket);
         if self.local.leader() != Some(self.local.me()) {
-            self.end_member_request(origin, Err(MemberFailure::NoLeader));
-            return Ok(());
+            self.end_member_request(Some(from), Err(MemberFailure::NoLeader));
+        } else if self.members.proposed.len() >= PENDING_MAX {
+            self.end_member_request(Some(from), Err(MemberFailure::Overloaded));
+        } else {
+            self.submit(Some(from), request)?;
         }
-        if self.members.proposed.len() >= PENDING_MAX {
-            self.end_member_request(origin, Err(MemberFailure::Overloaded));
-            return Ok(());
-        }
-        self.submit(origin, request)
+        Ok(())
     }
 
     /// Handles the leader's response to a forwarded request.
@@ -166,14 +159,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     }
 
     fn end_member_request(&mut self, origin: RequestOrigin, result: Result<Slot, MemberFailure>) {
-        match origin {
-            RequestOrigin::Client(ticket) => self.local.effects.push(Effect::MemberRequestDone { ticket, result }),
-            RequestOrigin::Peer(to, ticket) => self.local.send(to, PeerMessage::MemberReply { ticket, result }),
-            RequestOrigin::Leader => {
-                if let Err(failure) = result {
-                    tracing::debug!(%failure, "automatic configuration change deferred");
-                }
+        match (origin, result) {
+            (Some((to, ticket)), result) if to == self.local.me() => {
+                self.local.effects.push(Effect::MemberRequestDone { ticket, result })
             }
+            (Some((to, ticket)), result) => self.local.send(to, PeerMessage::MemberReply { ticket, result }),
+            (None, Err(failure)) => tracing::debug!(%failure, "automatic configuration change deferred"),
+            (None, Ok(_)) => {}
         }
     }
 
@@ -185,7 +177,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         if let Change::Void { slot } = change {
             return self.local.check_void(configuration, *slot);
         }
-        let reachable = next.voters().filter(|id| *id == self.local.me() || self.local.is_reachable(*id)).count();
+        let reachable = next.voters().filter(|id| self.local.is_present(*id)).count();
         let voters = next.voters().count();
         let needed = next.majority();
         // Adding a learner does not change the set of voters.
@@ -203,7 +195,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             return Err(MemberFailure::InProgress);
         }
         if let Change::Remove { id } = change
-            && (*id == self.local.me() || self.local.is_reachable(*id))
+            && self.local.is_present(*id)
+            && !configuration.is_reader(*id)
             && self.has_all_files(*id, configuration.slot)
             && !next.voters().any(|voter| self.has_all_files(voter, configuration.slot))
         {
@@ -223,27 +216,19 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             return self.local.step(Input::Transfer(None));
         }
         let last = if mutant!(SqliteUpgradeUnverified) { Slot::ZERO } else { status.last };
-        match self
-            .next_change(replica)
-            .or_else(|| self.local.upgrade.next_change(replica.configuration(), last, self.local.now.ticks))
-        {
-            Some(change) => {
-                tracing::info!(?change, "proposing a configuration change");
-                self.submit(RequestOrigin::Leader, MemberRequest::Change(change))
-            }
-            None => Ok(()),
-        }
+        let change = self.next_change(replica);
+        let upgrade = || self.local.upgrade.next_change(replica.configuration(), last, self.local.now.ticks);
+        let Some(change) = change.or_else(upgrade) else { return Ok(()) };
+        tracing::info!(?change, "proposing a configuration change");
+        self.submit(None, MemberRequest::Change(change))
     }
 
     fn next_change(&self, replica: &Replica<S>) -> Option<Change> {
         let configuration = replica.configuration();
         let status = replica.status();
-        if let Some(void) = self.local.next_void(replica) {
-            return Some(void);
-        }
-        if let Some(change) =
-            configuration.members.keys().find_map(|id| self.next_change_for(*id, configuration, &status))
-        {
+        let for_member =
+            || configuration.members.keys().find_map(|id| self.next_change_for(*id, configuration, &status));
+        if let Some(change) = self.local.next_void(replica).or_else(for_member) {
             return Some(change);
         }
         if mutant!(ExecutionWaitsForReaders)
@@ -274,7 +259,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let displaced = if mutant!(PromotedBeforeRemoval) { Vec::new() } else { self.displaced_by(configuration, id) };
         if let Some(old) = displaced.iter().find(|old| !self.responds(**old) || mutant!(LiveMemberReplaced)) {
             // Only a successful connection proves that the address leads to this member.
-            return (id == self.local.me() || self.local.is_reachable(id)).then_some(Change::Remove { id: *old });
+            return self.local.is_present(id).then_some(Change::Remove { id: *old });
         }
         if !displaced.is_empty() {
             return None;
@@ -305,14 +290,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     /// Returns whether a member has applied the log up to `upto` and has no missing files. Files for the last entries
     /// before its promotion may exist only on the member that it replaces.
     fn has_all_files(&self, id: ReplicaId, upto: Slot) -> bool {
-        let (missing_files, applied) = if id == self.local.me() {
-            (self.local.missing_files(), self.local.applied)
-        } else {
-            // Both values must come from the same message.
-            let Some(about) = self.local.peers.about(id) else { return false };
-            (about.missing_files, about.sqlite.applied)
-        };
-        (missing_files == Some(0) || mutant!(ReplacedWithoutFiles)) && applied >= upto
+        // Both values must come from the same report.
+        let Some(About { missing_files, sqlite, .. }) = self.local.about_member(id) else { return false };
+        (missing_files == Some(0) || mutant!(ReplacedWithoutFiles)) && sqlite.applied >= upto
     }
 
     /// If a new configuration was adopted, logs it and connects to its members.
@@ -325,11 +305,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let configuration = configuration.clone();
         let me = self.local.me();
         if let Some(before) = self.members.last_connected.replace(configuration.clone()) {
-            let join = |configuration: &Configuration| {
-                configuration.voters().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
-            };
-            let voters = join(&configuration);
-            let before = join(&before);
+            let [voters, before] = [&configuration, &before].map(|it| list_ids(it.voters()));
             tracing::info!(epoch = configuration.epoch.0, voters, before, "configuration changed");
         }
         self.local.peers.set_members(&configuration, self.local.now.ticks);

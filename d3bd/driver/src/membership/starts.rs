@@ -13,7 +13,7 @@ use crate::message::PeerMessage;
 use crate::{DurabilityProof, Effect, Local, Stage};
 
 /// This process's start ID, and the members that have recorded it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct CurrentStart {
     /// The latest start ID of this process.
     id: StartId,
@@ -109,8 +109,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         }
         match message {
             StartMessage::Started { disk, starts, epoch } => {
-                self.send_newer_configuration(from, epoch);
-                self.request_newer_configuration(from, epoch);
+                self.exchange_configuration(from, epoch);
                 self.handle_started(from, disk, &starts);
             }
             StartMessage::Recorded { disk, start, held } => self.handle_start_recorded(from, disk, start, held)?,
@@ -124,15 +123,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     /// Generates this process's first start ID, and disables voting until enough members have recorded it.
     pub(crate) fn begin_start(&mut self) -> Result<(), StorageError> {
         let id = self.generate_start_id();
-        self.starts.current = Some(CurrentStart {
-            id,
-            began: self.local.now.ticks,
-            recorded_by: BTreeSet::new(),
-            latest_recorded_by: BTreeSet::new(),
-            unreachable: BTreeSet::new(),
-            votes: false,
-            has_voted: false,
-        });
+        self.starts.current = Some(CurrentStart { id, began: self.local.now.ticks, ..CurrentStart::default() });
         self.local.step(Input::Vote(false))
     }
 
@@ -275,20 +266,16 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
 
     // Peer start IDs.
 
-    /// Sends the current configuration to a replica that has an older one, since the members that it is contacting may
-    /// be gone.
-    fn send_newer_configuration(&mut self, to: ReplicaId, known: Epoch) {
-        if self.local.core().is_some_and(|replica| replica.configuration().epoch > known) {
-            self.local.send_configuration(to);
-        }
-    }
-
-    /// Requests a newer configuration from a replica that has one. Without a leader it cannot arrive through the log,
-    /// and its members may be waiting for this replica to record their start IDs.
-    fn request_newer_configuration(&mut self, from: ReplicaId, known: Epoch) {
-        if self.local.core().is_some_and(|core| core.configuration().epoch < known) && self.local.leader().is_none() {
+    /// Passes the newer configuration between this replica and a peer that is at epoch `known`.
+    fn exchange_configuration(&mut self, peer: ReplicaId, known: Epoch) {
+        let Some(own) = self.local.core().map(|core| core.configuration().epoch) else { return };
+        if own > known {
+            // The members that the peer is contacting may be gone.
+            self.local.send_configuration(peer);
+        } else if own < known && self.local.leader().is_none() {
+            // It cannot arrive through the log, and its members may be waiting for this replica to record their start IDs.
             let hello = Hello { disk: self.local.start.settings.disk, formed: None };
-            self.local.send(from, PeerMessage::Formation(hello));
+            self.local.send(peer, PeerMessage::Formation(hello));
         }
     }
 
@@ -306,8 +293,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         };
         let Some(id) = starts.last().filter(|_| is_member) else { return };
         match self.starts.known.hear(from, disk, starts) {
-            StartCheck::Known if self.starts.durable.noted(from) == Some(id) => self.acknowledge_start(from, id),
-            StartCheck::Known => drop(self.starts.pending_acks.insert(from, id)),
+            StartCheck::Known => self.acknowledge_start(from, id),
             StartCheck::New => {
                 if let Some(configuration) = configuration {
                     self.starts.known.keep(configuration);

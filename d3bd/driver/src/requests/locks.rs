@@ -15,8 +15,10 @@ use d3b_paxos::types::Ticks;
 
 use crate::event::LockRequest;
 use crate::message::{LockGrant, LockOwner, LockUpdate};
+use crate::push_bounded;
+use crate::requests::Requester;
 use crate::requests::deadlines::Deadlines;
-use crate::requests::writes::{HOLD_MAX, Source};
+use crate::requests::writes::HOLD_MAX;
 
 /// A lock expires this long after its grant or last renewal.
 pub const LOCK_LEASE: Ticks = Ticks(3_000);
@@ -33,13 +35,10 @@ const PREDECESSORS_MAX: usize = 4;
 /// Maximum size of such a commit, in bytes. The next holder waits until a larger one has been applied.
 const PREDECESSOR_BYTES_MAX: usize = 16 << 10;
 
-/// The replica that requested a lock, and its ticket.
-pub(crate) type Requester = (ReplicaId, Ticket);
-
 /// A write on its way to the log.
 #[derive(Debug)]
 pub(crate) struct PendingCommand {
-    pub source: Source,
+    pub source: Requester,
     pub command: Bytes,
 }
 
@@ -52,7 +51,7 @@ pub(crate) enum Admission {
     /// It waits for the lock, and [`Locks::release`] returns it later.
     Held,
     /// Too many writes are waiting.
-    Overloaded(Source),
+    Overloaded(Requester),
 }
 
 /// The requests that have stopped waiting for a lock.
@@ -61,7 +60,7 @@ pub(crate) struct Released {
     /// Writes that may be proposed now.
     pub writes: Vec<PendingCommand>,
     /// Writes and lock requests whose time is up.
-    pub busy_writes: Vec<Source>,
+    pub busy_writes: Vec<Requester>,
     pub busy_requests: Vec<Requester>,
 }
 
@@ -84,7 +83,7 @@ struct LockQueue {
     /// In arrival order, each with its deadline.
     held: Vec<(Ticks, PendingCommand)>,
     /// The clients of recent holders, most recent last.
-    served: Vec<Client>,
+    served: VecDeque<Client>,
     /// The commits of the most recent holders. They are the only writes to the database after `base`.
     predecessors: VecDeque<(Slot, Bytes)>,
     base: Slot,
@@ -173,10 +172,7 @@ impl Locks {
         if command.len() > PREDECESSOR_BYTES_MAX {
             return queue.predecessors.clear();
         }
-        queue.predecessors.push_back((slot, command));
-        if queue.predecessors.len() > PREDECESSORS_MAX
-            && let Some((oldest, _)) = queue.predecessors.pop_front()
-        {
+        if let Some((oldest, _)) = push_bounded(&mut queue.predecessors, (slot, command), PREDECESSORS_MAX) {
             queue.base = oldest;
         }
     }
@@ -267,10 +263,7 @@ impl LockQueue {
         let (next, _) = self.waiting.iter().enumerate().min_by_key(|(_, waiter)| served(&waiter.owner.client))?;
         let next = self.waiting.remove(next);
         self.served.retain(|client| *client != next.owner.client);
-        self.served.push(next.owner.client.clone());
-        if self.served.len() > SERVED_MAX {
-            self.served.remove(0);
-        }
+        push_bounded(&mut self.served, next.owner.client.clone(), SERVED_MAX);
         Some(next)
     }
 }
@@ -358,7 +351,7 @@ mod tests {
             let command =
                 Command { origin, author: None, serial: None, counters: Counters::default(), limits: None, keyed };
             let write =
-                PendingCommand { source: Source::Client(Ticket(id)), command: command::encode(&command).into() };
+                PendingCommand { source: (ReplicaId(1), Ticket(id)), command: command::encode(&command).into() };
             match self.locks.admit(write, Some(LATE), self.now) {
                 Admission::Propose(_) => {}
                 Admission::Commit(write, db) => self.locks.committed(&db, self.last.next(), write.command),

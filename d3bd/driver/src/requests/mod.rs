@@ -7,15 +7,14 @@ pub(crate) mod reads;
 pub(crate) mod serials;
 pub(crate) mod writes;
 
-use bytes::Bytes;
 use d3b::{BlobReference, Digest, OperationResult, ReplicaId, Ticket, mutant};
 use d3b_paxos::types::{ProposalId, Ticks};
 use d3b_paxos::{Input, Proposal, Storage, StorageError};
 
 use crate::active::{Active, Context};
 use crate::message::{ForwardResult, LockGrant, LockOwner, LockUpdate, PeerMessage};
-use crate::requests::locks::{Admission, PendingCommand, Requester};
-use crate::requests::writes::{RoutedWrite, Source};
+use crate::requests::locks::{Admission, PendingCommand};
+use crate::requests::writes::RoutedWrite;
 use crate::{
     DurabilityProof, Effect, Local, LockFailure, LockRequest, ReadRequest, Stage, Unavailable, WriteFailure,
     WriteRequest,
@@ -23,6 +22,9 @@ use crate::{
 
 /// The number of pending proposals at which forwarded commands are rejected.
 const FORWARDED_MAX: usize = 65_536;
+
+/// The replica whose client made a request, and its ticket there.
+pub(crate) type Requester = (ReplicaId, Ticket);
 
 // Requests can arrive in any stage, and are rejected unless the replica is active.
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
@@ -62,18 +64,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.effects.extend(failure.map(|failure| Effect::LockDone { ticket, result: Err(failure) }));
     }
 
-    pub(crate) fn handle_forward(
-        &mut self,
-        from: ReplicaId,
-        ticket: Ticket,
-        command: Bytes,
-        hold: Option<Ticks>,
-    ) -> Result<(), StorageError> {
+    pub(crate) fn handle_forward(&mut self, write: PendingCommand, hold: Option<Ticks>) -> Result<(), StorageError> {
+        let (from, ticket) = write.source;
         let result = match self.active() {
             Some((active, _)) if active.proposals.len() >= FORWARDED_MAX => ForwardResult::Overloaded,
-            Some((active, mut ctx)) if active.removed.is_none() => {
-                return active.propose(&mut ctx, PendingCommand { source: Source::Peer(from, ticket), command }, hold);
-            }
+            Some((active, mut ctx)) if active.removed.is_none() => return active.propose(&mut ctx, write, hold),
             Some(_) | None => ForwardResult::NotLeader,
         };
         self.send(from, PeerMessage::ForwardReply { ticket, result });
@@ -103,7 +98,9 @@ impl<S: Storage> Active<S> {
         self.route_writes(ctx)?;
         self.route_lock_requests(ctx);
         self.run_locks(ctx)?;
-        self.request_read_index(ctx)
+        // All queued reads share one read index.
+        let read = self.leadership.leader.and_then(|_| self.reads.next_request());
+        read.map_or(Ok(()), |id| self.core.step(ctx.now, Input::Read(id)))
     }
 
     // Writes.
@@ -126,7 +123,7 @@ impl<S: Storage> Active<S> {
         }
         for RoutedWrite { ticket, command, hold } in routable.commands {
             if leader == ctx.me() {
-                self.propose(ctx, PendingCommand { source: Source::Client(ticket), command }, hold)?;
+                self.propose(ctx, PendingCommand { source: (leader, ticket), command }, hold)?;
             } else {
                 ctx.send(leader, PeerMessage::Forward { ticket, command, hold_ms: hold.map(|hold| hold.0) });
             }
@@ -184,10 +181,11 @@ impl<S: Storage> Active<S> {
         }
     }
 
-    fn reply_to_write<D>(&mut self, ctx: &mut Context<'_, D>, source: Source, result: ForwardResult) {
-        match source {
-            Source::Client(ticket) => self.handle_forward_reply(ctx, ctx.me(), ticket, result),
-            Source::Peer(to, ticket) => ctx.send(to, PeerMessage::ForwardReply { ticket, result }),
+    fn reply_to_write<D>(&mut self, ctx: &mut Context<'_, D>, (to, ticket): Requester, result: ForwardResult) {
+        if to == ctx.me() {
+            self.handle_forward_reply(ctx, to, ticket, result);
+        } else {
+            ctx.send(to, PeerMessage::ForwardReply { ticket, result });
         }
     }
 
@@ -327,19 +325,6 @@ impl<S: Storage> Active<S> {
         for ticket in self.writes.blob_held_by_majority(&held, ctx.now.ticks) {
             let result = Ok((ctx.applied, Ok(OperationResult::Results(Vec::new()))));
             ctx.effects.push(Effect::WriteDone { ticket, result });
-        }
-    }
-
-    // Reads.
-
-    /// Requests a single read index for all queued reads.
-    fn request_read_index<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
-        if self.leadership.leader.is_none() {
-            return Ok(());
-        }
-        match self.reads.next_request() {
-            Some(id) => self.core.step(ctx.now, Input::Read(id)),
-            None => Ok(()),
         }
     }
 

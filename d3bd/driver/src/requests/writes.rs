@@ -353,15 +353,6 @@ impl Writes {
     }
 }
 
-/// The origin of a proposal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
-    /// A local client.
-    Client(Ticket),
-    /// A peer, which forwarded it with this ticket.
-    Peer(ReplicaId, Ticket),
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

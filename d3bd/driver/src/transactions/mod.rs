@@ -32,6 +32,7 @@ use d3b::{Client, Code, DatabaseName, Rejection, Slot};
 use d3b_paxos::types::Ticks;
 
 use crate::message::{LockOwner, LockUpdate};
+use crate::push_bounded;
 use crate::requests::locks::LOCK_LEASE;
 pub use commit::{Commit, Finished, Settlement};
 pub use id::TransactionId;
@@ -309,11 +310,8 @@ impl Host {
     /// Discards a transaction. Until it is rolled back, all its requests fail with `rejection`.
     fn fail(&mut self, now: Ticks, id: TransactionId, rejection: Rejection) {
         let Some(hosted) = self.open.get(&id) else { return };
-        if self.failed.len() == FAILED_MAX {
-            self.failed.pop_front();
-        }
         let rejection = Rejection { statement: None, ..rejection };
-        self.failed.push_back(Failed { id, db: hosted.owner.db.clone(), at: now, rejection });
+        push_bounded(&mut self.failed, Failed { id, db: hosted.owner.db.clone(), at: now, rejection }, FAILED_MAX);
         self.end(id);
     }
 }

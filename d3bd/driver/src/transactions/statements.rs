@@ -9,6 +9,7 @@ use d3b::entry::StepStamp;
 use d3b::{Code, Rejection};
 
 use super::{Host, Turn};
+use crate::push_bounded;
 
 /// Maximum number of rounds of a statement with client functions.
 const ROUNDS_MAX: u32 = 1_000;
@@ -104,11 +105,7 @@ impl Host {
     ///
     /// See [`Host::check`].
     pub fn suspend(&mut self, turn: &Turn, execution: Execution) -> Result<String, Rejection> {
-        let unfinished = &mut self.hosted(turn.id)?.statements.unfinished;
-        if unfinished.len() == UNFINISHED_MAX {
-            unfinished.pop_front();
-        }
-        unfinished.push_back(execution.stamp);
+        push_bounded(&mut self.hosted(turn.id)?.statements.unfinished, execution.stamp, UNFINISHED_MAX);
         Ok(format!("{}-{}", execution.stamp.seed, execution.round + 1))
     }
 }

@@ -92,7 +92,7 @@ impl ClusterView {
             sinks: None,
             media_problem: self.blobs.bucket().and_then(|bucket| bucket.last_error().clone()),
             complaints: self.reads.readers.warnings.by_name(),
-            divergent: status.divergences.iter().map(divergence).collect(),
+            divergent: status.divergences.clone(),
             certificates: self.certificates.iter().map(|certificates| certificates.to_api()).collect(),
         }
     }
@@ -185,16 +185,5 @@ impl ClusterView {
                 "this replica's restart has not been acknowledged by enough replicas yet",
             )),
         }
-    }
-}
-
-/// Converts a divergence between two replicas to its API representation.
-fn divergence(divergence: &d3b_driver::Divergence) -> d3b::api::Divergence {
-    d3b::api::Divergence {
-        id: divergence.database.to_string(),
-        slot: divergence.slot.0,
-        here: d3b_engine::Fingerprint(divergence.here).to_string(),
-        replica: divergence.replica.0,
-        there: d3b_engine::Fingerprint(divergence.there).to_string(),
     }
 }
