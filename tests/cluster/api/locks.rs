@@ -267,6 +267,21 @@ fn transaction_does_not_continue_in_the_next_database_with_its_name() {
 }
 
 #[test]
+fn lock_holder_does_not_block_the_next_database_with_its_name() {
+    let (cluster, [mut first, mut second, mut third]) = shop("60s");
+    first.run("BEGIN IMMEDIATE; INSERT INTO t(n) VALUES(1)");
+    ctl(&cluster, 0, &["rename", "shop", "old"], "");
+    cluster.create_with("shop", "t(n)");
+    second.run("BEGIN IMMEDIATE; INSERT INTO t(n) VALUES(2)");
+    cluster.replica(1).delete("/v1/db/shop").expect(200);
+    cluster.create_with("shop", "t(n)");
+    assert_eq!(third.run("INSERT INTO t(n) VALUES(4); SELECT sum(n) FROM t"), Some(4));
+    for mut ended in [first, second] {
+        ended.fails("COMMIT", "replaced, renamed or dropped");
+    }
+}
+
+#[test]
 fn statement_without_effect_needs_the_lock_only_if_it_does_in_sqlite() {
     let (cluster, [mut holder, mut other, _]) = shop("600s");
     let directory = tempfile::tempdir().unwrap();

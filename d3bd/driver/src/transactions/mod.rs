@@ -1,7 +1,7 @@
 //! The transaction host: a state machine for the interactive transactions that are open on this replica.
 //!
 //! A transaction runs on a private overlay of its database, and has no effect until it commits. It ends when it commits,
-//! rolls back, or exceeds its idle or total time limit.
+//! rolls back, exceeds its idle or total time limit, or its database loses its name.
 //!
 //! **Locking transactions** get the database's write lock from the leader before their first write. They then move to the
 //! state on which the lock was granted, where their earlier reads must have the same results. **Concurrent transactions**
@@ -273,6 +273,21 @@ impl Host {
             }
         }
         expired.into_iter().for_each(|id| self.end(id));
+    }
+
+    /// Ends the transactions whose database was renamed, replaced or dropped, so that their write lock does not block the next
+    /// database with that name. `named` is the slot since which `db` has named its current database, if there is one, according
+    /// to a lookup that started at `asked_at`. Their later requests fail with `error`.
+    pub fn name_resolved(&mut self, asked_at: Ticks, db: &DatabaseName, named: Option<Slot>, error: fn() -> Rejection) {
+        let is_lost = |hosted: &Hosted| match hosted.stage {
+            Stage::Attached { began, since } => since < asked_at && named.is_none_or(|named| named > began),
+            // The log decides about a commit.
+            Stage::New | Stage::Detached => false,
+        };
+        let lost = self.open.iter().filter(|(_, hosted)| hosted.owner.db == *db && is_lost(hosted));
+        for id in lost.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.fail(asked_at, id, error());
+        }
     }
 
     /// Returns the effects to execute, in order.

@@ -159,3 +159,22 @@ fn growing_wal_drains_and_then_aborts_all_but_the_lock_holder() {
     let codes = [holder, other, new].map(|turn| host.check(turn.id(), &db()).err().map(|it| it.code));
     assert_eq!(codes, [None, Some(Code::Conflict), None]);
 }
+
+#[test]
+fn transaction_ends_when_its_database_loses_its_name() {
+    for named in [None, Some(Slot(2))] {
+        let mut host = Host::new(SETTINGS);
+        let holder = write(&mut host, 1, TransactionMode::Immediate);
+        let committing = write(&mut host, 2, TransactionMode::Concurrent);
+        host.finish(&committing, true).unwrap();
+        let (new, _) = begin(&mut host, 3, TransactionMode::Deferred);
+        let error = || Rejection::new(Code::Conflict, "renamed");
+        host.name_resolved(NOW, &db(), named, error);
+        assert_eq!(host.take_effects(), [], "the lookup may be older than the snapshot");
+        host.name_resolved(Ticks(1), &db(), Some(Slot(1)), error);
+        assert_eq!(host.take_effects(), []);
+        host.name_resolved(Ticks(1), &db(), named, error);
+        assert_eq!(updates(&mut host), [LockUpdate::Release]);
+        assert_eq!([holder, committing, new].map(|turn| host.check(turn.id(), &db())), [Err(error()), Ok(()), Ok(())]);
+    }
+}

@@ -44,7 +44,8 @@ pub enum Drain {
 }
 
 impl Host {
-    /// Returns the databases whose WAL the executor measures after a tick.
+    /// Returns the databases whose WAL the executor measures after a tick. It also resolves their names, for
+    /// [`Host::name_resolved`].
     pub fn wals_to_measure(&mut self) -> BTreeSet<DatabaseName> {
         let databases: BTreeSet<&DatabaseName> = self.open.values().map(|hosted| &hosted.owner.db).collect();
         self.wals.thresholds.retain(|db, _| databases.contains(db));

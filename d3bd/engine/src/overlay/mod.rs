@@ -34,6 +34,7 @@ use d3b_sqlite::txid::TxidSource;
 use d3b_sqlite::wal::log_path;
 
 use crate::database::sql::rowids::RowidRecorder;
+pub use crate::database::sql::transaction::name_lost;
 use crate::database::sql::{statement, temporary, transaction};
 use crate::database::storage::files::{self, fenced_rejection};
 use crate::database::{Database, apply};

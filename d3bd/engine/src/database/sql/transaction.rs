@@ -115,7 +115,8 @@ pub(crate) fn check_not_replaced(database: &Database, began: Slot) -> Result<(),
 }
 
 /// Ends a transaction whose database no longer has the name under which it started.
-pub(crate) fn name_lost() -> Rejection {
+#[must_use]
+pub fn name_lost() -> Rejection {
     conflict("the database was replaced, renamed or dropped")
 }
 

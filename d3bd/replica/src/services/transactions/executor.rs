@@ -17,7 +17,7 @@ use d3b_driver::transactions::{
     Timeouts, TransactionId, Turn, not_found,
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
-use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult};
+use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, name_lost};
 use d3b_engine::reader::{Demand, Inspection, timed_out};
 use d3b_paxos::types::Ticks;
 use tokio::sync::{Notify, OwnedMutexGuard};
@@ -311,7 +311,7 @@ impl Executor {
         }
     }
 
-    /// Starts the task that ticks the host and measures WALs for it, until the host is empty.
+    /// Starts the task that ticks the host, and measures WALs and resolves names for it, until the host is empty.
     fn spawn_monitor(self: &Arc<Self>) {
         let executor = Arc::downgrade(self);
         let interval = Duration::from_millis(TICK_INTERVAL.0);
@@ -320,6 +320,7 @@ impl Executor {
             this.sequences.prune(this.driver.clock.ticks(Instant::now()));
             this.decide(Host::tick);
             for db in this.decide(|host, _| host.wals_to_measure()) {
+                this.resolve_name(db.clone());
                 let bytes = this.reads.readers.overlays.log_bytes(&db);
                 if this.decide(|host, now| host.wal_measured(now, &db, bytes)) {
                     tokio::spawn(Arc::clone(&this).reset_wal(db, bytes));
@@ -335,6 +336,19 @@ impl Executor {
             tokio::time::sleep(interval).await;
             Worker::new("transactions").run(step).await;
         });
+    }
+
+    /// Tells the host which database has the name `db`. This may read the catalogue, which must not delay lease renewals.
+    fn resolve_name(self: &Arc<Self>, db: DatabaseName) {
+        let this = Arc::clone(self);
+        let asked_at = self.driver.clock.ticks(Instant::now());
+        let is_cached = self.reads.readers.catalogue.known_id(&db).is_some();
+        let resolve = move || {
+            // The next tick tries again.
+            let Ok(origin) = this.reads.readers.catalogue.origin(&db) else { return };
+            this.decide(|host, _| host.name_resolved(asked_at, &db, origin.map(|(_, named)| named), name_lost));
+        };
+        if is_cached { resolve() } else { drop(blocking(resolve)) }
     }
 
     /// Drains a database whose WAL has grown to `bytes`, and checkpoints until the WAL can restart.
