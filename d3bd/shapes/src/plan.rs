@@ -220,7 +220,7 @@ impl ShapePlan {
         let condition = guarded(&granted, wanted);
         let select = format!("SELECT {selected} FROM {name} WHERE {condition}");
         let delete = format!("DELETE FROM {name}");
-        reader.prepare(&select.as_str().into(), Mode::Read, |_| ())?.map_err(without_offset)?;
+        reader.prepare(&select.as_str().into(), Mode::Read).map_err(OperationError::without_offset)?;
         memory.grow(condition.len() + subqueries.size() + columns.len() * size_of::<ShapeColumn>())?;
         let row_overhead = ROW_OVERHEAD + columns.iter().map(|it| it.name.len().max(size_of::<Value>())).sum::<usize>();
         Ok(ShapePlan {
@@ -549,15 +549,11 @@ impl FilterChecker {
     fn check(&self, sql: &str) -> Result<(), OperationError> {
         let (connection, guard) = &self.scratch;
         guard.set(Mode::Write);
-        let Err(rejection) = prepare_single(connection, guard, &sql.into())? else { return Ok(()) };
-        let detail = d3b::sql::message::about_filter(&rejection.detail);
-        Err(without_offset(Rejection { detail, ..rejection }).into())
+        let reword = |it: Rejection| Rejection { detail: d3b::sql::message::about_filter(&it.detail), ..it };
+        prepare_single(connection, guard, &sql.into())
+            .map(drop)
+            .map_err(|error| error.map_rejection(reword).without_offset())
     }
-}
-
-/// Removes the error offset, which refers to generated SQL that the client has not seen.
-fn without_offset(rejection: Rejection) -> Rejection {
-    Rejection { offset: None, ..rejection }
 }
 
 fn list<'n>(names: impl IntoIterator<Item = &'n String>) -> String {

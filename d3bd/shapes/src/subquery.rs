@@ -51,10 +51,8 @@ impl Subqueries {
     ) -> Result<String, OperationError> {
         let first = self.results.len();
         for sql in queries {
-            let results = run(reader, &sql).map_err(|error| match error {
-                OperationError::Rejected(rejection) if self.is_restricted => redact(rejection).into(),
-                error => error,
-            })?;
+            let results = run(reader, &sql)
+                .map_err(|error| if self.is_restricted { error.map_rejection(redact) } else { error })?;
             self.results.push((sql, results));
         }
         let mut inlined = String::new();

@@ -14,6 +14,18 @@ pub enum OperationError {
     Failed(rusqlite::Error),
 }
 
+impl OperationError {
+    /// Changes a rejection, and leaves a local failure as it is.
+    pub fn map_rejection(self, change: impl FnOnce(Rejection) -> Rejection) -> OperationError {
+        if let OperationError::Rejected(rejection) = self { change(rejection).into() } else { self }
+    }
+
+    /// Removes the error offset, for generated SQL that the client has not seen.
+    pub fn without_offset(self) -> OperationError {
+        self.map_rejection(|rejection| Rejection { offset: None, ..rejection })
+    }
+}
+
 /// Whether an error indicates a corrupt database file.
 pub fn is_corruption(error: &rusqlite::Error) -> bool {
     is_checksum_mismatch(error)

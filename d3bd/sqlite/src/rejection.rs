@@ -6,12 +6,18 @@ use d3b::sql::message::translate;
 use d3b::{Code, Reason, Rejection};
 use rusqlite::{ErrorCode, ffi};
 
-use crate::context::{self, Report};
+use crate::context;
+use crate::error::{OperationError, message, sqlite_error};
 use crate::guard::Guard;
 use crate::limits::{self, Excess, Failure, READ_VALUE_BYTES_MAX, value_bytes_max};
 
 /// Maximum error message length, in bytes. SQLite's messages may quote values of any size.
 const MESSAGE_BYTES_MAX: usize = 16 << 10;
+
+const READ_MEMORY: &str =
+    "read memory limit reached: this client's reads use half of it, or all clients together use too much";
+const LOCAL_TIME: &str =
+    "the 'localtime' and 'utc' modifiers are not supported: the server does not know your time zone";
 
 /// Converts a SQLite error into a deterministic rejection.
 ///
@@ -19,102 +25,81 @@ const MESSAGE_BYTES_MAX: usize = 16 << 10;
 ///
 /// Returns the original error if it is a local failure or indicates a corrupt file.
 pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Rejection> {
-    if guard.has_preempted() {
-        return Err(error);
+    let Some(cause) = sqlite_error(&error).filter(|_| !guard.has_preempted()) else { return Err(error) };
+    let message = message(&error).map_or_else(|| cause.to_string(), |it| d3b::shortened_bytes(it, MESSAGE_BYTES_MAX));
+    let offset = if let rusqlite::Error::SqlInputError { offset, .. } = error { offset.try_into().ok() } else { None };
+    let rejection = classify(cause, message, guard).ok_or(error)?;
+    Ok(Rejection { sqlite_code: Some(cause.extended_code.get()), offset, ..rejection })
+}
+
+impl Guard {
+    /// Converts an error of this connection into a [`rejection`] or a local failure.
+    pub fn failure(&self, error: rusqlite::Error) -> OperationError {
+        rejection(error, self).map_or_else(OperationError::Failed, OperationError::Rejected)
     }
-    let truncated = |message: &str| d3b::shortened_bytes(message, MESSAGE_BYTES_MAX);
-    let (cause, message, offset) = match &error {
-        rusqlite::Error::SqliteFailure(cause, message) => (*cause, message.as_deref().map(truncated), None),
-        rusqlite::Error::SqlInputError { error: cause, msg, offset, .. } => {
-            (*cause, Some(truncated(msg)), u32::try_from(*offset).ok())
-        }
-        _ => return Err(error),
-    };
+}
+
+/// Returns `None` for a local failure.
+fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejection> {
+    use ErrorCode as E;
     let denial = guard.take_denial();
-    let report = match context::with_report(Report::clone) {
-        // Outside of a context nothing is limited, so only this machine can run out of memory or space.
-        None if matches!(cause.code, ErrorCode::OutOfMemory | ErrorCode::DiskFull) => return Err(error),
-        report => report.unwrap_or_default(),
-    };
-    let temporary_full = report.is_temporary_full;
-    // SQLite reports denied functions as ordinary errors.
-    let denied =
-        denial.is_some() && matches!(cause.code, ErrorCode::AuthorizationForStatementDenied | ErrorCode::Unknown);
-    if cause.code == ErrorCode::OperationInterrupted
-        && let Err(excess) = check_written()
-    {
-        return Ok(Rejection { sqlite_code: Some(cause.extended_code.get()), ..excess });
-    }
-    let (temporary_max, is_limited_by_disk) = limits::temporary_max();
-    let code = match cause.code {
-        _ if denied => Code::StatementDenied,
+    Some(match cause.code {
+        // SQLite reports denied functions as ordinary errors.
+        E::AuthorizationForStatementDenied | E::Unknown if let Some(denial) = denial => denial,
+        E::AuthorizationForStatementDenied => Rejection::new(Code::StatementDenied, message),
+        E::ReadOnly if guard.is_read_only() => Rejection::new(Code::StatementDenied, message),
         // SQLite reports a type mismatch for a non-integer value in an INTEGER PRIMARY KEY.
-        ErrorCode::ConstraintViolation | ErrorCode::TypeMismatch => Code::Constraint,
-        ErrorCode::AuthorizationForStatementDenied => Code::StatementDenied,
-        ErrorCode::ReadOnly if guard.is_read_only() => Code::StatementDenied,
-        ErrorCode::TooBig | ErrorCode::OperationInterrupted => Code::TooLarge,
-        ErrorCode::OutOfMemory => match report.allocation_failure {
-            None => Code::TooLarge,
-            Some(Failure::Reads) => Code::Overloaded,
-            Some(Failure::System) => return Err(error),
-        },
-        ErrorCode::Unknown
-        | ErrorCode::OperationAborted
-        | ErrorCode::DatabaseLocked
-        | ErrorCode::ParameterOutOfRange => Code::SqlError,
-        ErrorCode::DiskFull if report.is_disk_full => return Err(error),
-        ErrorCode::DiskFull if temporary_full && is_limited_by_disk => Code::DiskFull,
-        ErrorCode::DiskFull if temporary_full => Code::TooLarge,
-        ErrorCode::DiskFull => Code::SqlError,
-        // Inconsistent virtual table content came from an upload or from SQL, so every replica has it.
-        ErrorCode::DatabaseCorrupt if cause.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => Code::SqlError,
-        _ => return Err(error),
-    };
-    let translated = message.as_deref().filter(|_| code == Code::SqlError).and_then(translate);
-    let reason = translated.map(|(reason, _)| reason);
-    let name = translated.and_then(|(_, name)| name).map(str::to_owned);
-    let (detail, hint) = match (denial, cause.code) {
-        (Some(denial), _) if denied => (denial.detail, denial.hint),
-        (_, ErrorCode::OperationInterrupted) => (
-            format!("the operation exceeded the limit of {} million steps", guard.steps_max() / 1_000_000),
-            Some("split it into smaller operations, or raise limits.steps_max".to_owned()),
-        ),
-        (_, ErrorCode::TooBig) => {
+        E::ConstraintViolation | E::TypeMismatch => Rejection::new(Code::Constraint, message),
+        E::OperationInterrupted if let Err(excess) = check_written() => excess,
+        E::OperationInterrupted => {
+            let detail = format!("the operation exceeded the limit of {} million steps", guard.steps_max() / 1_000_000);
+            too_large(detail).with_hint("split it into smaller operations, or raise limits.steps_max")
+        }
+        E::TooBig => {
             let bound = if guard.is_read_only() { READ_VALUE_BYTES_MAX } else { value_bytes_max() };
-            (format!("a value or row exceeds the size limit of {} MiB", bound >> 20), None)
+            too_large(format!("a value or row exceeds the size limit of {} MiB", bound >> 20))
         }
-        (_, ErrorCode::OutOfMemory) if code == Code::Overloaded => {
-            let detail = "read memory limit reached: this client's reads use half of it, or all clients together use too \
-                 much";
-            (detail.to_owned(), Some("wait for other reads to finish, or query less data".to_owned()))
+        // Outside of a context nothing is limited, so only this machine can run out of memory or space.
+        E::OutOfMemory => match context::with_report(|report| report.allocation_failure)? {
+            Some(Failure::System) => return None,
+            Some(Failure::Reads) => Rejection::new(Code::Overloaded, READ_MEMORY)
+                .with_hint("wait for other reads to finish, or query less data"),
+            None => {
+                let bound = limits::memory_bytes_max(guard.is_read_only()) >> 20;
+                too_large(format!("the operation needs more than {bound} MiB of memory for its values"))
+                    .with_hint("split it into smaller operations")
+            }
+        },
+        E::DiskFull if context::with_report(|report| report.is_disk_full)? => return None,
+        E::DiskFull if context::with_report(|report| report.is_temporary_full)? => {
+            let (bound, is_limited_by_disk) = limits::temporary_max();
+            let detail = format!("the operation needs a temporary file of more than {} MiB", bound >> 20);
+            Rejection::new(if is_limited_by_disk { Code::DiskFull } else { Code::TooLarge }, detail)
+                .with_hint("add an index that matches its sort order, or raise limits.write_max")
         }
-        (_, ErrorCode::OutOfMemory) => (
-            format!(
-                "the operation needs more than {} MiB of memory for its values",
-                limits::memory_bytes_max(guard.is_read_only()) >> 20
-            ),
-            Some("split it into smaller operations".to_owned()),
+        E::DiskFull => Rejection::new(Code::SqlError, "the table has exhausted its AUTOINCREMENT values"),
+        E::Unknown | E::OperationAborted | E::DatabaseLocked | E::ParameterOutOfRange => sql_error(&message),
+        // Inconsistent virtual table content came from an upload or from SQL, so every replica has it.
+        E::DatabaseCorrupt if cause.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => sql_error(&message),
+        _ => return None,
+    })
+}
+
+fn too_large(detail: String) -> Rejection {
+    Rejection::new(Code::TooLarge, detail)
+}
+
+fn sql_error(message: &str) -> Rejection {
+    let Some((reason, name)) = translate(message) else { return Rejection::new(Code::SqlError, message) };
+    let rejection = |detail: &str| Rejection::new(Code::SqlError, detail).with_reason(reason);
+    match reason {
+        Reason::LocalTime => rejection(LOCAL_TIME)
+            .with_hint("use an explicit offset, such as '+02:00', or convert times in the application"),
+        Reason::NoQueryPlan => rejection(message).with_hint(
+            "INDEXED BY names an unusable index, or the table needs a collation that d3bctl info lists as missing",
         ),
-        (_, ErrorCode::DiskFull) if temporary_full => (
-            format!("the operation needs a temporary file of more than {} MiB", temporary_max >> 20),
-            Some("add an index that matches its sort order, or raise limits.write_max".to_owned()),
-        ),
-        (_, ErrorCode::DiskFull) => ("the table has exhausted its AUTOINCREMENT values".to_owned(), None),
-        _ if reason == Some(Reason::LocalTime) => (
-            "the 'localtime' and 'utc' modifiers are not supported: the server does not know your time zone".to_owned(),
-            Some("use an explicit offset, such as '+02:00', or convert times in the application".to_owned()),
-        ),
-        _ if reason == Some(Reason::NoQueryPlan) => (
-            "no query solution".to_owned(),
-            Some(
-                "INDEXED BY names an unusable index, or the table needs a collation that d3bctl info lists as missing"
-                    .to_owned(),
-            ),
-        ),
-        _ => (message.unwrap_or_else(|| cause.to_string()), None),
-    };
-    let sqlite_code = Some(cause.extended_code.get());
-    Ok(Rejection { reason, name, hint, sqlite_code, offset, ..Rejection::new(code, detail) })
+        _ => Rejection { name: name.map(str::to_owned), ..rejection(message) },
+    }
 }
 
 /// Checks the current operation's write limits, even if SQLite has not interrupted it.
@@ -142,10 +127,8 @@ pub fn check_written() -> Result<(), Rejection> {
 
 /// The rejection for the maximum rowid, after which SQLite would choose rowids at random.
 pub fn greatest_rowid() -> Rejection {
-    Rejection::new(
-        Code::Constraint,
-        format!("rowid {} is not allowed: SQLite would choose the next rowid at random", i64::MAX),
-    )
+    let detail = format!("rowid {} is not allowed: SQLite would choose the next rowid at random", i64::MAX);
+    Rejection::new(Code::Constraint, detail)
 }
 
 /// The rejection for an operation that leaves a deferred foreign key violated.

@@ -428,16 +428,14 @@ fn check_quota(database: &Database, entry: Entry<'_>) -> Result<Size, OperationE
 
 /// Flushes and validates an operation's effects while it can still be rejected.
 fn flush_and_validate(database: &mut Database) -> Result<(), OperationError> {
-    if let Err(error) = database.flush_virtual_tables() {
-        return Err(rejection(error, &database.guard)?.into());
-    }
+    database.flush_virtual_tables().map_err(|error| database.guard.failure(error))?;
     if database.recorder.saw_greatest_rowid() {
         return Err(greatest_rowid().into());
     }
     check_written()?;
     if database.recorder.has_failed() {
         let error = rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_NOMEM), None);
-        return Err(rejection(error, &database.guard)?.into());
+        return Err(database.guard.failure(error));
     }
     if database.has_deferred_violations()? {
         return Err(deferred_violation().into());

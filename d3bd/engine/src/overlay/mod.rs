@@ -578,7 +578,7 @@ impl Overlay {
                 let is_readonly = !sql.info().changes_schema() && (it.readonly() || it.is_explain() != 0);
                 Inspection::of(connection, sql, &it, is_readonly)
             };
-            let inspection = prepare_single(connection, guard, sql).map(|prepared| prepared.map(describe));
+            let inspection = transaction::split_error(prepare_single(connection, guard, sql).map(describe));
             guard.set(Mode::Internal);
             inspection
         })?;

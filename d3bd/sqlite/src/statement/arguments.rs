@@ -6,7 +6,6 @@ use rusqlite::types::ValueRef;
 
 use crate::error::OperationError;
 use crate::guard::Guard;
-use crate::rejection::rejection;
 
 /// Binds arguments to a statement's parameters.
 ///
@@ -16,16 +15,13 @@ use crate::rejection::rejection;
 pub fn bind(statement: &mut Statement<'_>, arguments: &Arguments, guard: &Guard) -> Result<(), OperationError> {
     let expected = statement.parameter_count();
     match arguments {
+        Arguments::Positional(values) if values.len() != expected => {
+            reject(format!("the statement has {expected} parameters, but {} arguments were given", values.len()))
+        }
         Arguments::Positional(values) => {
-            if values.len() != expected {
-                return reject(format!(
-                    "the statement has {expected} parameters, but {} arguments were given",
-                    values.len()
-                ));
-            }
             values.iter().enumerate().try_for_each(|(index, value)| bind_one(statement, index + 1, value, guard))
         }
-        Arguments::Named(values) => bind_named(statement, values, expected, guard),
+        Arguments::Named(values) => bind_named(statement, values, guard),
     }
 }
 
@@ -33,13 +29,8 @@ fn reject(detail: String) -> Result<(), OperationError> {
     Err(Rejection::new(Code::BadRequest, detail).with_reason(Reason::Arguments).into())
 }
 
-fn bind_named(
-    statement: &mut Statement<'_>,
-    values: &[(String, Value)],
-    expected: usize,
-    guard: &Guard,
-) -> Result<(), OperationError> {
-    let mut bound = vec![false; expected];
+fn bind_named(statement: &mut Statement<'_>, values: &[(String, Value)], guard: &Guard) -> Result<(), OperationError> {
+    let mut bound = vec![false; statement.parameter_count()];
     for (name, value) in values {
         // Parameter names cannot contain NUL, and the lookup does not accept one.
         let index = if name.contains('\0') { None } else { statement.parameter_index(name).ok().flatten() };
@@ -51,12 +42,10 @@ fn bind_named(
         }
         bind_one(statement, index, value, guard)?;
     }
-    match bound.iter().position(|bound| !bound) {
+    match bound.iter().position(|bound| !bound).map(|index| statement.parameter_name(index + 1)) {
         None => Ok(()),
-        Some(index) => match statement.parameter_name(index + 1) {
-            Some(name) => reject(format!("missing argument for parameter {name}")),
-            None => reject("cannot bind named arguments to a statement with unnamed parameters".to_owned()),
-        },
+        Some(Some(name)) => reject(format!("missing argument for parameter {name}")),
+        Some(None) => reject("cannot bind named arguments to a statement with unnamed parameters".to_owned()),
     }
 }
 
@@ -78,12 +67,8 @@ pub fn bind_one(
         Value::Text(text) => ValueRef::Text(text.as_bytes()),
         Value::Blob(bytes) => ValueRef::Blob(bytes),
     };
-    if let Err(error) = statement.raw_bind_parameter(index, value) {
-        let rejection = rejection(error, guard)?;
-        let detail = format!("cannot bind argument {index}: {}", rejection.detail);
-        return Err(Rejection { detail, ..rejection }.into());
-    }
-    Ok(())
+    let explain = |it: Rejection| Rejection { detail: format!("cannot bind argument {index}: {}", it.detail), ..it };
+    statement.raw_bind_parameter(index, value).map_err(|error| guard.failure(error).map_rejection(explain))
 }
 
 /// Converts a value read from SQLite. Invalid UTF-8 in text is replaced.

@@ -11,7 +11,6 @@ use rusqlite::{CachedStatement, Connection, Statement};
 
 use crate::error::OperationError;
 use crate::guard::{Guard, HIDDEN};
-use crate::rejection::rejection;
 use crate::text::{self, ColumnChange};
 use crate::{context, limits};
 
@@ -59,13 +58,11 @@ impl Admission {
         let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && !sql.trim().starts_with(OWN);
         if cacheable && self.seen.contains(sql.as_str()) {
             guard.announce(sql.info());
-            return limits::apart(|| match connection.prepare_cached(sql) {
-                Ok(statement) => Ok(Prepared::Cached(statement)),
-                Err(error) => Err(rejection(error, guard)?.into()),
-            });
+            let prepare = || connection.prepare_cached(sql).map_err(|error| guard.failure(error));
+            return limits::apart(prepare).map(Prepared::Cached);
         }
         let (statement, report) = context::observe(|| prepare_single(connection, guard, sql));
-        let statement = statement??;
+        let statement = statement?;
         // SQLite evaluates `datetime('now')` to choose an index. A process that reused an earlier entry's plan could
         // visit rows in a different order than one that did not.
         if cacheable && !report.has_read_clock && statement.parameter_count() <= CACHED_PARAMETERS_MAX {
@@ -144,25 +141,23 @@ fn excess_names(sql: &str) -> Option<Rejection> {
 ///
 /// # Errors
 ///
-/// The outer error is a local failure. The inner error rejects the SQL: it is empty, contains several statements, is
-/// invalid, or is not allowed.
+/// Rejects SQL that is empty, contains several statements, is invalid, or is not allowed.
 pub fn prepare_single<'c>(
     connection: &'c Connection,
     guard: &Guard,
     sql: &Sql,
-) -> rusqlite::Result<Result<Statement<'c>, Rejection>> {
+) -> Result<Statement<'c>, OperationError> {
     if let Some(at) = sql.find('\0') {
         let rejection = Rejection::new(Code::BadRequest, "the statement contains a NUL character");
-        return Ok(Err(Rejection { offset: u32::try_from(at).ok(), ..rejection }));
+        return Err(Rejection { offset: u32::try_from(at).ok(), ..rejection }.into());
     }
     if let Some(excess) = excess_names(sql) {
-        return Ok(Err(excess));
+        return Err(excess.into());
     }
     let pragma = sql.info().pragma();
-    match pragma.map_or(Ok(None), |pragma| limits::apart(|| unmet_pragma(connection, pragma))) {
-        Ok(None) => {}
-        Ok(Some(unmet)) => return Ok(Err(unmet)),
-        Err(error) => return rejection(error, guard).map(Err),
+    let unmet = pragma.map_or(Ok(None), |pragma| limits::apart(|| unmet_pragma(connection, pragma)));
+    if let Some(unmet) = unmet.map_err(|error| guard.failure(error))? {
+        return Err(unmet.into());
     }
     // The engine executes these itself. A reader only describes them.
     let is_engine_command = guard.is_read_only() && (sql.info().is_vacuum() || ColumnChange::parse(sql).is_some());
@@ -176,26 +171,25 @@ pub fn prepare_single<'c>(
         } else {
             ("cannot VACUUM from within a transaction or a batch", "send it as a separate request")
         };
-        return Ok(Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint)));
+        return Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint).into());
     }
     // Only a statement that is sent on its own, or as a read, is prepared on such a connection.
     if guard.is_read_only() && sql.info().creates_temporary() {
-        return Ok(Err(Rejection::vanishing_temporary()));
+        return Err(Rejection::vanishing_temporary().into());
     }
     // DML and queries use every name they mention, so the authorizer sees those. Other statements need a textual check.
     if !sql.info().is_data() && !guard.is_internal() && text::mentions_hidden(sql) {
-        return Ok(Err(Rejection::new(Code::StatementDenied, HIDDEN).with_hint("choose another name")));
+        return Err(Rejection::new(Code::StatementDenied, HIDDEN).with_hint("choose another name").into());
     }
     guard.announce(sql.info());
+    let malformed = |reason, detail| Rejection::new(Code::BadRequest, detail).with_reason(reason);
     limits::apart(|| match connection.prepare(sql) {
-        Err(rusqlite::Error::Empty) => {
-            Ok(Err(Rejection::new(Code::BadRequest, "the SQL contains no statement").with_reason(Reason::NoStatement)))
-        }
-        Ok(statement) => Ok(guard.check_prepared(sql).map(|()| statement)),
+        Ok(statement) => Ok(guard.check_prepared(sql).map(|()| statement)?),
+        Err(rusqlite::Error::Empty) => Err(malformed(Reason::NoStatement, "the SQL contains no statement").into()),
         Err(rusqlite::Error::MultipleStatement) => {
-            let rejection = Rejection::new(Code::BadRequest, "the SQL contains more than one statement");
-            Ok(Err(rejection.with_reason(Reason::MultipleStatements).with_hint("send multiple statements as a batch")))
+            let rejection = malformed(Reason::MultipleStatements, "the SQL contains more than one statement");
+            Err(rejection.with_hint("send multiple statements as a batch").into())
         }
-        Err(error) => rejection(error, guard).map(Err),
+        Err(error) => Err(guard.failure(error)),
     })
 }

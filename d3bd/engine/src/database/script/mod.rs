@@ -244,9 +244,9 @@ impl ScriptRun {
             _ => "RELEASE",
         };
         // Virtual tables flush their buffers here.
-        if let Err(error) = database.run_own(&format!("/*d3b*/{verb} {}", quoted_name(name))) {
-            return Err(rejection(error, &database.guard)?.into());
-        }
+        database
+            .run_own(&format!("/*d3b*/{verb} {}", quoted_name(name)))
+            .map_err(|error| database.guard.failure(error))?;
         statement::note_savepoint(database, operation, name);
         // Whether SQLite reloads the schema and statistics automatically depends on the other entries in the
         // transaction.
@@ -274,7 +274,7 @@ fn user_name(name: &str) -> Result<&str, Rejection> {
 /// Whether a statement dropped a table that another table references with an ON DELETE action.
 fn drops_parent(database: &Database, statement: &StatementInfo) -> Result<bool, OperationError> {
     let found = cascade_query(statement).map_or(Ok(false), |query| database.connection.prepare(&query)?.exists([]));
-    found.or_else(|error| Err(rejection(error, &database.guard)?.into()))
+    found.map_err(|error| database.guard.failure(error))
 }
 
 /// Charges steps, and aborts the script if it is over its limit or time slice. The progress handler does not fire for

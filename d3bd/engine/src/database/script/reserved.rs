@@ -11,7 +11,6 @@ use d3b::{Code, Rejection, Statement, Value};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::prepare::prepare_single;
-use d3b_sqlite::rejection::rejection;
 
 use crate::database::changes::Definitions;
 use crate::database::sql::shadow_tables;
@@ -123,12 +122,10 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
     // Validates the syntax, name and module, with user permissions.
     let (connection, guard, _) = database.parts();
     guard.set(Mode::Write);
-    let checked = prepare_single(connection, guard, &create.into()).map(|prepared| prepared.map(|_| ()));
+    let checked = prepare_single(connection, guard, &create.into()).map(drop);
     guard.set(Mode::Internal);
-    checked??;
-    if let Err(error) = database.flush_virtual_tables() {
-        return Err(rejection(error, &database.guard)?.into());
-    }
+    checked?;
+    database.flush_virtual_tables().map_err(|error| database.guard.failure(error))?;
     let definitions = Definitions::read(database)?;
     let shadows: Vec<String> = shadow_tables::names(name, create).map(|name| sql::quoted_text(&name)).collect();
     let quoted = sql::quoted_text(name);
@@ -159,10 +156,7 @@ fn write_schema(database: &mut Database, statements: &str) -> Result<(), Operati
     database.touched_schema = true;
     database.schema_changed();
     database.guard.set(Mode::Internal);
-    match create_reserved(database.parts().0, statements) {
-        Ok(()) => Ok(()),
-        Err(error) => Err(rejection(error, &database.guard)?.into()),
-    }
+    create_reserved(database.parts().0, statements).map_err(|error| database.guard.failure(error))
 }
 
 /// Runs a query with user permissions.

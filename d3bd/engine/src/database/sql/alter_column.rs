@@ -153,10 +153,7 @@ fn check_no_temporary(database: &Database, statement: &str) -> Result<(), Operat
 
 /// Clears a rejection's SQLite code, which makes an interactive transaction roll back the whole statement.
 pub(crate) fn undoing(error: OperationError) -> OperationError {
-    match error {
-        OperationError::Rejected(rejected) => Rejection { sqlite_code: None, offset: None, ..rejected }.into(),
-        failed @ OperationError::Failed(_) => failed,
-    }
+    error.map_rejection(|rejected| Rejection { sqlite_code: None, offset: None, ..rejected })
 }
 
 /// Replaces a table's definition with one that has the same layout, and rewrites its rows.
@@ -233,18 +230,14 @@ fn parse_compatible(table: &Table, new: &str) -> Result<Option<(Definition, Defi
     };
     let (scratch, guard) = connection::open_unfinished(":memory:".as_ref())?;
     guard.set(Mode::Write);
-    let mut create =
-        prepare_single(&scratch, &guard, &new.into())?.map_err(|rejected| Rejection { offset: None, ..rejected })?;
+    let mut create = prepare_single(&scratch, &guard, &new.into()).map_err(OperationError::without_offset)?;
     let parsed = create.raw_execute().and_then(|_| read(&scratch)).and_then(|new| {
         // The old definition may need a function that only the file's application has.
         let (scratch, _) = connection::open_unfinished(":memory:".as_ref())?;
         missing::create_table(&scratch, &table.sql)?;
         Ok(read(&scratch)?.zip(new))
     });
-    match parsed {
-        Ok(parsed) => Ok(parsed.filter(|(old, new)| old.layout == new.layout)),
-        Err(error) => Err(rejection(error, &guard)?.into()),
-    }
+    Ok(parsed.map_err(|error| guard.failure(error))?.filter(|(old, new)| old.layout == new.layout))
 }
 
 /// Replaces the SQL text of a `sqlite_schema` row.
@@ -261,5 +254,5 @@ fn define(database: &mut Database, row: i64, sql: &str) -> Result<(), OperationE
     let written = write();
     database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, false)?;
     database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
-    written.and_then(|()| database.reload_schema()).or_else(|error| Err(rejection(error, &database.guard)?.into()))
+    written.and_then(|()| database.reload_schema()).map_err(|error| database.guard.failure(error))
 }

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use d3b::sql::quoted_name;
 use d3b::{Code, Rejection, RowidRule, StatementResult, Value, mutant};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::rowids::NewRowid;
 use rusqlite::OptionalExtension;
 
@@ -39,11 +38,8 @@ pub(crate) fn reserve(
     gap: u32,
 ) -> Result<StatementResult, OperationError> {
     let refusal = || Rejection::new(Code::SqlError, format!("cannot reserve rowids in table {table:?}"));
-    let highest = match highest_rowid(database, table) {
-        Ok(highest) => highest,
-        // An uploaded table may depend on a function or collation that d3b does not have.
-        Err(error) => return Err(rejection(error, &database.guard)?.into()),
-    };
+    // An uploaded table may depend on a function or collation that d3b does not have.
+    let highest = highest_rowid(database, table).map_err(|error| database.guard.failure(error))?;
     let first = highest.ok_or_else(refusal)?.saturating_add(1);
     let unreserved = database.reservations.get(table).filter(|_| !mutant!(RowidReservedTwice));
     let first = unreserved.map_or(first, |unreserved| first.max(*unreserved)).saturating_add(gap.into());

@@ -191,10 +191,8 @@ fn raise_schema_version(database: &Database, info: &StatementInfo) -> Result<(),
 
 fn set_schema_version(database: &Database, version: i32) -> Result<(), OperationError> {
     database.guard.set(Mode::Internal);
-    match create_reserved(&database.connection, &format!("PRAGMA schema_version={version}")) {
-        Ok(()) => Ok(()),
-        Err(error) => Err(rejection(error, &database.guard)?.into()),
-    }
+    create_reserved(&database.connection, &format!("PRAGMA schema_version={version}"))
+        .map_err(|error| database.guard.failure(error))
 }
 
 /// If a statement drops a virtual table, returns the shadow tables that its module would drop with it.
@@ -242,7 +240,7 @@ fn step(
     let (connection, guard, admission) = database.parts();
     let declared = client_functions::declare(connection)?;
     let mut prepared = match declared {
-        Some(_) => Prepared::Once(prepare_single(connection, guard, &statement.sql)??),
+        Some(_) => Prepared::Once(prepare_single(connection, guard, &statement.sql)?),
         None => admission.prepare(connection, guard, &statement.sql)?,
     };
     check_deterministic_result(&prepared, &statement.sql)?;

@@ -9,7 +9,6 @@ use d3b::{Code, Reason, Rejection};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits;
-use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::text::starts_with;
 
 use crate::database::Database;
@@ -124,7 +123,7 @@ pub(crate) fn save(database: &Database) -> Result<Vec<String>, OperationError> {
             let hint = "create, use and drop them within one transaction";
             Err(Rejection::new(Code::TooLarge, detail).with_hint(hint).into())
         }
-        Err(error) => Err(rejection(error, &database.guard)?.into()),
+        Err(error) => Err(database.guard.failure(error)),
     }
 }
 

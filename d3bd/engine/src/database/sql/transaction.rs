@@ -256,13 +256,8 @@ fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOu
 fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOutcome> {
     database.guard.set(Mode::Write);
     let (connection, guard, _) = database.parts();
-    let outcome = match prepare_single(connection, guard, sql)? {
-        Ok(mut prepared) => match prepared.raw_execute() {
-            Ok(_) => Ok(()),
-            Err(error) => Err(rejection(error, guard)?),
-        },
-        Err(rejection) => Err(rejection),
-    };
+    let execute = |mut prepared: rusqlite::Statement<'_>| prepared.raw_execute().map_err(|error| guard.failure(error));
+    let outcome = split_error(prepare_single(connection, guard, sql).and_then(execute).map(drop))?;
     database.guard.set(Mode::Internal);
     if outcome.is_ok()
         && let Some((operation, name)) = database.guard.take_savepoint()

@@ -104,16 +104,10 @@ impl ReadConnection {
     ///
     /// # Errors
     ///
-    /// Returns the outer error on a local failure, and the inner error if the SQL is rejected.
-    pub fn prepare<T>(
-        &self,
-        sql: &Sql,
-        mode: Mode,
-        inspect: impl FnOnce(&Statement<'_>) -> T,
-    ) -> rusqlite::Result<Result<T, Rejection>> {
+    /// Fails if the SQL is rejected, or on a local failure.
+    pub fn prepare(&self, sql: &Sql, mode: Mode) -> Result<Statement<'_>, OperationError> {
         self.guard.set(mode);
-        let prepared = prepare_single(&self.connection, &self.guard, sql);
-        Ok(prepared?.map(|statement| inspect(&statement)))
+        prepare_single(&self.connection, &self.guard, sql)
     }
 
     /// Runs a read that is interrupted when `token` is cancelled.

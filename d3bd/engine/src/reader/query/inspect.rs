@@ -60,5 +60,5 @@ pub(super) fn inspect(connection: &mut ReadConnection, sql: &Sql) -> Result<Insp
         Kind::Read => (Kind::Read, run::mode(sql)),
         Kind::Write => (Kind::Write, Mode::Write),
     };
-    Ok(connection.prepare(sql, mode, |it| Inspection::of(connection.connection(), sql, it, kind == Kind::Read))??)
+    connection.prepare(sql, mode).map(|it| Inspection::of(connection.connection(), sql, &it, kind == Kind::Read))
 }

@@ -6,7 +6,6 @@ use d3b::{Code, Reason, Rejection, RowSink, SinkClosed, Slot, Statement, Stateme
 use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::Prepared;
-use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::{arguments, context, limits, missing};
 use rusqlite::{ErrorCode, StatementStatus};
@@ -38,16 +37,12 @@ fn classify_by_cached_schema(connection: &mut ReadConnection, sql: &Sql) -> Resu
     let changes_schema = sql.info().changes_schema();
     let reads =
         |statement: &rusqlite::Statement<'_>| !changes_schema && (statement.readonly() || statement.is_explain() != 0);
-    match connection.prepare(sql, mode(sql), reads)? {
-        Ok(true) => return Ok(Kind::Read),
-        Ok(false) => return Ok(Kind::Write),
-        Err(rejection) if rejection.code != Code::StatementDenied => return Err(rejection.into()),
-        Err(_) => {}
-    }
-    // A statement that is denied as a read may be allowed as a write. If not, this rejection is the more accurate one.
-    match connection.prepare(sql, Mode::Write, |_| ())? {
-        Ok(()) => Ok(Kind::Write),
-        Err(rejection) => Err(rejection.into()),
+    match connection.prepare(sql, mode(sql)) {
+        // A statement that is denied as a read may be allowed as a write. If not, this rejection is the more accurate one.
+        Err(OperationError::Rejected(rejection)) if rejection.code == Code::StatementDenied => {
+            connection.prepare(sql, Mode::Write).map(|_| Kind::Write)
+        }
+        prepared => Ok(if reads(&prepared?) { Kind::Read } else { Kind::Write }),
     }
 }
 
@@ -95,10 +90,9 @@ pub(super) fn batch(
 ) -> Result<Vec<StatementResult>, OperationError> {
     let mut sink = BatchSink { results: Vec::new(), memory, error: None };
     for (index, statement) in (0..).zip(statements) {
-        run(connection, statement, None, &mut sink).map_err(|error| match sink.error.take().unwrap_or(error) {
-            OperationError::Rejected(rejection) => Rejection { statement: Some(index), ..rejection }.into(),
-            failed @ OperationError::Failed(_) => failed,
-        })?;
+        let locate = |rejection| Rejection { statement: Some(index), ..rejection };
+        run(connection, statement, None, &mut sink)
+            .map_err(|error| sink.error.take().unwrap_or(error).map_rejection(locate))?;
     }
     Ok(sink.results)
 }
@@ -248,10 +242,7 @@ fn send_columns(ResultColumns { names, types }: &ResultColumns, sink: &mut dyn R
 
 /// Converts a SQLite error from a read.
 pub fn failure(error: rusqlite::Error, guard: &Guard) -> OperationError {
-    if is_interrupt(&error) {
-        return timed_out().into();
-    }
-    rejection(error, guard).map_or_else(OperationError::Failed, OperationError::Rejected)
+    if is_interrupt(&error) { timed_out().into() } else { guard.failure(error) }
 }
 
 fn is_interrupt(error: &rusqlite::Error) -> bool {
