@@ -1,9 +1,6 @@
-//! Checks for what SQLite's authorizer does not report, and parsers for the schema changes that d3b runs itself.
+//! Checks for what SQLite's authorizer does not report, and a parser for edits of `sqlite_schema`.
 
-use d3b::sql::{self, Sql, SqlToken, StatementInfo, TokenKind};
-
-/// Maximum number of tokens in a schema change that d3b runs itself.
-const TOKENS_MAX: usize = 100_000;
+use d3b::sql::{self, Sql, StatementInfo, TokenKind, list_item, span};
 
 /// The prefix of names that are reserved for d3b.
 const HIDDEN: &str = "sqlite_d3b_";
@@ -49,45 +46,12 @@ pub fn starts_with(name: &str, prefix: &str) -> bool {
     name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
 }
 
-/// libsql's statement `ALTER TABLE table ALTER COLUMN column TO definition`.
-#[derive(Debug, PartialEq, Eq)]
-pub struct ColumnChange<'a> {
-    pub table: String,
-    pub column: String,
-    /// Starts with the column name.
-    definition: &'a str,
-}
-
-impl<'a> ColumnChange<'a> {
-    pub fn parse(sql: &'a Sql) -> Option<ColumnChange<'a>> {
-        let words = (*sql.info() == StatementInfo::Alter).then(|| after_verb(sql))??;
-        let words = match words.split_first().filter(|(first, _)| first.is("TABLE"))?.1 {
-            [schema, dot, rest @ ..] if schema.names("main") && dot.text == "." => rest,
-            rest => rest,
-        };
-        let [table, alter, keyword, column, to, definition @ ..] = words else { return None };
-        if !(alter.is("ALTER") && keyword.is("COLUMN") && to.is("TO")) || list_item(definition) != definition {
-            return None;
-        }
-        Some(ColumnChange { table: table.name()?, column: column.name()?, definition: &sql[span(sql, definition)?] })
-    }
-
-    /// Substitutes the new definition into a CREATE TABLE statement. Returns `None` if the column does not exist.
-    pub fn apply_to(&self, table: &str) -> Option<String> {
-        let words: Vec<_> = sql::significant_tokens(table).collect();
-        let mut rest = &words[words.iter().position(|token| token.text == "(")? + 1..];
-        while !rest.first()?.names(&self.column) {
-            rest = rest[list_item(rest).len()..].split_first().filter(|(comma, _)| comma.text == ",")?.1;
-        }
-        let old = span(table, list_item(rest))?;
-        Some([&table[..old.start], self.definition, &table[old.end..]].concat())
-    }
-}
-
 /// If a statement is `UPDATE sqlite_schema SET sql = value [WHERE condition]`, returns a query for the rowid and the new value
 /// of each matching row. It has the same parameters.
 pub fn schema_edit_query(sql: &Sql) -> Option<String> {
-    let words = (*sql.info() == StatementInfo::Update).then(|| after_verb(sql))??;
+    let after_verb = sql::significant_tokens(sql).skip_while(|token| token.kind == TokenKind::Semicolon).skip(1);
+    let words = (*sql.info() == StatementInfo::Update)
+        .then(|| sql::rest_of_statement(after_verb, sql::DEFINITION_TOKENS_MAX))??;
     let words = match &words[..] {
         [schema, dot, rest @ ..] if schema.names("main") && dot.text == "." => rest,
         rest => rest,
@@ -106,28 +70,6 @@ pub fn schema_edit_query(sql: &Sql) -> Option<String> {
     let value = &sql[span(sql, value).filter(|_| list_item(value) == value)?];
     let condition = span(sql, condition).map_or("", |span| &sql[span]);
     Some(format!("SELECT rowid, CAST(({value}) AS TEXT) FROM main.{} {condition}", table.text))
-}
-
-/// The tokens between a statement's first keyword and its end. Returns `None` if another statement follows.
-fn after_verb(sql: &str) -> Option<Vec<SqlToken<'_>>> {
-    let tokens = sql::significant_tokens(sql).skip_while(|token| token.kind == TokenKind::Semicolon);
-    sql::rest_of_statement(tokens.skip(1), TOKENS_MAX)
-}
-
-/// The tokens up to the comma or parenthesis that ends a list item.
-fn list_item<'t, 'a>(words: &'t [SqlToken<'a>]) -> &'t [SqlToken<'a>] {
-    let mut depth = 0;
-    let end = words.iter().position(|token| {
-        depth += i32::from(token.text == "(") - i32::from(token.text == ")");
-        depth < 0 || depth == 0 && token.text == ","
-    });
-    &words[..end.unwrap_or(words.len())]
-}
-
-/// The byte range that `words` occupy in `sql`.
-fn span(sql: &str, words: &[SqlToken<'_>]) -> Option<std::ops::Range<usize>> {
-    let start = |token: &SqlToken<'_>| token.text.as_ptr().addr() - sql.as_ptr().addr();
-    Some(start(words.first()?)..start(words.last()?) + words.last()?.text.len())
 }
 
 /// Returns the lowercased module name in a CREATE VIRTUAL TABLE statement. It follows the first USING.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use d3b::api::TransactionMode;
 use d3b::functions::{Functions, Round, StepFunctions, row_size};
 use d3b::session::{Action, Flag, Setting};
-use d3b::sql::{Sql, StatementInfo};
+use d3b::sql::Sql;
 use d3b::{
     ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseName, Digest, Effect, IdempotencyKey,
     OperationResult, Reason, ResultParts, Statement, StatementResult, Value, sql,
@@ -234,10 +234,9 @@ impl Stream {
     /// Fails if the statement cannot be prepared, or if the database or transaction is unavailable.
     pub async fn describe(&mut self, sql: Sql) -> Result<Inspection> {
         let is_setting = matches!(Setting::of(sql.info()), Some(Setting::Flag(_) | Setting::BusyTimeout));
-        let is_readonly = is_setting || sql.info().control().is_some();
-        // SQLite cannot prepare libsql's ALTER COLUMN. None of these statements has parameters or result columns.
-        if is_readonly || matches!(sql.info(), StatementInfo::Alter | StatementInfo::Vacuum(_)) {
-            return Ok(Inspection { is_readonly, ..Inspection::default() });
+        // The session handles these.
+        if is_setting || sql.info().control().is_some() {
+            return Ok(Inspection { is_readonly: true, ..Inspection::default() });
         }
         if sql.info().creates_temporary() {
             let parameters = sql::parameters(&sql).into_iter().map(|name| name.map(str::to_owned)).collect();

@@ -8,6 +8,7 @@ use std::ops::Deref;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
+use super::alter::{Alteration, ColumnChange, TableChange};
 use super::lexer::{SqlToken, TokenKind, significant_tokens};
 use super::pragma::Pragma;
 use super::split::rest_of_statement;
@@ -87,11 +88,11 @@ pub enum StatementInfo {
     Create {
         /// Whether it has the form `CREATE TEMP ...` or `CREATE ... temp.name`.
         is_temporary: bool,
-        /// Whether it is `CREATE TABLE ... AS`, which runs a query.
-        has_query: bool,
+        /// For `CREATE TABLE ... AS`, the unquoted name without its schema.
+        filled_table: Option<Box<str>>,
     },
     /// `ALTER TABLE`
-    Alter,
+    Alter(Box<Alteration>),
     /// `DROP`
     Drop {
         /// For `DROP TABLE`, the unquoted name without its schema.
@@ -157,6 +158,19 @@ pub enum TransactionMode {
     Concurrent,
 }
 
+/// What a statement may change.
+#[derive(PartialEq)]
+enum Scope {
+    /// No database.
+    Nothing,
+    Rows,
+    Definitions,
+    /// Statistics, indexes or the layout of the file.
+    Storage,
+    /// A number in the file header.
+    Header,
+}
+
 /// Maximum number of tokens in a statement that is parsed completely.
 const SHORT_TOKENS_MAX: usize = 12;
 
@@ -173,7 +187,7 @@ impl StatementInfo {
             () if verb.is("UPDATE") => StatementInfo::Update,
             () if verb.is("DELETE") => StatementInfo::Delete,
             () if verb.is("CREATE") => create(tokens),
-            () if verb.is("ALTER") => StatementInfo::Alter,
+            () if verb.is("ALTER") => Alteration::parse(sql, tokens).map(Box::new).map_or(Self::Invalid, Self::Alter),
             () if verb.is("DROP") => StatementInfo::Drop { table: short(tokens).and_then(|rest| dropped_table(&rest)) },
             () if verb.is("ANALYZE") => StatementInfo::Analyze,
             () if verb.is("REINDEX") => StatementInfo::Reindex,
@@ -191,15 +205,21 @@ impl StatementInfo {
         }
     }
 
-    /// Whether the statement may change a database, including the temporary one.
-    pub fn may_write(&self) -> bool {
+    /// The predicates below derive from this, so that a new kind of statement is classified once.
+    fn scope(&self) -> Scope {
         use StatementInfo as S;
         match self {
-            S::Insert | S::Update | S::Delete => true,
-            S::Create { .. } | S::Alter | S::Drop { .. } | S::Analyze | S::Reindex | S::Vacuum(_) => true,
-            S::Pragma(pragma) => pragma.as_deref().is_some_and(Pragma::writes),
-            S::Query | S::Transaction(_) | S::Explain { .. } | S::Invalid => false,
+            S::Insert | S::Update | S::Delete => Scope::Rows,
+            S::Create { .. } | S::Alter(_) | S::Drop { .. } => Scope::Definitions,
+            S::Analyze | S::Reindex | S::Vacuum(_) => Scope::Storage,
+            S::Pragma(Some(pragma)) if pragma.writes() => Scope::Header,
+            S::Query | S::Pragma(_) | S::Transaction(_) | S::Explain { .. } | S::Invalid => Scope::Nothing,
         }
+    }
+
+    /// Whether the statement may change a database, including the temporary one.
+    pub fn may_write(&self) -> bool {
+        self.scope() != Scope::Nothing
     }
 
     /// Whether the statement is a query or an `EXPLAIN`. These change neither a database nor the connection's state.
@@ -209,7 +229,7 @@ impl StatementInfo {
 
     /// Whether the statement is `INSERT`, `UPDATE` or `DELETE`.
     pub fn is_dml(&self) -> bool {
-        matches!(self, StatementInfo::Insert | StatementInfo::Update | StatementInfo::Delete)
+        self.scope() == Scope::Rows
     }
 
     /// Whether the statement reads or writes rows, and so cannot change the schema or the statistics.
@@ -219,17 +239,23 @@ impl StatementInfo {
 
     /// Whether the statement is `CREATE`, `ALTER` or `DROP`.
     pub fn is_ddl(&self) -> bool {
-        matches!(self, StatementInfo::Create { .. } | StatementInfo::Alter | StatementInfo::Drop { .. })
+        self.scope() == Scope::Definitions
     }
 
     /// Whether the statement may change the schema, the statistics or the indexes.
     pub fn changes_schema(&self) -> bool {
-        self.is_ddl() || matches!(self, StatementInfo::Analyze | StatementInfo::Reindex | StatementInfo::Vacuum(_))
+        matches!(self.scope(), Scope::Definitions | Scope::Storage)
     }
 
-    /// Whether the statement frees space. Unlike other writes, it may use the last of the free disk space.
-    pub fn frees_space(&self) -> bool {
-        matches!(self, StatementInfo::Delete | StatementInfo::Drop { .. } | StatementInfo::Vacuum(_))
+    /// Whether the statement is admitted when the disks are nearly full, because users need it to free space. This has no
+    /// bearing on quotas.
+    pub fn may_run_on_full_disk(&self) -> bool {
+        use StatementInfo as S;
+        match self {
+            S::Delete | S::Drop { .. } | S::Vacuum(_) => true,
+            S::Insert | S::Update | S::Create { .. } | S::Alter(_) | S::Analyze | S::Reindex => false,
+            S::Query | S::Pragma(_) | S::Transaction(_) | S::Explain { .. } | S::Invalid => false,
+        }
     }
 
     /// Whether the statement creates a temporary object.
@@ -268,6 +294,12 @@ impl StatementInfo {
         if let StatementInfo::Pragma(pragma) = self { pragma.as_deref() } else { None }
     }
 
+    /// The table and the change, if the statement is libsql's `ALTER COLUMN`.
+    pub fn column_change(&self) -> Option<(&str, &ColumnChange)> {
+        let StatementInfo::Alter(alteration) = self else { return None };
+        if let TableChange::Column(change) = &alteration.change { Some((&alteration.table, change)) } else { None }
+    }
+
     /// The table that a `DROP TABLE` statement names.
     pub fn dropped_table(&self) -> Option<&str> {
         if let StatementInfo::Drop { table } = self { table.as_deref() } else { None }
@@ -299,9 +331,10 @@ fn create<'a>(tokens: impl Iterator<Item = SqlToken<'a>>) -> StatementInfo {
     let head = &head[usize::from(is_temporary)..];
     let before_name = ["UNIQUE", "VIRTUAL", "TABLE", "VIEW", "INDEX", "TRIGGER", "IF", "NOT", "EXISTS"];
     let name = &head[head.iter().take_while(|token| token.is_any(&before_name)).count()..];
+    let before_query = head.windows(2).find(|pair| head[0].is("TABLE") && pair[1].is("AS"));
     StatementInfo::Create {
         is_temporary: is_temporary || matches!(name, [schema, dot, ..] if schema.names("temp") && dot.text == "."),
-        has_query: head.first().is_some_and(|first| first.is("TABLE")) && name.iter().any(|token| token.is("AS")),
+        filled_table: before_query.and_then(|pair| pair[0].name()).map(Box::from),
     }
 }
 
@@ -405,7 +438,8 @@ mod tests {
 
     #[test]
     fn describes_schema_changes() {
-        let create = |is_temporary, has_query| S::Create { is_temporary, has_query };
+        let create =
+            |is_temporary, has_query: bool| S::Create { is_temporary, filled_table: has_query.then(|| "t".into()) };
         check(
             &["CREATE TABLE temp(x AS (1))", "CREATE VIEW v AS SELECT 1", "CREATE INDEX main.temp ON t(x)"],
             &create(false, false),
@@ -421,6 +455,33 @@ mod tests {
         check(&["VACUUM", "vacuum \"main\";"], &S::Vacuum(Vacuum::Compact));
         check(&["VACUUM ERASE"], &S::Vacuum(Vacuum::Erase));
         check(&["VACUUM INTO 'copy'", "VACUUM; SELECT 1"], &S::Vacuum(Vacuum::Unsupported));
+    }
+
+    #[test]
+    fn finds_the_table_that_a_statement_alters_or_fills() {
+        let alter = |change| S::Alter(Box::new(Alteration { table: "t".to_owned(), change }));
+        check(&["ALTER TABLE t RENAME TO u", "; alter table temp.[t] rename a to b"], &alter(TableChange::Rename));
+        check(&["ALTER TABLE main.'t' ADD c"], &alter(TableChange::Add));
+        check(
+            &[
+                "ALTER TABLE t DROP c",
+                "ALTER TABLE t ALTER COLUMN c SET NOT NULL",
+                "ALTER TABLE temp.t ALTER COLUMN c TO c",
+                "ALTER TABLE t ALTER COLUMN c TO c, d",
+                "ALTER TABLE t ALTER COLUMN c TO c; SELECT 1",
+            ],
+            &alter(TableChange::Other),
+        );
+        check(&["ALTER VIEW v", "ALTER TABLE", "ALTER TABLE main."], &S::Invalid);
+        check(
+            &["CREATE TABLE view AS SELECT 1 AS a"],
+            &S::Create { is_temporary: false, filled_table: Some("view".into()) },
+        );
+
+        let info = S::of("ALTER TABLE main.t ALTER COLUMN [c] TO c CHECK(c IN (1, 2)); -- d");
+        let (table, change) = info.column_change().unwrap();
+        assert_eq!(table, "t");
+        assert_eq!(change.apply_to("CREATE TABLE t(b, c INT)").unwrap(), "CREATE TABLE t(b, c CHECK(c IN (1, 2)))");
     }
 
     #[test]

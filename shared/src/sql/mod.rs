@@ -1,5 +1,6 @@
 //! Everything that d3b knows about SQL text: its tokens, where statements end, and what kind each one is.
 
+mod alter;
 mod info;
 pub mod keywords;
 pub(crate) mod lexer;
@@ -9,9 +10,10 @@ pub(crate) mod split;
 
 use std::collections::HashMap;
 
+pub use alter::{Alteration, ColumnChange, TableChange};
 pub use info::{Sql, StatementInfo, TransactionControl, TransactionMode, Vacuum};
 pub use lexer::{SqlToken, TokenKind, significant_tokens, tokens};
-pub use split::{first_complete, is_blank, rest_of_statement, statements};
+pub use split::{DEFINITION_TOKENS_MAX, first_complete, is_blank, list_item, rest_of_statement, span, statements};
 
 /// SQLite's highest parameter number.
 pub const PARAMETERS_MAX: usize = 250_000;

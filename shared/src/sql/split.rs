@@ -1,6 +1,9 @@
-//! Finds where statements end.
+//! Finds where statements and their parts end.
 
 use super::lexer::{SqlToken, TokenKind, tokens};
+
+/// Maximum number of tokens in a schema change that d3b runs itself.
+pub const DEFINITION_TOKENS_MAX: usize = 100_000;
 
 /// Splits SQL into statements, without the separating semicolons. Semicolons inside a trigger do not end the statement.
 /// Empty statements are skipped.
@@ -28,6 +31,22 @@ pub fn rest_of_statement<'a>(
     let is_end = |token: &SqlToken<'_>| token.kind == TokenKind::Semicolon;
     let rest = tokens.by_ref().take_while(|token| !is_end(token)).take(count_max).collect();
     tokens.all(|token| is_end(&token)).then_some(rest)
+}
+
+/// The tokens up to the comma or parenthesis that ends a list item.
+pub fn list_item<'t, 'a>(words: &'t [SqlToken<'a>]) -> &'t [SqlToken<'a>] {
+    let mut depth = 0;
+    let end = words.iter().position(|token| {
+        depth += i32::from(token.text == "(") - i32::from(token.text == ")");
+        depth < 0 || depth == 0 && token.text == ","
+    });
+    &words[..end.unwrap_or(words.len())]
+}
+
+/// The byte range that `words` occupy in `sql`, from which they must come. Returns `None` if there are none.
+pub fn span(sql: &str, words: &[SqlToken<'_>]) -> Option<std::ops::Range<usize>> {
+    let start = |token: &SqlToken<'_>| token.text.as_ptr().addr() - sql.as_ptr().addr();
+    Some(start(words.first()?)..start(words.last()?) + words.last()?.text.len())
 }
 
 /// Returns true if the SQL contains only whitespace and complete comments.

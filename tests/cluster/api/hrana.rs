@@ -519,6 +519,24 @@ fn handles_lone_surrogates_and_infinities() {
     }
 }
 
+#[test]
+fn describe_validates_alter_table_and_accepts_extensions() {
+    let cluster = Cluster::start();
+    cluster.create_with("shop", "t(n)");
+    let describe = |sql: &str| json!({"type": "describe", "sql": sql});
+    for first in ["SELECT 1", "BEGIN"] {
+        let requests = [
+            execute(first),
+            describe("ALTER TABLE t ALTER COLUMN n TO n TEXT"),
+            describe("VACUUM"),
+            describe("ALTER TABLE missing ADD m"),
+        ];
+        let response = pipeline(cluster.replica(1), &Value::Null, json!(requests));
+        assert_eq!([1, 2].map(|index| result(&response, index)["is_readonly"].clone()), [false, false], "{first}");
+        assert_eq!(error(&response, 3), "SQLITE_UNKNOWN", "{first}");
+    }
+}
+
 /// Clients built on the libsql 0.9 Rust crate describe every statement before running it, including in migrations.
 #[test]
 fn describe_sees_uncommitted_schema() {

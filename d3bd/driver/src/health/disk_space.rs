@@ -117,7 +117,7 @@ fn database_need(operation: &DatabaseOperation) -> Need {
         D::Sql(batch) => match &batch.media {
             Some(MediaChange::Delete { .. }) => Need::Little,
             Some(MediaChange::Upload { blob, .. }) => Need::Blob { here: 0, elsewhere: blob.size },
-            None if batch.statements.iter().all(|it| it.sql.info().frees_space()) => Need::Removal,
+            None if batch.statements.iter().all(|it| it.sql.info().may_run_on_full_disk()) => Need::Removal,
             None => Need::Write,
         },
         D::Compare | D::ReserveRowids { .. } | D::SetTransactionMode { .. } => Need::Little,
@@ -176,7 +176,8 @@ impl Disks {
     pub(crate) fn budget_of(&self, command: &[u8], in_flight: u64) -> Option<WriteBudget> {
         let (_, disk) = self.limiting_disk?;
         // Most commands do not have to be decoded.
-        let is_usual = d3b::command::first_sql(command).is_some_and(|sql| !StatementInfo::of(sql).frees_space());
+        let is_usual =
+            d3b::command::first_sql(command).is_some_and(|sql| !StatementInfo::of(sql).may_run_on_full_disk());
         // A script's default limits grow with its length, so it always needs a budget.
         if !is_usual
             && d3b::command::target(command).is_some_and(|it| it.kind == d3b::command::Kind::Script)

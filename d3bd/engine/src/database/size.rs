@@ -11,7 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 use std::path::Path;
 
-use d3b::sql::{TokenKind, quoted_name, significant_tokens};
+use d3b::sql::{StatementInfo, TableChange, quoted_name};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::has_code;
 use d3b_sqlite::limits::{self, READ_VALUE_BYTES_MAX};
@@ -147,8 +147,19 @@ impl Resize {
     /// # Errors
     ///
     /// Fails if a table cannot be read.
-    pub fn begin(connection: &Connection, meter: &Meter, sql: &str) -> rusqlite::Result<Option<Resize>> {
-        let Some((table, adds_column)) = target(sql) else { return Ok(None) };
+    pub fn begin(connection: &Connection, meter: &Meter, info: &StatementInfo) -> rusqlite::Result<Option<Resize>> {
+        // The schema name is ignored: measuring a table that does not change is harmless.
+        let (table, adds_column) = match info {
+            StatementInfo::Create { is_temporary: false, filled_table: Some(table) }
+            | StatementInfo::Drop { table: Some(table) } => (table.to_string(), false),
+            StatementInfo::Alter(it) if it.change != TableChange::Rename => {
+                (it.table.clone(), it.change == TableChange::Add)
+            }
+            _ => return Ok(None),
+        };
+        if is_reserved(table.as_bytes()) {
+            return Ok(None);
+        }
         without_limits(connection, || {
             if adds_column {
                 let columns_before = stored_columns(connection, &table)?.len();
@@ -196,27 +207,6 @@ impl Resize {
         limits::spend((before + after).unsigned_abs().saturating_mul(WORK_PER_BYTE));
         Ok(())
     }
-}
-
-/// Returns the table of a `CREATE TABLE ... AS`, `DROP TABLE` or `ALTER TABLE` that does more than rename, and whether the
-/// statement adds a column. The schema name is ignored: measuring a table that does not change is harmless.
-fn target(sql: &str) -> Option<(String, bool)> {
-    let mut tokens = significant_tokens(sql).skip_while(|token| token.kind == TokenKind::Semicolon).peekable();
-    let verb = tokens.next()?;
-    tokens.next().filter(|token| token.is("TABLE"))?;
-    let mut name = tokens.next()?;
-    if name.is("IF") && tokens.peek().is_some_and(|token| token.is("NOT") || token.is("EXISTS")) {
-        tokens.next_if(|token| token.is("NOT"));
-        name = tokens.nth(1)?;
-    }
-    if tokens.next_if(|token| token.text == ".").is_some() {
-        name = tokens.next()?;
-    }
-    let next = tokens.next();
-    let next_is = |word| next.is_some_and(|token| token.is(word));
-    let resizes = verb.is("DROP") || verb.is("CREATE") && next_is("AS") || verb.is("ALTER") && !next_is("RENAME");
-    let name = name.name().filter(|name| resizes && !is_reserved(name.as_bytes()))?;
-    Some((name, next_is("ADD")))
 }
 
 /// Whether a table belongs to SQLite or to d3b.

@@ -26,7 +26,7 @@ use d3b_sqlite::client_functions::{self, Calls};
 use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
-use d3b_sqlite::prepare::prepare_single;
+use d3b_sqlite::prepare;
 use d3b_sqlite::rejection::deferred_violation;
 use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::time_slice::TimeSlice;
@@ -578,7 +578,7 @@ impl Overlay {
                 let is_readonly = !sql.info().changes_schema() && (it.readonly() || it.is_explain() != 0);
                 Inspection::of(connection, sql, &it, is_readonly)
             };
-            let inspection = transaction::split_error(prepare_single(connection, guard, sql).map(describe));
+            let inspection = transaction::split_error(prepare::describe(connection, guard, sql).map(describe));
             guard.set(Mode::Internal);
             inspection
         })?;

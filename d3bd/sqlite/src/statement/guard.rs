@@ -329,7 +329,7 @@ impl Guard {
 
     /// Resets the authorizer for the statement about to be prepared, whose SQL text it cannot see.
     pub fn announce(&self, statement: &StatementInfo) {
-        let alters = *statement == StatementInfo::Alter;
+        let alters = matches!(statement, StatementInfo::Alter(_));
         let may_write_statistics = alters || matches!(statement, StatementInfo::Analyze | StatementInfo::Drop { .. });
         self.shared.may_write_statistics.store(may_write_statistics, Ordering::Relaxed);
         self.shared.pragma.store(matches!(statement, StatementInfo::Pragma(_)), Ordering::Relaxed);

@@ -11,8 +11,7 @@ use rusqlite::{CachedStatement, Connection, Statement};
 
 use crate::error::OperationError;
 use crate::guard::{Guard, HIDDEN};
-use crate::text::{self, ColumnChange};
-use crate::{context, limits};
+use crate::{context, limits, text};
 
 /// The prefix of every internal statement. A user statement with this prefix is never cached: the cache is keyed by SQL
 /// text, and would return the statement that was prepared with internal permissions.
@@ -137,6 +136,18 @@ fn excess_names(sql: &str) -> Option<Rejection> {
     })
 }
 
+/// Like [`prepare_single`], for a statement that will not be run. One that the engine executes without SQLite has neither
+/// parameters nor columns.
+///
+/// # Errors
+///
+/// Fails as [`prepare_single`] does.
+pub fn describe<'c>(connection: &'c Connection, guard: &Guard, sql: &Sql) -> Result<Statement<'c>, OperationError> {
+    let is_engine_command = sql.info().is_vacuum() || sql.info().column_change().is_some();
+    let substitute = is_engine_command.then(|| Sql::from(NO_OPERATION));
+    prepare_single(connection, guard, substitute.as_ref().unwrap_or(sql))
+}
+
 /// Prepares exactly one statement with the guard's current permissions.
 ///
 /// # Errors
@@ -159,11 +170,7 @@ pub fn prepare_single<'c>(
     if let Some(unmet) = unmet.map_err(|error| guard.failure(error))? {
         return Err(unmet.into());
     }
-    // The engine executes these itself. A reader only describes them.
-    let is_engine_command = guard.is_read_only() && (sql.info().is_vacuum() || ColumnChange::parse(sql).is_some());
-    let substitute =
-        if is_engine_command { Some(NO_OPERATION.to_owned()) } else { pragma.and_then(Pragma::substitute) };
-    let substitute = substitute.map(Sql::from);
+    let substitute = pragma.and_then(Pragma::substitute).map(Sql::from);
     let sql = substitute.as_ref().unwrap_or(sql);
     if let StatementInfo::Vacuum(vacuum) = sql.info() {
         let (detail, hint) = if *vacuum == Vacuum::Unsupported {

@@ -5,13 +5,12 @@
 //! libsql and SQLite only edit the schema text, so existing rows may contradict it. d3b validates the definition and
 //! rewrites the rows: they keep their values, are converted to the new types, and must satisfy the new constraints.
 
-use d3b::sql::quoted_name;
+use d3b::sql::{ColumnChange, quoted_name};
 use d3b::{Arguments, Code, Counters, Rejection, Statement, StatementResult, Value, sql};
 use d3b_sqlite::error::{OperationError, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::text::ColumnChange;
 use d3b_sqlite::{connection, limits, missing};
 use rusqlite::config::DbConfig;
 use rusqlite::{OptionalExtension as _, ffi};
@@ -68,14 +67,15 @@ fn sql_error(detail: impl Into<String>) -> Rejection {
 /// Alters a column.
 pub(crate) fn execute(
     database: &mut Database,
-    change: &ColumnChange<'_>,
+    name: &str,
+    change: &ColumnChange,
     as_user: &mut AsUser<'_>,
 ) -> Result<(), OperationError> {
     check_no_temporary(database, "ALTER COLUMN")?;
     let sql = "/*d3b*/SELECT rowid, name, sql FROM sqlite_schema \
                WHERE type = 'table' AND rootpage AND name = ? COLLATE NOCASE";
-    let table = database.own(sql)?.query_row([&change.table], Table::read).optional()?;
-    let table = table.ok_or_else(|| sql_error(format!("no such table: {}", change.table)))?;
+    let table = database.own(sql)?.query_row([name], Table::read).optional()?;
+    let table = table.ok_or_else(|| sql_error(format!("no such table: {name}")))?;
     let new = change.apply_to(&table.sql).ok_or_else(|| sql_error(format!("no such column: {}", change.column)))?;
     let Some((old, new)) = parse_compatible(&table, &new)? else {
         let detail = "ALTER COLUMN cannot rename a column or change PRIMARY KEY, UNIQUE or GENERATED";

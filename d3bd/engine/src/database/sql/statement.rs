@@ -9,8 +9,7 @@ use d3b_sqlite::guard::{Created, Guard, Mode};
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
-use d3b_sqlite::text::{self, ColumnChange};
-use d3b_sqlite::{arguments, client_functions};
+use d3b_sqlite::{arguments, client_functions, text};
 use rusqlite::hooks::TransactionOperation;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _, StatementStatus};
@@ -49,7 +48,7 @@ pub(crate) fn run(
     let mut resize = None;
     let mut has_indexed_vector = false;
     let has_virtual_tables = database.has_virtual_tables()?;
-    if !database.recorder.meter().may_add.get() && !only_removes(&statement.sql, has_virtual_tables, &database.guard) {
+    if !database.recorder.meter().may_add.get() && !may_overdraw(&statement.sql, has_virtual_tables, &database.guard) {
         database.recorder.meter().may_add.set(true);
     }
     if !is_data {
@@ -57,7 +56,7 @@ pub(crate) fn run(
         database.has_temporary |= info.creates_temporary();
         before = Some((database.schema_version()?, changes::Definitions::read(database)?));
         shadows = shadows_of_dropped(database, info)?;
-        resize = Resize::begin(&database.connection, database.recorder.meter(), &statement.sql)?;
+        resize = Resize::begin(&database.connection, database.recorder.meter(), info)?;
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
         database.guard.set(Mode::Internal);
@@ -72,9 +71,9 @@ pub(crate) fn run(
     let result = if let Some(query) = edit {
         let edited = alter_column::edit_schema(database, query, &statement.arguments, &mut as_user);
         edited.and_then(|result| check_vectors(database).map(|()| result))
-    } else if let Some(change) = may_alter.then(|| ColumnChange::parse(&statement.sql)).flatten() {
-        let altered = alter_column::execute(database, &change, &mut as_user).and_then(|()| check_vectors(database));
-        altered.map(|()| StatementResult::default())
+    } else if let Some((table, change)) = info.column_change().filter(|_| may_alter) {
+        let altered = alter_column::execute(database, table, change, &mut as_user);
+        altered.and_then(|()| check_vectors(database)).map(|()| StatementResult::default())
     } else if may_alter {
         as_user(database, statement).and_then(|result| {
             drop_orphans(database, &shadows, &mut as_user)?;
@@ -117,7 +116,7 @@ pub(crate) fn run(
         check_created(database, temporary, &statement.sql)?;
         // With IF NOT EXISTS it may have created nothing.
         if database.schema_version()? != version {
-            definitions.note_change(database, matches!(info, StatementInfo::Create { has_query: true, .. }))?;
+            definitions.note_change(database, matches!(info, StatementInfo::Create { filled_table: Some(_), .. }))?;
             check_created(database, main, &statement.sql)?;
             check_full_text(database)?;
         } else if *info == StatementInfo::Analyze {
@@ -131,14 +130,15 @@ pub(crate) fn run(
     Ok(result)
 }
 
-/// Whether a statement only reads or deletes, apart from its triggers. See [`crate::database::size::Size::may_follow`].
-fn only_removes(sql: &Sql, has_virtual_tables: bool, guard: &Guard) -> bool {
+/// Whether a statement may grow a database beyond its quota, because it only reads or deletes, apart from its triggers. See
+/// [`crate::database::size::Size::may_follow`].
+fn may_overdraw(sql: &Sql, has_virtual_tables: bool, guard: &Guard) -> bool {
     use StatementInfo as S;
     match sql.info() {
         S::Delete => true,
         S::Insert => has_virtual_tables && is_delete_command(sql, guard),
         info @ (S::Query | S::Transaction(_) | S::Pragma(_) | S::Explain { .. } | S::Invalid) => !info.may_write(),
-        S::Update | S::Create { .. } | S::Alter | S::Drop { .. } | S::Analyze | S::Reindex | S::Vacuum(_) => false,
+        S::Update | S::Create { .. } | S::Alter(_) | S::Drop { .. } | S::Analyze | S::Reindex | S::Vacuum(_) => false,
     }
 }
 

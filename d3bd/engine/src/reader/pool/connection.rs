@@ -6,7 +6,7 @@ use d3b::sql::Sql;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
-use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
+use d3b_sqlite::prepare::{Admission, OWN, describe};
 use d3b_sqlite::{checksum, limits, missing};
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Statement, ffi};
@@ -107,7 +107,7 @@ impl ReadConnection {
     /// Fails if the SQL is rejected, or on a local failure.
     pub fn prepare(&self, sql: &Sql, mode: Mode) -> Result<Statement<'_>, OperationError> {
         self.guard.set(mode);
-        prepare_single(&self.connection, &self.guard, sql)
+        describe(&self.connection, &self.guard, sql)
     }
 
     /// Runs a read that is interrupted when `token` is cancelled.
