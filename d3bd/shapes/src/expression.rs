@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::sql::{SqlToken, TokenKind, quoted_name, significant_tokens, tokens};
-use d3b::{Code, Rejection};
+use d3b::{Code, Reason, Rejection};
 
 use super::term::{Affinity, Coercion, Relation, Term, Type, invalid};
 
@@ -596,7 +596,7 @@ impl<'p> Parser<'p> {
             }
             Some((_, column)) => Ok(column),
             None if is_boolean || is_clock => self.term(&sql, fallback),
-            None => Err(Rejection::new(Code::SqlError, format!("no such column: {}", d3b::truncate_bytes(&sql, 64)))),
+            None => Err(Rejection::about(Reason::NoSuchColumn, "no such column", d3b::truncate_bytes(&sql, 64))),
         }
     }
 

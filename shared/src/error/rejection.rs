@@ -108,6 +108,13 @@ impl Rejection {
         Rejection { code, effect: code.effect(), detail: detail.into(), ..Rejection::default() }
     }
 
+    /// Creates an `sql-error` about the named object, for a statement that d3b resolves without SQLite.
+    #[must_use]
+    pub fn about(reason: Reason, problem: &str, name: &str) -> Rejection {
+        let rejection = Rejection::new(Code::SqlError, format!("{problem}: {name}"));
+        Rejection { name: Some(name.to_owned()), ..rejection.with_reason(reason) }
+    }
+
     /// Rejects the creation of a temporary object that no later statement could use.
     #[must_use]
     pub fn vanishing_temporary() -> Rejection {

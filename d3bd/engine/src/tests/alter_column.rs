@@ -32,3 +32,16 @@ fn alter_column_converts_and_validates_rows() {
          PRAGMA integrity_check => ok",
     );
 }
+
+#[test]
+fn alter_column_names_the_missing_object() {
+    let mut lab = Lab::with_database("shop");
+    play(&mut lab, "CREATE TABLE t(a)");
+    for (text, reason, name) in [
+        ("ALTER TABLE u ALTER COLUMN a TO a", d3b::Reason::NoSuchTable, "u"),
+        ("ALTER TABLE t ALTER COLUMN b TO b", d3b::Reason::NoSuchColumn, "b"),
+    ] {
+        let rejection = rejected(&lab.one(sql("shop", &[text])));
+        assert_eq!((rejection.reason, rejection.name.as_deref()), (Some(reason), Some(name)));
+    }
+}

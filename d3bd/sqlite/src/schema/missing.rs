@@ -19,17 +19,28 @@ use crate::error::{message, sql_error, sqlite_error};
 /// Maximum number of stub functions registered for one statement.
 const STUBS_MAX: usize = 256;
 
-/// If the error reports a missing function, collation, module or tokenizer, returns its kind and name.
-pub fn of(error: &rusqlite::Error) -> Option<(&'static str, &str)> {
-    let (reason, name) = translate(message(error)?)?;
-    let kind = match reason {
-        Reason::NoSuchFunction => "function",
-        Reason::NoSuchCollation => "collation",
-        Reason::NoSuchModule => "module",
-        Reason::NoSuchTokenizer => "tokenizer",
-        _ => return None,
-    };
-    Some((kind, name?))
+/// Something that a statement needs and d3b does not provide.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+pub enum Missing {
+    #[display("collation {_0}")]
+    Collation(String),
+    #[display("function {_0}")]
+    Function(String),
+    #[display("module {_0}")]
+    Module(String),
+    #[display("tokenizer {_0}")]
+    Tokenizer(String),
+}
+
+/// Returns what an error reports as missing.
+pub fn of(error: &rusqlite::Error) -> Option<Missing> {
+    match translate(message(error)?)? {
+        (Reason::NoSuchCollation, Some(name)) => Some(Missing::Collation(name.to_owned())),
+        (Reason::NoSuchFunction, Some(name)) => Some(Missing::Function(name.to_owned())),
+        (Reason::NoSuchModule, Some(name)) => Some(Missing::Module(name.to_owned())),
+        (Reason::NoSuchTokenizer, Some(name)) => Some(Missing::Tokenizer(name.to_owned())),
+        _ => None,
+    }
 }
 
 /// Returns one column of a PRAGMA's output. Avoids the table-valued function, which a user table could shadow.
@@ -122,24 +133,24 @@ pub fn check_comparisons() -> rusqlite::Result<()> {
 }
 
 /// Registers a stub for each missing function that a statement uses. Stubs return NULL, so the connection must not
-/// serve user queries. Returns everything found missing, such as `function title_sort`.
+/// serve user queries. Returns everything found missing.
 ///
 /// # Errors
 ///
 /// Fails if a stub cannot be registered.
-pub fn add_functions(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<String>> {
+pub fn add_functions(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<Missing>> {
     let mut missing = Vec::new();
     while missing.len() < STUBS_MAX
         && let Err(error) = connection.prepare(sql)
-        && let Some((kind, name)) = of(&error)
+        && let Some(found) = of(&error)
     {
-        missing.push(format!("{kind} {name}"));
+        let Missing::Function(name) = missing.push_mut(found) else { break };
         // SQLite limits function names to 255 bytes.
-        if kind != "function" || name.len() > 255 {
+        if name.len() > 255 {
             break;
         }
         let flags = FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_UTF8;
-        connection.create_scalar_function(name, -1, flags, |_| Ok(Null))?;
+        connection.create_scalar_function(name.as_str(), -1, flags, |_| Ok(Null))?;
     }
     Ok(missing)
 }
@@ -151,9 +162,8 @@ pub fn add_functions(connection: &Connection, sql: &str) -> rusqlite::Result<Vec
 /// Fails if the definition is invalid.
 pub fn create_table(connection: &Connection, definition: &str) -> rusqlite::Result<()> {
     for _ in 0..STUBS_MAX {
-        let missing = add_functions(connection, definition)?;
-        let Some(collation) = missing.last().and_then(|last| last.strip_prefix("collation ")) else { break };
-        connection.create_collation(collation, str::cmp)?;
+        let Some(Missing::Collation(name)) = add_functions(connection, definition)?.pop() else { break };
+        connection.create_collation(name.as_str(), str::cmp)?;
     }
     connection.execute(definition, []).map(drop)
 }
@@ -166,8 +176,7 @@ pub fn create_table(connection: &Connection, definition: &str) -> rusqlite::Resu
 ///
 /// Fails if the schema cannot be read.
 pub fn find(connection: &Connection, should_continue: impl Fn() -> bool) -> rusqlite::Result<Vec<String>> {
-    let mut missing: BTreeSet<String> =
-        add_collations(connection)?.iter().map(|it| format!("collation {it}")).collect();
+    let mut missing: BTreeSet<_> = add_collations(connection)?.into_iter().map(Missing::Collation).collect();
     let names = |sql: &str| -> rusqlite::Result<Vec<String>> {
         connection.prepare(sql)?.query_map([], |row| Ok(quoted_name(row.get_ref("name")?.as_str()?)))?.collect()
     };
@@ -184,5 +193,5 @@ pub fn find(connection: &Connection, should_continue: impl Fn() -> bool) -> rusq
             missing.extend(add_functions(connection, &sql)?);
         }
     }
-    Ok(missing.into_iter().collect())
+    Ok(missing.iter().map(Missing::to_string).collect())
 }

@@ -6,7 +6,7 @@
 //! rewrites the rows: they keep their values, are converted to the new types, and must satisfy the new constraints.
 
 use d3b::sql::{ColumnChange, quoted_name};
-use d3b::{Arguments, Code, Counters, Rejection, Statement, StatementResult, Value, sql};
+use d3b::{Arguments, Code, Counters, Reason, Rejection, Statement, StatementResult, Value, sql};
 use d3b_sqlite::error::{OperationError, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::prepare::prepare_single;
@@ -75,8 +75,9 @@ pub(crate) fn execute(
     let sql = "/*d3b*/SELECT rowid, name, sql FROM sqlite_schema \
                WHERE type = 'table' AND rootpage AND name = ? COLLATE NOCASE";
     let table = database.own(sql)?.query_row([name], Table::read).optional()?;
-    let table = table.ok_or_else(|| sql_error(format!("no such table: {name}")))?;
-    let new = change.apply_to(&table.sql).ok_or_else(|| sql_error(format!("no such column: {}", change.column)))?;
+    let table = table.ok_or_else(|| Rejection::about(Reason::NoSuchTable, "no such table", name))?;
+    let no_column = || Rejection::about(Reason::NoSuchColumn, "no such column", &change.column);
+    let new = change.apply_to(&table.sql).ok_or_else(no_column)?;
     let Some((old, new)) = parse_compatible(&table, &new)? else {
         let detail = "ALTER COLUMN cannot rename a column or change PRIMARY KEY, UNIQUE or GENERATED";
         let hint = "repeat them in the new definition, use RENAME COLUMN, or copy the rows into a new table";

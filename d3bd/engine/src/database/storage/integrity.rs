@@ -67,7 +67,8 @@ pub(crate) fn find_each(
     let mut worst = None;
     let mut has_missing_functions = false;
     let mut run_check = |worst: &mut Option<(Cause, String)>| -> rusqlite::Result<()> {
-        has_missing_functions |= missing::add_functions(connection, check)?.iter().any(|it| it.starts_with("function"));
+        has_missing_functions |=
+            missing::add_functions(connection, check)?.iter().any(|it| matches!(it, missing::Missing::Function(_)));
         let mut check = connection.prepare(check)?;
         let mut rows = check.query([])?;
         while let Some(row) = rows.next()? {
