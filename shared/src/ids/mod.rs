@@ -8,7 +8,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::LazyLock;
 
-use derive_more::Display;
+use derive_more::{Display, FromStr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -118,7 +118,7 @@ impl DiskId {
 }
 
 /// A database's internal ID, used on disk and between replicas. See [`DatabaseId::derive`].
-#[derive(Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, FromStr)]
 #[serde(transparent)]
 pub struct DatabaseId(pub Digest);
 
@@ -161,14 +161,6 @@ impl DatabaseId {
         hasher.update(b"\0");
         hasher.update(unique.as_bytes());
         DatabaseId(hasher.finish())
-    }
-}
-
-impl FromStr for DatabaseId {
-    type Err = InvalidId;
-
-    fn from_str(text: &str) -> Result<Self, InvalidId> {
-        text.parse().map(DatabaseId)
     }
 }
 

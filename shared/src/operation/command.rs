@@ -6,6 +6,7 @@
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
+pub use super::database::Kind;
 use crate::operation::entry::WriteLimits;
 use crate::{Author, Counters, DatabaseName, Digest, IdempotencyKey, KeyedOperation, Operation, ReplicaId};
 
@@ -146,20 +147,6 @@ pub(super) fn decode_versioned<'a, T: Deserialize<'a>>(bytes: &'a [u8], supporte
     }
     let (value, rest) = postcard::take_from_bytes(body).map_err(DecodeError::Malformed)?;
     if rest.is_empty() { Ok(value) } else { Err(DecodeError::Trailing(rest.len())) }
-}
-
-/// The variants of [`DatabaseOperation`](crate::DatabaseOperation), in the same order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[allow(missing_docs)]
-pub enum Kind {
-    Sql,
-    Transaction,
-    Script,
-    Large,
-    KeepChanges,
-    Compare,
-    ReserveRowids,
-    SetTransactionMode,
 }
 
 /// The start of an encoded [`Operation::Database`]. Other operations fail to decode as this type.

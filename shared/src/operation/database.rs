@@ -5,8 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::script::ScriptText;
 use crate::{BlobReference, DatabaseName, FileId, Operation, Statement, Transaction};
 
-/// An operation that one database executes. [`Kind`](crate::operation::command::Kind) lists the same variants.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// An operation that one database executes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, strum::EnumDiscriminants)]
+#[strum_discriminants(name(Kind), derive(Deserialize), doc = "The variant of a [`DatabaseOperation`].")]
 pub enum DatabaseOperation {
     /// SQL, with at most one media change.
     Sql(Batch),

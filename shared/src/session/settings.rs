@@ -10,7 +10,8 @@ use crate::sql::pragma::{self, NO_OPERATION, Pragma, PragmaRule, TuningValues, i
 use crate::{StatementResult, Value};
 
 /// A boolean PRAGMA that changes what later statements do. Only [`Flag::ForeignKeys`] is on by default.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Flag {
     /// Cannot be changed inside a transaction.
     ForeignKeys,
@@ -46,16 +47,7 @@ impl Flag {
 
     /// The name of the PRAGMA.
     pub fn name(self) -> &'static str {
-        match self {
-            Flag::ForeignKeys => "foreign_keys",
-            Flag::DeferForeignKeys => "defer_foreign_keys",
-            Flag::WritableSchema => "writable_schema",
-            Flag::IgnoreCheckConstraints => "ignore_check_constraints",
-            Flag::LegacyAlterTable => "legacy_alter_table",
-            Flag::RecursiveTriggers => "recursive_triggers",
-            Flag::QueryOnly => "query_only",
-            Flag::CaseSensitiveLike => "case_sensitive_like",
-        }
+        self.into()
     }
 }
 

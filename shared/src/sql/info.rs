@@ -3,8 +3,7 @@
 //! This only routes a statement: to a reader or the log, to the session or to SQLite. SQLite decides whether it is valid and
 //! what it touches. The grammar is that of <https://sqlite.org/lang.html>.
 
-use std::ops::Deref;
-
+use derive_more::{Deref, Display, Into};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -14,11 +13,13 @@ use super::pragma::Pragma;
 use super::split::rest_of_statement;
 
 /// The text of one statement, with its [`StatementInfo`]. It is serialized as the text alone.
-#[derive(derive_more::Debug, derive_more::Display, Clone, PartialEq, Eq, Deserialize)]
+#[derive(derive_more::Debug, Display, Deref, Into, Clone, PartialEq, Eq, Deserialize)]
 #[debug("{text:?}")]
 #[display("{text}")]
 #[serde(from = "String")]
 pub struct Sql {
+    #[deref(forward)]
+    #[into]
     text: String,
     info: StatementInfo,
 }
@@ -50,20 +51,6 @@ impl From<String> for Sql {
 impl From<&str> for Sql {
     fn from(text: &str) -> Sql {
         text.to_owned().into()
-    }
-}
-
-impl From<Sql> for String {
-    fn from(sql: Sql) -> String {
-        sql.text
-    }
-}
-
-impl Deref for Sql {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        &self.text
     }
 }
 

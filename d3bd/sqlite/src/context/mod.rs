@@ -95,15 +95,6 @@ struct Scope<'a> {
     outer: Option<&'a Scope<'a>>,
 }
 
-/// Reinstalls the outer scope when dropped, also during a panic.
-struct ScopeGuard(*const Scope<'static>);
-
-impl Drop for ScopeGuard {
-    fn drop(&mut self) {
-        CURRENT.set(self.0);
-    }
-}
-
 impl<'a> OperationContext<'a> {
     /// Runs `work` in this context, and returns its result with the report.
     pub fn run<T>(self, work: impl FnOnce() -> T) -> (T, Report) {
@@ -116,7 +107,8 @@ impl<'a> OperationContext<'a> {
                 report: &report,
                 outer,
             };
-            let _guard = ScopeGuard(CURRENT.replace(std::ptr::from_ref(&scope).cast()));
+            let previous = CURRENT.replace(std::ptr::from_ref(&scope).cast());
+            let _guard = scopeguard::guard(previous, |previous| CURRENT.set(previous));
             work()
         });
         (value, report.into_inner())

@@ -42,7 +42,7 @@ unsafe extern "C" fn d3b_permit_module(module: *const c_char) -> c_int {
 }
 
 /// The permissions with which statements are prepared.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub enum Mode {
     /// d3b's internal statements: everything is allowed.
@@ -395,14 +395,7 @@ impl HookState {
     }
 
     fn mode(&self) -> Mode {
-        match self.mode.load(Ordering::Relaxed) {
-            mode if mode == Mode::Write as u8 => Mode::Write,
-            mode if mode == Mode::Read as u8 => Mode::Read,
-            mode if mode == Mode::ReplicatedRead as u8 => Mode::ReplicatedRead,
-            mode if mode == Mode::OneTable as u8 => Mode::OneTable,
-            mode if mode == Mode::WholeRows as u8 => Mode::WholeRows,
-            _ => Mode::Internal,
-        }
+        Mode::from_repr(self.mode.load(Ordering::Relaxed)).expect("only modes are stored")
     }
 
     fn is_interactive(&self) -> bool {

@@ -3,9 +3,7 @@
 //! A database that finds the disk full retries on its own until space is available. Other databases keep running, so
 //! dropping one of them can free space.
 
-use std::ffi::CString;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -92,12 +90,6 @@ pub fn free(path: &Path) -> u64 {
     if crate::testing::is_full(path) {
         return 0;
     }
-    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return u64::MAX };
-    // SAFETY: all zeros is a valid value of this plain C struct.
-    let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path is NUL-terminated, and the struct outlives the call.
-    let known = unsafe { libc::statvfs(path.as_ptr(), &raw mut found) } == 0 && found.f_blocks > 0;
-    #[allow(clippy::useless_conversion, reason = "block counts are 32 bits wide on macOS")]
-    let blocks = u64::from(found.f_bavail);
-    if known { blocks.saturating_mul(found.f_frsize) } else { u64::MAX }
+    let found = rustix::fs::statvfs(path).ok().filter(|found| found.f_blocks > 0);
+    found.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize))
 }
