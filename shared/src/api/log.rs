@@ -1,7 +1,7 @@
 //! Bounded-size summaries of log entries, for listings.
 
 use super::LogEntryInfo;
-use crate::sql::{self, TokenKind};
+use crate::sql;
 
 /// Maximum number of statements in a summary.
 pub const SHORT_STATEMENTS_MAX: usize = 10;
@@ -109,20 +109,14 @@ impl LogEntryInfo {
 /// Returns a DML statement up to and including its table name. Other statements are returned unchanged.
 fn head(sql: &str) -> &str {
     const BEFORE_TABLE: [&str; 8] = ["INTO", "FROM", "OR", "REPLACE", "IGNORE", "ABORT", "FAIL", "ROLLBACK"];
-    let mut end = 0;
-    let mut tokens = sql::tokens(sql).filter_map(|token| {
-        end += token.text.len();
-        (token.kind != TokenKind::Space).then_some((token, end))
-    });
-    let first =
-        tokens.next().filter(|(first, _)| ["INSERT", "REPLACE", "UPDATE", "DELETE"].iter().any(|it| first.is(it)));
-    let Some((first, first_end)) = first else { return sql };
-    let mut table = tokens.find(|(token, _)| !BEFORE_TABLE.iter().any(|keyword| token.is(keyword)));
+    let mut tokens = sql::significant_tokens(sql);
+    let verb = tokens.next().filter(|verb| verb.is_any(&["INSERT", "REPLACE", "UPDATE", "DELETE"]));
+    let mut table = tokens.find(|token| !token.is_any(&BEFORE_TABLE));
     // A name followed by a dot is the schema.
-    if tokens.next().is_some_and(|(token, _)| token.text == ".") {
+    if tokens.next().is_some_and(|token| token.text == ".") {
         table = tokens.next();
     }
-    table.map_or(sql, |(_, end)| &sql[first_end - first.text.len()..end])
+    verb.zip(table).and_then(|(verb, table)| sql::span(sql, &[verb, table])).map_or(sql, |span| &sql[span])
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub struct ScriptReader<R> {
 impl<R: BufRead> ScriptReader<R> {
     /// Creates a reader that starts at line 1.
     pub fn new(input: R) -> ScriptReader<R> {
-        ScriptReader { tokens: ScriptTokens::new(input), text: String::new(), line: 1, splitter: Splitter::default() }
+        ScriptReader { tokens: ScriptTokens::new(input), text: String::new(), line: 1, splitter: Splitter::Start }
     }
 
     /// Reads until `text` holds a whole statement or shell command, or the input ends.
@@ -78,7 +78,7 @@ impl<R: BufRead> Iterator for ScriptReader<R> {
             Err(error) => Some(Err(error)),
             Ok(()) if self.text.is_empty() => None,
             Ok(()) => {
-                self.splitter = Splitter::default();
+                self.splitter = Splitter::Start;
                 Some(Ok(ScriptStatement { sql: std::mem::take(&mut self.text).into(), line: self.line }))
             }
         }

@@ -124,12 +124,10 @@ fn number(bytes: &[u8]) -> usize {
 
 /// Returns the length of a quoted token. A doubled quote is an escape.
 fn quoted(bytes: &[u8], mut at: usize, quote: u8) -> usize {
-    while at < bytes.len() {
-        if bytes[at] == quote {
-            if bytes.get(at + 1) != Some(&quote) {
-                return at + 1;
-            }
-            at += 1;
+    while let Some(found) = bytes[at..].iter().position(|byte| *byte == quote) {
+        at += found + 1;
+        if bytes.get(at) != Some(&quote) {
+            return at;
         }
         at += 1;
     }

@@ -8,7 +8,7 @@ pub mod message;
 pub mod pragma;
 pub(crate) mod split;
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 
 pub use alter::{Alteration, ColumnChange, TableChange};
 pub use info::{Sql, StatementInfo, TransactionControl, TransactionMode, Vacuum};
@@ -27,13 +27,9 @@ pub const RESTORE_TEMPORARY: &str = "SELECT d3b_restore_temporary()";
 /// Returns true if the SQL calls `last_insert_rowid()`, `changes()` or `total_changes()`.
 pub fn asks_for_counters(sql: &str) -> bool {
     let functions = ["last_insert_rowid", "changes", "total_changes"];
-    let mut tokens = significant_tokens(sql).peekable();
-    while let Some(token) = tokens.next() {
-        if token.is_any(&functions) && tokens.peek().is_some_and(|next| next.text == "(") {
-            return true;
-        }
-    }
-    false
+    let mut follows_name = false;
+    significant_tokens(sql)
+        .any(|token| std::mem::replace(&mut follows_name, token.is_any(&functions)) && token.text == "(")
 }
 
 /// Returns the lowercased, unquoted tokens, without whitespace or comments.
@@ -60,7 +56,7 @@ pub fn quoted_blob(bytes: &[u8]) -> String {
 /// are `None`.
 pub fn parameters(sql: &str) -> Vec<Option<&str>> {
     let mut names: Vec<Option<&str>> = Vec::new();
-    let mut known = HashMap::new();
+    let mut known = HashSet::new();
     for token in tokens(sql).filter(|token| token.kind == TokenKind::Parameter) {
         match token.text.strip_prefix('?') {
             Some("") => names.push(None),
@@ -73,9 +69,7 @@ pub fn parameters(sql: &str) -> Vec<Option<&str>> {
                 // As in SQLite, a parameter keeps its first name.
                 names[number - 1].get_or_insert(token.text);
             }
-            None => {
-                known.entry(token.text).or_insert_with(|| names.push(Some(token.text)));
-            }
+            None => names.extend(known.insert(token.text).then_some(Some(token.text))),
         }
     }
     names

@@ -63,72 +63,48 @@ pub fn first_complete(sql: &str) -> Option<usize> {
 
 /// Returns the length of the first statement, and whether it is non-empty.
 fn statement(sql: &str) -> (usize, bool) {
-    let mut length = 0;
-    let mut splitter = Splitter::default();
-    for token in tokens(sql).take_while(|token| !splitter.ends_at(token)) {
-        length += token.text.len();
-    }
-    (length, splitter.has_content())
+    let mut splitter = Splitter::Start;
+    let length = tokens(sql).take_while(|token| !splitter.ends_at(token)).map(|token| token.text.len()).sum();
+    (length, splitter != Splitter::Start)
 }
 
 /// Follows the tokens of one statement, to find its end.
-#[derive(Debug, Default)]
-pub(crate) struct Splitter {
-    head: StatementHead,
-    /// A trigger body ends with `; END`.
-    after_semicolon: bool,
-    after_end: bool,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Splitter {
+    /// There has been nothing but whitespace and comments.
+    Start,
+    Explain,
+    Create,
+    /// In a trigger, whose body ends with `; END`.
+    Trigger,
+    TriggerSemicolon,
+    TriggerEnd,
+    Other,
 }
 
 impl Splitter {
     /// Consumes a token. Returns true if it is the semicolon that ends the statement.
     pub fn ends_at(&mut self, token: &SqlToken<'_>) -> bool {
-        match token.kind {
-            TokenKind::Space => {}
-            TokenKind::Semicolon if self.is_complete() => return true,
-            TokenKind::Semicolon => self.after_semicolon = true,
-            _ => {
-                self.head = self.head.next(token);
-                self.after_end = std::mem::take(&mut self.after_semicolon) && token.is("END");
-            }
-        }
+        use Splitter as S;
+        *self = match (*self, token.kind) {
+            (same, TokenKind::Space) => same,
+            (_, TokenKind::Semicolon) if self.is_complete() => return true,
+            (_, TokenKind::Semicolon) => S::TriggerSemicolon,
+            (S::Start, _) if token.is("EXPLAIN") => S::Explain,
+            (S::Explain, _) if token.is_any(&["QUERY", "PLAN"]) => S::Explain,
+            (S::Start | S::Explain, _) if token.is("CREATE") => S::Create,
+            (S::Create, _) if token.is_any(&["TEMP", "TEMPORARY"]) => S::Create,
+            (S::Create, _) if token.is("TRIGGER") => S::Trigger,
+            (S::TriggerSemicolon, _) if token.is("END") => S::TriggerEnd,
+            (S::Trigger | S::TriggerSemicolon | S::TriggerEnd, _) => S::Trigger,
+            (S::Start | S::Explain | S::Create | S::Other, _) => S::Other,
+        };
         false
     }
 
     /// Whether a semicolon would end the statement.
-    pub fn is_complete(&self) -> bool {
-        self.head != StatementHead::Trigger || self.after_end
-    }
-
-    /// Whether there has been anything but whitespace and comments.
-    pub fn has_content(&self) -> bool {
-        self.head != StatementHead::Start
-    }
-}
-
-/// Classification of a statement by its leading keywords.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum StatementHead {
-    #[default]
-    Start,
-    Explain,
-    Create,
-    Trigger,
-    Other,
-}
-
-impl StatementHead {
-    fn next(self, token: &SqlToken<'_>) -> StatementHead {
-        let is = |keywords: &[&str]| token.is_any(keywords);
-        match self {
-            StatementHead::Start if is(&["EXPLAIN"]) => StatementHead::Explain,
-            StatementHead::Explain if is(&["QUERY", "PLAN"]) => StatementHead::Explain,
-            StatementHead::Start | StatementHead::Explain if is(&["CREATE"]) => StatementHead::Create,
-            StatementHead::Create if is(&["TEMP", "TEMPORARY"]) => StatementHead::Create,
-            StatementHead::Create if is(&["TRIGGER"]) => StatementHead::Trigger,
-            StatementHead::Trigger => StatementHead::Trigger,
-            _ => StatementHead::Other,
-        }
+    pub fn is_complete(self) -> bool {
+        !matches!(self, Splitter::Trigger | Splitter::TriggerSemicolon)
     }
 }
 

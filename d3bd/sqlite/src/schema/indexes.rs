@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::ffi::c_int;
 
 use d3b::sql::message::is_about;
-use d3b::sql::{TokenKind, quoted_name, tokens};
+use d3b::sql::{SqlToken, TokenKind, quoted_name, significant_tokens, span};
 use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::context::OperationContext;
@@ -43,19 +43,13 @@ impl IndexDefinition {
 
     /// Splits the definition into the part before WHERE and the condition after it. Neither ends with a comment.
     pub(crate) fn split(&self) -> (&str, Option<&str>) {
-        let mut at = 0;
-        let mut end = 0;
-        let mut split = None;
-        for token in tokens(&self.sql).take_while(|token| token.kind != TokenKind::Semicolon) {
-            at += token.text.len();
-            if token.is("WHERE") {
-                split.get_or_insert((end, at));
-            }
-            if token.kind != TokenKind::Space {
-                end = at;
-            }
+        let sql = &self.sql;
+        let words: Vec<_> = significant_tokens(sql).take_while(|token| token.kind != TokenKind::Semicolon).collect();
+        let end = |words: &[SqlToken<'_>]| span(sql, words).map_or(0, |span| span.end);
+        match words.iter().position(|token| token.is("WHERE")) {
+            Some(at) => (&sql[..end(&words[..at])], Some(sql[end(&words[..=at])..end(&words)].trim())),
+            None => (&sql[..end(&words)], None),
         }
-        split.map_or((&self.sql[..end], None), |(head, rest)| (&self.sql[..head], Some(self.sql[rest..end].trim())))
     }
 
     /// The original definition of a suspended index.
