@@ -30,11 +30,11 @@ pub(crate) fn parse_public_key(pem: &str) -> Result<PublicKey> {
     let key = SubjectPublicKeyInfo::from_pem(pem).map_err(|_| invalid())?;
     let bytes = key.der_bytes().to_vec();
     let (algorithm, lengths) = match key.algorithm() {
-        it if it == &rcgen::PKCS_ED25519 => (KeyAlgorithm::EdDsa, 32..=32),
+        it if it == &rcgen::PKCS_ED25519 => (KeyAlgorithm::EdDSA, 32..=32),
         // An uncompressed point.
-        it if it == &rcgen::PKCS_ECDSA_P256_SHA256 => (KeyAlgorithm::Es256, 65..=65),
+        it if it == &rcgen::PKCS_ECDSA_P256_SHA256 => (KeyAlgorithm::ES256, 65..=65),
         // The modulus, the exponent and their DER framing.
-        it if it == &rcgen::PKCS_RSA_SHA256 => (KeyAlgorithm::Rs256, 268..=1_040),
+        it if it == &rcgen::PKCS_RSA_SHA256 => (KeyAlgorithm::RS256, 268..=1_040),
         _ => return Err(invalid()),
     };
     if lengths.contains(&bytes.len()) { Ok(PublicKey { algorithm, bytes }) } else { Err(invalid()) }
@@ -43,10 +43,10 @@ pub(crate) fn parse_public_key(pem: &str) -> Result<PublicKey> {
 /// Returns the only algorithm that `key` accepts, and the key for verifying it.
 pub(super) fn decoding_key(key: &NewToken) -> jsonwebtoken::errors::Result<(Algorithm, DecodingKey)> {
     Ok(match key.public_key.as_ref().map(|key| (key.algorithm, &key.bytes)) {
-        Some((KeyAlgorithm::EdDsa, bytes)) => (Algorithm::EdDSA, DecodingKey::from_ed_der(bytes)),
-        Some((KeyAlgorithm::Es256, bytes)) => (Algorithm::ES256, DecodingKey::from_ec_der(bytes)),
-        Some((KeyAlgorithm::Rs256, bytes)) => (Algorithm::RS256, DecodingKey::from_rsa_der(bytes)),
-        Some((KeyAlgorithm::Hs256, _)) | None => {
+        Some((KeyAlgorithm::EdDSA, bytes)) => (Algorithm::EdDSA, DecodingKey::from_ed_der(bytes)),
+        Some((KeyAlgorithm::ES256, bytes)) => (Algorithm::ES256, DecodingKey::from_ec_der(bytes)),
+        Some((KeyAlgorithm::RS256, bytes)) => (Algorithm::RS256, DecodingKey::from_rsa_der(bytes)),
+        Some((KeyAlgorithm::HS256, _)) | None => {
             (Algorithm::HS256, DecodingKey::from_secret(key.secret.to_string().as_bytes())?)
         }
     })

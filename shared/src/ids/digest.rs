@@ -18,6 +18,11 @@ impl Digest {
         Digest(sha2::Sha256::digest(bytes).into())
     }
 
+    /// Returns the first `N` bytes, for a shorter hash. `N` must be at most 32.
+    pub fn truncated<const N: usize>(self) -> [u8; N] {
+        std::array::from_fn(|at| self.0[at])
+    }
+
     /// Formats the digest as a `Repr-Digest` header value ([RFC 9530](https://www.rfc-editor.org/rfc/rfc9530)).
     pub fn to_repr_digest(&self) -> String {
         format!("sha-256=:{}:", STANDARD.encode(self.0))
@@ -72,13 +77,8 @@ impl Hasher {
 /// Returns the fingerprint that a database has from its creation until its first write. `file` is the digest of the
 /// uploaded file, or `None` for an empty database.
 pub fn first_fingerprint(file: Option<Digest>) -> [u8; 16] {
-    let mut hasher = Hasher::new();
-    hasher.update(b"d3b fingerprint v1\0");
-    if let Some(file) = file {
-        hasher.update(&file.0);
-    }
-    let Digest(bytes) = hasher.finish();
-    std::array::from_fn(|at| bytes[at])
+    let file = file.as_ref().map_or(&[][..], |digest| &digest.0);
+    Digest::of(&[b"d3b fingerprint v1\0", file].concat()).truncated()
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::InvalidId;
-use crate::ids::digest::{Digest, Hasher};
+use crate::ids::digest::Digest;
 use crate::ids::hex::hex_id;
 
 /// An index into the replicated log. The first entry has slot 1; 0 means "before every entry".
@@ -155,12 +155,7 @@ impl DatabaseId {
     /// `unique` identifies the creating request: its idempotency key, or the client-chosen file ID in the original API.
     /// A database that is dropped and recreated therefore has a new ID.
     pub fn derive(name: &DatabaseName, unique: &str) -> DatabaseId {
-        let mut hasher = Hasher::new();
-        hasher.update(b"d3b database id v1\0");
-        hasher.update(name.as_str().as_bytes());
-        hasher.update(b"\0");
-        hasher.update(unique.as_bytes());
-        DatabaseId(hasher.finish())
+        DatabaseId(Digest::of(format!("d3b database id v1\0{name}\0{unique}").as_bytes()))
     }
 }
 
@@ -245,16 +240,14 @@ impl DatabaseName {
 }
 
 fn check_database_name(text: &str) -> Result<(), String> {
-    let length = text.chars().count();
-    if length > 64 {
-        return Err(format!("must have at most 64 characters, not {length}"));
-    }
-    if text.starts_with('.') {
-        return Err("must not start with a dot".to_owned());
-    }
-    match text.chars().find(|c| *c == '/' || c.is_control()) {
-        Some(c) => Err(format!("must not contain {c:?}")),
-        None => Ok(()),
+    if text.starts_with('.') { Err("must not start with a dot".to_owned()) } else { check_name(text, &['/']) }
+}
+
+fn check_name(text: &str, reserved: &[char]) -> Result<(), String> {
+    match (text.chars().count(), text.chars().find(|c| reserved.contains(c) || c.is_control())) {
+        (length @ 65.., _) => Err(format!("must have at most 64 characters, not {length}")),
+        (_, Some(c)) => Err(format!("must not contain {c:?}")),
+        (_, None) => Ok(()),
     }
 }
 
@@ -308,14 +301,7 @@ text_id! {
 }
 
 fn check_account_name(text: &str) -> Result<(), String> {
-    let length = text.chars().count();
-    if !(1..=64).contains(&length) {
-        return Err(format!("must have 1 to 64 characters, not {length}"));
-    }
-    match text.chars().find(|c| matches!(c, ':' | '/') || c.is_control()) {
-        Some(c) => Err(format!("must not contain {c:?}")),
-        None => Ok(()),
-    }
+    check_name(text, &[':', '/'])
 }
 
 /// An SQLite version, encoded like `SQLITE_VERSION_NUMBER`.

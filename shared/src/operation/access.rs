@@ -224,8 +224,7 @@ pub struct PasswordHash(#[debug(skip)] pub String);
 impl PasswordHash {
     /// Identifies this hash. Changes whenever the password is set, because each hash has its own salt.
     pub fn id(&self) -> u64 {
-        let Digest(bytes) = Digest::of(self.0.as_bytes());
-        u64::from_le_bytes(bytes[..8].try_into().expect("a digest has 32 bytes"))
+        u64::from_le_bytes(Digest::of(self.0.as_bytes()).truncated())
     }
 }
 
@@ -233,21 +232,13 @@ impl PasswordHash {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Display)]
 pub enum KeyAlgorithm {
     /// HMAC with SHA-256.
-    #[serde(rename = "HS256")]
-    #[display("HS256")]
-    Hs256,
+    HS256,
     /// Ed25519.
-    #[serde(rename = "EdDSA")]
-    #[display("EdDSA")]
-    EdDsa,
+    EdDSA,
     /// ECDSA with P-256 and SHA-256.
-    #[serde(rename = "ES256")]
-    #[display("ES256")]
-    Es256,
+    ES256,
     /// RSA PKCS #1 v1.5 with SHA-256.
-    #[serde(rename = "RS256")]
-    #[display("RS256")]
-    Rs256,
+    RS256,
 }
 
 /// The public half of an application's signing key.
@@ -291,7 +282,7 @@ impl NewToken {
 
     /// Returns the algorithm, if this is a signing key that an application holds.
     pub fn algorithm(&self) -> Option<KeyAlgorithm> {
-        let algorithm = self.public_key.as_ref().map_or(KeyAlgorithm::Hs256, |key| key.algorithm);
+        let algorithm = self.public_key.as_ref().map_or(KeyAlgorithm::HS256, |key| key.algorithm);
         self.id.starts_with(SIGNING_KEY_PREFIX).then_some(algorithm)
     }
 

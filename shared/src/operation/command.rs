@@ -131,9 +131,7 @@ pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
         decode_versioned(bytes, VERSION)?;
     let (key, request, serial) = match deduplication {
         Deduplication::Key(key, request) => (key, request, None),
-        Deduplication::Serial(_) if !operation.may_have_serial() => {
-            return Err(DecodeError::Serial);
-        }
+        Deduplication::Serial(_) if !operation.may_have_serial() => return Err(DecodeError::Serial),
         Deduplication::Serial(serial) => (origin.key(), Digest([0; 32]), Some(serial)),
     };
     Ok(Command { origin, author, serial, counters, limits, keyed: KeyedOperation { key, request, operation } })
@@ -155,11 +153,16 @@ enum OperationHead<Name> {
     Database(Name, Kind),
 }
 
+/// Decodes the first fields of an encoded command.
+fn prefix<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    postcard::from_bytes(bytes.strip_prefix(&[VERSION])?).ok()
+}
+
 /// Returns the first statement of an encoded command that has a [`Serial`], and is therefore plain SQL. Decodes only a
 /// prefix.
 pub fn first_sql(bytes: &[u8]) -> Option<&str> {
     // A batch starts with its statement count.
-    match postcard::from_bytes::<(CommandHead, OperationHead<&str>, usize, &str)>(bytes.get(1..)?).ok()? {
+    match prefix::<(CommandHead, OperationHead<&str>, usize, &str)>(bytes)? {
         ((_, _, Deduplication::Serial(_), ..), OperationHead::Database(_, Kind::Sql), 1.., sql) => Some(sql),
         _ => None,
     }
@@ -179,9 +182,7 @@ pub struct Target {
 /// Returns the target of an encoded command, or `None` for an [`Operation::Catalogue`] and for invalid input. Decodes only
 /// a prefix.
 pub fn target(bytes: &[u8]) -> Option<Target> {
-    let (_, body) = bytes.split_first().filter(|(version, _)| **version == VERSION)?;
-    let ((_, _, deduplication, ..), OperationHead::Database(db, kind)): (CommandHead, _) =
-        postcard::from_bytes(body).ok()?;
+    let ((_, _, deduplication, ..), OperationHead::Database(db, kind)): (CommandHead, _) = prefix(bytes)?;
     match deduplication {
         Deduplication::Key(key, _) => Some(Target { key: Some(key), db, kind }),
         Deduplication::Serial(_) => Some(Target { key: None, db, kind }),
@@ -191,22 +192,17 @@ pub fn target(bytes: &[u8]) -> Option<Target> {
 /// Returns true if the encoded command may add or drop a file reference. Writes with a [`Serial`] are plain SQL and
 /// never do, so most commands need no full decode.
 pub fn may_concern_files(bytes: &[u8]) -> bool {
-    let head = bytes.get(1..).map(postcard::take_from_bytes::<(u64, Option<WriteLimits>, Deduplication)>);
-    !matches!(head, Some(Ok(((_, _, Deduplication::Serial(_)), _))))
+    !matches!(prefix::<(u64, Option<WriteLimits>, Deduplication)>(bytes), Some((_, _, Deduplication::Serial(_))))
 }
 
 /// Returns the limits of an encoded command. Decodes only a prefix.
 pub fn limits(bytes: &[u8]) -> WriteLimits {
-    let head = postcard::take_from_bytes::<(u64, Option<WriteLimits>)>(bytes.get(1..).unwrap_or_default());
-    head.ok().and_then(|((_, limits), _)| limits).unwrap_or(WriteLimits::DEFAULT)
+    prefix::<(u64, Option<WriteLimits>)>(bytes).and_then(|(_, limits)| limits).unwrap_or(WriteLimits::DEFAULT)
 }
 
 /// Returns the [`Operation::earliest_ms`] of an encoded command. Decodes only a prefix.
 pub fn earliest_ms(bytes: &[u8]) -> u64 {
-    match bytes.split_first() {
-        Some((&VERSION, body)) => postcard::take_from_bytes(body).map_or(0, |(time, _)| time),
-        _ => 0,
-    }
+    prefix(bytes).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -54,8 +54,7 @@ impl CallId {
     #[must_use]
     pub fn first(function: usize, rows: &[Vec<CallValue>]) -> CallId {
         let bytes = postcard::to_allocvec(&(function, rows)).expect("serializing to a Vec cannot fail");
-        let digest = crate::Digest::of(&bytes).0;
-        CallId(std::array::from_fn(|at| digest[at]))
+        CallId(crate::Digest::of(&bytes).truncated())
     }
 
     /// Returns the ID of the call that follows `count` equal ones, of which this is the first.

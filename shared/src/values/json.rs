@@ -14,8 +14,10 @@ use serde_json::value::RawValue;
 use crate::util::text::shortened;
 use crate::{Arguments, Value, ValueRef};
 
-/// Maximum characters of client input quoted in an error message.
-const QUOTED_CHARS_MAX: usize = 40;
+/// Shortens client input for an error message.
+fn excerpt(text: &str) -> String {
+    shortened(text, 40)
+}
 
 /// An error converting JSON to an SQL value or argument list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -116,17 +118,10 @@ pub fn parse_value(raw: &RawValue) -> Result<Value, JsonError> {
 
 fn parse_number(text: &str) -> Result<Value, JsonError> {
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-') {
-        return text
-            .parse()
-            .map(Value::Integer)
-            .map_err(|_| JsonError::IntegerTooLarge(shortened(text, QUOTED_CHARS_MAX)));
+        return text.parse().map(Value::Integer).map_err(|_| JsonError::IntegerTooLarge(excerpt(text)));
     }
-    let real: f64 = text.parse().map_err(|_| JsonError::Syntax(shortened(text, QUOTED_CHARS_MAX)))?;
-    if real.is_finite() {
-        Ok(Value::Real(real))
-    } else {
-        Err(JsonError::RealTooLarge(shortened(text, QUOTED_CHARS_MAX)))
-    }
+    let real: f64 = text.parse().map_err(|_| JsonError::Syntax(excerpt(text)))?;
+    if real.is_finite() { Ok(Value::Real(real)) } else { Err(JsonError::RealTooLarge(excerpt(text))) }
 }
 
 fn parse_tagged(text: &str) -> Result<Value, JsonError> {
@@ -137,15 +132,14 @@ fn parse_tagged(text: &str) -> Result<Value, JsonError> {
     let inner = inner.get();
     match tag.as_str() {
         "$blob" => {
-            let text: String =
-                serde_json::from_str(inner).map_err(|_| JsonError::Blob(shortened(inner, QUOTED_CHARS_MAX)))?;
+            let text: String = serde_json::from_str(inner).map_err(|_| JsonError::Blob(excerpt(inner)))?;
             STANDARD.decode(text).map(Value::Blob).map_err(|error| JsonError::Blob(error.to_string()))
         }
         "$real" => match inner {
             "\"inf\"" => Ok(Value::Real(f64::INFINITY)),
             "\"-inf\"" => Ok(Value::Real(f64::NEG_INFINITY)),
             "\"nan\"" => Err(JsonError::NotANumber),
-            other => Err(JsonError::Real(shortened(other, QUOTED_CHARS_MAX))),
+            other => Err(JsonError::Real(excerpt(other))),
         },
         _ => Err(JsonError::Object),
     }
@@ -173,10 +167,10 @@ pub fn parse_arguments(raw: Option<&RawValue>) -> Result<Arguments, JsonError> {
             let mut names = std::collections::BTreeSet::new();
             for (name, _) in &members {
                 if !name.starts_with([':', '@', '$']) {
-                    return Err(JsonError::MissingPrefix(shortened(name, QUOTED_CHARS_MAX)));
+                    return Err(JsonError::MissingPrefix(excerpt(name)));
                 }
                 if !names.insert(name.as_str()) {
-                    return Err(JsonError::DuplicateName(shortened(name, QUOTED_CHARS_MAX)));
+                    return Err(JsonError::DuplicateName(excerpt(name)));
                 }
             }
             let values = members.iter().map(|(name, value)| Ok((name.clone(), parse_argument(name, value)?)));
@@ -187,7 +181,7 @@ pub fn parse_arguments(raw: Option<&RawValue>) -> Result<Arguments, JsonError> {
 }
 
 fn parse_argument(position: impl fmt::Display, value: &RawValue) -> Result<Value, JsonError> {
-    let position = || shortened(&position.to_string(), QUOTED_CHARS_MAX);
+    let position = || excerpt(&position.to_string());
     parse_value(value).map_err(|cause| JsonError::Argument { position: position(), cause: Box::new(cause) })
 }
 

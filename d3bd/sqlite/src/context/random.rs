@@ -44,8 +44,7 @@ pub(crate) fn next() -> u64 {
 /// Random bits for an ID that is created at `time_ms`. The generator has only 64 bits of state, so hashing in the time
 /// confines collisions to one millisecond. The hash also keeps an ID from revealing that state.
 pub(crate) fn for_id(time_ms: u64) -> u128 {
-    let Digest(bytes) = Digest::of([next(), next(), time_ms].map(u64::to_le_bytes).as_flattened());
-    u128::from_le_bytes(*bytes.first_chunk().expect("a SHA-256 digest has 32 bytes"))
+    u128::from_le_bytes(Digest::of([next(), next(), time_ms].map(u64::to_le_bytes).as_flattened()).truncated())
 }
 
 /// A random number that exceeds the previous one of this entry or read if `time_ms` is the same. It fits into 74 bits

@@ -26,8 +26,7 @@ pub struct TxidSource {
 /// TanStack DB compares whole numbers, so the ID is in `2^52..2^53`: above all positions, and exact in JavaScript.
 /// Electric's client compares modulo 2^32, so the low half is ahead of the first 1.6 billion slots.
 fn derive(TxidSource { seed, offset }: TxidSource) -> u64 {
-    let Digest(bytes) = Digest::of(&seed.to_le_bytes());
-    let bits = u64::from_le_bytes(*bytes.first_chunk().expect("a SHA-256 digest has 32 bytes"));
+    let bits = u64::from_le_bytes(Digest::of(&seed.to_le_bytes()).truncated());
     let low = offset.0.wrapping_add((3 << 29) + bits % (1 << 29)) % (1 << 32);
     (1 << 52) | ((bits >> 44) << 32) | low
 }
