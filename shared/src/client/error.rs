@@ -135,18 +135,12 @@ impl ClientError {
 }
 
 /// Why one attempt failed.
+#[derive(derive_more::From)]
 pub(super) enum AttemptError {
     /// Another attempt may succeed.
     Failed(FailedAttempt),
     /// Retrying would not help.
     Final(ClientError),
-}
-
-impl AttemptError {
-    /// The replica may have received the request, but the response was lost.
-    pub(super) fn lost(cause: String) -> AttemptError {
-        AttemptError::Failed(FailedAttempt::lost(cause))
-    }
 }
 
 pub(super) struct FailedAttempt {
@@ -162,6 +156,7 @@ pub(super) struct FailedAttempt {
 }
 
 impl FailedAttempt {
+    /// The replica may have received the request, but the response was lost.
     pub(super) fn lost(cause: String) -> FailedAttempt {
         FailedAttempt { cause, sent: true, retryable: true, timed_out: false, hint: None, error: None }
     }
@@ -187,14 +182,8 @@ impl From<&ureq::Error> for FailedAttempt {
             _ => true,
         };
         let timed_out = sent && matches!(error, ureq::Error::Timeout(_));
-        FailedAttempt {
-            cause: describe(error),
-            sent,
-            retryable: sent,
-            timed_out,
-            hint: tls.and_then(tls::hint),
-            error: None,
-        }
+        let hint = tls.and_then(|error| tls::explain(error).1);
+        FailedAttempt { cause: describe(error), sent, retryable: sent, timed_out, hint, error: None }
     }
 }
 
@@ -219,10 +208,8 @@ fn is_handshake_failure(error: &rustls::Error) -> bool {
 
 /// Returns a short description of a ureq error.
 fn describe(error: &ureq::Error) -> String {
-    if let Some(error) = tls_error(error) {
-        return tls::describe(error);
-    }
     match error {
+        _ if let Some(error) = tls_error(error) => tls::describe(error),
         ureq::Error::Io(error) => describe_io(error),
         ureq::Error::HostNotFound => "unknown host".to_owned(),
         ureq::Error::Timeout(ureq::Timeout::Resolve) => "DNS lookup timed out".to_owned(),

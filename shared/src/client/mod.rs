@@ -211,45 +211,28 @@ struct EndpointAttempt<'a> {
 
 impl EndpointAttempt<'_> {
     /// `others` is the number of endpoints left in this round. The remaining time is split between them.
-    fn run(&mut self, request: &Request, others: usize, remaining: Duration) -> Result<Response, AttemptError> {
-        let result = self.probe_and_send(request, others, remaining);
-        let Some(probe) = request.probe.filter(|_| request.is_long_read && request.key.is_none()) else {
-            return result;
+    fn run(&mut self, request: &Request, others: usize, mut remaining: Duration) -> Result<Response, AttemptError> {
+        let budget = (remaining / u32::try_from(others + 1).unwrap_or(u32::MAX)).max(WAIT_MIN);
+        let Some(probe) = request.probe else { return self.exchange(request, budget) };
+        // Give the replica all the remaining time, but only after it passes a quick health check.
+        if others > 0 {
+            let start = Instant::now();
+            self.probe(probe, budget)?;
+            remaining = remaining.saturating_sub(start.elapsed());
+        }
+        let failed = match self.exchange(request, request.long_wait(remaining).max(WAIT_MIN)) {
+            Err(AttemptError::Failed(failed)) if request.is_long_read && request.key.is_none() => failed,
+            result => return result,
         };
         let endpoint = self.endpoint.clone();
-        match result {
-            Err(AttemptError::Failed(FailedAttempt { error: Some(error), .. }))
-                if error.code == Code::RequestTimeout =>
-            {
-                Err(AttemptError::Final(ClientError::ApiError { endpoint, error }))
-            }
+        Err(match failed.error {
+            Some(error) if error.code == Code::RequestTimeout => ClientError::ApiError { endpoint, error }.into(),
             // A timeout could also mean that the replica has gone down, so probe it again.
-            Err(AttemptError::Failed(FailedAttempt { timed_out: true, sent: true, .. }))
-                if self.probe(probe, GRACE).is_ok() =>
-            {
-                Err(AttemptError::Final(ClientError::SlowRead { endpoint, wait: request.wait }))
+            _ if failed.timed_out && failed.sent && self.probe(probe, GRACE).is_ok() => {
+                ClientError::SlowRead { endpoint, wait: request.wait }.into()
             }
-            result => result,
-        }
-    }
-
-    fn probe_and_send(
-        &mut self,
-        request: &Request,
-        others: usize,
-        remaining: Duration,
-    ) -> Result<Response, AttemptError> {
-        let divisor = u32::try_from(others + 1).unwrap_or(u32::MAX);
-        let budget = (remaining / divisor).max(WAIT_MIN);
-        let Some(probe) = request.probe.filter(|_| others > 0) else {
-            let wait = if request.probe.is_some() { request.long_wait(remaining) } else { budget };
-            return self.exchange(request, wait.max(WAIT_MIN));
-        };
-        // Give the replica all the remaining time, but only after it passes a quick health check.
-        let start = Instant::now();
-        self.probe(probe, budget)?;
-        let wait = request.long_wait(remaining.saturating_sub(start.elapsed()));
-        self.exchange(request, wait.max(WAIT_MIN))
+            _ => failed.into(),
+        })
     }
 
     /// Checks the replica's health using `route`.
@@ -265,8 +248,7 @@ impl EndpointAttempt<'_> {
         let EndpointAttempt { client, endpoint, .. } = *self;
         (client.trace)(&format!("> {} {endpoint}{}", request.method, request.target));
         let mut reader = request.body.reader(request.progress.as_deref());
-        let mut head =
-            request.head(endpoint, wait).map_err(|error| AttemptError::Final(ClientError::Request(error)))?;
+        let mut head = request.head(endpoint, wait).map_err(ClientError::Request)?;
         if let Some(authorization) = &client.authorization {
             head.headers_mut().insert(AUTHORIZATION, authorization.clone());
         }
@@ -287,12 +269,12 @@ impl EndpointAttempt<'_> {
         } else {
             client.agent.run(configured)
         };
-        self.sending += reader.duration();
+        self.sending += reader.duration;
         if let Some(error) = reader.error {
-            return Err(AttemptError::Final(ClientError::Source(error)));
+            return Err(ClientError::Source(error).into());
         }
-        let response = response.map_err(|error| AttemptError::Failed(FailedAttempt::from(&error)))?;
-        let response = Response::receive(endpoint, response).map_err(AttemptError::lost)?;
+        let response = response.map_err(|error| FailedAttempt::from(&error))?;
+        let response = Response::receive(endpoint, response).map_err(FailedAttempt::lost)?;
         self.classify(request, response, wait)
     }
 
@@ -309,7 +291,7 @@ impl EndpointAttempt<'_> {
             None if request.method == Method::HEAD && status < 500 => {
                 let get = Request { method: Method::GET, once: true, ..request.clone() };
                 self.exchange(&get, wait)?;
-                return Err(AttemptError::lost("the response changed between HEAD and GET".to_owned()));
+                return Err(FailedAttempt::lost("the response changed between HEAD and GET".to_owned()).into());
             }
             None if request.method == Method::HEAD => {
                 let code = Code::ALL.iter().copied().find(|code| code.status() == status);
@@ -318,14 +300,14 @@ impl EndpointAttempt<'_> {
             }
             // Possibly a proxy in front of an unresponsive replica. The replica may have received the request.
             None if status >= 500 => {
-                return Err(AttemptError::lost(format!("status {status} without a d3b error body")));
+                return Err(FailedAttempt::lost(format!("status {status} without a d3b error body")).into());
             }
-            None => return Err(AttemptError::Final(ClientError::Foreign { endpoint: endpoint.clone(), status })),
+            None => return Err(ClientError::Foreign { endpoint: endpoint.clone(), status }.into()),
         };
         let code = error.code;
         let error = Box::new(error);
         if code.retry() == Retry::Never {
-            return Err(AttemptError::Final(ClientError::ApiError { endpoint: endpoint.clone(), error }));
+            return Err(ClientError::ApiError { endpoint: endpoint.clone(), error }.into());
         }
         let sent = code == Code::OutcomeUnknown;
         let retryable = code.retry() == Retry::Later;
@@ -363,15 +345,11 @@ impl Failures {
     }
 
     fn into_error(self, request: &Request) -> ClientError {
-        if self.sent
-            && let Some(key) = request.key.clone()
-        {
-            return ClientError::OutcomeUnknown { key, failures: self.list };
-        }
-        match self.error {
-            Some((endpoint, error)) => ClientError::ApiError { endpoint, error },
-            None if self.timed_out => ClientError::Timeout(self.list),
-            None => ClientError::Unreachable(self.list),
+        match (request.key.clone().filter(|_| self.sent), self.error) {
+            (Some(key), _) => ClientError::OutcomeUnknown { key, failures: self.list },
+            (None, Some((endpoint, error))) => ClientError::ApiError { endpoint, error },
+            (None, None) if self.timed_out => ClientError::Timeout(self.list),
+            (None, None) => ClientError::Unreachable(self.list),
         }
     }
 }

@@ -86,16 +86,14 @@ impl Request {
     }
 
     /// Adds a parameter to the query string.
-    pub fn parameter(self, name: &str, value: impl ToString) -> Request {
-        self.optional(name, Some(value))
+    pub fn parameter(mut self, name: &str, value: impl ToString) -> Request {
+        add_parameter(&mut self.target, name, &value.to_string());
+        self
     }
 
     /// Adds a parameter to the query string, if it has a value.
-    pub fn optional(mut self, name: &str, value: Option<impl ToString>) -> Request {
-        if let Some(value) = value {
-            add_parameter(&mut self.target, name, &value.to_string());
-        }
-        self
+    pub fn optional(self, name: &str, value: Option<impl ToString>) -> Request {
+        if let Some(value) = value { self.parameter(name, value) } else { self }
     }
 
     /// Sets a JSON body.
@@ -128,10 +126,8 @@ impl Request {
 
     /// Sets the total timeout across all attempts. If `send` is true, each attempt passes its portion as the `timeout`
     /// parameter, and the replica responds when it expires.
-    pub fn waiting(mut self, wait: Duration, send: bool) -> Request {
-        self.wait = wait;
-        self.sends_timeout = send;
-        self
+    pub fn waiting(self, wait: Duration, send: bool) -> Request {
+        Request { wait, sends_timeout: send, ..self }
     }
 
     /// Checks each replica's health with `route` (`readyz` or `livez`) before sending the request. Use this for slow
@@ -223,15 +219,13 @@ impl Piece {
         }
     }
 
+    /// `offset` must be less than the length.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        let wanted = (self.length() - offset).min(buffer.len() as u64) as usize;
         match self {
-            Piece::Bytes(bytes) => {
-                bytes.as_slice().split_at(usize::try_from(offset).unwrap_or(bytes.len())).1.read(buffer)
-            }
-            Piece::File { file, .. } => match file.read_at(buffer, offset)? {
-                0 if !buffer.is_empty() => {
-                    Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file was truncated during the upload"))
-                }
+            Piece::Bytes(bytes) => (&bytes[offset as usize..]).read(buffer),
+            Piece::File { file, .. } => match file.read_at(&mut buffer[..wanted], offset)? {
+                0 if wanted > 0 => Err(io::Error::other("the file was truncated during the upload")),
                 read => Ok(read),
             },
         }
@@ -271,55 +265,47 @@ impl Body {
     }
 
     pub(super) fn reader<'a>(&'a self, progress: Option<&'a SendProgress>) -> BodyReader<'a> {
-        BodyReader { body: self, piece: 0, offset: 0, sent: 0, first: None, last: None, error: None, progress }
+        BodyReader {
+            pieces: &self.pieces,
+            offset: 0,
+            sent: 0,
+            started: None,
+            duration: Duration::ZERO,
+            error: None,
+            progress,
+        }
     }
 }
 
 /// Reads a body from the start, for one attempt.
 pub(super) struct BodyReader<'a> {
-    body: &'a Body,
-    /// The index of the current piece, and the offset within it.
-    piece: usize,
+    /// The remaining pieces, and the offset within the first.
+    pieces: &'a [Piece],
     offset: u64,
     /// The number of bytes read so far.
     sent: u64,
-    /// The times of the first and the last read.
-    first: Option<Instant>,
-    last: Option<Instant>,
+    started: Option<Instant>,
+    /// The time from the first read to the last.
+    pub(super) duration: Duration,
     /// A file read error, stored here because ureq would report it as a connection error.
     pub(super) error: Option<io::Error>,
     progress: Option<&'a SendProgress>,
 }
 
-impl BodyReader<'_> {
-    /// Returns the time spent sending the body.
-    pub(super) fn duration(&self) -> Duration {
-        self.first.zip(self.last).map_or(Duration::ZERO, |(first, last)| last.duration_since(first))
-    }
-}
-
 impl Read for BodyReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let now = Instant::now();
-        self.first.get_or_insert(now);
-        self.last = Some(now);
-        while let Some(piece) = self.body.pieces.get(self.piece) {
-            let remaining = piece.length() - self.offset;
-            if remaining == 0 {
-                self.piece += 1;
-                self.offset = 0;
-                continue;
-            }
-            let length = buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
-            let read =
-                piece.read_at(&mut buffer[..length], self.offset).map_err(|error| self.error.insert(error).kind())?;
-            self.offset += read as u64;
-            self.sent += read as u64;
-            if let Some(progress) = self.progress {
-                progress(self.sent);
-            }
-            return Ok(read);
+        self.duration = self.started.get_or_insert_with(Instant::now).elapsed();
+        while self.pieces.first().is_some_and(|piece| piece.length() == self.offset) {
+            self.pieces = &self.pieces[1..];
+            self.offset = 0;
         }
-        Ok(0)
+        let Some(piece) = self.pieces.first() else { return Ok(0) };
+        let read = piece.read_at(buffer, self.offset).map_err(|error| self.error.insert(error).kind())?;
+        self.offset += read as u64;
+        self.sent += read as u64;
+        if let Some(progress) = self.progress {
+            progress(self.sent);
+        }
+        Ok(read)
     }
 }

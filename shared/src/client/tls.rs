@@ -187,67 +187,50 @@ pub fn error_in(error: &std::io::Error) -> Option<&rustls::Error> {
 
 /// Returns a short description of a TLS error.
 pub fn describe(error: &rustls::Error) -> String {
-    match error {
-        rustls::Error::InvalidCertificate(error) => describe_certificate(error),
-        rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => "the peer does not use TLS".to_owned(),
-        rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => {
-            "the peer requires a client certificate".to_owned()
-        }
-        rustls::Error::NoCertificatesPresented => "the peer presented no certificate".to_owned(),
-        rustls::Error::AlertReceived(alert) if is_about_certificate(*alert) => {
-            format!("the peer rejected our certificate: {alert:?}")
-        }
-        rustls::Error::InconsistentKeys(_) => "the private key does not match the certificate".to_owned(),
-        other => other.to_string(),
-    }
+    explain(error).0
 }
 
-fn describe_certificate(error: &CertificateError) -> String {
-    match error {
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "certificate is signed by an untrusted CA".to_owned()
+/// Returns a short description, and a suggested fix for `d3bctl` users.
+pub(crate) fn explain(error: &rustls::Error) -> (String, Option<&'static str>) {
+    use CertificateError as C;
+    use rustls::Error as E;
+    let identify = Some("pass your certificate and key with --cert or D3B_CERT; create one with d3bd cert client");
+    let (description, hint): (&str, _) = match error {
+        E::InvalidCertificate(C::UnknownIssuer | C::BadSignature) => {
+            ("certificate is signed by an untrusted CA", Some("pass the cluster's CA certificate with --ca or D3B_CA"))
         }
-        CertificateError::NotValidForNameContext { expected, presented } => {
+        E::InvalidCertificate(C::NotValidForNameContext { expected, presented }) => {
             let names: Vec<&str> = presented.iter().map(|name| plain_name(name)).collect();
-            format!("certificate is for {}, not for {}", names.join(", "), expected.to_str())
+            let hint = "connect using a name in the certificate, or issue one for this name with d3bd cert node";
+            (&format!("certificate is for {}, not for {}", names.join(", "), expected.to_str()), Some(hint))
         }
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "certificate has expired".to_owned(),
-        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "certificate is not yet valid, or a clock is wrong".to_owned()
+        E::InvalidCertificate(C::Expired | C::ExpiredContext { .. }) => {
+            ("certificate has expired", Some("renew it with d3bd cert node; d3bd reloads the files automatically"))
         }
-        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "certificate is not valid for this purpose".to_owned()
+        E::InvalidCertificate(C::NotValidYet | C::NotValidYetContext { .. }) => {
+            ("certificate is not yet valid, or a clock is wrong", None)
         }
-        other => format!("invalid certificate: {other}"),
-    }
+        E::InvalidCertificate(C::InvalidPurpose | C::InvalidPurposeContext { .. }) => {
+            ("certificate is not valid for this purpose", None)
+        }
+        E::InvalidCertificate(other) => (&format!("invalid certificate: {other}"), None),
+        E::InvalidMessage(InvalidMessage::InvalidContentType) => {
+            ("the peer does not use TLS", Some("use http:// instead of https://"))
+        }
+        E::AlertReceived(AlertDescription::CertificateRequired) => ("the peer requires a client certificate", identify),
+        E::AlertReceived(alert) if is_about_certificate(*alert) => {
+            (&format!("the peer rejected our certificate: {alert:?}"), identify)
+        }
+        E::NoCertificatesPresented => ("the peer presented no certificate", None),
+        E::InconsistentKeys(_) => ("the private key does not match the certificate", None),
+        other => (&other.to_string(), None),
+    };
+    (description.to_owned(), hint)
 }
 
 /// Extracts the name from rustls's `DnsName("a.example")` or `IpAddress(10.0.0.1)` format.
 fn plain_name(name: &str) -> &str {
     name.split_once('(').map_or(name, |(_, name)| name.trim_end_matches(')').trim_matches('"'))
-}
-
-/// Returns a suggested fix for `d3bctl` users.
-pub(crate) fn hint(error: &rustls::Error) -> Option<&'static str> {
-    match error {
-        rustls::Error::InvalidCertificate(error) => match error {
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                Some("pass the cluster's CA certificate with --ca or D3B_CA")
-            }
-            CertificateError::NotValidForNameContext { .. } => {
-                Some("connect using a name in the certificate, or issue one for this name with d3bd cert node")
-            }
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                Some("renew it with d3bd cert node; d3bd reloads the files automatically")
-            }
-            _ => None,
-        },
-        rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Some("use http:// instead of https://"),
-        rustls::Error::AlertReceived(alert) if is_about_certificate(*alert) => {
-            Some("pass your certificate and key with --cert or D3B_CERT; create one with d3bd cert client")
-        }
-        _ => None,
-    }
 }
 
 /// Returns true if the alert means that the peer rejected our certificate or required one.
