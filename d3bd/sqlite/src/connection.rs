@@ -120,7 +120,7 @@ fn open_for_reading(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connecti
     connection.execute_batch("PRAGMA query_only=ON")?;
     // Only the writer checkpoints the WAL.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-    guard.set_read_only();
+    guard.read_only.set(true);
     Ok((connection, guard))
 }
 

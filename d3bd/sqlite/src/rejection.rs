@@ -47,7 +47,7 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
         // SQLite reports denied functions as ordinary errors.
         E::AuthorizationForStatementDenied | E::Unknown if let Some(denial) = denial => denial,
         E::AuthorizationForStatementDenied => Rejection::new(Code::StatementDenied, message),
-        E::ReadOnly if guard.is_read_only() => Rejection::new(Code::StatementDenied, message),
+        E::ReadOnly if guard.read_only.get() => Rejection::new(Code::StatementDenied, message),
         // SQLite reports a type mismatch for a non-integer value in an INTEGER PRIMARY KEY.
         E::ConstraintViolation | E::TypeMismatch => Rejection::new(Code::Constraint, message),
         E::OperationInterrupted if let Err(excess) = check_written() => excess,
@@ -56,7 +56,7 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
             too_large(detail).with_hint("split it into smaller operations, or raise limits.steps_max")
         }
         E::TooBig => {
-            let bound = if guard.is_read_only() { READ_VALUE_BYTES_MAX } else { value_bytes_max() };
+            let bound = if guard.read_only.get() { READ_VALUE_BYTES_MAX } else { value_bytes_max() };
             too_large(format!("a value or row exceeds the size limit of {} MiB", bound >> 20))
         }
         // Outside of a context nothing is limited, so only this machine can run out of memory or space.
@@ -65,7 +65,7 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
             Some(Failure::Reads) => Rejection::new(Code::Overloaded, READ_MEMORY)
                 .with_hint("wait for other reads to finish, or query less data"),
             None => {
-                let bound = limits::memory_bytes_max(guard.is_read_only()) >> 20;
+                let bound = limits::memory_bytes_max(guard.read_only.get()) >> 20;
                 too_large(format!("the operation needs more than {bound} MiB of memory for its values"))
                     .with_hint("split it into smaller operations")
             }

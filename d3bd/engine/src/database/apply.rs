@@ -67,7 +67,7 @@ pub(crate) fn execute(
         Some(conclusion) => Execution::Done(conclusion),
         None => execute_fresh(database, entry, &entry.keyed.operation, file)?,
     };
-    if !database.guard.has_used_virtual() || matches!(execution, Execution::Ended(_)) {
+    if !database.guard.used_virtual.get() || matches!(execution, Execution::Ended(_)) {
         return Ok(execution);
     }
     // FTS3 and FTS4 merge segments during COMMIT, which a dry run cannot predict. An operation that used a virtual
@@ -180,9 +180,9 @@ pub(crate) fn execute_transaction(
     let seed = transaction.steps.first().map_or(entry.seed, |step| step.seed);
     let entry = Entry { counters: transaction.counters, seed, ..entry };
     database.set_foreign_keys(transaction.foreign_keys)?;
-    database.guard.set_interactive(true);
+    database.guard.interactive.set(true);
     let replayed = atomically(database, entry, false, |database| transaction::replay(database, entry, transaction));
-    database.guard.set_interactive(false);
+    database.guard.interactive.set(false);
     replayed
 }
 

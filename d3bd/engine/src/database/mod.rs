@@ -468,7 +468,7 @@ impl Database {
         self.state = self.committed;
         self.keys_expire_at = None;
         self.recorder.discard();
-        self.guard.take_used_virtual();
+        self.guard.used_virtual.take();
         temporary::discard(self)?;
         self.reload_schema()?;
         self.keeps_changes = self.read_change_feed_enabled()?;
@@ -486,7 +486,7 @@ impl Database {
         }
         self.in_transaction = false;
         self.recorder.discard();
-        if self.guard.take_used_virtual() {
+        if self.guard.used_virtual.take() {
             self.disconnect_modules();
         }
         self.end_operation()
@@ -564,8 +564,8 @@ impl Database {
     ///
     /// Fails if a PRAGMA or the length limit cannot be reset.
     pub fn end_operation(&mut self) -> rusqlite::Result<()> {
-        self.guard.set_writable_schema(false);
-        if self.guard.take_switched() {
+        self.guard.writable_schema.set(false);
+        if self.guard.switched.take() {
             self.guard.set(Mode::Internal);
             for (name, _) in PRAGMAS.iter().filter(|it| it.1 == PragmaRule::Switch && it.0 != "foreign_keys") {
                 self.connection.execute_batch(&format!("PRAGMA {name}=OFF"))?;
@@ -642,7 +642,7 @@ impl Database {
     ///
     /// Fails if the commit fails, or if the temp schema cannot be closed.
     pub fn discard_operation_state(&mut self) -> rusqlite::Result<bool> {
-        let used_virtual = self.guard.take_used_virtual() && !mutant!(ModulesKeptInMemory);
+        let used_virtual = self.guard.used_virtual.take() && !mutant!(ModulesKeptInMemory);
         if !used_virtual && !self.has_temporary {
             return Ok(false);
         }

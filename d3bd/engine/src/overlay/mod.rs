@@ -228,7 +228,7 @@ impl Overlay {
         self.database.set_foreign_keys(self.transaction.foreign_keys)?;
         self.database.set_counters(self.transaction.counters)?;
         self.database.recorder.begin(false, None);
-        self.database.guard.set_interactive(true);
+        self.database.guard.interactive.set(true);
         self.database.begin_operation()
     }
 
@@ -272,7 +272,7 @@ impl Overlay {
                 && apply::execute_transaction(&mut self.database, entry, transaction).is_ok()
                 && self.database.is_clean()
                 // The replicas commit and reset the modules after such an entry, which an overlay cannot do.
-                && !self.database.guard.has_used_virtual()
+                && !self.database.guard.used_virtual.get()
         };
         let (are_applied, report) = context::observe(|| self.predecessors.iter().all(apply));
         self.slice.begin(None);
@@ -346,11 +346,11 @@ impl Overlay {
     /// Runs a PRAGMA whose result is specific to this replica, such as `integrity_check`. It sees the transaction's writes,
     /// but does not become one of its steps, so the commit does not verify its result.
     fn run_unreplicated(&mut self, pragma: &Statement, time_max: Duration) -> StepResult {
-        self.database.guard.set_unreplicated(true);
+        self.database.guard.unreplicated.set(true);
         let result = self.run_limited(OperationContext::default(), time_max, |database| {
             transaction::split_error(statement::run(database, pragma, Mode::Write, &mut result_bytes_max()))
         });
-        self.database.guard.set_unreplicated(false);
+        self.database.guard.unreplicated.set(false);
         match result {
             Ok(result) => StepResult { result, open: !self.database.has_ended() },
             Err(stop) => StepResult { result: Err(stop.into()), open: false },

@@ -13,7 +13,7 @@ use d3b::sql::StatementInfo;
 use d3b::sql::pragma::{self, PragmaRule};
 use d3b::{Code, Rejection, lock};
 use rusqlite::Connection;
-use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
 use crate::limits::{self, steps_max};
 use crate::text::{self, is_hidden, starts_with};
@@ -25,6 +25,9 @@ const STEPS_PER_CALL: i32 = 1_000;
 /// The modules whose virtual tables keep all their data in the database.
 pub const MODULES: [&CStr; 8] =
     [c"fts5", c"fts5vocab", c"fts4", c"fts3", c"fts4aux", c"rtree", c"rtree_i32", c"geopoly"];
+
+/// The ends of the names of an R*Tree's shadow tables.
+const RTREE_SUFFIXES: [&str; 3] = ["_node", "_rowid", "_parent"];
 
 fn is_replicable(module: &[u8]) -> bool {
     MODULES.iter().any(|known| module.eq_ignore_ascii_case(known.to_bytes()))
@@ -81,35 +84,56 @@ pub enum Created {
     Temporary(String),
 }
 
+/// A setting or an observation of a connection's hooks.
+#[derive(Debug, Default)]
+pub struct Flag(AtomicBool);
+
+impl Flag {
+    pub fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub fn set(&self, value: bool) {
+        self.0.store(value, Ordering::Relaxed);
+    }
+
+    /// Returns the value, and clears it.
+    pub fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
 /// State shared between a connection's hooks and its [`Guard`].
 #[derive(Debug, Default)]
-struct HookState {
+pub struct HookState {
     /// A [`Mode`].
     mode: AtomicU8,
     /// Whether the statement being prepared may write the statistics tables.
-    may_write_statistics: AtomicBool,
+    may_write_statistics: Flag,
     /// Whether a script is loading statistics from a dump.
-    loads_statistics: AtomicBool,
+    pub loads_statistics: Flag,
     /// Whether `PRAGMA writable_schema` is on. SQLite's own flag stays off.
-    writable_schema: AtomicBool,
-    /// Whether the statement is a replica-local PRAGMA in a transaction, which the commit does not replay.
-    unreplicated: AtomicBool,
+    pub writable_schema: Flag,
+    /// Whether the statement is a replica-local PRAGMA in a transaction, which the commit does not replay. Its steps are not
+    /// counted, so only the time slice limits it.
+    pub unreplicated: Flag,
     /// Whether only temporary tables may be written.
-    temporary_only: AtomicBool,
+    pub temporary_only: Flag,
     /// Whether the connection is read-only.
-    read_only: AtomicBool,
+    pub read_only: Flag,
     restriction: OnceLock<Restriction>,
-    /// Whether all statement preparation is denied.
-    frozen: AtomicBool,
+    /// Whether all statement preparation is denied, so that only already prepared statements run. SQLite re-prepares a
+    /// statement after a schema change, which takes longer the larger the schema is.
+    pub frozen: Flag,
     /// Whether the statement being prepared is itself a PRAGMA.
-    pragma: AtomicBool,
+    pragma: Flag,
     /// Whether the statement being prepared or run is ALTER TABLE.
-    alters: AtomicBool,
-    /// Whether a statement is running, as opposed to being prepared.
-    running: AtomicBool,
+    alters: Flag,
+    /// Whether a statement is running, as opposed to being prepared. Only then do its steps count toward the operation.
+    pub running: Flag,
     /// Whether the operation is an interactive transaction, which may use savepoints and choose when foreign keys are
     /// checked.
-    interactive: AtomicBool,
+    pub interactive: Flag,
     /// The operation's time slice.
     slice: Mutex<Option<Arc<TimeSlice>>>,
     /// Progress handler calls while the operation's statements were running.
@@ -120,25 +144,22 @@ struct HookState {
     denial: Mutex<Option<Rejection>>,
     /// The tables and views that the last statement creates.
     created: Mutex<Vec<Created>>,
-    /// The savepoint that the last statement sets, releases or rolls back to.
-    savepoint: Mutex<Option<(TransactionOperation, String)>>,
     /// The names of the database's virtual tables, in lower case.
     virtual_tables: Mutex<HashSet<String>>,
-    /// Whether a statement that uses a virtual table was prepared since [`Guard::take_used_virtual`].
-    used_virtual: AtomicBool,
-    /// Whether a PRAGMA has changed a connection setting since [`Guard::take_switched`].
-    switched: AtomicBool,
+    /// Whether a statement that uses a virtual table was prepared since this was last taken. That includes uses
+    /// through a view or trigger.
+    pub used_virtual: Flag,
+    /// Whether a PRAGMA has changed a connection setting since this was last taken.
+    pub switched: Flag,
     /// Whether the last authorized action was an update of `sqlite_schema.rootpage`, which only SQLite itself can do.
-    moves_root: AtomicBool,
+    moves_root: Flag,
     /// Whether `sqlite_schema.rootpage` was replaced by NULL in the last statement.
-    masked_rootpage: AtomicBool,
+    masked_rootpage: Flag,
 }
 
 /// Controls the authorizer and the step limit of one connection.
-#[derive(Debug, Clone)]
-pub struct Guard {
-    shared: Arc<HookState>,
-}
+#[derive(Debug, Clone, derive_more::Deref)]
+pub struct Guard(Arc<HookState>);
 
 impl Guard {
     /// Installs the authorizer on a connection, in [`Mode::Internal`].
@@ -147,8 +168,8 @@ impl Guard {
     ///
     /// Fails if the hook cannot be registered.
     pub fn install(connection: &mut Connection) -> rusqlite::Result<Guard> {
-        let guard = Guard { shared: Arc::default() };
-        let shared = Arc::clone(&guard.shared);
+        let guard = Guard(Arc::default());
+        let shared = guard.clone();
         connection.authorizer(Some(move |context: AuthContext<'_>| shared.authorize(&context)))?;
         Ok(guard)
     }
@@ -161,183 +182,105 @@ impl Guard {
     ///
     /// Fails if the hook cannot be registered.
     pub fn limit_steps(&self, connection: &mut Connection) -> rusqlite::Result<()> {
-        let shared = Arc::clone(&self.shared);
-        connection.progress_handler(
-            STEPS_PER_CALL,
-            Some(move || {
-                limits::pause_in_tests();
-                if lock(&shared.slice).as_ref().is_some_and(|slice| slice.is_over()) {
-                    return true;
-                }
-                if shared.unreplicated.load(Ordering::Relaxed) {
-                    return false;
-                }
-                let running = shared.running.load(Ordering::Relaxed);
-                if running && crate::client_functions::has_stalled() {
-                    return true;
-                }
-                let calls = if running { &shared.calls } else { &shared.calls_of_preparation };
-                let per_call = u64::from(STEPS_PER_CALL.unsigned_abs());
-                let within = limits::steps() / per_call;
-                let calls_max = shared.steps_max() / per_call;
-                shared.mode() != Mode::Internal && calls.fetch_add(1, Ordering::Relaxed) + within >= calls_max
-            }),
-        )
+        let guard = self.clone();
+        connection.progress_handler(STEPS_PER_CALL, Some(move || guard.must_interrupt()))
+    }
+
+    fn must_interrupt(&self) -> bool {
+        limits::pause_in_tests();
+        let is_over = lock(&self.slice).as_ref().is_some_and(|slice| slice.is_over());
+        if is_over || self.unreplicated.get() {
+            return is_over;
+        }
+        if self.running.get() && crate::client_functions::has_stalled() {
+            return true;
+        }
+        let calls = if self.running.get() { &self.calls } else { &self.calls_of_preparation };
+        let per_call = u64::from(STEPS_PER_CALL.unsigned_abs());
+        let within = limits::steps() / per_call;
+        !self.is_internal() && calls.fetch_add(1, Ordering::Relaxed) + within >= self.steps_max() / per_call
     }
 
     /// Sets the time slice that preempts statements on this connection.
     pub fn set_slice(&self, slice: &Arc<TimeSlice>) {
-        *lock(&self.shared.slice) = Some(Arc::clone(slice));
+        *lock(&self.slice) = Some(Arc::clone(slice));
     }
 
     pub fn slice(&self) -> Option<Arc<TimeSlice>> {
-        lock(&self.shared.slice).clone()
+        lock(&self.slice).clone()
     }
 
     /// Whether the time slice has interrupted the operation. If so, its result must be discarded.
     pub fn has_preempted(&self) -> bool {
-        lock(&self.shared.slice).as_ref().is_some_and(|slice| slice.has_preempted())
+        lock(&self.slice).as_ref().is_some_and(|slice| slice.has_preempted())
     }
 
     /// Sets the permissions for subsequently prepared statements.
     pub fn set(&self, mode: Mode) {
-        self.shared.mode.store(mode as u8, Ordering::Relaxed);
-    }
-
-    /// Sets whether all preparation is denied, so that only already prepared statements run. SQLite re-prepares a
-    /// statement after a schema change, which takes longer the larger the schema is.
-    pub fn set_frozen(&self, frozen: bool) {
-        self.shared.frozen.store(frozen, Ordering::Relaxed);
+        self.mode.store(mode as u8, Ordering::Relaxed);
     }
 
     pub fn restrict(&self, restriction: Restriction) {
-        self.shared.restriction.get_or_init(|| restriction);
-    }
-
-    /// The step limit of the current operation.
-    pub fn steps_max(&self) -> u64 {
-        self.shared.steps_max()
+        self.restriction.get_or_init(|| restriction);
     }
 
     /// The step limit of the connection's [`Restriction`], which replaces that of its operations.
     pub(crate) fn restricted_steps_max(&self) -> Option<u64> {
-        self.shared.restriction.get().map(|restriction| restriction.steps_max)
-    }
-
-    pub fn set_read_only(&self) {
-        self.shared.read_only.store(true, Ordering::Relaxed);
-    }
-
-    pub fn is_read_only(&self) -> bool {
-        self.shared.read_only.load(Ordering::Relaxed)
+        self.restriction.get().map(|restriction| restriction.steps_max)
     }
 
     pub fn is_internal(&self) -> bool {
-        self.shared.mode() == Mode::Internal
-    }
-
-    /// Sets whether subsequent statements belong to an interactive transaction.
-    pub fn set_interactive(&self, interactive: bool) {
-        self.shared.interactive.store(interactive, Ordering::Relaxed);
-    }
-
-    /// Sets whether subsequent statements may write the statistics tables.
-    pub fn set_loads_statistics(&self, loads: bool) {
-        self.shared.loads_statistics.store(loads, Ordering::Relaxed);
-    }
-
-    /// Sets whether subsequently prepared statements may write only temporary tables.
-    pub fn set_temporary_only(&self, only: bool) {
-        self.shared.temporary_only.store(only, Ordering::Relaxed);
-    }
-
-    /// Sets whether the client may edit table definitions in `sqlite_schema`.
-    pub fn set_writable_schema(&self, writable: bool) {
-        self.shared.writable_schema.store(writable, Ordering::Relaxed);
-    }
-
-    pub fn is_schema_writable(&self) -> bool {
-        self.shared.writable_schema.load(Ordering::Relaxed)
-    }
-
-    /// Sets whether replica-local PRAGMAs are allowed. Their steps are not counted, so only the time slice limits them.
-    pub fn set_unreplicated(&self, unreplicated: bool) {
-        self.shared.unreplicated.store(unreplicated, Ordering::Relaxed);
+        self.mode() == Mode::Internal
     }
 
     /// Resets the step count for a new operation.
     pub fn begin_operation(&self) {
-        self.shared.calls.store(0, Ordering::Relaxed);
-    }
-
-    /// Sets whether a statement is running, in which case its steps count toward the operation.
-    pub fn set_running(&self, running: bool) {
-        self.shared.running.store(running, Ordering::Relaxed);
+        self.calls.store(0, Ordering::Relaxed);
     }
 
     /// Number of progress handler calls while the operation's statements were running.
     pub fn calls(&self) -> u64 {
-        self.shared.calls.load(Ordering::Relaxed)
+        self.calls.load(Ordering::Relaxed)
     }
 
     /// Refunds the steps taken since [`Guard::calls`] returned `calls`.
     pub fn set_calls(&self, calls: u64) {
-        self.shared.calls.store(calls, Ordering::Relaxed);
+        self.calls.store(calls, Ordering::Relaxed);
     }
 
     /// Takes the first denial since the last call.
     #[must_use]
     pub fn take_denial(&self) -> Option<Rejection> {
-        lock(&self.shared.denial).take()
+        lock(&self.denial).take()
     }
 
     /// Takes the tables and views that the last statement creates.
     #[must_use]
     pub fn take_created(&self) -> Vec<Created> {
-        std::mem::take(&mut *lock(&self.shared.created))
-    }
-
-    /// Takes the savepoint that the last statement sets, releases or rolls back to.
-    pub fn take_savepoint(&self) -> Option<(TransactionOperation, String)> {
-        lock(&self.shared.savepoint).take()
+        std::mem::take(&mut *lock(&self.created))
     }
 
     /// Sets the names of the database's virtual tables.
     pub fn set_virtual_tables(&self, names: impl Iterator<Item = String>) {
-        *lock(&self.shared.virtual_tables) = names.map(|name| name.to_ascii_lowercase()).collect();
+        *lock(&self.virtual_tables) = names.map(|name| name.to_ascii_lowercase()).collect();
     }
 
     /// Whether [`Guard::set_virtual_tables`] has named a table.
     pub fn is_virtual_table(&self, name: &str) -> bool {
-        lock(&self.shared.virtual_tables).contains(&name.to_ascii_lowercase())
-    }
-
-    /// Whether a statement prepared since the last call uses a virtual table, directly or through a view or trigger.
-    pub fn take_used_virtual(&self) -> bool {
-        self.shared.used_virtual.swap(false, Ordering::Relaxed)
-    }
-
-    /// Like [`Guard::take_used_virtual`], but leaves the flag set.
-    pub fn has_used_virtual(&self) -> bool {
-        self.shared.used_virtual.load(Ordering::Relaxed)
-    }
-
-    /// Whether a PRAGMA has changed a connection setting since the last call.
-    pub fn take_switched(&self) -> bool {
-        self.shared.switched.swap(false, Ordering::Relaxed)
+        lock(&self.virtual_tables).contains(&name.to_ascii_lowercase())
     }
 
     /// Resets the authorizer for the statement about to be prepared, whose SQL text it cannot see.
     pub fn announce(&self, statement: &StatementInfo) {
         let alters = matches!(statement, StatementInfo::Alter(_));
         let may_write_statistics = alters || matches!(statement, StatementInfo::Analyze | StatementInfo::Drop { .. });
-        self.shared.may_write_statistics.store(may_write_statistics, Ordering::Relaxed);
-        self.shared.pragma.store(matches!(statement, StatementInfo::Pragma(_)), Ordering::Relaxed);
-        self.shared.alters.store(alters, Ordering::Relaxed);
-        self.shared.calls_of_preparation.store(0, Ordering::Relaxed);
-        *lock(&self.shared.denial) = None;
-        lock(&self.shared.created).clear();
-        self.shared.masked_rootpage.store(false, Ordering::Relaxed);
+        self.may_write_statistics.set(may_write_statistics);
+        self.pragma.set(matches!(statement, StatementInfo::Pragma(_)));
+        self.alters.set(alters);
+        self.calls_of_preparation.store(0, Ordering::Relaxed);
+        *lock(&self.denial) = None;
+        lock(&self.created).clear();
+        self.masked_rootpage.set(false);
     }
 
     /// Checks the names in a statement that was just prepared.
@@ -346,13 +289,12 @@ impl Guard {
     ///
     /// Fails if the statement reads a table or column that the current mode forbids.
     pub fn check_prepared(&self, sql: &str) -> Result<(), Rejection> {
-        let mode = self.shared.mode();
+        let mode = self.mode();
         if mode == Mode::Internal {
             return Ok(());
         }
         // `SELECT *` gets NULL. A statement that names the column depends on its value, and NULL would mislead it.
-        let names_rootpage = self.shared.masked_rootpage.load(Ordering::Relaxed)
-            && d3b::sql::tokens(sql).any(|token| token.names("rootpage"));
+        let names_rootpage = self.masked_rootpage.get() && d3b::sql::tokens(sql).any(|token| token.names("rootpage"));
         if names_rootpage || mode != Mode::Read && text::may_join_on_rootpage(sql) {
             return Err(denial(ROOTPAGE, Some("omit this column, or read it outside a batch or transaction")));
         }
@@ -382,6 +324,7 @@ enum Ruling {
 
 const WRITE: &str = "cannot execute a write in a read-only request";
 pub const HIDDEN: &str = "the prefix sqlite_d3b_ is reserved for d3b's internal tables";
+const RESERVED: Ruling = Ruling::Deny(HIDDEN, Some("choose another name"));
 const STATISTICS: &str = "the statistics tables can only be modified by ANALYZE";
 const PHYSICAL: &str = "this exposes replica-local storage details, which a write must not depend on";
 const ROOTPAGE: &str = "sqlite_schema.rootpage differs between replicas, so a write or transaction cannot use it";
@@ -390,7 +333,7 @@ const ROUTES: &str = "commit it with POST /v1/db/DB/transactions/ID/commit, or r
 
 impl HookState {
     /// The step limit of the current operation.
-    fn steps_max(&self) -> u64 {
+    pub fn steps_max(&self) -> u64 {
         self.restriction.get().map_or_else(steps_max, |restriction| restriction.steps_max)
     }
 
@@ -398,12 +341,8 @@ impl HookState {
         Mode::from_repr(self.mode.load(Ordering::Relaxed)).expect("only modes are stored")
     }
 
-    fn is_interactive(&self) -> bool {
-        self.interactive.load(Ordering::Relaxed)
-    }
-
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
-        if self.frozen.load(Ordering::Relaxed) {
+        if self.frozen.get() {
             return Authorization::Deny;
         }
         let mode = self.mode();
@@ -414,14 +353,14 @@ impl HookState {
         if self.masks_rootpage(mode, &context.action) {
             return Authorization::Ignore;
         }
-        let in_temp = context.database_name == Some("temp");
+
         let ruling = match context.action {
-            action if in_temp => self.rule_in_temp(mode, action),
+            action if context.database_name == Some("temp") => self.rule_in_temp(mode, action),
             // Creating a temporary trigger is reported as a write to the schema of its table.
             AuthAction::Insert { table_name }
             | AuthAction::Update { table_name, .. }
             | AuthAction::Delete { table_name }
-                if self.temporary_only.load(Ordering::Relaxed) && table_name != "sqlite_master" =>
+                if self.temporary_only.get() && table_name != "sqlite_master" =>
             {
                 Ruling::Deny(WRITE, None)
             }
@@ -442,11 +381,12 @@ impl HookState {
     fn masks_rootpage(&self, mode: Mode, action: &AuthAction<'_>) -> bool {
         let updates = matches!(action, AuthAction::Update { table_name: "sqlite_master", column_name: "rootpage" });
         // With auto_vacuum, DROP moves a root page and runs `UPDATE sqlite_master SET rootpage = .. WHERE rootpage = ..`.
-        let is_own_read = self.moves_root.swap(updates, Ordering::Relaxed);
+        let is_own_read = self.moves_root.get();
+        self.moves_root.set(updates);
         let masks = matches!(action, AuthAction::Read { table_name: "sqlite_master", column_name: "rootpage" })
             && mode != Mode::Read
             && !is_own_read;
-        self.masked_rootpage.fetch_or(masks, Ordering::Relaxed);
+        self.masked_rootpage.set(masks || self.masked_rootpage.get());
         masks
     }
 
@@ -468,7 +408,7 @@ impl HookState {
             _ => false,
         };
         if used {
-            self.used_virtual.store(true, Ordering::Relaxed);
+            self.used_virtual.set(true);
         }
     }
 
@@ -502,7 +442,13 @@ impl HookState {
             A::Update { table_name, .. } => self.change(mode, table_name, false),
             A::CreateTable { table_name } => self.create(mode, Created::Table(table_name.to_owned())),
             A::CreateView { view_name } => self.create(mode, Created::View(view_name.to_owned())),
-            A::CreateVtable { table_name, module_name } => virtual_table(mode, table_name, module_name),
+            A::CreateVtable { table_name, module_name } if is_replicable(module_name.as_bytes()) => {
+                ddl(mode, &[table_name])
+            }
+            A::CreateVtable { .. } => Ruling::Deny(
+                "virtual tables that use this module cannot be replicated",
+                Some("supported modules include fts5 and rtree"),
+            ),
             A::CreateIndex { index_name: name, table_name }
             | A::DropIndex { index_name: name, table_name }
             | A::CreateTempIndex { index_name: name, table_name }
@@ -522,15 +468,9 @@ impl HookState {
             A::Reindex { index_name } if is_hidden(index_name) && mode == Mode::Write => Ruling::Ignore,
             A::Analyze { table_name } => ddl(mode, &[table_name]),
             A::Reindex { index_name } => ddl(mode, &[index_name]),
-            A::Savepoint { savepoint_name, operation } if self.is_interactive() => {
-                if is_hidden(savepoint_name) {
-                    Ruling::Deny(HIDDEN, Some("choose another name"))
-                } else {
-                    *lock(&self.savepoint) = Some((operation, savepoint_name.to_owned()));
-                    Ruling::Allow
-                }
-            }
-            A::Transaction { .. } if self.is_interactive() => Ruling::Deny(
+            A::Savepoint { savepoint_name, .. } if self.interactive.get() && is_hidden(savepoint_name) => RESERVED,
+            A::Savepoint { .. } if self.interactive.get() => Ruling::Allow,
+            A::Transaction { .. } if self.interactive.get() => Ruling::Deny(
                 "transaction control statements are not allowed inside an interactive transaction",
                 Some(ROUTES),
             ),
@@ -564,18 +504,13 @@ impl HookState {
             Mode::OneTable if table.eq_ignore_ascii_case(restriction.one_table) => Ruling::Allow,
             // An R*Tree prepares its write statements when it is opened, even for a read. A read-only connection cannot
             // run them.
-            Mode::Read
-                if self.read_only.load(Ordering::Relaxed)
-                    && ["_node", "_rowid", "_parent"].iter().any(|end| table.ends_with(end)) =>
-            {
+            Mode::Read if self.read_only.get() && RTREE_SUFFIXES.iter().any(|end| table.ends_with(end)) => {
                 Ruling::Allow
             }
             Mode::Read | Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(WRITE, None),
             _ if is_hidden(table) => Ruling::Deny(HIDDEN, None),
-            Mode::Write if is_statistics(table) && self.loads_statistics.load(Ordering::Relaxed) => Ruling::Allow,
-            Mode::Write if is_statistics(table) && !self.may_write_statistics.load(Ordering::Relaxed) => {
-                Ruling::Deny(STATISTICS, None)
-            }
+            Mode::Write if is_statistics(table) && self.loads_statistics.get() => Ruling::Allow,
+            Mode::Write if is_statistics(table) && !self.may_write_statistics.get() => Ruling::Deny(STATISTICS, None),
             Mode::Write if is_physical(table) => Ruling::Deny(PHYSICAL, None),
             Mode::Write => Ruling::Allow,
             Mode::WholeRows if whole && table.eq_ignore_ascii_case(restriction.whole_rows) => Ruling::Allow,
@@ -590,31 +525,30 @@ impl HookState {
         }
         let name = name.to_ascii_lowercase();
         let Some(rule) = pragma::rule(&name) else { return Ruling::Ignore };
-        let is = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
         match (name.as_str(), rule, value.map(pragma::is_true)) {
             // While ALTER TABLE runs, this can only come from SQLite itself, checking existing rows against a new
             // column's definition.
-            ("quick_check", ..) if is(&self.alters) && is(&self.running) => Ruling::Allow,
+            ("quick_check", ..) if self.alters.get() && self.running.get() => Ruling::Allow,
             // Full-text search reads it internally to detect stale caches.
-            ("data_version", ..) if !is(&self.pragma) => Ruling::Allow,
+            ("data_version", ..) if !self.pragma.get() => Ruling::Allow,
             // Ignoring it would let ON DELETE CASCADE remove rows that the client means to keep.
-            ("foreign_keys", _, Some(false)) if !self.is_interactive() => Ruling::Deny(
+            ("foreign_keys", _, Some(false)) if !self.interactive.get() => Ruling::Deny(
                 "PRAGMA foreign_keys=OFF would not apply to the next statement",
                 Some("send it together with its statements, using d3bctl query @FILE or POST /v1/db/DB/script"),
             ),
             ("foreign_keys", _, Some(_)) => Ruling::Ignore,
-            ("writable_schema", _, Some(on)) if mode == Mode::Write && !is(&self.read_only) => {
-                self.writable_schema.store(on, Ordering::Relaxed);
+            ("writable_schema", _, Some(on)) if mode == Mode::Write && !self.read_only.get() => {
+                self.writable_schema.set(on);
                 Ruling::Ignore
             }
-            (_, PragmaRule::Local, _) if is(&self.unreplicated) => Ruling::Allow,
+            (_, PragmaRule::Local, _) if self.unreplicated.get() => Ruling::Allow,
             (_, PragmaRule::Deterministic, _)
             | (_, PragmaRule::Stored | PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..), None) => {
                 Ruling::Allow
             }
             (_, PragmaRule::Stored, Some(_)) => ddl(mode, &[]),
-            (_, PragmaRule::Switch, Some(_)) if mode == Mode::Write && !is(&self.read_only) => {
-                self.switched.store(true, Ordering::Relaxed);
+            (_, PragmaRule::Switch, Some(_)) if mode == Mode::Write && !self.read_only.get() => {
+                self.switched.set(true);
                 Ruling::Allow
             }
             (_, PragmaRule::Only(only, reason), Some(asked)) if asked != only => {
@@ -626,14 +560,10 @@ impl HookState {
             (_, PragmaRule::Denied(reason), _) => Ruling::Deny("this PRAGMA is not available", Some(reason)),
             // A setting only gets here as a table-valued function, such as `pragma_journal_mode`. See
             // `Pragma::substitute`.
-            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(..) | PragmaRule::Pinned(..), None)
-                if mode == Mode::Read =>
-            {
-                Ruling::Allow
-            }
-            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(..) | PragmaRule::Pinned(..), None) => {
-                Ruling::Deny(PHYSICAL, Some("send it as a separate query, outside a batch or transaction"))
-            }
+            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(..) | PragmaRule::Pinned(..), None) => match mode {
+                Mode::Read => Ruling::Allow,
+                _ => Ruling::Deny(PHYSICAL, Some("send it as a separate query, outside a batch or transaction")),
+            },
             (_, PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..) | PragmaRule::Setting(..), Some(_))
             | (_, PragmaRule::Command(_) | PragmaRule::Pinned(..), _) => Ruling::Ignore,
         }
@@ -641,18 +571,15 @@ impl HookState {
 }
 
 fn read(mode: Mode, table: &str) -> Ruling {
-    if is_hidden(table) {
-        return Ruling::Deny(HIDDEN, None);
+    match table {
+        _ if is_hidden(table) => Ruling::Deny(HIDDEN, None),
+        // Raw pages would also expose d3b's internal tables.
+        _ if table.eq_ignore_ascii_case("sqlite_dbpage") => Ruling::Deny("sqlite_dbpage is not available", None),
+        // It differs between connections.
+        _ if table.eq_ignore_ascii_case("pragma_data_version") => Ruling::Deny(PHYSICAL, None),
+        _ if mode != Mode::Read && is_physical(table) => Ruling::Deny(PHYSICAL, None),
+        _ => Ruling::Allow,
     }
-    // Raw pages would also expose d3b's internal tables.
-    if table.eq_ignore_ascii_case("sqlite_dbpage") {
-        return Ruling::Deny("sqlite_dbpage is not available", None);
-    }
-    let is_connection_local = table.eq_ignore_ascii_case("pragma_data_version");
-    if is_connection_local || (mode != Mode::Read && is_physical(table)) {
-        return Ruling::Deny(PHYSICAL, None);
-    }
-    Ruling::Allow
 }
 
 fn function(mode: Mode, name: &str) -> Ruling {
@@ -672,24 +599,11 @@ fn function(mode: Mode, name: &str) -> Ruling {
 
 /// Authorizes creating, altering or dropping objects with these names.
 fn ddl(mode: Mode, names: &[&str]) -> Ruling {
-    if names.iter().any(|name| is_hidden(name)) {
-        return Ruling::Deny(HIDDEN, Some("choose another name"));
-    }
     match mode {
+        _ if names.iter().any(|name| is_hidden(name)) => RESERVED,
         Mode::Internal | Mode::Write => Ruling::Allow,
         Mode::Read | Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(WRITE, None),
         Mode::WholeRows => Ruling::Deny("the catalogue's schema cannot be changed", None),
-    }
-}
-
-fn virtual_table(mode: Mode, table: &str, module: &str) -> Ruling {
-    if is_replicable(module.as_bytes()) {
-        ddl(mode, &[table])
-    } else {
-        Ruling::Deny(
-            "virtual tables that use this module cannot be replicated",
-            Some("supported modules include fts5 and rtree"),
-        )
     }
 }
 

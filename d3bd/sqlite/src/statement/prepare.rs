@@ -181,7 +181,7 @@ pub fn prepare_single<'c>(
         return Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint).into());
     }
     // Only a statement that is sent on its own, or as a read, is prepared on such a connection.
-    if guard.is_read_only() && sql.info().creates_temporary() {
+    if guard.read_only.get() && sql.info().creates_temporary() {
         return Err(Rejection::vanishing_temporary().into());
     }
     // DML and queries use every name they mention, so the authorizer sees those. Other statements need a textual check.

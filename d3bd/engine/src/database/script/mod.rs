@@ -179,7 +179,7 @@ impl ScriptRun {
             Flag::DeferForeignKeys => database.defer_foreign_keys(on)?,
             // User SQL never writes to the schema table itself, see `reserved` and `alter_column`.
             Flag::WritableSchema => {
-                database.guard.set_writable_schema(on);
+                database.guard.writable_schema.set(on);
                 let value = sql.info().pragma().and_then(|pragma| pragma.value.as_deref());
                 if value.is_some_and(|value| value.eq_ignore_ascii_case("reset")) {
                     self.virtual_tables.create(database)?;

@@ -46,9 +46,9 @@ pub(super) fn run(
         ReservedWrite::Statistics => {
             // Force a schema reload, so this process plans queries with the same statistics as a new process.
             database.touched_schema = true;
-            database.guard.set_loads_statistics(true);
+            database.guard.loads_statistics.set(true);
             let result = run(database);
-            database.guard.set_loads_statistics(false);
+            database.guard.loads_statistics.set(false);
             // No cached statement may retain this permission.
             database.schema_changed();
             result.and_then(|()| statement::publish_statistics(database))

@@ -39,7 +39,7 @@ pub(crate) fn run(
     mode: Mode,
     budget: &mut u64,
 ) -> Result<StatementResult, OperationError> {
-    let may_edit = mode == Mode::Write && database.guard.is_schema_writable();
+    let may_edit = mode == Mode::Write && database.guard.writable_schema.get();
     let edit = may_edit.then(|| text::schema_edit_query(&statement.sql)).flatten();
     let info = statement.sql.info();
     let is_data = edit.is_none() && info.is_data();
@@ -63,7 +63,7 @@ pub(crate) fn run(
         d3b_sqlite::missing::deactivate(&database.connection, &database.unordered_indexes)?;
         database.guard.set(mode);
         let result = step(database, statement, is_data, budget, &mut has_indexed_vector);
-        database.guard.set_running(false);
+        database.guard.running.set(false);
         database.guard.set(Mode::Internal);
         result
     };
@@ -264,7 +264,7 @@ fn step(
         result.columns.push(name.to_owned());
         result.types.push(kind.to_owned());
     }
-    guard.set_running(true);
+    guard.running.set(true);
     // Planning may also compute an index entry, but only if the statement is not cached, so the report must exclude it.
     let (rows, report) = context::observe(|| collect_rows(connection, guard, &mut prepared, &result.columns, budget));
     *has_indexed_vector |= report.has_indexed_vector;

@@ -9,7 +9,7 @@
 
 use std::cell::RefCell;
 
-use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, Sql, StatementInfo};
+use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, Sql, StatementInfo, TransactionControl as Control};
 use d3b::{
     Arguments, Code, Digest, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult, Transaction,
     TransactionStep, Value, mutant,
@@ -23,6 +23,7 @@ use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::rowids::NewRowid;
 use rusqlite::config::DbConfig;
+use rusqlite::hooks::TransactionOperation;
 
 use crate::database::Database;
 use crate::database::changes::changed_rows::Collector;
@@ -216,7 +217,7 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
     // The restore counts as a read, so it must not change the main schema or its tables.
     let version = database.schema_version()?;
     database.schema_changed();
-    database.guard.set_temporary_only(true);
+    database.guard.temporary_only.set(true);
     let mut budget = result_bytes_max();
     let restored = statements.iter().try_for_each(|value| {
         let Value::Text(sql) = value else { return Err(unexpected()) };
@@ -228,7 +229,7 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
         script::charge(database, script::STATEMENT_STEPS.1)?;
         statement::run(database, &statement, Mode::Write, &mut budget).map(drop)
     });
-    database.guard.set_temporary_only(false);
+    database.guard.temporary_only.set(false);
     database.set_foreign_keys(has_keys)?;
     let restored =
         restored.and_then(|()| if database.schema_version()? == version { Ok(()) } else { Err(unexpected()) });
@@ -259,10 +260,11 @@ fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOut
     let execute = |mut prepared: rusqlite::Statement<'_>| prepared.raw_execute().map_err(|error| guard.failure(error));
     let outcome = split_error(prepare_single(connection, guard, sql).and_then(execute).map(drop))?;
     database.guard.set(Mode::Internal);
-    if outcome.is_ok()
-        && let Some((operation, name)) = database.guard.take_savepoint()
-    {
-        statement::note_savepoint(database, operation, &name);
+    match sql.info().control().filter(|_| outcome.is_ok()) {
+        Some(Control::Savepoint(name)) => statement::note_savepoint(database, TransactionOperation::Begin, name),
+        Some(Control::Release(name)) => statement::note_savepoint(database, TransactionOperation::Release, name),
+        Some(Control::RollbackTo(name)) => statement::note_savepoint(database, TransactionOperation::Rollback, name),
+        Some(Control::Begin(_) | Control::Commit | Control::Rollback) | None => {}
     }
     // A rollback may have restored an older schema.
     if database.touched_schema {

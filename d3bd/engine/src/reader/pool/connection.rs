@@ -150,9 +150,9 @@ impl ReadConnection {
             calls > QUICK_CALLS
         };
         self.connection.progress_handler(QUICK_STEPS, Some(exhausted)).ok()?;
-        self.guard.set_frozen(true);
+        self.guard.frozen.set(true);
         let result = read(self);
-        self.guard.set_frozen(false);
+        self.guard.frozen.set(false);
         self.connection.progress_handler(0, None::<fn() -> bool>).ok()?;
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, before).ok()?;
         (self.connection.is_autocommit() && self.check().is_ok()).then(|| result.ok())
