@@ -54,7 +54,7 @@ mod search;
 mod series;
 mod sets;
 mod spread;
-mod tables;
+pub(crate) mod tables;
 mod uuids;
 mod vector;
 pub mod vector_index;

@@ -14,15 +14,21 @@ use super::FunctionCall;
 use crate::error::sql_error;
 
 /// The rows of one call. They differ only in [`TableFunction::key_column`].
-pub(super) struct TableRows {
+pub(crate) struct TableRows {
     /// That column's values. An integer is also the rowid.
     pub keys: Box<dyn Iterator<Item = Value>>,
     /// The values of the columns that follow it. All others are NULL.
     pub constants: Vec<Value>,
 }
 
+impl TableRows {
+    pub fn empty() -> TableRows {
+        TableRows { keys: Box::new(std::iter::empty()), constants: Vec::new() }
+    }
+}
+
 #[derive(Clone)]
-pub(super) struct TableFunction {
+pub(crate) struct TableFunction {
     /// The CREATE TABLE statement.
     pub columns: &'static CStr,
     pub key_column: c_int,
@@ -35,10 +41,10 @@ pub(super) struct TableFunction {
 }
 
 /// A high cost and few rows make a function the outer loop of a join.
-pub(super) const OUTER_LOOP: (f64, i64) = (1e6, 10);
+pub(crate) const OUTER_LOOP: (f64, i64) = (1e6, 10);
 
 /// Replaces the built-in, which would expose a replica's file path.
-pub(super) const DATABASE_LIST: TableFunction = TableFunction {
+pub(crate) const DATABASE_LIST: TableFunction = TableFunction {
     columns: c"CREATE TABLE x(seq, name, file)",
     key_column: 0,
     arguments: 0..0,
@@ -49,10 +55,10 @@ pub(super) const DATABASE_LIST: TableFunction = TableFunction {
     },
 };
 
-pub(super) const MODULE: Module<FunctionTable> = Module::eponymous_only_module();
+pub(crate) const MODULE: Module<FunctionTable> = Module::eponymous_only_module();
 
 #[repr(C)]
-pub(super) struct FunctionTable {
+pub(crate) struct FunctionTable {
     base: ffi::sqlite3_vtab,
     function: TableFunction,
     pub connection: *mut ffi::sqlite3,
@@ -102,13 +108,13 @@ unsafe impl VTab for FunctionTable {
     }
 
     fn open(&self) -> rusqlite::Result<FunctionCursor<'_>> {
-        let rows = TableRows { keys: Box::new(std::iter::empty()), constants: Vec::new() };
+        let rows = TableRows::empty();
         Ok(FunctionCursor { base: ffi::sqlite3_vtab_cursor::default(), table: self, rows, key: None, at: 0 })
     }
 }
 
 #[repr(C)]
-pub(super) struct FunctionCursor<'t> {
+pub(crate) struct FunctionCursor<'t> {
     base: ffi::sqlite3_vtab_cursor,
     table: &'t FunctionTable,
     rows: TableRows,

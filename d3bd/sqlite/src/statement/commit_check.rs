@@ -5,24 +5,19 @@
 //! also resolves an older orphan.
 //!
 //! So the dry run is a real COMMIT. After its checks, and before it writes anything, SQLite calls `xSync` on the virtual
-//! tables of the transaction, in the order in which they joined it. The first one is [`Brake`], which returns `SQLITE_BUSY`
+//! tables of the transaction, in the order in which they joined it. The first one is `BRAKE`, which returns `SQLITE_BUSY`
 //! during a dry run. A busy COMMIT leaves the transaction and its savepoints as they were
 //! (<https://sqlite.org/lang_transaction.html>).
 
-use std::borrow::Cow;
-use std::ffi::{CStr, c_int};
-
 use rusqlite::types::ValueRef;
-use rusqlite::vtab::{
-    Context, CreateVTab, Filters, IndexInfo, Inserts, Module, TransactionVTab, UpdateVTab, Updates, VTab,
-    VTabConnection, VTabCursor, VTabKind,
-};
+use rusqlite::vtab::{CreateVTab, Inserts, Module, TransactionVTab, UpdateVTab, Updates, VTabKind};
 use rusqlite::{Connection, ffi};
 
 use crate::context::{self, OperationContext};
 use crate::error::{sql_error, sqlite_error, sqlite_failure};
+use crate::functions::tables::{FunctionTable, OUTER_LOOP, TableFunction, TableRows};
 
-/// Makes [`Brake`] join the open transaction. It must be the first statement of every transaction that is checked.
+/// Makes `BRAKE` join the open transaction. It must be the first statement of every transaction that is checked.
 pub const JOIN: &str = "/*d3b*/DELETE FROM sqlite_d3b_commit_check WHERE 0";
 
 /// Enables dry runs on a connection.
@@ -31,8 +26,8 @@ pub const JOIN: &str = "/*d3b*/DELETE FROM sqlite_d3b_commit_check WHERE 0";
 ///
 /// Fails if SQLite is out of memory.
 pub fn register(connection: &Connection) -> rusqlite::Result<()> {
-    const MODULE: Module<Brake> = Module::update_module_with_tx();
-    connection.create_module("sqlite_d3b_commit_check", &MODULE, None)
+    const MODULE: Module<FunctionTable> = Module::update_module_with_tx();
+    connection.create_module("sqlite_d3b_commit_check", &MODULE, Some(BRAKE))
 }
 
 /// Runs `commit`, which executes COMMIT, as a dry run. Returns whether a deferred foreign key would make it fail.
@@ -52,42 +47,20 @@ pub fn violates_foreign_keys(commit: impl FnOnce() -> rusqlite::Result<()>) -> r
 }
 
 /// An always empty virtual table that stops a dry run.
-#[repr(C)]
-struct Brake(ffi::sqlite3_vtab);
+const BRAKE: TableFunction = TableFunction {
+    columns: c"CREATE TABLE x(unused)",
+    key_column: 0,
+    arguments: 0..0,
+    plan: |_| Ok(OUTER_LOOP),
+    rows: |_, _, _| Ok(TableRows::empty()),
+};
 
-// SAFETY: the pointers belong to the connection, which only one thread uses at a time.
-unsafe impl Send for Brake {}
-
-// SAFETY: the struct is `repr(C)` and its first field is SQLite's base struct.
-unsafe impl VTab for Brake {
-    type Aux = ();
-    type Cursor<'t> = NoRows;
-
-    fn connect(
-        _connection: &mut VTabConnection,
-        _aux: Option<&()>,
-        _module: &str,
-        _database: &str,
-        _table: &str,
-        _arguments: &[&str],
-    ) -> rusqlite::Result<(Cow<'static, CStr>, Brake)> {
-        Ok((c"CREATE TABLE x(unused)".into(), Brake(ffi::sqlite3_vtab::default())))
-    }
-
-    fn best_index(&self, _plan: &mut IndexInfo) -> rusqlite::Result<bool> {
-        Ok(true)
-    }
-
-    fn open(&self) -> rusqlite::Result<NoRows> {
-        Ok(NoRows(ffi::sqlite3_vtab_cursor::default()))
-    }
-}
-
-impl CreateVTab for Brake {
+// Only a writable table joins a transaction. No other table function is registered with these methods.
+impl CreateVTab for FunctionTable {
     const KIND: VTabKind = VTabKind::EponymousOnly;
 }
 
-impl UpdateVTab for Brake {
+impl UpdateVTab for FunctionTable {
     fn delete(&mut self, _rowid: ValueRef<'_>) -> rusqlite::Result<()> {
         Ok(())
     }
@@ -101,38 +74,12 @@ impl UpdateVTab for Brake {
     }
 }
 
-impl TransactionVTab for Brake {
+impl TransactionVTab for FunctionTable {
     fn sync(&mut self) -> rusqlite::Result<()> {
         if context::is_set(|context| context.is_dry_run) {
             context::note(|report| report.has_passed_dry_run = true);
             return Err(sqlite_failure(ffi::SQLITE_BUSY, None));
         }
         Ok(())
-    }
-}
-
-#[repr(C)]
-struct NoRows(ffi::sqlite3_vtab_cursor);
-
-// SAFETY: the struct is `repr(C)` and its first field is SQLite's base struct.
-unsafe impl VTabCursor for NoRows {
-    fn filter(&mut self, _plan: c_int, _text: Option<&CStr>, _values: &Filters<'_>) -> rusqlite::Result<()> {
-        Ok(())
-    }
-
-    fn next(&mut self) -> rusqlite::Result<()> {
-        Ok(())
-    }
-
-    fn eof(&self) -> bool {
-        true
-    }
-
-    fn column(&self, _context: &mut Context, _column: c_int) -> rusqlite::Result<()> {
-        Ok(())
-    }
-
-    fn rowid(&self) -> rusqlite::Result<i64> {
-        Ok(0)
     }
 }
