@@ -102,9 +102,6 @@ const BYTES_PER_STEP: u64 = 64;
 /// Bytes of work between clock checks.
 const BYTES_PER_CHECK: u64 = 8 << 20;
 
-/// Approximate cost of one byte of `randomblob()`, in bytes of copying.
-const BYTES_PER_RANDOM: u64 = 6;
-
 /// Fixed cost of a function call, in steps. Most calls take one to four times this long, even with short arguments.
 const STEPS_PER_CALL: u64 = 50;
 
@@ -346,11 +343,6 @@ pub fn spend_steps(steps: u64) -> bool {
 pub fn widen_for_script(size: u64) {
     let scale = 1 + size / script_piece_bytes();
     with_meter(|meter| meter.usage.update(|it| Usage { scale, work_max: it.work_max.saturating_mul(scale), ..it }));
-}
-
-/// Charges for generating random bytes. Returns `false` if the operation must stop.
-pub fn spend_on_random(bytes: u64) -> bool {
-    spend(bytes.saturating_mul(BYTES_PER_RANDOM))
 }
 
 /// Charges the fixed cost of a function call. If the limit is reached, the progress handler interrupts the operation at

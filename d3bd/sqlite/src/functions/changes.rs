@@ -42,7 +42,7 @@ pub fn forget_last(connection: &Connection) -> rusqlite::Result<()> {
 /// Returns the current values of `changes()` and `total_changes()`.
 pub fn of(connection: &Connection) -> (i64, i64) {
     // SAFETY: the handle belongs to an open connection.
-    unsafe { (last(connection.handle()), total(connection.handle())) }
+    unsafe { counts(connection.handle()) }
 }
 
 fn set_client_data(connection: &Connection, name: &CStr, number: i64) -> rusqlite::Result<()> {
@@ -55,32 +55,19 @@ fn set_client_data(connection: &Connection, name: &CStr, number: i64) -> rusqlit
 
 /// # Safety
 /// The connection must be open.
-unsafe fn client_data(connection: *mut ffi::sqlite3, name: &CStr) -> i64 {
+unsafe fn counts(connection: *mut ffi::sqlite3) -> (i64, i64) {
     // SAFETY: guaranteed by the caller. An unset key yields a null pointer, which reads as 0.
-    unsafe { ffi::sqlite3_get_clientdata(connection, name.as_ptr()) }.addr() as i64
-}
-
-/// # Safety
-/// The connection must be open.
-unsafe fn last(connection: *mut ffi::sqlite3) -> i64 {
-    // SAFETY: guaranteed by the caller.
-    match unsafe { ffi::sqlite3_changes64(connection) } {
-        // SAFETY: the connection is open, as above.
-        0 => unsafe { client_data(connection, LAST) },
-        counted => counted,
+    unsafe {
+        let before = |name: &CStr| ffi::sqlite3_get_clientdata(connection, name.as_ptr()).addr() as i64;
+        let last = ffi::sqlite3_changes64(connection);
+        let total = ffi::sqlite3_total_changes64(connection).wrapping_add(before(TOTAL));
+        (if last == 0 { before(LAST) } else { last }, total)
     }
-}
-
-/// # Safety
-/// The connection must be open.
-unsafe fn total(connection: *mut ffi::sqlite3) -> i64 {
-    // SAFETY: guaranteed by the caller.
-    unsafe { ffi::sqlite3_total_changes64(connection).wrapping_add(client_data(connection, TOTAL)) }
 }
 
 export! {
     // SAFETY: the connection is open during the call.
-    d3b_changes = uncharged(|call| call.set_integer(unsafe { last(call.connection()) }));
+    d3b_changes = uncharged(|call| call.set_integer(unsafe { counts(call.connection()) }.0));
     // SAFETY: as above.
-    d3b_total_changes = uncharged(|call| call.set_integer(unsafe { total(call.connection()) }));
+    d3b_total_changes = uncharged(|call| call.set_integer(unsafe { counts(call.connection()) }.1));
 }

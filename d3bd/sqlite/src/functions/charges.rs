@@ -5,39 +5,27 @@ use std::ffi::c_int;
 
 use rusqlite::ffi;
 
-use super::{BYTES_PER_ITERATION, FunctionCall};
+use super::{BYTES_PER_ITERATION, FunctionCall, charge};
 use crate::limits;
 
 /// Cost of comparing two JSON object keys, in bytes of copying.
 const BYTES_PER_KEYS: u64 = 64;
 
-/// The length of a value in bytes; 0 for numbers.
-///
-/// # Safety
-/// The value must be valid and protected.
-unsafe fn length(value: *mut ffi::sqlite3_value) -> u64 {
-    // SAFETY: guaranteed by the caller.
-    unsafe {
-        match ffi::sqlite3_value_type(value) {
-            ffi::SQLITE_TEXT | ffi::SQLITE_BLOB => u64::try_from(ffi::sqlite3_value_bytes(value)).unwrap_or(0),
-            _ => 0,
-        }
-    }
-}
-
 impl FunctionCall<'_> {
+    /// The length of an argument in bytes; 0 for numbers.
     pub(super) fn length(&self, index: usize) -> u64 {
+        let has_bytes = matches!(self.kind(index), ffi::SQLITE_TEXT | ffi::SQLITE_BLOB);
         // SAFETY: arguments are valid during the call.
-        unsafe { length(self.arguments[index]) }
+        if has_bytes {
+            u64::try_from(unsafe { ffi::sqlite3_value_bytes(self.arguments[index]) }).unwrap_or(0)
+        } else {
+            0
+        }
     }
 
     /// Charges work, and interrupts the statement if it exceeds the limit.
     fn charge(&self, bytes: u64) -> c_int {
-        let is_within_limit = limits::spend(bytes);
-        if !is_within_limit {
-            self.interrupt();
-        }
-        c_int::from(is_within_limit)
+        self.report(charge(bytes)).into()
     }
 }
 
@@ -93,14 +81,10 @@ unsafe extern "C" fn d3b_charge_snippet(
 /// Must only be called by SQLite, with the query's values.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_charge_search(count: c_int, values: *mut *mut ffi::sqlite3_value) -> c_int {
-    for index in 0..usize::try_from(count).unwrap_or(0) {
-        // SAFETY: guaranteed by the caller.
-        let length = unsafe { length(*values.add(index)) };
-        if !limits::spend(length.saturating_mul(length)) {
-            return ffi::SQLITE_INTERRUPT;
-        }
-    }
-    ffi::SQLITE_OK
+    // SAFETY: guaranteed by the caller. Reading the arguments needs no context.
+    let call = unsafe { FunctionCall::new(std::ptr::null_mut(), count, values) };
+    let is_within_limit = (0..call.arguments.len()).all(|index| limits::spend(call.length(index).saturating_pow(2)));
+    if is_within_limit { ffi::SQLITE_OK } else { ffi::SQLITE_INTERRUPT }
 }
 
 /// For loops that may take more than linear time. Returns 1 if the loop may continue.

@@ -104,7 +104,7 @@ fn unknown_format(name: &[u8]) -> CallError {
 
 fn encode_with(call: &FunctionCall<'_>, encoding: &Encoding) -> Result<(), CallError> {
     let data = input(call)?;
-    let mut result = call.buffer(encoding.encode_len(data.len())).ok_or(CallError::Reported)?;
+    let mut result = call.buffer(encoding.encode_len(data.len()))?;
     encoding.encode_mut(data, result.zeroed());
     result.finish(call, true);
     Ok(())
@@ -114,7 +114,7 @@ fn decode_with(call: &FunctionCall<'_>, encoding: &Encoding, name: &str) -> Resu
     let text = input(call)?;
     let invalid = |offset: usize| CallError::Invalid(format!("invalid {name} input at offset {offset}"));
     let size = encoding.decode_len(text.len()).map_err(|error| invalid(error.position))?;
-    let mut result = call.buffer(size).ok_or(CallError::Reported)?;
+    let mut result = call.buffer(size)?;
     result.length = encoding.decode_mut(text, result.zeroed()).map_err(|partial| invalid(partial.error.position))?;
     result.finish(call, false);
     Ok(())

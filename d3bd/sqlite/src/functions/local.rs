@@ -5,8 +5,8 @@
 
 use std::ffi::c_int;
 
-use super::FunctionCall;
-use crate::{limits, random, vfs};
+use super::{CallError, FunctionCall, charge};
+use crate::{random, vfs};
 
 /// What `sqlite_version()` returns in an entry. Like the next two constants, it is part of the execution version and does
 /// not follow the bundled SQLite: a transaction that has read it must still commit when a later build replays the log.
@@ -22,9 +22,12 @@ const OPTIONS: &str = "DEFAULT_FOREIGN_KEYS ENABLE_API_ARMOR ENABLE_COLUMN_METAD
     MAX_EXPR_DEPTH=1000 MAX_FUNCTION_ARG=1000 MAX_LIKE_PATTERN_LENGTH=50000 MAX_TRIGGER_DEPTH=1000 \
     MAX_VARIABLE_NUMBER=250000 SOUNDEX THREADSAFE=1 USE_URI";
 
+/// Approximate cost of one byte of `randomblob()`, in bytes of copying.
+const BYTES_PER_RANDOM: u64 = 6;
+
 export! {
     d3b_random = uncharged(|call| call.set_integer(random::next().cast_signed()));
-    d3b_randomblob = uncharged(random_blob);
+    d3b_randomblob = uncharged(|call| _ = call.report(random_blob(call)));
     d3b_permit_local -> c_int = uncharged(permit_local);
     d3b_permit_version -> c_int = uncharged(describe_build(0, |call| call.set_text(VERSION.as_bytes())));
     d3b_permit_source_id -> c_int = uncharged(describe_build(0, |call| call.set_text(SOURCE_ID.as_bytes())));
@@ -33,18 +36,15 @@ export! {
 }
 
 /// `randomblob(length)`.
-fn random_blob(call: &FunctionCall<'_>) {
+fn random_blob(call: &FunctionCall<'_>) -> Result<(), CallError> {
     let length = call.integer(0).max(1);
-    let Some(mut blob) = call.buffer(usize::try_from(length).unwrap_or(usize::MAX)) else { return };
-    if !limits::spend_on_random(length.unsigned_abs()) {
-        return call.interrupt();
-    }
+    let mut blob = call.buffer(usize::try_from(length).unwrap_or(usize::MAX))?;
+    charge(length.unsigned_abs() * BYTES_PER_RANDOM)?;
     while blob.length < blob.size {
-        let bytes = random::next().to_le_bytes();
-        let missing = blob.size - blob.length;
-        blob.push(&bytes[..missing.min(bytes.len())]);
+        blob.push(&random::next().to_le_bytes()[..size_of::<u64>().min(blob.size - blob.length)]);
     }
     blob.finish(call, false);
+    Ok(())
 }
 
 /// Whether the current context belongs to an entry.

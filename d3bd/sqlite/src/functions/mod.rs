@@ -20,7 +20,7 @@
 //! table-valued functions in `series` and `tables`.
 
 /// Exports functions that take a [`FunctionCall`] to the SQLite patches. Each is wrapped in the method that runs it:
-/// [`FunctionCall::strict`], [`FunctionCall::charged`] or [`FunctionCall::uncharged`].
+/// [`FunctionCall::strict`], [`FunctionCall::lenient`], [`FunctionCall::charged`] or [`FunctionCall::uncharged`].
 macro_rules! export {
     ($($name:ident $(-> $result:ty)? = $run:ident($function:expr);)+) => {
         $(
@@ -110,14 +110,15 @@ pub(crate) struct FunctionCall<'c> {
 type Bytes<'c> = &'c [u8];
 
 /// Why a function call has no result.
+#[derive(Debug, PartialEq)]
 enum CallError {
     /// An argument is invalid.
     Invalid(String),
     /// The operation has run out of steps or time.
     Interrupted,
     OutOfMemory,
-    /// The error has already been passed to SQLite.
-    Reported,
+    /// The result would exceed the length limit.
+    TooBig,
 }
 
 /// Charges work, in bytes of copying.
@@ -153,19 +154,30 @@ impl<'c> FunctionCall<'c> {
         function(self)
     }
 
-    /// Like [`FunctionCall::charged`], but the result is NULL if an argument is NULL. Reports the function's error.
+    /// Like [`FunctionCall::charged`], and reports the function's error.
+    fn lenient(&self, function: impl FnOnce(&Self) -> Result<(), CallError>) {
+        self.report(self.charged(function));
+    }
+
+    /// Like [`FunctionCall::lenient`], but the result is NULL if an argument is NULL.
     fn strict(&self, function: fn(&FunctionCall<'_>) -> Result<(), CallError>) {
-        limits::count_call();
-        if (0..self.arguments.len()).any(|index| self.kind(index) == ffi::SQLITE_NULL) {
-            return;
+        let has_null = (0..self.arguments.len()).any(|index| self.kind(index) == ffi::SQLITE_NULL);
+        self.lenient(|call| if has_null { Ok(()) } else { function(call) });
+    }
+
+    /// Passes an error on to SQLite. Returns true if there is none.
+    fn report(&self, result: Result<(), CallError>) -> bool {
+        // SAFETY: the context is valid during the call.
+        unsafe {
+            match &result {
+                Ok(()) => {}
+                Err(CallError::Invalid(message)) => self.fail(message),
+                Err(CallError::Interrupted) => ffi::sqlite3_result_error_code(self.context, ffi::SQLITE_INTERRUPT),
+                Err(CallError::OutOfMemory) => ffi::sqlite3_result_error_nomem(self.context),
+                Err(CallError::TooBig) => ffi::sqlite3_result_error_toobig(self.context),
+            }
         }
-        match function(self) {
-            Ok(()) | Err(CallError::Reported) => {}
-            Err(CallError::Invalid(message)) => self.fail(&message),
-            Err(CallError::Interrupted) => self.interrupt(),
-            // SAFETY: the context is valid during the call.
-            Err(CallError::OutOfMemory) => unsafe { ffi::sqlite3_result_error_nomem(self.context) },
-        }
+        result.is_ok()
     }
 
     pub(crate) fn integer(&self, index: usize) -> i64 {
@@ -284,42 +296,25 @@ impl<'c> FunctionCall<'c> {
     ) -> Result<(), CallError> {
         let mut size = 0_usize;
         write(&mut |part| size = size.saturating_add(part.len()))?;
-        let mut result = self.buffer(size).ok_or(CallError::Reported)?;
+        let mut result = self.buffer(size)?;
         charge(size as u64)?;
         write(&mut |part| result.push(part))?;
         result.finish(self, is_text);
         Ok(())
     }
 
-    /// Allocates a SQLite buffer for a result of at most `size` bytes. If it returns `None`, the error has already been
-    /// reported to SQLite.
-    fn buffer(&self, size: usize) -> Option<ResultBuffer> {
+    /// Allocates a buffer for a result of at most `size` bytes.
+    fn buffer(&self, size: usize) -> Result<ResultBuffer, CallError> {
         if size > self.limit(ffi::SQLITE_LIMIT_LENGTH) {
-            // SAFETY: the context is valid during the call.
-            unsafe { ffi::sqlite3_result_error_toobig(self.context) };
-            return None;
+            return Err(CallError::TooBig);
         }
-        // SAFETY: the allocation has that size, and is written before it is read.
-        unsafe {
-            let start = ffi::sqlite3_malloc64(size as u64 + 1).cast::<u8>();
-            if start.is_null() {
-                ffi::sqlite3_result_error_nomem(self.context);
-                return None;
-            }
-            Some(ResultBuffer { start, size, length: 0 })
-        }
+        Ok(ResultBuffer { memory: Allocation::new(size as u64 + 1)?, size, length: 0 })
     }
 
     pub(crate) fn fail(&self, message: &str) {
         let message = CString::new(message.replace('\0', " ")).unwrap_or_default();
         // SAFETY: the context is valid during the call, and SQLite copies the C string.
         unsafe { ffi::sqlite3_result_error(self.context, message.as_ptr(), -1) }
-    }
-
-    /// Interrupts the statement, as the step limit does.
-    fn interrupt(&self) {
-        // SAFETY: the context is valid during the call.
-        unsafe { ffi::sqlite3_result_error_code(self.context, ffi::SQLITE_INTERRUPT) }
     }
 }
 
@@ -344,9 +339,27 @@ unsafe fn bytes<'v>(start: *const u8, length: c_int) -> Bytes<'v> {
     }
 }
 
-/// A result under construction, in memory allocated by SQLite.
+/// Uninitialized memory from SQLite's allocator, which counts toward the operation's limit.
+struct Allocation(*mut u8);
+
+impl Allocation {
+    fn new(bytes: u64) -> Result<Allocation, CallError> {
+        // SAFETY: SQLite accepts any size.
+        let start = unsafe { ffi::sqlite3_malloc64(bytes) };
+        if start.is_null() { Err(CallError::OutOfMemory) } else { Ok(Allocation(start.cast())) }
+    }
+}
+
+impl Drop for Allocation {
+    fn drop(&mut self) {
+        // SAFETY: the memory was allocated by SQLite, and this value owns it.
+        unsafe { ffi::sqlite3_free(self.0.cast()) };
+    }
+}
+
+/// A result under construction.
 struct ResultBuffer {
-    start: *mut u8,
+    memory: Allocation,
     /// Capacity in bytes. The allocation has one extra byte for a NUL terminator.
     size: usize,
     length: usize,
@@ -358,7 +371,7 @@ impl ResultBuffer {
         debug_assert!(self.length + bytes.len() <= self.size, "result buffer overflow");
         let length = bytes.len().min(self.size - self.length);
         // SAFETY: `length` bytes are free after the current length.
-        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.start.add(self.length), length) };
+        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.memory.0.add(self.length), length) };
         self.length += length;
     }
 
@@ -367,15 +380,14 @@ impl ResultBuffer {
         self.length = self.size;
         // SAFETY: the allocation has that size, and is initialized first.
         unsafe {
-            self.start.write_bytes(0, self.size);
-            std::slice::from_raw_parts_mut(self.start, self.size)
+            self.memory.0.write_bytes(0, self.size);
+            std::slice::from_raw_parts_mut(self.memory.0, self.size)
         }
     }
 
     fn finish(self, call: &FunctionCall<'_>, is_text: bool) {
-        let start = self.start;
+        let start = std::mem::ManuallyDrop::new(self.memory).0;
         let length = self.length as u64;
-        std::mem::forget(self);
         // SAFETY: the memory was allocated by SQLite, which takes ownership of it. It is one byte longer than the text.
         unsafe {
             if is_text {
@@ -389,13 +401,6 @@ impl ResultBuffer {
     }
 }
 
-impl Drop for ResultBuffer {
-    fn drop(&mut self) {
-        // SAFETY: the memory was allocated by SQLite, and this buffer owns it.
-        unsafe { ffi::sqlite3_free(self.start.cast()) };
-    }
-}
-
 /// Approximate cost of one loop iteration, in bytes of copying.
 const BYTES_PER_ITERATION: u64 = 16;
 
@@ -406,27 +411,22 @@ struct Meter {
 }
 
 impl Meter {
-    /// Counts iterations. Returns `false` if the operation must stop.
-    fn count(&mut self, iterations: usize) -> bool {
-        self.iterations += iterations as u64;
-        self.iterations < 1 << 16 || self.report()
-    }
-
-    /// Like [`Meter::count`], for use with `?`.
+    /// Counts iterations. Fails if the operation must stop.
     fn check(&mut self, iterations: usize) -> Result<(), CallError> {
-        if self.count(iterations) { Ok(()) } else { Err(CallError::Interrupted) }
+        self.iterations += iterations as u64;
+        if self.iterations < 1 << 16 { Ok(()) } else { self.report() }
     }
 
-    /// Reports the counted iterations. Returns `false` if the operation must stop.
-    fn report(&mut self) -> bool {
-        limits::spend(std::mem::take(&mut self.iterations) * BYTES_PER_ITERATION)
+    /// Reports the counted iterations. Fails if the operation must stop.
+    fn report(&mut self) -> Result<(), CallError> {
+        charge(std::mem::take(&mut self.iterations) * BYTES_PER_ITERATION)
     }
 }
 
 impl Drop for Meter {
     fn drop(&mut self) {
         // If the limit is reached, the progress handler interrupts the operation at its next call.
-        self.report();
+        let _ = self.report();
     }
 }
 

@@ -5,7 +5,7 @@
 
 use rusqlite::ffi;
 
-use super::{Bytes, FunctionCall, Meter};
+use super::{Bytes, CallError, FunctionCall, Meter};
 
 /// An operator's wildcard characters, or 0 if it has none. The layout matches SQLite's `struct compareInfo`.
 #[derive(Debug, Clone, Copy)]
@@ -18,24 +18,24 @@ pub(super) struct Wildcards {
 }
 
 export! {
-    d3b_like = charged(like);
+    d3b_like = lenient(like);
 }
 
 /// `like(pattern, text)`, `like(pattern, text, escape)` and `glob(pattern, text)`.
-fn like(call: &FunctionCall<'_>) {
+fn like(call: &FunctionCall<'_>) -> Result<(), CallError> {
     // SAFETY: only `d3b_like` calls this, and the patches register it with a `Wildcards` as its user data.
     let mut wildcards = unsafe { *ffi::sqlite3_user_data(call.context).cast::<Wildcards>() };
     let pattern_length = call.text(0).map_or(0, <[u8]>::len);
     if pattern_length > call.limit(ffi::SQLITE_LIMIT_LIKE_PATTERN_LENGTH) {
-        return call.fail("LIKE or GLOB pattern too complex");
+        return Err(CallError::Invalid("LIKE or GLOB pattern too complex".to_owned()));
     }
     let mut escape = u32::from(wildcards.set);
     if call.arguments.len() == 3 {
-        let Some(text) = call.text_to_nul(2) else { return };
+        let Some(text) = call.text_to_nul(2) else { return Ok(()) };
         let mut at = 0;
         escape = read(text, &mut at);
         if text.is_empty() || at != text.len() {
-            return call.fail("ESCAPE expression must be a single character");
+            return Err(CallError::Invalid("ESCAPE expression must be a single character".to_owned()));
         }
         // The escape character is not a wildcard.
         if escape == u32::from(wildcards.many) {
@@ -45,11 +45,8 @@ fn like(call: &FunctionCall<'_>) {
             wildcards.one = 0;
         }
     }
-    let (Some(pattern), Some(text)) = (call.text_to_nul(0), call.text_to_nul(1)) else { return };
-    match matches(pattern, text, wildcards, escape) {
-        Some(matches) => call.set_integer(i64::from(matches)),
-        None => call.interrupt(),
-    }
+    let (Some(pattern), Some(text)) = (call.text_to_nul(0), call.text_to_nul(1)) else { return Ok(()) };
+    matches(pattern, text, wildcards, escape).map(|matches| call.set_integer(matches.into()))
 }
 
 /// The backtrack position: the last multi-character wildcard and its current match.
@@ -62,8 +59,13 @@ struct Many {
     text: usize,
 }
 
-/// Whether `text` matches `pattern`; `None` if the operation must stop.
-pub(super) fn matches(pattern: Bytes<'_>, text: Bytes<'_>, wildcards: Wildcards, escape: u32) -> Option<bool> {
+/// Whether `text` matches `pattern`. Fails if the operation must stop.
+pub(super) fn matches(
+    pattern: Bytes<'_>,
+    text: Bytes<'_>,
+    wildcards: Wildcards,
+    escape: u32,
+) -> Result<bool, CallError> {
     let many = u32::from(wildcards.many);
     let one = u32::from(wildcards.one);
     let mut meter = Meter::default();
@@ -75,22 +77,17 @@ pub(super) fn matches(pattern: Bytes<'_>, text: Bytes<'_>, wildcards: Wildcards,
         let wanted = read(pattern, &mut at);
         let fits = if wanted == 0 {
             if from == text.len() {
-                return Some(true);
+                return Ok(true);
             }
             false
         } else if wanted == many {
             if at == pattern.len() {
-                return Some(true);
+                return Ok(true);
             }
             let next = next_byte(pattern, at, wildcards, escape);
-            last = Some(Many { pattern: at, next, text: from });
-            from = match skip_to(text, from, next, &mut meter)? {
-                Some(found) => found,
-                None => return Some(false),
-            };
-            if let Some(last) = &mut last {
-                last.text = from;
-            }
+            let Some(found) = skip_to(text, from, next, &mut meter)? else { return Ok(false) };
+            last = Some(Many { pattern: at, next, text: found });
+            from = found;
             true
         } else if wanted == escape && wildcards.set != 0 {
             let found = read(text, &mut from);
@@ -98,29 +95,22 @@ pub(super) fn matches(pattern: Bytes<'_>, text: Bytes<'_>, wildcards: Wildcards,
         } else if wanted == escape {
             let literal = read(pattern, &mut at);
             if literal == 0 {
-                return Some(false);
+                return Ok(false);
             }
             is_same(literal, read(text, &mut from), wildcards)
         } else {
             let found = read(text, &mut from);
             is_same(wanted, found, wildcards) || (wanted == one && found != 0)
         };
-        if !meter.count(1 + (at - before) / 16) {
-            return None;
-        }
+        meter.check(1 + (at - before) / 16)?;
         if fits {
             continue;
         }
         // Backtrack: extend the last wildcard's match by one character.
-        let Some(last) = &mut last else { return Some(false) };
-        if last.text == text.len() {
-            return Some(false);
-        }
+        let Some(last) = last.as_mut().filter(|last| last.text < text.len()) else { return Ok(false) };
         read(text, &mut last.text);
-        last.text = match skip_to(text, last.text, last.next, &mut meter)? {
-            Some(found) => found,
-            None => return Some(false),
-        };
+        let Some(found) = skip_to(text, last.text, last.next, &mut meter)? else { return Ok(false) };
+        last.text = found;
         at = last.pattern;
         from = last.text;
     }
@@ -139,26 +129,24 @@ fn next_byte(pattern: Bytes<'_>, mut at: usize, wildcards: Wildcards, escape: u3
         next = read(pattern, &mut at);
     }
     let next = u8::try_from(next).ok().filter(|next| next.is_ascii() && *next != 0)?;
-    if wildcards.ignores_case == 0 {
-        return Some((next, next));
-    }
-    Some((next.to_ascii_lowercase(), next.to_ascii_uppercase()))
+    Some(if wildcards.ignores_case == 0 {
+        (next, next)
+    } else {
+        (next.to_ascii_lowercase(), next.to_ascii_uppercase())
+    })
 }
 
 /// Finds the next occurrence of either byte. The bytes are ASCII, so they always start a character.
-fn skip_to(text: Bytes<'_>, from: usize, next: Option<(u8, u8)>, meter: &mut Meter) -> Option<Option<usize>> {
-    let Some((one, other)) = next else { return Some(Some(from)) };
+fn skip_to(text: &[u8], from: usize, next: Option<(u8, u8)>, meter: &mut Meter) -> Result<Option<usize>, CallError> {
+    let Some((one, other)) = next else { return Ok(Some(from)) };
     let found = memchr::memchr2(one, other, &text[from..]);
     let passed = found.unwrap_or(text.len() - from);
-    meter.count(passed / 64).then_some(found.map(|found| from + found))
+    meter.check(passed / 64).map(|()| found.map(|found| from + found))
 }
 
 fn is_same(wanted: u32, found: u32, wildcards: Wildcards) -> bool {
-    wanted == found
-        || (wildcards.ignores_case != 0
-            && wanted < 0x80
-            && found < 0x80
-            && (wanted as u8).eq_ignore_ascii_case(&(found as u8)))
+    let folds = wildcards.ignores_case != 0 && wanted < 0x80 && found < 0x80;
+    wanted == found || folds && (wanted as u8).eq_ignore_ascii_case(&(found as u8))
 }
 
 /// Whether a character is in the set that starts at `at`, just after its opening bracket. Advances `at` past the set.
@@ -199,14 +187,8 @@ pub(super) fn read(text: Bytes<'_>, at: &mut usize) -> u32 {
     if *first < 0xc0 {
         return u32::from(*first);
     }
-    let mut character = match *first {
-        0xc0..=0xdf => u32::from(*first & 0x1f),
-        0xe0..=0xef => u32::from(*first & 0x0f),
-        0xf0..=0xf7 => u32::from(*first & 0x07),
-        0xf8..=0xfb => u32::from(*first & 0x03),
-        0xfc | 0xfd => u32::from(*first & 0x01),
-        _ => 0,
-    };
+    // The leading ones encode the length.
+    let mut character = u32::from(*first) & (0xff >> first.leading_ones());
     while let Some(next) = text.get(*at).filter(|next| **next & 0xc0 == 0x80) {
         character = (character << 6).wrapping_add(u32::from(*next & 0x3f));
         *at += 1;

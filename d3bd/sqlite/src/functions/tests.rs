@@ -94,7 +94,7 @@ fn patterns_match_like_sqlite_builtins() {
             // SAFETY: both are C strings.
             let expected = unsafe { ffi::sqlite3_strlike(pattern.as_ptr(), found.as_ptr(), u32::from(b'!')) } == 0;
             let matches = matches(pattern.to_bytes(), found.to_bytes(), like, u32::from(b'!'));
-            assert_eq!(matches, Some(expected), "{found:?} LIKE {pattern:?}");
+            assert_eq!(matches, Ok(expected), "{found:?} LIKE {pattern:?}");
         }
     }
     for pattern in strings(b"aB*?[]^-", 4).into_iter().map(text) {
@@ -102,7 +102,7 @@ fn patterns_match_like_sqlite_builtins() {
             // SAFETY: both are C strings.
             let expected = unsafe { ffi::sqlite3_strglob(pattern.as_ptr(), found.as_ptr()) } == 0;
             let matches = matches(pattern.to_bytes(), found.to_bytes(), glob, u32::from(b'['));
-            assert_eq!(matches, Some(expected), "{found:?} GLOB {pattern:?}");
+            assert_eq!(matches, Ok(expected), "{found:?} GLOB {pattern:?}");
         }
     }
 }
@@ -125,7 +125,7 @@ fn wildcards_do_not_recurse() {
     let like = Wildcards { many: b'%', one: b'_', set: 0, ignores_case: 1 };
     let pattern = "%a".repeat(1_000);
     let text = "a".repeat(1_000);
-    let work = move || assert_eq!(matches(pattern.as_bytes(), text.as_bytes(), like, 0), Some(true));
+    let work = move || assert_eq!(matches(pattern.as_bytes(), text.as_bytes(), like, 0), Ok(true));
     // Too small for one stack frame per wildcard.
     std::thread::Builder::new().stack_size(32 << 10).spawn(work).unwrap().join().unwrap();
 }

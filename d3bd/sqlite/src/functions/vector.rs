@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use rusqlite::{Connection, ffi};
 
-use super::FunctionCall;
+use super::{CallError, FunctionCall, charge};
 use crate::error::sqlite_failure;
 use crate::{context, limits};
 
@@ -222,11 +222,8 @@ pub(super) fn register(connection: &Connection) -> rusqlite::Result<()> {
         let (call, function) = unsafe {
             (FunctionCall::new(context, count, values), *ffi::sqlite3_user_data(context).cast::<VectorFunction>())
         };
-        if let Err(message) = call.charged(function) {
-            call.fail(&format!("vector: {message}"));
-        } else if !limits::spend(0) {
-            call.interrupt();
-        }
+        let invalid = |message| CallError::Invalid(format!("vector: {message}"));
+        call.lenient(|call| function(call).map_err(invalid).and_then(|()| charge(0)));
     }
     for (name, count, function) in &FUNCTIONS {
         let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_DETERMINISTIC | ffi::SQLITE_INNOCUOUS;
@@ -245,10 +242,10 @@ pub(super) fn register(connection: &Connection) -> rusqlite::Result<()> {
 
 fn convert(call: &FunctionCall<'_>, element: Element) -> Result<(), String> {
     let blob = Vector::of(call, 0)?.encode(element)?;
-    if let Some(mut result) = call.buffer(blob.len()) {
+    call.report(call.buffer(blob.len()).map(|mut result| {
         result.push(&blob);
         result.finish(call, false);
-    }
+    }));
     Ok(())
 }
 

@@ -1,7 +1,6 @@
 //! Compiles a regular expression. The cost of each phase is estimated, limited and charged before it runs.
 
 use std::convert::Infallible;
-use std::ffi::c_void;
 use std::fmt::Display;
 
 use regex_automata::PatternID;
@@ -9,9 +8,8 @@ use regex_automata::nfa::thompson::{Compiler, NFA};
 use regex_syntax::ast::{self, Ast, ClassSetBinaryOp, ClassSetItem, Flag};
 use regex_syntax::hir::translate::TranslatorBuilder;
 use regex_syntax::hir::{Class, Hir, HirKind};
-use rusqlite::ffi;
 
-use crate::functions::{CallError, charge};
+use crate::functions::{Allocation, CallError, charge};
 
 /// Maximum pattern length, in bytes.
 const PATTERN_BYTES_MAX: usize = 50_000;
@@ -36,7 +34,8 @@ const COST_PER_CODE_POINT: u64 = 8;
 
 pub(super) struct Pattern {
     pub nfa: NFA,
-    _reservation: Reservation,
+    /// Counts toward the memory limit in place of the automaton, which SQLite does not allocate. It is never touched.
+    _reservation: Allocation,
 }
 
 impl Pattern {
@@ -68,7 +67,7 @@ impl Pattern {
             return Err(too_large());
         }
         charge(size * COST_PER_UNIT)?;
-        let reservation = Reservation::new(size * MEMORY_PER_UNIT)?;
+        let reservation = Allocation::new(size * MEMORY_PER_UNIT)?;
         Ok(Pattern { nfa: Compiler::new().build_from_hir(&hir).map_err(invalid)?, _reservation: reservation })
     }
 
@@ -86,25 +85,6 @@ fn invalid(reason: impl Display) -> CallError {
 
 fn invalid_at(reason: impl Display, span: &ast::Span) -> CallError {
     invalid(format_args!("{reason} (offset {})", span.start.offset))
-}
-
-/// Counts toward the operation's memory limit in place of an automaton, which SQLite does not allocate. The memory is
-/// never touched.
-struct Reservation(*mut c_void);
-
-impl Reservation {
-    fn new(bytes: u64) -> Result<Reservation, CallError> {
-        // SAFETY: SQLite accepts any size.
-        let start = unsafe { ffi::sqlite3_malloc64(bytes) };
-        if start.is_null() { Err(CallError::OutOfMemory) } else { Ok(Reservation(start)) }
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        // SAFETY: the memory was allocated by SQLite, and this reservation owns it.
-        unsafe { ffi::sqlite3_free(self.0) };
-    }
 }
 
 /// The number of bytes, character ranges and operators in an expression, with repetitions expanded.
