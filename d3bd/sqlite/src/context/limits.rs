@@ -402,11 +402,6 @@ pub fn temporary_max() -> (u64, bool) {
     (disk_bytes.min(default_max), disk_bytes < default_max)
 }
 
-/// Whether a temporary file of the current operation may grow to `size` bytes.
-pub fn may_grow_to(size: u64) -> bool {
-    size <= temporary_max().0
-}
-
 /// Test hook that slows down ordinary statements: `D3B_TEST_PAUSE` is the pause after every few thousand steps, in
 /// milliseconds.
 pub fn pause_in_tests() {

@@ -22,19 +22,18 @@
 use std::collections::HashMap;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::ptr;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, OnceLock};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, LazyLock, Mutex, Once, OnceLock};
 
 use d3b::lock;
 use rusqlite::{Connection, ffi};
 
 use crate::checksum::{Checksums, FILE_CONTROL_STATUS, Verifier};
 use crate::error::sqlite_failure;
-use crate::wal::FileIdentity;
+use crate::wal::{FileIdentity, identity};
 use crate::{context, disk_space, has_low_limits, limits};
 
 /// The name of the VFS.
@@ -45,8 +44,6 @@ pub const LOG_FILE: &str = "log.sqlite3";
 
 /// The Unix epoch in SQLite's unit: milliseconds since noon on November 24, 4714 BC (proleptic Gregorian calendar).
 const UNIX_EPOCH_JULIAN_MS: i64 = 210_866_760_000_000;
-
-const DAY_MS: f64 = 86_400_000.0;
 
 /// Number of bytes that are written between free space checks.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 256 << 10;
@@ -64,14 +61,16 @@ const FILE_CONTROL_SYNC_STATUS: c_int = FILE_CONTROL_STATUS + 1;
 ///
 /// Returns `SQLITE_IOERR_FSYNC` otherwise.
 pub fn check_syncs(connection: &Connection) -> rusqlite::Result<()> {
+    let message = "fsync failed: written data may not have reached the disk";
+    check_status(connection, FILE_CONTROL_SYNC_STATUS, ffi::SQLITE_IOERR_FSYNC, message)
+}
+
+/// Fails with `message` if one of this VFS's status opcodes returns the code `bad`.
+pub(super) fn check_status(connection: &Connection, opcode: c_int, bad: c_int, message: &str) -> rusqlite::Result<()> {
+    assert!(opcode >= FILE_CONTROL_STATUS, "SQLite's own opcodes take an argument");
     // SAFETY: the handle belongs to an open connection, and the opcode takes no argument.
-    let code = unsafe {
-        ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), FILE_CONTROL_SYNC_STATUS, std::ptr::null_mut())
-    };
-    if code != ffi::SQLITE_IOERR_FSYNC {
-        return Ok(());
-    }
-    Err(sqlite_failure(code, Some("fsync failed: written data may not have reached the disk".to_owned())))
+    let code = unsafe { ffi::sqlite3_file_control(connection.handle(), ptr::null(), opcode, ptr::null_mut()) };
+    if code == bad { Err(sqlite_failure(code, Some(message.to_owned()))) } else { Ok(()) }
 }
 
 /// Whether the current context belongs to an entry.
@@ -82,14 +81,7 @@ pub(crate) fn is_entry() -> bool {
 /// The time that SQLite sees in the current context, in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
     context::note(|report| report.has_read_clock = true);
-    context::get(|context| Some(context.entry?.time_ms)).unwrap_or_else(|| {
-        let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
-    })
-}
-
-fn now_julian_ms() -> i64 {
-    UNIX_EPOCH_JULIAN_MS.saturating_add(i64::try_from(now_ms()).unwrap_or(i64::MAX))
+    context::get(|context| Some(context.entry?.time_ms)).unwrap_or_else(d3b::time::now_ms)
 }
 
 /// Registers the VFS with SQLite and sets local time to UTC. Later calls do nothing.
@@ -108,14 +100,14 @@ pub fn register() {
             assert!(!original.is_null(), "SQLite has no unix-excl VFS");
             let mut vfs = *original;
             vfs.zName = VFS.as_ptr();
-            vfs.pNext = std::ptr::null_mut();
-            let own = usize::try_from(vfs.szOsFile)
-                .expect("szOsFile is not negative")
-                .next_multiple_of(align_of::<FileState>());
+            vfs.pNext = ptr::null_mut();
+            let own = usize::try_from(vfs.szOsFile).expect("szOsFile is not negative");
+            let own = own.next_multiple_of(align_of::<FileState>());
             STATE_OFFSET.set(own).expect("the offset is set only once");
             vfs.szOsFile = c_int::try_from(own + size_of::<FileState>()).expect("the file struct size fits in a C int");
             vfs.xOpen = Some(open);
-            vfs.xCurrentTime = Some(current_time);
+            // SQLite only falls back to this if the next method is missing.
+            vfs.xCurrentTime = None;
             vfs.xCurrentTimeInt64 = Some(current_time_int64);
             let vfs = Box::leak(Box::new(vfs));
             assert_eq!(ffi::sqlite3_vfs_register(vfs, 0), ffi::SQLITE_OK, "failed to register the d3b VFS");
@@ -125,29 +117,20 @@ pub fn register() {
     });
 }
 
-unsafe extern "C" fn current_time(_vfs: *mut ffi::sqlite3_vfs, out: *mut f64) -> c_int {
-    // SAFETY: SQLite passes a valid pointer.
-    unsafe { *out = now_julian_ms() as f64 / DAY_MS };
-    ffi::SQLITE_OK
-}
-
 unsafe extern "C" fn current_time_int64(_vfs: *mut ffi::sqlite3_vfs, out: *mut i64) -> c_int {
     // SAFETY: SQLite passes a valid pointer.
-    unsafe { *out = now_julian_ms() };
+    unsafe { *out = UNIX_EPOCH_JULIAN_MS.saturating_add_unsigned(now_ms()) };
     ffi::SQLITE_OK
-}
-
-/// The I/O methods of an open file. SQLite sees only the first field, whose methods wrap those of the underlying VFS.
-#[repr(C)]
-struct Methods {
-    watched: ffi::sqlite3_io_methods,
-    original: *const ffi::sqlite3_io_methods,
-    /// Whether the file is a temporary file that holds rows.
-    temporary: bool,
 }
 
 /// Per-file state, stored after the underlying VFS's part of the file struct.
 struct FileState {
+    /// The methods that SQLite calls. It never moves an open file, so `pMethods` can point here.
+    wrapping: ffi::sqlite3_io_methods,
+    /// The methods of the underlying VFS.
+    original: &'static ffi::sqlite3_io_methods,
+    /// Whether the file is a temporary file that holds rows.
+    is_temporary: bool,
     /// `None` unless the file is a mutable database.
     database: Option<FileIdentity>,
     /// SQLite keeps it valid until the file is closed.
@@ -174,38 +157,19 @@ const TEMPORARY: c_int = ffi::SQLITE_OPEN_TEMP_DB | ffi::SQLITE_OPEN_TRANSIENT_D
 /// Offset of [`FileState`] in an open file, after the underlying VFS's struct.
 static STATE_OFFSET: OnceLock<usize> = OnceLock::new();
 
-/// The addresses of all [`Methods`]: one or two for each of the underlying VFS's few method tables. They are never
-/// freed.
-static WATCHED: Mutex<Vec<usize>> = Mutex::new(Vec::new());
-
-/// Returns the wrapping [`Methods`] for a method table of the underlying VFS.
-///
-/// # Safety
-///
-/// `original` must be valid for the life of the process.
-unsafe fn watched(original: *const ffi::sqlite3_io_methods, temporary: bool) -> *const ffi::sqlite3_io_methods {
-    let mut known = lock(&WATCHED);
-    for address in known.iter() {
-        let methods = *address as *const Methods;
-        // SAFETY: the addresses point to leaked boxes.
-        if unsafe { (*methods).original == original && (*methods).temporary == temporary } {
-            return methods.cast();
-        }
+fn wrap(original: &ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods {
+    ffi::sqlite3_io_methods {
+        xClose: Some(close),
+        xRead: Some(read),
+        xWrite: Some(write),
+        xTruncate: Some(truncate),
+        xSync: Some(sync),
+        xFileControl: Some(file_control),
+        xShmMap: Some(index_map),
+        xShmLock: Some(index_lock),
+        xShmUnmap: Some(index_unmap),
+        ..*original
     }
-    // SAFETY: guaranteed by the caller.
-    let mut copy = unsafe { *original };
-    copy.xClose = Some(close);
-    copy.xRead = Some(read);
-    copy.xWrite = Some(write);
-    copy.xTruncate = Some(truncate);
-    copy.xSync = Some(sync);
-    copy.xFileControl = Some(file_control);
-    copy.xShmMap = Some(index_map);
-    copy.xShmLock = Some(index_lock);
-    copy.xShmUnmap = Some(index_unmap);
-    let methods: *const Methods = Box::leak(Box::new(Methods { watched: copy, original, temporary }));
-    known.push(methods as usize);
-    methods.cast()
 }
 
 unsafe extern "C" fn open(
@@ -215,7 +179,8 @@ unsafe extern "C" fn open(
     flags: c_int,
     out_flags: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite's arguments are forwarded unchanged to the underlying `xOpen`, together with its own VFS.
+    // SAFETY: SQLite's arguments are forwarded unchanged to the underlying `xOpen`, together with its own VFS. Its method
+    // tables are static, and `szOsFile` includes the state.
     unsafe {
         let original = |vfs: *const c_char, flags| {
             let vfs = ffi::sqlite3_vfs_find(vfs);
@@ -227,19 +192,23 @@ unsafe extern "C" fn open(
         let (code, database) = if is_database {
             open_database(name, file, flags, &original)
         } else {
-            (original(std::ptr::null(), flags), None)
+            (original(ptr::null(), flags), None)
         };
         note_full(code);
         if code == ffi::SQLITE_OK && !(*file).pMethods.is_null() {
-            (*file).pMethods = watched((*file).pMethods, flags & TEMPORARY != 0);
+            let original = &*(*file).pMethods;
+            let wrapping = wrap(original);
+            let is_temporary = flags & TEMPORARY != 0;
             let respects_reserve =
                 flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) != 0 && !may_use_reserve(name);
-            state(file).write(FileState { database, name, respects_reserve, role: Role::Unverified });
+            let role = Role::Unverified;
+            state(file).write(FileState { wrapping, original, is_temporary, database, name, respects_reserve, role });
+            (*file).pMethods = &raw const (*state(file)).wrapping;
             match find_role(name, flags, database) {
                 Ok(role) => (*state(file)).role = role,
                 Err(code) => {
                     close(file);
-                    (*file).pMethods = std::ptr::null();
+                    (*file).pMethods = ptr::null();
                     return note_full(code);
                 }
             }
@@ -270,13 +239,14 @@ unsafe fn find_role(name: ffi::sqlite3_filename, flags: c_int, database: Option<
     // SAFETY: a main database has a name.
     let (path, is_immutable) = unsafe { (path(name), ffi::sqlite3_uri_boolean(name, c"immutable".as_ptr(), 0) != 0) };
     let checksums = if is_immutable {
-        Checksums::open_if_present(path)?
+        // Blobs have no checksum file: their digest covers them.
+        crate::checksum::path(path).exists().then(|| Checksums::open(path, false, None)).transpose()?
     } else {
-        let mut used = used();
+        let mut used = lock(&USED);
         // No identity means that the file was just deleted.
         let used = database.and_then(|identity| used.get_mut(&identity)).ok_or(ffi::SQLITE_CANTOPEN)?;
         if used.checksums.is_none() {
-            used.checksums = Some(Checksums::open(path, flags & ffi::SQLITE_OPEN_CREATE != 0)?);
+            used.checksums = Some(Checksums::open(path, flags & ffi::SQLITE_OPEN_CREATE != 0, database)?);
         }
         used.checksums.clone()
     };
@@ -298,8 +268,8 @@ unsafe fn open_database(
     // SAFETY: guaranteed by the caller.
     unsafe {
         // Held until it is decided whether this process has exclusive access.
-        let mut used = used();
-        let known = identity(name).and_then(|identity| used.get(&identity)).map(|used| used.is_exclusive);
+        let mut used = lock(&USED);
+        let known = identity(path(name)).and_then(|identity| used.get(&identity)).map(|used| used.is_exclusive);
         let mut own = known != Some(false);
         let mut code = ffi::SQLITE_BUSY;
         if own {
@@ -314,9 +284,9 @@ unsafe fn open_database(
             }
         }
         if !own {
-            code = original(std::ptr::null(), flags);
+            code = original(ptr::null(), flags);
         }
-        let database = if code == ffi::SQLITE_OK { identity(name) } else { None };
+        let database = if code == ffi::SQLITE_OK { identity(path(name)) } else { None };
         if let Some(identity) = database {
             used.entry(identity)
                 .or_insert(OpenDatabase { is_exclusive: own, connections: 0, checksums: None })
@@ -342,13 +312,6 @@ unsafe fn try_lock_exclusive(file: *mut ffi::sqlite3_file) -> bool {
 }
 
 /// # Safety
-/// The name must be valid.
-unsafe fn identity(name: ffi::sqlite3_filename) -> Option<FileIdentity> {
-    // SAFETY: guaranteed by the caller.
-    std::fs::metadata(unsafe { path(name) }).ok().map(|file| (file.dev(), file.ino()))
-}
-
-/// # Safety
 /// The name must be valid for `'n`.
 unsafe fn path<'n>(name: ffi::sqlite3_filename) -> &'n Path {
     // SAFETY: guaranteed by the caller.
@@ -362,13 +325,8 @@ struct OpenDatabase {
     checksums: Option<Arc<Checksums>>,
 }
 
-/// The databases that this process has open.
+/// The databases that this process has open. Each update is a single call, so a panic cannot leave it inconsistent.
 static USED: LazyLock<Mutex<HashMap<FileIdentity, OpenDatabase>>> = LazyLock::new(Mutex::default);
-
-fn used() -> MutexGuard<'static, HashMap<FileIdentity, OpenDatabase>> {
-    // Each update is a single call, so a panic cannot leave the map inconsistent.
-    lock(&USED)
-}
 
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: the file was opened by `open`.
@@ -378,7 +336,7 @@ unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: as above.
     let close = || close.map_or(ffi::SQLITE_OK, |close| unsafe { close(file) });
     let Some(identity) = database else { return close() };
-    let mut used = used();
+    let mut used = lock(&USED);
     let code = close();
     if let Some(OpenDatabase { connections, .. }) = used.get_mut(&identity) {
         *connections -= 1;
@@ -390,10 +348,10 @@ unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
 }
 
 /// # Safety
-/// The file must have been opened by [`open`], so that its methods are the first field of [`Methods`].
-unsafe fn original(file: *mut ffi::sqlite3_file) -> ffi::sqlite3_io_methods {
+/// The file must have been opened by [`open`].
+unsafe fn original(file: *mut ffi::sqlite3_file) -> &'static ffi::sqlite3_io_methods {
     // SAFETY: guaranteed by the caller.
-    unsafe { *(*(*file).pMethods.cast::<Methods>()).original }
+    unsafe { (*state(file)).original }
 }
 
 /// Returns this VFS's state for an open file.
@@ -440,7 +398,7 @@ unsafe extern "C" fn index_unmap(file: *mut ffi::sqlite3_file, deletes_log: c_in
     // SAFETY: the file was opened by `open`.
     unsafe {
         if let Role::Database(verifier) = role(file) {
-            verifier.set_index(std::ptr::null_mut());
+            verifier.set_index(ptr::null_mut());
         }
         original(file).xShmUnmap.map_or(ffi::SQLITE_OK, |unmap| unmap(file, deletes_log))
     }
@@ -505,13 +463,13 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
         return ffi::SQLITE_IOERR_WRITE;
     }
     // SAFETY: the file was opened by `open`.
-    let temporary = unsafe { (*(*file).pMethods.cast::<Methods>()).temporary };
-    if temporary && !limits::may_grow_to(offset.unsigned_abs().saturating_add(length.unsigned_abs().into())) {
+    let state = unsafe { &*state(file) };
+    let end = offset.unsigned_abs().saturating_add(length.unsigned_abs().into());
+    if state.is_temporary && end > limits::temporary_max().0 {
         context::note(|report| report.is_temporary_full = true);
         return ffi::SQLITE_FULL;
     }
-    // SAFETY: the file was opened by `open`.
-    if !stays_above_reserve(unsafe { &*state(file) }, length.unsigned_abs().into()) {
+    if !stays_above_reserve(state, length.unsigned_abs().into()) {
         return note_full(ffi::SQLITE_FULL);
     }
     // SAFETY: SQLite passes valid arguments for a file opened by `open`.
@@ -650,7 +608,7 @@ mod tests {
             let mut memory = vec![0_u64; usize::try_from((*vfs).szOsFile).unwrap().div_ceil(8)];
             let file: *mut ffi::sqlite3_file = memory.as_mut_ptr().cast();
             let flags = ffi::SQLITE_OPEN_READWRITE | ffi::SQLITE_OPEN_TEMP_DB;
-            let code = (*vfs).xOpen.unwrap()(vfs, device.as_ptr(), file, flags, std::ptr::null_mut());
+            let code = (*vfs).xOpen.unwrap()(vfs, device.as_ptr(), file, flags, ptr::null_mut());
             assert_eq!(code, ffi::SQLITE_OK);
             let bytes = [0_u8; 16];
             let code = (*(*file).pMethods).xWrite.unwrap()(file, bytes.as_ptr().cast(), 16, 0);

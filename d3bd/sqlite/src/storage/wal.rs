@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
@@ -17,6 +18,10 @@ const DATABASES_MAX: usize = 64 << 10;
 
 /// The device and the inode of a database file.
 pub type FileIdentity = (u64, u64);
+
+pub(super) fn identity(path: &Path) -> Option<FileIdentity> {
+    path.metadata().ok().map(|file| (file.dev(), file.ino()))
+}
 
 static CHECKPOINTED_BYTES: Mutex<BTreeMap<FileIdentity, u64>> = Mutex::new(BTreeMap::new());
 

@@ -48,14 +48,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 ///
 /// Returns `SQLITE_IOERR_DATA` if corruption was detected.
 pub fn check(connection: &Connection) -> rusqlite::Result<()> {
-    // SAFETY: the handle belongs to an open connection, and the opcode takes no argument.
-    let code = unsafe {
-        ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), FILE_CONTROL_STATUS, std::ptr::null_mut())
-    };
-    if code != ffi::SQLITE_IOERR_DATA {
-        return Ok(());
-    }
-    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(MISMATCH_PREFIX.to_owned())))
+    super::vfs::check_status(connection, FILE_CONTROL_STATUS, ffi::SQLITE_IOERR_DATA, MISMATCH_PREFIX)
 }
 
 /// Verifies every page of a database, including free pages, by reading it. Use a new connection, whose cache is empty.

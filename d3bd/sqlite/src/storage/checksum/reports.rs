@@ -2,13 +2,12 @@
 //! SQLite or the caller ignores the error.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use d3b::lock;
 
-use crate::wal::FileIdentity;
+use crate::wal::{FileIdentity, identity};
 
 /// Reports beyond this limit are dropped. The next read of the page repeats them.
 const REPORTS_MAX: usize = 1_024;
@@ -20,10 +19,6 @@ static REPORTS: Mutex<BTreeMap<FileIdentity, Corruption>> = Mutex::new(BTreeMap:
 pub struct Corruption {
     pub path: PathBuf,
     pub reason: String,
-}
-
-fn identity(path: &Path) -> Option<FileIdentity> {
-    path.metadata().ok().map(|file| (file.dev(), file.ino()))
 }
 
 pub(super) fn report(file: FileIdentity, corruption: Corruption) {
@@ -42,17 +37,9 @@ pub fn report_again(corruption: Corruption) {
 
 /// Takes the first report for each file in `directory` since the last call. Makes no system call if there are no reports.
 pub fn take_corrupt(directory: &Path) -> Vec<Corruption> {
-    let mut taken = Vec::new();
-    lock(&REPORTS).retain(|file, corruption| {
-        // The file may have been deleted or repaired since.
-        if identity(&corruption.path) != Some(*file) {
-            return false;
-        }
-        let is_wanted = corruption.path.parent().and_then(identity) == identity(directory);
-        if is_wanted {
-            taken.push(corruption.clone());
-        }
-        !is_wanted
-    });
-    taken
+    let mut reports = lock(&REPORTS);
+    // A file may have been deleted or repaired since.
+    reports.retain(|file, corruption| identity(&corruption.path) == Some(*file));
+    let wanted = reports.extract_if(.., |_, it| it.path.parent().and_then(identity) == identity(directory));
+    wanted.map(|(_, corruption)| corruption).collect()
 }

@@ -5,7 +5,6 @@
 use std::cell::Cell;
 use std::ffi::c_int;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,7 +14,7 @@ use rusqlite::ffi;
 
 use super::MISMATCH_PREFIX;
 use super::reports::{self, Corruption};
-use super::sums::{self, Header, Sums, WalPosition, checksum, corrupt};
+use super::sums::{Header, Sums, WalPosition, checksum, corrupt};
 use crate::wal::{self, FRAME_HEADER, FileIdentity, LOG_HEADER};
 
 /// Word offsets in the [WAL index header](https://www.sqlite.org/walformat.html#the_wal_header): the WAL's frame count,
@@ -45,18 +44,15 @@ pub(crate) struct Checksums {
 }
 
 impl Checksums {
-    /// Opens the checksums of a database file. With `may_create`, an empty file is a new database.
+    /// Opens the checksums of a database file. With `may_create`, an empty file is a new database. Corruption is
+    /// reported under `identity`, which an immutable file does not have.
     ///
     /// # Errors
     ///
     /// Returns a SQLite error code if the checksum file is corrupt or cannot be opened.
-    pub fn open(path: &Path, may_create: bool) -> Result<Arc<Checksums>, c_int> {
-        Checksums::open_with(path, may_create, true)
-    }
-
-    fn open_with(path: &Path, may_create: bool, reports: bool) -> Result<Arc<Checksums>, c_int> {
+    pub fn open(path: &Path, may_create: bool, identity: Option<FileIdentity>) -> Result<Arc<Checksums>, c_int> {
         let file = path.metadata().map_err(|_| ffi::SQLITE_CANTOPEN)?;
-        let reported = reports.then(|| (path.to_owned(), (file.dev(), file.ino())));
+        let reported = identity.map(|identity| (path.to_owned(), identity));
         let sums = match file.len() {
             0 if may_create => Sums::create(path),
             0 => Err(corrupt("the file is empty")),
@@ -65,15 +61,6 @@ impl Checksums {
         let sums = sums.map_err(|error| result_code(&error, reported.as_ref(), ffi::SQLITE_CANTOPEN))?;
         let frames = Mutex::default();
         Ok(Arc::new(Checksums { reported, sums, frames, is_wal_complete: false.into() }))
-    }
-
-    /// Like [`Checksums::open`] for an immutable file. Blobs have no checksum file: their digest covers them.
-    ///
-    /// # Errors
-    ///
-    /// Returns a SQLite error code if the checksum file is corrupt or cannot be opened.
-    pub fn open_if_present(path: &Path) -> Result<Option<Arc<Checksums>>, c_int> {
-        sums::path(path).exists().then(|| Checksums::open_with(path, false, false)).transpose()
     }
 
     fn set_frame(&self, frame: u64, sum: u32) {
@@ -193,10 +180,8 @@ impl Verifier {
         let read_whole = |page: &mut [u8]| match read(page, start) {
             // A short read is padded with zeros, which only match the checksum of a hole.
             code @ (ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ) => {
-                match self.code(self.check_wal_length().and_then(|()| verify(page)), ffi::SQLITE_IOERR_READ) {
-                    ffi::SQLITE_OK => code,
-                    failed => failed,
-                }
+                let verified = self.check_wal_length().and_then(|()| verify(page));
+                if verified.is_ok() { code } else { self.code(verified, ffi::SQLITE_IOERR_READ) }
             }
             failed => failed,
         };
