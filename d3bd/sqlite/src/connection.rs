@@ -16,10 +16,9 @@ use crate::guard::Guard;
 use crate::limits::{READ_VALUE_BYTES_MAX, SQL_BYTES_MAX};
 use crate::{disk_space, functions, missing, vfs};
 
-/// WAL size, in pages, at which a commit runs a checkpoint. The second value applies when disk space is low.
-const CHECKPOINT_PAGES: (u32, u32) = (8_192, 256);
-/// Size to which the WAL is truncated when it restarts, in bytes. The second value applies when disk space is low.
-const WAL_SIZE_LIMIT: (u32, u32) = (64 << 20, 1 << 20);
+/// The WAL size at which a commit runs a checkpoint, in pages, and to which the WAL is truncated when it restarts, in bytes.
+const WAL_SIZES: (u32, u32) = (8_192, 64 << 20);
+const LOW_SPACE_WAL_SIZES: (u32, u32) = (256, 1 << 20);
 /// Disk space is considered low below this many free bytes.
 const LOW_SPACE_BYTES: u64 = 4 << 30;
 
@@ -63,10 +62,7 @@ pub fn set_wal_mode(path: &Path) -> io::Result<()> {
 /// Fails if the file cannot be opened or is not a database.
 pub fn open_writer(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open_for_writing(path, OpenFlags::empty())?;
-    let has_ample_space = disk_space::free(path) >= LOW_SPACE_BYTES;
-    let choose = |(ample, low)| if has_ample_space { ample } else { low };
-    let pages = choose(CHECKPOINT_PAGES);
-    let size_limit = choose(WAL_SIZE_LIMIT);
+    let (pages, size_limit) = if disk_space::free(path) < LOW_SPACE_BYTES { LOW_SPACE_WAL_SIZES } else { WAL_SIZES };
     // Commits need no fsync: any slots that a database loses in a power failure are still in the replicated log.
     connection.execute_batch(&format!(
         "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA wal_autocheckpoint={pages}; \
@@ -154,31 +150,16 @@ pub fn open_scratch_table(definition: &str, encoding: &str) -> rusqlite::Result<
 }
 
 fn open(path: &Path, vfs: &CStr, flags: OpenFlags) -> rusqlite::Result<(Connection, Guard)> {
-    vfs::register();
-    let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_EXRESCODE;
-    let mut connection = Connection::open_with_flags_and_vfs(path, flags, vfs)?;
+    let mut connection = open_untrusted(path, vfs, flags | OpenFlags::SQLITE_OPEN_EXRESCODE)?;
     connection.busy_timeout(BUSY_MAX)?;
-    for (setting, value) in [
-        (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
-        (DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false),
-        (DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true),
-        // A double-quoted identifier that matches nothing is a string literal, as in stock SQLite.
-        (DbConfig::SQLITE_DBCONFIG_DQS_DML, true),
-        (DbConfig::SQLITE_DBCONFIG_DQS_DDL, true),
-    ] {
-        connection.set_db_config(setting, value)?;
-    }
-    for (limit, value) in [
-        (Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX),
-        (Limit::SQLITE_LIMIT_SQL_LENGTH, SQL_BYTES_MAX),
-        (Limit::SQLITE_LIMIT_ATTACHED, 0),
-        (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
-    ] {
-        connection.set_limit(limit, value)?;
-    }
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
+    // A double-quoted identifier that matches nothing is a string literal, as in stock SQLite.
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, true)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, true)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, SQL_BYTES_MAX)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_WORKER_THREADS, 0)?;
     let guard = Guard::install(&mut connection)?;
-    functions::register(&connection)?;
-    connection.execute_batch("PRAGMA cell_size_check=ON")?;
     Ok((connection, guard))
 }
 
@@ -189,10 +170,14 @@ fn open(path: &Path, vfs: &CStr, flags: OpenFlags) -> rusqlite::Result<(Connecti
 ///
 /// Fails if the file cannot be opened or is not a database.
 pub fn open_immutable(path: &Path) -> rusqlite::Result<Connection> {
-    vfs::register();
     let uri = format!("file:{}?immutable=1", percent_encode(path.as_os_str().as_encoded_bytes(), NON_ALPHANUMERIC));
-    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags_and_vfs(uri, flags, vfs::VFS)?;
+    open_untrusted(uri.as_ref(), vfs::VFS, OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI)
+}
+
+/// Opens a file with the [defenses](https://sqlite.org/security.html) that every connection needs. Does not read the schema.
+fn open_untrusted(path: &Path, vfs: &CStr, flags: OpenFlags) -> rusqlite::Result<Connection> {
+    vfs::register();
+    let connection = Connection::open_with_flags_and_vfs(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX, vfs)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX)?;

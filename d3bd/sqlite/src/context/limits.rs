@@ -236,14 +236,9 @@ impl Meter {
             let connection = connection.get_interrupt_handle();
             Rc::new(move || slice.is_over().then(|| connection.interrupt()).is_some())
         });
-        Meter {
-            owner: NEXT_OWNER.fetch_add(1, Ordering::Relaxed),
-            client: ReadingClient::default(),
-            limits,
-            budget: budget.unwrap_or(NO_BUDGET),
-            must_stop,
-            usage: Cell::new(Usage { work_max, ..UNUSED }),
-        }
+        let owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
+        let usage = Cell::new(Usage { work_max, ..UNUSED });
+        Meter { owner, limits, budget: budget.unwrap_or(NO_BUDGET), must_stop, usage, ..Meter::unlimited() }
     }
 
     /// A meter for a read, which ends once `is_cancelled` returns true.
@@ -405,15 +400,9 @@ pub fn temporary_max() -> (u64, bool) {
 /// Test hook that slows down ordinary statements: `D3B_TEST_PAUSE` is the pause after every few thousand steps, in
 /// milliseconds.
 pub fn pause_in_tests() {
-    #[cfg(debug_assertions)]
-    {
-        static PAUSE: std::sync::LazyLock<Option<std::time::Duration>> = std::sync::LazyLock::new(|| {
-            let value = std::env::var("D3B_TEST_PAUSE").ok()?;
-            Some(std::time::Duration::from_millis(
-                value.parse().expect("D3B_TEST_PAUSE must be a number of milliseconds"),
-            ))
-        });
-        PAUSE.iter().copied().for_each(std::thread::sleep);
+    static PAUSE_MS: LazyLock<Option<u64>> = LazyLock::new(|| d3b::test_override("D3B_TEST_PAUSE"));
+    if let Some(ms) = *PAUSE_MS {
+        std::thread::sleep(std::time::Duration::from_millis(ms));
     }
 }
 
