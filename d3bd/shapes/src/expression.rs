@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use d3b::shape::ShapeFilter;
 use d3b::sql::{SqlToken, TokenKind, quoted_name, significant_tokens, tokens};
 use d3b::{Code, Reason, Rejection};
 
@@ -42,16 +43,11 @@ const CONJUNCTION: usize = 1;
 const EQUALITY: usize = 2;
 const UNARY: usize = 9;
 
+/// The values of `$1`, `$2` and so on, keyed by number.
+type Arguments = BTreeMap<String, String>;
 type Parsed<T = Term> = Result<T, Rejection>;
 
-/// The tables that an expression may read.
-#[derive(Clone, Copy)]
-pub(super) struct Tables<'t> {
-    pub shape: &'t Relation,
-    /// The tables named by [`subquery_tables`], or `None` if subqueries must not read tables.
-    pub others: Option<&'t [Relation]>,
-}
-
+#[derive(Default)]
 pub(super) struct Translation {
     pub output: String,
     /// A call with constant arguments for each function in `output`, to check that it is deterministic.
@@ -61,9 +57,9 @@ pub(super) struct Translation {
     pub subqueries: Vec<String>,
 }
 
-/// Translates a predicate.
-pub(super) fn filter(sql: &str, arguments: &BTreeMap<String, String>, tables: Tables<'_>) -> Parsed<Translation> {
-    let mut parser = Parser::new(sql, arguments, tables)?;
+/// Translates a predicate. `others` are the tables named by [`subquery_tables`], or `None` if subqueries must not read tables.
+pub(super) fn filter(filter: &ShapeFilter, table: &Relation, others: Option<&[Relation]>) -> Parsed<Translation> {
+    let mut parser = Parser::new(&filter.sql, &filter.arguments, table, others)?;
     let filter = parser.expression(0)?.sql(Type::Boolean)?;
     parser.finish(filter)
 }
@@ -82,21 +78,15 @@ pub(super) fn subquery_tables(sql: &str) -> Parsed<BTreeSet<String>> {
 }
 
 /// Translates the terms of an ORDER BY clause.
-pub(super) fn order(sql: &str, arguments: &BTreeMap<String, String>, table: &Relation) -> Parsed<Translation> {
-    let mut parser = Parser::new(sql, arguments, Tables { shape: table, others: None })?;
+pub(super) fn order(sql: &str, arguments: &Arguments, table: &Relation) -> Parsed<Translation> {
+    let mut parser = Parser::new(sql, arguments, table, None)?;
     let mut keys = Vec::new();
     loop {
         let key = parser.expression(0)?;
         let is_descending = !parser.eat("ASC") && parser.eat("DESC");
         // By default, PostgreSQL sorts NULL as the largest value.
-        let mut has_nulls_first = is_descending;
-        if parser.eat("NULLS") {
-            has_nulls_first = parser.eat("FIRST");
-            if !has_nulls_first {
-                parser.expect("LAST")?;
-            }
-        }
-        let nulls = if has_nulls_first { "FIRST" } else { "LAST" };
+        let default = if is_descending { "FIRST" } else { "LAST" };
+        let nulls = if parser.eat("NULLS") { parser.one_of(&["FIRST", "LAST"], "FIRST or LAST")? } else { default };
         let direction = if is_descending { "DESC" } else { "ASC" };
         keys.push(format!("{} {direction} NULLS {nulls}", key.comparable(Type::common([&key])?)?));
         if !parser.eat(",") {
@@ -122,29 +112,27 @@ struct Select {
     /// Whether it is the outermost subquery over a table, and must therefore run separately.
     is_separate: bool,
     /// For a separate EXISTS: the outer column that must equal `value`.
-    outer: Option<Term>,
-    /// Whether `value` is the left operand of that equality, so that its collation applies.
-    is_value_first: bool,
+    correlation: Option<Correlation>,
 }
 
 /// An equality between a subquery's column and an outer column.
 struct Correlation {
-    inner: Term,
     outer: Term,
+    /// Whether the inner column is the left operand, so that its collation applies.
     is_inner_first: bool,
 }
 
 struct Parser<'p> {
     /// The remaining tokens, in reverse order.
     tokens: Vec<SqlToken<'p>>,
-    arguments: &'p BTreeMap<String, String>,
+    arguments: &'p Arguments,
     others: Option<&'p [Relation]>,
     /// The shape's table, then those of the enclosing subqueries.
     scopes: Vec<Scope>,
     /// The index in `scopes` of the enclosing separate subquery, which cannot use earlier scopes.
     separate: Option<usize>,
-    calls: BTreeSet<String>,
-    subqueries: Vec<String>,
+    /// Its `output` is set at the end.
+    translation: Translation,
     selects: usize,
     depth: u32,
     /// Bytes of SQL generated so far.
@@ -152,7 +140,7 @@ struct Parser<'p> {
 }
 
 impl<'p> Parser<'p> {
-    fn new(sql: &'p str, arguments: &'p BTreeMap<String, String>, tables: Tables<'p>) -> Parsed<Parser<'p>> {
+    fn new(sql: &'p str, arguments: &'p Arguments, table: &Relation, others: Option<&'p [Relation]>) -> Parsed<Self> {
         if arguments.values().map(String::len).sum::<usize>() + sql.len() > INPUT_BYTES_MAX {
             return Err(too_large());
         }
@@ -161,25 +149,16 @@ impl<'p> Parser<'p> {
         }
         let mut tokens = expression_tokens(sql)?;
         tokens.reverse();
-        Ok(Parser {
-            tokens,
-            arguments,
-            others: tables.others,
-            scopes: vec![Scope { table: tables.shape.clone(), alias: quoted_name(&tables.shape.name) }],
-            separate: None,
-            calls: BTreeSet::new(),
-            subqueries: Vec::new(),
-            selects: 0,
-            depth: 0,
-            work: 0,
-        })
+        let scopes = vec![Scope { table: table.clone(), alias: quoted_name(&table.name) }];
+        let translation = Translation::default();
+        Ok(Parser { tokens, arguments, others, scopes, separate: None, translation, selects: 0, depth: 0, work: 0 })
     }
 
     fn finish(self, output: String) -> Parsed<Translation> {
         if !self.tokens.is_empty() {
             return Err(self.unexpected("an operator or the end"));
         }
-        Ok(Translation { output, calls: self.calls, subqueries: self.subqueries })
+        Ok(Translation { output, ..self.translation })
     }
 
     fn is_at(&self, text: &str) -> bool {
@@ -192,6 +171,10 @@ impl<'p> Parser<'p> {
 
     fn expect(&mut self, text: &str) -> Parsed<()> {
         if self.eat(text) { Ok(()) } else { Err(self.unexpected(text)) }
+    }
+
+    fn one_of(&mut self, keywords: &[&'static str], expected: &str) -> Parsed<&'static str> {
+        keywords.iter().copied().find(|keyword| self.eat(keyword)).ok_or_else(|| self.unexpected(expected))
     }
 
     fn name(&mut self) -> Parsed<SqlToken<'p>> {
@@ -234,8 +217,8 @@ impl<'p> Parser<'p> {
     fn operation(&mut self, left: &Term, operator: &str, tighter: usize) -> Parsed {
         match operator {
             "NOT" => {
-                let negated = ["NULL", "IN", "BETWEEN", "LIKE", "ILIKE", "GLOB"].into_iter().find(|it| self.eat(it));
-                let negated = negated.ok_or_else(|| self.unexpected("IN, BETWEEN or LIKE"))?;
+                let negated =
+                    self.one_of(&["NULL", "IN", "BETWEEN", "LIKE", "ILIKE", "GLOB"], "IN, BETWEEN or LIKE")?;
                 let positive = self.operation(left, if negated == "NULL" { "ISNULL" } else { negated }, tighter)?;
                 self.term(&format!("NOT {}", positive.sql(Type::Boolean)?), Type::Boolean)
             }
@@ -249,16 +232,9 @@ impl<'p> Parser<'p> {
                 let right = self.expression(tighter)?;
                 self.compare(left, if is_negated { "IS NOT" } else { "IS" }, &right)
             }
-            "IN" => {
-                if !self.eat("(") {
-                    return Err(unsupported_subquery());
-                }
-                if self.is_at("SELECT") {
-                    return self.in_subquery(left);
-                }
-                let list = self.list()?;
-                self.is_in(left, &list)
-            }
+            "IN" if !self.eat("(") => Err(unsupported_subquery()),
+            "IN" if self.is_at("SELECT") => self.in_subquery(left),
+            "IN" => self.list().and_then(|list| self.is_in(left, &list)),
             "BETWEEN" => {
                 let low = self.expression(tighter)?;
                 self.expect("AND")?;
@@ -356,8 +332,8 @@ impl<'p> Parser<'p> {
     fn exists(&mut self) -> Parsed {
         let select = self.select(true)?;
         let exists = format!("EXISTS (SELECT 1 {})", select.clauses);
-        match &select.outer {
-            Some(outer) => {
+        match &select.correlation {
+            Some(Correlation { outer, .. }) => {
                 let is_in = self.in_results(outer, &select)?.sql(Type::Boolean)?;
                 // Unlike IN, EXISTS is never NULL. This form can still use an index.
                 self.term(&format!("{is_in} AND {is_in} NOTNULL"), Type::Boolean)
@@ -374,8 +350,8 @@ impl<'p> Parser<'p> {
     }
 
     fn placeholder(&mut self, query: String) -> String {
-        self.subqueries.push(query);
-        format!("{PLACEHOLDER}{}{PLACEHOLDER}", self.subqueries.len() - 1)
+        self.translation.subqueries.push(query);
+        format!("{PLACEHOLDER}{}{PLACEHOLDER}", self.translation.subqueries.len() - 1)
     }
 
     /// Parses `SELECT value FROM source [WHERE condition]` and the closing parenthesis.
@@ -399,26 +375,21 @@ impl<'p> Parser<'p> {
             return Err(unsupported_subquery());
         }
 
-        let mut outer = None;
-        let mut is_value_first = false;
+        let mut correlation = None;
         let mut condition = Term::Sql("1".to_owned(), Type::Boolean, Coercion::default());
         let mut keyword = "WHERE";
         while self.eat(keyword) {
             keyword = "AND";
-            if is_exists
-                && is_separate
-                && outer.is_none()
-                && let Some(correlation) = self.correlation()
-            {
-                value = correlation.inner;
-                outer = Some(correlation.outer);
-                is_value_first = correlation.is_inner_first;
+            let may_correlate = is_exists && is_separate && correlation.is_none();
+            if may_correlate && let Some((inner, found)) = self.correlation() {
+                value = inner;
+                correlation = Some(found);
             } else {
                 let next = self.expression(EQUALITY)?;
                 condition = self.binary(&condition, "AND", &next)?;
             }
         }
-        while keyword == "AND" && outer.is_none() && self.eat("OR") {
+        while keyword == "AND" && correlation.is_none() && self.eat("OR") {
             let next = self.expression(CONJUNCTION)?;
             condition = self.binary(&condition, "OR", &next)?;
         }
@@ -427,13 +398,8 @@ impl<'p> Parser<'p> {
         }
         self.scopes.pop();
         self.separate = self.separate.filter(|_| !is_separate);
-        Ok(Select {
-            value,
-            clauses: format!("FROM {source} WHERE {}", condition.sql(Type::Boolean)?),
-            is_separate,
-            outer,
-            is_value_first,
-        })
+        let clauses = format!("FROM {source} WHERE {}", condition.sql(Type::Boolean)?);
+        Ok(Select { value, clauses, is_separate, correlation })
     }
 
     /// Parses a table or a call of `json_each`, and its alias. Opens a scope, and returns the SQL that follows FROM.
@@ -468,8 +434,9 @@ impl<'p> Parser<'p> {
         Ok(format!("{sql} AS {alias}"))
     }
 
-    /// Parses a condition that equates a column of the innermost subquery with an outer column, if one follows.
-    fn correlation(&mut self) -> Option<Correlation> {
+    /// Parses a condition that equates a column of the innermost subquery with an outer column, if one follows. Also
+    /// returns the inner column.
+    fn correlation(&mut self) -> Option<(Term, Correlation)> {
         // One more than the tokens in `a.b = c.d`.
         let ahead = self.tokens.iter().rev().take(8).take_while(|token| !token.is("AND") && token.text != ")");
         let ahead: Vec<SqlToken<'_>> = ahead.copied().collect();
@@ -482,7 +449,7 @@ impl<'p> Parser<'p> {
             return None;
         }
         self.tokens.truncate(self.tokens.len() - ahead.len());
-        Some(Correlation { inner, outer, is_inner_first })
+        Some((inner, Correlation { outer, is_inner_first }))
     }
 
     /// Looks up `column` or `table.column`, and returns the index of its scope and its qualified name.
@@ -580,7 +547,7 @@ impl<'p> Parser<'p> {
         let sql: String = path.iter().map(|token| token.text).collect();
         let is_clock = ["CURRENT_DATE", "CURRENT_TIME", "CURRENT_TIMESTAMP"].into_iter().any(|word| name.is(word));
         if is_clock {
-            self.calls.insert(name.text.to_owned());
+            self.translation.calls.insert(name.text.to_owned());
         }
         let is_boolean = name.is("true") || name.is("false");
         let fallback = if is_boolean { Type::Boolean } else { Type::Dynamic };
@@ -647,7 +614,7 @@ impl<'p> Parser<'p> {
         let arguments = self.list()?;
         let name = function.name().unwrap_or_default().to_ascii_lowercase();
         // `likelihood` only accepts a fraction.
-        self.calls.insert(format!("{}({})", function.text, vec!["0.5"; arguments.len()].join(", ")));
+        self.translation.calls.insert(format!("{}({})", function.text, vec!["0.5"; arguments.len()].join(", ")));
         let (expected, result) = match name.as_str() {
             "lower" | "upper" if arguments.len() == 1 => {
                 return self.term(&format!("d3b_{name}({})", as_text(&arguments[0])?), Type::Text);
@@ -697,7 +664,8 @@ fn inlined_membership(left: String, own: Coercion, select: &Select, results: &st
         }
         _ => None,
     };
-    let collation = if select.is_value_first { inner.collation } else { own.collation.or(inner.collation) };
+    let is_inner_first = select.correlation.as_ref().is_some_and(|it| it.is_inner_first);
+    let collation = if is_inner_first { inner.collation } else { own.collation.or(inner.collation) };
     let collate = match collation {
         Some(name) if !has_collate(&left) => format!(" COLLATE {}", quoted_name(&name)),
         _ => String::new(),

@@ -19,9 +19,9 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::expression::{self, Tables};
+use super::expression;
 use super::subquery::{self, Subqueries};
-use super::term::{Affinity, Coercion, Relation, Type};
+use super::term::{Affinity, Coercion, Column, Relation, Type};
 
 /// Memory overhead per row, in bytes.
 const ROW_OVERHEAD: usize = 192;
@@ -130,15 +130,14 @@ impl TableIdentity {
         // Unlike `PRAGMA encoding`, this needs no second statement.
         let sql = "/*d3b*/SELECT named, sql, CASE CAST('a' AS BLOB) WHEN x'6100' THEN 'UTF-16le' WHEN x'0061' THEN 'UTF-16be' \
                    ELSE 'UTF-8' END FROM sqlite_d3b_state, sqlite_schema WHERE type = 'table' AND name = ?";
-        let identity = |row: &rusqlite::Row<'_>| {
-            Ok(TableIdentity {
-                database: reader.id,
-                named: Slot(row.get(0)?),
-                definition: row.get(1)?,
-                encoding: row.get(2)?,
-            })
-        };
-        reader.own(sql)?.query_row([table], identity).optional()
+        let found = reader.own(sql)?.query_row([table], |row| row.try_into()).optional()?;
+        let database = reader.id;
+        Ok(found.map(|(named, definition, encoding)| TableIdentity {
+            database,
+            named: Slot(named),
+            definition,
+            encoding,
+        }))
     }
 }
 
@@ -169,18 +168,7 @@ impl ShapePlan {
         let insert = format!("INSERT INTO {name}({}) VALUES({})", list(names), vec!["?"; inserted.len()].join(", "));
 
         if all.iter().all(|column| column.key_index.is_none()) {
-            let name = cursor[0].name.clone();
-            let declared_type = "integer".to_owned();
-            let coercion = rowid_coercion();
-            let rowid = ShapeColumn {
-                name,
-                declared_type,
-                key_index: Some(0),
-                source: ValueSource::Rowid,
-                hidden: 0,
-                coercion,
-            };
-            all.insert(0, rowid);
+            all.insert(0, rowid_column(&cursor[0].name));
         }
         let visible = allow(&all, shape.grant.as_ref().map_or(&[], |grant| &grant.columns))?;
         let queryable = allow(&visible, &shape.queryable_columns)?;
@@ -191,7 +179,10 @@ impl ShapePlan {
         let is_hiding = shape.grant.is_some() || queryable.len() < all.len();
         let mut subqueries = Subqueries::new(is_hiding);
         let granted = match &shape.grant {
-            Some(grant) => checker(&all)?.filter(&grant.filter, &BTreeMap::new(), Some((&*reader, &mut subqueries)))?,
+            Some(grant) => {
+                let filter = ShapeFilter { sql: grant.filter.clone(), ..ShapeFilter::default() };
+                checker(&all)?.filter(&filter, Some((&*reader, &mut subqueries)))?
+            }
             None => "1".to_owned(),
         };
         // The holder of a shape token must not learn anything about other rows or tables.
@@ -247,11 +238,8 @@ impl ShapePlan {
     pub(super) fn has_stale_subquery(&self, reader: &ReadConnection) -> Result<bool, OperationError> {
         for planned in &self.subqueries.tables {
             let current = subquery_table(reader, &planned.name)?;
-            if planned
-                .columns
-                .iter()
-                .any(|old| current.column(&old.0).is_some_and(|new| (new.1, &new.2) != (old.1, &old.2)))
-            {
+            let differs = |old: &Column| current.column(&old.0).is_some_and(|new| (new.1, &new.2) != (old.1, &old.2));
+            if planned.columns.iter().any(differs) {
                 return Ok(true);
             }
         }
@@ -394,12 +382,9 @@ impl ShapeColumn {
     /// SQLite stores whole numbers in a REAL column as integers, and converts them back on read.
     fn as_read(&self, stored: &Value) -> Value {
         let has = |parts: &[&str]| parts.iter().any(|part| self.declared_type.contains(part));
+        let is_real = || has(&["real", "floa", "doub"]) && !has(&["int", "char", "clob", "text", "blob"]);
         match stored {
-            Value::Integer(whole)
-                if has(&["real", "floa", "doub"]) && !has(&["int", "char", "clob", "text", "blob"]) =>
-            {
-                Value::Real(*whole as f64)
-            }
+            Value::Integer(whole) if is_real() => Value::Real(*whole as f64),
             _ => stored.clone(),
         }
     }
@@ -427,6 +412,9 @@ pub(super) fn literals<'v>(values: impl IntoIterator<Item = &'v Value>) -> Strin
     };
     values.into_iter().map(literal).collect::<Vec<_>>().join("/")
 }
+
+/// Where a filter's subqueries run and are recorded, or `None` if they must not read tables.
+type OtherTables<'a> = Option<(&'a ReadConnection, &'a mut Subqueries)>;
 
 /// Validates filters against a scratch copy of the table, in a database with nothing else for them to read.
 struct FilterChecker {
@@ -469,25 +457,18 @@ impl FilterChecker {
         Ok(FilterChecker { scratch: open_scratch_table(definition, "UTF-8")?, table, visible, of_visible, restricted })
     }
 
-    /// Returns the parenthesized filter, or `1` if it is empty. Subqueries may read tables only
-    /// if `database` is given.
-    fn filter(
-        &self,
-        sql: &str,
-        arguments: &BTreeMap<String, String>,
-        database: Option<(&ReadConnection, &mut Subqueries)>,
-    ) -> Result<String, OperationError> {
-        if sql.is_empty() {
+    /// Returns the parenthesized filter, or `1` if it is empty.
+    fn filter(&self, filter: &ShapeFilter, database: OtherTables<'_>) -> Result<String, OperationError> {
+        if filter.sql.is_empty() {
             return Ok("1".to_owned());
         }
         let mut others = Vec::new();
         if let Some((reader, _)) = &database {
-            for name in expression::subquery_tables(sql)? {
+            for name in expression::subquery_tables(&filter.sql)? {
                 others.push(subquery_table(reader, &name)?);
             }
         }
-        let tables = Tables { shape: &self.visible, others: database.is_some().then_some(others.as_slice()) };
-        let translation = expression::filter(sql, arguments, tables)?;
+        let translation = expression::filter(filter, &self.visible, database.is_some().then_some(&others))?;
         self.check_deterministic(translation.calls)?;
         let mut filter = format!("({})", translation.output);
         if let Some((reader, subqueries)) = database {
@@ -499,12 +480,8 @@ impl FilterChecker {
     }
 
     /// Like [`Self::filter`], but allows only visible columns.
-    fn client_filter(
-        &self,
-        filter: &ShapeFilter,
-        database: Option<(&ReadConnection, &mut Subqueries)>,
-    ) -> Result<String, OperationError> {
-        let filter = self.filter(&filter.sql, &filter.arguments, database)?;
+    fn client_filter(&self, filter: &ShapeFilter, database: OtherTables<'_>) -> Result<String, OperationError> {
+        let filter = self.filter(filter, database)?;
         self.check_visible(&format!(" WHERE {filter}"))?;
         Ok(filter)
     }
@@ -512,11 +489,8 @@ impl FilterChecker {
     /// SQLite enforces determinism for partial indexes, and rejects aggregates there.
     fn check_deterministic(&self, calls: BTreeSet<String>) -> Result<(), OperationError> {
         let index = quoted_name(&format!("of {}", self.table));
-        self.check(&format!(
-            "CREATE INDEX {index} ON {}(0) WHERE 0 IN ({})",
-            self.table,
-            Vec::from_iter(calls).join(", ")
-        ))
+        let calls = Vec::from_iter(calls).join(", ");
+        self.check(&format!("CREATE INDEX {index} ON {}(0) WHERE 0 IN ({calls})", self.table))
     }
 
     /// Returns an ORDER BY clause over the visible columns, or an empty string.
@@ -605,13 +579,21 @@ fn relation(name: &str, columns: &[ShapeColumn]) -> Relation {
 
 fn subquery_table(reader: &ReadConnection, name: &str) -> Result<Relation, OperationError> {
     let (name, has_rowids) = find_table(reader, name)?;
-    let mut table = relation(&name, &columns_of(reader, &name)?);
-    table.columns.extend(has_rowids.then(|| ("rowid".to_owned(), Type::Number, rowid_coercion())));
-    Ok(table)
+    let mut columns = columns_of(reader, &name)?;
+    columns.extend(has_rowids.then(|| rowid_column("rowid")));
+    Ok(relation(&name, &columns))
 }
 
-fn rowid_coercion() -> Coercion {
-    Coercion { affinity: Some(Affinity::Numeric), collation: None }
+/// The rowid, as the primary key of a table that declares none.
+fn rowid_column(name: &str) -> ShapeColumn {
+    ShapeColumn {
+        name: name.to_owned(),
+        declared_type: "integer".to_owned(),
+        key_index: Some(0),
+        source: ValueSource::Rowid,
+        hidden: 0,
+        coercion: Coercion { affinity: Some(Affinity::Numeric), collation: None },
+    }
 }
 
 fn rowid_of(columns: &[ShapeColumn]) -> Result<CursorColumn, Rejection> {

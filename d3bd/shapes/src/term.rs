@@ -88,15 +88,18 @@ impl Coercion {
     }
 }
 
+/// The name, type and coercion of a column.
+pub(super) type Column = (String, Type, Coercion);
+
 /// A table, with the columns that an expression may use.
 #[derive(Debug, Clone)]
 pub(super) struct Relation {
     pub name: String,
-    pub columns: Vec<(String, Type, Coercion)>,
+    pub columns: Vec<Column>,
 }
 
 impl Relation {
-    pub fn column(&self, name: &str) -> Option<&(String, Type, Coercion)> {
+    pub fn column(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|(column, ..)| column.eq_ignore_ascii_case(name))
     }
 }
