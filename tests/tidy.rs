@@ -128,6 +128,7 @@ fn paxos_uses_no_clock_randomness_or_io() {
         "rusqlite",
         "rand",
         "getrandom",
+        "random_bytes",
         "Instant",
         "SystemTime",
         "HashMap",
@@ -241,7 +242,8 @@ fn driver_does_no_io() {
     let wrong: Vec<_> =
         dependencies("d3bd/driver/Cargo.toml").into_iter().filter(|name| !allowed.contains(&name.as_str())).collect();
     assert!(wrong.is_empty(), "d3b-driver depends on {wrong:?}");
-    let words = ["Instant", "SystemTime", "TcpStream", "thread", "File", "std::fs", "std::net", "std::env"];
+    let words =
+        ["Instant", "SystemTime", "random_bytes", "TcpStream", "thread", "File", "std::fs", "std::net", "std::env"];
     check_forbidden_words("d3bd/driver/src", &words, &[]);
 }
 

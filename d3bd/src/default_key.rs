@@ -52,8 +52,7 @@ fn read_or_create(path: &Path) -> io::Result<ClusterKey> {
 fn create(path: &Path) -> io::Result<()> {
     let directory = path.parent().ok_or(ErrorKind::InvalidInput)?;
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let mut key = [0; 32];
-    getrandom::fill(&mut key).map_err(|error| io::Error::other(error.to_string()))?;
+    let key: [u8; 32] = d3b::random_bytes();
     match publish(path, 0o600, Existing::Keep, |file| writeln!(file, "{}", data_encoding::HEXLOWER.encode(&key))) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),

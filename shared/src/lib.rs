@@ -42,6 +42,7 @@ pub use operation::{
     Statement, StatementResult, Transaction, TransactionStep,
 };
 pub use util::fair_share::Client;
+pub use util::random::random_bytes;
 pub use util::splitmix::splitmix64;
 pub use util::sync::lock;
 pub use util::test_override::test_override;

@@ -304,7 +304,7 @@ impl OpenReplica {
             .map_err(|error| ReplicaError::Poisoned(error.to_string()))?;
         let (status, status_watch) = watch::channel(Arc::new(driver.status()));
         let (progress, progress_watch) = watch::channel(engine.applied());
-        let incarnation = random_u64()?;
+        let incarnation = u64::from_le_bytes(d3b::random_bytes());
         let replies = Arc::new(Replies::default());
         let readers = engine.readers();
         let sources = sources(settings.id, &status_watch);
@@ -548,20 +548,6 @@ impl RunningReplica {
     }
 }
 
-/// Returns random bytes from the operating system.
-fn random<const N: usize>() -> Result<[u8; N], ReplicaError> {
-    let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|error| ReplicaError::System {
-        what: "random bytes",
-        source: std::io::Error::other(error.to_string()),
-    })?;
-    Ok(bytes)
-}
-
-fn random_u64() -> Result<u64, ReplicaError> {
-    Ok(u64::from_le_bytes(random()?))
-}
-
 /// Returns the highest execution version that this replica can apply. In builds with debug assertions, upgrade tests
 /// can override it with an environment variable.
 fn execution() -> u32 {
@@ -590,7 +576,7 @@ fn open_log(settings: &ReplicaSettings, events: &Events, stop: &Arc<Stop>) -> Re
         Ok(proof) => events.send(Event::Durable(proof)),
         Err(error) => stop.fatal(format!("cannot write the log: {error}")),
     });
-    let disk = DiskId(random()?);
+    let disk = DiskId(d3b::random_bytes());
     let disk = if settings.is_reader { disk.for_reader() } else { disk };
     let mut locked = log::lock(&settings.data_dir, settings.id, disk)?;
     // The directory is now locked, and neither the log nor the databases are in use yet.
@@ -653,7 +639,7 @@ fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::
         heartbeat: ticks(settings.heartbeat),
         election_timeout_min: ticks(settings.election_timeout),
         election_timeout_max: ticks(settings.election_timeout * 2),
-        seed: random_u64()?,
+        seed: u64::from_le_bytes(d3b::random_bytes()),
         inflight_bytes_max: 32 << 20,
         message_bytes_max: 4 << 20,
         clock_ahead_ms_max: CLOCK_AHEAD_MS_MAX,

@@ -4,7 +4,6 @@
 //! A signing key is stored like an ordinary token: it belongs to an account, is listed, expires and can be deleted.
 
 use d3b::access::{KeyAlgorithm, NewToken, PublicKey};
-use d3b::{ApiError, Code};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::{Algorithm, DecodingKey, signature};
@@ -16,9 +15,9 @@ use crate::server::error::bad_request;
 
 /// Converts a new token into a key with an ID that starts with `prefix`. The stored value is random rather than the digest
 /// of a secret, so the key cannot be used as a bearer token.
-pub(crate) fn make_key(new: &mut NewToken, prefix: &str) -> Result<()> {
+pub(crate) fn make_key(new: &mut NewToken, prefix: &str) {
     new.id.insert_str(0, prefix);
-    getrandom::fill(&mut new.secret.0).map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+    new.secret.0 = d3b::random_bytes();
 }
 
 /// Parses a `SubjectPublicKeyInfo` in PEM format. Errors never quote the input, which may be a private key.

@@ -97,14 +97,14 @@ impl Passwords {
     ///
     /// # Errors
     ///
-    /// Fails if the password is too short or too long, or if no random salt can be generated.
+    /// Fails if the password is too short or too long.
     pub(crate) async fn hash(&self, client: &Client, password: String) -> Result<PasswordHash> {
         check_length(&password)?;
         let _permit = self.permits.wait(client, 1, Instant::now() + PERMIT_TIMEOUT).await?;
-        let internal = |error: String| ApiError::new(Code::Internal, error);
-        let mut salt = [0; 16];
-        getrandom::fill(&mut salt).map_err(|error| internal(error.to_string()))?;
-        blocking(move || hash(&password, &salt)).await?.map_err(|error| internal(error.to_string()))
+        let salt: [u8; 16] = d3b::random_bytes();
+        blocking(move || hash(&password, &salt))
+            .await?
+            .map_err(|error| ApiError::new(Code::Internal, error.to_string()))
     }
 }
 

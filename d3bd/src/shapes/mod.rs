@@ -189,7 +189,7 @@ async fn read(
         // subset can arrive later and overwrite these rows with older versions.
         let resumed = if let ShapeOffset::Following(slot) = &next { newest.min(*slot) } else { newest };
         let mut metadata = snapshot(base.position(resumed));
-        metadata["snapshot_mark"] = json!(getrandom::u32().unwrap_or_default());
+        metadata["snapshot_mark"] = json!(u32::from_le_bytes(d3b::random_bytes()));
         body.extend_from_slice(format!(",\"metadata\":{metadata}}}").as_bytes());
     }
     let handle = ShapeHandle::new(cluster, &plan, request, &next);

@@ -2,6 +2,7 @@
 
 pub mod fair_share;
 pub mod fs;
+pub(crate) mod random;
 pub(crate) mod splitmix;
 pub mod sync;
 pub(crate) mod test_override;

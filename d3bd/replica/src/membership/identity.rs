@@ -72,7 +72,7 @@ pub(crate) fn cluster_key(settings: &ReplicaSettings) -> Result<ClusterKey, Repl
     match (&settings.cluster_key, &settings.peer_tls) {
         (Some(key), _) => Ok(key.clone()),
         (None, Some(certificates)) => Ok(ClusterKey::for_mutual_tls(certificates)),
-        (None, None) => ClusterKey::random().map_err(|source| ReplicaError::System { what: "random bytes", source }),
+        (None, None) => Ok(ClusterKey::random()),
     }
 }
 

@@ -44,8 +44,6 @@ pub enum RecoverError {
     /// An I/O error on the terminal or in the data directory.
     #[error("I/O error")]
     Io(#[from] std::io::Error),
-    #[error("cannot generate random bytes: {0}")]
-    Random(String),
 }
 
 /// How the operator confirms the recovery.
@@ -81,9 +79,7 @@ pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), Reco
     let reached = crash_marker::reached(data_dir)?;
     print_summary(&survivor, applied, reached, quarantined.as_deref(), prompt.out)?;
     confirm(&mut prompt)?;
-    let mut cluster = [0; 16];
-    getrandom::fill(&mut cluster).map_err(|error| RecoverError::Random(error.to_string()))?;
-    let configuration = survivor.alone(ClusterId(cluster), applied)?;
+    let configuration = survivor.alone(ClusterId(d3b::random_bytes()), applied)?;
     survivor.adopt(&configuration)?;
     markers::LOG_CORRUPT.remove(data_dir)?;
     engine.end_log_at(survivor.last)?;

@@ -247,9 +247,7 @@ impl Writes {
 
 /// Generates an idempotency key for a write that has none. Must be unguessable: it grants access to the stored result.
 fn secret_key() -> Result<IdempotencyKey, ApiError> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
-    Ok(IdempotencyKey::new(format!("{GENERATED_KEY_PREFIX}{:032x}", u128::from_be_bytes(bytes)))?)
+    Ok(IdempotencyKey::new(format!("{GENERATED_KEY_PREFIX}{:032x}", u128::from_be_bytes(d3b::random_bytes())))?)
 }
 
 /// Builds the error for a write that has no outcome. `key` is the key under which the outcome will be stored.

@@ -150,16 +150,16 @@ async fn post_token(ctx: &mut RequestContext) -> Result<Response> {
     // A tenant token must expire.
     let days = days.or(db.is_some().then_some(DAYS_MAX));
     let expires_ms = ctx.caller.author().proof.cap_expiry(days.map(|days| now_ms() + u64::from(days) * 86_400_000));
-    let (mut new, mut token) = new_token(account, note, expires_ms)?;
+    let (mut new, mut token) = new_token(account, note, expires_ms);
     if signing_key {
         token = make_signing_key(&mut new, public_key.as_deref())?;
     } else if !shapes.is_empty() {
         shapes::prepare(ctx, &new.account, &shapes).await?;
-        keys::make_key(&mut new, SINGLE_JWT_PREFIX)?;
+        keys::make_key(&mut new, SINGLE_JWT_PREFIX);
         token = jwt::sign(&new, serde_json::json!({ "shapes": shapes }));
     } else if let Some((db, role)) = db.zip(role) {
         check_tenant_grant(ctx, &new.account, role, &db).await?;
-        keys::make_key(&mut new, SINGLE_JWT_PREFIX)?;
+        keys::make_key(&mut new, SINGLE_JWT_PREFIX);
         token = jwt::sign(&new, serde_json::json!({ "db": db, "role": role }));
     }
     issue(ctx, new, token).await
@@ -179,7 +179,7 @@ async fn check_tenant_grant(ctx: &RequestContext, account: &AccountName, role: R
 
 /// Converts a new token into a signing key. Returns the secret, which is empty for a public key.
 fn make_signing_key(new: &mut NewToken, public_key: Option<&str>) -> Result<String> {
-    keys::make_key(new, SIGNING_KEY_PREFIX)?;
+    keys::make_key(new, SIGNING_KEY_PREFIX);
     new.public_key = public_key.map(keys::parse_public_key).transpose()?;
     Ok(if new.public_key.is_some() { String::new() } else { new.secret.to_string() })
 }
@@ -207,7 +207,7 @@ async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
     }
     let expires_ms = old.new.expires_ms.map(|expires_ms| now_ms() + expires_ms.saturating_sub(old.created_ms));
     let expires_ms = ctx.caller.author().proof.cap_expiry(expires_ms);
-    let (mut new, _) = new_token(old.new.account.clone(), old.new.note.clone(), expires_ms)?;
+    let (mut new, _) = new_token(old.new.account.clone(), old.new.note.clone(), expires_ms);
     let secret = make_signing_key(&mut new, public_key.as_deref())?;
     let new_id = new.id.clone();
     let response = issue(ctx, new, secret).await?;
@@ -218,14 +218,13 @@ async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
 }
 
 /// Generates a token. Returns the record to store and the secret.
-fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Result<(NewToken, String)> {
-    let mut bytes = [0; 38];
-    getrandom::fill(&mut bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> (NewToken, String) {
+    let bytes: [u8; 38] = d3b::random_bytes();
     let (id, secret) = bytes.split_at(6);
     let id = data_encoding::HEXLOWER.encode(id);
     let token = format!("d3b_{}", URL_SAFE_NO_PAD.encode(secret));
     let secret = Digest::of(token.as_bytes());
-    Ok((NewToken { id, account, secret, note, expires_ms, is_session: false, public_key: None }, token))
+    (NewToken { id, account, secret, note, expires_ms, is_session: false, public_key: None }, token)
 }
 
 /// Stores a token. `author` is passed explicitly because a login request has no authenticated caller yet.
@@ -284,7 +283,7 @@ async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
     }
     let proof =
         ctx.shared.authenticator.passwords.check(&known, &account, &password, ctx.caller.author().address).await?;
-    let (new, secret) = new_token(account.clone(), String::new(), Some(now_ms() + SESSION_SECONDS * 1_000))?;
+    let (new, secret) = new_token(account.clone(), String::new(), Some(now_ms() + SESSION_SECONDS * 1_000));
     create_token(ctx, NewToken { is_session: true, ..new }, author(ctx, &known, &account, proof)).await?;
     let rights = known.by_name.get(&account).map(|account| account.rights.clone());
     let rights = rights.ok_or_else(|| ApiError::new(Code::Internal, "account disappeared during login"))?;

@@ -198,12 +198,6 @@ impl Transcript<'_> {
     }
 }
 
-fn nonce() -> Result<[u8; 32], HandshakeError> {
-    let mut nonce = [0; 32];
-    getrandom::fill(&mut nonce).map_err(|error| std::io::Error::other(error.to_string()))?;
-    Ok(nonce)
-}
-
 pub(super) async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, HandshakeError>>,
@@ -231,7 +225,8 @@ pub(super) async fn connect(
     debug_assert!(version <= myself.version, "negotiation never raises the version");
     within(limit, async {
         let LocalIdentity { replica, cluster, http, key, .. } = myself.clone();
-        let hello = HandshakeHello { magic: MAGIC, version, purpose, replica, cluster, http, nonce: nonce()? };
+        let hello =
+            HandshakeHello { magic: MAGIC, version, purpose, replica, cluster, http, nonce: d3b::random_bytes() };
         stream.write_all(&frame::encode(&hello)).await?;
         let mut body = Vec::new();
         let (replica, cluster, http, nonce, proof) = match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
@@ -289,7 +284,7 @@ pub(super) async fn accept(
             stream.write_all(&frame::encode(&response)).await?;
             return Err(error);
         }
-        let nonce = nonce()?;
+        let nonce = d3b::random_bytes();
         let LocalIdentity { replica, cluster, http, key, .. } = myself.clone();
         let transcript = Transcript { hello: &hello, replica, cluster, nonce: &nonce };
         let proof = transcript.proof(&key, b"accepts");

@@ -27,10 +27,8 @@ impl ClusterKey {
     }
 
     /// Generates a random key, which no other process shares.
-    pub(crate) fn random() -> std::io::Result<ClusterKey> {
-        let mut key = vec![0; 32];
-        getrandom::fill(&mut key).map_err(|error| std::io::Error::other(error.to_string()))?;
-        Ok(ClusterKey(key))
+    pub(crate) fn random() -> ClusterKey {
+        ClusterKey(d3b::random_bytes::<32>().to_vec())
     }
 
     /// A public constant, for connections that mutual TLS has already authenticated.

@@ -172,7 +172,7 @@ impl Executor {
     ) -> Result<TransactionId, Rejection> {
         let BeginOptions { mode, busy_timeout, deadline, extension, .. } = options;
         let permit = self.permits.wait(&options.client, 1, deadline).await?;
-        let id = TransactionId::new(self.driver.replica, d3b::time::now_ms(), u128::from_le_bytes(random()?));
+        let id = TransactionId::new(self.driver.replica, d3b::time::now_ms(), u128::from_le_bytes(d3b::random_bytes()));
         let begin = Begin {
             id,
             db: db.clone(),
@@ -528,7 +528,8 @@ impl Request {
             intent.needs_lock = !matches!(inspection, Ok(Some(Inspection { is_no_op: true, .. })));
         }
         self.prepare_statement(intent, extension, &mut cancelled).await?;
-        let fresh = StepStamp { time_ms: self.executor.driver.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
+        let fresh =
+            StepStamp { time_ms: self.executor.driver.log_time_ms()?, seed: u64::from_le_bytes(d3b::random_bytes()) };
         let size = (statement.memory_size() + functions.as_ref().map_or(0, |it| it.memory_size())) as u64;
         let execution = self.executor.decide(|host, _| host.admit(&self.turn, size, context.as_deref(), fresh))?;
         let Execution { stamp, round, bytes } = execution;
@@ -690,10 +691,4 @@ fn spawn_interrupter(stop: CancellationToken, interrupt: impl Fn() + Send + 'sta
             tokio::time::sleep(CANCEL_INTERVAL).await;
         }
     }))
-}
-
-fn random<const N: usize>() -> Result<[u8; N], Rejection> {
-    let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
-    Ok(bytes)
 }
