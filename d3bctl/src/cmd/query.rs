@@ -197,9 +197,11 @@ fn document(response: Response, output: &mut Output) -> Result<()> {
 struct BatchResponse<'a> {
     #[serde(borrow)]
     results: Vec<BatchResult<'a>>,
-    /// Set only for scripts.
+    /// The counters are set only for scripts.
     #[serde(default)]
     changes: i64,
+    #[serde(default)]
+    total_changes: i64,
     slot: u64,
 }
 
@@ -262,17 +264,18 @@ fn write_results(response: Option<Response>, session: &Session, output: &mut Out
     }
 }
 
-/// Prints the rows of a batch or script. For a script, returns the final `last_insert_rowid()` and `changes()`.
+/// Prints the rows of a batch or script. For a script, returns the final counters.
 pub(super) fn show_results(mut response: Response, session: &Session, output: &mut Output) -> Result<Counters> {
     let body = response.read_all()?;
-    let batch_response: BatchResponse<'_> = serde_json::from_slice(&body).map_err(|error| response.malformed(error))?;
+    let BatchResponse { results, changes, total_changes, slot } =
+        serde_json::from_slice(&body).map_err(|error| response.malformed(error))?;
     let mut shown = 0;
     // Statements without rows are combined into one summary.
-    let mut changes = ResultEnd { end: true, slot: batch_response.slot, ..ResultEnd::default() };
-    for result in batch_response.results {
-        if result.columns.is_empty() {
-            changes.rows_affected += result.rows_affected;
-            changes.last_insert_rowid = result.last_insert_rowid;
+    let mut rest = ResultEnd { slot, ..ResultEnd::default() };
+    for BatchResult { columns, rows, rows_affected, last_insert_rowid } in results {
+        if columns.is_empty() {
+            rest.rows_affected += rows_affected;
+            rest.last_insert_rowid = last_insert_rowid;
             continue;
         }
         // Separate result sets with a blank line, except in NDJSON.
@@ -280,22 +283,19 @@ pub(super) fn show_results(mut response: Response, session: &Session, output: &m
             output.raw(b"\n")?;
         }
         shown += 1;
-        let mut sheet = output.sheet(result.columns.clone());
-        for row in &result.rows {
+        let mut sheet = output.sheet(columns);
+        for row in &rows {
             output.row(&mut sheet, values(row.get()).map_err(|error| response.malformed(error))?)?;
         }
         output.end(&mut sheet)?;
         output.flush()?;
-        let rows = result.rows.len() as u64;
-        let rows_affected = result.rows_affected;
-        let last_insert_rowid = result.last_insert_rowid;
-        let end = ResultEnd { end: true, rows, rows_affected, last_insert_rowid, slot: batch_response.slot };
+        let end = ResultEnd { rows: rows.len() as u64, rows_affected, last_insert_rowid, ..rest };
         session.note(&summary(&end, true, session.settings.flags.verbose));
     }
-    if shown == 0 || changes.rows_affected > 0 {
-        session.note(&summary(&changes, false, session.settings.flags.verbose));
+    if shown == 0 || rest.rows_affected > 0 {
+        session.note(&summary(&rest, false, session.settings.flags.verbose));
     }
-    Ok(Counters { last_insert_rowid: changes.last_insert_rowid, changes: batch_response.changes, total_changes: 0 })
+    Ok(Counters { last_insert_rowid: rest.last_insert_rowid, changes, total_changes })
 }
 
 #[cfg(test)]
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn summary_counts_rows() {
-        let end = ResultEnd { end: true, rows: 0, rows_affected: 1, last_insert_rowid: 8, slot: 7 };
+        let end = ResultEnd { end: true, rows: 0, rows_affected: 1, last_insert_rowid: 8, total_changes: 1, slot: 7 };
         assert_eq!(summary(&end, false, false), "(1 row affected, last rowid 8, slot 7)");
         let end = ResultEnd { rows: 3, rows_affected: 0, last_insert_rowid: 0, ..end };
         assert_eq!(summary(&end, true, false), "(3 rows)");

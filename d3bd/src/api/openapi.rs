@@ -136,6 +136,8 @@ pub(crate) struct ScriptResults {
     results: Vec<QueryResult>,
     /// The final value of `changes()`.
     changes: i64,
+    /// The final value of `total_changes()`.
+    total_changes: i64,
     slot: u64,
 }
 

@@ -99,6 +99,8 @@ pub(crate) struct RowCounts {
     pub(crate) rows_affected: u64,
     /// The rowid of the last INSERT, or 0.
     pub(crate) last_insert_rowid: i64,
+    /// The value of `total_changes()`.
+    pub(crate) total_changes: i64,
 }
 
 /// Encodes one result: call [`Encoder::columns`], then [`Encoder::row`] for each row, then [`Encoder::end`].
@@ -201,7 +203,9 @@ impl Encoder {
             }
             Form::Lines(_, integers) => {
                 out.extend_from_slice(b"{\"end\":true,\"rows\":");
-                out.extend_from_slice(self.rows.to_string().as_bytes());
+                json::write(out, &self.rows);
+                out.extend_from_slice(b",\"total_changes\":");
+                json::write(out, &end.total_changes);
                 out.push(b',');
                 write_end(out, end, integers);
                 out.extend_from_slice(b"}\n");
@@ -285,8 +289,8 @@ pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Fo
         let values: Vec<ValueRef<'_>> = row.iter().map(Value::as_ref).collect();
         encoder.row(out, &values);
     }
-    let last_insert_rowid = result.counters.last_insert_rowid;
-    encoder.end(out, RowCounts { slot, rows_affected: result.rows_affected, last_insert_rowid });
+    let d3b::Counters { last_insert_rowid, total_changes, .. } = result.counters;
+    encoder.end(out, RowCounts { slot, rows_affected: result.rows_affected, last_insert_rowid, total_changes });
 }
 
 /// Returns the per-statement results of a write. Catalogue changes have none.
@@ -370,12 +374,12 @@ mod tests {
             Form::Lines(Rows::Arrays, Integers::Numbers),
             "{\"columns\":[\"id\",\"n\",\"id\"],\"types\":[\"INTEGER\",\"\",\"\"]}\n\
              [1,\"a,\\\"b\\\"\\n\",{\"$blob\":\"AAEC\"}]\n[null,\"\",{\"$real\":\"inf\"}]\n\
-             {\"end\":true,\"rows\":2,\"rows_affected\":2,\"last_insert_rowid\":8,\"slot\":42}\n",
+             {\"end\":true,\"rows\":2,\"total_changes\":0,\"rows_affected\":2,\"last_insert_rowid\":8,\"slot\":42}\n",
         );
         check(
             Form::Lines(Rows::Objects, Integers::Numbers),
             "{\"n\":\"a,\\\"b\\\"\\n\",\"id\":{\"$blob\":\"AAEC\"}}\n{\"n\":\"\",\"id\":{\"$real\":\"inf\"}}\n\
-             {\"end\":true,\"rows\":2,\"rows_affected\":2,\"last_insert_rowid\":8,\"slot\":42}\n",
+             {\"end\":true,\"rows\":2,\"total_changes\":0,\"rows_affected\":2,\"last_insert_rowid\":8,\"slot\":42}\n",
         );
     }
 

@@ -160,7 +160,8 @@ impl Stream {
     fn needs_transaction(&self, sql: &Sql, has_functions: bool) -> bool {
         let info = sql.info();
         let has_functions = has_functions || self.is_like_case_sensitive() && !info.involves_pragma();
-        let needs_flags = !self.state.session.settings.has_default_flags() && info.may_write();
+        let settings = &self.state.session.settings;
+        let needs_flags = !settings.has_default_flags() && (info.may_write() || settings.are_read_by(sql));
         (needs_flags || (has_functions || self.uses_temporary(sql)) && !info.is_local()) && !info.is_vacuum()
     }
 
@@ -268,6 +269,7 @@ impl Stream {
             && sql.info().is_query()
             && !sql.info().involves_pragma()
             && !self.needs_counters(sql)
+            && !self.state.session.settings.are_read_by(sql)
     }
 
     /// Starts a statement for which [`Stream::can_stream`] is true.

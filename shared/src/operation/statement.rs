@@ -71,7 +71,8 @@ impl Statement {
 }
 
 /// Per-connection state behind the SQLite functions of the same names.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(default)]
 pub struct Counters {
     /// The rowid of the last `INSERT`, or 0.
     pub last_insert_rowid: i64,

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::sql::StatementInfo;
 use crate::sql::pragma::{self, NO_OPERATION, Pragma, PragmaRule, TuningValues, is_true};
+use crate::sql::{StatementInfo, significant_tokens};
 use crate::{StatementResult, Value};
 
 /// A boolean PRAGMA that changes what later statements do. Only [`Flag::ForeignKeys`] is on by default.
@@ -115,7 +115,22 @@ impl Settings {
 
     /// Whether every flag has its default value, so that a statement can run without the session.
     pub fn has_default_flags(&self) -> bool {
-        self.values.is_empty() || Flag::all().all(|flag| self.is_on(flag) == (flag == Flag::ForeignKeys))
+        self.values.is_empty() || self.changed_flags().next().is_none()
+    }
+
+    /// Whether a statement may read a changed flag as a table, such as `pragma_foreign_keys`. It must then run in a
+    /// transaction, because read connections have the default flags.
+    pub fn are_read_by(&self, sql: &str) -> bool {
+        let names = significant_tokens(sql).map(|token| token.text.trim_matches(['"', '\'', '`', '[', ']']));
+        let is_changed = |(prefix, name): (&str, &str)| {
+            prefix.eq_ignore_ascii_case("pragma_")
+                && self.changed_flags().any(|it| name.eq_ignore_ascii_case(it.name()))
+        };
+        !self.has_default_flags() && names.filter_map(|name| name.split_at_checked("pragma_".len())).any(is_changed)
+    }
+
+    fn changed_flags(&self) -> impl Iterator<Item = Flag> {
+        Flag::all().filter(|flag| self.is_on(*flag) != (*flag == Flag::ForeignKeys))
     }
 
     /// How long a statement waits for the write lock, if the client has set that.

@@ -54,7 +54,26 @@ const CASES: &[&str] = &[
     // Counters.
     "INSERT INTO p VALUES(5), (6); SELECT last_insert_rowid(); SELECT changes(); \
      WITH a AS (SELECT 0) DELETE FROM p WHERE id IN a; SELECT changes()",
+    "CREATE TABLE c(p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES(1), (1); DELETE FROM p; \
+     SELECT total_changes(); BEGIN; INSERT INTO p VALUES(2); SELECT total_changes(); INSERT INTO p VALUES(3); \
+     ROLLBACK; INSERT INTO p VALUES(total_changes()); SELECT id FROM p",
+    // Flags as tables.
+    "PRAGMA foreign_keys = OFF; SELECT * FROM pragma_foreign_keys; PRAGMA recursive_triggers = ON; \
+     SELECT * FROM \"PRAGMA_recursive_triggers\"(); PRAGMA foreign_keys = ON; SELECT * FROM pragma_foreign_keys",
+    // Temporary objects.
+    "BEGIN; CREATE TEMP TABLE u(a); INSERT INTO u VALUES(7); SELECT a FROM u; DROP TABLE u; COMMIT; SELECT a FROM u",
+    TEMPORARY_TABLE,
+    CASE_SENSITIVE_LIKE,
 ];
+
+const TEMPORARY_TABLE: &str = "CREATE TEMP TABLE p(a); INSERT INTO p VALUES(7); SELECT * FROM p";
+const CASE_SENSITIVE_LIKE: &str = "PRAGMA case_sensitive_like = ON; SELECT 'a' LIKE 'A'";
+
+/// The cases that an adapter does not support, with a part of its error message.
+type Refusals = &'static [(&'static str, &'static str)];
+
+const SCRIPT_REFUSALS: Refusals = &[(CASE_SENSITIVE_LIKE, "cannot be changed")];
+const SHELL_REFUSALS: Refusals = &[(CASE_SENSITIVE_LIKE, "cannot be changed"), (TEMPORARY_TABLE, "temporary")];
 
 /// The values of all rows, or the text that contains the error message.
 type Outcome = Result<Vec<String>, String>;
@@ -74,7 +93,7 @@ fn printed(output: &CommandOutput) -> Outcome {
 }
 
 /// Runs every case in a new database.
-fn compare(client: impl Fn(&Cluster, &str, &[&str]) -> Outcome) {
+fn compare(refusals: Refusals, client: impl Fn(&Cluster, &str, &[&str]) -> Outcome) {
     let cluster = one_replica();
     let mut differences = Vec::new();
     for (index, case) in CASES.iter().enumerate() {
@@ -82,7 +101,11 @@ fn compare(client: impl Fn(&Cluster, &str, &[&str]) -> Outcome) {
         let plain = Connection::open_in_memory().unwrap();
         let db = format!("case-{index}");
         cluster.create(&db);
-        match (client(&cluster, &db, &statements), run_each(&statements, |sql| run_plain(&plain, sql))) {
+        let expected = match refusals.iter().find(|(refused, _)| refused == case) {
+            Some((_, message)) => Err((*message).to_owned()),
+            None => run_each(&statements, |sql| run_plain(&plain, sql)),
+        };
+        match (client(&cluster, &db, &statements), expected) {
             (Err(found), Err(expected)) if found.contains(&expected) => {}
             (found, expected) if found == expected => {}
             (found, expected) => differences.push(format!("{case}\n  expected {expected:?}\n  found {found:?}")),
@@ -97,7 +120,7 @@ fn shell(cluster: &Cluster, db: &str, input: &str) -> Outcome {
 
 #[test]
 fn hrana_behaves_like_sqlite() {
-    compare(|cluster, db, statements| {
+    compare(&[], |cluster, db, statements| {
         let mut stream = Stream::new(cluster, db);
         run_each(statements, |sql| stream.run(sql))
     });
@@ -105,7 +128,7 @@ fn hrana_behaves_like_sqlite() {
 
 #[test]
 fn script_behaves_like_sqlite() {
-    compare(|cluster, db, statements| {
+    compare(SCRIPT_REFUSALS, |cluster, db, statements| {
         let url = cluster.replica(1).url(&format!("/v1/db/{db}/script"));
         let response: Value = cluster.http.send("POST", &url, &[], statements.join(";").as_bytes()).json();
         let results = response["results"].as_array().ok_or_else(|| text(&response["detail"]))?;
@@ -115,13 +138,13 @@ fn script_behaves_like_sqlite() {
 
 #[test]
 fn shell_behaves_like_sqlite_when_it_batches() {
-    compare(|cluster, db, statements| shell(cluster, db, &statements.join(";\n")));
+    compare(SHELL_REFUSALS, |cluster, db, statements| shell(cluster, db, &statements.join(";\n")));
 }
 
 /// A command makes the shell send what it has read so far.
 #[test]
 fn shell_behaves_like_sqlite_statement_by_statement() {
-    compare(|cluster, db, statements| shell(cluster, db, &statements.join(";\n.headers off\n")));
+    compare(SHELL_REFUSALS, |cluster, db, statements| shell(cluster, db, &statements.join(";\n.headers off\n")));
 }
 
 #[test]
@@ -129,7 +152,7 @@ fn library_behaves_like_sqlite() {
     if !are_met(&[&[Prerequisite::Program("sqlite3", "sqlite3")]]) {
         return;
     }
-    compare(|cluster, db, statements| {
+    compare(&[], |cluster, db, statements| {
         ctl(cluster, 0, &["link", db, db], "");
         printed(&run(cluster.d3bctl().args(["run", "sqlite3", "-bail", db]), &format!("{};", statements.join(";\n"))))
     });
@@ -156,4 +179,31 @@ fn errors_have_a_reason_and_an_effect() {
     assert_eq!(query(&in_transaction, "INSERT OR ROLLBACK INTO t VALUES(1)"), json!([null, null, "rolled-back", null]));
     let script = cluster.http.send("POST", &replica.url("/v1/db/shop/script"), &[], &b"SELECT 1;\n\nSELECT x"[..]);
     assert_eq!(members(script.json()), json!(["no-such-column", "x", "none", 3]));
+}
+
+/// Without any PRAGMA, the shell sends writes as single queries.
+#[test]
+fn shell_counts_changes_of_single_statements() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(x)");
+    cluster.replica(1).run("shop", "CREATE TRIGGER g AFTER INSERT ON t BEGIN DELETE FROM t; END");
+    let input = "INSERT INTO t VALUES(1);\nINSERT INTO t VALUES(2);\nSELECT total_changes()";
+    assert_eq!(shell(&cluster, "shop", input), Ok(vec!["4".to_owned()]));
+}
+
+#[test]
+fn shell_reads_counters_without_the_write_lock() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    cluster.replica(1).post("/v1/db/shop/transactions", &json!({"mode": "immediate"})).expect(201);
+    let output = ctl(&cluster, 0, &["--show-curl", "shell", "shop"], "SELECT changes();");
+    assert!(!output.errors.contains("immediate"), "{output:?}");
+}
+
+#[test]
+fn shell_says_that_temporary_objects_end_with_their_transaction() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    let errors = shell(&cluster, "shop", "BEGIN; CREATE TEMP TABLE u(a); COMMIT; SELECT a FROM u").unwrap_err();
+    assert!(errors.contains("after its transaction ends") && errors.contains("no such table: u"), "{errors}");
 }

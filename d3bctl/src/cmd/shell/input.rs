@@ -100,6 +100,9 @@ impl Shell {
         let takes_scripts = self.transaction.is_none() && self.db.as_ref().is_some_and(|db| db != CATALOGUE);
         // The server rejects a temporary object on its own. In a script, its lifetime would depend on the batching.
         let is_single = input.is_query() || input.info().creates_temporary();
+        if input.info().creates_temporary() && (was_open || self.transaction.is_some()) {
+            print_error("notice: in the shell, a temporary object cannot be used after its transaction ends");
+        }
         if !was_open && (!takes_scripts || input.source.is_none() || is_single) {
             self.send_committed()?;
             return self.run_single(input);
@@ -205,8 +208,9 @@ impl Shell {
             Body::bytes(self.state.settings.script_setup().iter().flat_map(|sql| [sql, ";\n"]).collect::<String>())
                 .then(text);
         let request = script::request(self.db()?, text, &self.session);
-        let Counters { last_insert_rowid, changes, .. } = self.state.counters;
+        let Counters { last_insert_rowid, changes, total_changes } = self.state.counters;
         let request = request.parameter("last_insert_rowid", last_insert_rowid).parameter("changes", changes);
+        let request = request.parameter("total_changes", total_changes);
         let Some(response) = script::send(request, &self.session)? else { return Ok(()) };
         self.follow(&response);
         self.is_stale = true;
@@ -231,6 +235,7 @@ impl Shell {
         let sql = &Sql::from(input.statement.sql.trim_end());
         let is_alone = self.transaction.is_none();
         let has_state = !self.state.settings.script_setup().is_empty() || needs_script(input);
+        let reads_state = sql::asks_for_counters(sql) || self.state.settings.are_read_by(sql);
         match action {
             Action::Begin(mode) => self.begin(mode),
             Action::BeginWithSavepoint => {
@@ -252,7 +257,7 @@ impl Shell {
             Action::Execute if is_alone && has_state && !input.is_query() => {
                 self.send_script(Body::bytes(sql.as_str()))
             }
-            Action::Execute if is_alone && sql::asks_for_counters(sql) => self.query_with_counters(sql),
+            Action::Execute if is_alone && reads_state => self.query_with_state(sql),
             Action::Execute if input.source.is_some() => self.check_drop(sql).and_then(|()| self.query(sql)),
             Action::Execute => self.query(sql),
         }

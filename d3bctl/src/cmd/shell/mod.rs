@@ -17,7 +17,7 @@ use std::io::{self, BufReader, IsTerminal as _};
 
 use d3b::StatementResult;
 use d3b::client::Response;
-use d3b::sql::Sql;
+use d3b::sql::{Sql, TransactionMode};
 
 use super::query;
 use crate::cli;
@@ -95,9 +95,9 @@ impl Shell {
         Ok(())
     }
 
-    /// Runs a statement in its own transaction, because only a transaction carries the connection's counters.
-    fn query_with_counters(&mut self, sql: &Sql) -> Result<()> {
-        self.begin(d3b::api::TransactionMode::Immediate)?;
+    /// Runs a statement in its own transaction, because only a transaction carries the connection's counters and flags.
+    fn query_with_state(&mut self, sql: &Sql) -> Result<()> {
+        self.begin(if sql.info().may_write() { TransactionMode::Immediate } else { TransactionMode::Deferred })?;
         let result = self.query(sql);
         let result = result.and_then(|()| if self.transaction.is_some() { self.commit() } else { Ok(()) });
         self.abandon();
@@ -132,6 +132,9 @@ impl Shell {
         if end.rows_affected > 0 || sql.info().is_dml() {
             self.state.counters.changes = end.rows_affected.cast_signed();
         }
+        // A transaction starts with the session's total, and a single statement with 0.
+        let total = &mut self.state.counters.total_changes;
+        *total = if self.transaction.is_some() { end.total_changes.max(*total) } else { *total + end.total_changes };
         self.session.note(&summary);
         Ok(())
     }

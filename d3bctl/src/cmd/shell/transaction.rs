@@ -21,12 +21,9 @@ pub(super) struct ShellTransaction {
 
 impl Shell {
     pub(super) fn begin(&mut self, mode: TransactionMode) -> Result<()> {
-        let body = serde_json::json!({
-            "mode": mode,
-            "foreign_keys": self.state.settings.is_on(Flag::ForeignKeys),
-            "last_insert_rowid": self.state.counters.last_insert_rowid,
-            "changes": self.state.counters.changes,
-        });
+        let mut body = serde_json::json!(self.state.counters);
+        body["mode"] = serde_json::json!(mode);
+        body["foreign_keys"] = self.state.settings.is_on(Flag::ForeignKeys).into();
         let request = Request::post(&["v1", "db", self.db()?, "transactions"]);
         let request = request.json(&body).waiting(self.session.settings.wait(), true);
         let Some(response) = self.session.write(&request)? else { return Ok(()) };

@@ -108,20 +108,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
     Ok(with_write_headers(respond("application/json", out), &response, history))
 }
 
-#[derive(Deserialize, JsonSchema)]
-struct ScriptQuery {
-    /// Initial value of last_insert_rowid()
-    last_insert_rowid: Option<i64>,
-    /// Initial value of changes()
-    changes: Option<i64>,
-}
-
-async fn script(db: DatabaseName, query: ScriptQuery, ctx: &mut RequestContext) -> Result<Response> {
-    let counters = Counters {
-        last_insert_rowid: query.last_insert_rowid.unwrap_or(0),
-        changes: query.changes.unwrap_or(0),
-        total_changes: 0,
-    };
+async fn script(db: DatabaseName, counters: Counters, ctx: &mut RequestContext) -> Result<Response> {
     let body = ctx.take_body();
     let upload_max = ctx.shared.upload_max;
     let text = if check_length(&ctx.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
@@ -148,11 +135,11 @@ pub(super) async fn run_script(
     options.deadline = ctx.options.timeout.deadline_or(timeout(text.size()));
     let response = ctx.services().writes.write(DatabaseOperation::Script(text).on(db.clone()), options).await?;
     let history = ctx.history(&db).await;
-    let changes = encode::results(&response.result).last().map_or(0, |summary| summary.counters.changes);
+    let summary = encode::results(&response.result).last();
+    let Counters { changes, total_changes, .. } = summary.map(|summary| summary.counters).unwrap_or_default();
+    let slot = history.position(response.slot);
     let mut out = vec![b'{'];
     encode::write_results(&mut out, &response.result, ctx.json_form());
-    out.extend_from_slice(
-        format!(",\"changes\":{changes},\"slot\":{}}}\n", history.position(response.slot)).as_bytes(),
-    );
+    out.extend(format!(",\"changes\":{changes},\"total_changes\":{total_changes},\"slot\":{slot}}}\n").bytes());
     Ok(with_write_headers(respond("application/json", out), &response, history))
 }

@@ -43,11 +43,13 @@ struct BeginTransaction {
     last_insert_rowid: i64,
     /// The value of `changes()` before the first write.
     changes: i64,
+    /// The value of `total_changes()` before the first write.
+    total_changes: i64,
 }
 
 async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes } = ctx.read_json().await?;
-    let counters = Counters { last_insert_rowid, changes, total_changes: 0 };
+    let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes, total_changes } = ctx.read_json().await?;
+    let counters = Counters { last_insert_rowid, changes, total_changes };
     let client = ctx.caller.client();
     let author = ctx.caller.author_for(&db).ok();
     let deadline = ctx.deadline();
