@@ -69,7 +69,7 @@ async function importFile(db, tables, file, shown, intended) {
     tables.map((table, index) => option(index, table.name, table === suggested)),
   );
   const name = h("input", { value: stem, required: true, autocomplete: "off", spellcheck: "false" });
-  const delimiter = detected({ pattern: "tab|(?![\"'])[ -~]", title: "One ASCII character, or tab" });
+  const delimiter = detected({ pattern: "tab|[^\"']", title: "One character, or tab" });
   const quote = choice(["Double", "Single", "None"]);
   const header = choice(["Yes", "No"]);
   const nulls = detected({ title: "Unquoted words that mean NULL, separated by spaces. Enter '' for none." });
@@ -118,7 +118,7 @@ async function importFile(db, tables, file, shown, intended) {
       existing: columns.filter(({ generated }) => !generated).map(({ name, type }) => ({ name, declared: type })),
       targets: choices?.map((choice) => choice.read()),
       options: {
-        delimiter: (delimiter.value === "tab" ? "\t" : delimiter.value).codePointAt(0),
+        delimiter: delimiter.value === "tab" ? "\t" : [...delimiter.value][0],
         quote: quote.value === "Detect" ? undefined : quote.value.toLowerCase(),
         header: header.value === "Yes",
         no_header: header.value === "No",

@@ -87,6 +87,7 @@ impl InputFile {
     pub fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<InputFile> {
         let mut file = tempfile::tempfile().map_err(at(std::env::temp_dir()))?;
         let length = io::copy(reader, &mut file).map_err(error)?;
+        file.rewind().map_err(at(std::env::temp_dir()))?;
         Ok(InputFile { file, length })
     }
 

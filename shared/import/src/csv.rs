@@ -2,13 +2,13 @@
 
 use std::io::{BufRead, Read as _};
 
-use crate::rows::{COLUMNS_MAX, Diagnostic, Field, Row};
+use crate::rows::{COLUMNS_MAX, Diagnostic, Field, ROW_BYTES_MAX, Row};
 
 pub(crate) const DIALECT_HINT: &str = "if the line is correct, set --delimiter or --quote";
 
 #[derive(Clone, Copy)]
 pub(crate) struct Dialect {
-    pub(crate) delimiter: u8,
+    pub(crate) delimiter: char,
     pub(crate) quote: Option<u8>,
 }
 
@@ -25,7 +25,6 @@ enum State {
 pub(crate) struct CsvReader<R> {
     input: R,
     dialect: Dialect,
-    row_bytes_max: usize,
     /// The number of lines read so far.
     pub(crate) line: u64,
     /// Reused buffers for the current line and field.
@@ -34,13 +33,15 @@ pub(crate) struct CsvReader<R> {
 }
 
 impl<R: BufRead> CsvReader<R> {
-    pub(crate) fn new(input: R, dialect: Dialect, row_bytes_max: usize) -> CsvReader<R> {
-        CsvReader { input, dialect, row_bytes_max, line: 0, buffer: Vec::new(), field: Vec::new() }
+    pub(crate) fn new(input: R, dialect: Dialect) -> CsvReader<R> {
+        CsvReader { input, dialect, line: 0, buffer: Vec::new(), field: Vec::new() }
     }
 
     /// Reads the next row, or returns `None` at the end of input.
     pub(crate) fn next(&mut self) -> Result<Option<Row>, Diagnostic> {
         let Dialect { delimiter, quote } = self.dialect;
+        let mut encoded = [0; 4];
+        let delimiter = delimiter.encode_utf8(&mut encoded).as_bytes();
         let first = self.line + 1;
         let mut fields = Vec::new();
         let mut state = State::Start;
@@ -48,7 +49,7 @@ impl<R: BufRead> CsvReader<R> {
         self.field.clear();
         loop {
             self.buffer.clear();
-            match (&mut self.input).take(self.row_bytes_max as u64).read_until(b'\n', &mut self.buffer) {
+            match (&mut self.input).take(ROW_BYTES_MAX as u64).read_until(b'\n', &mut self.buffer) {
                 Ok(0) if state == State::Quoted => {
                     return Err(Diagnostic::new(first, "unterminated quoted field").hint(DIALECT_HINT));
                 }
@@ -57,8 +58,8 @@ impl<R: BufRead> CsvReader<R> {
                 Err(error) => return Err(Diagnostic::new(self.line + 1, error)),
             }
             self.line += 1;
-            if size >= self.row_bytes_max {
-                return Err(Diagnostic::too_long(first, self.row_bytes_max));
+            if size >= ROW_BYTES_MAX {
+                return Err(Diagnostic::too_long(first));
             }
             let line = self.buffer.as_slice();
             if self.line == 1 && declared_delimiter(line).is_some() {
@@ -69,12 +70,14 @@ impl<R: BufRead> CsvReader<R> {
             let mut rest = content;
             while let [byte, after @ ..] = rest {
                 let byte = *byte;
+                let is_delimiter = byte == delimiter[0] && rest.starts_with(delimiter);
                 rest = after;
                 let is_quote = Some(byte) == quote;
                 state = match state {
                     State::Start if is_quote => State::Quoted,
                     State::Quoted if is_quote => State::Quote,
-                    State::Start | State::Bare | State::Quote if byte == delimiter => {
+                    State::Start | State::Bare | State::Quote if is_delimiter => {
+                        rest = &rest[delimiter.len() - 1..];
                         fields.push(finish(&mut self.field, state, self.line)?);
                         // Bounds memory. With its last field, such a row is still too wide to be accepted.
                         fields.truncate(COLUMNS_MAX);
@@ -94,7 +97,7 @@ impl<R: BufRead> CsvReader<R> {
                     }
                     State::Start | State::Bare => {
                         self.field.push(byte);
-                        rest = copy_until(rest, &mut self.field, |byte| byte == delimiter || byte == b'\r');
+                        rest = copy_until(rest, &mut self.field, |byte| byte == delimiter[0] || byte == b'\r');
                         State::Bare
                     }
                 };
@@ -127,9 +130,6 @@ fn finish(field: &mut Vec<u8>, state: State, line: u64) -> Result<Field, Diagnos
 }
 
 /// Returns the delimiter that a first line such as `sep=;` declares, as in files written for Excel.
-pub(crate) fn declared_delimiter(start: &[u8]) -> Option<u8> {
-    match start.strip_prefix(b"sep=")? {
-        [delimiter, b'\r' | b'\n', ..] if delimiter.is_ascii() => Some(*delimiter),
-        _ => None,
-    }
+pub(crate) fn declared_delimiter(start: &[u8]) -> Option<char> {
+    str::from_utf8(start.strip_prefix(b"sep=")?).ok()?.split_once(['\r', '\n'])?.0.parse().ok()
 }

@@ -4,7 +4,7 @@ use std::io::BufRead;
 
 use d3b::json::{ObjectMembers, well_formed};
 
-use crate::rows::{COLUMNS_MAX, Diagnostic, Field, Row};
+use crate::rows::{COLUMNS_MAX, Diagnostic, Field, ROW_BYTES_MAX, Row};
 
 #[derive(Clone, Copy)]
 enum State {
@@ -20,14 +20,13 @@ enum State {
 
 pub(crate) struct JsonReader<R> {
     input: R,
-    row_bytes_max: usize,
     state: State,
     line: u64,
 }
 
 impl<R: BufRead> JsonReader<R> {
-    pub(crate) fn new(input: R, row_bytes_max: usize) -> JsonReader<R> {
-        JsonReader { input, row_bytes_max, state: State::Start, line: 1 }
+    pub(crate) fn new(input: R) -> JsonReader<R> {
+        JsonReader { input, state: State::Start, line: 1 }
     }
 
     /// Reads the next row, or returns `None` at the end of input.
@@ -79,8 +78,8 @@ impl<R: BufRead> JsonReader<R> {
                 _ => {}
             }
             bytes.push(byte);
-            if bytes.len() >= self.row_bytes_max {
-                return Err(Diagnostic::too_long(line, self.row_bytes_max));
+            if bytes.len() >= ROW_BYTES_MAX {
+                return Err(Diagnostic::too_long(line));
             }
         }
         if width > COLUMNS_MAX {

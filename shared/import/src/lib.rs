@@ -15,5 +15,5 @@ mod source;
 pub use batch::{Batch, Grouping, ScriptPart};
 pub use options::{FileFormat, ImportOptions};
 pub use plan::{Insert, Plan, TableColumn};
-pub use rows::{Diagnostic, Row};
-pub use source::{ImportFile, Source};
+pub use rows::{Diagnostic, ROW_BYTES_MAX, Row};
+pub use source::Source;

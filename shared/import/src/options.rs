@@ -11,7 +11,7 @@ pub struct ImportOptions {
     pub format: Option<FileFormat>,
     /// Field delimiter: one character, or tab; detected by default
     #[arg(long, value_name = "CHAR", value_parser = parse_delimiter)]
-    pub delimiter: Option<u8>,
+    pub delimiter: Option<char>,
     /// How fields are quoted; double by default, but detected for TSV
     #[arg(long)]
     pub quote: Option<Quote>,
@@ -59,10 +59,9 @@ pub enum Quote {
     None,
 }
 
-fn parse_delimiter(text: &str) -> Result<u8, &'static str> {
-    match text.as_bytes() {
-        b"tab" | b"\\t" => Ok(b'\t'),
-        [byte] if !b"\"'\r\n".contains(byte) => Ok(*byte),
-        _ => Err("expected tab, or one ASCII character that is not a quote or a newline"),
-    }
+fn parse_delimiter(text: &str) -> Result<char, &'static str> {
+    let delimiter = if matches!(text, "tab" | "\\t") { Some('\t') } else { text.parse().ok() };
+    delimiter
+        .filter(|it| !"\"'\r\n".contains(*it))
+        .ok_or("expected tab, or one character that is not a quote or a newline")
 }

@@ -7,6 +7,8 @@ use serde_json::value::RawValue;
 
 /// SQLite's column limit.
 pub(crate) const COLUMNS_MAX: usize = 2_000;
+/// Longer rows are an error. Reading one takes a few times its size in memory.
+pub const ROW_BYTES_MAX: usize = 64 << 20;
 
 /// An error in a file, or a note about a guess that changes its values.
 #[derive(Debug, Serialize)]
@@ -24,8 +26,8 @@ impl Diagnostic {
         Diagnostic { line, reason: reason.to_string(), hint: None }
     }
 
-    pub(crate) fn too_long(line: u64, bytes_max: usize) -> Diagnostic {
-        Diagnostic::new(line, format!("row is longer than {} MiB", bytes_max >> 20))
+    pub(crate) fn too_long(line: u64) -> Diagnostic {
+        Diagnostic::new(line, format!("row is longer than {} MiB", ROW_BYTES_MAX >> 20))
     }
 
     pub(crate) fn too_wide(line: u64) -> Diagnostic {

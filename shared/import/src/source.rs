@@ -11,7 +11,7 @@ use crate::json::JsonReader;
 use crate::options::{FileFormat, ImportOptions, Quote};
 use crate::rows::{Diagnostic, Row, is_number};
 
-const DELIMITERS: [u8; 4] = *b",;\t|";
+const DELIMITERS: [char; 4] = [',', ';', '\t', '|'];
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// How much of the file is used to detect the format and the delimiter.
 const SAMPLE_BYTES: usize = 64 << 10;
@@ -19,18 +19,11 @@ const SAMPLE_ROWS: u64 = 100;
 
 type Observer<'a> = &'a dyn Fn(&[u8]) -> io::Result<()>;
 
-/// A regular file with UTF-8 text.
-pub struct ImportFile {
-    pub file: File,
-    /// The byte offset at which the text starts.
-    pub start: u64,
-    /// Longer rows are an error. Reading takes a few times this many bytes of memory.
-    pub row_bytes_max: usize,
-}
-
-/// A file whose format is known.
+/// A regular file with UTF-8 text, whose format is known.
 pub struct Source {
-    file: ImportFile,
+    file: File,
+    /// The byte offset at which the text starts.
+    start: u64,
     /// `None` for JSON.
     dialect: Option<Dialect>,
     /// The file is one or more objects outside an array, although nothing says that it is NDJSON.
@@ -51,18 +44,19 @@ struct Survey {
 
 impl Source {
     /// Detects the format from the extension of `name` and from the content, unless `options` specify it. `observe` is as
-    /// in [`Source::rows`].
+    /// in [`Source::rows`]. The text starts at the file's current position.
     ///
     /// # Errors
     ///
     /// Fails if the file is unreadable or ambiguous, or if an option does not apply to its format.
     pub fn detect(
-        file: ImportFile,
+        mut file: File,
         name: &Path,
         options: &ImportOptions,
         observe: Observer<'_>,
     ) -> Result<Source, Diagnostic> {
-        let mut source = Source { file, dialect: None, may_be_document: false, ignores_quotes: false };
+        let start = file.stream_position().map_err(|error| Diagnostic::new(1, error))?;
+        let mut source = Source { file, start, dialect: None, may_be_document: false, ignores_quotes: false };
         let mut sample = Vec::new();
         source.open()?.take(SAMPLE_BYTES as u64).read_to_end(&mut sample).map_err(|error| Diagnostic::new(1, error))?;
         if sample.iter().take(2).any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
@@ -101,13 +95,13 @@ impl Source {
             Some(Quote::Single) => Some(b'\''),
             Some(Quote::None) => None,
         };
-        let usual = Dialect { delimiter: if format == FileFormat::Tsv { b'\t' } else { b',' }, quote };
+        let usual = Dialect { delimiter: if format == FileFormat::Tsv { '\t' } else { ',' }, quote };
         let mut dialect = match options.delimiter.or(declared_delimiter(sample.as_bytes())) {
             Some(delimiter) => Dialect { delimiter, quote },
             None if options.format == Some(FileFormat::Tsv) => usual,
             None => source.detect_delimiter(usual, &sample, observe)?,
         };
-        if dialect.delimiter == b'\t' && options.quote.is_none() && !first.starts_with('"') {
+        if dialect.delimiter == '\t' && options.quote.is_none() && !first.starts_with('"') {
             dialect = source.detect_quoting(dialect, observe)?;
             source.ignores_quotes = dialect.quote.is_none();
         }
@@ -116,7 +110,7 @@ impl Source {
 
     /// Returns the field delimiter, or `None` for JSON.
     pub fn delimiter(&self) -> Option<char> {
-        self.dialect.map(|dialect| dialect.delimiter.into())
+        self.dialect.map(|dialect| dialect.delimiter)
     }
 
     fn detect_delimiter(&self, usual: Dialect, sample: &str, observe: Observer<'_>) -> Result<Dialect, Diagnostic> {
@@ -124,7 +118,7 @@ impl Source {
         for delimiter in DELIMITERS {
             let dialect = Dialect { delimiter, ..usual };
             let survey = self.survey(dialect, SAMPLE_ROWS, observe)?;
-            if survey.width > 1 && delimiter == b'\t' && usual.delimiter == b'\t' {
+            if survey.width > 1 && delimiter == '\t' && usual.delimiter == '\t' {
                 return Ok(dialect);
             }
             if survey.width > 1 {
@@ -133,8 +127,8 @@ impl Source {
         }
         let mut regular = candidates.iter().filter(|(_, survey)| survey.is_regular);
         if let (Some((one, _)), Some((other, _))) = (regular.next(), regular.next()) {
-            let [one, other] = [one, other].map(|dialect| char::from(dialect.delimiter));
-            let error = Diagnostic::new(1, format!("the delimiter could be {one:?} or {other:?}"));
+            let error =
+                Diagnostic::new(1, format!("the delimiter could be {:?} or {:?}", one.delimiter, other.delimiter));
             return Err(error.hint("choose one with --delimiter"));
         }
         if let Some((dialect, _)) = candidates.iter().max_by_key(|(_, survey)| (survey.is_regular, survey.width)) {
@@ -166,7 +160,7 @@ impl Source {
 
     fn survey(&self, dialect: Dialect, rows_max: u64, observe: Observer<'_>) -> Result<Survey, Diagnostic> {
         let input = BufReader::new(Observed { input: self.open()?, observe });
-        let mut reader = CsvReader::new(input, dialect, self.file.row_bytes_max);
+        let mut reader = CsvReader::new(input, dialect);
         let mut survey = Survey::default();
         for _ in 0..rows_max {
             match reader.next() {
@@ -188,8 +182,8 @@ impl Source {
     /// Rewinds the file and skips its byte order mark. Only one reader can be in use at a time.
     fn open(&self) -> Result<impl BufRead, Diagnostic> {
         let failed = |error: io::Error| Diagnostic::new(1, error);
-        let mut input = BufReader::new(&self.file.file);
-        input.seek(SeekFrom::Start(self.file.start)).map_err(failed)?;
+        let mut input = BufReader::new(&self.file);
+        input.seek(SeekFrom::Start(self.start)).map_err(failed)?;
         if input.fill_buf().map_err(failed)?.starts_with(BYTE_ORDER_MARK) {
             input.consume(BYTE_ORDER_MARK.len());
         }
@@ -207,8 +201,8 @@ impl Source {
     ) -> Result<impl Iterator<Item = Result<Row, Diagnostic>>, Diagnostic> {
         let input = BufReader::new(Observed { input: self.open()?, observe });
         let mut reader = match self.dialect {
-            Some(dialect) => Reader::Csv(CsvReader::new(input, dialect, self.file.row_bytes_max)),
-            None => Reader::Json(JsonReader::new(input, self.file.row_bytes_max)),
+            Some(dialect) => Reader::Csv(CsvReader::new(input, dialect)),
+            None => Reader::Json(JsonReader::new(input)),
         };
         Ok(std::iter::from_fn(move || match &mut reader {
             Reader::Csv(reader) => reader.next().transpose(),

@@ -48,6 +48,8 @@ fn detects_common_dialects() {
         ("bare.tsv", "x\ty\n1\t\"a\n2\t\"b\" c\n", "", r#"{"x":1,"y":"\"a"}{"x":2,"y":"\"b\" c"}"#),
         ("ditto.tsv", "x\ty\n1\t\"\n2\t\"\n", "--quote none", r#"{"x":1,"y":"\""}{"x":2,"y":"\""}"#),
         ("quoted.tsv", "x\ty\n1\t\"a\nb\"\n", "", r#"{"x":1,"y":"a\nb"}"#),
+        ("section.csv", "x\u{a7}y\n1\u{a7}2\n", "--delimiter \u{a7}", r#"{"x":1,"y":2}"#),
+        ("declared.csv", "sep=\u{2502}\nx\u{2502}y\n1\u{2502}2\n", "", r#"{"x":1,"y":2}"#),
         ("single.csv", "'x':'y'\n1:'a:''b'\n", "--quote single --delimiter :", r#"{"x":1,"y":"a:'b"}"#),
         ("typed.csv", "x,y\n007,1\n", "--type x=integer --type y=text", r#"{"x":7,"y":"1"}"#),
         ("blobs.csv", "x\nAP8=\n?\n", "--type x=blob", r#"{"x":{"$blob":"AP8="}}{"x":"?"}"#),
@@ -264,7 +266,7 @@ fn console_import_bounds_rows() {
         (";".repeat(3_000), "more than 2000 columns"),
         (format!("{{{}\"x\":1}}", "\"x\":1,".repeat(2_000)), "more than 2000 columns"),
         (format!("{{\"{}\":1}}", "x".repeat((2 << 20) + 1)), "the column names exceed 2 MiB"),
-        ("x".repeat(16 << 20), "row is longer than 16 MiB"),
+        ("x".repeat(64 << 20), "row is longer than 64 MiB"),
     ] {
         let error = post(&cluster, "k", &request, &text).expect_error(Code::BadRequest);
         assert_eq!(error.detail, format!("line 1: {expected}"));
@@ -284,4 +286,14 @@ fn console_import_bounds_what_a_small_file_can_cost() {
     assert!(import("t", &["-"; 33], "1\n").expect(400).text().contains("NULL markers"));
     assert!(import("t", &[], &"\0".repeat(4 << 20)).expect(400).text().contains("as SQL"));
     import("t", &["-"], "1\n").expect(200);
+}
+
+#[test]
+fn console_import_takes_any_delimiter_and_long_rows() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    let request = json!({"table": "t", "options": {"create": true, "delimiter": "\u{a7}"}});
+    // The pound sign starts with the same byte as the delimiter.
+    post(&cluster, "k", &request, &format!("x\u{a7}y\n\u{a3}1\u{a7}{}\n", "y".repeat(17 << 20))).expect(200);
+    assert_eq!(cluster.replica(1).value("shop", "SELECT length(y) FROM t WHERE x = '\u{a3}1'"), 17 << 20);
 }

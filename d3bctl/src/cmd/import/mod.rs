@@ -6,7 +6,7 @@ mod runs;
 
 use d3b::sql::{quoted_name, quoted_text};
 use d3b::{Hasher, IdempotencyKey, Value};
-use d3b_import::{Batch, Diagnostic, Grouping, ImportFile, Plan, Source, TableColumn};
+use d3b_import::{Batch, Diagnostic, Grouping, Plan, Source, TableColumn};
 use serde::Serialize;
 
 use super::query::send_batch;
@@ -20,8 +20,6 @@ use crate::sql::results::select;
 use crate::sql::tables::Tables;
 use crate::transfer::InputFile;
 use runs::{Checkpoint, Run};
-
-const ROW_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Serialize)]
 struct Imported {
@@ -37,7 +35,6 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     let Import { table, file: path, options, .. } = import;
     let unreadable = |error| unreadable(import, error);
     let InputFile { file, length } = InputFile::open(path)?;
-    let file = ImportFile { file, start: 0, row_bytes_max: ROW_BYTES_MAX };
     let source = Source::detect(file, path, options, &|_| Ok(())).map_err(unreadable)?;
     let progress = |verb| Indicator::bytes(&session.settings, format!("{verb} {}", path.display()), Some(length));
     let mut hasher = Hasher::new();

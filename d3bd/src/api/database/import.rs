@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/import`: runs [`d3b_import`] for the web console, and finds the checkpoints of `d3bctl import`.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use d3b::api::log::{IMPORT_FILE_ID_BYTES, IMPORT_KEY};
 use d3b::json::{Style, write_array};
 use d3b::script::{INLINE_BYTES_MAX, ScriptText};
 use d3b::{ApiError, Code, Counters, DatabaseName, IdempotencyKey, Value, ValueRef};
-use d3b_import::{Batch, Diagnostic, ImportFile, ImportOptions, Insert, Plan, ScriptPart, Source, TableColumn};
+use d3b_import::{Batch, Diagnostic, ImportOptions, Insert, Plan, ROW_BYTES_MAX, ScriptPart, Source, TableColumn};
 use d3b_replica::client::StreamContext;
 use d3b_replica::{Services, blocking};
 use schemars::JsonSchema;
@@ -31,13 +31,13 @@ use crate::server::body::{check_encoding, upload};
 use crate::server::error::bad_request;
 use crate::server::memory::Memory;
 
-/// Size limits for the [`ImportRequest`], the file, one of its rows, and the resulting SQL.
+/// Size limits for the [`ImportRequest`], the file and the resulting SQL.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
 const FILE_BYTES_MAX: u64 = 512 << 20;
-const ROW_BYTES_MAX: usize = 16 << 20;
 const SCRIPT_BYTES_MAX: u64 = 2 << 30;
-/// The SQL may be this much longer than the body, beyond [`ROW_BYTES_MAX`]. Names are repeated for each row.
+/// The SQL may be this many times as long as the body, plus the allowance. Names are repeated for each row.
 const EXPANSION_MAX: usize = 32;
+const SQL_ALLOWANCE_BYTES: usize = 16 << 20;
 /// Each field is compared with all NULL markers.
 const NULL_MARKERS_MAX: usize = 32;
 /// The timeout for reading the file once is this, plus one second per MiB.
@@ -97,13 +97,15 @@ async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
         spool.write(chunk).await?;
     }
     let file = spool.into_file().await?;
-    let memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
+    // The pool for request bodies is too small for the longest row.
+    let memory = ctx.result_memory();
     // An abandoned preview may still hold its share.
     let memory =
         memory.wait_for_more(BATCH_MEMORY_BYTES + ROW_COPIES * size.min(ROW_BYTES_MAX), ctx.deadline()).await?;
     let ended = CancellationToken::new();
     let _guard = ended.clone().drop_guard();
-    let limits = Limits { ended, pass: PASS_TIMEOUT_MIN + Duration::from_secs(size as u64 >> 20), _memory: memory };
+    let pass = PASS_TIMEOUT_MIN + Duration::from_secs(size as u64 >> 20);
+    let limits = Limits { ended, pass, row_sql: (2 * size).clamp(SQL_ALLOWANCE_BYTES, ROW_BYTES_MAX), _memory: memory };
 
     let mut import = blocking(move || Import::read(file, limits)).await??;
     let notes = import.plan.settle(&import.source);
@@ -112,7 +114,7 @@ async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     }
     notes.map_err(invalid)?;
     let services = Arc::clone(ctx.services());
-    let bytes_max = SCRIPT_BYTES_MAX.min(upload_max).min((ROW_BYTES_MAX + EXPANSION_MAX * size) as u64);
+    let bytes_max = SCRIPT_BYTES_MAX.min(upload_max).min((SQL_ALLOWANCE_BYTES + EXPANSION_MAX * size) as u64);
     let request = StreamContext::begin();
     let (text, import) = blocking(move || (request.work(|| import.script(&services, bytes_max)), import)).await?;
     match query::run_script(db, text?, Counters::default(), ctx).await {
@@ -130,6 +132,8 @@ struct Limits {
     ended: CancellationToken,
     /// The timeout for reading the file once.
     pass: Duration,
+    /// The maximum size of a row as SQL, in bytes. It depends on the size of the file, as the memory charge does.
+    row_sql: usize,
     _memory: Memory,
 }
 
@@ -152,15 +156,15 @@ struct Import {
 }
 
 impl Import {
-    fn read(file: File, limits: Limits) -> Result<Import> {
+    fn read(mut file: File, limits: Limits) -> Result<Import> {
         let mut line = String::new();
         let read = BufReader::new((&file).take(REQUEST_BYTES_MAX)).read_line(&mut line);
-        let start = read.map_err(|error| bad_request(format!("invalid request body: {error}")))? as u64;
+        read.and_then(|length| file.seek(SeekFrom::Start(length as u64)))
+            .map_err(|error| bad_request(format!("invalid request body: {error}")))?;
         let request: ImportRequest = statement::read(&line)?;
         if request.options.null.len() > NULL_MARKERS_MAX {
             return Err(bad_request(format!("an import can have at most {NULL_MARKERS_MAX} NULL markers")));
         }
-        let file = ImportFile { file, start, row_bytes_max: ROW_BYTES_MAX };
         let source = Source::detect(file, &request.file, &request.options, &limits.observer()).map_err(invalid)?;
         let mut plan = Plan::read(&source, &request.table, &request.options, limits.observer()).map_err(invalid)?;
         if !request.options.create {
@@ -173,10 +177,8 @@ impl Import {
     }
 
     fn inserts(&self) -> Result<impl Iterator<Item = Result<Insert, Diagnostic>>> {
-        Ok(self
-            .plan
-            .inserts(self.source.rows(self.limits.observer()).map_err(invalid)?)
-            .map(|row| row?.within(ROW_BYTES_MAX)))
+        let rows = self.source.rows(self.limits.observer()).map_err(invalid)?;
+        Ok(self.plan.inserts(rows).map(|row| row?.within(self.limits.row_sql)))
     }
 
     /// An error in `notes` is part of the preview, because the user needs the columns to correct it.

@@ -19,6 +19,7 @@ const ACCEPTED = [
   ["excel.csv", "sep=;\r\nx;y\r\n1,5;a,b\r\n", "--decimal-comma", { "Decimal comma": " " }],
   ["bare.tsv", 'x\ty\n1\t"a\n2\t"b" c\n'],
   ["single.csv", "'x':'y'\n1:'a:''b'\n", "--quote single --delimiter :", { Quotes: ["Single"], Delimiter: ":" }],
+  ["section.csv", "x§y\n£1§2\n", "--delimiter §", { Delimiter: "§" }],
   ["typed.csv", "x,y\n007,1\n", "--type x=integer --type y=text", { "Type of x": ["INTEGER"], "Type of y": ["TEXT"] }],
   ["blobs.csv", "x\nAP8=\nnot base64\n", "--type x=blob", { "Type of x": ["BLOB"] }],
   ["headless.csv", "1,2\n", "--no-header", { "Header line": ["No"] }],
