@@ -1,7 +1,7 @@
 //! The first pass: finds the columns, their types and their NULL markers, and decides how each field is stored.
 
 use std::borrow::{Borrow, Cow};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 
 use d3b::Value;
@@ -127,11 +127,14 @@ fn with_decimal_point(number: &str) -> Cow<'_, str> {
 }
 
 /// How the rows of a file are stored in a table.
+#[derive(Default)]
 pub struct Plan {
     /// As an SQL identifier.
     table: String,
     options: ImportOptions,
     pub columns: Vec<Column>,
+    /// The index of each column, by name.
+    indexes: HashMap<String, usize>,
     /// The line of the header, or 0. Rows up to this line are not data.
     header_line: u64,
     /// The number of data rows.
@@ -150,8 +153,7 @@ impl Plan {
         options: &ImportOptions,
         observe: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<Plan, Diagnostic> {
-        let table = quoted_if_needed(table);
-        let mut plan = Plan { table, options: options.clone(), columns: Vec::new(), header_line: 0, rows: 0 };
+        let mut plan = Plan { table: quoted_if_needed(table), options: options.clone(), ..Plan::default() };
         let mut is_nested = false;
         for row in source.rows(observe)? {
             let row = row?;
@@ -160,7 +162,7 @@ impl Plan {
                 is_nested =
                     plan.rows == 0 && row.fields.iter().filter_map(Field::text).any(|it| it.starts_with(['[', '{']));
                 for name in names {
-                    if !plan.columns.iter().any(|column| column.name == *name) {
+                    if !plan.indexes.contains_key(name) {
                         plan.add(Column::new(name.clone()), line)?;
                     }
                 }
@@ -168,10 +170,8 @@ impl Plan {
                 plan.read_header(&row)?;
             }
             let Some(fields) = plan.fields(row)? else { continue };
-            for (column, field) in plan.columns.iter_mut().zip(&fields) {
-                if let Some(field) = field {
-                    column.observe(field, line, options);
-                }
+            for (index, field) in fields {
+                plan.columns[index].observe(&field, line, options);
             }
             plan.rows += 1;
         }
@@ -186,6 +186,7 @@ impl Plan {
     }
 
     fn add(&mut self, column: Column, line: u64) -> Result<(), Diagnostic> {
+        self.indexes.insert(column.name.clone(), self.columns.len());
         self.columns.push(column);
         if self.columns.iter().map(|column| column.name.len()).sum::<usize>() > NAMES_BYTES_MAX {
             return Err(Diagnostic::new(line, format!("the column names exceed {} MiB", NAMES_BYTES_MAX >> 20)));
@@ -221,42 +222,40 @@ impl Plan {
                 name = format!("{base}_{number}");
             }
             let quotes_text = has_header && matches!(field, Field::Quoted(_));
-            self.add(
-                Column { quotes_text, is_unnamed: has_header && given.is_empty(), ..Column::new(name) },
-                row.line,
-            )?;
+            let is_unnamed = has_header && given.is_empty();
+            self.add(Column { quotes_text, is_unnamed, ..Column::new(name) }, row.line)?;
         }
         Ok(())
     }
 
-    /// Returns a row's fields in column order, with `None` for an absent JSON member. Returns `None` for the header,
+    /// Returns a row's fields in column order, each with its column's index. Returns `None` for the header,
     /// and for a blank line in a multi-column file.
-    fn fields(&self, row: Row) -> Result<Option<Vec<Option<Field>>>, Diagnostic> {
+    fn fields(&self, row: Row) -> Result<Option<Vec<(usize, Field)>>, Diagnostic> {
         if row.line <= self.header_line || row.is_blank() && self.columns.len() != 1 {
             return Ok(None);
         }
         let Row { line, names, fields } = row;
         if let Some(names) = names {
-            let mut ordered = vec![None; self.columns.len()];
-            for (name, field) in names.iter().zip(fields) {
-                let index = self.columns.iter().position(|column| column.name == *name);
-                ordered[index.ok_or_else(|| Diagnostic::new(line, "the file changed during the import"))?] =
-                    Some(field);
-            }
-            return Ok(Some(ordered));
+            // Of repeated members, the last one counts.
+            let indexed = names.iter().zip(fields).map(|(name, field)| Some((*self.indexes.get(name)?, field)));
+            let ordered = indexed.collect::<Option<BTreeMap<_, _>>>().map(Vec::from_iter);
+            return ordered.map(Some).ok_or_else(|| Diagnostic::new(line, "the file changed during the import"));
         }
         if fields.len() != self.columns.len() {
             let reason = format!("expected {} fields, found {}", self.columns.len(), fields.len());
             return Err(Diagnostic::new(line, reason).hint(DIALECT_HINT));
         }
         let is_null = |field: &Field| matches!(field, Field::Bare(text) if self.options.null.contains(text));
-        Ok(Some(fields.into_iter().map(|field| Some(if is_null(&field) { Field::Null } else { field })).collect()))
+        Ok(Some(
+            fields.into_iter().map(|field| if is_null(&field) { Field::Null } else { field }).enumerate().collect(),
+        ))
     }
 
     /// Sets the targets to the columns of an existing table: by name, or by position if the file has no header.
     pub fn match_columns(&mut self, existing: &[TableColumn]) {
+        let by_name: HashMap<_, _> = existing.iter().map(|target| (target.name.to_ascii_lowercase(), target)).collect();
         for (index, column) in self.columns.iter_mut().enumerate() {
-            let named = existing.iter().find(|target| target.name.eq_ignore_ascii_case(&column.name));
+            let named = by_name.get(&column.name.to_ascii_lowercase()).copied();
             column.target = if self.options.no_header { existing.get(index) } else { named }.cloned();
         }
     }
@@ -292,10 +291,8 @@ impl Plan {
                     return Err(error.hint("if it stands for a missing value, pass it to --null"));
                 }
                 if column.kind().is_number() {
-                    notes.push(Diagnostic::new(
-                        line,
-                        format!("numeric column {name} receives text, first on line {line}"),
-                    ));
+                    let reason = format!("numeric column {name} receives text, first on line {line}");
+                    notes.push(Diagnostic::new(line, reason));
                 }
             }
             let nulls: Vec<&str> = column.markers.iter().copied().filter(|marker| column.is_null(marker)).collect();
@@ -327,8 +324,8 @@ impl Plan {
     fn insert(&self, row: Row) -> Result<Option<Insert>, Diagnostic> {
         let line = row.line;
         let Some(fields) = self.fields(row)? else { return Ok(None) };
-        let used = self.columns.iter().zip(fields).enumerate().filter(|(_, (column, _))| column.target.is_some());
-        let values = used.filter_map(|(index, (column, field))| Some((index, column.convert(field?, &self.options))));
+        let used = fields.into_iter().filter(|(index, _)| self.columns[*index].target.is_some());
+        let values = used.map(|(index, field)| (index, self.columns[index].convert(field, &self.options)));
         let (columns, values) = values.unzip();
         Ok(Some(Insert { line, columns, values }))
     }
@@ -353,4 +350,19 @@ pub struct Insert {
     /// For each value, its index in [`Plan::columns`]. A member that a JSON object omits gets its column's default.
     pub columns: Vec<usize>,
     pub values: Vec<Value>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_row_costs_only_its_own_members() {
+        let mut plan = Plan::default();
+        (0..COLUMNS_MAX).for_each(|index| plan.add(Column::new(format!("c{index}")), 1).unwrap());
+        let value = |integer| Field::Json(Value::Integer(integer));
+        let names = Some(["c1999", "c7", "c1999"].map(str::to_owned).into());
+        let fields = plan.fields(Row { line: 1, names, fields: [1, 2, 3].map(value).into() }).unwrap();
+        assert_eq!(fields, Some(vec![(7, value(2)), (1999, value(3))]));
+    }
 }
