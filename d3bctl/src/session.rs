@@ -1,6 +1,7 @@
 //! A command's session: its settings, its HTTP client, and helpers to build and send requests.
 
 use std::io::Write as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::IdempotencyKey;
@@ -12,8 +13,7 @@ use crate::cli::TIMEOUT_MAX;
 use crate::config::credentials::{self, Credentials};
 use crate::config::settings::{ReadLevel, Settings};
 use crate::error::{CliError, Exit, Result, usage};
-use crate::output::curl;
-use crate::output::progress::Indicator;
+use crate::output::{curl, progress};
 use crate::signals;
 
 /// The database that stores the outcomes of database uploads, drops and restores.
@@ -233,9 +233,13 @@ impl Session {
         wait: Duration,
         curl: &[String],
     ) -> Result<Option<Response>> {
-        let progress = Indicator::bytes(&self.settings, message, Some(request.body.length()));
+        let progress = progress::bytes(&self.settings, message, Some(request.body.length()));
         let request = request.waiting(self.settings.timeout.unwrap_or(wait.min(TIMEOUT_MAX)), true);
-        self.write_with(&self.client, &request.probing("readyz").reporting(progress.setter()), curl)
+        self.write_with(
+            &self.client,
+            &request.probing("readyz").reporting(Arc::new(move |sent| progress.set_position(sent))),
+            curl,
+        )
     }
 
     /// Sends a write using `client`. `curl` holds the curl arguments for the body, if it should not be printed inline.

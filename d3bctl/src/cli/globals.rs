@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum, ValueHint};
+use clap::{Args, ColorChoice, ValueEnum, ValueHint};
 
 use super::parse_duration;
 
@@ -62,7 +62,7 @@ pub struct Globals {
     pub verbose: bool,
     /// When to use color; auto means on a terminal, unless NO_COLOR is set
     #[arg(long, global = true, value_name = "WHEN", default_value = "auto")]
-    pub color: Color,
+    pub color: ColorChoice,
     /// Skip confirmation before deleting or replacing
     #[arg(short, long, global = true)]
     pub yes: bool,
@@ -108,14 +108,4 @@ pub enum LevelName {
     Stale,
     /// See every write up to --slot
     AtLeast,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Color {
-    /// Only on a terminal
-    Auto,
-    /// Always, even in files and pipes
-    Always,
-    /// Never
-    Never,
 }

@@ -9,8 +9,7 @@ use d3b::client::Request;
 use super::confirm;
 use crate::cli::{Branch, Rename, Rollback};
 use crate::error::Result;
-use crate::output::progress::Indicator;
-use crate::output::{Output, columns, fields, text};
+use crate::output::{Output, columns, fields, progress, text};
 use crate::session::Session;
 
 /// Timeout for the cluster to copy a database. Matches d3bd's default.
@@ -40,7 +39,7 @@ pub(super) fn rename(arguments: &Rename, session: &Session, output: &mut Output)
 
 /// Sends a request that copies a database, and reports that `what` has happened.
 fn send(request: Request, what: &str, session: &Session, output: &mut Output) -> Result<()> {
-    let progress = Indicator::waiting(&session.settings, "waiting for the cluster to copy the database");
+    let progress = progress::waiting(&session.settings, "waiting for the cluster to copy the database");
     let timeout = session.settings.timeout;
     let response =
         session.write(&request.waiting(timeout.unwrap_or(COPY_WAIT), timeout.is_some()).probing("readyz"))?;

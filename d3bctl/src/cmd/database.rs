@@ -13,8 +13,7 @@ use d3b::marker::Marker;
 use super::{ask, can_ask, confirm};
 use crate::cli::{self, Download, Format, Upload};
 use crate::error::{CliError, Exit, Result, at};
-use crate::output::progress::Indicator;
-use crate::output::{Column, Listing, Output, cell, columns, escaped, fields, json, text};
+use crate::output::{Column, Listing, Output, cell, columns, escaped, fields, json, progress, text};
 use crate::session::Session;
 use crate::transfer::{Expected, InputFile, OutputFile, default_target, with_suffix};
 
@@ -30,7 +29,7 @@ const LIST_PAGE: u32 = 500;
 
 /// Hashes a file before upload. Returns the `Repr-Digest` value and the timeout that applies after the last byte.
 pub(super) fn prepare_upload(source: &InputFile, file: &Path, session: &Session) -> Result<(String, Duration)> {
-    let progress = Indicator::bytes(&session.settings, format!("reading {}", file.display()), Some(source.length));
+    let progress = progress::bytes(&session.settings, format!("reading {}", file.display()), Some(source.length));
     let digest = source.digest(&progress).map_err(at(file))?;
     Ok((digest.to_repr_digest(), UPLOAD_WAIT + Duration::from_secs(source.length / UPLOAD_BYTES_PER_SECOND)))
 }
@@ -190,11 +189,11 @@ pub(super) fn download_into(
 }
 
 fn fetch(db: &str, client: &HttpClient, session: &Session, target: &mut OutputFile) -> Result<Response> {
-    let progress = Indicator::waiting(&session.settings, format!("waiting for a copy of {db}"));
+    let progress = progress::waiting(&session.settings, format!("waiting for a copy of {db}"));
     let request = session.long_read(Request::get(&["v1", "db", db, "file"]), EXPORT_WAIT);
     let mut response = session.send_with(client, &request)?;
     drop(progress);
-    let progress = Indicator::bytes(&session.settings, format!("downloading {db}"), Expected::of(&response).size);
+    let progress = progress::bytes(&session.settings, format!("downloading {db}"), Expected::of(&response).size);
     target.receive(&mut response, &progress)?;
     Ok(response)
 }

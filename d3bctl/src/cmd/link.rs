@@ -20,8 +20,7 @@ use super::database::{EXPORT_WAIT, HEADER, download_into, find_journal};
 use crate::cli::{Globals, Link, Unlink, given};
 use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, Result, at, rejected, usage};
-use crate::output::progress::Indicator;
-use crate::output::{Output, cell, json};
+use crate::output::{Output, cell, json, progress};
 use crate::session::{Session, print_error};
 use crate::transfer::{Expected, InputFile, OutputFile, digest_rest, with_suffix};
 
@@ -188,7 +187,7 @@ impl Original<'_> {
         if let Some(journal) = find_journal(self.path) {
             return Err(outdated(format!("{} contains changes that are not in database {db}", journal.display())));
         }
-        let progress = Indicator::bytes(&session.settings, format!("reading {path}"), Some(self.file.length));
+        let progress = progress::bytes(&session.settings, format!("reading {path}"), Some(self.file.length));
         let digest = self.file.digest(&progress).map_err(at(self.path))?;
         drop(progress);
         let is_unchanged_since =
@@ -207,7 +206,7 @@ impl Original<'_> {
         }
         // The file may be the result of an earlier unlink.
         let mut copy = session.send(&session.long_read(Request::get(&["v1", "db", db, "file"]), EXPORT_WAIT))?;
-        let progress = Indicator::bytes(&session.settings, format!("comparing {db}"), Some(self.file.length));
+        let progress = progress::bytes(&session.settings, format!("comparing {db}"), Some(self.file.length));
         if Expected::of(&copy).size == Some(self.file.length)
             && digest_rest(&mut copy, &progress).map_err(|error| copy.interrupted(&error))?.finish() == digest
         {

@@ -9,8 +9,7 @@ use d3b::client::{ClientError, Endpoint, Method, Request};
 use super::{confirm, wait_until};
 use crate::cli::Format;
 use crate::error::{CliError, Exit, Result};
-use crate::output::progress::Indicator;
-use crate::output::{Output, json};
+use crate::output::{Output, json, progress};
 use crate::session::{Session, print_error};
 
 /// Default timeout for a new replica to catch up.
@@ -62,7 +61,7 @@ pub(super) fn add(id: u32, url: &str, replaces: Option<u32>, session: &Session, 
 /// Waits until a learner has been promoted to voter, or a read replica has caught up, and the replaced replica has been
 /// removed.
 fn wait_until_serving(id: u32, replaces: Option<u32>, cluster: ClusterInfo, session: &Session) -> Result<ClusterInfo> {
-    let progress = Indicator::waiting(&session.settings, format!("replica {id} is catching up"));
+    let progress = progress::waiting(&session.settings, format!("replica {id} is catching up"));
     let added_at = cluster.commit;
     let mut latest = Some(cluster);
     let joined = wait_until(session.settings.timeout.unwrap_or(CATCH_UP_MAX), || {

@@ -11,8 +11,7 @@ use serde::Serialize;
 use super::{FAN_OUT, all_agree, all_serve, unhealthy, wait_until};
 use crate::cli::WaitCondition;
 use crate::error::{CliError, Exit, Result, usage};
-use crate::output::progress::Indicator;
-use crate::output::{Column, Output, cell, columns, json, text};
+use crate::output::{Column, Output, cell, columns, json, progress, text};
 use crate::session::Session;
 
 /// Default timeout for `wait`.
@@ -147,7 +146,7 @@ pub(super) fn wait(condition: WaitCondition, db: Option<&str>, session: &Session
         WaitCondition::Leader => "waiting for a leader".to_owned(),
         WaitCondition::Slot(slot) => format!("waiting for slot {slot}"),
     };
-    let _progress = Indicator::waiting(&session.settings, message);
+    let _progress = progress::waiting(&session.settings, message);
     let timeout = session.settings.timeout.unwrap_or(WAIT_DEFAULT);
     let request = || match condition {
         WaitCondition::Leader => session.quick(Request::get(&["readyz"])),

@@ -3,11 +3,12 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use clap::ColorChoice;
 use d3b::IdempotencyKey;
 use d3b::client::Endpoint;
 use d3b::tls::{ClientTls, IdentityFiles};
 
-use crate::cli::{Color, Format, Globals, LevelName, given};
+use crate::cli::{Format, Globals, LevelName, given};
 use crate::config::credentials::Credentials;
 use crate::error::{Exit, Result, usage};
 use crate::output::curl::quoted;
@@ -139,11 +140,11 @@ fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>)> {
 }
 
 /// Returns true if output should be colored. `terminal` is whether it goes to a terminal.
-pub fn colored(color: Color, terminal: bool) -> bool {
+pub fn colored(color: ColorChoice, terminal: bool) -> bool {
     match color {
-        Color::Auto => terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
-        Color::Always => true,
-        Color::Never => false,
+        ColorChoice::Auto => terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
+        ColorChoice::Always => true,
+        ColorChoice::Never => false,
     }
 }
 

@@ -1,12 +1,11 @@
 //! Row formatting: aligned tables, CSV, NDJSON, or one value per line.
 
-use std::borrow::Cow;
 use std::io::{self, Write};
 
 use d3b::json::{self, ObjectKeys};
 use d3b::sql::quoted_blob;
 use d3b::{Value, ValueRef, csv};
-use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
+use unicode_width::UnicodeWidthStr as _;
 
 use super::{Records, SheetStyle, TableLayout};
 use crate::cli::Format;
@@ -202,15 +201,12 @@ impl Sheet {
             if index > 0 {
                 line.push_str("  ");
             }
-            let cell = &cut(cell, self.widths[index]);
+            let cell = console::truncate_str(cell, self.widths[index], "\u{2026}");
             let space = " ".repeat(self.widths[index].saturating_sub(cell.width()));
             let grey = self.style.color && is_null(index);
             let cell = if grey { format!("\x1b[2m{cell}\x1b[0m") } else { cell.to_string() };
-            line.extend(if self.numeric[index] || self.chosen_width(index) < 0 {
-                [space, cell]
-            } else {
-                [cell, space]
-            });
+            let aligns_right = self.numeric[index] || self.chosen_width(index) < 0;
+            line.extend(if aligns_right { [space, cell] } else { [cell, space] });
         }
         writeln!(out, "{}", line.trim_end_matches(' '))
     }
@@ -254,23 +250,6 @@ impl Sheet {
 
 fn table_width(widths: &[usize]) -> usize {
     widths.iter().sum::<usize>() + 2 * widths.len().saturating_sub(1)
-}
-
-/// Truncates a cell to `width`, ending with an ellipsis.
-fn cut(cell: &str, width: usize) -> Cow<'_, str> {
-    if cell.width() <= width {
-        return Cow::Borrowed(cell);
-    }
-    let mut left = width.saturating_sub(1);
-    let fits = |c: &char| {
-        let wide = c.width().unwrap_or_default();
-        let fits = wide <= left;
-        left = left.saturating_sub(wide);
-        fits
-    };
-    let mut text: String = cell.chars().take_while(fits).collect();
-    text.push('\u{2026}');
-    Cow::Owned(text)
 }
 
 fn references(values: &[Value]) -> Vec<ValueRef<'_>> {

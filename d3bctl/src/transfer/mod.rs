@@ -18,7 +18,7 @@ use d3b::{Digest, Hasher};
 use tempfile::TempPath;
 
 use crate::error::{CliError, DownloadCorruption, Exit, Result, at};
-use crate::output::progress::Indicator;
+use crate::output::progress::ProgressBar;
 use crate::signals::Unfinished;
 
 /// Buffer size for file I/O.
@@ -45,9 +45,9 @@ pub fn default_target(path: PathBuf) -> Result<PathBuf> {
 /// # Errors
 ///
 /// Fails on I/O errors.
-pub fn digest_rest(file: &mut dyn Read, progress: &Indicator) -> io::Result<Hasher> {
+pub fn digest_rest(file: &mut dyn Read, progress: &ProgressBar) -> io::Result<Hasher> {
     d3b::fs::hash_file(file, &mut |read| {
-        progress.add(read);
+        progress.inc(read);
         Ok(())
     })
 }
@@ -118,7 +118,7 @@ impl InputFile {
     /// # Errors
     ///
     /// Fails on I/O errors, or if the file has shrunk.
-    pub fn digest(&self, progress: &Indicator) -> io::Result<Digest> {
+    pub fn digest(&self, progress: &ProgressBar) -> io::Result<Digest> {
         let hasher = digest_rest(&mut self.rewound()?.take(self.length), progress)?;
         if hasher.length() < self.length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(hasher.finish()) }
     }
@@ -215,7 +215,7 @@ impl OutputFile {
     /// # Errors
     ///
     /// Fails on I/O errors.
-    pub fn resume(target: &Path, progress: &Indicator) -> Result<OutputFile> {
+    pub fn resume(target: &Path, progress: &ProgressBar) -> Result<OutputFile> {
         let path = with_suffix(target, ".part");
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(&path).map_err(at(&path))?;
         let hasher = digest_rest(&mut file, progress).map_err(at(&path))?;
@@ -266,10 +266,10 @@ impl OutputFile {
     /// # Errors
     ///
     /// Fails if the response is interrupted or writing fails.
-    pub fn receive(&mut self, response: &mut Response, progress: &Indicator) -> Result<()> {
+    pub fn receive(&mut self, response: &mut Response, progress: &ProgressBar) -> Result<()> {
         let mut buffer = vec![0; BUFFER_BYTES];
         while self.receive_piece(response, &mut buffer)? > 0 {
-            progress.set(self.length());
+            progress.set_position(self.length());
         }
         Ok(())
     }

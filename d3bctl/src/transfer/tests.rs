@@ -5,8 +5,8 @@ use crate::tests::server::{raw_response, response};
 
 const CONTENT: &[u8] = b"what the server has";
 
-fn progress() -> Indicator {
-    Indicator::hidden()
+fn progress() -> ProgressBar {
+    ProgressBar::hidden()
 }
 
 fn expected() -> Expected {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use d3b::client::{HttpClient, Response};
 use d3b::lock;
+use nix::sys::signal::{SigSet, SigmaskHow};
 
 /// The file is a ring buffer of this many bytes.
 const CAPACITY: u64 = 1 << 30;
@@ -48,22 +49,11 @@ impl Spool {
             let end = writer.fill(response);
             writer.update(|progress| progress.end = Some(end));
         };
-        without_signals(|| std::thread::Builder::new().name("d3b-spool".to_owned()).spawn(fill))?;
-        Ok(Spool { ring, client, process: std::process::id() })
-    }
-}
-
-/// Runs `work` with all signals blocked. A thread that it starts inherits that, and leaves signals to the program's threads.
-fn without_signals<T>(work: impl FnOnce() -> T) -> T {
-    // SAFETY: both sets are initialized before they are read.
-    unsafe {
-        let mut all = std::mem::zeroed();
-        let mut previous = std::mem::zeroed();
-        libc::sigfillset(&raw mut all);
-        libc::pthread_sigmask(libc::SIG_SETMASK, &raw const all, &raw mut previous);
-        let result = work();
-        libc::pthread_sigmask(libc::SIG_SETMASK, &raw const previous, std::ptr::null_mut());
-        result
+        // The thread inherits this mask, and so leaves all signals to the program's threads.
+        let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+        let spawned = std::thread::Builder::new().name("d3b-spool".to_owned()).spawn(fill);
+        mask.thread_set_mask()?;
+        spawned.map(|_| Spool { ring, client, process: std::process::id() })
     }
 }
 

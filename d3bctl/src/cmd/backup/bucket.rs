@@ -21,8 +21,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cli::{BackupCommand, RestoreArguments, StoreOptions, TIMEOUT_MAX};
 use crate::error::{CliError, Exit, Result, at, usage};
-use crate::output::progress::Indicator;
-use crate::output::{Column, Output, columns, fields, json};
+use crate::output::{Column, Output, columns, fields, json, progress};
 use crate::session::{CATALOGUE, Session, print_error};
 
 /// Larger files are spooled to a temporary file on their way to the cluster.
@@ -71,7 +70,7 @@ fn only_one(mut repositories: Vec<Repository>) -> Result<Repository> {
 }
 
 fn query_cluster<T: DeserializeOwned>(session: &Session, request: Request) -> Result<T> {
-    let _progress = Indicator::waiting(&session.settings, "waiting for the cluster to read its store");
+    let _progress = progress::waiting(&session.settings, "waiting for the cluster to read its store");
     let request = request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), false).probing("livez").once();
     Ok(session.send(&request)?.json()?)
 }
@@ -114,9 +113,9 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
         BackupCommand::Verify { all, .. } => {
             let verified: BackupVerified = match &location.url {
                 Some(url) => {
-                    let progress = Indicator::bytes(&session.settings, "verifying", None);
+                    let progress = progress::bytes(&session.settings, "verifying", None);
                     let inventory = Inventory::read(&only_one(repositories(url, &location.options)?)?)?;
-                    inventory.verify(*all, now_ms(), &|bytes| progress.add(bytes))?
+                    inventory.verify(*all, now_ms(), &|bytes| progress.inc(bytes))?
                 }
                 None => query_cluster(session, Request::post(&["v1", "backup", "verify"]).parameter("all", all))?,
             };
@@ -255,15 +254,15 @@ impl Stager<'_> {
     /// Returns the digest of the [`archive::StagedRestore`].
     fn send(&self, plan: &RestorePlan) -> Result<Digest> {
         let progress =
-            Indicator::items(&self.session.settings, "copying the log", plan.slot - plan.snapshot.header.from);
+            progress::items(&self.session.settings, "copying the log", plan.slot - plan.snapshot.header.from);
         let encode = |_, entry: &LoggedEntry| {
-            progress.add(1);
+            progress.inc(1);
             Ok(Some(entry.encode()))
         };
         let (list, files) = plan.stage_log(false, encode, |part| self.put_bytes(part))?;
         drop(progress);
         let bytes = files.iter().map(|file| file.blob.size).sum();
-        let progress = Indicator::bytes(&self.session.settings, "copying files", Some(bytes));
+        let progress = progress::bytes(&self.session.settings, "copying files", Some(bytes));
         self.repository.each(&files, |file| {
             let content = || {
                 let mut bytes = Vec::new();
@@ -271,14 +270,14 @@ impl Stager<'_> {
                 let mut spool =
                     (file.blob.size > MEMORY_BYTES_MAX).then(tempfile::tempfile).transpose().map_err(at(&directory))?;
                 plan.read_file(file, |part| {
-                    progress.add(part.len() as u64);
+                    progress.inc(part.len() as u64);
                     let written =
                         if let Some(spool) = &mut spool { spool.write_all(&part) } else { bytes.write_all(&part) };
                     written.map_err(at(&directory))
                 })?;
                 Ok(spool.map_or_else(|| Body::bytes(bytes), |spool| Body::file(spool, file.blob.size)))
             };
-            self.put(file.blob.digest, content).map(|is_new| progress.add(if is_new { 0 } else { file.blob.size }))
+            self.put(file.blob.digest, content).map(|is_new| progress.inc(if is_new { 0 } else { file.blob.size }))
         })?;
         self.put_bytes(json(&list))
     }

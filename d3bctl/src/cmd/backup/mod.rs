@@ -13,8 +13,7 @@ use d3b_backup::archive::{self, ArchiveError, Header};
 
 use crate::cli::{Backup, RestoreArguments, TIMEOUT_MAX};
 use crate::error::{Exit, Result, at};
-use crate::output::progress::Indicator;
-use crate::output::{Output, columns, fields};
+use crate::output::{Output, columns, fields, progress};
 use crate::session::{CATALOGUE, Session, print_error};
 use crate::transfer::{BUFFER_BYTES, Expected, InputFile, OutputFile, default_target, is_standard_stream};
 use bucket::{report_corrupt_copies, report_left_out};
@@ -36,7 +35,7 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
             Exit::Usage.with_hint("cannot write a backup to a terminal", "specify a file, or redirect the output")
         );
     }
-    let progress = Indicator::waiting(&session.settings, "waiting for copies of all databases");
+    let progress = progress::waiting(&session.settings, "waiting for copies of all databases");
     let wait = session.settings.timeout.unwrap_or(TIMEOUT_MAX);
     let request =
         || Request::get(&["v1", "backup"]).waiting(wait, session.settings.timeout.is_some()).probing("readyz");
@@ -104,9 +103,9 @@ fn verify(file: &Path, session: &Session) -> Result<()> {
 fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Session) -> Result<Header> {
     let mut progress = None;
     let mut show = |header: &Header, bytes: u64| {
-        let new = || Indicator::bytes(&session.settings, message, Some(header.bytes()));
+        let new = || progress::bytes(&session.settings, message, Some(header.bytes()));
         // The header's total excludes the log, which comes last.
-        progress.get_or_insert_with(new).set(bytes.min(header.bytes()));
+        progress.get_or_insert_with(new).set_position(bytes.min(header.bytes()));
     };
     let corrupt = "take a new backup or use an older one; d3b does not restore any part of a corrupt backup";
     archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, from), &mut show).map_err(|error| match error {
@@ -162,10 +161,8 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
             Err(Exit::Usage.error("--log applies only to files; a continuous backup already contains the whole log"))
         }
         Some(url) => bucket::stage(url, arguments, session)?.map_or(Ok(None), |(client, request)| {
-            let _progress = Indicator::waiting(
-                &session.settings,
-                "waiting for the cluster to replay the log and install the files",
-            );
+            let _progress =
+                progress::waiting(&session.settings, "waiting for the cluster to replay the log and install the files");
             session.write_with(&client, &request, &[])
         }),
     };

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::query::send_batch;
 use crate::cli::Import;
 use crate::error::{CliError, ErrorLocation, Exit, Result, rejected};
-use crate::output::progress::Indicator;
+use crate::output::progress::{self, ProgressBar};
 use crate::output::{self, Output, columns, fields};
 use crate::session::{Session, print_error};
 use crate::sql::location::suggest;
@@ -36,7 +36,7 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     let unreadable = |error| unreadable(import, error);
     let InputFile { file, length } = InputFile::open(path)?;
     let source = Source::detect(file, path, options, &|_| Ok(())).map_err(unreadable)?;
-    let progress = |verb| Indicator::bytes(&session.settings, format!("{verb} {}", path.display()), Some(length));
+    let progress = |verb| progress::bytes(&session.settings, format!("{verb} {}", path.display()), Some(length));
     let mut hasher = Hasher::new();
     let mut plan =
         Plan::read(&source, table, options, observer(&mut hasher, progress("reading"))).map_err(unreadable)?;
@@ -77,10 +77,10 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
 }
 
 /// Hashes the bytes that are read, and reports progress.
-fn observer(hasher: &mut Hasher, progress: Indicator) -> impl FnMut(&[u8]) -> std::io::Result<()> {
+fn observer(hasher: &mut Hasher, progress: ProgressBar) -> impl FnMut(&[u8]) -> std::io::Result<()> {
     move |bytes| {
         hasher.update(bytes);
-        progress.set(hasher.length());
+        progress.set_position(hasher.length());
         Ok(())
     }
 }
@@ -138,7 +138,7 @@ struct Sender<'a> {
 
 impl Sender<'_> {
     /// Sends the remaining batches of a run. `content` identifies the rows that the first pass read.
-    fn send_run(&self, run: &Run, source: &Source, content: &str, progress: Indicator) -> Result<Checkpoint> {
+    fn send_run(&self, run: &Run, source: &Source, content: &str, progress: ProgressBar) -> Result<Checkpoint> {
         let Sender { import, session, plan } = *self;
         let unreadable = |error| unreadable(import, error);
         let mut done = run.start;

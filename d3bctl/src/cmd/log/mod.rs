@@ -5,6 +5,7 @@ pub(super) mod verify;
 use d3b::api::{ClusterInfo, EntrySteps, LogEntryInfo, LogPage, MembersChanged};
 use d3b::client::Request;
 use d3b::sync::parallel_map;
+use indicatif::HumanCount;
 
 use super::follow::{self, LineFollower};
 use super::watch;
@@ -49,7 +50,7 @@ fn slots(entry: &LogEntryInfo) -> String {
 /// statements, and truncates a single statement next to aggregated ones to `single_max` characters.
 fn what(entry: &LogEntryInfo, alike_max: usize, single_max: usize) -> String {
     let statement = |index: usize, sql: &str| match (entry.counts.get(index), entry.args.get(index)) {
-        (Some(count @ 2..), _) => format!("{} x {sql}", with_commas(*count)),
+        (Some(count @ 2..), _) => format!("{} x {sql}", HumanCount(*count)),
         (_, Some(args)) => format!("{sql} {args}"),
         (Some(_), None) if entry.counts.iter().any(|count| *count > 1) => d3b::shortened(sql, single_max),
         (_, None) => sql.to_owned(),
@@ -65,7 +66,7 @@ fn what(entry: &LogEntryInfo, alike_max: usize, single_max: usize) -> String {
     }
     let left_out = entry.statements.unwrap_or(0).saturating_sub(entry.counts.iter().sum());
     if left_out > 0 {
-        parts.push(format!("and {} more", with_commas(left_out)));
+        parts.push(format!("and {} more", HumanCount(left_out)));
     }
     let sql = parts.join("; ");
     match &entry.change {
@@ -77,11 +78,6 @@ fn what(entry: &LogEntryInfo, alike_max: usize, single_max: usize) -> String {
 
 fn shortened(text: &str) -> String {
     d3b::shortened(&text.split_whitespace().collect::<Vec<_>>().join(" "), WHAT_MAX)
-}
-
-/// Formats a number with thousands separators, such as "200,000".
-fn with_commas(number: u64) -> String {
-    if number < 1_000 { number.to_string() } else { format!("{},{:03}", with_commas(number / 1_000), number % 1_000) }
 }
 
 pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) -> Result<()> {

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::cmd::{FAN_OUT, all_serve};
 use crate::error::{Exit, Result};
-use crate::output::progress::Indicator;
+use crate::output::progress::{self, ProgressBar};
 use crate::output::{Column, Output, columns, json};
 use crate::session::Session;
 
@@ -45,7 +45,7 @@ const COLUMNS: &[Column<ReplicaLog>] = columns![id, base, last, compared, damage
 
 pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     let cluster = session.cluster()?;
-    let progress = Indicator::waiting(&session.settings, "reading the logs");
+    let progress = progress::waiting(&session.settings, "reading the logs");
     let mut logs = parallel_map(FAN_OUT, &cluster.replicas, |replica| read(replica, session));
     compare(&mut logs, session, &progress)?;
     drop(progress);
@@ -84,7 +84,7 @@ fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
 }
 
 /// Compares the entries that are present in all readable logs.
-fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> Result<()> {
+fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &ProgressBar) -> Result<()> {
     let mut readable: Vec<&mut ReplicaLog> = logs.iter_mut().filter(|log| log.client.is_some()).collect();
     let upto = readable.iter().map(|log| log.applied).min().unwrap_or(0);
     let mut next = readable.iter().filter_map(|log| log.base).max().unwrap_or(1).max(1);

@@ -14,7 +14,7 @@ use d3b::sync::parallel_map;
 use super::{from_headers, head};
 use crate::cli::MediaGet;
 use crate::error::{CliError, DownloadCorruption, Result, at, usage};
-use crate::output::progress::Indicator;
+use crate::output::progress::{self, ProgressBar};
 use crate::session::{Session, print_error};
 use crate::sql::arguments::statement;
 use crate::sql::results::ResultReader;
@@ -49,7 +49,7 @@ pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<()> {
     loop {
         let response = session.send_with(&client, &head(&get.db, id, session))?;
         let expected = announced(id, &response)?;
-        let progress = Indicator::bytes(&session.settings, format!("fetching {id}"), expected.size);
+        let progress = progress::bytes(&session.settings, format!("fetching {id}"), expected.size);
         let file = FetchedFile { db: &get.db, id, path: &path, resume: get.resume, expected: Some(expected) };
         let fetched = file.fetch(&client.only(response.endpoint()), session, &progress);
         drop(progress);
@@ -93,7 +93,7 @@ struct FetchedFile<'a> {
 
 impl FetchedFile<'_> {
     /// Downloads the file and returns its length.
-    fn fetch(&self, client: &HttpClient, session: &Session, progress: &Indicator) -> Result<u64> {
+    fn fetch(&self, client: &HttpClient, session: &Session, progress: &ProgressBar) -> Result<u64> {
         if let Some(expected) = self.expected.filter(|_| self.resume)
             && self.is_complete(&expected, progress)?
         {
@@ -133,7 +133,7 @@ impl FetchedFile<'_> {
     }
 
     /// Returns true if an earlier download already completed the file.
-    fn is_complete(&self, expected: &Expected, progress: &Indicator) -> Result<bool> {
+    fn is_complete(&self, expected: &Expected, progress: &ProgressBar) -> Result<bool> {
         let length = std::fs::metadata(self.path).ok().filter(std::fs::Metadata::is_file).map(|file| file.len());
         if length.is_none() || length != expected.size {
             return Ok(false);
@@ -150,7 +150,7 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
     std::fs::create_dir_all(directory).map_err(at(directory))?;
     let client = session.client.only(&endpoint);
     let count = ids.len();
-    let progress = Indicator::items(&session.settings, format!("fetching files of {}", get.db), count as u64);
+    let progress = progress::items(&session.settings, format!("fetching files of {}", get.db), count as u64);
     let fetch = |id: &str| {
         let mut expected = None;
         if get.resume {
@@ -159,11 +159,11 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
             expected = Some(announced(id, &session.send_with(&client, &head)?)?);
         }
         let file = FetchedFile { db: &get.db, id, path: &directory.join(file_name(id)), resume: get.resume, expected };
-        file.fetch(&client, session, &Indicator::hidden())
+        file.fetch(&client, session, &ProgressBar::hidden())
     };
     let failures = parallel_map(PARALLEL, &ids, |id| {
         let failure = fetch(id).err().map(|error| (id, error));
-        progress.add(1);
+        progress.inc(1);
         failure
     });
     drop(progress);

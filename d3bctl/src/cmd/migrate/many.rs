@@ -13,9 +13,8 @@ use super::directory::Migration;
 use crate::cli::Migrate;
 use crate::cmd::{NAMES_MAX, database, some_names};
 use crate::error::{CliError, ErrorLocation, Exit, Result, usage};
-use crate::output::progress::Indicator;
 use crate::output::report::report;
-use crate::output::{Column, Output, columns, json};
+use crate::output::{Column, Output, columns, json, progress};
 use crate::session::Session;
 
 /// The characters that make a name a pattern.
@@ -38,7 +37,7 @@ const COLUMNS: &[Column<DatabaseStatus>] = columns![database, state, applied, pe
 
 pub(super) fn run(arguments: &Migrate, migrations: &[Migration], session: &Session, output: &mut Output) -> Result<()> {
     let names = matching(&arguments.db, session)?;
-    let progress = Indicator::items(&session.settings, "migrating", names.len() as u64);
+    let progress = progress::items(&session.settings, "migrating", names.len() as u64);
     let failures = AtomicUsize::new(0);
     let is_hopeless = AtomicBool::new(false);
     // Hides the progress bars of single files.
@@ -53,7 +52,7 @@ pub(super) fn run(arguments: &Migrate, migrations: &[Migration], session: &Sessi
             is_hopeless.fetch_or(affects_all(error), Relaxed);
             progress.set_message(format!("migrating ({} failed)", failures.fetch_add(1, Relaxed) + 1));
         }
-        progress.add(1);
+        progress.inc(1);
         (status, error)
     });
     drop(progress);

@@ -22,8 +22,7 @@ use d3bctl::cmd::all_serve;
 use d3bctl::config::contexts;
 use d3bctl::config::settings::Settings;
 use d3bctl::error::{CliError, Exit, Result, rejected, usage};
-use d3bctl::output::Output;
-use d3bctl::output::progress::Indicator;
+use d3bctl::output::{Output, progress};
 use d3bctl::session::{CATALOGUE, Session, print_error};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::ServerName;
@@ -190,7 +189,7 @@ fn run_batch(statements: &[impl AsRef<str>], db: &str, session: &Session) -> Res
 
 /// Creates the databases and preloads their rows and files. Increments `created` for each database.
 fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<()> {
-    let progress = Indicator::items(&session.settings, "creating databases", spec.databases.len() as u64);
+    let progress = progress::items(&session.settings, "creating databases", spec.databases.len() as u64);
     let text = "x".repeat(spec.size);
     for db in &spec.databases {
         let create = Request::new(Method::PUT, &["v1", "db", db, "file"]).header("if-none-match", "*");
@@ -215,7 +214,7 @@ fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<()> {
             let bytes = Body::bytes(content(&id, spec.media_size));
             change(put.body("application/octet-stream", bytes), db, session)?;
         }
-        progress.add(1);
+        progress.inc(1);
     }
     Ok(())
 }
@@ -223,7 +222,7 @@ fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<()> {
 /// Waits until every replica has applied the setup writes, which stale reads depend on. Unreachable replicas are
 /// skipped here and reported by the run.
 fn catch_up(spec: &Spec, targets: &[LoadTarget], session: &Session) -> Result<()> {
-    let progress = Indicator::waiting(&session.settings, "waiting for the replicas");
+    let progress = progress::waiting(&session.settings, "waiting for the replicas");
     let slot = current_slot(&spec.databases[0], session)?;
     for target in targets {
         let scheme = if target.tls.is_some() { "https" } else { "http" };
@@ -264,7 +263,8 @@ fn measure(
     });
     let total = arguments.warm_up + arguments.duration;
     let total_ms = u64::try_from(total.as_millis()).unwrap_or(u64::MAX);
-    let progress = Indicator::new(&session.settings, Some(total_ms), "[{bar:30}] {elapsed} {msg}", String::new());
+    let progress =
+        progress::with_template(&session.settings, Some(total_ms), "[{bar:30}] {elapsed} {msg}", String::new());
     let mut last = (Duration::ZERO, 0);
     let (outcome, workloads) = load(&plan, targets, workloads.collect(), &STOP, |now| {
         let seconds = (now.elapsed - last.0).as_secs_f64();
@@ -275,7 +275,7 @@ fn measure(
             progress.set_message(format!("{phase}, {rate:.0} requests/s"));
             last = (now.elapsed, now.done);
         }
-        progress.set(u64::try_from(now.elapsed.min(total).as_millis()).unwrap_or(u64::MAX));
+        progress.set_position(u64::try_from(now.elapsed.min(total).as_millis()).unwrap_or(u64::MAX));
     })
     .map_err(cannot_run)?;
     drop(progress);
@@ -302,7 +302,7 @@ fn raise_file_limit(clients: usize) {
 
 /// Drops the databases, continuing after errors.
 fn drop_databases(databases: &[String], session: &Session) -> Result<()> {
-    let progress = Indicator::items(&session.settings, "dropping databases", databases.len() as u64);
+    let progress = progress::items(&session.settings, "dropping databases", databases.len() as u64);
     let mut result = Ok(());
     for db in databases {
         let dropped = change(Request::new(Method::DELETE, &["v1", "db", db]), CATALOGUE, session);
@@ -310,7 +310,7 @@ fn drop_databases(databases: &[String], session: &Session) -> Result<()> {
             print_error(&format!("cannot drop {db}: {error}"));
             result = Err(error);
         }
-        progress.add(1);
+        progress.inc(1);
     }
     result
 }

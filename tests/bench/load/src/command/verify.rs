@@ -3,7 +3,7 @@
 use d3b::api::{DatabaseInfo, MediaInfo, MediaList};
 use d3b::client::{HttpClient, Request, Response};
 use d3bctl::error::Result;
-use d3bctl::output::progress::Indicator;
+use d3bctl::output::progress;
 use d3bctl::session::Session;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize as _, Serialize};
@@ -61,7 +61,7 @@ impl Verification {
 }
 
 pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Result<Verification> {
-    let progress = Indicator::waiting(&session.settings, "verifying");
+    let progress = progress::waiting(&session.settings, "verifying");
     let slot = current_slot(&spec.databases[0], session)?;
     let mut problems: Vec<String> = Vec::new();
     let mut replicas = Vec::new();
