@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::cli::{self, Globals};
 use crate::config::contexts::{self, Contexts};
+use crate::config::credentials::{Credentials, variable};
 use crate::config::settings::Settings;
 use crate::error::{Result, at};
 use crate::session::Session;
@@ -89,11 +90,13 @@ impl TypedLine {
 
     fn session(&self) -> Result<Session> {
         let mut globals = contexts::complete(&self.globals)?;
-        if globals.needs_password() {
+        if variable("D3B_PASSWORD").is_none() {
             // Never prompt during completion.
             globals.as_account = None;
         }
-        Session::new(Settings::new(&Globals { timeout: Some(WAIT_MAX), verbose: false, show_curl: false, ..globals })?)
+        let settings =
+            Settings::anonymous(&Globals { timeout: Some(WAIT_MAX), verbose: false, show_curl: false, ..globals })?;
+        Session::new(Settings { credentials: Credentials::of(&settings.flags, &settings.endpoints)?, ..settings })
     }
 
     /// Returns the database named on the command line.

@@ -7,8 +7,6 @@ use clap_complete::CompleteEnv;
 use d3bctl::cli::{self, AnyCommand, Cli};
 use d3bctl::cmd;
 use d3bctl::completion;
-use d3bctl::config::contexts;
-use d3bctl::config::settings::Settings;
 use d3bctl::error::Result;
 use d3bctl::output::Output;
 use d3bctl::output::report::finish;
@@ -32,7 +30,7 @@ fn run(cli: &Cli) -> Result<()> {
         AnyCommand::Run(arguments) => return cmd::run::run(arguments, &cli.globals),
         AnyCommand::Remote(command) => command,
     };
-    let session = Session::new(Settings::new(&contexts::complete(&cli.globals)?)?)?;
+    let session = Session::open(&cli.globals)?;
     let mut output = Output::new(&session.settings);
     let result = cmd::run(command, &session, &mut output);
     // Flush even after an error, so that earlier output is not lost.

@@ -9,7 +9,8 @@ use d3b::api::{ClusterInfo, DatabaseList, ReplicaInfo};
 use d3b::client::{Endpoint, HttpClient, Method, Request, Response};
 use serde::de::DeserializeOwned;
 
-use crate::cli::TIMEOUT_MAX;
+use crate::cli::{Globals, TIMEOUT_MAX};
+use crate::config::contexts;
 use crate::config::credentials::{self, Credentials};
 use crate::config::settings::{ReadLevel, Settings};
 use crate::error::{CliError, Exit, Result, usage};
@@ -46,13 +47,23 @@ impl Session {
         Ok(Session { settings, client })
     }
 
+    /// Creates a session from the global options and the selected context, prompting for a password if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an option is invalid, or if the context or the credentials cannot be read.
+    pub fn open(globals: &Globals) -> Result<Session> {
+        let settings = Settings::anonymous(&contexts::complete(globals)?)?;
+        Session::new(Settings { credentials: Credentials::of(&settings.flags, &settings.endpoints)?, ..settings })
+    }
+
     /// Returns a copy of the session with different credentials.
     ///
     /// # Errors
     ///
     /// Fails like [`Session::new`].
     pub fn with_credentials(&self, credentials: Credentials) -> Result<Session> {
-        Session::new(self.settings.clone().with_credentials(credentials))
+        Session::new(Settings { credentials: Some(credentials), ..self.settings.clone() })
     }
 
     /// Rewrites authentication errors in terms of logins. Other errors are returned unchanged.
@@ -67,10 +78,7 @@ impl Session {
 
     /// Builds a potentially slow read at the command's consistency level. `default` applies if `--timeout` is not set.
     pub fn long_read(&self, request: Request, default: Duration) -> Request {
-        let probe = match self.settings.level {
-            ReadLevel::Linearizable => "readyz",
-            ReadLevel::Stale | ReadLevel::AtLeast(_) => "livez",
-        };
+        let probe = if self.settings.level == ReadLevel::Linearizable { "readyz" } else { "livez" };
         let timeout = self.settings.timeout;
         self.at_level(request).waiting(timeout.unwrap_or(default), timeout.is_some()).reading(probe)
     }
@@ -105,25 +113,31 @@ impl Session {
     /// Returns a usage error if the option is set.
     pub fn reject_key(&self) -> Result<()> {
         let cause = "--idempotency-key identifies a single write, but this command performs several";
-        if self.settings.key.is_some() { Err(usage(cause)) } else { Ok(()) }
+        if self.settings.flags.idempotency_key.is_some() { Err(usage(cause)) } else { Ok(()) }
     }
 
     /// Returns the `--idempotency-key` value, or a new key.
     pub fn key(&self) -> IdempotencyKey {
-        self.settings.key.clone().unwrap_or_else(|| {
+        self.settings.flags.idempotency_key.clone().unwrap_or_else(|| {
             IdempotencyKey::new(uuid::Uuid::now_v7().to_string()).expect("a UUID is printable ASCII")
         })
     }
 
-    /// Returns a client for one cluster member.
+    /// Returns a session whose requests all go to one endpoint.
+    #[must_use]
+    pub fn only(&self, endpoint: &Endpoint) -> Session {
+        Session { settings: self.settings.clone(), client: self.client.only(endpoint) }
+    }
+
+    /// Returns a session for one cluster member.
     ///
     /// # Errors
     ///
     /// Fails if the member's HTTP address is unknown.
-    pub fn client_of(&self, replica: &ReplicaInfo) -> Result<HttpClient> {
+    pub fn member(&self, replica: &ReplicaInfo) -> Result<Session> {
         let endpoint: Option<Endpoint> = replica.http.as_ref().and_then(|http| http.parse().ok());
         let endpoint = endpoint.ok_or_else(|| Exit::Timeout.error("the replica's HTTP address is unknown"))?;
-        Ok(self.client.only(&endpoint))
+        Ok(self.only(&endpoint))
     }
 
     /// Sends a simple request to one cluster member and parses the response.
@@ -132,7 +146,7 @@ impl Session {
     ///
     /// Fails if the address is unknown, the request fails, or the response is not a `T`.
     pub fn ask<T: DeserializeOwned>(&self, replica: &ReplicaInfo, request: Request) -> Result<T> {
-        Ok(self.send_with(&self.client_of(replica)?, &self.quick(request))?.json()?)
+        Ok(self.member(replica)?.send(&self.quick(request))?.json()?)
     }
 
     /// Sends a read.
@@ -141,17 +155,8 @@ impl Session {
     ///
     /// Fails like [`HttpClient::send`].
     pub fn send(&self, request: &Request) -> Result<Response> {
-        self.send_with(&self.client, request)
-    }
-
-    /// Sends a read using `client` instead of the session's own.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`HttpClient::send`].
-    pub fn send_with(&self, client: &HttpClient, request: &Request) -> Result<Response> {
-        self.show_curl(client, request, &[]);
-        Ok(client.send(request)?)
+        self.show_curl(request, &[]);
+        Ok(self.client.send(request)?)
     }
 
     /// Sends a [local](Session::local) read and parses the response.
@@ -209,7 +214,7 @@ impl Session {
     ///
     /// Fails like [`HttpClient::send`].
     pub fn write(&self, request: &Request) -> Result<Option<Response>> {
-        self.write_with(&self.client, request, &[])
+        self.write_with(request, &[])
     }
 
     /// Sends a `DELETE` request as an idempotent write to `db`. Returns `None` in a dry run.
@@ -226,30 +231,21 @@ impl Session {
     /// # Errors
     ///
     /// Fails like [`HttpClient::send`].
-    pub fn upload(
-        &self,
-        request: Request,
-        message: String,
-        wait: Duration,
-        curl: &[String],
-    ) -> Result<Option<Response>> {
+    pub fn upload(&self, request: Request, message: &str, wait: Duration, curl: &[&str]) -> Result<Option<Response>> {
         let progress = progress::bytes(&self.settings, message, Some(request.body.length()));
         let request = request.waiting(self.settings.timeout.unwrap_or(wait.min(TIMEOUT_MAX)), true);
-        self.write_with(
-            &self.client,
-            &request.probing("readyz").reporting(Arc::new(move |sent| progress.set_position(sent))),
-            curl,
-        )
+        let report = Arc::new(move |sent| progress.set_position(sent));
+        self.write_with(&request.probing("readyz").reporting(report), curl)
     }
 
-    /// Sends a write using `client`. `curl` holds the curl arguments for the body, if it should not be printed inline.
+    /// Sends a write. `curl` holds the curl arguments for the body, if it should not be printed inline.
     ///
     /// # Errors
     ///
     /// Fails like [`HttpClient::send`].
-    pub fn write_with(&self, client: &HttpClient, request: &Request, curl: &[String]) -> Result<Option<Response>> {
-        self.show_curl(client, request, curl);
-        let endpoint = &client.endpoints()[0];
+    pub fn write_with(&self, request: &Request, curl: &[&str]) -> Result<Option<Response>> {
+        self.show_curl(request, curl);
+        let endpoint = &self.client.endpoints()[0];
         if self.settings.flags.dry_run {
             let length = request.body.length();
             let line = format!("would send: {} {endpoint}{} ({length} bytes)\n", request.method, request.target);
@@ -257,14 +253,14 @@ impl Session {
             return Ok(None);
         }
         signals::set_pending_write(request.key.as_ref().map(|key| key.hint(endpoint.as_str())));
-        let response = client.send(request);
+        let response = self.client.send(request);
         signals::set_pending_write(None);
         Ok(Some(response?))
     }
 
-    fn show_curl(&self, client: &HttpClient, request: &Request, curl: &[String]) {
+    fn show_curl(&self, request: &Request, curl: &[&str]) {
         if self.settings.flags.show_curl {
-            print_error(&curl::command(&client.endpoints()[0], &self.settings.curl_options, request, curl));
+            print_error(&curl::command(&self.client.endpoints()[0], &self.settings, request, curl));
         }
     }
 

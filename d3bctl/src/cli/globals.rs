@@ -53,7 +53,7 @@ pub struct Globals {
     pub slot: Option<u64>,
     /// Idempotency key for the write; rerunning the command with the same key does not execute it twice
     #[arg(long, global = true, value_name = "KEY")]
-    pub idempotency_key: Option<String>,
+    pub idempotency_key: Option<d3b::IdempotencyKey>,
     /// Hide progress bars and informational messages
     #[arg(short, long, global = true)]
     pub quiet: bool,
@@ -79,11 +79,6 @@ impl Globals {
     pub fn has_endpoints(&self) -> bool {
         self.endpoints.iter().any(|endpoint| !endpoint.trim().is_empty())
     }
-}
-
-/// Returns a path option, treating an empty value (such as an empty D3B_CA) as unset.
-pub fn given(path: &Option<PathBuf>) -> Option<PathBuf> {
-    path.clone().filter(|path| !path.as_os_str().is_empty())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -20,7 +20,7 @@ mod usage;
 
 pub use branches::{Branch, Rename, Rollback};
 pub use diagnosis::{DebugCommand, Requests};
-pub use globals::{Format, Globals, LevelName, given};
+pub use globals::{Format, Globals, LevelName};
 pub use import::Import;
 pub use local::{ContextCommand, ContextName, LocalCommand};
 pub use login::{LoginArguments, LoginCommand};

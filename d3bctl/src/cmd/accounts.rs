@@ -177,7 +177,7 @@ fn with_password(account: &str, session: &Session) -> Result<Session> {
 fn send(request: Request, body: &impl Serialize, session: &Session) -> Result<Option<Response>> {
     let request = request.json(body);
     // Omit the body from the curl command, because it contains the password.
-    session.write_with(&session.client, &session.change(request, CATALOGUE), &["-d".to_owned(), "@-".to_owned()])
+    session.write_with(&session.change(request, CATALOGUE), &["-d", "@-"])
 }
 
 fn report(response: Option<Response>, message: &str, output: &mut Output) -> Result<()> {

@@ -68,8 +68,7 @@ fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
         if replica.id == cluster.replica {
             return Some(cluster.clone());
         }
-        let client = session.client_of(replica).ok()?;
-        let seen: ClusterInfo = client.send(&session.quick(Request::get(&["v1", "cluster"]))).ok()?.json().ok()?;
+        let seen: ClusterInfo = session.ask(replica, Request::get(&["v1", "cluster"])).ok()?;
         Some(seen).filter(|seen| seen.replica == replica.id)
     };
     let has_certificates = !cluster.certificates.is_empty();
@@ -202,7 +201,7 @@ pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<()> {
     for endpoint in chosen {
         let request = Request::post(&["v1", "admin", "rebuild"]);
         let request = request.waiting(session.settings.wait(), false).once();
-        let Some(response) = session.write_with(&session.client.only(endpoint), &request, &[])? else { continue };
+        let Some(response) = session.only(endpoint).write(&request)? else { continue };
         let (rebuild, body): (Rebuild, _) = response.json_and_bytes()?;
         if output.format() == Format::Json {
             output.line(&body)?;

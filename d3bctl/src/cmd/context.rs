@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use crate::cli::{ContextCommand, Globals, given};
+use crate::cli::{ContextCommand, Globals};
 use crate::config::contexts::{Context, Contexts};
 use crate::config::settings::Settings;
 use crate::error::{Result, at};
@@ -74,7 +74,7 @@ pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<()> {
 /// Builds a context from the command line. Paths are made absolute so that they work from any directory.
 fn saved(globals: &Globals, settings: &Settings) -> Result<Context> {
     let absolute =
-        |path: &Option<PathBuf>| given(path).map(|path| std::path::absolute(&path).map_err(at(path))).transpose();
+        |path: &Option<PathBuf>| path.clone().map(|path| std::path::absolute(&path).map_err(at(path))).transpose();
     Ok(Context {
         endpoints: settings.endpoints.iter().map(ToString::to_string).collect(),
         ca: absolute(&globals.ca)?,

@@ -7,7 +7,7 @@ use clap::ValueEnum as _;
 use clap::builder::PossibleValue;
 use d3b::Code;
 use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, DatabaseSettings, IntegrityWarning, Schema, SchemaObject};
-use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
+use d3b::client::{Body, ClientError, Method, Request, Response};
 use d3b::marker::Marker;
 
 use super::{ask, can_ask, confirm};
@@ -55,7 +55,7 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
         return Err(Exit::Rejected.with_hint(cause, hint));
     }
     // With --idempotency-key, this may be a retry, for which the server returns the original response.
-    if session.settings.key.is_none() && !session.settings.flags.dry_run {
+    if session.settings.flags.idempotency_key.is_none() && !session.settings.flags.dry_run {
         match describe(session, db)? {
             None => {}
             Some(_) if !replace => {
@@ -67,8 +67,8 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
     let (digest, wait) = prepare_upload(&source, file, session)?;
     let request = put_file(db, source.into_body(), *replace).header("repr-digest", digest);
     let request = session.change(request.optional("owner", owner.as_ref()), db);
-    let curl = ["-T".to_owned(), file.display().to_string()];
-    let sent = session.upload(request, format!("uploading {}", file.display()), wait, &curl);
+    let curl = ["-T", &file.to_string_lossy()];
+    let sent = session.upload(request, &format!("uploading {}", file.display()), wait, &curl);
     report(sent.map_err(suggest_replace)?, "replaced", output)
 }
 
@@ -159,39 +159,36 @@ pub(super) fn download_into(
     confirm: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let path = target.path().to_owned();
-    let mut client = session.client.clone();
-    let mut others = client.endpoints().len() - 1;
-    loop {
-        match fetch(db, &client, session, &mut target) {
-            Ok(response) => {
-                confirm()?;
-                let length = target.finish(&Expected::of(&response))?;
-                let slot = response.number("d3b-slot").map(|slot| format!(" as of slot {slot}")).unwrap_or_default();
-                session.note(&format!("{db}: {length} bytes{slot} in {}", path.display()));
-                if let Some(count) = response.number("d3b-suspended-indexes") {
-                    crate::session::print_error(&format!(
-                        "notice: indexes that depend on the SQLite build are empty in this file and do not \
-                         enforce UNIQUE ({count} in total, marked in the schema); uploading the file rebuilds \
-                         them"
-                    ));
-                }
-                return Ok(());
-            }
+    let mut session = session.clone();
+    let mut others = session.client.endpoints().len() - 1;
+    let response = loop {
+        match fetch(db, &session, &mut target) {
             // Copies from different replicas need not be byte-identical, so restart the download on the next one.
             Err(CliError::Client(ClientError::Interrupted { endpoint, .. })) if others > 0 && target.can_restart() => {
                 others -= 1;
                 target.restart()?;
-                client = client.avoiding(&endpoint);
+                session.client = session.client.avoiding(&endpoint);
             }
-            Err(error) => return Err(error),
+            response => break response?,
         }
+    };
+    confirm()?;
+    let length = target.finish(&Expected::of(&response))?;
+    let slot = response.number("d3b-slot").map(|slot| format!(" as of slot {slot}")).unwrap_or_default();
+    session.note(&format!("{db}: {length} bytes{slot} in {}", path.display()));
+    if let Some(count) = response.number("d3b-suspended-indexes") {
+        crate::session::print_error(&format!(
+            "notice: indexes that depend on the SQLite build are empty in this file and do not enforce UNIQUE \
+             ({count} in total, marked in the schema); uploading the file rebuilds them"
+        ));
     }
+    Ok(())
 }
 
-fn fetch(db: &str, client: &HttpClient, session: &Session, target: &mut OutputFile) -> Result<Response> {
+fn fetch(db: &str, session: &Session, target: &mut OutputFile) -> Result<Response> {
     let progress = progress::waiting(&session.settings, format!("waiting for a copy of {db}"));
     let request = session.long_read(Request::get(&["v1", "db", db, "file"]), EXPORT_WAIT);
-    let mut response = session.send_with(client, &request)?;
+    let mut response = session.send(&request)?;
     drop(progress);
     let progress = progress::bytes(&session.settings, format!("downloading {db}"), Expected::of(&response).size);
     target.receive(&mut response, &progress)?;

@@ -1,10 +1,9 @@
 //! The `debug bundle` command: collects diagnostics for a bug report in one file.
 
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use d3b::api::{DebugInfo, LogPage};
-use d3b::client::{HttpClient, Request};
+use d3b::client::Request;
 use d3b::sync::parallel_map;
 
 use super::FAN_OUT;
@@ -20,23 +19,35 @@ const STATEMENT_BYTES_MAX: usize = 4_000;
 
 pub(super) fn bundle(file: &Path, session: &Session) -> Result<()> {
     let mut target = OutputFile::create(file)?;
-    let (sources, failure) = sources(session);
-    let collected = parallel_map(FAN_OUT, sources, |(name, client)| match client {
-        Ok(client) => collect(&name, &client, session),
+    let mut failures = Vec::new();
+    let sources: Vec<_> = match session.cluster() {
+        Ok(cluster) => cluster.replicas.iter().map(|it| (format!("replica-{}", it.id), session.member(it))).collect(),
+        Err(error) => {
+            failures.push(format!("replica list: {error}"));
+            let endpoints = (1..).zip(session.client.endpoints());
+            endpoints.map(|(number, it)| (format!("endpoint-{number}"), Ok(session.only(it)))).collect()
+        }
+    };
+    let collected = parallel_map(FAN_OUT, sources, |(name, replica)| match replica {
+        Ok(replica) => collect(&name, &replica),
         Err(error) => vec![(name, Err(error))],
     });
-    let mut failures: Vec<String> = failure.into_iter().collect();
     let mut tar = tar::Builder::new(zstd::Encoder::new(Vec::new(), 0).map_err(at(file))?);
+    let mut append = |name: &str, content: &[u8]| {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o600);
+        header.set_mtime(d3b::time::now_ms() / 1_000);
+        tar.append_data(&mut header, format!("d3b-debug/{name}"), content).map_err(at(file))
+    };
     for (name, content) in collected.into_iter().flatten() {
         match content {
-            Ok(content) => append(&mut tar, &name, &content).map_err(at(file))?,
+            Ok(content) => append(&name, &content)?,
             Err(error) => failures.push(format!("{name}: {error}")),
         }
     }
-    let versions = format!("d3bctl {}\n", env!("CARGO_PKG_VERSION"));
-    append(&mut tar, "d3bctl.txt", versions.as_bytes()).map_err(at(file))?;
-    let lines: String = failures.iter().map(|failure| format!("{failure}\n")).collect();
-    append(&mut tar, "missing.txt", lines.as_bytes()).map_err(at(file))?;
+    append("d3bctl.txt", format!("d3bctl {}\n", env!("CARGO_PKG_VERSION")).as_bytes())?;
+    append("missing.txt", failures.iter().map(|failure| format!("{failure}\n")).collect::<String>().as_bytes())?;
     let bytes = tar.into_inner().and_then(zstd::Encoder::finish).map_err(at(file))?;
     target.write(&bytes)?;
     target.finish(&Expected::default())?;
@@ -45,27 +56,11 @@ pub(super) fn bundle(file: &Path, session: &Session) -> Result<()> {
     Ok(())
 }
 
-/// Returns a client for each replica. If the membership is unavailable, returns the configured endpoints and the error
-/// instead.
-fn sources(session: &Session) -> (Vec<(String, Result<HttpClient>)>, Option<String>) {
-    match session.cluster() {
-        Ok(cluster) => {
-            let sources = cluster.replicas.iter().map(|it| (format!("replica-{}", it.id), session.client_of(it)));
-            (sources.collect(), None)
-        }
-        Err(error) => {
-            let endpoints = session.client.endpoints().iter().enumerate();
-            let sources = endpoints.map(|(at, it)| (format!("endpoint-{}", at + 1), Ok(session.client.only(it))));
-            (sources.collect(), Some(format!("replica list: {error}")))
-        }
-    }
-}
-
 /// Collects one replica's files, each with its content or the error that prevented fetching it.
-fn collect(name: &str, client: &HttpClient, session: &Session) -> Vec<(String, Result<Vec<u8>>)> {
+fn collect(name: &str, session: &Session) -> Vec<(String, Result<Vec<u8>>)> {
     let mut collected = Vec::new();
     let mut add = |file: &str, content| collected.push((format!("{name}/{file}"), content));
-    let get = |request: Request| session.send_with(client, &session.quick(request));
+    let get = |request: Request| session.send(&session.quick(request));
     let bytes = |path: &[&str]| Ok(get(Request::get(path))?.read_all()?);
     add("cluster.json", bytes(&["v1", "cluster"]));
     add("version.json", bytes(&["version"]));
@@ -94,12 +89,4 @@ fn without_values(mut page: LogPage) -> LogPage {
         entry.address = None;
     }
     page
-}
-
-fn append(tar: &mut tar::Builder<zstd::Encoder<'static, Vec<u8>>>, name: &str, content: &[u8]) -> std::io::Result<()> {
-    let mut header = tar::Header::new_gnu();
-    header.set_size(content.len() as u64);
-    header.set_mode(0o600);
-    header.set_mtime(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-    tar.append_data(&mut header, format!("d3b-debug/{name}"), content)
 }

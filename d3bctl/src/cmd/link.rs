@@ -17,7 +17,7 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 
 use super::database::{EXPORT_WAIT, HEADER, download_into, find_journal};
-use crate::cli::{Globals, Link, Unlink, given};
+use crate::cli::{Globals, Link, Unlink};
 use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, Result, at, rejected, usage};
 use crate::output::{Output, cell, json, progress};
@@ -35,7 +35,7 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
         let hint = format!("upload it first: d3bctl upload {db} {}", path.display());
         if error.is(Code::DatabaseNotFound) { Exit::NotFound.with_hint(error, &hint) } else { error }
     })?;
-    let ca_file = given(&session.settings.flags.ca).map(|ca| std::path::absolute(&ca).map_err(at(ca))).transpose()?;
+    let ca_file = session.settings.flags.ca.clone().map(|ca| std::path::absolute(&ca).map_err(at(ca))).transpose()?;
     let database = DatabaseName::new(db.as_str()).map_err(usage)?;
     let marker = Marker { database, endpoints: session.failover_endpoints(), ca_file };
 
@@ -120,13 +120,10 @@ fn session_for(marker: &Marker, session: &Session) -> Result<Session> {
     if marker.endpoints.is_empty() {
         return Err(rejected(MarkerError::NoEndpoints));
     }
-    if credentials.is_none() && given(&flags.cert).is_none() {
-        let ca = given(&flags.ca).or_else(|| marker.ca_file.clone());
-        return Session::new(Settings::anonymous(&Globals {
-            endpoints: marker.endpoints.clone(),
-            ca,
-            ..flags.clone()
-        })?);
+    if credentials.is_none() && flags.cert.is_none() {
+        let ca = flags.ca.clone().or_else(|| marker.ca_file.clone());
+        let flags = Globals { endpoints: marker.endpoints.clone(), ca, ..flags.clone() };
+        return Session::new(Settings::anonymous(&flags)?);
     }
     if endpoints.iter().any(|endpoint| marker.endpoints.iter().any(|listed| listed == endpoint.as_str())) {
         return Ok(session.clone());

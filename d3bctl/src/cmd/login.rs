@@ -6,7 +6,7 @@ use d3b::api::access::{CreatedToken, SessionInfo, TokenRequest};
 use d3b::client::Request;
 use d3b::{AccountName, Code, time};
 
-use crate::cli::{Globals, LoginArguments, LoginCommand, given};
+use crate::cli::{Globals, LoginArguments, LoginCommand};
 use crate::config::contexts;
 use crate::config::credentials::{Credentials, password_of, prompt, variable};
 use crate::config::logins::{Logins, SavedLogin};
@@ -118,7 +118,7 @@ fn create_token(days: u32, session: &Session) -> Result<CreatedToken> {
 /// Warns about settings that would keep later commands from using the login.
 fn print_login_hints(session: &Session) {
     let flags = &session.settings.flags;
-    let file = given(&flags.token_file).map(|file| file.display().to_string());
+    let file = flags.token_file.clone().map(|file| file.display().to_string());
     let other = file.or_else(|| variable("D3B_TOKEN").map(|_| "D3B_TOKEN".to_owned()));
     if let Some(other) = other.filter(|_| flags.account().is_none()) {
         print_error(&format!("notice: the token in {other} takes precedence over this login while it is set"));

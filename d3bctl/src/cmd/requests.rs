@@ -38,12 +38,9 @@ pub(super) fn cancel(id: &str, session: &Session, output: &mut Output) -> Result
     // A request ID starts with the ID of the replica that runs it. Other replicas would return not-found.
     let replica = id.split('-').next().and_then(|replica| replica.parse::<u32>().ok());
     let replicas = session.cluster()?.replicas;
-    let client = match replicas.iter().find(|known| Some(known.id) == replica) {
-        Some(replica) => session.client_of(replica)?,
-        None => session.client.clone(),
-    };
+    let member = replicas.iter().find(|known| Some(known.id) == replica).map(|it| session.member(it)).transpose()?;
     let request = session.quick(Request::new(Method::DELETE, &["v1", "requests", id]));
-    let Some(response) = session.write_with(&client, &request, &[])? else { return Ok(()) };
+    let Some(response) = member.as_ref().unwrap_or(session).write(&request)? else { return Ok(()) };
     let (result, body): (Cancelled, _) = response.json_and_bytes()?;
     output.change(&body, &format!("cancelled request {id}"), vec![("cancelled", text(result.cancelled))])
 }

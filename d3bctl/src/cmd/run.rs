@@ -10,8 +10,7 @@ use std::process::Command;
 use d3b::Digest;
 use directories::ProjectDirs;
 
-use crate::cli::{Globals, Run, given};
-use crate::config::contexts;
+use crate::cli::{Globals, Run};
 use crate::config::credentials::Credentials;
 use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, Result, at, rejected, usage};
@@ -38,7 +37,7 @@ pub fn run(arguments: &Run, globals: &Globals) -> Result<()> {
     let mut command = Command::new(program);
     command.args(rest);
     pass_library(&mut command)?;
-    pass_settings(&Session::new(Settings::new(&contexts::complete(globals)?)?)?, &mut command)?;
+    pass_settings(&Session::open(globals)?, &mut command)?;
 
     let error = command.exec();
     // The exit codes of sh and env.
@@ -100,11 +99,11 @@ fn pass_settings(session: &Session, command: &mut Command) -> Result<()> {
     // The program may change its working directory.
     let absolute = |path: PathBuf| std::path::absolute(&path).map_err(at(path));
     for (name, path) in [("D3B_CA", &flags.ca), ("D3B_CERT", &flags.cert), ("D3B_KEY", &flags.key)] {
-        if let Some(path) = given(path) {
+        if let Some(path) = path.clone() {
             command.env(name, absolute(path)?);
         }
     }
-    if credentials.is_some() || given(&flags.cert).is_some() {
+    if credentials.is_some() || flags.cert.is_some() {
         // With credentials, the library ignores the marker's other endpoints.
         command.env("D3B_ENDPOINTS", session.failover_endpoints().join(","));
     } else if flags.has_endpoints() {
@@ -114,7 +113,7 @@ fn pass_settings(session: &Session, command: &mut Command) -> Result<()> {
         command.env_remove(name);
     }
     // A pipe cannot be read again.
-    let token_file = given(&flags.token_file).filter(|file| file.is_file());
+    let token_file = flags.token_file.clone().filter(|file| file.is_file());
     match (credentials, token_file) {
         (None, _) => command,
         (Some(Credentials::Token(_)), Some(file)) => command.env("D3B_TOKEN_FILE", absolute(file)?),

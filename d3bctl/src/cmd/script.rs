@@ -18,7 +18,7 @@ pub(super) fn request(db: &str, text: Body, session: &Session) -> Request {
 
 pub(super) fn send(request: Request, session: &Session) -> Result<Option<Response>> {
     let wait = timeout(request.body.length());
-    session.upload(request, "running SQL".to_owned(), wait, &[])
+    session.upload(request, "running SQL", wait, &[])
 }
 
 /// Adds a statement's location to its error. `name` precedes the line number.

@@ -52,7 +52,7 @@ fn add(arguments: &SinkAdd, session: &Session) -> Result<Option<Response>> {
     };
     let request = session.change(Request::post(&["v1", "db", db, "sinks"]).json(&target), CATALOGUE);
     // Omit the body from the curl command, because it contains secrets.
-    match session.write_with(&session.client, &request, &["-d".to_owned(), "@-".to_owned()]) {
+    match session.write_with(&request, &["-d", "@-"]) {
         Err(error) if error.is(Code::Exists) => Err(Exit::Conflict.with_hint(error, "see d3bctl sink list")),
         sent => sent,
     }

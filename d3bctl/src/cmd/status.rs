@@ -63,8 +63,7 @@ pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
 }
 
 pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> EndpointStatus {
-    let client = session.client.only(endpoint);
-    let get = |segments: &[&str]| session.send_with(&client, &session.quick(Request::get(segments)));
+    let get = |segments: &[&str]| session.only(endpoint).send(&session.quick(Request::get(segments)));
     let mut status = EndpointStatus { endpoint: endpoint.to_string(), ..EndpointStatus::default() };
     let cluster: ClusterInfo = match get(&["v1", "cluster"]).and_then(|response| Ok(response.json()?)) {
         Ok(cluster) => cluster,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cli::{Globals, given};
+use crate::cli::Globals;
 use crate::config::files;
 use crate::error::{Exit, Result};
 
@@ -86,10 +86,10 @@ pub fn complete(globals: &Globals) -> Result<Globals> {
     if !globals.has_endpoints() {
         globals.endpoints = context.endpoints;
     }
-    globals.ca = given(&globals.ca).or(context.ca);
-    if given(&globals.cert).is_none() {
+    globals.ca = globals.ca.or(context.ca);
+    if globals.cert.is_none() {
         globals.cert = context.cert;
-        globals.key = given(&globals.key).or(context.key);
+        globals.key = globals.key.or(context.key);
     }
     if !globals.has_credentials() {
         globals.token_file = context.token_file;

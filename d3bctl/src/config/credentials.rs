@@ -2,15 +2,13 @@
 
 use std::io::ErrorKind;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use d3b::client::{ClientError, Endpoint};
+pub use d3b::marker::variable;
 use d3b::{Code, Reason};
 
-use crate::cli::{Globals, given};
+use crate::cli::Globals;
 use crate::config::logins::{Logins, SavedLogin};
 use crate::error::{CliError, Exit, Result, at, usage};
-use crate::output::curl::quoted;
 
 /// The user's credentials. Redacted in debug output.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
@@ -26,12 +24,7 @@ pub enum Credentials {
 impl Globals {
     /// Returns true if an option or environment variable provides credentials.
     pub fn has_credentials(&self) -> bool {
-        given(&self.token_file).is_some() || self.account().is_some() || variable("D3B_TOKEN").is_some()
-    }
-
-    /// Returns true if the user may have to enter a password.
-    pub fn needs_password(&self) -> bool {
-        self.account().is_some() && variable("D3B_PASSWORD").is_none()
+        self.token_file.is_some() || self.account().is_some() || variable("D3B_TOKEN").is_some()
     }
 
     pub fn account(&self) -> Option<String> {
@@ -63,7 +56,7 @@ impl Credentials {
             };
             return Ok(Some(Credentials::Password { account, password }));
         }
-        match (given(&globals.token_file), variable("D3B_TOKEN")) {
+        match (globals.token_file.clone(), variable("D3B_TOKEN")) {
             (Some(file), _) => {
                 Ok(Some(Credentials::Token(std::fs::read_to_string(&file).map_err(at(file))?.trim().to_owned())))
             }
@@ -76,17 +69,7 @@ impl Credentials {
     pub fn header(&self) -> String {
         match self {
             Credentials::Token(token) | Credentials::Login(SavedLogin { token, .. }) => format!("Bearer {token}"),
-            Credentials::Password { account, password } => {
-                format!("Basic {}", STANDARD.encode(format!("{account}:{password}")))
-            }
-        }
-    }
-
-    /// Returns the equivalent curl arguments, without the secret.
-    pub fn curl(&self) -> String {
-        match self {
-            Credentials::Token(_) | Credentials::Login(_) => "-H \"Authorization: Bearer $D3B_TOKEN\"".to_owned(),
-            Credentials::Password { account, .. } => format!("-u {}", quoted(account)),
+            Credentials::Password { account, password } => d3b::marker::basic_authorization(account, password),
         }
     }
 }
@@ -131,10 +114,6 @@ fn other_login(endpoints: &[Endpoint]) -> Option<String> {
     let own = login.endpoints.join(",");
     let other = endpoints.iter().find(|endpoint| !login.has(endpoint))?;
     Some(format!("your login is for {own} and is not sent to {other}; run d3bctl login with these endpoints"))
-}
-
-pub fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// # Errors

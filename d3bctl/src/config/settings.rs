@@ -4,14 +4,13 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use clap::ColorChoice;
-use d3b::IdempotencyKey;
 use d3b::client::Endpoint;
+use d3b::marker::parse_endpoints;
 use d3b::tls::{ClientTls, IdentityFiles};
 
-use crate::cli::{Format, Globals, LevelName, given};
+use crate::cli::{Format, Globals, LevelName};
 use crate::config::credentials::Credentials;
 use crate::error::{Exit, Result, usage};
-use crate::output::curl::quoted;
 
 /// The default for `--timeout`.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -35,12 +34,9 @@ pub struct Settings {
     pub tls: ClientTls,
     /// `None` for clusters without accounts.
     pub credentials: Option<Credentials>,
-    /// The equivalent curl options, shell-quoted and without secrets.
-    pub curl_options: Vec<String>,
     pub format: Format,
     pub timeout: Option<Duration>,
     pub level: ReadLevel,
-    pub key: Option<IdempotencyKey>,
     /// Whether to use color on standard output.
     pub color: bool,
     /// Whether standard error is a terminal.
@@ -48,32 +44,21 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Validates the options and resolves the credentials, prompting for a password if necessary.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Settings::anonymous`], or if the credentials cannot be read.
-    pub fn new(globals: &Globals) -> Result<Settings> {
-        let settings = Settings::anonymous(globals)?;
-        Ok(match Credentials::of(globals, &settings.endpoints)? {
-            Some(credentials) => settings.with_credentials(credentials),
-            None => settings,
-        })
-    }
-
     /// Builds settings without credentials. Never prompts.
     ///
     /// # Errors
     ///
     /// Returns a usage error for invalid or conflicting options, or unusable TLS files.
     pub fn anonymous(globals: &Globals) -> Result<Settings> {
-        let endpoints: Result<Vec<Endpoint>, _> =
-            globals.endpoints.iter().filter(|text| !text.trim().is_empty()).map(|text| text.parse()).collect();
-        let mut endpoints = endpoints.map_err(usage)?;
+        let mut endpoints = parse_endpoints(globals.endpoints.iter().map(String::as_str)).map_err(usage)?;
         if endpoints.is_empty() {
             endpoints.push("http://127.0.0.1:8055".parse().expect("the default endpoint is valid"));
         }
-        let (tls, curl_options) = tls(globals)?;
+        let [ca, certificate, key] = [&globals.ca, &globals.cert, &globals.key].map(Option::as_deref);
+        if key.is_some() && certificate.is_none() {
+            return Err(usage("--key requires --cert; for a backup encryption key, use --key-file"));
+        }
+        let identity = certificate.map(|certificate| IdentityFiles { certificate, key: key.unwrap_or(certificate) });
         let level = match (globals.level, globals.slot) {
             (None | Some(LevelName::Linearizable), None) => ReadLevel::Linearizable,
             (Some(LevelName::Stale), None) => ReadLevel::Stale,
@@ -87,56 +72,24 @@ impl Settings {
                 return Err(usage("--slot requires --level at-least"));
             }
         };
-        let key = globals.idempotency_key.clone().map(IdempotencyKey::new).transpose().map_err(usage)?;
         let terminal = std::io::stdout().is_terminal();
-        let format = globals.output.unwrap_or(if terminal { Format::Table } else { Format::Json });
         Ok(Settings {
             flags: globals.clone(),
             endpoints,
-            tls,
+            tls: ClientTls::read(ca, identity).map_err(usage)?,
             credentials: None,
-            curl_options,
-            format,
+            format: globals.output.unwrap_or(if terminal { Format::Table } else { Format::Json }),
             timeout: globals.timeout,
             level,
-            key,
             color: colored(globals.color, terminal),
             interactive: std::io::stderr().is_terminal(),
         })
-    }
-
-    /// Sets the credentials.
-    #[must_use]
-    pub fn with_credentials(mut self, credentials: Credentials) -> Settings {
-        let replaced = self.credentials.as_ref().map(Credentials::curl);
-        self.curl_options.retain(|option| Some(option) != replaced.as_ref());
-        self.curl_options.push(credentials.curl());
-        Settings { credentials: Some(credentials), ..self }
     }
 
     /// Returns the request timeout.
     pub fn wait(&self) -> Duration {
         self.timeout.unwrap_or(TIMEOUT_DEFAULT)
     }
-}
-
-/// Loads the TLS files, and returns the equivalent curl options too.
-fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>)> {
-    let ca = given(&globals.ca);
-    let certificate = given(&globals.cert);
-    let key = given(&globals.key);
-    if key.is_some() && certificate.is_none() {
-        return Err(usage("--key requires --cert; for a backup encryption key, use --key-file"));
-    }
-    let identity = certificate
-        .as_deref()
-        .map(|certificate| IdentityFiles { certificate, key: key.as_deref().unwrap_or(certificate) });
-    let options = [("--cacert", &ca), ("--cert", &certificate), ("--key", &key)];
-    let curl = options.into_iter().filter_map(|(option, path)| {
-        let path = path.as_ref()?.display().to_string();
-        Some(format!("{option} {}", quoted(&path)))
-    });
-    Ok((ClientTls::read(ca.as_deref(), identity).map_err(usage)?, curl.collect()))
 }
 
 /// Returns true if output should be colored. `terminal` is whether it goes to a terminal.

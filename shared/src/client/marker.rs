@@ -175,7 +175,7 @@ fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Returns the `Authorization` header value that the environment provides, with d3bctl's order of precedence.
 fn authorization() -> Result<Option<String>, MarkerError> {
     if let (Some(account), Some(password)) = (variable("D3B_ACCOUNT"), variable("D3B_PASSWORD")) {
-        return Ok(Some(format!("Basic {}", STANDARD.encode(format!("{account}:{password}")))));
+        return Ok(Some(basic_authorization(&account, &password)));
     }
     let token = match path_variable("D3B_TOKEN_FILE") {
         Some(file) => Some(fs::read_to_string(&file).map_err(at(&file))?),
@@ -184,11 +184,22 @@ fn authorization() -> Result<Option<String>, MarkerError> {
     Ok(token.map(|token| format!("Bearer {}", token.trim())))
 }
 
-fn parse_endpoints<'a>(list: impl Iterator<Item = &'a str>) -> Result<Vec<Endpoint>, InvalidId> {
+/// Returns the `Authorization` header value for a password.
+pub fn basic_authorization(account: &str, password: &str) -> String {
+    format!("Basic {}", STANDARD.encode(format!("{account}:{password}")))
+}
+
+/// Parses endpoints, skipping blank ones.
+///
+/// # Errors
+///
+/// Fails if one is invalid.
+pub fn parse_endpoints<'a>(list: impl Iterator<Item = &'a str>) -> Result<Vec<Endpoint>, InvalidId> {
     list.filter(|text| !text.trim().is_empty()).map(str::parse).collect()
 }
 
-fn variable(name: &str) -> Option<String> {
+/// Returns an environment variable, unless it is empty.
+pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use d3b::api::backup::{BackupSpan, BackupVerified, StoreCheck};
 use d3b::api::{ByteSize, CorruptDatabase, LogEntryInfo, LogPage};
-use d3b::client::{Body, HttpClient, Method, Request};
+use d3b::client::{Body, Method, Request};
 use d3b::restore::RestorePoint;
 use d3b::time::{now_ms, rfc3339};
 use d3b::{ApiError, Code, Digest};
@@ -133,13 +133,9 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
     }
 }
 
-/// Uploads the files for a restore point to one replica. Returns a client for that replica and the restore request, or
+/// Uploads the files for a restore point to one replica. Returns a session for that replica and the restore request, or
 /// `None` with `--dry-run`.
-pub(super) fn stage(
-    url: &str,
-    arguments: &RestoreArguments,
-    session: &Session,
-) -> Result<Option<(HttpClient, Request)>> {
+pub(super) fn stage(url: &str, arguments: &RestoreArguments, session: &Session) -> Result<Option<(Session, Request)>> {
     let RestoreArguments { to_slot, to_time, db, name, options, .. } = arguments;
     let time = |text| {
         d3b::time::parse(text).ok_or_else(|| usage("invalid --to-time; expected a time such as 2026-11-24T08:15:00Z"))
@@ -147,7 +143,7 @@ pub(super) fn stage(
     let point = to_time.as_deref().map(time).transpose()?.map(RestorePoint::Time);
     let point = point.or(to_slot.map(RestorePoint::Slot)).unwrap_or(RestorePoint::End);
     let response = session.send(&session.local(&["v1", "cluster"]))?;
-    let client = session.client.only(response.endpoint());
+    let replica = session.only(response.endpoint());
     let d3b::api::ClusterInfo { cluster: target, commit, backup, .. } = response.json()?;
     let note = |line: String| (!session.settings.flags.quiet).then(|| print_error(&line));
     let mut all = repositories(url, options)?;
@@ -169,7 +165,7 @@ pub(super) fn stage(
         ));
     }
     // With --idempotency-key, this may be a retry.
-    if session.settings.key.is_none() {
+    if session.settings.flags.idempotency_key.is_none() {
         check_target_is_free(session, name.as_ref().or(db.as_ref()))?;
     }
     let plan = inventory.plan(point, db.as_deref(), now_ms())?;
@@ -207,10 +203,10 @@ pub(super) fn stage(
     let request = if is_readable_by_cluster {
         request.parameter("own", true).parameter("slot", plan.slot)
     } else {
-        request.parameter("staged", Stager { session, client: &client, repository: &repository }.send(&plan)?)
+        request.parameter("staged", Stager { session: &replica, repository: &repository }.send(&plan)?)
     };
     let request = session.change(super::with_target(request, arguments), CATALOGUE);
-    Ok(Some((client, request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), true).probing("livez"))))
+    Ok(Some((replica, request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), true).probing("livez"))))
 }
 
 /// Returns true if the log shows that the cluster has never had a database.
@@ -246,7 +242,6 @@ fn check_target_is_free(session: &Session, name: Option<&String>) -> Result<()> 
 /// missing.
 struct Stager<'a> {
     session: &'a Session,
-    client: &'a HttpClient,
     repository: &'a Repository,
 }
 
@@ -293,13 +288,11 @@ impl Stager<'_> {
             let request = Request::new(method, &["v1", "restore", "files", &digest.to_string()]);
             request.waiting(self.session.settings.wait().max(std::time::Duration::from_secs(120)), false)
         };
-        match self.session.send_with(self.client, &request(Method::POST)) {
+        match self.session.send(&request(Method::POST)) {
             Err(error) if error.is(Code::NotFound) => {}
             existing => return existing.map(|_| false),
         }
-        self.session
-            .send_with(self.client, &request(Method::PUT).body("application/octet-stream", content()?))
-            .map(|_| true)
+        self.session.send(&request(Method::PUT).body("application/octet-stream", content()?)).map(|_| true)
     }
 }
 

@@ -142,14 +142,12 @@ fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Opti
     }
     let mut request = Request::post(&["v1", "restore"]).optional("slot", *to_slot).optional("time", to_time.as_ref());
     request = with_target(request, arguments);
-    let mut curl = ["--data-binary".to_owned(), format!("@{}", file.display())];
-    if !log.is_empty() {
-        request = request.parameter("log", "true");
-        curl = ["-T".to_owned(), "-".to_owned()];
-    }
+    request = request.optional("log", (!log.is_empty()).then_some(true));
+    let data = format!("@{}", file.display());
+    let curl = if log.is_empty() { ["--data-binary", &data] } else { ["-T", "-"] };
     let wait = RESTORE_WAIT + Duration::from_secs(body.length() / RESTORE_BYTES_PER_SECOND);
     let request = session.change(request.body(archive::MEDIA_TYPE, body), CATALOGUE);
-    session.upload(request, format!("restoring {}", file.display()), wait, &curl)
+    session.upload(request, &format!("restoring {}", file.display()), wait, &curl)
 }
 
 pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &mut Output) -> Result<()> {
@@ -160,10 +158,10 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
         Some(_) if !arguments.log.is_empty() => {
             Err(Exit::Usage.error("--log applies only to files; a continuous backup already contains the whole log"))
         }
-        Some(url) => bucket::stage(url, arguments, session)?.map_or(Ok(None), |(client, request)| {
+        Some(url) => bucket::stage(url, arguments, session)?.map_or(Ok(None), |(replica, request)| {
             let _progress =
                 progress::waiting(&session.settings, "waiting for the cluster to replay the log and install the files");
-            session.write_with(&client, &request, &[])
+            replica.write(&request)
         }),
     };
     let response = match sent {

@@ -77,7 +77,7 @@ impl Run {
     /// count.
     pub fn choose(import: &Import, session: &Session, content: &str, count: u64) -> Result<Run> {
         let Import { db, table, resume, restart, .. } = import;
-        let key = session.settings.key.as_ref().map(IdempotencyKey::as_str);
+        let key = session.settings.flags.idempotency_key.as_ref().map(IdempotencyKey::as_str);
         if key.is_some() && *restart {
             return Err(usage("--restart cannot be used with --idempotency-key; use a different key instead"));
         }

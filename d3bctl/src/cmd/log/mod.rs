@@ -207,10 +207,9 @@ pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) 
 /// Voids an entry after the user confirms the risk.
 pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<()> {
     let response = session.send(&session.local(&["v1", "cluster"]))?;
-    let client = session.client.only(response.endpoint());
+    let replica = session.only(response.endpoint());
     let cluster: ClusterInfo = response.json()?;
-    let entry = session.local(&["v1", "log", &slot.to_string()]);
-    let entry: LogEntryInfo = session.send_with(&client, &entry)?.json()?;
+    let entry: LogEntryInfo = replica.get(&["v1", "log", &slot.to_string()])?;
     print_error(&format!("slot {slot}, {}: {}", entry.time, shortened(&what(&entry, ALIKE_MAX, usize::MAX))));
     let unknown =
         cluster.replicas.iter().filter(|replica| replica.stalled != Some(slot) && !replica.failed.contains(&slot));
@@ -247,10 +246,9 @@ pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
     let request = session.local(&["v1", "log"]).parameter("limit", "1");
     let response = session.send(&request)?;
     // Both responses must come from the same replica.
-    let client = session.client.only(response.endpoint());
+    let replica = session.only(response.endpoint());
     let page: LogPage = response.json()?;
-    let cluster: ClusterInfo = session.send_with(&client, &session.local(&["v1", "cluster"]))?.json()?;
-    let ClusterInfo { replica, applied, commit, ballot, leader, .. } = cluster;
+    let ClusterInfo { replica, applied, commit, ballot, leader, .. } = replica.cluster()?;
     let status = LogStatus { replica, base: page.base, applied, commit: commit.max(page.commit), ballot, leader };
     output.object(&json(&status), fields(&status, columns![replica, base, applied, commit, ballot, leader]))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use d3b::Code;
 use d3b::api::{LogEntryInfo, LogPage, ReplicaInfo, Verified};
-use d3b::client::{HttpClient, Request};
+use d3b::client::Request;
 use d3b::sync::parallel_map;
 use serde::Serialize;
 
@@ -34,8 +34,6 @@ struct ReplicaLog {
     damage: Option<String>,
     /// Why the log could not be read.
     problem: Option<String>,
-    #[serde(skip)]
-    client: Option<HttpClient>,
     /// The last slot that the replica has applied.
     #[serde(skip)]
     applied: u64,
@@ -47,7 +45,7 @@ pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<(
     let cluster = session.cluster()?;
     let progress = progress::waiting(&session.settings, "reading the logs");
     let mut logs = parallel_map(FAN_OUT, &cluster.replicas, |replica| read(replica, session));
-    compare(&mut logs, session, &progress)?;
+    compare(&mut logs, &cluster.replicas, session, &progress)?;
     drop(progress);
     output.list(&json(&logs), COLUMNS, &logs)?;
     output.flush()?;
@@ -61,78 +59,57 @@ pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<(
 
 /// Asks a replica to verify the checksum of every log record.
 fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
-    let ask = || -> Result<(HttpClient, Verified)> {
-        let client = session.client_of(replica)?;
-        let request = Request::post(&["v1", "admin", "verify"]).parameter("log", "true");
-        let wait = session.settings.timeout.unwrap_or(READ_MAX);
-        let verified = session.send_with(&client, &request.waiting(wait, false).once())?.json()?;
-        Ok((client, verified))
-    };
-    let mut log = ReplicaLog { id: replica.id, ..ReplicaLog::default() };
-    match ask() {
-        Ok((client, Verified { applied, log: Some(read), .. })) => {
-            log.base = Some(read.base);
-            log.last = Some(read.last);
-            log.damage = read.corrupt.map(|damage| format!("slot {}: {}", damage.slot, damage.problem));
-            log.applied = applied;
-            log.client = Some(client);
+    let request = Request::post(&["v1", "admin", "verify"]).parameter("log", "true");
+    let request = request.waiting(session.settings.timeout.unwrap_or(READ_MAX), false).once();
+    let log = ReplicaLog { id: replica.id, ..ReplicaLog::default() };
+    match session.member(replica).and_then(|member| Ok(member.send(&request)?.json()?)) {
+        Ok(Verified { applied, log: Some(read), .. }) => {
+            let damage = read.corrupt.map(|damage| format!("slot {}: {}", damage.slot, damage.problem));
+            ReplicaLog { base: Some(read.base), last: Some(read.last), damage, applied, ..log }
         }
-        Ok(_) => log.problem = Some("the replica did not verify its log".to_owned()),
-        Err(error) => log.problem = Some(error.to_string()),
+        Ok(_) => ReplicaLog { problem: Some("the replica did not verify its log".to_owned()), ..log },
+        Err(error) => ReplicaLog { problem: Some(error.to_string()), ..log },
     }
-    log
 }
 
 /// Compares the entries that are present in all readable logs.
-fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &ProgressBar) -> Result<()> {
-    let mut readable: Vec<&mut ReplicaLog> = logs.iter_mut().filter(|log| log.client.is_some()).collect();
+fn compare(logs: &mut [ReplicaLog], replicas: &[ReplicaInfo], session: &Session, progress: &ProgressBar) -> Result<()> {
+    let (mut readable, replicas): (Vec<_>, Vec<_>) =
+        logs.iter_mut().zip(replicas).filter(|(log, _)| log.problem.is_none()).unzip();
     let upto = readable.iter().map(|log| log.applied).min().unwrap_or(0);
     let mut next = readable.iter().filter_map(|log| log.base).max().unwrap_or(1).max(1);
     while next <= upto && readable.iter().all(|log| log.damage.is_none()) {
         progress.set_message(format!("slot {next} of {upto}"));
-        let mut pages = Vec::new();
-        let mut base = next;
-        for log in &readable {
-            let client = log.client.as_ref().expect("logs without a client are filtered out");
-            let page = entries(client, next, session)?;
-            base = base.max(page.base);
-            pages.push(page.entries);
-        }
-        if base > next {
+        let pages = replicas.iter().map(|it| entries(next, &session.member(it)?)).collect::<Result<Vec<_>>>()?;
+        if let Some(base) = pages.iter().map(|page| page.base).max().filter(|base| *base > next) {
             // A log was compacted in the meantime.
             next = base;
             continue;
         }
-        let shared = pages.iter().map(Vec::len).min().unwrap_or(0);
+        let shared = pages.iter().map(|page| page.entries.len()).min().unwrap_or(0);
         if shared == 0 {
-            let missing = readable.iter_mut().zip(&pages).filter(|(_, page)| page.is_empty());
+            let missing = readable.iter_mut().zip(&pages).filter(|(_, page)| page.entries.is_empty());
             missing.for_each(|(log, _)| log.damage = Some(format!("slot {next}: entry is missing")));
             return Ok(());
         }
-        for index in 0..shared {
-            let entries: Vec<&LogEntryInfo> = pages.iter().map(|page| &page[index]).collect();
-            for (log, difference) in readable.iter_mut().zip(differences(next, &entries)) {
-                match difference {
-                    Some(problem) if log.damage.is_none() => log.damage = Some(problem),
-                    Some(_) => {}
-                    None => log.compared += 1,
-                }
-            }
-            next += 1;
-            if next > upto {
-                break;
+        for (index, slot) in (next..=upto).take(shared).enumerate() {
+            let entries: Vec<&LogEntryInfo> = pages.iter().map(|page| &page.entries[index]).collect();
+            for (log, difference) in readable.iter_mut().zip(differences(slot, &entries)) {
+                log.compared += u64::from(difference.is_none());
+                log.damage = log.damage.take().or(difference);
             }
         }
+        next += shared as u64;
     }
     Ok(())
 }
 
 /// Fetches a page from one replica. If `from` has been compacted, returns an empty page with the new base.
-fn entries(client: &HttpClient, from: u64, session: &Session) -> Result<LogPage> {
+fn entries(from: u64, session: &Session) -> Result<LogPage> {
     let page = |limit| session.local(&["v1", "log"]).parameter("limit", limit);
-    match session.send_with(client, &page(PAGE).parameter("from", from).parameter("full", "true")) {
+    match session.send(&page(PAGE).parameter("from", from).parameter("full", "true")) {
         Err(error) if error.is(Code::SlotCompacted) => {
-            Ok(LogPage { entries: Vec::new(), ..session.send_with(client, &page(1))?.json()? })
+            Ok(LogPage { entries: Vec::new(), ..session.send(&page(1))?.json()? })
         }
         response => Ok(response?.json()?),
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use d3b::Value;
-use d3b::client::{ClientError, Endpoint, HttpClient, Response};
+use d3b::client::{ClientError, Endpoint, Response};
 use d3b::sync::parallel_map;
 
 use super::{from_headers, head};
@@ -44,28 +44,24 @@ pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<()> {
         (None, None) if get.resume => PathBuf::from(file_name(id)),
         (None, None) => default_target(PathBuf::from(file_name(id)))?,
     };
-    let mut client = session.client.clone();
-    let mut others = client.endpoints().len() - 1;
-    loop {
-        let response = session.send_with(&client, &head(&get.db, id, session))?;
+    let mut session = session.clone();
+    let mut others = session.client.endpoints().len() - 1;
+    let length = loop {
+        let response = session.send(&head(&get.db, id, &session))?;
         let expected = announced(id, &response)?;
         let progress = progress::bytes(&session.settings, format!("fetching {id}"), expected.size);
         let file = FetchedFile { db: &get.db, id, path: &path, resume: get.resume, expected: Some(expected) };
-        let fetched = file.fetch(&client.only(response.endpoint()), session, &progress);
-        drop(progress);
-        match fetched {
-            Ok(length) => {
-                session.note(&format!("{id}: {length} bytes in {}", path.display()));
-                return Ok(());
-            }
+        match file.fetch(&session.only(response.endpoint()), &progress) {
             // Every replica has the same bytes, so fail over.
             Err(error) if others > 0 && !is_standard_stream(&path) && is_connection_error(&error) => {
                 others -= 1;
-                client = client.avoiding(response.endpoint());
+                session.client = session.client.avoiding(response.endpoint());
             }
-            Err(error) => return Err(error),
+            length => break length?,
         }
-    }
+    };
+    session.note(&format!("{id}: {length} bytes in {}", path.display()));
+    Ok(())
 }
 
 /// Returns the size and digest from a HEAD response, which must include both.
@@ -93,7 +89,7 @@ struct FetchedFile<'a> {
 
 impl FetchedFile<'_> {
     /// Downloads the file and returns its length.
-    fn fetch(&self, client: &HttpClient, session: &Session, progress: &ProgressBar) -> Result<u64> {
+    fn fetch(&self, session: &Session, progress: &ProgressBar) -> Result<u64> {
         if let Some(expected) = self.expected.filter(|_| self.resume)
             && self.is_complete(&expected, progress)?
         {
@@ -119,7 +115,7 @@ impl FetchedFile<'_> {
                 request = request.header("if-range", format!("\"sha256-{digest}\""));
             }
         }
-        let mut response = session.send_with(client, &request)?;
+        let mut response = session.send(&request)?;
         let digest = response.digest();
         let expected = self.expected.unwrap_or(Expected::of(&response));
         if digest.is_some() && digest != expected.digest {
@@ -148,7 +144,7 @@ impl FetchedFile<'_> {
 fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> Result<()> {
     let (ids, endpoint) = ids_of(&get.db, sql, session)?;
     std::fs::create_dir_all(directory).map_err(at(directory))?;
-    let client = session.client.only(&endpoint);
+    let session = &session.only(&endpoint);
     let count = ids.len();
     let progress = progress::items(&session.settings, format!("fetching files of {}", get.db), count as u64);
     let fetch = |id: &str| {
@@ -156,10 +152,10 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
         if get.resume {
             // Resuming needs the file's size and digest.
             let head = session.local(&["v1", "db", &get.db, "media", id]).head_only();
-            expected = Some(announced(id, &session.send_with(&client, &head)?)?);
+            expected = Some(announced(id, &session.send(&head)?)?);
         }
         let file = FetchedFile { db: &get.db, id, path: &directory.join(file_name(id)), resume: get.resume, expected };
-        file.fetch(&client, session, &ProgressBar::hidden())
+        file.fetch(session, &ProgressBar::hidden())
     };
     let failures = parallel_map(PARALLEL, &ids, |id| {
         let failure = fetch(id).err().map(|error| (id, error));

@@ -19,11 +19,13 @@ pub(in crate::cmd) fn run(put: &MediaPut, session: &Session, output: &mut Output
     let source = InputFile::open(&put.file)?;
     let (digest, wait) = prepare_upload(&source, &put.file, session)?;
     let file = put.file.display();
-    let (request, curl) = match &put.sql {
+    let upload =
+        |request, curl: &[&str]| session.upload(session.change(request, &put.db), &format!("storing {id}"), wait, curl);
+    let response = match &put.sql {
         None => {
             let request = Request::new(Method::PUT, &["v1", "db", &put.db, "media", &id]);
             let request = request.header("repr-digest", digest).body(&media_type, source.into_body());
-            (request, vec!["-T".to_owned(), file.to_string()])
+            upload(request, &["-T", &file.to_string()])?
         }
         Some(sql) => {
             let json = body(Some(&id), &statement(sql)?, &arguments(&put.args, None)?);
@@ -41,11 +43,10 @@ pub(in crate::cmd) fn run(put: &MediaPut, session: &Session, output: &mut Output
             );
             let form = Body::bytes(head).then(source.into_body()).then(Body::bytes(format!("\r\n--{boundary}--\r\n")));
             let request = Request::post(&["v1", "db", &put.db, "media"]);
-            (request.body(&format!("multipart/form-data; boundary={boundary}"), form), curl.map(str::to_owned).into())
+            upload(request.body(&format!("multipart/form-data; boundary={boundary}"), form), &curl)?
         }
     };
-    let request = session.change(request, &put.db);
-    let Some(response) = session.upload(request, format!("storing {id}"), wait, &curl)? else { return Ok(()) };
+    let Some(response) = response else { return Ok(()) };
     let (info, body): (MediaInfo, _) = response.json_and_bytes()?;
     output.change(&body, &format!("{id}: {} bytes stored at slot {}", info.size, info.slot), fields(&info, COLUMNS))
 }

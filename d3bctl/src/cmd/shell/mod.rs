@@ -110,10 +110,7 @@ impl Shell {
         let request = results::request(&db, sql, b"[]", &self.session).header("accept", results::NDJSON);
         let sent = match &self.transaction {
             // Send it once, and only to the replica that holds the transaction, because it has no idempotency key.
-            Some(ShellTransaction { id, holder, .. }) => {
-                let client = self.session.client.only(holder);
-                self.session.write_with(&client, &request.parameter("transaction", id).once(), &[])
-            }
+            Some(open) => self.session.only(&open.holder).write(&request.parameter("transaction", &open.id).once()),
             None => self.session.write(&results::with_key(request, &db, sql, &self.session)),
         };
         sent.inspect_err(|error| self.check_transaction(error))

@@ -19,8 +19,6 @@ use d3b::client::{Body, ClientError, Endpoint, Method, Request};
 use d3b::lock;
 use d3b::tls::ClientTls;
 use d3bctl::cmd::all_serve;
-use d3bctl::config::contexts;
-use d3bctl::config::settings::Settings;
 use d3bctl::error::{CliError, Exit, Result, rejected, usage};
 use d3bctl::output::{Output, progress};
 use d3bctl::session::{CATALOGUE, Session, print_error};
@@ -59,7 +57,7 @@ pub fn main() -> ExitCode {
 }
 
 fn connect_and_run(arguments: &Bench) -> Result<()> {
-    let session = Session::new(Settings::new(&contexts::complete(&arguments.globals)?)?)?;
+    let session = Session::open(&arguments.globals)?;
     let mut output = Output::new(&session.settings);
     let result = run(arguments, &session, &mut output).map_err(|error| session.explain(error));
     result.and(output.flush())
@@ -228,7 +226,7 @@ fn catch_up(spec: &Spec, targets: &[LoadTarget], session: &Session) -> Result<()
         let scheme = if target.tls.is_some() { "https" } else { "http" };
         let Ok(endpoint) = format!("{scheme}://{}{}", target.host, target.prefix).parse::<Endpoint>() else { continue };
         progress.set_message(format!("waiting for {endpoint}"));
-        match (ReplicaAt { client: session.client.only(&endpoint), slot, session }).catch_up(&spec.databases[0]) {
+        match (ReplicaAt { session: &session.only(&endpoint), slot }).catch_up(&spec.databases[0]) {
             Ok(()) | Err(CliError::Client(ClientError::Unreachable(_))) => {}
             Err(error) => return Err(error),
         }

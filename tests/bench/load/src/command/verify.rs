@@ -1,7 +1,7 @@
 //! Verifies after a run that every replica holds exactly the acknowledged writes, as of one slot.
 
 use d3b::api::{DatabaseInfo, MediaInfo, MediaList};
-use d3b::client::{HttpClient, Request, Response};
+use d3b::client::{Request, Response};
 use d3bctl::error::Result;
 use d3bctl::output::progress;
 use d3bctl::session::Session;
@@ -67,10 +67,10 @@ pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Resu
     let mut replicas = Vec::new();
     for replica in &session.cluster()?.replicas {
         progress.set_message(format!("verifying replica {}", replica.id));
-        let client = session.client_of(replica);
-        let endpoint = client.as_ref().ok().map(|client| client.endpoints()[0].to_string());
+        let member = session.member(replica);
+        let endpoint = member.as_ref().ok().map(|member| member.client.endpoints()[0].to_string());
         let mut report = ReplicaReport { id: replica.id, endpoint, unasked: None, fingerprints: Vec::new() };
-        match client.and_then(|client| ReplicaAt { client, slot, session }.verify(spec, ledgers)) {
+        match member.and_then(|member| ReplicaAt { slot, session: &member }.verify(spec, ledgers)) {
             Ok((fingerprints, found)) => {
                 let all = found.len();
                 let shown = found.into_iter().take(PROBLEMS_MAX);
@@ -116,9 +116,8 @@ pub(super) fn current_slot(db: &str, session: &Session) -> Result<u64> {
 
 /// Reads from one replica once it has applied `slot`.
 pub(super) struct ReplicaAt<'a> {
-    /// A client for this replica only.
-    pub client: HttpClient,
     pub slot: u64,
+    /// A session for this replica only.
     pub session: &'a Session,
 }
 
@@ -126,7 +125,7 @@ impl ReplicaAt<'_> {
     fn send(&self, request: Request) -> Result<Response> {
         let wait = self.session.settings.wait().max(STEP_WAIT);
         let request = request.parameter("level", "at-least").parameter("slot", self.slot);
-        self.session.send_with(&self.client, &request.waiting(wait, true).once())
+        self.session.send(&request.waiting(wait, true).once())
     }
 
     /// Waits until the replica has applied the slot.
