@@ -69,9 +69,6 @@ pub enum CliError {
     Output(#[source] io::Error),
     #[error("cannot read standard input")]
     Input(#[source] io::Error),
-    /// A download failed verification.
-    #[error("download is corrupt: {0}")]
-    Corrupt(DownloadCorruption),
 }
 
 /// An error's location and a suggested correction. Every part is optional.
@@ -96,26 +93,27 @@ impl ErrorLocation {
     }
 }
 
-/// How a download differs from what the server declared.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DownloadCorruption {
-    #[error("expected {expected} bytes, received {found}")]
-    Size { expected: u64, found: u64 },
-    #[error("expected SHA-256 {expected}, received {found}")]
-    Digest { expected: d3b::Digest, found: d3b::Digest },
-    #[error("the file was replaced during the download")]
-    Replaced,
-}
-
 impl CliError {
+    /// Creates the error for a download that differs from what the server declared.
+    pub fn corrupt(cause: &str) -> CliError {
+        Exit::Integrity.with_hint(format!("download is corrupt: {cause}"), "no file was written; try again")
+    }
+
+    /// Returns the server's error response, also if the error has a location.
+    pub fn api_error_mut(&mut self) -> Option<&mut ApiError> {
+        match self {
+            CliError::At { error, .. } => error.api_error_mut(),
+            CliError::Client(ClientError::ApiError { error, .. }) => Some(error),
+            _ => None,
+        }
+    }
+
     /// Creates the error for a condition that was not met in time.
     pub fn timed_out(cause: &str) -> CliError {
         Exit::Timeout.with_hint(format!("timed out: {cause}"), "increase the timeout with --timeout")
     }
 
-    pub fn no_such_table(schema: &crate::cli::TableArguments) -> CliError {
-        let db = &schema.db;
-        let table = schema.table.as_deref().unwrap_or_default();
+    pub fn no_such_table(db: &str, table: &str) -> CliError {
         let hint = "omit TABLE to see the whole schema";
         Exit::NotFound.with_hint(format!("database {db} has no table or view {table}"), hint)
     }
@@ -142,7 +140,6 @@ impl CliError {
             CliError::At { error, .. } => error.exit_code(),
             CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => EXIT_PIPE,
             CliError::File { .. } | CliError::Output(_) | CliError::Input(_) => Exit::Rejected as u8,
-            CliError::Corrupt(_) => Exit::Integrity as u8,
         }
     }
 
@@ -160,7 +157,6 @@ impl CliError {
             CliError::Client(error) => error.hint(),
             CliError::Failed { hint, .. } => hint.clone(),
             CliError::At { error, .. } => error.hint(),
-            CliError::Corrupt(_) => Some("no file was written; try again".to_owned()),
             CliError::File { .. } | CliError::Output(_) | CliError::Input(_) => None,
         }
     }

@@ -15,5 +15,7 @@ pub mod signals;
 mod sql;
 mod transfer;
 
+pub use sql::location::explain;
+
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cli::{Globals, TIMEOUT_MAX};
 use crate::config::contexts;
-use crate::config::credentials::{self, Credentials};
+use crate::config::credentials::Credentials;
 use crate::config::settings::{ReadLevel, Settings};
 use crate::error::{CliError, Exit, Result, usage};
 use crate::output::{curl, progress};
@@ -64,11 +64,6 @@ impl Session {
     /// Fails like [`Session::new`].
     pub fn with_credentials(&self, credentials: Credentials) -> Result<Session> {
         Session::new(Settings { credentials: Some(credentials), ..self.settings.clone() })
-    }
-
-    /// Rewrites authentication errors in terms of logins. Other errors are returned unchanged.
-    pub fn explain(&self, error: CliError) -> CliError {
-        credentials::explain(error, self.settings.credentials.as_ref(), &self.settings.endpoints)
     }
 
     /// Builds a short read at the command's consistency level.

@@ -81,9 +81,7 @@ const REPLACE: &str = "use d3bctl upload --replace to replace it";
 
 /// The server's hint for an existing database refers to HTTP.
 fn suggest_replace(mut error: CliError) -> CliError {
-    if let CliError::Client(ClientError::ApiError { error, .. }) = &mut error
-        && error.code == Code::Exists
-    {
+    if let Some(error) = error.api_error_mut().filter(|error| error.code == Code::Exists) {
         error.hint = Some(REPLACE.to_owned());
     }
     error
@@ -283,7 +281,7 @@ pub(super) fn schema(arguments: &cli::TableArguments, session: &Session, output:
         // SQLite identifiers are case-insensitive for ASCII letters.
         schema.objects.retain(|object| object.table.eq_ignore_ascii_case(table));
         if schema.objects.is_empty() {
-            return Err(CliError::no_such_table(arguments));
+            return Err(CliError::no_such_table(db, table));
         }
     }
     if output.format() != Format::Table {

@@ -102,7 +102,7 @@ impl DumpPlan {
         if let Some(table) = table
             && !schema.iter().any(|object| text(&object[2]).eq_ignore_ascii_case(table))
         {
-            return Err(CliError::no_such_table(arguments));
+            return Err(CliError::no_such_table(db, table));
         }
         let mut columns: BTreeMap<String, Vec<Vec<Value>>> = BTreeMap::new();
         for row in select(session, db, COLUMNS)? {

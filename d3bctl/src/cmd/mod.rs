@@ -39,7 +39,7 @@ use crate::completion;
 use crate::error::{CliError, Exit, Result, rejected};
 use crate::output::Output;
 use crate::session::{Session, print_error};
-use crate::sql::location::suggest_database;
+use crate::sql::location::explain;
 
 /// Runs a command that needs no server.
 ///
@@ -61,7 +61,7 @@ pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<()> {
 ///
 /// Returns the command's error, with suggestions and login hints added.
 pub fn run(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<()> {
-    dispatch(command, session, output).map_err(|error| session.explain(suggest_database(error, session)))
+    dispatch(command, session, output).map_err(|error| explain(error, session))
 }
 
 fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<()> {

@@ -34,14 +34,9 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
     let sql = match given.strip_prefix('@').or((given == "-").then_some(given)) {
         Some(path) => {
             let file = InputFile::open(Path::new(path))?;
+            let is_query = |text: &String| !is_script(text) && StatementInfo::of(text).dropped_table().is_none();
             match String::from_utf8(file.prefix(INLINE_BYTES_MAX as usize).map_err(at(path))?) {
-                Ok(text)
-                    if file.length <= INLINE_BYTES_MAX
-                        && !is_script(&text)
-                        && StatementInfo::of(&text).dropped_table().is_none() =>
-                {
-                    text
-                }
+                Ok(text) if file.length <= INLINE_BYTES_MAX && is_query(&text) => text,
                 _ => return run_script(query, &file, session, output),
             }
         }
@@ -57,12 +52,12 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
         if !query.args.is_empty() || query.args_json.is_some() {
             return Err(usage(format!("parameter values require a single statement, but found {}", statements.len())));
         }
-        let statement_at = |index: usize| {
-            let statement = statements.get(index).copied().unwrap_or_default();
-            (text, statement, format!("statement {}, line {}: ", index + 1, text.line(text.position(statement))))
-        };
-        let sent = run_batch(&query.db, &batch_body(&statements), session, output);
-        return sent.map_err(|error| locate_in_batch(error, session, &query.db, statement_at));
+        let body = serde_json::Value::from_iter(statements.iter().map(|sql| serde_json::json!({ "sql": sql })));
+        return run_batch(&query.db, &body.to_string(), session, output).map_err(|error| {
+            let Some(index) = error.statement().filter(|index| *index < statements.len()) else { return error };
+            let line = text.line(text.position(statements[index]));
+            text.locate(error, statements[index], format!("statement {}, line {line}: ", index + 1))
+        });
     }
     let request = with_key(request(&query.db, &sql, &args, session), &query.db, &sql, session);
     // Both formats are streamed and make an incomplete result detectable.
@@ -74,7 +69,7 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
         Some(response) if output.format() == Format::Json => document(response, output),
         Some(response) => show(response, session, output).map(|(summary, _)| session.note(&summary)),
     });
-    sent.map_err(|error| text.locate(error, &sql, String::new(), session, &query.db))
+    sent.map_err(|error| text.locate(error, &sql, String::new()))
 }
 
 /// Returns true if the SQL must be sent as a script instead of a query or batch.
@@ -97,7 +92,7 @@ fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut O
     let request = script::request(&query.db, file.body().map_err(CliError::Input)?, session);
     let response = script::send(request, session).map_err(|error| {
         let Some(index) = error.statement() else { return error };
-        script::locate_in_file(error, file, index, &format!("statement {}, line", index + 1), session, &query.db)
+        script::locate_in_file(error, file, index, &format!("statement {}, line", index + 1))
     })?;
     let prefix = file.prefix(INLINE_BYTES_MAX as usize).map_err(CliError::Input)?;
     let prefix = String::from_utf8_lossy(&prefix);
@@ -105,25 +100,6 @@ fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut O
         print_error("hint: VACUUM was skipped; run it as a separate statement to shrink the file");
     }
     write_results(response, session, output)
-}
-
-/// Builds a JSON array of statements without arguments.
-fn batch_body(statements: &[&str]) -> String {
-    let statements: Vec<_> = statements.iter().map(|sql| serde_json::json!({ "sql": sql })).collect();
-    serde_json::Value::from(statements).to_string()
-}
-
-/// Adds the failed statement's location to a batch error. `locate` maps a statement index to its source text, its SQL
-/// and a label.
-fn locate_in_batch<'a>(
-    error: CliError,
-    session: &Session,
-    db: &str,
-    locate: impl Fn(usize) -> (Text<'a>, &'a str, String),
-) -> CliError {
-    let Some(index) = error.statement() else { return error };
-    let (text, statement, name) = locate(index);
-    text.locate(error, statement, name, session, db)
 }
 
 /// Copies the server's CSV to the output. On error, the server closes the connection before the end of the body.
@@ -218,11 +194,10 @@ struct BatchResult<'a> {
 fn batch(db: &str, body: &[u8], session: &Session, output: &mut Output) -> Result<()> {
     let raw: &RawValue = serde_json::from_slice(body).map_err(|error| usage(format!("--batch: {error}")))?;
     run_batch(db, raw.get(), session, output).map_err(|error| {
+        let Some(index) = error.statement() else { return error };
         let batch: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
-        locate_in_batch(error, session, db, |index| {
-            let sql = batch.get("statements").unwrap_or(&batch)[index]["sql"].as_str().unwrap_or_default();
-            (Text::new(sql), sql, format!("statements[{index}]: "))
-        })
+        let sql = batch.get("statements").unwrap_or(&batch)[index]["sql"].as_str().unwrap_or_default();
+        Text::new(sql).locate(error, sql, format!("statements[{index}]: "))
     })
 }
 

@@ -22,29 +22,16 @@ pub(super) fn send(request: Request, session: &Session) -> Result<Option<Respons
 }
 
 /// Adds a statement's location to its error. `name` precedes the line number.
-pub(super) fn locate(
-    error: CliError,
-    statement: &ScriptStatement,
-    name: Option<&str>,
-    session: &Session,
-    db: &str,
-) -> CliError {
+pub(super) fn locate(error: CliError, statement: &ScriptStatement, name: Option<&str>) -> CliError {
     let ScriptStatement { sql, line } = statement;
     let name = name.map(|name| format!("{name} {line}: ")).unwrap_or_default();
-    Text { text: sql, first_line: *line }.locate(error, sql, name, session, db)
+    Text { text: sql, first_line: *line }.locate(error, sql, name)
 }
 
 /// Like [`locate`], for the statement at `index` in a file.
-pub(super) fn locate_in_file(
-    error: CliError,
-    file: &InputFile,
-    index: usize,
-    name: &str,
-    session: &Session,
-    db: &str,
-) -> CliError {
+pub(super) fn locate_in_file(error: CliError, file: &InputFile, index: usize, name: &str) -> CliError {
     match file.rewound().ok().and_then(|file| ScriptReader::new(BufReader::new(file)).nth(index)) {
-        Some(Ok(statement)) => locate(error, &statement, Some(name), session, db),
+        Some(Ok(statement)) => locate(error, &statement, Some(name)),
         Some(Err(ScriptError::Malformed { line, .. })) => ErrorLocation::named(&format!("{name} {line}")).of(error),
         Some(Err(_)) | None => error,
     }

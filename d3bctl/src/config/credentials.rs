@@ -2,13 +2,13 @@
 
 use std::io::ErrorKind;
 
-use d3b::client::{ClientError, Endpoint};
+use d3b::client::Endpoint;
 pub use d3b::marker::variable;
-use d3b::{Code, Reason};
+use d3b::{ApiError, Reason};
 
 use crate::cli::Globals;
 use crate::config::logins::{Logins, SavedLogin};
-use crate::error::{CliError, Exit, Result, at, usage};
+use crate::error::{Exit, Result, at, usage};
 
 /// The user's credentials. Redacted in debug output.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
@@ -75,14 +75,8 @@ impl Credentials {
 }
 
 /// Rewrites an authentication error in terms of saved logins, which the server is unaware of.
-pub fn explain(mut error: CliError, credentials: Option<&Credentials>, endpoints: &[Endpoint]) -> CliError {
-    let mut innermost = &mut error;
-    while let CliError::At { error, .. } = innermost {
-        innermost = error;
-    }
-    let CliError::Client(ClientError::ApiError { error: api_error, .. }) = innermost else { return error };
+pub fn explain(api_error: &mut ApiError, credentials: Option<&Credentials>, endpoints: &[Endpoint]) {
     match credentials {
-        _ if api_error.code != Code::Unauthorized => {}
         Some(Credentials::Token(_) | Credentials::Password { .. }) => {}
         // Some commands send the password instead of the login.
         Some(Credentials::Login(_)) if api_error.reason == Some(Reason::WrongPassword) => {}
@@ -104,7 +98,6 @@ pub fn explain(mut error: CliError, credentials: Option<&Credentials>, endpoints
             api_error.hint = Some(other_login(endpoints).unwrap_or_else(default_hint));
         }
     }
-    error
 }
 
 /// Returns a hint if the user has a login that does not cover all of these endpoints.

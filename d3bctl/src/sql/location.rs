@@ -6,6 +6,7 @@ use d3b::sql::tokens;
 use d3b::{ApiError, Code, Reason};
 use unicode_width::UnicodeWidthStr as _;
 
+use crate::config::credentials;
 use crate::error::{CliError, ErrorLocation};
 use crate::output::escaped;
 use crate::session::Session;
@@ -41,13 +42,11 @@ impl<'a> Text<'a> {
     }
 
     /// Adds a location to an error from `statement`, which must be a subslice of the text. `name` labels the location.
-    pub fn locate(&self, error: CliError, statement: &str, name: String, session: &Session, db: &str) -> CliError {
-        let Some(api_error) = error.api_error() else {
-            return if name.is_empty() { error } else { ErrorLocation { name, ..ErrorLocation::default() }.of(error) };
-        };
+    pub fn locate(&self, error: CliError, statement: &str, name: String) -> CliError {
         let begin = self.position(statement);
-        let excerpt = span(api_error, statement).map(|span| self.excerpt(begin + span.start..begin + span.end));
-        ErrorLocation { name, excerpt, suggestion: missing_name(api_error, session, db) }.of(error)
+        let span = error.api_error().and_then(|api_error| span(api_error, statement));
+        let excerpt = span.map(|span| self.excerpt(begin + span.start..begin + span.end));
+        ErrorLocation { name, excerpt, suggestion: None }.of(error)
     }
 
     /// Returns the line containing `range`, with carets under it.
@@ -97,15 +96,25 @@ fn missing(api_error: &ApiError) -> Option<&str> {
     api_error.name.as_deref().filter(|_| is_missing)?.rsplit('.').next()
 }
 
-/// Suggests a similar table or column name. Returns `None` if the schema cannot be fetched.
-fn missing_name(api_error: &ApiError, session: &Session, db: &str) -> Option<String> {
+/// Suggests a similar name for a missing one, and rewrites authentication errors in terms of logins.
+pub fn explain(mut error: CliError, session: &Session) -> CliError {
+    let Some(api_error) = error.api_error_mut() else { return error };
+    if api_error.code == Code::Unauthorized {
+        credentials::explain(api_error, session.settings.credentials.as_ref(), &session.settings.endpoints);
+    }
+    ErrorLocation { suggestion: similar_name(api_error, session), ..ErrorLocation::default() }.of(error)
+}
+
+/// Finds a name like the missing database, table or column. Returns `None` if the names cannot be fetched.
+fn similar_name(api_error: &ApiError, session: &Session) -> Option<String> {
+    let db = api_error.db.as_deref()?;
+    if api_error.code == Code::DatabaseNotFound {
+        return near(db, session.database_names().ok()?.iter().map(String::as_str));
+    }
     let name = missing(api_error)?;
     let tables = Tables::fetch(session, db).ok()?;
-    if api_error.reason == Some(Reason::NoSuchTable) {
-        near(name, tables.names())
-    } else {
-        near(name, tables.columns())
-    }
+    let is_table = api_error.reason == Some(Reason::NoSuchTable);
+    if is_table { near(name, tables.names()) } else { near(name, tables.columns()) }
 }
 
 /// Returns the closest match among `names`, if it is similar enough.
@@ -114,13 +123,6 @@ pub fn near<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<Stri
     let scored = names.map(|other| (strsim::jaro(&name, &other.to_lowercase()), other));
     let best = scored.filter(|(score, _)| *score > SIMILARITY_MIN).max_by(|one, other| one.0.total_cmp(&other.0));
     best.map(|(_, name)| name.to_owned())
-}
-
-/// Adds a similar database name to a `db-not-found` error.
-pub fn suggest_database(error: CliError, session: &Session) -> CliError {
-    let missing = error.api_error().filter(|api_error| api_error.code == Code::DatabaseNotFound);
-    let Some(wanted) = missing.and_then(|api_error| api_error.db.clone()) else { return error };
-    suggest(error, &wanted, session.database_names().iter().flatten().map(String::as_str))
 }
 
 /// Adds the closest match among `names` to an error.

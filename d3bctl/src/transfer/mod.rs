@@ -17,7 +17,7 @@ use d3b::fs::parent_directory;
 use d3b::{Digest, Hasher};
 use tempfile::TempPath;
 
-use crate::error::{CliError, DownloadCorruption, Exit, Result, at};
+use crate::error::{CliError, Exit, Result, at};
 use crate::output::progress::ProgressBar;
 use crate::signals::Unfinished;
 
@@ -150,21 +150,14 @@ impl Expected {
 
     /// # Errors
     ///
-    /// Returns [`CliError::Corrupt`] if the size or digest differs from the expected value.
+    /// Fails if the size or digest differs from the expected value.
     pub fn check(&self, hasher: Hasher) -> Result<()> {
-        let found = hasher.length();
-        if let Some(expected) = self.size
-            && expected != found
-        {
-            return Err(CliError::Corrupt(DownloadCorruption::Size { expected, found }));
+        if let Some(size) = self.size.filter(|size| *size != hasher.length()) {
+            return Err(CliError::corrupt(&format!("expected {size} bytes, received {}", hasher.length())));
         }
         let found = hasher.finish();
-        match self.digest {
-            Some(expected) if expected != found => {
-                Err(CliError::Corrupt(DownloadCorruption::Digest { expected, found }))
-            }
-            Some(_) | None => Ok(()),
-        }
+        let Some(digest) = self.digest.filter(|digest| *digest != found) else { return Ok(()) };
+        Err(CliError::corrupt(&format!("expected SHA-256 {digest}, received {found}")))
     }
 }
 
@@ -302,7 +295,7 @@ impl OutputFile {
     ///
     /// # Errors
     ///
-    /// Fails on I/O errors, or with [`CliError::Corrupt`] if verification fails. A corrupt download is deleted.
+    /// Fails on I/O errors, or if verification fails. A corrupt download is deleted.
     pub fn finish(self, expected: &Expected) -> Result<u64> {
         let length = self.length();
         let checked = expected.check(self.hasher).map(|()| length);

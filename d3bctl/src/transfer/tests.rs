@@ -46,11 +46,11 @@ fn corrupt_download_leaves_target_unchanged() {
     std::fs::write(&path, b"old").unwrap();
     let wrong = Expected { digest: Some(Digest::of(b"something else")), ..expected() };
     let error = download(&path, raw_response("", CONTENT.len(), CONTENT), wrong).unwrap_err();
-    assert!(matches!(error, CliError::Corrupt(DownloadCorruption::Digest { .. })), "{error}");
+    assert!(error.to_string().starts_with("download is corrupt: expected SHA-256"), "{error}");
     assert_eq!(error.exit_code(), 9);
     let short = Expected { size: Some(99), digest: None };
     let error = download(&path, raw_response("", CONTENT.len(), CONTENT), short).unwrap_err();
-    assert!(matches!(error, CliError::Corrupt(DownloadCorruption::Size { expected: 99, .. })), "{error}");
+    assert!(error.to_string().starts_with("download is corrupt: expected 99 bytes"), "{error}");
     assert_eq!(std::fs::read(&path).unwrap(), b"old");
     assert_eq!(names(directory.path()), ["target"]);
 }

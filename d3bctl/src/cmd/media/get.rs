@@ -13,7 +13,7 @@ use d3b::sync::parallel_map;
 
 use super::{from_headers, head};
 use crate::cli::MediaGet;
-use crate::error::{CliError, DownloadCorruption, Result, at, usage};
+use crate::error::{CliError, Result, at, usage};
 use crate::output::progress::{self, ProgressBar};
 use crate::session::{Session, print_error};
 use crate::sql::arguments::statement;
@@ -119,7 +119,7 @@ impl FetchedFile<'_> {
         let digest = response.digest();
         let expected = self.expected.unwrap_or(Expected::of(&response));
         if digest.is_some() && digest != expected.digest {
-            return Err(CliError::Corrupt(DownloadCorruption::Replaced));
+            return Err(CliError::corrupt("the file was replaced during the download"));
         }
         if begin > 0 && response.status() != 206 {
             target.restart()?;

@@ -16,6 +16,7 @@ use crate::error::{CliError, ErrorLocation, Exit, Result, usage};
 use crate::output::report::report;
 use crate::output::{Column, Output, columns, json, progress};
 use crate::session::Session;
+use crate::sql::location::explain;
 
 /// The characters that make a name a pattern.
 pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
@@ -111,7 +112,7 @@ fn conclude(lines: &[DatabaseStatus], errors: Vec<Option<CliError>>, session: &S
             code = error.exit_code();
         }
         if failed.len() < NAMES_MAX {
-            let error = ErrorLocation::named(&line.database).of(session.explain(error));
+            let error = ErrorLocation::named(&line.database).of(explain(error, session));
             report(&error, false, session.settings.flags.verbose);
         }
         failed.push(line.database.clone());

@@ -176,7 +176,7 @@ impl MigrationRun<'_> {
             };
             let suggests_baseline = plan.next == 1 && error.reason() == Some(Reason::ObjectExists);
             let name = format!("{} line", migration.name);
-            match script::locate_in_file(error, &file.up, statement, &name, self.session, self.db) {
+            match script::locate_in_file(error, &file.up, statement, &name) {
                 error if suggests_baseline => Exit::Rejected.with_hint(
                     error,
                     "if the database already has this schema, pass its last applied migration to --baseline",

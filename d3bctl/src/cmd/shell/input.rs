@@ -76,7 +76,7 @@ impl Shell {
                 Ok(command) if is_command(command.sql.trim()) => {
                     if names::split(&command.sql).0 == ".read" { self.send_committed() } else { self.catch_up() }?;
                     let done = self.command(&command.sql);
-                    done.map_err(|error| script::locate(error, &command, source.as_deref(), &self.session, ""))?;
+                    done.map_err(|error| script::locate(error, &command, source.as_deref()))?;
                 }
                 Ok(statement) => {
                     self.take(InputStatement { statement, source: source.clone(), is_committed: true })?;
@@ -108,7 +108,7 @@ impl Shell {
             return self.run_single(input);
         }
         if let Some(control) = input.info().control() {
-            self.pending.nesting.route(control).map_err(|rejection| self.locate(refused(rejection), &input))?;
+            self.pending.nesting.route(control).map_err(|rejection| locate(refused(rejection), &input))?;
             self.pending.nesting.follow(control);
         }
         input.is_committed = !self.pending.nesting.is_open();
@@ -179,13 +179,13 @@ impl Shell {
                 print_error(&format!(
                     "notice: the statements on lines {first} to {last} were sent as one atomic operation"
                 ));
-                return Err(self.locate(error, &inputs[0]));
+                return Err(locate(error, &inputs[0]));
             };
             let (before, rest) = inputs.split_at(committed(&inputs[..index]));
             self.send_group(before)?;
             // A batch may exceed a limit that none of its statements exceeds alone.
             if before.is_empty() || !error.is(Code::TooLarge) {
-                return Err(self.locate(error, &inputs[index]));
+                return Err(locate(error, &inputs[index]));
             }
             inputs = rest;
         }
@@ -196,7 +196,7 @@ impl Shell {
         let body = spool.body().map_err(temporary)?;
         self.timed(|shell| shell.send_script(body)).map_err(|error| {
             let Some((statement, source)) = spool.find(self.failed(&error).unwrap_or(0)) else { return error };
-            script::locate(error, &statement, Some(&source), &self.session, self.db().unwrap_or_default())
+            script::locate(error, &statement, Some(&source))
         })?;
         self.state.settings = spool.state.settings;
         Ok(())
@@ -228,7 +228,7 @@ impl Shell {
         let action = self.state.route(input.info()).map_err(refused);
         let result = action.and_then(|action| self.timed(|shell| shell.perform(action, &input)));
         self.state.follow_outcome(input.info(), result.is_ok(), self.transaction.is_some());
-        result.map_err(|error| self.locate(error, &input))
+        result.map_err(|error| locate(error, &input))
     }
 
     fn perform(&mut self, action: Action, input: &InputStatement) -> Result<()> {
@@ -271,12 +271,6 @@ impl Shell {
         }
         result
     }
-
-    fn locate(&self, error: CliError, input: &InputStatement) -> CliError {
-        let db = self.db().unwrap_or_default();
-        let error = script::locate(error, &input.statement, input.source.as_deref(), &self.session, db);
-        ErrorLocation { suggestion: names::instead_of(&input.statement.sql), ..ErrorLocation::default() }.of(error)
-    }
 }
 
 /// Returns true if a statement behaves as in sqlite3 only when sent in a script.
@@ -287,6 +281,11 @@ fn needs_script(input: &InputStatement) -> bool {
         && input.info().pragma().is_some_and(turns_off);
     let drops = input.source.is_some() && matches!(input.info(), StatementInfo::Drop { .. });
     is_ignored || drops || input.statement.sql.len() >= GROUP_BYTES || ReservedWrite::of(&input.statement.sql).is_some()
+}
+
+fn locate(error: CliError, input: &InputStatement) -> CliError {
+    let error = script::locate(error, &input.statement, input.source.as_deref());
+    ErrorLocation { suggestion: names::instead_of(&input.statement.sql), ..ErrorLocation::default() }.of(error)
 }
 
 /// Reports a statement that the session has refused.

@@ -23,7 +23,6 @@ use super::query;
 use crate::cli;
 use crate::error::{Result, rejected};
 use crate::session::{Session, print_error};
-use crate::sql::location::suggest_database;
 use crate::sql::results;
 use crate::transfer::BUFFER_BYTES;
 use input::Pausing;
@@ -88,7 +87,7 @@ impl Shell {
             return Err(rejected("a transaction is open; COMMIT or ROLLBACK first"));
         }
         let response = self.session.send(&self.session.read(&["v1", "db", db]));
-        self.follow(&response.map_err(|error| suggest_database(error, &self.session))?);
+        self.follow(&response?);
         self.db = Some(db.to_owned());
         self.state = d3b::session::Session::default();
         self.is_stale = true;

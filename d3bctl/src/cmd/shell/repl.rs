@@ -21,6 +21,7 @@ use crate::output::report::report;
 use crate::output::{Records, escaped};
 use crate::session::print_error;
 use crate::signals;
+use crate::sql::location::explain;
 use crate::sql::tables::Tables;
 
 pub(super) struct Repl {
@@ -148,7 +149,7 @@ impl Repl {
             Err(_) if session.client.is_stopped() => print_error("interrupted; a write may have taken effect"),
             // The user quit the pager early.
             Err(error) if error.exit_code() == EXIT_PIPE => {}
-            Err(error) => report(&session.explain(error), session.settings.color, session.settings.flags.verbose),
+            Err(error) => report(&explain(error, session), session.settings.color, session.settings.flags.verbose),
         }
         if std::mem::take(&mut self.lines).iter().any(|line| !line.trim().is_empty()) {
             print_error("notice: the remaining lines were not run");
