@@ -9,10 +9,10 @@ use d3b::api::{ClusterInfo, DatabaseList, ReplicaInfo};
 use d3b::client::{Endpoint, HttpClient, Method, Request, Response};
 use serde::de::DeserializeOwned;
 
-use crate::cli::{Globals, TIMEOUT_MAX};
+use crate::cli::{Globals, ReadLevel, TIMEOUT_MAX};
 use crate::config::contexts;
 use crate::config::credentials::Credentials;
-use crate::config::settings::{ReadLevel, Settings};
+use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, Result, usage};
 use crate::output::{curl, progress};
 use crate::signals;
@@ -82,7 +82,7 @@ impl Session {
         match self.settings.level {
             ReadLevel::Linearizable => request,
             ReadLevel::Stale => request.parameter("level", "stale"),
-            ReadLevel::AtLeast(slot) => request.parameter("level", "at-least").parameter("slot", slot),
+            ReadLevel::AtLeast => request.parameter("level", "at-least").optional("slot", self.settings.flags.slot),
         }
     }
 

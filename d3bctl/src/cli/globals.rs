@@ -1,5 +1,6 @@
 //! Options accepted by every command.
 
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ pub struct Globals {
     pub timeout: Option<Duration>,
     /// Read consistency level; defaults to linearizable
     #[arg(long, global = true)]
-    pub level: Option<LevelName>,
+    pub level: Option<ReadLevel>,
     /// Minimum slot for --level at-least, from an earlier response
     #[arg(long, global = true)]
     pub slot: Option<u64>,
@@ -75,6 +76,17 @@ pub struct Globals {
 }
 
 impl Globals {
+    /// Returns the format for standard output.
+    pub fn format(&self) -> Format {
+        self.output.unwrap_or(if std::io::stdout().is_terminal() { Format::Table } else { Format::Json })
+    }
+
+    /// Returns true if output to a stream should be colored.
+    pub fn colors(&self, stream: impl IsTerminal) -> bool {
+        let is_default = stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        self.color == ColorChoice::Always || self.color == ColorChoice::Auto && is_default
+    }
+
     /// Returns true if endpoints were specified. An empty D3B_ENDPOINTS counts as unset.
     pub fn has_endpoints(&self) -> bool {
         self.endpoints.iter().any(|endpoint| !endpoint.trim().is_empty())
@@ -96,7 +108,7 @@ pub enum Format {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum LevelName {
+pub enum ReadLevel {
     /// See every write acknowledged before the read started
     Linearizable,
     /// Read the replica's local state, however old; works without a quorum

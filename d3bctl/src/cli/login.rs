@@ -1,18 +1,6 @@
-//! Commands that save and revoke a login token.
+//! The arguments of `login`.
 
-use clap::{Args, Subcommand};
-
-#[derive(Debug, Subcommand)]
-pub enum LoginCommand {
-    /// Log in with a password and save a token for these endpoints
-    Login(LoginArguments),
-    /// Revoke the saved token and delete it locally
-    Logout {
-        /// Only delete the local copy, for a cluster that is unreachable
-        #[arg(long)]
-        local: bool,
-    },
-}
+use clap::Args;
 
 #[derive(Debug, Args)]
 pub struct LoginArguments {

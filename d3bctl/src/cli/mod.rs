@@ -5,27 +5,28 @@ mod sql;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand, ValueEnum, ValueHint};
+use clap::{Args, Parser, Subcommand, ValueHint};
+use d3b::{AccountName, DatabaseName, Role};
 
 mod branches;
+mod context;
 mod diagnosis;
 pub mod examples;
 mod globals;
 mod import;
-mod local;
 mod login;
 mod programs;
 mod sinks;
 mod usage;
 
 pub use branches::{Branch, Rename, Rollback};
+pub use context::{ContextCommand, ContextName};
 pub use diagnosis::{DebugCommand, Requests};
-pub use globals::{Format, Globals, LevelName};
+pub use globals::{Format, Globals, ReadLevel};
 pub use import::Import;
-pub use local::{ContextCommand, ContextName, LocalCommand};
-pub use login::{LoginArguments, LoginCommand};
+pub use login::LoginArguments;
 pub use programs::{Link, Run, Unlink};
-pub use sinks::{SinkAdd, SinkCommand, SinkFormatName, SinkId};
+pub use sinks::{SinkAdd, SinkCommand, SinkId};
 pub use sql::{Migrate, Query, ShellArguments, Watch};
 pub use usage::{List, Quota, SortKey};
 
@@ -49,10 +50,22 @@ pub enum AnyCommand {
     Remote(RemoteCommand),
     /// Run an unmodified SQLite program, so that its linked databases are served by the cluster
     Run(Run),
-    #[command(flatten)]
-    Login(LoginCommand),
-    #[command(flatten)]
-    Local(LocalCommand),
+    /// Log in with a password and save a token for these endpoints
+    Login(LoginArguments),
+    /// Revoke the saved token and delete it locally
+    Logout {
+        /// Only delete the local copy, for a cluster that is unreachable
+        #[arg(long)]
+        local: bool,
+    },
+    /// Save and switch between named cluster connections
+    #[command(subcommand)]
+    Context(ContextCommand),
+    /// Print a shell completion script
+    Completion {
+        /// Shell to generate the script for
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -476,13 +489,13 @@ pub enum AccountCommand {
 #[derive(Debug, Args)]
 pub struct AccountCreate {
     /// Name of the new account
-    pub name: String,
+    pub name: AccountName,
     /// Role to grant; defaults to admin for the first account and writer for later ones
     #[arg(long)]
-    pub role: Option<RoleName>,
+    pub role: Option<Role>,
     /// Database the role applies to; may be repeated. Defaults to all databases
     #[arg(long = "db", value_name = "DB")]
-    pub databases: Vec<String>,
+    pub databases: Vec<DatabaseName>,
 }
 
 #[derive(Debug, Args)]
@@ -491,10 +504,10 @@ pub struct AccountRights {
     pub name: String,
     /// New role
     #[arg(long)]
-    pub role: RoleName,
+    pub role: Role,
     /// Database the role applies to; may be repeated. Defaults to all databases
     #[arg(long = "db", value_name = "DB")]
-    pub databases: Vec<String>,
+    pub databases: Vec<DatabaseName>,
 }
 
 #[derive(Debug, Args)]
@@ -504,16 +517,6 @@ pub struct AccountPassword {
     /// Token to keep valid; may be repeated. Your saved login is always kept
     #[arg(long = "keep-token", value_name = "ID")]
     pub keep_tokens: Vec<String>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum RoleName {
-    /// Can read databases and their media
-    Reader,
-    /// Can also write and create databases
-    Writer,
-    /// Can also replace and drop databases; an admin of all databases manages accounts and the cluster
-    Admin,
 }
 
 #[derive(Debug, Subcommand)]
@@ -547,17 +550,17 @@ pub struct TokenCreate {
     pub days: Option<u32>,
     /// Account the token belongs to; defaults to your own
     #[arg(long = "for")]
-    pub account: Option<String>,
+    pub account: Option<AccountName>,
     /// Create a browser-safe token that can only subscribe to this shape: DB/TABLE or 'DB/TABLE(COLUMNS) WHERE FILTER'.
     /// May be repeated
     #[arg(long = "shape", value_name = "SHAPE")]
     pub shapes: Vec<d3b::shape::ShapeGrant>,
     /// Create a tenant token, which can only access this database; by default it expires after 3650 days
     #[arg(long, value_name = "DB", requires = "role", conflicts_with_all = ["shapes", "signing_key"])]
-    pub db: Option<String>,
+    pub db: Option<DatabaseName>,
     /// Role of the tenant token
     #[arg(long, requires = "db")]
-    pub role: Option<RoleName>,
+    pub role: Option<Role>,
     /// Print a key ID and an HS256 signing key instead, so that your server can issue tenant and shape tokens itself
     #[arg(long, conflicts_with = "shapes")]
     pub signing_key: bool,

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum, ValueHint};
+use clap::{Args, Subcommand, ValueHint};
 
 #[derive(Debug, Subcommand)]
 pub enum SinkCommand {
@@ -35,7 +35,7 @@ pub struct SinkAdd {
     pub url: String,
     /// Payload format
     #[arg(long, default_value = "changes")]
-    pub format: SinkFormatName,
+    pub format: d3b::sink::SinkFormat,
     /// Only changes to this table
     #[arg(long)]
     pub table: Option<String>,
@@ -48,12 +48,4 @@ pub struct SinkAdd {
     /// CA certificates to trust for the webhook instead of the public CAs
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub receiver_ca: Option<PathBuf>,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum SinkFormatName {
-    /// JSON lines, as printed by watch -o ndjson; a JSON array with --secret-file
-    Changes,
-    /// One Debezium event per request
-    Debezium,
 }

@@ -15,7 +15,7 @@ fn clap_accepts_the_definition() {
 fn accepts_interleaved_options_and_negative_numbers() {
     let cli = parse(&["query", "shop", "-o", "csv", "SELECT ?, ?", "-7", "-1.5e3", "--level", "stale", "-y"]).unwrap();
     assert_eq!(cli.globals.output, Some(Format::Csv));
-    assert_eq!(cli.globals.level, Some(LevelName::Stale));
+    assert_eq!(cli.globals.level, Some(ReadLevel::Stale));
     assert!(cli.globals.yes);
     let AnyCommand::Remote(RemoteCommand::Query(query)) = cli.command else { panic!() };
     assert_eq!(query.sql.as_deref(), Some("SELECT ?, ?"));

@@ -8,11 +8,11 @@ use d3b::api::access::{
     TokenInfo, TokenList, TokenRequest,
 };
 use d3b::client::{Method, Request, Response};
-use d3b::{AccountName, Code, DatabaseName, Role};
+use d3b::{Code, DatabaseName, Role};
 use serde::Serialize;
 
 use super::confirm;
-use crate::cli::{AccountCreate, AccountPassword, AccountRights, Format, RoleName, TokenCreate};
+use crate::cli::{AccountCreate, AccountPassword, AccountRights, Format, TokenCreate};
 use crate::config::credentials::{Credentials, password_of, prompt, variable};
 use crate::error::{CliError, Exit, Result, usage};
 use crate::output::{Column, Output, columns, fields, text};
@@ -35,15 +35,14 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {
 
 pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut Output) -> Result<()> {
     let AccountCreate { name, role, databases } = arguments;
-    let account = AccountName::new(name.as_str()).map_err(usage)?;
-    let databases = names(databases)?;
     let role = match role {
-        Some(role) => role_of(*role),
+        Some(role) => *role,
         None if session.get::<AccountList>(&["v1", "accounts"])?.accounts.is_empty() => Role::Admin,
         None => Role::Writer,
     };
     let session = &reauthenticate(session)?;
-    let body = NewAccount { account, password: new_password(name, session)?, role, databases };
+    let password = new_password(name.as_str(), session)?;
+    let body = NewAccount { account: name.clone(), password, role, databases: databases.clone() };
     let request = Request::post(&["v1", "accounts"]);
     match send(request, &body, session) {
         Err(error) if error.is(Code::Exists) => {
@@ -57,9 +56,7 @@ pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut 
 pub(super) fn set_rights(arguments: &AccountRights, session: &Session, output: &mut Output) -> Result<()> {
     let AccountRights { name, role, databases } = arguments;
     let session = &reauthenticate(session)?;
-    let role = Some(role_of(*role));
-    let databases = Some(names(databases)?);
-    let body = AccountChanges { role, databases, ..AccountChanges::default() };
+    let body = AccountChanges { role: Some(*role), databases: Some(databases.clone()), ..AccountChanges::default() };
     let sent = send(Request::new(Method::PATCH, &["v1", "accounts", name]), &body, session)?;
     report(sent, &format!("changed the rights of {name}"), output)
 }
@@ -92,16 +89,15 @@ pub(super) fn list_tokens(session: &Session, output: &mut Output) -> Result<()> 
 
 pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &mut Output) -> Result<()> {
     let TokenCreate { note, days, account, shapes, db, role, signing_key, public_key } = arguments;
-    let account = account.as_deref().map(AccountName::new).transpose().map_err(usage)?;
     let tables: Vec<String> = shapes.iter().map(|shape| format!("{}/{}", shape.db, shape.table)).collect();
-    let scope = db.clone().unwrap_or_else(|| tables.join(" "));
+    let scope = db.as_ref().map_or_else(|| tables.join(" "), ToString::to_string);
     let body = TokenRequest {
-        account,
+        account: account.clone(),
         note: note.clone().unwrap_or_else(|| d3b::truncate_bytes(&scope, 200).to_owned()),
         days: *days,
         shapes: shapes.clone(),
-        db: db.as_deref().map(DatabaseName::new).transpose().map_err(usage)?,
-        role: role.map(role_of),
+        db: db.clone(),
+        role: *role,
         signing_key: *signing_key,
         public_key: public_key.as_deref().map(read_public_key).transpose()?,
     };
@@ -189,18 +185,6 @@ fn report(response: Option<Response>, message: &str, output: &mut Output) -> Res
         count => format!("; revoked {count} tokens and logins"),
     };
     output.change(&body, &format!("{message}{revoked}"), fields(&changed, columns![slot, tokens_ended]))
-}
-
-fn role_of(role: RoleName) -> Role {
-    match role {
-        RoleName::Reader => Role::Reader,
-        RoleName::Writer => Role::Writer,
-        RoleName::Admin => Role::Admin,
-    }
-}
-
-fn names(databases: &[String]) -> Result<Vec<DatabaseName>> {
-    databases.iter().map(|name| DatabaseName::new(name.as_str()).map_err(usage)).collect()
 }
 
 /// Prompts twice for a new password, or reads it from standard input.

@@ -28,24 +28,17 @@ const COLUMNS: &[Column<ContextItem>] = columns![
     "account" = |it| cell(&it.context.account),
 ];
 
-pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<()> {
-    // Passwords are neither needed nor saved.
-    let settings = Settings::anonymous(globals)?;
-    let mut output = Output::new(&settings);
+pub(super) fn run(command: &ContextCommand, globals: &Globals, output: &mut Output) -> Result<()> {
     let mut contexts = Contexts::load()?;
     let message = match command {
         ContextCommand::List => {
             let Contexts { current, by_name } = contexts;
-            let items = by_name.into_iter().map(|(name, context)| {
-                let current = current.as_ref() == Some(&name);
-                ContextItem { name, current, context }
-            });
-            let items: Vec<ContextItem> = items.collect();
-            output.list(&json(&serde_json::json!({ "contexts": items })), COLUMNS, &items)?;
-            return output.flush();
+            let item = |(name, context)| ContextItem { current: current.as_ref() == Some(&name), name, context };
+            let items: Vec<ContextItem> = by_name.into_iter().map(item).collect();
+            return output.list(&json(&serde_json::json!({ "contexts": items })), COLUMNS, &items);
         }
         ContextCommand::Save(named) => {
-            contexts.by_name.insert(named.name.clone(), saved(globals, &settings)?);
+            contexts.by_name.insert(named.name.clone(), saved(globals)?);
             contexts.current = Some(named.name.clone());
             format!("saved and switched to context {}", named.name)
         }
@@ -67,16 +60,16 @@ pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<()> {
     };
     contexts.save()?;
     let document = &json(&serde_json::json!({ "current": contexts.current }));
-    output.change(document, &message, vec![("current", cell(&contexts.current))])?;
-    output.flush()
+    output.change(document, &message, vec![("current", cell(&contexts.current))])
 }
 
 /// Builds a context from the command line. Paths are made absolute so that they work from any directory.
-fn saved(globals: &Globals, settings: &Settings) -> Result<Context> {
+fn saved(globals: &Globals) -> Result<Context> {
     let absolute =
         |path: &Option<PathBuf>| path.clone().map(|path| std::path::absolute(&path).map_err(at(path))).transpose();
     Ok(Context {
-        endpoints: settings.endpoints.iter().map(ToString::to_string).collect(),
+        // Passwords are neither needed nor saved.
+        endpoints: Settings::anonymous(globals)?.endpoints.iter().map(ToString::to_string).collect(),
         ca: absolute(&globals.ca)?,
         cert: absolute(&globals.cert)?,
         key: absolute(&globals.key)?,

@@ -6,11 +6,9 @@ use d3b::api::access::{CreatedToken, SessionInfo, TokenRequest};
 use d3b::client::Request;
 use d3b::{AccountName, Code, time};
 
-use crate::cli::{Globals, LoginArguments, LoginCommand};
-use crate::config::contexts;
+use crate::cli::LoginArguments;
 use crate::config::credentials::{Credentials, password_of, prompt, variable};
 use crate::config::logins::{Logins, SavedLogin};
-use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, Result, usage};
 use crate::output::{Output, cell, json, text};
 use crate::session::{CATALOGUE, Session, print_error};
@@ -19,22 +17,7 @@ const DAY_MS: u64 = 24 * 3_600 * 1_000;
 /// Maximum length of a name, password or token read from standard input.
 const LINE_BYTES_MAX: u64 = 4_096;
 
-/// Runs `login` or `logout`.
-///
-/// # Errors
-///
-/// Fails if the cluster is unreachable or rejects the credentials, or if the logins file cannot be updated.
-pub fn run(command: &LoginCommand, globals: &Globals) -> Result<()> {
-    let anonymous = Session::new(Settings::anonymous(&contexts::complete(globals)?)?)?;
-    let mut output = Output::new(&anonymous.settings);
-    match command {
-        LoginCommand::Login(arguments) => log_in(arguments, &anonymous, &mut output)?,
-        LoginCommand::Logout { local } => log_out(*local, &anonymous, &mut output)?,
-    }
-    output.flush()
-}
-
-fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &mut Output) -> Result<()> {
+pub(super) fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &mut Output) -> Result<()> {
     // Check first, so that the user is not prompted for an unreachable cluster or one that needs no password.
     match anonymous.get::<SessionInfo>(&["v1", "session"]) {
         Err(error) if error.is(Code::Unauthorized) => {}
@@ -128,7 +111,7 @@ fn print_login_hints(session: &Session) {
     }
 }
 
-fn log_out(local: bool, anonymous: &Session, output: &mut Output) -> Result<()> {
+pub(super) fn log_out(local: bool, anonymous: &Session, output: &mut Output) -> Result<()> {
     let endpoints = &anonymous.settings.endpoints;
     let account = anonymous.settings.flags.account();
     let logins = Logins::load()?;

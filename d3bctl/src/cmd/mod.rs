@@ -12,14 +12,14 @@ mod follow;
 mod import;
 mod link;
 mod log;
-pub mod login;
+mod login;
 mod media;
 mod members;
 mod migrate;
 mod query;
 mod quota;
 mod requests;
-pub mod run;
+mod run;
 mod script;
 mod shell;
 mod sinks;
@@ -32,36 +32,39 @@ use std::time::{Duration, Instant};
 use d3b::backoff::Backoff;
 
 use crate::cli::{
-    AccountCommand, ClusterCommand, DebugCommand, Globals, LocalCommand, LogCommand, MediaCommand, RemoteCommand,
-    Requests, TokenCommand,
+    AccountCommand, AnyCommand, Cli, ClusterCommand, DebugCommand, LogCommand, MediaCommand, RemoteCommand, Requests,
+    TokenCommand,
 };
 use crate::completion;
+use crate::config::contexts;
+use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, Result, rejected};
 use crate::output::Output;
 use crate::session::{Session, print_error};
 use crate::sql::location::explain;
 
-/// Runs a command that needs no server.
-///
-/// # Errors
-///
-/// Returns the command's error.
-pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<()> {
-    match command {
-        LocalCommand::Context(command) => context::run(command, globals),
-        LocalCommand::Completion { shell } => {
-            std::io::stdout().write_all(&completion::script(*shell)?).map_err(CliError::Output)
-        }
-    }
-}
-
-/// Runs a command against a cluster.
+/// Runs a command.
 ///
 /// # Errors
 ///
 /// Returns the command's error, with suggestions and login hints added.
-pub fn run(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<()> {
-    dispatch(command, session, output).map_err(|error| explain(error, session))
+pub fn run(cli: &Cli) -> Result<()> {
+    let Cli { globals, command } = cli;
+    let anonymous = || Session::new(Settings::anonymous(&contexts::complete(globals)?)?);
+    let output = &mut Output::new(globals);
+    let result = match command {
+        AnyCommand::Run(arguments) => run::run(arguments, globals),
+        AnyCommand::Login(arguments) => login::log_in(arguments, &anonymous()?, output),
+        AnyCommand::Logout { local } => login::log_out(*local, &anonymous()?, output),
+        AnyCommand::Context(command) => context::run(command, globals, output),
+        AnyCommand::Completion { shell } => output.raw(&completion::script(*shell)?),
+        AnyCommand::Remote(command) => {
+            let session = &Session::open(globals)?;
+            dispatch(command, session, output).map_err(|error| explain(error, session))
+        }
+    };
+    // Flush even after an error, so that earlier output is not lost.
+    result.and(output.flush())
 }
 
 fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<()> {

@@ -7,9 +7,9 @@ use d3b::Code;
 use d3b::api::ByteSize;
 use d3b::api::sinks::{SinkChanged, SinkInfo, SinkList, SinkPause};
 use d3b::client::{Method, Request, Response};
-use d3b::sink::{SinkFormat, SinkTarget};
+use d3b::sink::SinkTarget;
 
-use crate::cli::{Format, SinkAdd, SinkCommand, SinkFormatName, SinkId};
+use crate::cli::{Format, SinkAdd, SinkCommand, SinkId};
 use crate::error::{Exit, Result, at, usage};
 use crate::output::{Column, Output, columns, fields, text};
 use crate::session::{CATALOGUE, Session};
@@ -41,10 +41,7 @@ fn add(arguments: &SinkAdd, session: &Session) -> Result<Option<Response>> {
     let SinkAdd { db, url, format, table, headers, secret_file, receiver_ca } = arguments;
     let target = SinkTarget {
         url: url.clone(),
-        format: match format {
-            SinkFormatName::Changes => SinkFormat::Changes,
-            SinkFormatName::Debezium => SinkFormat::Debezium,
-        },
+        format: *format,
         table: table.clone(),
         headers: read_headers(headers)?,
         secret: secret_file.as_deref().map(read).transpose()?,

@@ -3,26 +3,16 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use clap::ColorChoice;
 use d3b::client::Endpoint;
 use d3b::marker::parse_endpoints;
 use d3b::tls::{ClientTls, IdentityFiles};
 
-use crate::cli::{Format, Globals, LevelName};
+use crate::cli::{Globals, ReadLevel};
 use crate::config::credentials::Credentials;
 use crate::error::{Exit, Result, usage};
 
 /// The default for `--timeout`.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-
-/// A read consistency level.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadLevel {
-    Linearizable,
-    Stale,
-    /// The read must reflect this slot.
-    AtLeast(u64),
-}
 
 /// Validated global options. See [`Globals`] for their descriptions.
 #[derive(Debug, Clone)]
@@ -34,11 +24,8 @@ pub struct Settings {
     pub tls: ClientTls,
     /// `None` for clusters without accounts.
     pub credentials: Option<Credentials>,
-    pub format: Format,
     pub timeout: Option<Duration>,
     pub level: ReadLevel,
-    /// Whether to use color on standard output.
-    pub color: bool,
     /// Whether standard error is a terminal.
     pub interactive: bool,
 }
@@ -59,29 +46,22 @@ impl Settings {
             return Err(usage("--key requires --cert; for a backup encryption key, use --key-file"));
         }
         let identity = certificate.map(|certificate| IdentityFiles { certificate, key: key.unwrap_or(certificate) });
-        let level = match (globals.level, globals.slot) {
-            (None | Some(LevelName::Linearizable), None) => ReadLevel::Linearizable,
-            (Some(LevelName::Stale), None) => ReadLevel::Stale,
-            (None | Some(LevelName::AtLeast), Some(slot)) => ReadLevel::AtLeast(slot),
-            (Some(LevelName::AtLeast), None) => {
-                return Err(
-                    Exit::Usage.with_hint("--level at-least requires --slot", "use the slot from a write's response")
-                );
-            }
-            (Some(LevelName::Linearizable | LevelName::Stale), Some(_)) => {
-                return Err(usage("--slot requires --level at-least"));
-            }
-        };
-        let terminal = std::io::stdout().is_terminal();
+        let implied = if globals.slot.is_some() { ReadLevel::AtLeast } else { ReadLevel::Linearizable };
+        let level = globals.level.unwrap_or(implied);
+        if level == ReadLevel::AtLeast && globals.slot.is_none() {
+            let hint = "use the slot from a write's response";
+            return Err(Exit::Usage.with_hint("--level at-least requires --slot", hint));
+        }
+        if level != ReadLevel::AtLeast && globals.slot.is_some() {
+            return Err(usage("--slot requires --level at-least"));
+        }
         Ok(Settings {
             flags: globals.clone(),
             endpoints,
             tls: ClientTls::read(ca, identity).map_err(usage)?,
             credentials: None,
-            format: globals.output.unwrap_or(if terminal { Format::Table } else { Format::Json }),
             timeout: globals.timeout,
             level,
-            color: colored(globals.color, terminal),
             interactive: std::io::stderr().is_terminal(),
         })
     }
@@ -89,15 +69,6 @@ impl Settings {
     /// Returns the request timeout.
     pub fn wait(&self) -> Duration {
         self.timeout.unwrap_or(TIMEOUT_DEFAULT)
-    }
-}
-
-/// Returns true if output should be colored. `terminal` is whether it goes to a terminal.
-pub fn colored(color: ColorChoice, terminal: bool) -> bool {
-    match color {
-        ColorChoice::Auto => terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
-        ColorChoice::Always => true,
-        ColorChoice::Never => false,
     }
 }
 
@@ -122,8 +93,8 @@ mod tests {
 
     #[test]
     fn slot_implies_level_at_least() {
-        assert_eq!(settings(&["--slot", "7"]).unwrap().level, ReadLevel::AtLeast(7));
-        assert_eq!(settings(&["--slot", "7", "--level", "at-least"]).unwrap().level, ReadLevel::AtLeast(7));
+        assert_eq!(settings(&["--slot", "7"]).unwrap().level, ReadLevel::AtLeast);
+        assert_eq!(settings(&["--slot", "7", "--level", "at-least"]).unwrap().level, ReadLevel::AtLeast);
         assert_eq!(settings(&[]).unwrap().level, ReadLevel::Linearizable);
         let error = settings(&["--level", "at-least"]).unwrap_err();
         assert_eq!((error.exit_code(), error.to_string().as_str()), (2, "--level at-least requires --slot"));

@@ -11,8 +11,7 @@ use std::io::{BufWriter, Write};
 use d3b::Value;
 use serde::Serialize;
 
-use crate::cli::Format;
-use crate::config::settings::Settings;
+use crate::cli::{Format, Globals};
 use crate::error::{CliError, Result};
 
 pub use sheet::{Sheet, escaped};
@@ -83,9 +82,9 @@ pub enum Records {
 }
 
 impl Output {
-    pub fn new(settings: &Settings) -> Output {
-        let style = SheetStyle { color: settings.color, ..SheetStyle::default() };
-        Output::to(Box::new(std::io::stdout()), settings.format, style)
+    pub fn new(globals: &Globals) -> Output {
+        let style = SheetStyle { color: globals.colors(std::io::stdout()), ..SheetStyle::default() };
+        Output::to(Box::new(std::io::stdout()), globals.format(), style)
     }
 
     pub fn to(out: Box<dyn Write>, format: Format, style: SheetStyle) -> Output {

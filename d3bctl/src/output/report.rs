@@ -1,13 +1,11 @@
 //! Error reporting.
 
 use std::error::Error as _;
-use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use d3b::client::ClientError;
 
 use crate::cli::Globals;
-use crate::config::settings::colored;
 use crate::error::{CliError, EXIT_PIPE};
 use crate::session::print_error;
 
@@ -17,13 +15,13 @@ pub fn finish(result: Result<(), CliError>, globals: &Globals) -> ExitCode {
     let code = error.exit_code();
     // Stay silent when a reader such as head(1) closes the pipe.
     if code != EXIT_PIPE {
-        report(&error, colored(globals.color, std::io::stderr().is_terminal()), globals.verbose);
+        report(&error, globals);
     }
     ExitCode::from(code)
 }
 
 /// Prints an error with its server code (if any), cause, location and hints.
-pub fn report(error: &CliError, color: bool, verbose: bool) {
+pub fn report(error: &CliError, globals: &Globals) {
     let mut cause = String::new();
     let mut excerpts = String::new();
     let mut hints = Vec::new();
@@ -40,11 +38,12 @@ pub fn report(error: &CliError, color: bool, verbose: bool) {
     let mut code = String::new();
     if let CliError::Client(ClientError::ApiError { endpoint, error: api_error }) = innermost {
         code = format!("[{}]", api_error.code);
-        if verbose {
+        if globals.verbose {
             let request = api_error.request_id.as_deref().unwrap_or("unknown");
             cause.push_str(&format!(" (request {request} at {endpoint})"));
         }
     }
+    let color = globals.colors(std::io::stderr());
     let bold = |style: &str, word: String| if color { format!("\x1b[{style}m{word}\x1b[0m") } else { word };
     print_error(&format!("{} {cause}{excerpts}", bold("1;31", format!("error{code}:"))));
     hints.extend(innermost.hint());

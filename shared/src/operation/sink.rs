@@ -17,8 +17,9 @@ pub const SINKS_MAX: u64 = 4_096;
 /// The webhook payload format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum SinkFormat {
-    /// Lines in the format of `GET /v1/db/{db}/changes`, several per request.
+    /// JSON lines of the change feed, several per request; a JSON array if requests are signed.
     #[default]
     Changes,
     /// One Debezium event per request.

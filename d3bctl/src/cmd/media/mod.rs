@@ -7,8 +7,7 @@ use d3b::api::{MediaInfo, MediaList, SlotResponse};
 use d3b::client::{Request, Response};
 
 use super::confirm;
-use crate::cli;
-use crate::config::settings::ReadLevel;
+use crate::cli::{self, ReadLevel};
 use crate::error::{CliError, Result};
 use crate::output::{Column, Listing, Output, cell, columns, fields, json, text};
 use crate::session::Session;
@@ -34,11 +33,8 @@ pub(super) fn list(db: &str, session: &Session, output: &mut Output) -> Result<(
 /// Builds a HEAD request for a file at the command's consistency level.
 fn head(db: &str, file_id: &str, session: &Session) -> Request {
     let request = session.read(&["v1", "db", db, "media", file_id]).head_only();
-    match session.settings.level {
-        // Unlike other reads, media reads are not linearizable by default.
-        ReadLevel::Linearizable => request.parameter("level", "linearizable"),
-        ReadLevel::Stale | ReadLevel::AtLeast(_) => request,
-    }
+    // Unlike other reads, media reads are not linearizable by default.
+    request.optional("level", (session.settings.level == ReadLevel::Linearizable).then_some("linearizable"))
 }
 
 /// Builds a file's metadata from response headers.

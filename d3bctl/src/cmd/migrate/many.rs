@@ -113,7 +113,7 @@ fn conclude(lines: &[DatabaseStatus], errors: Vec<Option<CliError>>, session: &S
         }
         if failed.len() < NAMES_MAX {
             let error = ErrorLocation::named(&line.database).of(explain(error, session));
-            report(&error, false, session.settings.flags.verbose);
+            report(&error, &session.settings.flags);
         }
         failed.push(line.database.clone());
     }

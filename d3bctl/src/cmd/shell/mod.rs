@@ -58,7 +58,7 @@ pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<
         transaction: None,
         pending: PendingStatements::default(),
         state: d3b::session::Session::default(),
-        screen: ShellScreen::new(&session.settings),
+        screen: ShellScreen::new(&session.settings.flags),
         timer: false,
         depth: 0,
         is_stale: true,

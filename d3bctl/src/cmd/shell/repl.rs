@@ -45,7 +45,7 @@ impl Repl {
     ///
     /// Fails if the line editor cannot be initialized.
     pub fn new(shell: Shell) -> Result<Repl> {
-        let editor = LineEditor::new(shell.session.settings.color).map_err(input_error)?;
+        let editor = LineEditor::new(shell.screen.style.color).map_err(input_error)?;
         Ok(Repl {
             shell,
             editor,
@@ -149,7 +149,7 @@ impl Repl {
             Err(_) if session.client.is_stopped() => print_error("interrupted; a write may have taken effect"),
             // The user quit the pager early.
             Err(error) if error.exit_code() == EXIT_PIPE => {}
-            Err(error) => report(&explain(error, session), session.settings.color, session.settings.flags.verbose),
+            Err(error) => report(&explain(error, session), &session.settings.flags),
         }
         if std::mem::take(&mut self.lines).iter().any(|line| !line.trim().is_empty()) {
             print_error("notice: the remaining lines were not run");

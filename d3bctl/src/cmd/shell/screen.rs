@@ -10,8 +10,7 @@ use clap::ValueEnum as _;
 
 use super::pager::Pager;
 use super::words::{on_or_off, path};
-use crate::cli::Format;
-use crate::config::settings::Settings;
+use crate::cli::{Format, Globals};
 use crate::error::{Result, at, rejected};
 use crate::output::{Output, Records, SheetStyle, TableLayout};
 use crate::signals;
@@ -45,9 +44,10 @@ pub(super) struct ShellScreen {
 }
 
 impl ShellScreen {
-    pub fn new(settings: &Settings) -> ShellScreen {
-        let style = SheetStyle { color: settings.color, records: Records::IfTruncationFails, ..SheetStyle::default() };
-        ShellScreen { format: settings.format, style, terminal: None, has_pager: true, redirection: None, once: None }
+    pub fn new(globals: &Globals) -> ShellScreen {
+        let color = globals.colors(io::stdout());
+        let style = SheetStyle { color, records: Records::IfTruncationFails, ..SheetStyle::default() };
+        ShellScreen { format: globals.format(), style, terminal: None, has_pager: true, redirection: None, once: None }
     }
 
     /// Returns the output for the next result.

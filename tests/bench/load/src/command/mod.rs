@@ -58,7 +58,7 @@ pub fn main() -> ExitCode {
 
 fn connect_and_run(arguments: &Bench) -> Result<()> {
     let session = Session::open(&arguments.globals)?;
-    let mut output = Output::new(&session.settings);
+    let mut output = Output::new(&session.settings.flags);
     let result = run(arguments, &session, &mut output).map_err(|error| d3bctl::explain(error, &session));
     result.and(output.flush())
 }

@@ -1,18 +1,6 @@
-//! Commands that do not contact a server.
+//! The `context` commands.
 
 use clap::{Args, Subcommand};
-
-#[derive(Debug, Subcommand)]
-pub enum LocalCommand {
-    /// Save and switch between named cluster connections
-    #[command(subcommand)]
-    Context(ContextCommand),
-    /// Print a shell completion script
-    Completion {
-        /// Shell to generate the script for
-        shell: clap_complete::Shell,
-    },
-}
 
 #[derive(Debug, Subcommand)]
 pub enum ContextCommand {
