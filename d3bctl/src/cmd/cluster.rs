@@ -15,19 +15,18 @@ use crate::session::{Session, print_error};
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
     let response = session.send(&session.local(&["v1", "cluster"]))?;
     let (cluster, body): (ClusterInfo, _) = response.json_and_bytes()?;
+    let is_leader = |replica: &ReplicaInfo| Some(replica.id) == cluster.leader;
+    let members: Vec<_> = cluster.replicas.iter().map(|replica| (replica.clone(), is_leader(replica))).collect();
     match output.format() {
-        Format::Json => output.line(&body)?,
         Format::Table => {
             output.object(&[], fields(&cluster, HEAD))?;
             output.raw(b"\n")?;
-            members(&cluster, output)?;
-            for line in remarks(session, &cluster) {
-                output.line(line.as_bytes())?;
-            }
+            output.list(&body, MEMBER_COLUMNS, &members)?;
+            remarks(session, &cluster).into_iter().try_for_each(|line| output.print(line))?;
         }
-        Format::Ndjson | Format::Csv | Format::Line => members(&cluster, output)?,
+        Format::Ndjson => output.list(&body, &[], &cluster.replicas)?,
+        Format::Json | Format::Csv | Format::Line => output.list(&body, MEMBER_COLUMNS, &members)?,
     }
-    output.flush()?;
     report_problems(&cluster);
     all_agree(!cluster.divergent.is_empty())
 }
@@ -52,14 +51,6 @@ const MEMBER_COLUMNS: &[Column<(ReplicaInfo, bool)>] = columns![
     "http" = |(replica, _)| cell(&replica.http),
     "peer" = |(replica, _)| text(&replica.peer),
 ];
-
-fn members(cluster: &ClusterInfo, output: &mut Output) -> Result<()> {
-    if output.format() == Format::Ndjson {
-        return cluster.replicas.iter().try_for_each(|replica| output.line(&json(replica)));
-    }
-    let rows = cluster.replicas.iter().map(|replica| (replica.clone(), Some(replica.id) == cluster.leader));
-    output.list(&[], MEMBER_COLUMNS, &rows.collect::<Vec<_>>())
-}
 
 /// Returns notes on state that only each replica has: snapshot transfer progress and certificate expiry. Queries every
 /// replica that may have something to report.
@@ -166,7 +157,6 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     let replicas = session.cluster()?.replicas;
     let comparisons = parallel_map(FAN_OUT, &replicas, |replica| compare(replica, session));
     output.list(&json(&comparisons), COMPARISON_COLUMNS, &comparisons)?;
-    output.flush()?;
     all_agree(comparisons.iter().any(|it| !it.divergent.is_empty()))?;
     all_serve(replicas.iter().zip(&comparisons).filter(|(of, it)| !of.is_reader() && it.problem.is_some()).count())
 }

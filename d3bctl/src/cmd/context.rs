@@ -59,8 +59,7 @@ pub(super) fn run(command: &ContextCommand, globals: &Globals, output: &mut Outp
         }
     };
     contexts.save()?;
-    let document = &json(&serde_json::json!({ "current": contexts.current }));
-    output.change(document, &message, vec![("current", cell(&contexts.current))])
+    output.summary(&message, &[("current", contexts.current)])
 }
 
 /// Builds a context from the command line. Paths are made absolute so that they work from any directory.

@@ -1,13 +1,13 @@
 //! Follows a streaming response, failing over between replicas.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::BufReader;
 
 use d3b::client::{Request, Response};
 use serde::Deserialize;
 
 use crate::error::{Exit, Result};
 use crate::session::Session;
-use crate::sql::results::parse_line;
+use crate::sql::results::{parse_line, read_line};
 
 const UNKNOWN_LINE: &str = "the server sent a line that this version of d3bctl cannot parse";
 
@@ -16,8 +16,8 @@ pub(super) struct LineFollower<'a> {
     session: &'a Session,
     /// The request, without the `from` parameter.
     request: Request,
-    /// Whether the request specifies a last slot.
-    has_end: bool,
+    /// The last slot, if there is one.
+    to: Option<u64>,
     reader: Option<BufReader<Response>>,
     /// The slot of the last line, or the slot after everything sent so far.
     slot: u64,
@@ -39,16 +39,7 @@ struct LinePosition {
 impl<'a> LineFollower<'a> {
     pub fn new(session: &'a Session, request: Request, from: u64, to: Option<u64>) -> LineFollower<'a> {
         let request = request.optional("to", to).endless();
-        LineFollower {
-            session,
-            request,
-            has_end: to.is_some(),
-            reader: None,
-            slot: from,
-            history: None,
-            returned: 0,
-            received: 0,
-        }
+        LineFollower { session, request, to, reader: None, slot: from, history: None, returned: 0, received: 0 }
     }
 
     /// Records that there are no more lines before `slot`.
@@ -80,7 +71,7 @@ impl<'a> LineFollower<'a> {
                 continue;
             };
             let mut line = String::new();
-            if reader.read_line(&mut line).is_err() || !line.ends_with('\n') {
+            if read_line(reader, &mut line).is_err() {
                 let endpoint = reader.get_ref().endpoint();
                 self.session.note(&format!("lost connection to {endpoint}; resuming from slot {}", self.slot));
                 self.reader = None;
@@ -91,7 +82,7 @@ impl<'a> LineFollower<'a> {
             self.skip_to(reached);
             self.received += usize::from(slot.is_some());
             match end {
-                Some(_) if self.has_end => return Ok(None),
+                Some(_) if self.to.is_some() => return Ok(None),
                 Some(_) => self.reader = None,
                 None if self.received > self.returned => {
                     self.returned += 1;

@@ -20,7 +20,7 @@ use super::database::{EXPORT_WAIT, HEADER, download_into, find_journal};
 use crate::cli::{Globals, Link, Unlink};
 use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, Result, at, rejected, usage};
-use crate::output::{Output, cell, json, progress};
+use crate::output::{Output, progress};
 use crate::session::{Session, print_error};
 use crate::transfer::{Expected, InputFile, OutputFile, digest_rest, with_suffix};
 
@@ -52,7 +52,7 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
         original.check_uploaded(&info, session)?;
     }
     if session.settings.flags.dry_run {
-        return output.line(format!("would link {} to database {db}", path.display()).as_bytes());
+        return output.print(format!("would link {} to database {db}", path.display()));
     }
 
     let kept = original.as_ref().filter(|original| original.file.length > 0).map(Original::keep).transpose()?;
@@ -69,11 +69,8 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
     let path = path.display().to_string();
     let kept = kept.map(|kept| kept.display().to_string());
     let suffix = kept.as_ref().map(|kept| format!("; the old file is {kept}")).unwrap_or_default();
-    output.change(
-        &json(&serde_json::json!({ "path": path, "database": db, "kept": kept })),
-        &format!("{path} linked to database {db}{suffix}"),
-        vec![("path", cell(&path)), ("database", cell(db)), ("kept", cell(&kept))],
-    )
+    let fields = [("path", Some(&path)), ("database", Some(db)), ("kept", kept.as_ref())];
+    output.summary(&format!("{path} linked to database {db}{suffix}"), &fields)
 }
 
 pub(super) fn unlink(arguments: &Unlink, session: &Session, output: &mut Output) -> Result<()> {
@@ -87,7 +84,7 @@ pub(super) fn unlink(arguments: &Unlink, session: &Session, output: &mut Output)
     let session = &session_for(&marker, session)?;
     let before = describe(db, session)?;
     if session.settings.flags.dry_run {
-        return output.line(format!("would replace {} with a copy of database {db}", path.display()).as_bytes());
+        return output.print(format!("would replace {} with a copy of database {db}", path.display()));
     }
 
     remove_journals(&target)?;
@@ -103,11 +100,8 @@ pub(super) fn unlink(arguments: &Unlink, session: &Session, output: &mut Output)
     })?;
 
     let path = path.display().to_string();
-    output.change(
-        &json(&serde_json::json!({ "path": path, "database": db })),
-        &format!("{path} is an ordinary SQLite file again; database {db} remains in the cluster"),
-        vec![("path", cell(&path)), ("database", cell(db))],
-    )
+    let message = format!("{path} is an ordinary SQLite file again; database {db} remains in the cluster");
+    output.summary(&message, &[("path", path.as_str()), ("database", db)])
 }
 
 fn describe(db: &str, session: &Session) -> Result<DatabaseInfo> {

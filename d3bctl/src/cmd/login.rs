@@ -28,7 +28,7 @@ pub(super) fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &m
         }
     }
     if anonymous.settings.flags.dry_run {
-        return output.line(format!("would log in at {}", cluster_label(anonymous)).as_bytes());
+        return output.print(format!("would log in at {}", cluster_label(anonymous)));
     }
     // Check that the logins file is readable and writable before creating a token.
     Logins::update(|_| ())?;
@@ -53,7 +53,6 @@ pub(super) fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &m
     }
     let session = anonymous.with_credentials(Credentials::Login(login))?;
     show_caller(&caller, &session, output)?;
-    output.flush()?;
     print_login_hints(&session);
     Ok(())
 }
@@ -125,7 +124,7 @@ pub(super) fn log_out(local: bool, anonymous: &Session, output: &mut Output) -> 
         return Err(Exit::NotFound.with_hint(cause, &hint));
     };
     if anonymous.settings.flags.dry_run {
-        return output.line(format!("would log {} out of {}", login.account, cluster_label(anonymous)).as_bytes());
+        return output.print(format!("would log {} out of {}", login.account, cluster_label(anonymous)));
     }
     let session = anonymous.with_credentials(Credentials::Login(login.clone()))?;
     let (deleted, token_status) = match &login.token_id {
@@ -140,14 +139,8 @@ pub(super) fn log_out(local: bool, anonymous: &Session, output: &mut Output) -> 
         logins.all.retain(|other| other != login);
         logins.find(endpoints, None).map(|next| next.account.clone())
     })?;
-    let document = json(&serde_json::json!({ "account": login.account, "token_deleted": deleted }));
-    let fields = vec![("account", text(&login.account)), ("token_deleted", cell(deleted))];
-    output.change(
-        &document,
-        &format!("{} is logged out of {}; {token_status}", login.account, cluster_label(anonymous)),
-        fields,
-    )?;
-    output.flush()?;
+    let message = format!("{} is logged out of {}; {token_status}", login.account, cluster_label(anonymous));
+    output.summary(&message, &[("account", serde_json::json!(login.account)), ("token_deleted", deleted.into())])?;
     if let Some(next) = next {
         print_error(&format!("notice: you are still logged in as {next}"));
     }

@@ -18,15 +18,13 @@ use crate::session::{Session, print_error};
 use crate::sql::arguments::{arguments, contents};
 use crate::sql::location::Text;
 use crate::sql::results::{NDJSON, ResultEnd, ResultReader, request, values, with_key};
-use crate::transfer::InputFile;
+use crate::transfer::{InputFile, for_each_chunk};
 
 /// More statements are sent as a script.
 const BATCH_STATEMENTS_MAX: usize = 10_000;
 
 pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Result<()> {
-    if query.no_header {
-        output.hide_headers();
-    }
+    output.style.hides_headers = query.no_header;
     if let Some(file) = &query.batch {
         return batch(&query.db, &contents(file)?, session, output);
     }
@@ -65,7 +63,8 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
     let request = request.header("accept", if is_copied { "text/csv" } else { NDJSON });
     let sent = session.write(&request).and_then(|response| match response {
         None => Ok(()),
-        Some(response) if is_copied => copy(response, output),
+        // On error, the server closes the connection before the end of the CSV.
+        Some(mut response) if is_copied => for_each_chunk(&mut response, |chunk| output.raw(chunk)),
         Some(response) if output.format() == Format::Json => document(response, output),
         Some(response) => show(response, session, output).map(|(summary, _)| session.note(&summary)),
     });
@@ -102,35 +101,16 @@ fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut O
     write_results(response, session, output)
 }
 
-/// Copies the server's CSV to the output. On error, the server closes the connection before the end of the body.
-fn copy(mut response: Response, output: &mut Output) -> Result<()> {
-    use std::io::Read as _;
-    let mut buffer = vec![0; 64 << 10];
-    loop {
-        match response.read(&mut buffer) {
-            Ok(0) => return Ok(()),
-            Ok(read) => output.raw(&buffer[..read])?,
-            Err(error) => return Err(response.interrupted(&error).into()),
-        }
-    }
-}
-
 /// Prints a result's rows, and returns its summary and trailer.
 pub(super) fn show(response: Response, session: &Session, output: &mut Output) -> Result<(String, ResultEnd)> {
     let mut result = ResultReader::new(response)?;
     // A statement that returns no rows has no columns.
     let has_columns = !result.columns.columns.is_empty();
-    let mut sheet = output.sheet(result.columns.columns.clone());
-    while let Some(row) = result.next()? {
-        if !has_columns {
-            return Err(result.response().malformed("rows without columns").into());
-        }
-        output.row(&mut sheet, row)?;
-    }
     if has_columns {
-        output.end(&mut sheet)?;
+        output.rows(output.sheet(result.columns.columns.clone()), result.rows())?;
+    } else if result.next()?.is_some() {
+        return Err(result.response().malformed("rows without columns").into());
     }
-    output.flush()?;
     Ok((summary(&result.end, has_columns, session.settings.flags.verbose), result.end))
 }
 
@@ -258,12 +238,8 @@ pub(super) fn show_results(mut response: Response, session: &Session, output: &m
             output.raw(b"\n")?;
         }
         shown += 1;
-        let mut sheet = output.sheet(columns);
-        for row in &rows {
-            output.row(&mut sheet, values(row.get()).map_err(|error| response.malformed(error))?)?;
-        }
-        output.end(&mut sheet)?;
-        output.flush()?;
+        let parsed = rows.iter().map(|row| values(row.get()).map_err(|error| response.malformed(error).into()));
+        output.rows(output.sheet(columns), parsed)?;
         let end = ResultEnd { rows: rows.len() as u64, rows_affected, last_insert_rowid, ..rest };
         session.note(&summary(&end, true, session.settings.flags.verbose));
     }

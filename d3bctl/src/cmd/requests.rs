@@ -30,7 +30,6 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {
     requests.sort_by(|a, b| a.since.cmp(&b.since));
     let list = RequestList { requests };
     output.list(&json(&list), COLUMNS, &list.requests)?;
-    output.flush()?;
     all_serve(unreachable)
 }
 

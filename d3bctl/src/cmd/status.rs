@@ -58,7 +58,6 @@ pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
     let health = health(&statuses);
     let document = json(&serde_json::json!({ "healthy": health.is_ok(), "endpoints": statuses }));
     output.list(&document, COLUMNS, &statuses)?;
-    output.flush()?;
     statuses.into_iter().find_map(|status| status.rejection).map_or(health, Err)
 }
 

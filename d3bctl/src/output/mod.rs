@@ -6,6 +6,7 @@ pub mod report;
 
 mod sheet;
 
+use std::collections::BTreeMap;
 use std::io::{BufWriter, Write};
 
 use d3b::Value;
@@ -36,15 +37,15 @@ pub fn fields<T>(item: &T, columns: &[Column<T>]) -> Vec<(&'static str, Value)> 
 pub struct Output {
     out: BufWriter<Box<dyn Write>>,
     format: Format,
-    style: SheetStyle,
+    pub style: SheetStyle,
 }
 
 /// Row formatting options.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct SheetStyle {
     pub color: bool,
-    /// Whether to print column names.
-    pub headers: bool,
+    /// Whether to omit column names.
+    pub hides_headers: bool,
     /// Maximum table width. Long strings are truncated to fit, but numbers and column names never are.
     pub width: Option<usize>,
     /// Widths of the leading columns. 0 is automatic, and a negative width aligns right.
@@ -55,25 +56,19 @@ pub struct SheetStyle {
     pub null: Option<String>,
 }
 
-impl Default for SheetStyle {
-    fn default() -> SheetStyle {
-        let layout = TableLayout::Aligned;
-        let records = Records::Never;
-        SheetStyle { color: false, headers: true, width: None, column_widths: Vec::new(), layout, records, null: None }
-    }
-}
-
 /// How [`Format::Table`] separates values.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TableLayout {
+    #[default]
     Aligned,
     Separated(char),
     Markdown,
 }
 
 /// When to print a table in [`Format::Line`] instead.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Records {
+    #[default]
     Never,
     /// If it is too wide even after truncation.
     IfTruncationFails,
@@ -89,11 +84,6 @@ impl Output {
 
     pub fn to(out: Box<dyn Write>, format: Format, style: SheetStyle) -> Output {
         Output { out: BufWriter::with_capacity(64 << 10, out), format, style }
-    }
-
-    /// Omits column names.
-    pub fn hide_headers(&mut self) {
-        self.style.headers = false;
     }
 
     pub fn format(&self) -> Format {
@@ -117,6 +107,15 @@ impl Output {
     pub fn line(&mut self, bytes: &[u8]) -> Result<()> {
         self.raw(bytes)?;
         if bytes.ends_with(b"\n") { Ok(()) } else { self.raw(b"\n") }
+    }
+
+    /// Like [`Output::line`], and flushes, so that the text precedes any later message on standard error.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
+    pub fn print(&mut self, text: impl AsRef<[u8]>) -> Result<()> {
+        self.line(text.as_ref()).and_then(|()| self.flush())
     }
 
     /// Flushes the buffer. Must be called at the end, because dropping it ignores errors.
@@ -158,7 +157,17 @@ impl Output {
     ///
     /// Returns [`CliError::Output`] if writing fails.
     pub fn end(&mut self, sheet: &mut Sheet) -> Result<()> {
-        sheet.end(&mut self.out).map_err(CliError::Output)
+        sheet.end(&mut self.out).and_then(|()| self.out.flush()).map_err(CliError::Output)
+    }
+
+    /// Writes a whole result set.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error in `rows`, or [`CliError::Output`] if writing fails.
+    pub fn rows(&mut self, mut sheet: Sheet, rows: impl IntoIterator<Item = Result<Vec<Value>>>) -> Result<()> {
+        rows.into_iter().try_for_each(|row| self.row(&mut sheet, row?))?;
+        self.end(&mut sheet)
     }
 
     /// Writes one object, either as the server's `json` or as one line per field.
@@ -168,20 +177,18 @@ impl Output {
     /// Returns [`CliError::Output`] if writing fails.
     pub fn object(&mut self, json: &[u8], fields: Vec<(&str, Value)>) -> Result<()> {
         match self.format {
-            Format::Json | Format::Ndjson => self.line(json),
+            Format::Json | Format::Ndjson => self.print(json),
             Format::Table => {
                 let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
                 for (name, value) in fields {
                     let text = if value == Value::Null { String::new() } else { sheet::cell(&value) };
                     self.line(format!("{name:width$}  {text}").trim_end().as_bytes())?;
                 }
-                Ok(())
+                self.flush()
             }
             Format::Csv | Format::Line => {
-                let (names, values): (Vec<&str>, Vec<Value>) = fields.into_iter().unzip();
-                let mut sheet = self.sheet(names.into_iter().map(str::to_owned).collect()).blank();
-                self.row(&mut sheet, values)?;
-                self.end(&mut sheet)
+                let (names, values) = fields.into_iter().map(|(name, value)| (name.to_owned(), value)).unzip();
+                self.rows(self.sheet(names).blank(), [Ok(values)])
             }
         }
     }
@@ -192,7 +199,17 @@ impl Output {
     ///
     /// Returns [`CliError::Output`] if writing fails.
     pub fn change(&mut self, json: &[u8], message: &str, fields: Vec<(&str, Value)>) -> Result<()> {
-        if self.format == Format::Table { self.line(message.as_bytes()) } else { self.object(json, fields) }
+        if self.format == Format::Table { self.print(message) } else { self.object(json, fields) }
+    }
+
+    /// Like [`Output::change`], for a result that does not come from the server.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
+    pub fn summary(&mut self, message: &str, fields: &[(&str, impl Serialize)]) -> Result<()> {
+        let document = BTreeMap::from_iter(fields.iter().map(|(name, value)| (name, value)));
+        self.change(&json(&document), message, fields.iter().map(|(name, value)| (*name, cell(value))).collect())
     }
 
     /// Writes a complete list. `json` is the server's response.
@@ -202,7 +219,7 @@ impl Output {
     /// Returns [`CliError::Output`] if writing fails.
     pub fn list<T: Serialize>(&mut self, json: &[u8], columns: &[Column<T>], items: &[T]) -> Result<()> {
         if self.format == Format::Json {
-            return self.line(json);
+            return self.print(json);
         }
         let mut listing = Listing::new(self, None, columns);
         items.iter().try_for_each(|item| listing.add(item))?;

@@ -75,7 +75,7 @@ impl Sheet {
                 self.head(out)?;
                 let mut line = Vec::new();
                 csv::write_row(&mut line, &references(&values));
-                if !self.style.headers {
+                if self.style.hides_headers {
                     // Use LF: shells strip trailing newlines from $(...), but not carriage returns.
                     line.truncate(line.len() - "\r\n".len());
                     line.push(b'\n');
@@ -171,7 +171,7 @@ impl Sheet {
 
     /// Writes the header, unless it has already been written.
     fn head(&mut self, out: &mut impl Write) -> io::Result<()> {
-        if std::mem::replace(&mut self.has_header, true) || !self.style.headers {
+        if std::mem::replace(&mut self.has_header, true) || self.style.hides_headers {
             return Ok(());
         }
         match self.format {
@@ -233,7 +233,7 @@ impl Sheet {
 
     /// Writes a row as `name = value` lines, with a blank line between rows.
     fn lines(&mut self, out: &mut impl Write, values: &[Value]) -> io::Result<()> {
-        if std::mem::replace(&mut self.has_header, true) && self.style.headers {
+        if std::mem::replace(&mut self.has_header, true) && !self.style.hides_headers {
             writeln!(out)?;
         }
         let names: Vec<String> = self.columns.iter().map(|name| escaped(name, false)).collect();
@@ -241,7 +241,7 @@ impl Sheet {
         for (name, value) in names.iter().zip(values) {
             let space = " ".repeat(width - name.width());
             let text = self.full_text(value, true);
-            let label = if self.style.headers { format!("{space}{name} = ") } else { String::new() };
+            let label = if self.style.hides_headers { String::new() } else { format!("{space}{name} = ") };
             writeln!(out, "{label}{text}")?;
         }
         Ok(())
@@ -402,7 +402,7 @@ mod tests {
 
     #[test]
     fn headerless_value_suits_command_substitution() {
-        let style = SheetStyle { headers: false, ..SheetStyle::default() };
+        let style = SheetStyle { hides_headers: true, ..SheetStyle::default() };
         let value = |format, text: &str| styled(format, style.clone(), &["n"], &[vec![Value::Text(text.to_owned())]]);
         assert_eq!(value(Format::Csv, "7"), "7\n");
         assert_eq!(value(Format::Csv, "a\r\n"), "\"a\r\n\"\n");
@@ -438,7 +438,7 @@ mod tests {
 
     #[test]
     fn never_truncates_numbers() {
-        let style = SheetStyle { column_widths: vec![2, 3, -4], headers: false, ..SheetStyle::default() };
+        let style = SheetStyle { column_widths: vec![2, 3, -4], hides_headers: true, ..SheetStyle::default() };
         let row = vec![Value::Integer(12_345), text("abcdef"), text("x"), text("whole")];
         assert_eq!(styled(Format::Table, style, &["a", "b", "c", "d"], &[row]), "12345  ab\u{2026}     x  whole\n");
     }

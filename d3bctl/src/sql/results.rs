@@ -1,6 +1,6 @@
 //! Sends a statement and reads its streamed result.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, ErrorKind};
 
 use d3b::client::{Body, ClientError, Request, Response};
 use d3b::json::{JsonError, parse_value};
@@ -67,16 +67,11 @@ impl ResultReader {
     ///
     /// Fails if the first line of the response cannot be read or is not a valid column header.
     pub fn new(response: Response) -> Result<ResultReader> {
-        let mut result = ResultReader {
-            reader: BufReader::with_capacity(64 << 10, response),
-            line: String::new(),
-            rows: 0,
-            columns: Columns::default(),
-            end: ResultEnd::default(),
-        };
-        result.read_line()?;
-        result.columns = parse_line(&result.line, result.response())?;
-        Ok(result)
+        let mut reader = BufReader::with_capacity(64 << 10, response);
+        let mut line = String::new();
+        read_line(&mut reader, &mut line)?;
+        let columns = parse_line(&line, reader.get_ref())?;
+        Ok(ResultReader { reader, line, rows: 0, columns, end: ResultEnd::default() })
     }
 
     /// Runs a read-only query.
@@ -92,23 +87,13 @@ impl ResultReader {
         self.reader.get_ref()
     }
 
-    fn read_line(&mut self) -> Result<(), ClientError> {
-        self.line.clear();
-        match self.reader.read_line(&mut self.line) {
-            Ok(_) if self.line.ends_with('\n') => Ok(()),
-            // The result is incomplete even though the HTTP body is complete.
-            Ok(_) => Err(self.response().interrupted(&std::io::ErrorKind::UnexpectedEof.into())),
-            Err(error) => Err(self.response().interrupted(&error)),
-        }
-    }
-
     /// Returns the next row as a JSON array, or `None` at the end.
     ///
     /// # Errors
     ///
     /// Fails if the result is truncated or malformed, or ends with an error.
     pub fn next_json(&mut self) -> Result<Option<&str>> {
-        self.read_line()?;
+        read_line(&mut self.reader, &mut self.line)?;
         if self.line.starts_with('[') {
             self.rows += 1;
             return Ok(Some(self.line.trim_end()));
@@ -130,14 +115,21 @@ impl ResultReader {
         Ok(self.next_json()?.map(values).transpose().map_err(|error| self.response().malformed(error))?)
     }
 
-    /// Reads all remaining rows.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`ResultReader::next_json`].
-    pub fn rest(mut self) -> Result<Vec<Vec<Value>>> {
-        std::iter::from_fn(|| self.next().transpose()).collect()
+    /// Iterates over the remaining rows. See [`ResultReader::next`].
+    pub fn rows(&mut self) -> impl Iterator<Item = Result<Vec<Value>>> {
+        std::iter::from_fn(|| self.next().transpose())
     }
+}
+
+/// Replaces `line` with the next line of a response.
+///
+/// # Errors
+///
+/// Fails if the line is incomplete, even if the HTTP body is complete.
+pub fn read_line(reader: &mut BufReader<Response>, line: &mut String) -> Result<(), ClientError> {
+    line.clear();
+    reader.read_line(line).map_err(|error| reader.get_ref().interrupted(&error))?;
+    if line.ends_with('\n') { Ok(()) } else { Err(reader.get_ref().interrupted(&ErrorKind::UnexpectedEof.into())) }
 }
 
 /// Parses a response line.
@@ -169,7 +161,7 @@ pub fn values(row: &str) -> Result<Vec<Value>, JsonError> {
 ///
 /// Fails if the request fails or the result is incomplete.
 pub fn select(session: &Session, db: &str, sql: &str) -> Result<Vec<Vec<Value>>> {
-    ResultReader::select(session, db, sql)?.rest()
+    ResultReader::select(session, db, sql)?.rows().collect()
 }
 
 #[cfg(test)]

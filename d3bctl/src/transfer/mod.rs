@@ -46,10 +46,24 @@ pub fn default_target(path: PathBuf) -> Result<PathBuf> {
 ///
 /// Fails on I/O errors.
 pub fn digest_rest(file: &mut dyn Read, progress: &ProgressBar) -> io::Result<Hasher> {
-    d3b::fs::hash_file(file, &mut |read| {
-        progress.inc(read);
-        Ok(())
-    })
+    d3b::fs::hash_file(progress.wrap_read(file), &mut |_| Ok(()))
+}
+
+/// Passes a response body to `write` as it arrives.
+///
+/// # Errors
+///
+/// Fails if the response is interrupted or `write` fails.
+pub fn for_each_chunk(response: &mut Response, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        match response.read(&mut buffer) {
+            Ok(0) => return Ok(()),
+            Ok(read) => write(&buffer[..read])?,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(response.interrupted(&error).into()),
+        }
+    }
 }
 
 /// A file to upload.
@@ -214,12 +228,8 @@ impl OutputFile {
         let hasher = digest_rest(&mut file, progress).map_err(at(&path))?;
         let mut part = TempPath::try_from_path(&path).map_err(at(&path))?;
         part.disable_cleanup(true);
-        Ok(OutputFile {
-            file,
-            kind: OutputKind::Part { part, target: target.to_owned(), _unfinished: None },
-            path,
-            hasher,
-        })
+        let kind = OutputKind::Part { part, target: target.to_owned(), _unfinished: None };
+        Ok(OutputFile { file, kind, path, hasher })
     }
 
     pub fn path(&self) -> &Path {
@@ -260,26 +270,7 @@ impl OutputFile {
     ///
     /// Fails if the response is interrupted or writing fails.
     pub fn receive(&mut self, response: &mut Response, progress: &ProgressBar) -> Result<()> {
-        let mut buffer = vec![0; BUFFER_BYTES];
-        while self.receive_piece(response, &mut buffer)? > 0 {
-            progress.set_position(self.length());
-        }
-        Ok(())
-    }
-
-    /// Reads the next chunk of a response into `buffer`, writes it, and returns its length.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the response is interrupted or writing fails.
-    pub fn receive_piece(&mut self, response: &mut Response, buffer: &mut [u8]) -> Result<usize> {
-        loop {
-            match response.read(buffer) {
-                Ok(read) => return self.write(&buffer[..read]).map(|()| read),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(response.interrupted(&error).into()),
-            }
-        }
+        for_each_chunk(response, |chunk| self.write(chunk).map(|()| progress.set_position(self.length())))
     }
 
     /// # Errors

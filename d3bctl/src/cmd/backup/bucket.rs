@@ -93,7 +93,6 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
                 None => query_cluster(session, Request::post(&["v1", "backup", "check"]))?,
             };
             output.list(&json(&checks), CHECK_COLUMNS, &checks)?;
-            output.flush()?;
             let failed = checks.iter().find(|check| !check.ok);
             failed.map_or(Ok(()), |it| {
                 Err(Exit::Unhealthy.error(format!("this store is unsuitable for backups: {}", it.result)))
@@ -127,7 +126,6 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
             );
             let fields = fields(&verified, columns![first_slot, last_slot, entries, files, bytes]);
             output.change(&json(&verified), &message, fields)?;
-            output.flush()?;
             report_left_out(left_out)
         }
     }

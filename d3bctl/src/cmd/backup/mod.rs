@@ -9,10 +9,11 @@ use std::time::Duration;
 use d3b::Code;
 use d3b::api::{self, access::CredentialList};
 use d3b::client::{Request, Response};
+use d3b::fs::Observed;
 use d3b_backup::archive::{self, ArchiveError, Header};
 
 use crate::cli::{Backup, RestoreArguments, TIMEOUT_MAX};
-use crate::error::{Exit, Result, at};
+use crate::error::{CliError, Exit, Result, at};
 use crate::output::{Output, columns, fields, progress};
 use crate::session::{CATALOGUE, Session, print_error};
 use crate::transfer::{BUFFER_BYTES, Expected, InputFile, OutputFile, default_target, is_standard_stream};
@@ -53,8 +54,9 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
         }
     };
     let mut target = OutputFile::create(&path)?;
-    let mut tee = Tee { response: &mut response, target: &mut target };
-    let header = read_archive(&mut tee, "backing up", &path, session)?;
+    let observe = |bytes: &[u8]| target.write(bytes).map_err(io::Error::other);
+    let header = read_archive(&mut Observed { input: &mut response, observe }, "backing up", session);
+    let header = header.map_err(|error| archive_error(error, |error| response.interrupted(&error).into()))?;
     let length = target.finish(&Expected::default())?;
     session.note(&format!("{} in {} bytes: {}", summary(&header), length, path.display()));
     report_corruption(&header)
@@ -91,7 +93,7 @@ fn summary(header: &Header) -> String {
 fn verify(file: &Path, session: &Session) -> Result<()> {
     let from: &mut dyn Read =
         if is_standard_stream(file) { &mut io::stdin() } else { &mut std::fs::File::open(file).map_err(at(file))? };
-    let header = read_archive(from, "verifying", file, session)?;
+    let header = read_archive(from, "verifying", session).map_err(|error| archive_error(error, at(file)))?;
     let summary = summary(&header);
     let first = header.slot_min();
     session.note(&format!("{}: intact; {summary}; can be restored to slot {first} or later", file.display()));
@@ -100,30 +102,23 @@ fn verify(file: &Path, session: &Session) -> Result<()> {
 }
 
 /// Verifies an archive and shows progress. The total size is known once the header has been read.
-fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Session) -> Result<Header> {
+fn read_archive(from: &mut dyn Read, message: &str, session: &Session) -> Result<Header, ArchiveError> {
     let mut progress = None;
     let mut show = |header: &Header, bytes: u64| {
         let new = || progress::bytes(&session.settings, message, Some(header.bytes()));
         // The header's total excludes the log, which comes last.
         progress.get_or_insert_with(new).set_position(bytes.min(header.bytes()));
     };
+    archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, from), &mut show)
+}
+
+/// `unreadable` converts an I/O error, unless that wraps a [`CliError`].
+fn archive_error(error: ArchiveError, unreadable: impl FnOnce(io::Error) -> CliError) -> CliError {
     let corrupt = "take a new backup or use an older one; d3b does not restore any part of a corrupt backup";
-    archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, from), &mut show).map_err(|error| match error {
-        ArchiveError::Source(error) => error.downcast().unwrap_or_else(at(path)),
+    match error {
+        ArchiveError::Source(error) => error.downcast().unwrap_or_else(unreadable),
         ArchiveError::Truncated(_) | ArchiveError::Corrupt(_) => Exit::Integrity.with_hint(error, corrupt),
         _ => Exit::Rejected.with_hint(error, "use a file written by d3bctl backup"),
-    })
-}
-
-/// Copies a response to a file as it is read. Its I/O errors wrap a [`CliError`](crate::error::CliError).
-struct Tee<'a> {
-    response: &'a mut Response,
-    target: &'a mut OutputFile,
-}
-
-impl Read for Tee<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.target.receive_piece(self.response, buffer).map_err(io::Error::other)
     }
 }
 
@@ -180,7 +175,6 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
     let message = format!("restored {what} and {media} media {files} as of slot {slot} ({time})");
     let fields = fields(&restored, columns![slot, cluster, restored_slot, restored_time, databases, media]);
     output.change(&body, &message, fields)?;
-    output.flush()?;
     report_credentials("revived", &restored.revived, "delete any that were revoked after the restored slot");
     let advice = "accounts whose names already exist in this cluster were not restored, nor were tokens that depend on \
          them";

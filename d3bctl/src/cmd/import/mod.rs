@@ -7,29 +7,18 @@ mod runs;
 use d3b::sql::{quoted_name, quoted_text};
 use d3b::{Hasher, IdempotencyKey, Value};
 use d3b_import::{Batch, Diagnostic, Grouping, Plan, Source, TableColumn};
-use serde::Serialize;
 
 use super::query::send_batch;
 use crate::cli::Import;
 use crate::error::{CliError, ErrorLocation, Exit, Result, rejected};
+use crate::output::Output;
 use crate::output::progress::{self, ProgressBar};
-use crate::output::{self, Output, columns, fields};
 use crate::session::{Session, print_error};
 use crate::sql::location::suggest;
 use crate::sql::results::select;
 use crate::sql::tables::Tables;
 use crate::transfer::InputFile;
 use runs::{Checkpoint, Run};
-
-#[derive(Serialize)]
-struct Imported {
-    rows: u64,
-    /// How many of `rows` were imported by an earlier run.
-    earlier: u64,
-    /// Rows that `--skip-existing` skipped. Not included in `rows`.
-    skipped: u64,
-    slot: u64,
-}
 
 pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Result<()> {
     let Import { table, file: path, options, .. } = import;
@@ -50,7 +39,7 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
         print_error(&format!("note: {reason}{}", hint.map(|hint| format!("; {hint}")).unwrap_or_default()));
     }
     if dry_run {
-        return output.line(format!("{};\n-- {} rows", plan.create(), plan.rows).as_bytes());
+        return output.print(format!("{};\n-- {} rows", plan.create(), plan.rows));
     }
 
     let sender = Sender { import, session, plan: &plan };
@@ -69,11 +58,11 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     let [earlier, rows] =
         [start, end].map(|it| if options.skip_existing { it.inserted.min(it.position) } else { it.position });
     let skipped = end.position - rows;
-    let imported = Imported { rows, earlier, skipped, slot: end.slot };
     let already = if earlier > 0 { format!(", {earlier} of them by an earlier run") } else { String::new() };
     let left_out = if skipped > 0 { format!(", {skipped} skipped") } else { String::new() };
     let message = format!("{rows} rows imported into {table}{already}{left_out}");
-    output.change(&output::json(&imported), &message, fields(&imported, columns![rows, earlier, skipped, slot]))
+    // `rows` includes those of an earlier run, but not the skipped ones.
+    output.summary(&message, &[("rows", rows), ("earlier", earlier), ("skipped", skipped), ("slot", end.slot)])
 }
 
 /// Hashes the bytes that are read, and reports progress.

@@ -116,7 +116,6 @@ pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) 
     page.entries = found;
     output.list(&json(&page), &list_columns(output, filter), &page.entries)?;
     if page.entries.iter().any(|entry| entry.shortened) {
-        output.flush()?;
         session.note("(large entries are shortened; use d3bctl log show SLOT or --full to see them in full)");
     }
     Ok(())

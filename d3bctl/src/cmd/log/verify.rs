@@ -48,7 +48,6 @@ pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<(
     compare(&mut logs, &cluster.replicas, session, &progress)?;
     drop(progress);
     output.list(&json(&logs), COLUMNS, &logs)?;
-    output.flush()?;
     let corrupt = logs.iter().filter(|log| log.damage.is_some()).count();
     if corrupt > 0 {
         let cause = format!("log is corrupt or diverged on {corrupt} replicas");

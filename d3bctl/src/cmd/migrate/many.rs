@@ -60,7 +60,6 @@ pub(super) fn run(arguments: &Migrate, migrations: &[Migration], session: &Sessi
     let (lines, errors): (Vec<_>, Vec<_>) = results.into_iter().unzip();
     if arguments.status || !session.settings.flags.dry_run {
         output.list(&json(&lines), COLUMNS, &lines)?;
-        output.flush()?;
     }
     conclude(&lines, errors, session)
 }

@@ -47,7 +47,7 @@ impl Shell {
             },
             (".print", words) => self.print(&words.join(" "))?,
             (".databases", []) => {
-                self.show(|session, output| database::list(&crate::cli::List::default(), session, output))?
+                self.show(|session, output| database::list(&cli::List::default(), session, output))?
             }
             ("\\du", []) => self.show(accounts::list)?,
             (".open", [db]) => self.open(db)?,
@@ -77,9 +77,9 @@ impl Shell {
                 self.session.note(&format!("(expanded display: {})", self.screen.records()));
             }
             (".width", widths) => self.screen.set_widths(widths)?,
-            ("\\t", []) => self.screen.style.headers ^= true,
-            ("\\t", [on]) => self.screen.style.headers = !on_or_off(on)?,
-            (".headers", [on]) => self.screen.style.headers = on_or_off(on)?,
+            ("\\t", []) => self.screen.style.hides_headers ^= true,
+            ("\\t", [on]) => self.screen.style.hides_headers = on_or_off(on)?,
+            (".headers", [on]) => self.screen.style.hides_headers = !on_or_off(on)?,
             (".nullvalue", [null]) | ("\\pset", ["null", null]) => self.screen.style.null = Some((*null).to_owned()),
             (".pager", [on]) | ("\\pset", ["pager", on]) => self.screen.has_pager = on_or_off(on)?,
             (".timer", [] | [_]) => {
@@ -136,7 +136,7 @@ impl Shell {
     }
 
     fn print(&mut self, text: &str) -> Result<()> {
-        self.show(|_, output| output.line(text.as_bytes()))
+        self.screen.output().print(text)
     }
 
     fn show_settings(&mut self) -> Result<()> {
@@ -152,7 +152,7 @@ impl Shell {
             ("mode", text(screen.mode())),
             ("\\x", text(screen.records())),
             ("width", text(widths.join(" "))),
-            ("headers", cell(style.headers)),
+            ("headers", cell(!style.hides_headers)),
             ("nullvalue", cell(&style.null)),
             ("pager", cell(screen.has_pager)),
             ("timer", cell(self.timer)),
@@ -160,6 +160,6 @@ impl Shell {
         ];
         // Always print to the terminal, so that the user can see where output is redirected.
         let mut output = Output::to(Box::new(std::io::stdout()), cli::Format::Table, Default::default());
-        output.object(&[], fields).and_then(|()| output.flush())
+        output.object(&[], fields)
     }
 }

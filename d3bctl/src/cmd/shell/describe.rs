@@ -5,7 +5,7 @@ use d3b::sql::{self, SqlToken, TokenKind, quoted_text};
 
 use super::Shell;
 use crate::error::{CliError, Exit, Result};
-use crate::output::{Output, escaped};
+use crate::output::escaped;
 use crate::sql::location::suggest;
 use crate::sql::results::{self, ResultReader};
 
@@ -93,18 +93,13 @@ pub(super) fn table(shell: &mut Shell, name: &str) -> Result<()> {
 
     let mut output = shell.screen.description();
     output.line(escaped(&format!("{kind} {table}"), false).as_bytes())?;
-    let mut sheet = output.sheet(["column", "type", "null", "default", "key"].map(str::to_owned).into());
-    columns.into_iter().try_for_each(|column| output.row(&mut sheet, column.map(Value::Text).into()))?;
-    output.end(&mut sheet)?;
-    sections.iter().try_for_each(|(title, lines)| section(&mut output, title, lines))?;
-    output.flush()
-}
-
-fn section(output: &mut Output, title: &str, lines: &[String]) -> Result<()> {
-    if !lines.is_empty() {
+    let sheet = output.sheet(["column", "type", "null", "default", "key"].map(str::to_owned).into());
+    output.rows(sheet, columns.into_iter().map(|column| Ok(column.map(Value::Text).into())))?;
+    for (title, lines) in sections.iter().filter(|(_, lines)| !lines.is_empty()) {
         output.line(format!("{title}:").as_bytes())?;
+        lines.iter().try_for_each(|line| output.line(format!("  {}", escaped(line, false)).as_bytes()))?;
     }
-    lines.iter().try_for_each(|line| output.line(format!("  {}", escaped(line, false)).as_bytes()))
+    output.flush()
 }
 
 fn index_lines(shell: &mut Shell, table: &str) -> Result<Vec<String>> {
@@ -182,7 +177,7 @@ fn string_rows<const N: usize>(shell: &mut Shell, sql: &str) -> Result<Vec<[Stri
     let rows = if shell.transaction.is_none() {
         results::select(&shell.session, shell.db()?, sql)?
     } else {
-        shell.send_query(sql)?.map_or(Ok(Vec::new()), |response| ResultReader::new(response)?.rest())?
+        shell.send_query(sql)?.map_or(Ok(Vec::new()), |response| ResultReader::new(response)?.rows().collect())?
     };
     let text = |value: Option<&Value>| if let Some(Value::Text(text)) = value { text.clone() } else { String::new() };
     Ok(rows.iter().map(|row| std::array::from_fn(|index| text(row.get(index)))).collect())

@@ -253,7 +253,11 @@ impl Shell {
                 print_error("notice: PRAGMA foreign_keys has no effect within a transaction");
                 Ok(())
             }
-            Action::Reply(result) => self.reply(result),
+            Action::Reply(result) if result.columns.is_empty() => Ok(()),
+            Action::Reply(result) => {
+                let mut output = self.screen.output();
+                output.rows(output.sheet(result.columns), result.rows.into_iter().map(Ok))
+            }
             Action::Execute if is_alone && has_state && !input.is_query() => {
                 self.send_script(Body::bytes(sql.as_str()))
             }

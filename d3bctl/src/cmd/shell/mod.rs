@@ -15,7 +15,6 @@ mod words;
 
 use std::io::{self, BufReader, IsTerminal as _};
 
-use d3b::StatementResult;
 use d3b::client::Response;
 use d3b::sql::{Sql, TransactionMode};
 
@@ -133,18 +132,6 @@ impl Shell {
         *total = if self.transaction.is_some() { end.total_changes.max(*total) } else { *total + end.total_changes };
         self.session.note(&summary);
         Ok(())
-    }
-
-    /// Prints a result that the shell has produced itself.
-    fn reply(&mut self, result: StatementResult) -> Result<()> {
-        if result.columns.is_empty() {
-            return Ok(());
-        }
-        let mut output = self.screen.output();
-        let mut sheet = output.sheet(result.columns);
-        result.rows.into_iter().try_for_each(|row| output.row(&mut sheet, row))?;
-        output.end(&mut sheet)?;
-        output.flush()
     }
 
     /// After a failover, tries the responding replica first from now on.
