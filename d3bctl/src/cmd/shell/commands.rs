@@ -156,7 +156,7 @@ impl Shell {
             ("nullvalue", cell(&style.null)),
             ("pager", cell(screen.has_pager)),
             ("timer", cell(self.timer)),
-            ("output", cell(screen.redirection.as_ref().map(Redirection::name))),
+            ("output", cell(screen.redirection.as_ref().map(|it| &it.name))),
         ];
         // Always print to the terminal, so that the user can see where output is redirected.
         let mut output = Output::to(Box::new(std::io::stdout()), cli::Format::Table, Default::default());

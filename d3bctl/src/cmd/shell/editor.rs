@@ -34,7 +34,7 @@ pub(super) struct EditorHelper {
 }
 
 pub(super) struct LineEditor {
-    editor: Editor<EditorHelper, DefaultHistory>,
+    pub terminal: Editor<EditorHelper, DefaultHistory>,
     /// The history file, if one is available.
     history: Option<PathBuf>,
 }
@@ -53,32 +53,14 @@ impl LineEditor {
             // The file does not exist on first use.
             let _ = editor.load_history(history);
         }
-        Ok(LineEditor { editor, history })
-    }
-
-    pub(super) fn helper(&mut self) -> Option<&mut EditorHelper> {
-        self.editor.helper_mut()
-    }
-
-    /// Returns the terminal's width and height.
-    pub(super) fn dimensions(&mut self) -> Option<(usize, usize)> {
-        let (columns, lines) = self.editor.dimensions()?;
-        Some((columns.into(), lines.into()))
-    }
-
-    /// Reads a line, or several if they were pasted or recalled from the history.
-    pub(super) fn read(&mut self, prompt: &str) -> rustyline::Result<String> {
-        self.editor.readline(prompt)
+        Ok(LineEditor { terminal: editor, history })
     }
 
     /// Adds a statement or command to the history.
     pub(super) fn remember(&mut self, text: &str) {
-        if !may_hold_secret(text) && self.editor.add_history_entry(text).unwrap_or_default() {
-            let saved = self.history.as_ref().map_or(Ok(()), |history| self.editor.append_history(history));
-            if saved.is_err() {
-                // Keep the in-memory history, but stop writing the file.
-                self.history = None;
-            }
+        if !may_hold_secret(text) && self.terminal.add_history_entry(text).unwrap_or_default() {
+            // After an error, keep the in-memory history, but stop writing the file.
+            self.history.take_if(|history| self.terminal.append_history(history).is_err());
         }
     }
 }
@@ -177,9 +159,7 @@ impl Completer for EditorHelper {
 impl EditorHelper {
     /// Returns the start of the last word and its possible completions.
     fn candidates(&self, before: &str) -> (usize, Vec<String>) {
-        let start = before
-            .rfind(|c: char| !c.is_alphanumeric() && c != '_')
-            .map_or(0, |at| at + before[at..].chars().next().map_or(0, char::len_utf8));
+        let start = before.trim_end_matches(|c: char| c.is_alphanumeric() || c == '_').len();
         let word = before[start..].to_lowercase();
         let is_match = |name: &&str| name.to_lowercase().starts_with(&word);
         let quoted = |names: &mut dyn Iterator<Item = &str>| names.filter(is_match).map(quoted_if_needed).collect();

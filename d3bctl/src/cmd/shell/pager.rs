@@ -23,6 +23,12 @@ impl Pager {
         Pager { buffer: Vec::new(), lines_left: lines.saturating_sub(2), pager: None }
     }
 
+    /// Sends all output to a shell command.
+    pub(super) fn pipe(line: &str) -> io::Result<Pager> {
+        let program = signals::program(line).stdin(Stdio::piped()).spawn()?;
+        Ok(Pager { buffer: Vec::new(), lines_left: 0, pager: Some(program) })
+    }
+
     /// Starts `$PAGER`, or less by default.
     fn start() -> io::Result<Child> {
         let program = std::env::var("PAGER").ok().filter(|pager| !pager.trim().is_empty());
@@ -48,11 +54,9 @@ impl Write for Pager {
         match self.lines_left.checked_sub(lines) {
             Some(lines_left) => self.lines_left = lines_left,
             None => {
-                let mut pager = Pager::start()?;
-                if let Some(input) = &mut pager.stdin {
-                    input.write_all(&std::mem::take(&mut self.buffer))?;
-                }
-                self.pager = Some(pager);
+                self.pager = Some(Pager::start()?);
+                let buffered = std::mem::take(&mut self.buffer);
+                self.write_all(&buffered)?;
             }
         }
         Ok(bytes.len())
@@ -68,10 +72,8 @@ impl Drop for Pager {
     fn drop(&mut self) {
         // If this fails the terminal is closed, so the error could not be shown either.
         let _ = io::stdout().write_all(&self.buffer).and_then(|()| io::stdout().flush());
-        if let Some(mut pager) = self.pager.take() {
-            drop(pager.stdin.take());
-            let _ = pager.wait();
-        }
+        // Waiting closes its input first. The program reports its own errors.
+        let _ = self.pager.as_mut().map(Child::wait);
     }
 }
 

@@ -2,11 +2,10 @@
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, BufWriter, Seek as _, Write as _};
-use std::os::unix::fs::FileExt as _;
 use std::rc::Rc;
 
 use d3b::client::Body;
-use d3b::script::{INLINE_BYTES_MAX, ScriptStatement};
+use d3b::script::{INLINE_BYTES_MAX, ScriptReader, ScriptStatement};
 use d3b::session::{Nesting, Session};
 use d3b::sql::{self, StatementInfo};
 
@@ -75,8 +74,7 @@ pub(super) fn committed(statements: &[InputStatement]) -> usize {
 /// A transaction spooled to temporary files.
 pub(super) struct Spool {
     text: BufWriter<File>,
-    length: u64,
-    /// One line per statement: its offset and length in `text`, its line number, and its source.
+    /// One line per statement: its line number and its source.
     locations: BufWriter<File>,
     /// The state after the last statement.
     pub state: Session,
@@ -88,7 +86,7 @@ impl Spool {
     /// Fails if the temporary files cannot be created.
     pub fn new(state: Session) -> io::Result<Spool> {
         let file = || tempfile::tempfile().map(BufWriter::new);
-        Ok(Spool { text: file()?, length: 0, locations: file()?, state })
+        Ok(Spool { text: file()?, locations: file()?, state })
     }
 
     /// # Errors
@@ -96,8 +94,7 @@ impl Spool {
     /// Fails if the temporary files cannot be written.
     pub fn push(&mut self, input: &InputStatement) -> io::Result<()> {
         let ScriptStatement { sql, line } = &input.statement;
-        writeln!(self.locations, "{} {} {line} {}", self.length, sql.len(), input.source.as_deref().unwrap_or("line"))?;
-        self.length += (sql.len() + ";\n".len()) as u64;
+        writeln!(self.locations, "{line} {}", input.source.as_deref().unwrap_or("line"))?;
         self.state.follow(input.info());
         writeln!(self.text, "{sql};")
     }
@@ -107,19 +104,15 @@ impl Spool {
     /// Fails if the temporary file cannot be flushed or its handle cannot be duplicated.
     pub fn body(&mut self) -> io::Result<Body> {
         self.text.flush()?;
-        Ok(Body::file(self.text.get_ref().try_clone()?, self.length))
+        Ok(Body::file(self.text.get_ref().try_clone()?, self.text.stream_position()?))
     }
 
     /// Returns the statement at `index` and its source.
     pub fn find(&mut self, index: usize) -> Option<(ScriptStatement, String)> {
-        self.locations.rewind().ok()?;
+        self.locations.rewind().and(self.text.rewind()).ok()?;
         let location = BufReader::new(self.locations.get_ref()).lines().nth(index)?.ok()?;
-        let [at, length, line, source] = location.splitn(4, ' ').collect::<Vec<_>>()[..] else { return None };
-        let mut sql = vec![0; length.parse().ok()?];
-        self.text.get_ref().read_exact_at(&mut sql, at.parse().ok()?).ok()?;
-        Some((
-            ScriptStatement { sql: String::from_utf8(sql).ok()?.into(), line: line.parse().ok()? },
-            source.to_owned(),
-        ))
+        let (line, source) = location.split_once(' ')?;
+        let sql = ScriptReader::new(BufReader::new(self.text.get_ref())).nth(index)?.ok()?.sql;
+        Some((ScriptStatement { sql, line: line.parse().ok()? }, source.to_owned()))
     }
 }

@@ -46,14 +46,8 @@ impl Repl {
     /// Fails if the line editor cannot be initialized.
     pub fn new(shell: Shell) -> Result<Repl> {
         let editor = LineEditor::new(shell.screen.style.color).map_err(input_error)?;
-        Ok(Repl {
-            shell,
-            editor,
-            draft: Draft::default(),
-            last: String::new(),
-            only_reads: false,
-            lines: VecDeque::new(),
-        })
+        let draft = Draft::default();
+        Ok(Repl { shell, editor, draft, last: String::new(), only_reads: false, lines: VecDeque::new() })
     }
 
     /// Runs the loop until the user quits or the input ends.
@@ -73,13 +67,14 @@ impl Repl {
                 continue;
             }
             self.update_editor();
-            match self.editor.read(&self.prompt()) {
+            match self.editor.terminal.readline(&self.prompt()) {
                 Ok(text) => self.lines.extend(text.split('\n').map(str::to_owned)),
                 Err(ReadlineError::Interrupted) => self.drop_draft(),
                 Err(ReadlineError::Eof) => break,
                 Err(error) => return Err(input_error(error)),
             }
-            self.shell.screen.terminal = self.editor.dimensions();
+            let size = self.editor.terminal.dimensions();
+            self.shell.screen.terminal = size.map(|(columns, lines)| (columns.into(), lines.into()));
         }
         if !self.draft.text.is_empty() {
             print_error("notice: the unfinished statement was not run");
@@ -115,7 +110,7 @@ impl Repl {
 
     /// Updates the editor with the pending statement's state, and refreshes stale completion names.
     fn update_editor(&mut self) {
-        let Some(helper) = self.editor.helper() else { return };
+        let Some(helper) = self.editor.terminal.helper_mut() else { return };
         helper.open_quote = self.draft.open_quote().unwrap_or_default();
         helper.awaited = (!self.draft.text.is_empty()).then(|| self.draft.awaited());
         if std::mem::take(&mut self.shell.is_stale) {
@@ -174,35 +169,25 @@ impl Repl {
 
     /// Runs a command that operates on the pending statement, or on the last one if there is none.
     fn draft_command(&mut self, line: &str) -> Result<()> {
-        let draft = self.draft.take();
-        let sql = if draft.is_empty() { self.last.clone() } else { draft.clone() };
-        let keep = |own: &mut Draft| own.text.extend((!draft.is_empty()).then(|| format!("{draft}\n")));
+        let draft = self.draft.text.trim_end();
+        let sql = if draft.is_empty() { &self.last } else { draft }.to_owned();
         match names::split(line) {
-            ("\\r", _) => self.editor.remember(&draft),
-            ("\\e", file) => match edit(&sql, file) {
-                Ok(Some(text)) => {
+            ("\\r", _) => self.drop_draft(),
+            ("\\e", file) => match edit(&sql, file)? {
+                Some(text) => {
+                    self.draft.text.clear();
                     print_error(&escaped(&text, true));
                     text.lines().rev().for_each(|line| self.lines.push_front(line.to_owned()));
                 }
-                Ok(None) => {
-                    keep(&mut self.draft);
-                    print_error("notice: nothing was saved, so nothing was run");
-                }
-                Err(error) => {
-                    keep(&mut self.draft);
-                    return Err(error);
-                }
+                None => print_error("notice: nothing was saved, so nothing was run"),
             },
             _ if sql.is_empty() => return Err(rejected("no previous statement")),
-            ("\\p", _) => {
-                keep(&mut self.draft);
-                print_error(&escaped(&sql, true));
-            }
+            ("\\p", _) => print_error(&escaped(&sql, true)),
             (name, file) => {
                 if !file.is_empty() {
-                    let opened = Redirection::open(file).inspect_err(|_| keep(&mut self.draft))?;
-                    self.shell.screen.once = Some(opened);
+                    self.shell.screen.once = Some(Redirection::open(file)?);
                 }
+                self.draft.text.clear();
                 let before = self.shell.screen.style.records;
                 if name == "\\gx" {
                     self.shell.screen.style.records = Records::Always;

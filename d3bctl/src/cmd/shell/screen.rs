@@ -1,9 +1,8 @@
 //! The shell's output settings and destination: the terminal, a file or a program.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
-use std::process::{Child, Stdio};
 use std::rc::Rc;
 
 use clap::ValueEnum as _;
@@ -13,7 +12,6 @@ use super::words::{on_or_off, path};
 use crate::cli::{Format, Globals};
 use crate::error::{Result, at, rejected};
 use crate::output::{Output, Records, SheetStyle, TableLayout};
-use crate::signals;
 
 /// Maximum column width for `.width`.
 const WIDTH_MAX: usize = 1_000;
@@ -131,22 +129,9 @@ impl ShellScreen {
 
 /// A file or program that receives results. Dropping the last clone waits for the program to exit.
 #[derive(Clone)]
-pub(super) struct Redirection(Rc<RedirectionTarget>);
-
-struct RedirectionTarget {
-    name: String,
-    // Fields are dropped in order, so the program sees end of input before the shell waits for it.
-    file: File,
-    _program: Option<AwaitedProgram>,
-}
-
-struct AwaitedProgram(Child);
-
-impl Drop for AwaitedProgram {
-    fn drop(&mut self) {
-        // The program reports its own errors.
-        let _ = self.0.wait();
-    }
+pub(super) struct Redirection {
+    pub name: String,
+    out: Rc<RefCell<dyn Write>>,
 }
 
 impl Redirection {
@@ -156,24 +141,17 @@ impl Redirection {
     ///
     /// Fails if the file cannot be created or the program cannot be started.
     pub fn open(target: &str) -> Result<Redirection> {
-        let (file, program) = match target.strip_prefix('|') {
-            Some(line) => {
-                let mut child = signals::program(line).stdin(Stdio::piped()).spawn().map_err(at("sh"))?;
-                (OwnedFd::from(child.stdin.take().expect("stdin is piped")).into(), Some(AwaitedProgram(child)))
-            }
-            None => (File::create(path(target)).map_err(at(target))?, None),
+        let out: Rc<RefCell<dyn Write>> = match target.strip_prefix('|') {
+            Some(line) => Rc::new(RefCell::new(Pager::pipe(line).map_err(at("sh"))?)),
+            None => Rc::new(RefCell::new(File::create(path(target)).map_err(at(target))?)),
         };
-        Ok(Redirection(Rc::new(RedirectionTarget { name: target.to_owned(), file, _program: program })))
-    }
-
-    pub fn name(&self) -> &str {
-        &self.0.name
+        Ok(Redirection { name: target.to_owned(), out })
     }
 }
 
 impl Write for Redirection {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        (&self.0.file).write(bytes)
+        self.out.borrow_mut().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
