@@ -158,11 +158,8 @@ impl Connection {
     fn execute_rounds(&self, sql: &Sql, args: &[CallValue]) -> Result<Rows> {
         let first_round = || {
             let declared = self.functions_for(sql);
-            Stmt {
-                sql,
-                args,
-                functions: (!declared.is_empty()).then(|| Functions { declared, ..Functions::default() }),
-            }
+            let functions = (!declared.is_empty()).then(|| Functions { declared, ..Functions::default() });
+            Stmt { sql, args, functions }
         };
         let mut stmt = first_round();
         let mut restarts = 0;

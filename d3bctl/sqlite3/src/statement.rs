@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::{CString, c_int, c_uint};
-use std::ptr::null_mut;
 use std::time::Instant;
 
 use d3b::functions::CallValue;
@@ -14,7 +13,7 @@ use libsqlite3_sys as ffi;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::local::library::real;
-use crate::local::prepared::{last_error, string, utf8};
+use crate::local::prepared::{Prepared, string, utf8};
 use crate::local::values::OwnedValue;
 use crate::remote::rows::{Column, Failure, Rows};
 use crate::remote::stream::Description;
@@ -94,34 +93,21 @@ impl Statement {
 
     fn prepare_locally(connection: &Connection, text: &[u8], flags: c_uint) -> Result<(Option<Statement>, usize)> {
         let schema = &connection.schema;
-        let db = schema.handle();
-        let length = c_int::try_from(text.len()).map_err(|_| Error::new(ffi::SQLITE_TOOBIG, "statement too long"))?;
-        let start = text.as_ptr().cast();
-        let mut handle = null_mut();
-        let mut tail = start;
         schema.has_ignored.set(false);
-        // SAFETY: the text has `length` bytes, and SQLite points `tail` into it.
-        let used = unsafe {
-            if real!(sqlite3_prepare_v3(db, start, length, flags, &raw mut handle, &raw mut tail)) != ffi::SQLITE_OK {
-                return Err(last_error(db));
-            }
-            tail.offset_from_unsigned(start)
-        };
-        if handle.is_null() {
+        // SAFETY: the connection is not freed while it has statements.
+        let (prepared, used) = unsafe { Prepared::new(schema.handle(), text, flags) }?;
+        if prepared.handle().is_null() {
             return Ok((None, used));
         }
-        let sql = match utf8(&text[..used]) {
-            Ok(_) if schema.has_ignored.get() => Err(Error::unsupported("SQLITE_IGNORE from an authorizer")),
-            sql => sql,
-        };
-        // SAFETY: the handle is not used again.
-        let sql = sql.inspect_err(|_| _ = unsafe { real!(sqlite3_finalize(handle)) })?;
-        let sql = Sql::from(sql);
+        let sql = Sql::from(utf8(&text[..used])?);
+        if schema.has_ignored.get() {
+            return Err(Error::unsupported("SQLITE_IGNORE from an authorizer"));
+        }
         if sql.info().involves_pragma() {
             // Most PRAGMAs take effect when they are prepared, and this one would freeze the copy.
             let _ = schema.execute("PRAGMA query_only=0");
         }
-        Ok((Some(Statement::new(handle, sql, None)), used))
+        Ok((Some(Statement::new(prepared.into_handle(), sql, None)), used))
     }
 
     fn prepare_remotely(connection: &Connection, text: &[u8], local: Error) -> Result<(Option<Statement>, usize)> {
@@ -188,17 +174,15 @@ impl Statement {
         CString::new(sql::tokens(&self.text).map(replace).collect::<Option<String>>()?).ok()
     }
 
-    /// Records the value of a parameter. Indexes start at 1.
-    pub fn bind(&self, index: c_int, value: Result<Value>) {
+    /// Records the value of a parameter. Indexes start at 1. An error is recorded and returned.
+    pub fn bind(&self, index: c_int, value: Result<Value>) -> Result<()> {
         self.unbound.borrow_mut().remove(&index);
-        let value = value.unwrap_or_else(|error| {
-            self.unbound.borrow_mut().insert(index, error);
-            Value::Null
-        });
+        let value = value.inspect_err(|error| _ = self.unbound.borrow_mut().insert(index, error.clone()))?;
         let mut arguments = self.arguments.borrow_mut();
         if let Some(argument) = usize::try_from(index - 1).ok().and_then(|index| arguments.get_mut(index)) {
             *argument = CallValue(value);
         }
+        Ok(())
     }
 
     pub fn clear_bindings(&self) {

@@ -107,30 +107,19 @@ export! {
 
     // This function is variadic. On both supported architectures, such arguments are passed like fixed ones.
     fn sqlite3_db_config(handle: Db, option: c_int, first: usize, second: usize, third: usize) -> c_int = |db, real| {
-        let value = first as c_int;
-        let pragma = match option {
-            ffi::SQLITE_DBCONFIG_ENABLE_FKEY => Some("foreign_keys"),
-            ffi::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE => Some("legacy_alter_table"),
-            _ if is_unsupported(option, value) => {
+        match (option, first as c_int) {
+            (ffi::SQLITE_DBCONFIG_ENABLE_FKEY, value @ 0..) => db.configure("foreign_keys", value.min(1)),
+            (ffi::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, value @ 0..) => db.configure("legacy_alter_table", value.min(1)),
+            // These would change how statements run, rather than how they are prepared.
+            (ffi::SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
+            | (ffi::SQLITE_DBCONFIG_RESET_DATABASE | ffi::SQLITE_DBCONFIG_REVERSE_SCANORDER, 1..)
+            | (ffi::SQLITE_DBCONFIG_MAINDBNAME, _) => {
                 return db.report(Err(Error::unsupported(&format!("sqlite3_db_config option {option}"))));
             }
-            _ => None,
-        };
-        if let Some(pragma) = pragma.filter(|_| value >= 0) {
-            db.configure(pragma, value.min(1));
+            _ => {}
         }
         real()
     };
-}
-
-/// Whether a `sqlite3_db_config` option would change how statements run, rather than how they are prepared.
-fn is_unsupported(option: c_int, value: c_int) -> bool {
-    match option {
-        ffi::SQLITE_DBCONFIG_ENABLE_TRIGGER => value == 0,
-        ffi::SQLITE_DBCONFIG_RESET_DATABASE | ffi::SQLITE_DBCONFIG_REVERSE_SCANORDER => value > 0,
-        ffi::SQLITE_DBCONFIG_MAINDBNAME => true,
-        _ => false,
-    }
 }
 
 /// # Safety

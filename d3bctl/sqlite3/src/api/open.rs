@@ -109,7 +109,7 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
             if HAS_AUTO_EXTENSION.load(Ordering::Relaxed) {
                 return Err(Error::unsupported("sqlite3_auto_extension"));
             }
-            Ok(Linked {
+            let linked = Linked {
                 connection: Connection::new(SchemaCopy::new(*db), Cluster::new(&marker)?, is_readonly)?,
                 mutex: real!(sqlite3_db_mutex(*db)),
                 path: Filename::new(&path),
@@ -118,20 +118,15 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
                 is_closed: Cell::new(false),
                 rowid_override: Cell::new(None),
                 _lease: lease,
-            })
+            };
+            register(*db, Arc::new(Shared(linked)));
+            Ok(())
         });
-        match linked {
-            Ok(linked) => {
-                register(*db, Arc::new(Shared(linked)));
-                ffi::SQLITE_OK
-            }
-            Err(error) => {
-                // A program that ignores the error must not write to memory.
-                let copy = SchemaCopy::new(*db);
-                let _ = copy.execute("PRAGMA query_only=1");
-                copy.report(Err(Error { code: ffi::SQLITE_CANTOPEN, ..error }))
-            }
-        }
+        let Err(error) = linked else { return ffi::SQLITE_OK };
+        // A program that ignores the error must not write to memory.
+        let copy = SchemaCopy::new(*db);
+        let _ = copy.execute("PRAGMA query_only=1");
+        copy.report(Err(Error { code: ffi::SQLITE_CANTOPEN, ..error }))
     }
 }
 

@@ -355,18 +355,12 @@ pub(super) fn finalize(it: LockedStatement) {
 
 /// Binds a value. The real function checks the index and takes ownership of the program's memory.
 fn bind(it: &LockedStatement, index: c_int, value: Result<Value>, real: impl FnOnce() -> c_int) -> c_int {
-    match (real(), value) {
-        (ffi::SQLITE_OK, Ok(value)) => {
-            it.bind(index, Ok(value));
-            ffi::SQLITE_OK
-        }
-        (ffi::SQLITE_OK, Err(error)) => {
-            // Many programs ignore the result, so the statement fails too.
-            it.bind(index, Err(error.clone()));
-            it.db.report(Err(error))
-        }
-        (failed, _) => failed,
+    let code = real();
+    if code != ffi::SQLITE_OK {
+        return code;
     }
+    // Many programs ignore the result, so the statement fails too.
+    it.bind(index, value).map_or_else(|error| it.db.report(Err(error)), |()| code)
 }
 
 fn checked(length: u64) -> Result<usize> {
@@ -448,7 +442,7 @@ fn terminated(strings: &mut Vec<Text>) -> *mut Text {
 /// # Safety
 ///
 /// `message` must be NULL or valid for writes.
-unsafe fn report_with_message(db: &Locked, outcome: Result<()>, message: *mut *mut c_char) -> c_int {
+pub(super) unsafe fn report_with_message(db: &Locked, outcome: Result<()>, message: *mut *mut c_char) -> c_int {
     if !message.is_null() {
         let copy =
             outcome.as_ref().err().map_or(null_mut(), |error| allocate(format!("{}\0", error.message).as_bytes()));

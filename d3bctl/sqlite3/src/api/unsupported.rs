@@ -6,7 +6,7 @@ use std::ptr::null_mut;
 use libsqlite3_sys as ffi;
 
 use super::handles::{Db, Handle as _, Locked, Stmt, Text, export, utf16};
-use super::statement::{allocate, store};
+use super::statement::report_with_message;
 use crate::error::Error;
 use crate::local::library::real;
 use crate::local::prepared::string;
@@ -18,26 +18,15 @@ fn refuse(db: &Locked, feature: &str) -> c_int {
     db.report(Err(Error::unsupported(feature)))
 }
 
-/// Exports functions that always fail on a linked handle.
+/// Exports functions that always fail on a linked handle. The closure finds the connection in its state.
 macro_rules! refused {
-    ($($name:ident($handle:ty $(, $argument:ident)*);)+) => {
-        export! { $(fn $name(handle: $handle $(, $argument: Word)*) -> c_int = |state, _| refuse(state.as_ref(), stringify!($name));)+ }
+    (|$state:ident| $db:expr; $($name:ident($handle:ty $(, $argument:ident)*);)+) => {
+        export! { $(fn $name(handle: $handle $(, $argument: Word)*) -> c_int = |$state, _| refuse(&$db, stringify!($name));)+ }
     };
 }
 
-impl AsRef<Locked> for Locked {
-    fn as_ref(&self) -> &Locked {
-        self
-    }
-}
-
-impl AsRef<Locked> for super::handles::LockedStatement {
-    fn as_ref(&self) -> &Locked {
-        &self.db
-    }
-}
-
 refused! {
+    |db| db;
     sqlite3_db_status(Db, option, current, highest, reset);
     sqlite3_db_status64(Db, option, current, highest, reset);
     sqlite3_drop_modules(Db, keep);
@@ -51,6 +40,10 @@ refused! {
     sqlite3changeset_apply_strm(Db, input, input_context, filter, conflict, context);
     sqlite3changeset_apply_v2_strm(Db, input, input_context, filter, conflict, context, rebase, rebase_length, flags);
     sqlite3changeset_apply_v3_strm(Db, input, input_context, filter, conflict, context, rebase, rebase_length, flags);
+}
+
+refused! {
+    |it| it.db;
     sqlite3_carray_bind(Stmt, index, data, count, flags, free);
     sqlite3_carray_bind_v2(Stmt, index, data, count, flags, free, context);
     sqlite3_stmt_explain(Stmt, mode);
@@ -73,11 +66,7 @@ hooks!(sqlite3_commit_hook sqlite3_rollback_hook sqlite3_update_hook sqlite3_pre
 
 export! {
     fn sqlite3_load_extension(handle: Db, file: Text, entry: Text, message: *mut *mut c_char) -> c_int = |db, _| {
-        let error = Error::unsupported("sqlite3_load_extension");
-        if !message.is_null() {
-            store(message, allocate(format!("{}\0", error.message).as_bytes()));
-        }
-        db.report(Err(error))
+        report_with_message(&db, Err(Error::unsupported("sqlite3_load_extension")), message)
     };
     fn sqlite3_deserialize(handle: Db, schema: Text, data: *mut c_void, length: i64, capacity: i64, flags: u32) -> c_int = |db, _| {
         if flags & ffi::SQLITE_DESERIALIZE_FREEONCLOSE != 0 {

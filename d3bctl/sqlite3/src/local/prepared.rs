@@ -1,6 +1,6 @@
 //! Statements that the library runs on the real SQLite for its own purposes.
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, c_char, c_int, c_uint};
 use std::ptr::null_mut;
 
 use d3b::Value;
@@ -60,18 +60,20 @@ pub(crate) unsafe fn read_value(value: *mut ffi::sqlite3_value) -> Result<Value>
 pub(crate) struct Prepared(*mut ffi::sqlite3_stmt);
 
 impl Prepared {
-    /// Prepares the first statement in `sql`.
+    /// Prepares the first statement in `sql`, and returns its length in bytes too. Its handle is NULL if it is empty.
     ///
     /// # Safety
     ///
     /// `db` must be a connection of the real SQLite that outlives the statement.
-    pub unsafe fn new(db: *mut ffi::sqlite3, sql: &str) -> Result<Prepared> {
+    pub unsafe fn new(db: *mut ffi::sqlite3, sql: &[u8], flags: c_uint) -> Result<(Prepared, usize)> {
         let length = c_int::try_from(sql.len()).map_err(|_| Error::new(ffi::SQLITE_TOOBIG, "statement too long"))?;
         let mut handle = null_mut();
-        // SAFETY: `sql` has `length` bytes.
+        let start = sql.as_ptr().cast();
+        let mut tail = start;
+        // SAFETY: `sql` has `length` bytes, and SQLite points `tail` into it.
         unsafe {
-            match real!(sqlite3_prepare_v2(db, sql.as_ptr().cast(), length, &raw mut handle, null_mut())) {
-                ffi::SQLITE_OK => Ok(Prepared(handle)),
+            match real!(sqlite3_prepare_v3(db, start, length, flags, &raw mut handle, &raw mut tail)) {
+                ffi::SQLITE_OK => Ok((Prepared(handle), tail.offset_from_unsigned(start))),
                 _ => Err(last_error(db)),
             }
         }

@@ -99,7 +99,7 @@ impl SchemaCopy {
     /// Prepares one of the library's own statements.
     pub fn prepare(&self, sql: &str) -> Result<Prepared> {
         // SAFETY: the connection is open.
-        self.internally(|| unsafe { Prepared::new(self.db, sql) })
+        self.internally(|| unsafe { Prepared::new(self.db, sql.as_bytes(), 0) }).map(|(prepared, _)| prepared)
     }
 
     /// Runs one of the library's own statements.

@@ -35,13 +35,14 @@ impl ValueFactory {
     pub fn new() -> Result<ValueFactory> {
         let db = PrivateDatabase::open(c":memory:")?;
         // SAFETY: the connection outlives the statement.
-        Ok(ValueFactory { select: unsafe { Prepared::new(db.handle(), "SELECT ?") }?, db })
+        Ok(ValueFactory { select: unsafe { Prepared::new(db.handle(), b"SELECT ?", 0) }?.0, db })
     }
 
     /// Whether SQLite has a built-in function with this name.
     pub fn is_built_in(&self, function: &str) -> bool {
+        let call = format!("SELECT {}()", quoted_name(function));
         // SAFETY: the connection outlives the statement.
-        let prepared = unsafe { Prepared::new(self.db.handle(), &format!("SELECT {}()", quoted_name(function))) };
+        let prepared = unsafe { Prepared::new(self.db.handle(), call.as_bytes(), 0) };
         !prepared.is_err_and(|error| error.reason() == Some(Reason::NoSuchFunction))
     }
 
