@@ -8,7 +8,8 @@ use d3b::api::access::{
     TokenInfo, TokenList, TokenRequest,
 };
 use d3b::client::{Method, Request, Response};
-use d3b::{Code, DatabaseName, Role};
+use d3b::{Code, Role};
+use itertools::Itertools as _;
 use serde::Serialize;
 
 use super::confirm;
@@ -24,8 +25,7 @@ const ACCOUNTS: &[Column<AccountInfo>] =
 const TOKENS: &[Column<TokenInfo>] = columns![id, account, note, created, expires, browser, parent, algorithm,];
 
 fn databases(account: &AccountInfo) -> String {
-    let names: Vec<&str> = account.rights.databases.iter().map(DatabaseName::as_str).collect();
-    if names.is_empty() { "all".to_owned() } else { names.join(", ") }
+    if account.rights.databases.is_empty() { "all".to_owned() } else { account.rights.databases.iter().join(", ") }
 }
 
 pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {

@@ -3,9 +3,8 @@
 //! The schema and all rows are streamed from a single query, so the dump is consistent and uses little memory. The
 //! result starts with the schema. If that differs from the schema the query was built for, the dump restarts.
 
-use std::collections::BTreeMap;
-
 use d3b::{Value, ValueRef, sql};
+use itertools::Itertools as _;
 
 use crate::cli::TableArguments;
 use crate::error::{CliError, Result};
@@ -104,18 +103,14 @@ impl DumpPlan {
         {
             return Err(CliError::no_such_table(db, table));
         }
-        let mut columns: BTreeMap<String, Vec<Vec<Value>>> = BTreeMap::new();
-        for row in select(session, db, COLUMNS)? {
-            columns.entry(text(&row[0]).to_owned()).or_default().push(row);
-        }
+        let columns = select(session, db, COLUMNS)?.into_iter().into_group_map_by(|row| text(&row[0]).to_owned());
         let names = schema.iter().filter(|object| text(&object[0]) == "table").map(|object| text(&object[1]));
         let tables = names.filter_map(|name| Some(DumpedTable::new(name, columns.get(name)?)));
-        let mut tables: Vec<DumpedTable> = tables.collect();
         // Dump SQLite's own tables last: inserts into AUTOINCREMENT tables change `sqlite_sequence`, and ANALYZE
         // creates `sqlite_stat1`.
-        tables.sort_by_key(|table| table.name.starts_with("sqlite_").then(|| table.name.clone()));
+        let tables = tables.sorted_by_key(|table| table.name.starts_with("sqlite_").then(|| table.name.clone()));
         let encoding = select(session, db, "PRAGMA encoding")?.iter().flatten().map(text).collect();
-        Ok(DumpPlan { schema, tables, encoding })
+        Ok(DumpPlan { schema, tables: tables.collect(), encoding })
     }
 
     /// Returns the schema objects of the given types.
@@ -133,9 +128,7 @@ impl DumpPlan {
             vec![format!("SELECT 0, +type, +name, +tbl_name, +sql{} FROM ({schema})", padding(SCHEMA_COLUMNS))];
         for (index, table) in self.tables.iter().enumerate() {
             // The unary plus stops a value from taking the affinity of another table's column.
-            let columns: Vec<String> =
-                table.columns.iter().map(|column| format!("+{}", quoted_if_needed(column))).collect();
-            let columns = columns.join(",");
+            let columns = table.columns.iter().map(|column| format!("+{}", quoted_if_needed(column))).join(",");
             let padding = padding(table.columns.len());
             // NOT INDEXED preserves rowid order.
             let name = quoted_if_needed(&table.name);
@@ -143,13 +136,10 @@ impl DumpPlan {
         }
         let groups = queries.chunks(UNION_MAX).map(|group| format!("SELECT * FROM ({})", group.join(" UNION ALL ")));
         let all = groups.collect::<Vec<_>>().join(" UNION ALL ");
-        let names: Vec<String> = (0..width).map(|index| format!("c{index}")).collect();
-        let values = names.iter().map(|name| exact_text(name)).collect::<Vec<_>>().join(",");
+        let names = (0..width).map(|index| format!("c{index}")).join(",");
+        let values = (0..width).map(|index| exact_text(&format!("c{index}"))).join(",");
         // OFFSET stops SQLite from copying the expressions into each table's subquery.
-        format!(
-            "WITH sqlite_rows(number,{}) AS ({all} LIMIT -1 OFFSET 0) SELECT number,{values} FROM sqlite_rows",
-            names.join(",")
-        )
+        format!("WITH sqlite_rows(number,{names}) AS ({all} LIMIT -1 OFFSET 0) SELECT number,{values} FROM sqlite_rows")
     }
 
     /// Writes the dump. Returns false, without writing anything, if the schema has changed.

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use d3b::json::{self, ObjectKeys};
 use d3b::sql::quoted_blob;
 use d3b::{Value, ValueRef, csv};
+use itertools::Itertools as _;
 use unicode_width::UnicodeWidthStr as _;
 
 use super::{Records, SheetStyle, TableLayout};
@@ -211,13 +212,13 @@ impl Sheet {
         writeln!(out, "{}", line.trim_end_matches(' '))
     }
 
-    fn separated(&self, out: &mut impl Write, cells: impl Iterator<Item = String>) -> io::Result<()> {
+    fn separated(&self, out: &mut impl Write, mut cells: impl Iterator<Item = String>) -> io::Result<()> {
         match self.style.layout {
             TableLayout::Separated(between) => {
-                writeln!(out, "{}", cells.collect::<Vec<_>>().join(&between.to_string()))
+                writeln!(out, "{}", cells.join(&between.to_string()))
             }
             TableLayout::Markdown | TableLayout::Aligned => {
-                writeln!(out, "| {} |", cells.map(|cell| cell.replace('|', "\\|")).collect::<Vec<_>>().join(" | "))
+                writeln!(out, "| {} |", cells.map(|cell| cell.replace('|', "\\|")).join(" | "))
             }
         }
     }

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
 use std::path::Path;
 
 use d3b::fs::Observed;
+use itertools::Either;
 
 use crate::csv::{CsvReader, Dialect, declared_delimiter};
 use crate::json::JsonReader;
@@ -201,17 +202,9 @@ impl Source {
     ) -> Result<impl Iterator<Item = Result<Row, Diagnostic>>, Diagnostic> {
         let input = BufReader::new(Observed { input: self.open()?, observe });
         let mut reader = match self.dialect {
-            Some(dialect) => Reader::Csv(CsvReader::new(input, dialect)),
-            None => Reader::Json(JsonReader::new(input)),
+            Some(dialect) => Either::Left(CsvReader::new(input, dialect)),
+            None => Either::Right(JsonReader::new(input)),
         };
-        Ok(std::iter::from_fn(move || match &mut reader {
-            Reader::Csv(reader) => reader.next().transpose(),
-            Reader::Json(reader) => reader.next().transpose(),
-        }))
+        Ok(std::iter::from_fn(move || reader.as_mut().either(CsvReader::next, JsonReader::next).transpose()))
     }
-}
-
-enum Reader<R> {
-    Csv(CsvReader<R>),
-    Json(JsonReader<R>),
 }

@@ -1,11 +1,13 @@
 //! Compares the migrations on disk with a database's history, or with the history that another tool left in it.
 
 use d3b::{Reason, Value};
+use itertools::Itertools as _;
 
 use super::directory::Migration;
 use crate::error::{Exit, Result};
-use crate::session::Session;
-use crate::sql::results::select;
+
+/// Runs a query on the database.
+type Select<'a> = &'a dyn Fn(&str) -> Result<Vec<Vec<Value>>>;
 
 /// What the history says about a file.
 #[derive(Clone, PartialEq, Eq)]
@@ -90,8 +92,8 @@ const FOREIGN: &[ForeignHistory] = &[
 
 impl Plan {
     /// Reads the history. If it is empty and `adopts` is set, reads the history of other tools instead.
-    pub fn read(session: &Session, db: &str, migrations: &[Migration], adopts: bool) -> Result<Plan> {
-        let rows = match select(session, db, "SELECT number, name, sha256 FROM d3b_migrations ORDER BY number") {
+    pub fn read(select: Select<'_>, migrations: &[Migration], adopts: bool) -> Result<Plan> {
+        let rows = match select("SELECT number, name, sha256 FROM d3b_migrations ORDER BY number") {
             Err(error) if error.reason() == Some(Reason::NoSuchTable) => Vec::new(),
             rows => rows?,
         };
@@ -106,7 +108,7 @@ impl Plan {
         let mut plan = Plan::compare(migrations, records);
         if is_new && adopts {
             for tool in FOREIGN.chunk_by(|a, b| a.table == b.table) {
-                plan.adopt(session, db, migrations, tool)?;
+                plan.adopt(select, migrations, tool)?;
             }
         }
         Ok(plan)
@@ -133,22 +135,15 @@ impl Plan {
     }
 
     /// Marks the migrations that another tool has applied. `candidates` share one table name.
-    fn adopt(
-        &mut self,
-        session: &Session,
-        db: &str,
-        migrations: &[Migration],
-        candidates: &[ForeignHistory],
-    ) -> Result<()> {
+    fn adopt(&mut self, select: Select<'_>, migrations: &[Migration], candidates: &[ForeignHistory]) -> Result<()> {
         const HINT: &str = "check the schema, then pass the last applied migration to --baseline";
-        let columns =
-            select(session, db, &format!("SELECT name FROM temp.pragma_table_info('{}')", candidates[0].table))?;
+        let columns = select(&format!("SELECT name FROM temp.pragma_table_info('{}')", candidates[0].table))?;
         let has =
             |column: &&str| columns.iter().flatten().any(|name| matches!(name, Value::Text(name) if name == column));
         let Some(history) = candidates.iter().find(|history| history.columns.iter().all(has)) else { return Ok(()) };
         let ForeignHistory { table, key, identity, filter, failed, .. } = history;
         let query = format!("SELECT coalesce({identity}, '') || '', ({failed}) IS TRUE FROM {table} WHERE {filter}");
-        for row in select(session, db, &query)? {
+        for row in select(&query)? {
             let [Value::Text(identity), Value::Integer(failed)] = &row[..] else { continue };
             if *failed != 0 {
                 return Err(Exit::Rejected.with_hint(format!("{table} says that migration {identity} failed"), HINT));
@@ -171,7 +166,7 @@ impl Plan {
 
     /// Returns the indexes of the migrations in certain states.
     pub fn indexes(&self, is_wanted: impl Fn(&State) -> bool) -> Vec<usize> {
-        (0..self.states.len()).filter(|index| is_wanted(&self.states[*index])).collect()
+        self.states.iter().positions(is_wanted).collect()
     }
 
     /// Fails if continuing could skip a change or run a migration twice.
@@ -194,9 +189,7 @@ impl Plan {
 impl Key {
     /// Returns the indexes of the migrations that an entry could refer to.
     fn find(self, identity: &str, migrations: &[Migration]) -> Vec<usize> {
-        let find = |is_match: &dyn Fn(&Migration) -> bool| -> Vec<usize> {
-            (0..migrations.len()).filter(|index| is_match(&migrations[*index])).collect()
-        };
+        let find = |is_match: &dyn Fn(&Migration) -> bool| migrations.iter().positions(is_match).collect_vec();
         match self {
             // D1 includes the file name for a migration in a subdirectory.
             Key::Name => find(&|migration| identity.split('/').next() == Some(&migration.name)),

@@ -19,6 +19,7 @@ use crate::cli::Migrate;
 use crate::error::{CliError, ErrorLocation, Exit, Result, at, rejected};
 use crate::output::{Column, Output, columns, json};
 use crate::session::Session;
+use crate::sql::results::select;
 use directory::Migration;
 use file::MigrationFile;
 use history::{Plan, State};
@@ -73,7 +74,7 @@ impl MigrationRun<'_> {
         let Migrate { baseline, status, ignore_missing, .. } = self.arguments;
         let mut conflict = None;
         loop {
-            let mut plan = Plan::read(self.session, self.db, self.migrations, baseline.is_none())?;
+            let mut plan = Plan::read(&|sql| select(self.session, self.db, sql), self.migrations, baseline.is_none())?;
             self.show(&plan);
             // Retry only if another run has made progress.
             if let Some((number, error)) = conflict

@@ -5,6 +5,7 @@ use std::io::BufReader;
 
 use d3b::api::access::SessionInfo;
 use d3b_import::{FileFormat, ImportOptions};
+use itertools::Itertools as _;
 
 use super::screen::Redirection;
 use super::words::{on_or_off, path, words};
@@ -142,16 +143,14 @@ impl Shell {
     fn show_settings(&mut self) -> Result<()> {
         let screen = &self.screen;
         let style = &self.screen.style;
-        let endpoints: Vec<&str> = self.session.client.endpoints().iter().map(|it| it.as_str()).collect();
-        let widths: Vec<String> = style.column_widths.iter().map(ToString::to_string).collect();
         let caller = self.session.get::<SessionInfo>(&["v1", "session"]);
         let fields = vec![
-            ("endpoints", text(endpoints.join(","))),
+            ("endpoints", text(self.session.client.endpoints().iter().join(","))),
             ("account", cell(caller.ok().and_then(|caller| caller.account))),
             ("database", cell(&self.db)),
             ("mode", text(screen.mode())),
             ("\\x", text(screen.records())),
-            ("width", text(widths.join(" "))),
+            ("width", text(style.column_widths.iter().join(" "))),
             ("headers", cell(!style.hides_headers)),
             ("nullvalue", cell(&style.null)),
             ("pager", cell(screen.has_pager)),

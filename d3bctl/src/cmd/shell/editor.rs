@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::path::PathBuf;
 
 use d3b::sql::{self, TokenKind};
+use itertools::Itertools as _;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::highlight::{CmdKind, Highlighter};
 use rustyline::hint::{Hint, Hinter};
@@ -188,9 +189,7 @@ impl EditorHelper {
             let case = |keyword: &str| if lower { keyword.to_lowercase() } else { keyword.to_owned() };
             words.extend(KEYWORDS.iter().copied().filter(is_match).map(case));
         }
-        words.sort();
-        words.dedup();
-        (start, words)
+        (start, words.into_iter().sorted().dedup().collect())
     }
 }
 
