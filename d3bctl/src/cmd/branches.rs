@@ -37,9 +37,9 @@ pub(super) fn rename(arguments: &Rename, session: &Session, output: &mut Output)
     send(session.change(request, db), &format!("{db} renamed to {new}"), session, output)
 }
 
-/// Sends a request that copies a database, and reports that `what` has happened.
+/// Sends a request that may copy a database, and reports that `what` has happened.
 fn send(request: Request, what: &str, session: &Session, output: &mut Output) -> Result<()> {
-    let progress = progress::waiting(&session.settings, "waiting for the cluster to copy the database");
+    let progress = progress::waiting(&session.settings, "waiting for the cluster");
     let timeout = session.settings.timeout;
     let response =
         session.write(&request.waiting(timeout.unwrap_or(COPY_WAIT), timeout.is_some()).probing("readyz"))?;
