@@ -201,3 +201,16 @@ fn shutdown_completes_received_requests() {
     assert_eq!(socket.next(), Err(1001));
     assert!(cluster.replica_mut(1).wait_for_exit().success());
 }
+
+#[test]
+fn closing_a_stream_between_function_rounds_releases_the_write_lock() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--lock-idle-timeout", "600s"));
+    cluster.create_with("shop", "t(n)");
+    let [mut holder, mut writer] = [(); 2].map(|()| TestSocket::greeted(cluster.replica(1), ""));
+    let mut insert = execute(0, "INSERT INTO t VALUES(next())");
+    insert["stmt"]["functions"] = json!({"declared": [{"name": "next", "arity": 0}], "results": []});
+    assert_eq!(code(&holder.call(insert)), d3b::functions::RESULTS_MISSING);
+    assert_eq!(code(&holder.call(json!({"type": "close_stream", "stream_id": 0}))), "response_ok");
+    writer.value("INSERT INTO t VALUES(1)");
+    assert_eq!(writer.value("SELECT count(*) FROM t"), "1");
+}

@@ -144,10 +144,10 @@ impl StreamWorker {
 
     async fn close(&mut self, hello: &Hello) {
         self.cursor = None;
-        if self.baton.transaction.is_some() {
+        if self.baton.transaction.is_some() || self.baton.suspended.is_some() {
             // Errors are ignored: the idle timeout eventually rolls the transaction back.
             let _ = self.link.call(&SocketRequest::close(self.dialect), self.baton.to_baton(), hello).await;
-            self.baton.transaction = None;
+            self.baton = Baton::default();
         }
     }
 }
