@@ -20,7 +20,7 @@ use crate::Result;
 use crate::encode::{self, BufferSink, Form, RowCounts, StreamSink};
 use crate::server::memory::Memory;
 use crate::server::streams;
-use d3b_replica::{Executed, ReadOptions, Services, WriteOptions, WriteResponse};
+use d3b_replica::{Executed, Level, ReadOptions, Services, WriteOptions, WriteResponse};
 
 /// Default timeout for a streamed read. The normal timeout still applies before the first row, and a client that stops
 /// reading is disconnected much sooner.
@@ -65,10 +65,9 @@ impl Run {
         }
     }
 
-    /// Starts a statement whose result is streamed in chunks.
-    pub(crate) async fn begin(self, services: Arc<Services>, memory: Memory) -> Result<StreamedResult> {
-        // Wait for the consistency level under the normal timeout. The long stream timeout applies only to the rows.
-        let level = services.reads.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
+    /// Starts a statement whose result is streamed in chunks. The caller has waited for `level` under the normal timeout,
+    /// because the long stream timeout applies only to the rows.
+    pub(crate) fn begin(self, services: Arc<Services>, level: Level, memory: Memory) -> StreamedResult {
         let deadline = self.options.timeout.deadline_or(STREAM_TIMEOUT);
         let form = self.form;
         let options = ReadOptions { level, deadline, result_bytes_max: None };
@@ -78,14 +77,15 @@ impl Run {
                 Some(slot) => Box::pin(std::future::ready(Ok(Executed::Read { sink, slot }))),
                 None => Box::pin(async move { self.execute(&services, options, sink).await }),
             };
-        Ok(StreamedResult { receiver, work, form })
+        StreamedResult { receiver, work, form }
     }
 
     async fn run_streamed(self, ctx: &RequestContext) -> Result<Response> {
         let form = self.form;
         let request_id = ctx.request_id.clone();
         let db = self.db.clone();
-        let mut result = self.begin(Arc::clone(ctx.services()), ctx.result_memory()).await?;
+        let level = ctx.services().reads.wait_until_fresh(self.options.read(), Some(&db)).await?;
+        let mut result = self.begin(Arc::clone(ctx.services()), level, ctx.result_memory());
         // If the statement finishes before the first chunk fills, send a buffered response, which can still carry the
         // slot header or an error status.
         let first = result.next().await?;

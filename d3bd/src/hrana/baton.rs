@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use d3b::position::HistoryId;
 use d3b::session::Session;
-use d3b::{ApiError, Code, DatabaseName};
+use d3b::{ApiError, Code, DatabaseName, Slot};
 use d3b_replica::TransactionId;
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,7 @@ use crate::Result;
 use crate::server::error::bad_request;
 
 /// The format version, stored in the first byte.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// Size limit for stored SQL. The client sends it back with every request.
 const TEXT_BYTES_MAX: usize = 512 << 10;
@@ -25,6 +26,8 @@ const TEXT_BYTES_MAX: usize = 512 << 10;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Baton {
     db: String,
+    /// The database that the stream has used: its history, and the slot that gave it its name.
+    pub origin: Option<(HistoryId, Slot)>,
     /// SQL stored with `store_sql`, by ID.
     pub stored: BTreeMap<i32, String>,
     pub session: Session,
@@ -74,7 +77,7 @@ impl Baton {
     }
 
     pub fn to_baton(&self) -> String {
-        let bytes = postcard::to_extend(self, vec![VERSION]).expect("a baton is serializable");
+        let bytes = postcard::to_extend(&(VERSION, self), Vec::with_capacity(128)).expect("a baton is serializable");
         URL_SAFE_NO_PAD.encode(bytes)
     }
 

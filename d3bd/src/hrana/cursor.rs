@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use d3b::{DatabaseName, StatementResult};
-use d3b_replica::Executed;
+use d3b_replica::{Executed, Level};
 use futures_util::StreamExt as _;
 use warp::reply::Response;
 
@@ -52,6 +52,7 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
         // These steps may start a transaction, so re-check the remaining ones.
         outcomes = steps::resume(&mut stream, &steps[..=last], Encoding::Entries(dialect), outcomes).await;
     }
+    let level = if outcomes.len() < steps.len() { Some(stream.prepare_streaming().await) } else { None };
     let mut out = Vec::new();
     if dialect.is_protobuf() {
         write_delimited(&mut out, |out| write_bytes(out, 1, stream.baton()));
@@ -66,12 +67,10 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     for (step, outcome) in outcomes.iter_mut().enumerate() {
         out.extend(take_entries(outcome, step, dialect));
     }
-    if outcomes.len() == steps.len() {
-        return Ok(streams::whole(dialect.cursor_type(), out, stream.into_memory()));
-    }
+    let Some(level) = level else { return Ok(streams::whole(dialect.cursor_type(), out, stream.into_memory())) };
     let no_memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
     let _body = std::mem::replace(&mut ctx.body_memory, no_memory);
-    let reads = CursorReads { stream, steps, outcomes, dialect, running: None, _body };
+    let reads = CursorReads { stream, steps, outcomes, dialect, level, running: None, _body };
     let is_single = reads.steps.len() == 1;
     let rest = futures_util::stream::unfold(reads, |mut reads| async {
         let chunk = reads.next().await?;
@@ -102,6 +101,8 @@ struct CursorReads {
     steps: Vec<Step>,
     outcomes: Vec<HranaOutcome>,
     dialect: Dialect,
+    /// The consistency level that the replica has reached, or the error for all of these steps.
+    level: Result<Level>,
     /// The current step's result, if it has been partly sent.
     running: Option<StreamedResult>,
     /// The memory reservation for `steps`.
@@ -130,9 +131,10 @@ impl CursorReads {
     async fn read(&mut self) -> Result<Bytes> {
         let Step { statement, shown, .. } = &self.steps[self.outcomes.len()];
         let form = Encoding::Entries(self.dialect).form(self.outcomes.len(), *shown);
+        let level = self.level.clone()?;
         let mut result = match self.running.take() {
             Some(result) => result,
-            None if shown.rows => self.stream.streamed(statement.clone()?, form).await?,
+            None if shown.rows => self.stream.streamed(statement.clone()?, form, level),
             // No rows are returned, so no streaming permit is needed.
             None => return self.stream.run(statement.clone()?, None, form).await?.complete().map(Bytes::from),
         };

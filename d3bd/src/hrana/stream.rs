@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
 use d3b::functions::{Functions, Round, StepFunctions, row_size};
+use d3b::position::HistoryId;
 use d3b::session::{Action, Flag, Setting};
 use d3b::sql::Sql;
 use d3b::{
     ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseName, Digest, Effect, IdempotencyKey,
-    OperationResult, Reason, ResultParts, Statement, StatementResult, Value, sql,
+    OperationResult, Reason, ResultParts, Slot, Statement, StatementResult, Value, sql,
 };
-use d3b_replica::{BeginOptions, Executed, Inspection, Services, StatementRequest, WriteOptions};
+use d3b_replica::{BeginOptions, Executed, Inspection, Level, Services, StatementRequest, WriteOptions};
 
 use super::baton::{Baton, BatonTransaction};
 use super::error::is_rejection;
@@ -61,6 +62,8 @@ pub(super) struct Stream {
     state: Baton,
     /// Whether the stream is closed right after the steps that it is running.
     pub is_ending: bool,
+    /// Whether this request has found another database under the stream's name. Its remaining statements fail.
+    has_lost_database: bool,
     /// The idempotency key and digest of a request that the client may retry. It has a single statement.
     pub request: Option<(IdempotencyKey, Digest)>,
     /// Total size of this request's results, covered by `memory`.
@@ -93,6 +96,7 @@ impl Stream {
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
+            has_lost_database: false,
             request: None,
             result_bytes: 0,
             memory,
@@ -141,6 +145,63 @@ impl Stream {
             let transactions = &self.services().transactions;
             let _ = Box::pin(transactions.roll_back(self.db.clone(), &transaction.id, self.deadline())).await;
         }
+    }
+
+    /// Identifies the database that has the stream's name on this replica.
+    async fn origin(&self) -> Option<(HistoryId, Slot)> {
+        let history = self.services().reads.history(&self.db).await.ok()?;
+        Some((history.id?, history.start))
+    }
+
+    /// Binds a new stream to its database. Call it once the database was used: before that, this replica may be lagging.
+    async fn bind(&mut self) {
+        if self.state.origin.is_none() {
+            self.state.origin = self.origin().await;
+        }
+    }
+
+    /// Fails if another database has taken the stream's name. Statements call it before they run, and again once they have
+    /// made this replica catch up, unless they have already taken effect.
+    async fn check_database(&mut self) -> Result<()> {
+        if self.state.origin.is_some() && self.state.origin != self.origin().await {
+            Box::pin(self.end_if_replaced()).await?;
+        }
+        if self.has_lost_database {
+            let detail =
+                format!("database {} was replaced, renamed or dropped while this connection was open", self.db);
+            let hint = "its temporary objects are gone; roll back any transaction, then retry to use the new database";
+            return Err(ApiError::new(Code::Conflict, detail).with_hint(hint));
+        }
+        Ok(())
+    }
+
+    /// Discards all state that came from the stream's database, if the leader confirms that another one has its name.
+    ///
+    /// The baton then starts a new stream, because some clients never replace a rejected one. PRAGMAs and stored SQL
+    /// remain: clients send them once per connection, and losing `foreign_keys = OFF` would enable cascades.
+    async fn end_if_replaced(&mut self) -> Result<()> {
+        let options = self.options.read();
+        self.services().reads.wait_until_fresh(options, Some(&self.db)).await?;
+        // Without any database, the statement fails by itself.
+        if self.origin().await.is_none_or(|origin| self.state.origin == Some(origin)) {
+            return Ok(());
+        }
+        if let Some((key, _)) = &self.request {
+            match self.services().databases.request_outcome(self.db.clone(), key.clone(), options).await {
+                Err(error) if error.code == Code::NotFound => {}
+                // A retry of an executed write gets the stored outcome.
+                outcome => return outcome.map(drop),
+            }
+        }
+        // As with any lost transaction, statements fail until the client ends it.
+        let transaction = self.state.transaction.clone();
+        self.close().await;
+        self.state.transaction = transaction;
+        self.state.origin = None;
+        self.state.temporary.clear();
+        self.state.session.counters = Counters::default();
+        self.has_lost_database = true;
+        Ok(())
     }
 
     /// Rolls back an autocommit statement that is between rounds. Its write lock would block the stream's next write.
@@ -272,16 +333,24 @@ impl Stream {
             && !self.state.session.settings.are_read_by(sql)
     }
 
-    /// Starts a statement for which [`Stream::can_stream`] is true.
+    /// Waits until streamed statements can read the database, and returns the level for [`Stream::streamed`].
     ///
     /// # Errors
     ///
-    /// Fails if the statement fails before streaming starts.
-    pub async fn streamed(&self, statement: Statement, form: Form) -> Result<StreamedResult> {
+    /// Fails if the cluster is unavailable, or if another database has taken the stream's name.
+    pub async fn prepare_streaming(&mut self) -> Result<Level> {
+        let level = self.services().reads.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
+        self.check_database().await?;
+        self.bind().await;
+        Ok(level)
+    }
+
+    /// Starts a statement for which [`Stream::can_stream`] is true.
+    pub fn streamed(&self, statement: Statement, form: Form, level: Level) -> StreamedResult {
         let options = self.write_options();
         let run =
             Run { db: self.db.clone(), statement, options: self.options, write: Some(Box::new(move || options)), form };
-        run.begin(Arc::clone(self.services()), Memory::new(&self.shared.result_memory, self.client.clone())).await
+        run.begin(Arc::clone(self.services()), level, Memory::new(&self.shared.result_memory, self.client.clone()))
     }
 
     /// Runs a statement and encodes its result.
@@ -296,6 +365,10 @@ impl Stream {
         form: Form,
     ) -> Result<Round<Vec<u8>>> {
         self.check_results()?;
+        // An open transaction is bound to its database by its host.
+        if self.is_autocommit() {
+            self.check_database().await?;
+        }
         let info = statement.sql.info().clone();
         let action = self.state.session.route(&info)?;
         if functions.is_none() && info.may_write() {
@@ -369,11 +442,14 @@ impl Stream {
         let write = self.write_options();
         match self.services().queries.execute(self.db.clone(), statement, read, || write, sink).await {
             Ok(Executed::Read { sink, .. }) => {
+                self.check_database().await?;
+                self.bind().await;
                 let last_insert_rowid = self.state.session.counters.last_insert_rowid;
                 let end = RowCounts { last_insert_rowid, ..RowCounts::default() };
                 Ok(self.count(sink.finish(end).0))
             }
             Ok(Executed::Write(reply)) => {
+                self.bind().await;
                 let result = self.results(reply.result).into_iter().next().unwrap_or_default();
                 Ok(self.encode(&result, form))
             }
@@ -388,9 +464,11 @@ impl Stream {
     /// Fails if the write fails, or if earlier results already exceed their limit.
     pub async fn write(&mut self, statements: Vec<Statement>, autocommit: bool) -> Result<Vec<StatementResult>> {
         self.check_results()?;
+        self.check_database().await?;
         self.abandon_rounds().await;
         let operation = Batch { statements, autocommit, ..Batch::default() }.on(self.db.clone());
         let reply = self.services().writes.write(operation, self.write_options()).await?;
+        self.bind().await;
         Ok(self.results(reply.result))
     }
 
@@ -575,6 +653,11 @@ impl Stream {
             Some(transaction) if reply.open => transaction.statements += 1,
             transaction => *transaction = None,
         }
+        // The first statement takes the snapshot.
+        if statements == 0 {
+            self.check_database().await?;
+            self.bind().await;
+        }
         let result = reply.result.map_err(|rejection| ApiError::from(rejection).with_db(self.db.as_str()))?;
         self.state.session.counters = result.counters;
         Ok(Round::Complete(result))
@@ -612,7 +695,7 @@ impl Stream {
             Err(error) => Err(error),
         };
         self.close().await;
-        if result.is_err() {
+        if result.is_err() && !self.has_lost_database {
             self.state.session.counters = counters;
         }
         result

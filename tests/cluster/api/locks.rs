@@ -59,6 +59,7 @@ impl Connection {
 }
 
 const LOCKED: &str = "database is locked";
+const REPLACED: &str = "replaced, renamed or dropped";
 const CONFLICT: &str = "serialization failure";
 
 fn shop(lock_idle_timeout: &str) -> (Cluster, [Connection; 3]) {
@@ -263,7 +264,63 @@ fn transaction_does_not_continue_in_the_next_database_with_its_name() {
     }
     writer.run("ROLLBACK");
     assert_eq!(count(), json!([[0]]));
-    assert_eq!(writer.run("SELECT count(*) FROM t"), Some(0), "without a transaction, a stream follows its name");
+    writer.fails("SELECT count(*) FROM t", REPLACED);
+    assert_eq!(writer.run("SELECT count(*) FROM t"), Some(0));
+}
+
+#[test]
+fn idle_stream_ends_with_its_database() {
+    let (cluster, [mut idle, mut begun, _]) = shop("60s");
+    let replica = cluster.replica(1);
+    let rename = || drop(ctl(&cluster, 0, &["rename", "shop", "old"], ""));
+    let delete = || drop(replica.delete("/v1/db/shop").expect(200));
+    idle.run("PRAGMA foreign_keys = OFF");
+    for release_name in [&rename as &dyn Fn(), &delete, &|| {}] {
+        idle.run("CREATE TEMP TABLE copy AS SELECT n FROM t; INSERT INTO t(n) VALUES(1)");
+        begun.run("SELECT 1 FROM t; BEGIN");
+        release_name();
+        replica.put("/v1/db/shop/file", b"");
+        replica.run("shop", "CREATE TABLE t(n)");
+
+        idle.fails("INSERT INTO t SELECT 1 FROM copy", REPLACED);
+        assert_eq!(idle.run("SELECT last_insert_rowid()"), Some(0));
+        assert!(idle.try_run("SELECT 1 FROM copy").unwrap_err().contains("no such table"));
+        assert_eq!(idle.run("PRAGMA foreign_keys"), Some(0));
+
+        begun.fails("INSERT INTO t VALUES(1)", REPLACED);
+        assert!(begun.try_run("INSERT INTO t VALUES(2)").is_err() && begun.try_run("COMMIT").is_err());
+        assert_eq!(begun.run("ROLLBACK; SELECT count(*) FROM t"), Some(0));
+    }
+}
+
+#[test]
+fn ended_stream_fails_the_whole_cursor_but_not_a_retried_write() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n)");
+    let replica = cluster.replica(1);
+    // Returns the next baton, and the number of steps that report the end of the stream.
+    let cursor = |baton: &Value, headers: &[(&str, &str)], statements: &[&str]| {
+        let steps: Vec<Value> = statements.iter().map(|sql| json!({"stmt": {"sql": sql}})).collect();
+        let body = json!({"baton": baton, "batch": {"steps": steps}}).to_string();
+        let text = cluster.http.send("POST", &replica.url("/v1/db/shop/v3/cursor"), headers, body).expect(200).text();
+        let mut state: Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
+        (state["baton"].take(), text.lines().filter(|line| line.contains(REPLACED)).count())
+    };
+    let insert = "INSERT INTO t VALUES(1)";
+    let keyed = |key| [("d3b-extensions", "library"), ("idempotency-key", key)];
+    let (old, _) = cursor(&Value::Null, &[], &["SELECT n FROM t"]);
+    cursor(&old, &keyed("before"), &[insert]);
+    ctl(&cluster, 0, &["rename", "shop", "old"], "");
+    cluster.create_with("shop", "t(n)");
+
+    assert_eq!(cursor(&old, &keyed("before"), &[insert]).1, 0);
+    assert_eq!(cursor(&old, &keyed("after"), &[insert]).1, 1);
+    for statements in [&["SELECT n FROM t"][..], &["BEGIN", insert, "COMMIT", insert, "SELECT n FROM t"]] {
+        let (new, failed) = cursor(&old, &[], statements);
+        assert_eq!(failed, statements.len());
+        assert_eq!(cursor(&new, &[], &["SELECT n FROM t"]).1, 0);
+    }
+    assert_eq!(replica.run("shop", "SELECT count(*) FROM t"), json!([[0]]));
 }
 
 #[test]
