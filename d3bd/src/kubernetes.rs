@@ -9,8 +9,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use d3b::api::ReplicaInfo;
+use d3b::backoff::Backoff;
 use d3b::client::{ClientError, Endpoint, HttpClient, Request};
 use d3b::tls::ClientTls;
+use d3b_replica::Next;
 use d3b_replica::membership::MembershipClient;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -156,64 +158,60 @@ pub fn pre_stop(settings: &DaemonSettings) -> Result<(), KubernetesError> {
     let client = MembershipClient::new(&settings.replica).map_err(DaemonError::from)?;
     let runtime = single_threaded_runtime()?;
     let seeds = [&settings.replica.join[..], std::slice::from_ref(&address)].concat();
-    let mut deadline = Instant::now() + RETRY_TIMEOUT;
     let mut drain_delay = settings.shutdown_delay;
-    loop {
-        let size = read_size(pod.set).map_err(KubernetesError::Api)?;
-        match runtime.block_on(client.describe(&address)) {
-            Ok(report) => {
-                let cluster = &report.cluster;
-                let members: Vec<_> = cluster.replicas.iter().map(|it| Member::new(it, cluster.replica)).collect();
-                let Plan { remove, is_needed } = plan(pod, settings.replica.is_reader, size, &members);
-                let is_leaving = remove.contains(&address.as_str());
-                if is_leaving && let Some(delay) = drain_delay.take() {
-                    drain_clients(delay);
-                    deadline = Instant::now() + RETRY_TIMEOUT;
-                    // The StatefulSet may have grown again in the meantime.
-                    continue;
-                }
-                let is_removed = remove.iter().all(|member| runtime.block_on(leave(&client, &seeds, member)));
-                if is_removed && (is_leaving || !is_needed) {
-                    break;
-                }
-                if is_needed {
-                    deadline = Instant::now() + RETRY_TIMEOUT;
-                    tracing::warn!(
-                        recurring = true,
-                        "delaying termination: the cluster would lose its quorum without this replica; repair or delete \
-                         the pods that are not ready"
-                    );
-                }
-            }
-            Err(error) => tracing::warn!(error = error.detail, "the terminating replica does not respond"),
+    // Logs the cause of a failure.
+    let mut step = |size| -> Result<Next, ()> {
+        let unresponsive =
+            |error: d3b::ApiError| tracing::warn!(error = error.detail, "the terminating replica does not respond");
+        let cluster = runtime.block_on(client.describe(&address)).map_err(unresponsive)?.cluster;
+        let members: Vec<_> = cluster.replicas.iter().map(|it| Member::new(it, cluster.replica)).collect();
+        let Plan { remove, is_needed } = plan(pod, settings.replica.is_reader, size, &members);
+        let is_leaving = remove.contains(&address.as_str());
+        if is_leaving
+            && let Some(delay) = drain_delay.take()
+            && drain_clients()
+        {
+            // The StatefulSet may grow again in the meantime.
+            return Ok(Next::After(delay));
         }
-        if Instant::now() >= deadline {
+        let removed = remove.iter().try_for_each(|member| runtime.block_on(leave(&client, &seeds, member)));
+        if !is_needed || is_leaving && removed.is_ok() {
+            return removed.map(|()| Next::Done);
+        }
+        tracing::warn!(
+            recurring = true,
+            "delaying termination: the cluster would lose its quorum without this replica; repair or delete the pods \
+             that are not ready"
+        );
+        Ok(Next::After(POLL_INTERVAL))
+    };
+    loop {
+        // A pod without access to the Kubernetes API is not retried.
+        let attempt = || read_size(pod.set).map_or_else(|error| Ok(Err(error)), |size| step(size).map(Ok));
+        let backoff = Backoff::new(POLL_INTERVAL, POLL_INTERVAL);
+        let Ok(next) = backoff.retry_until(Instant::now() + RETRY_TIMEOUT, attempt) else {
             tracing::warn!("stopping anyway; if this pod was scaled away, run `d3bd leave {address}` in another pod");
             break;
-        }
-        std::thread::sleep(POLL_INTERVAL);
+        };
+        let Next::After(pause) = next.map_err(KubernetesError::Api)? else { break };
+        std::thread::sleep(pause);
     }
     // Do not wait for DNS lookups that have timed out.
     runtime.shutdown_background();
     Ok(())
 }
 
-/// Moves clients to other pods, because a removed replica rejects their requests.
-fn drain_clients(delay: Duration) {
+/// Moves clients to other pods, because a removed replica rejects their requests. Returns whether that has begun.
+fn drain_clients() -> bool {
     let is_daemon = std::fs::read_to_string("/proc/1/comm").is_ok_and(|name| name.trim() == "d3bd");
-    if is_daemon && kill_process(Pid::INIT, Signal::USR1).is_ok() {
-        std::thread::sleep(delay);
-    }
+    is_daemon && kill_process(Pid::INIT, Signal::USR1).is_ok()
 }
 
-/// Returns whether no member has the address any more.
-async fn leave(client: &MembershipClient, seeds: &[String], address: &str) -> bool {
-    let result = client.leave(seeds, address).await;
-    match &result {
-        Ok(_) => tracing::info!(address, "removed a member, because its StatefulSet was scaled down"),
-        Err(error) => tracing::warn!(address, error = error.detail, "cannot remove a member yet"),
-    }
-    result.is_ok()
+/// Succeeds if no member has the address any more. Logs the outcome.
+async fn leave(client: &MembershipClient, seeds: &[String], address: &str) -> Result<(), ()> {
+    let left = client.leave(seeds, address).await;
+    left.map(|_| tracing::info!(address, "removed a member, because its StatefulSet was scaled down"))
+        .map_err(|error| tracing::warn!(address, error = error.detail, "cannot remove a member yet"))
 }
 
 /// Asks the Kubernetes API for the size of a StatefulSet. Reads the token each time, because the kubelet rotates it.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use d3b::backoff::Backoff;
 use d3b::sink::{SinkChange, SinkProgress, StoredSink};
 use d3b::{Author, DatabaseName, Slot};
 use d3b_replica::{Level, ReadOptions, Services, WriteOptions};
@@ -19,8 +20,10 @@ use crate::api::context::draining;
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for listing sinks or reporting progress. Shutdown waits for the final report.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Minimum delay between reads of the sink list, for when the catalogue keeps changing or is unavailable.
+/// Minimum delay between reads of the sink list, for when the catalogue keeps changing.
 const READ_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum delay after a failed read.
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// Runs on every replica until shutdown, and publishes the current sinks to `known`.
 pub(crate) async fn run(
@@ -52,17 +55,19 @@ impl SinkSupervisor {
         let driver = &outbox.services.driver;
         let mut catalogue = outbox.services.reads.watch(&DatabaseName::catalogue());
         let mut report_at = None;
+        let mut backoff = Backoff::new(READ_PAUSE, BACKOFF_MAX);
         loop {
             let slot = *catalogue.borrow_and_update();
             let is_leader = driver.leads();
             if !is_leader {
                 self.stop_all().await;
             }
-            let is_read = self.read(slot, is_leader).await.is_ok();
-            sleep(READ_PAUSE).await;
-            if !is_read {
+            if self.read(slot, is_leader).await.is_err() {
+                sleep(backoff.next_delay()).await;
                 continue;
             }
+            backoff.reset();
+            sleep(READ_PAUSE).await;
             let has_sinks = !self.known.borrow().is_empty();
             loop {
                 tokio::select! {
@@ -89,20 +94,14 @@ impl SinkSupervisor {
         if is_leader {
             let mut before = std::mem::take(&mut self.running);
             for sink in &stored {
-                let running = match before.remove(&sink.id) {
-                    None => self.start(sink, sink.progress.clone()),
-                    Some((delivery, task)) => {
-                        let progress = delivery.progress.borrow().clone();
-                        match restart_with(&delivery.sink, progress, sink) {
-                            None => (delivery, task),
-                            Some(progress) => {
-                                drop(task);
-                                self.start(sink, progress)
-                            }
-                        }
-                    }
+                let old = before.remove(&sink.id);
+                let progress = match &old {
+                    Some((delivery, _)) => restart_with(&delivery.sink, delivery.progress.borrow().clone(), sink),
+                    None => Some(sink.progress.clone()),
                 };
-                self.running.insert(sink.id, running);
+                // The old delivery stops before its successor starts.
+                let running = old.filter(|_| progress.is_none()).or_else(|| Some(self.start(sink, progress?)));
+                self.running.extend(running.map(|running| (sink.id, running)));
             }
         }
         self.known.send_replace(stored);
