@@ -17,7 +17,7 @@ use hyper::{HeaderMap, Version};
 use tokio::time::{Instant, Sleep};
 
 use super::error::{bad_request, header_text};
-use super::io::LINGER;
+use super::idle::LINGER;
 use super::memory::Memory;
 use crate::Result;
 use d3b_replica::{BlobUpload, Services};

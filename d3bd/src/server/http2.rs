@@ -26,8 +26,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::error;
-use super::idle::Connection;
-use super::io::STALL_MAX;
+use super::idle::{Connection, STALL_MAX};
 use super::service::{AcceptedClient, HEADER_BYTES_MAX};
 use crate::api::context::draining;
 

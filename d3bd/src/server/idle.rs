@@ -21,6 +21,13 @@ pub(crate) struct Connection {
 
 const BUSY: u64 = u64::MAX;
 
+/// How long to keep discarding client input after the last response. Closing immediately would make the kernel reset
+/// the connection, and the client might never see the response.
+pub(crate) const LINGER: Duration = Duration::from_secs(2);
+
+/// How long a client may go without reading any of its response.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(30);
+
 /// How long shutdown waits for a client's handshake or next request.
 pub(crate) const REQUEST_GRACE: Duration = Duration::from_secs(1);
 

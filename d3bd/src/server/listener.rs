@@ -15,17 +15,18 @@ use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
+use tokio_io_timeout::TimeoutWriter;
 use tokio_util::either::Either;
+use tokio_util::io::InspectWriter;
 
 use super::addressing::Addressing;
 use super::cors::CorsPolicy;
 use super::http2;
-use super::idle::{Connections, REQUEST_GRACE};
-use super::io::{LINGER, WriteTimeout};
+use super::idle::{Connections, LINGER, REQUEST_GRACE, STALL_MAX};
 use super::metrics::RequestCounters;
 use super::proxies::Proxies;
 use super::service::{AcceptedClient, HEADER_BYTES_MAX, HttpService};
@@ -287,7 +288,9 @@ impl HttpServer {
             matches!(&stream, Either::Left(Either::Right(tls)) if tls.get_ref().1.alpn_protocol() == Some(b"h2"));
         let connection = self.connections.add(client);
         let service = Arc::clone(&self.service);
-        let stream = WriteTimeout::new(stream, Arc::clone(&connection));
+        let activity = Arc::clone(&connection);
+        let mut stream = Box::pin(TimeoutWriter::new(InspectWriter::new(stream, move |_| activity.sent())));
+        stream.as_mut().set_timeout_pinned(Some(STALL_MAX));
         let client = Arc::new(AcceptedClient { service, sender, socket, connection, keep_alive: self.keep_alive });
         self.tasks.spawn(async move {
             if is_http2 && !is_replica {
@@ -306,7 +309,7 @@ impl HttpServer {
     }
 }
 
-async fn serve_http1(stream: WriteTimeout<ClientStream>, client: &AcceptedClient, is_replica: bool) {
+async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &AcceptedClient, is_replica: bool) {
     let AcceptedClient { service, sender, socket, connection: state, keep_alive } = client;
     let drain = &service.shared.drain;
     let upgrade = &OnceLock::<Upgrade>::new();
@@ -364,9 +367,7 @@ async fn serve_http1(stream: WriteTimeout<ClientStream>, client: &AcceptedClient
 async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin, timeout: Duration) {
     let drained = async {
         stream.shutdown().await?;
-        let mut dropped = vec![0; 16 << 10];
-        while stream.read(&mut dropped).await? > 0 {}
-        std::io::Result::Ok(())
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
     // An error means that the client has already closed the connection.
     let _ = tokio::time::timeout(timeout, drained).await;

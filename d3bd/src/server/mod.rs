@@ -23,7 +23,6 @@ pub(crate) mod error;
 pub(crate) mod http2;
 pub(crate) mod idle;
 mod inbound;
-pub(crate) mod io;
 pub(crate) mod listener;
 pub(crate) mod memory;
 pub(crate) mod metrics;
