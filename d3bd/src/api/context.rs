@@ -7,8 +7,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use d3b::position::History;
 use d3b::sink::StoredSink;
-use d3b::{ApiError, Code, DatabaseName, Digest, Hasher, IdempotencyKey, Slot};
-use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, Hasher, IdempotencyKey, Slot};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use http_body_util::BodyExt as _;
+use hyper::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -19,8 +21,8 @@ use super::statement;
 use crate::Result;
 use crate::auth::access::{Authenticator, Caller, Permission};
 use crate::encode::Form;
-use crate::server::body::{JSON_BYTES_MAX, RelayedBody, RequestBody, UNAUTHENTICATED_BYTES_MAX, utf8};
-use crate::server::error::header_text;
+use crate::server::body::{self, BodyChunks, JSON_BYTES_MAX, RelayedBody, UNAUTHENTICATED_BYTES_MAX, utf8};
+use crate::server::error::{bad_request, header_text};
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
 use crate::shapes::feeds::Feeds;
@@ -143,14 +145,46 @@ impl RequestContext {
         &self.shared.services
     }
 
-    /// Takes the body. Later calls return an empty body.
-    pub(crate) fn take_body(&mut self) -> RequestBody {
-        RequestBody::new(self.body.take().unwrap_or_default())
+    /// Takes the body, unless it is compressed. Later calls return an empty body.
+    pub(crate) fn take_body(&mut self) -> Result<impl BodyChunks + use<>> {
+        body::check_encoding(&self.headers)?;
+        let chunks = self.body.take().unwrap_or_default().into_data_stream();
+        // An HTTP/2 body may end with an empty frame.
+        Ok(chunks.try_filter(|chunk| std::future::ready(!chunk.is_empty())))
+    }
+
+    /// Buffers the whole body, up to `bytes_max` bytes, and verifies its digest if the request declares one.
+    pub(crate) async fn buffer_body(&mut self, bytes_max: u64) -> Result<Bytes> {
+        let chunks = self.take_body()?;
+        let announced = body::check_length(&self.headers, bytes_max)?;
+        let buffer = body::buffer_chunks(chunks, announced, bytes_max, &mut self.body_memory).await?;
+        if let Some(digest) = body::announced_digest(&self.headers)? {
+            body::check_digest(Some(digest), Digest::of(&buffer))?;
+        }
+        Ok(buffer)
+    }
+
+    /// Streams the body into the blob store, and verifies its digest if the request declares one. An empty body is
+    /// stored only if `keep_empty` is set; otherwise this returns `None`.
+    pub(crate) async fn store_body(&mut self, keep_empty: bool) -> Result<Option<BlobReference>> {
+        let mut chunks = std::pin::pin!(self.take_body()?.peekable());
+        // `curl -C` resumes an interrupted upload, and the partial body would replace the whole file.
+        if self.headers.contains_key(CONTENT_RANGE) {
+            return Err(bad_request("Content-Range is not supported: upload the whole file"));
+        }
+        body::check_length(&self.headers, self.shared.upload_max)?;
+        let announced = body::announced_digest(&self.headers)?;
+        let mut blob = None;
+        if chunks.as_mut().peek().await.is_some() || keep_empty {
+            blob = Some(body::upload(chunks, self.services(), self.shared.upload_max).await?.finish().await?);
+        }
+        body::check_digest(announced, blob.map_or_else(|| Digest::of(b""), |blob| blob.digest))?;
+        Ok(blob)
     }
 
     /// Buffers a JSON or protobuf body, charging it to the shared body memory budget.
     pub(crate) async fn json_body(&mut self) -> Result<Bytes> {
-        let body = self.take_body().collect(&self.head.headers, self.json_bytes_max, &mut self.body_memory).await?;
+        let body = self.buffer_body(self.json_bytes_max).await?;
         // Keep the first body; later calls read an empty one.
         let _ = self.head.json.set(body.clone());
         Ok(body)

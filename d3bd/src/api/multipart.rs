@@ -1,20 +1,17 @@
 //! Parses `multipart/form-data` with the parts `json` and `file`, in either order. The file is streamed into the blob
 //! store, and is made durable only if the rest of the form is valid.
 
-use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use d3b::{ApiError, BlobReference};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use hyper::header::CONTENT_TYPE;
 use multer::Multipart;
 
 use super::context::{RequestContext, essence};
 use crate::Result;
-use crate::server::body::{self, BodyError, JSON_BYTES_MAX, announced_digest, check_digest, media_type, read_error};
+use crate::server::body::{self, JSON_BYTES_MAX, announced_digest, check_digest, media_type};
 use crate::server::error::bad_request;
 
 /// Maximum number of bytes that the parser may consume without producing output. Without this limit, a missing boundary
@@ -41,7 +38,7 @@ pub(crate) fn is_form(ctx: &RequestContext) -> bool {
 /// Receives a form. `read` validates the `json` part as soon as it arrives, so that an error is reported before a
 /// subsequent file is uploaded.
 pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> Result<T>) -> Result<Received<T>> {
-    body::check_encoding(&ctx.headers)?;
+    let chunks = ctx.take_body()?;
     if announced_digest(&ctx.headers)?.is_some() {
         return Err(bad_request("in a multipart request, Repr-Digest must be set on the \"file\" part"));
     }
@@ -49,9 +46,16 @@ pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> 
     body::check_length(&ctx.headers, bytes_max)?;
     let boundary = ctx.header(&CONTENT_TYPE)?.and_then(|value| multer::parse_boundary(value).ok());
     let boundary = boundary.ok_or_else(|| bad_request("the Content-Type header has no valid boundary"))?;
-    let unparsed = Arc::new(AtomicU64::new(0));
-    let stream = Bounded { stream: ctx.take_body().into_stream(), unparsed: Arc::clone(&unparsed), pause: false };
-    let mut parser = Multipart::new(stream, boundary);
+    let unparsed = &AtomicU64::new(0);
+    let bounded = chunks.and_then(|chunk| async move {
+        // The parser drains all ready input before it produces output.
+        tokio::task::yield_now().await;
+        if unparsed.fetch_add(chunk.len() as u64, Ordering::Relaxed) > UNPARSED_MAX {
+            return Err(bad_request(format!("no form part found within {UNPARSED_MAX} bytes")));
+        }
+        Ok(chunk)
+    });
+    let mut parser = Multipart::new(bounded, boundary);
     let produced = |chunk: multer::Result<Bytes>| {
         unparsed.store(0, Ordering::Relaxed);
         chunk.map_err(|error| form_error(&error))
@@ -86,40 +90,9 @@ pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> 
     Ok(Received { json, text, blob, media_type })
 }
 
-/// Limits how much of the body the parser buffers. The parser drains all ready input before producing output, so this
-/// stream yields after every chunk, and fails once the parser holds too much.
-struct Bounded<S> {
-    stream: S,
-    unparsed: Arc<AtomicU64>,
-    pause: bool,
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("no form part found within {UNPARSED_MAX} bytes")]
-struct Unparsed;
-
-impl<S: Stream<Item = Result<Bytes, BodyError>> + Unpin> Stream for Bounded<S> {
-    type Item = Result<Bytes, Box<dyn std::error::Error + Send + Sync>>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if std::mem::take(&mut self.pause) {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        let chunk = std::task::ready!(Pin::new(&mut self.stream).poll_next(cx));
-        self.pause = true;
-        Poll::Ready(chunk.map(|chunk| {
-            let bytes = chunk?;
-            let buffered = self.unparsed.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-            if buffered > UNPARSED_MAX { Err(Unparsed.into()) } else { Ok(bytes) }
-        }))
-    }
-}
-
 fn form_error(error: &multer::Error) -> ApiError {
     match error {
-        multer::Error::StreamReadFailed(cause) if cause.is::<Unparsed>() => bad_request(cause.to_string()),
-        multer::Error::StreamReadFailed(cause) => read_error(cause.as_ref()),
+        multer::Error::StreamReadFailed(cause) if let Some(error) = cause.downcast_ref::<ApiError>() => error.clone(),
         multer::Error::IncompleteFieldData { .. }
         | multer::Error::IncompleteHeaders
         | multer::Error::IncompleteStream => bad_request("truncated multipart body: the closing boundary is missing"),

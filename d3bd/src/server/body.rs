@@ -7,12 +7,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use d3b::{ApiError, BlobReference, Code, Digest};
-use futures_util::{Stream, StreamExt, TryStreamExt as _};
+use d3b::{ApiError, Code, Digest};
+use futures_util::{Stream, TryStreamExt as _};
+use http_body_util::BodyExt as _;
 use http_body_util::combinators::BoxBody;
-use http_body_util::{BodyDataStream, BodyExt as _};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderName};
+use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderName};
 use hyper::{HeaderMap, Version};
 use tokio::time::{Instant, Sleep};
 
@@ -34,17 +34,6 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
 /// Maximum length of a media type.
 const MEDIA_TYPE_MAX: usize = 255;
 
-/// An error while receiving a request body.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum BodyError {
-    #[error("request body timed out: no data for {} s, or slower than {BYTES_PER_SECOND_MIN} bytes per second", PAUSE_MAX.as_secs())]
-    TooSlow,
-    #[error("request body was truncated")]
-    Truncated(#[source] hyper::Error),
-    #[error("the client reset the stream before the request body was complete")]
-    Reset,
-}
-
 /// A body that times out if the client is too slow. Only time spent waiting for the client is counted.
 pub(crate) struct TimeoutBody {
     /// `None` only during `drop`.
@@ -60,14 +49,8 @@ pub(crate) struct TimeoutBody {
 impl TimeoutBody {
     /// With `is_long`, larger bodies get more time. Otherwise the whole body must arrive within [`PAUSE_MAX`].
     pub(crate) fn new(body: Incoming, version: Version, is_long: bool) -> TimeoutBody {
-        TimeoutBody {
-            body: Some(body),
-            is_http2: version == Version::HTTP_2,
-            is_long,
-            received: 0,
-            waited: Duration::ZERO,
-            waiting: None,
-        }
+        let is_http2 = version == Version::HTTP_2;
+        TimeoutBody { body: Some(body), is_http2, is_long, received: 0, waited: Duration::ZERO, waiting: None }
     }
 
     /// Returns the timeout for the next chunk.
@@ -79,27 +62,29 @@ impl TimeoutBody {
 
 impl Body for TimeoutBody {
     type Data = Bytes;
-    type Error = BodyError;
+    type Error = ApiError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>>>> {
         match self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx)) {
             // hyper reports a clean end of body even if the client reset the stream with NO_ERROR.
-            Poll::Ready(None) if self.is_http2 && !self.is_end_stream() => Poll::Ready(Some(Err(BodyError::Reset))),
+            Poll::Ready(None) if self.is_http2 && !self.is_end_stream() => {
+                Poll::Ready(Some(Err(bad_request("the client reset the stream before the request body was complete"))))
+            }
             Poll::Ready(frame) => {
                 if let Some((since, _)) = self.waiting.take() {
                     self.waited += since.elapsed();
                 }
-                if let Some(Ok(data)) = frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {
-                    self.received += data.map_or(0, |data| data.len() as u64);
-                }
-                Poll::Ready(frame.map(|frame| frame.map_err(BodyError::Truncated)))
+                let frame =
+                    frame.transpose().map_err(|error| bad_request(format!("request body was truncated: {error}")))?;
+                self.received += frame.as_ref().and_then(Frame::data_ref).map_or(0, |data| data.len() as u64);
+                Poll::Ready(frame.map(Ok))
             }
             Poll::Pending => {
                 let timeout = self.timeout();
                 let now = Instant::now();
                 let (_, sleep) =
                     self.waiting.get_or_insert_with(|| (now, Box::pin(tokio::time::sleep_until(now + timeout))));
-                sleep.as_mut().poll(cx).map(|()| Some(Err(BodyError::TooSlow)))
+                sleep.as_mut().poll(cx).map(|()| Some(Err(too_slow())))
             }
         }
     }
@@ -113,6 +98,12 @@ impl Body for TimeoutBody {
     }
 }
 
+fn too_slow() -> ApiError {
+    let limits =
+        format!("no data for {} s, or slower than {BYTES_PER_SECOND_MIN} bytes per second", PAUSE_MAX.as_secs());
+    ApiError::new(Code::RequestTimeout, format!("request body timed out: {limits}"))
+}
+
 /// Drains an unread HTTP/2 body. Dropping it would reset the stream, and curl would then discard the error response.
 impl Drop for TimeoutBody {
     fn drop(&mut self) {
@@ -122,75 +113,9 @@ impl Drop for TimeoutBody {
     }
 }
 
-/// A request body that can still be relayed to another replica.
-pub(crate) type RelayedBody = BoxBody<Bytes, BodyError>;
-
-/// A request body as consumed by handlers.
-pub(crate) struct RequestBody {
-    stream: BodyDataStream<RelayedBody>,
-}
-
-impl RequestBody {
-    pub(crate) fn new(body: RelayedBody) -> RequestBody {
-        RequestBody { stream: body.into_data_stream() }
-    }
-
-    /// Returns the next chunk, or `None` at the end.
-    ///
-    /// # Errors
-    ///
-    /// Returns `request-timeout` if the client is too slow, or `bad-request` if the body is truncated.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
-        self.chunks().try_next().await
-    }
-
-    fn chunks(&mut self) -> impl BodyChunks {
-        // An HTTP/2 body may end with an empty frame.
-        (&mut self.stream).try_filter(|chunk| std::future::ready(!chunk.is_empty())).map_err(|error| read_error(&error))
-    }
-
-    /// Buffers the whole body, up to `bytes_max` bytes.
-    pub(crate) async fn collect(mut self, headers: &HeaderMap, bytes_max: u64, memory: &mut Memory) -> Result<Bytes> {
-        check_encoding(headers)?;
-        let announced = check_length(headers, bytes_max)?;
-        let buffer = buffer_chunks(self.chunks(), announced, bytes_max, memory).await?;
-        if let Some(digest) = announced_digest(headers)? {
-            check_digest(Some(digest), Digest::of(&buffer))?;
-        }
-        Ok(buffer)
-    }
-
-    /// Streams the body into the blob store, and verifies its digest if the request declares one. An empty body is
-    /// stored only if `keep_empty` is set; otherwise this returns `None`.
-    pub(crate) async fn store(
-        mut self,
-        headers: &HeaderMap,
-        services: &Services,
-        bytes_max: u64,
-        keep_empty: bool,
-    ) -> Result<Option<BlobReference>> {
-        check_encoding(headers)?;
-        // `curl -C` resumes an interrupted upload, and the partial body would replace the whole file.
-        if headers.contains_key(CONTENT_RANGE) {
-            return Err(bad_request("Content-Range is not supported: upload the whole file"));
-        }
-        check_length(headers, bytes_max)?;
-        let announced = announced_digest(headers)?;
-        let mut chunks = self.chunks().peekable();
-        let mut blob = None;
-        if Pin::new(&mut chunks).peek().await.is_some() || keep_empty {
-            blob = Some(upload(chunks, services, bytes_max).await?.finish().await?);
-        }
-        let digest = blob.map_or_else(|| Digest::of(b""), |blob| blob.digest);
-        check_digest(announced, digest)?;
-        Ok(blob)
-    }
-
-    /// Returns the raw chunk stream, for the multipart parser.
-    pub(crate) fn into_stream(self) -> impl Stream<Item = Result<Bytes, BodyError>> + Send {
-        self.stream
-    }
-}
+/// A request body that can still be relayed to another replica. Reading fails with `request-timeout` if the client is too
+/// slow, and with `bad-request` if the body is truncated.
+pub(crate) type RelayedBody = BoxBody<Bytes, ApiError>;
 
 /// The chunks of a body or of a form part.
 pub(crate) trait BodyChunks: Stream<Item = Result<Bytes>> + Unpin {}
@@ -230,20 +155,6 @@ pub(crate) async fn upload(mut chunks: impl BodyChunks, services: &Services, byt
         upload.write(chunk).await?;
     }
     Ok(upload)
-}
-
-/// Converts a body read error into an API error.
-pub(crate) fn read_error(error: &(dyn std::error::Error + 'static)) -> ApiError {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        match error.downcast_ref::<BodyError>() {
-            Some(BodyError::TooSlow) => return ApiError::new(Code::RequestTimeout, BodyError::TooSlow.to_string()),
-            Some(error @ BodyError::Truncated(source)) => return bad_request(format!("{error}: {source}")),
-            Some(error @ BodyError::Reset) => return bad_request(error.to_string()),
-            None => cause = error.source(),
-        }
-    }
-    bad_request(format!("failed to read request body: {error}"))
 }
 
 /// Returns the declared `Content-Length`, if any. Fails if it exceeds `bytes_max`.

@@ -24,7 +24,7 @@ use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde::{Deserialize, Serialize};
 
-use super::body::{BodyError, RelayedBody};
+use super::body::RelayedBody;
 use super::error;
 use super::streams;
 use crate::api::context::Head;
@@ -174,9 +174,9 @@ struct LentBody(Arc<Mutex<RelayedBody>>);
 
 impl Body for LentBody {
     type Data = Bytes;
-    type Error = BodyError;
+    type Error = ApiError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ApiError>>> {
         Pin::new(&mut *lock(&self.0)).poll_frame(cx)
     }
 

@@ -22,7 +22,7 @@ use crate::api::results::with_write_headers;
 use crate::api::route::OCTET_STREAM;
 use crate::api::router::{Router, path};
 use crate::auth::access::Permission::Admin;
-use crate::server::body::{check_digest, check_encoding};
+use crate::server::body::{check_digest, upload};
 use crate::server::error::bad_request;
 use crate::server::streams;
 use d3b_backup::restore::Inventory;
@@ -96,13 +96,8 @@ async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response
 }
 
 async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response> {
-    check_encoding(&ctx.headers)?;
     // A database may have outgrown the upload limit, so only free disk space limits the size.
-    let mut body = ctx.take_body();
-    let mut upload = ctx.services().uploads.begin(u64::MAX).await?;
-    while let Some(chunk) = body.next().await? {
-        upload.write(chunk).await?;
-    }
+    let upload = upload(ctx.take_body()?, ctx.services(), u64::MAX).await?;
     check_digest(Some(digest), upload.finish().await?.digest)?;
     keep_file(digest, ctx).await
 }
@@ -138,7 +133,7 @@ struct RestoreQuery {
 
 async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Response> {
     ctx.reject_preconditions()?;
-    check_encoding(&ctx.headers)?;
+    let body = ctx.take_body()?;
     let restore_point = match (query.slot, &query.time) {
         (None, None) => RestorePoint::End,
         (Some(slot), None) => RestorePoint::Slot(slot),
@@ -156,12 +151,7 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
         (Some(_), true) => return Err(bad_request("staged and own are mutually exclusive")),
         (Some(digest), false) => RestoreSource::Staged(digest.parse()?),
         (None, true) => RestoreSource::Own,
-        (None, false) => RestoreSource::Archive {
-            body: Box::pin(futures_util::stream::try_unfold(ctx.take_body(), |mut body| async {
-                Ok(body.next().await?.map(|chunk| (chunk, body)))
-            })),
-            more: query.log.0,
-        },
+        (None, false) => RestoreSource::Archive { body: Box::pin(body), more: query.log.0 },
     };
     let target = RestoreTarget { point: restore_point, database, accepts_mismatch: query.accept_mismatch.0 };
     let key = ctx.idempotency_key()?;

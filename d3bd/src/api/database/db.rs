@@ -214,8 +214,7 @@ async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) 
     }
     let mode = insert_mode(ctx)?;
     reject_existing(ctx, &db, mode).await?;
-    let body = ctx.take_body();
-    let blob = body.store(&ctx.headers, ctx.services(), ctx.shared.upload_max, false).await?;
+    let blob = ctx.store_body(false).await?;
     let digest = blob.map_or([0; 32], |blob| blob.digest.0);
     let mode_name = match mode {
         InsertMode::Replace => &b"replace"[..],

@@ -14,6 +14,7 @@ use d3b::{ApiError, Code, Counters, DatabaseName, IdempotencyKey, Value, ValueRe
 use d3b_import::{Batch, Diagnostic, ImportOptions, Insert, Plan, ROW_BYTES_MAX, ScriptPart, Source, TableColumn};
 use d3b_replica::client::StreamContext;
 use d3b_replica::{Services, blocking};
+use futures_util::TryStreamExt as _;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
@@ -27,7 +28,7 @@ use crate::api::openapi::AnyObject;
 use crate::api::route::OCTET_STREAM;
 use crate::api::router::{DatabaseRouter, WRITE, path};
 use crate::api::statement;
-use crate::server::body::{check_encoding, upload};
+use crate::server::body::upload;
 use crate::server::error::bad_request;
 use crate::server::memory::Memory;
 
@@ -87,12 +88,11 @@ struct ImportRequest {
 }
 
 async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    check_encoding(&ctx.headers)?;
     let upload_max = ctx.shared.upload_max;
-    let mut body = ctx.take_body();
+    let mut body = ctx.take_body()?;
     let mut spool = ctx.services().uploads.begin(FILE_BYTES_MAX.min(upload_max)).await?;
     let mut size = 0;
-    while let Some(chunk) = body.next().await? {
+    while let Some(chunk) = body.try_next().await? {
         size += chunk.len();
         spool.write(chunk).await?;
     }

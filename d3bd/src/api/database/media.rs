@@ -166,9 +166,7 @@ async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Res
     }
     let media_type = media_type(&ctx.headers)?;
     let existed = existed(ctx, &db, &file_id).await?;
-    let body = ctx.take_body();
-    let blob = body.store(&ctx.headers, ctx.services(), ctx.shared.upload_max, true).await?;
-    let blob = blob.expect("empty bodies are stored when keep_empty is set");
+    let blob = ctx.store_body(true).await?.expect("empty bodies are stored when keep_empty is set");
     let options = ctx.write_options(
         &db,
         &[b"media", db.as_str().as_bytes(), file_id.as_str().as_bytes(), media_type.as_bytes(), &blob.digest.0],

@@ -109,13 +109,10 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
 }
 
 async fn script(db: DatabaseName, counters: Counters, ctx: &mut RequestContext) -> Result<Response> {
-    let body = ctx.take_body();
-    let upload_max = ctx.shared.upload_max;
     let text = if check_length(&ctx.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
-        ScriptText::Inline(body.collect(&ctx.head.headers, INLINE_BYTES_MAX, &mut ctx.body_memory).await?.into())
+        ScriptText::Inline(ctx.buffer_body(INLINE_BYTES_MAX).await?.into())
     } else {
-        let blob = body.store(&ctx.headers, ctx.services(), upload_max, false).await?;
-        blob.map_or(ScriptText::Inline(Vec::new()), ScriptText::Blob)
+        ctx.store_body(false).await?.map_or(ScriptText::Inline(Vec::new()), ScriptText::Blob)
     };
     run_script(db, text, counters, ctx).await
 }
