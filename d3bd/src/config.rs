@@ -18,6 +18,7 @@ use d3b_replica::tls::{CertificateFiles, CertificateUse, Certificates};
 use toml::de::{DeTable, DeValue};
 use tracing_subscriber::filter::Targets;
 
+use crate::api::parameters::Timeout;
 use crate::auth::initial_admin::InitialAdmin;
 use crate::logging::LogFormat;
 use crate::server::{self, Addressing, CorsPolicy, Proxies};
@@ -412,6 +413,7 @@ impl Merged {
             .parse("http.default_database", |name| (!name.is_empty()).then(|| DatabaseName::new(name)).transpose())?;
         let mut hosts = list(self.get("http.hosts"));
         hosts.extend(domain.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]));
+        let request_timeout = self.parse("limits.request_timeout", parse_request_timeout)?;
         let http = server::HttpOptions {
             addressing: Addressing { domain, default_database },
             insecure: self.parse("security.insecure", str::parse::<bool>)?,
@@ -421,8 +423,7 @@ impl Merged {
             tls: self.certificates(CertificateUse::Http)?,
             keep_alive: self.parse("http.keep_alive", parse_duration)?,
             connections_max: self.parse("http.connections_max", parse_connections)?,
-            request_timeout: self.parse("limits.request_timeout", parse_request_timeout)?,
-            write_time_max: write_limits.time_max(),
+            timeout: Timeout::configured(request_timeout, write_limits.time_max()),
             request_max: self.parse("limits.request_max", |text| parse_size_within(text, 1, 512))?,
             upload_max: self.parse("limits.upload_max", parse_size)?,
             settings: self.describe(),

@@ -11,12 +11,14 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::DaemonSettings;
 use crate::config::paths::diagnose_data_dir;
+use crate::server::listener;
 use crate::systemd::{self, Notification};
-use crate::{alerts, default_key, reload, server, webhooks};
+use crate::{alerts, default_key, reload, webhooks};
 
 /// How long shutdown waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -156,8 +158,8 @@ async fn serve(
 ) -> Result<StopCause, DaemonError> {
     let listener = tokio::net::TcpListener::from_std(listener).map_err(system_error("a socket"))?;
     let unix = settings.listen_unix.as_deref().map(listen_unix).transpose()?;
-    let (start_lame_duck, lame_duck) = watch::channel(false);
-    let (draining, drain) = watch::channel(false);
+    let lame_duck = CancellationToken::new();
+    let drain = CancellationToken::new();
     let services = &replica.services;
     let (sinks_sender, sinks) = watch::channel(Vec::new());
     let webhook_connections = WEBHOOK_CONNECTIONS_MAX.min(settings.http.connection_limit(services) / 2);
@@ -168,7 +170,16 @@ async fn serve(
         initial_admin.map(|admin| AbortOnDropHandle::new(tokio::spawn(admin.ensure(Arc::clone(services)))));
     let mut tasks = JoinSet::new();
     tasks.spawn(webhooks::run(Arc::clone(services), sinks_sender, webhook_connections, drain.clone()));
-    tasks.spawn(server::serve(listener, unix, Arc::clone(services), settings.http.clone(), sinks, lame_duck, drain));
+    let options = settings.http.clone();
+    tasks.spawn(listener::serve(
+        listener,
+        unix,
+        Arc::clone(services),
+        options,
+        sinks,
+        lame_duck.clone(),
+        drain.clone(),
+    ));
     tracing::info!(
         replica = %services.driver.replica,
         http = %settings.listen,
@@ -183,9 +194,9 @@ async fn serve(
         None => signals.insert(Signals::catch().map_err(system_error("signal handlers"))?),
     };
     systemd::notify(Notification::Ready);
-    let cause = signals.wait(replica, &start_lame_duck).await;
+    let cause = signals.wait(replica, &lame_duck).await;
     drop(alerts);
-    let _ = start_lame_duck.send(true);
+    lame_duck.cancel();
     // systemd kills a process that keeps running after it has reported that it is stopping.
     if cause == StopCause::Signal || !replica.is_restarting() {
         systemd::notify(Notification::Stopping);
@@ -200,7 +211,7 @@ async fn serve(
         }
         replica.hand_over().await;
     }
-    let _ = draining.send(true);
+    drain.cancel();
     let drained = async { while tasks.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         tracing::warn!("requests still in flight after {DRAIN_TIMEOUT:?}; closing their connections");
@@ -255,7 +266,7 @@ impl Signals {
     }
 
     /// Waits until a stop signal arrives or the replica must exit.
-    async fn wait(&mut self, replica: &RunningReplica, lame_duck: &watch::Sender<bool>) -> StopCause {
+    async fn wait(&mut self, replica: &RunningReplica, lame_duck: &CancellationToken) -> StopCause {
         let mut poll = tokio::time::interval(POLL_INTERVAL);
         let mut reported = String::new();
         loop {
@@ -264,7 +275,7 @@ impl Signals {
                 _ = self.interrupt.recv() => return StopCause::Signal,
                 _ = self.drain.recv() => {
                     tracing::info!("SIGUSR1: sending clients to other replicas until the next restart");
-                    let _ = lame_duck.send(true);
+                    lame_duck.cancel();
                 }
                 _ = poll.tick() => {
                     if replica.should_stop() {

@@ -14,9 +14,10 @@ use hyper::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, HeaderName, HeaderValue
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use warp::reply::Response;
 
-use super::parameters::{ConsistencyQuery, Options, QuerySpec, Timeout};
+use super::parameters::{ConsistencyQuery, Options, QuerySpec};
 use super::statement;
 use crate::Result;
 use crate::auth::access::{Authenticator, Caller, Permission};
@@ -25,6 +26,7 @@ use crate::server::body::{self, BodyChunks, JSON_BYTES_MAX, RelayedBody, UNAUTHE
 use crate::server::error::{bad_request, header_text};
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
+use crate::server::options::HttpOptions;
 use crate::shapes::feeds::Feeds;
 use d3b_replica::{Level, PermitPool, ReadOptions, Services, WriteOptions};
 
@@ -35,20 +37,13 @@ static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// State shared by all requests.
 pub(crate) struct Shared {
     pub(crate) services: Arc<Services>,
-    pub(crate) authenticator: Arc<Authenticator>,
-    /// Maximum upload size, in bytes.
-    pub(crate) upload_max: u64,
-    /// Maximum size of a body or WebSocket message with SQL, in bytes.
-    pub(crate) request_max: u64,
-    /// The timeout of a request that does not set one.
-    pub(crate) timeout: Timeout,
-    /// The effective settings, for bug reports.
-    pub(crate) settings: String,
-    /// Becomes true at the start of shutdown, no later than `drain`. Requests are still served, but `/readyz` fails and
+    pub(crate) authenticator: Authenticator,
+    pub(crate) options: HttpOptions,
+    /// Cancelled at the start of shutdown, no later than `drain`. Requests are still served, but `/readyz` fails and
     /// connections are closed after their next response.
-    pub(crate) lame_duck: watch::Receiver<bool>,
-    /// Becomes true on shutdown, which ends long-lived streams such as log subscriptions.
-    pub(crate) drain: watch::Receiver<bool>,
+    pub(crate) lame_duck: CancellationToken,
+    /// Cancelled on shutdown, which ends long-lived streams such as log subscriptions.
+    pub(crate) drain: CancellationToken,
     /// Permits for connections and HTTP/2 streams.
     pub(crate) connections: PermitPool,
     /// Memory budget for JSON bodies, in KiB.
@@ -64,12 +59,6 @@ pub(crate) struct Shared {
     pub(crate) requests: RequestCounters,
     /// The sinks as of this replica's last applied entry.
     pub(crate) sinks: watch::Receiver<Vec<StoredSink>>,
-}
-
-/// Waits until shutdown begins.
-pub(crate) async fn draining(mut drain: watch::Receiver<bool>) {
-    // A dropped sender also means shutdown.
-    let _ = drain.wait_for(|draining| *draining).await;
 }
 
 /// A request without its body.
@@ -132,7 +121,7 @@ impl RequestContext {
     ) -> RequestContext {
         let body_memory = Memory::new(&shared.body_memory, caller.client());
         let json_bytes_max = if permission == Permission::Nothing { UNAUTHENTICATED_BYTES_MAX } else { JSON_BYTES_MAX };
-        let options = Options { timeout: shared.timeout, ..Options::default() };
+        let options = Options { timeout: shared.options.timeout, ..Options::default() };
         RequestContext { shared, head, caller, options, body: Some(body), json_bytes_max, body_memory }
     }
 
@@ -172,11 +161,11 @@ impl RequestContext {
         if self.headers.contains_key(CONTENT_RANGE) {
             return Err(bad_request("Content-Range is not supported: upload the whole file"));
         }
-        body::check_length(&self.headers, self.shared.upload_max)?;
+        body::check_length(&self.headers, self.shared.options.upload_max)?;
         let announced = body::announced_digest(&self.headers)?;
         let mut blob = None;
         if chunks.as_mut().peek().await.is_some() || keep_empty {
-            blob = Some(body::upload(chunks, self.services(), self.shared.upload_max).await?.finish().await?);
+            blob = Some(body::upload(chunks, self.services(), self.shared.options.upload_max).await?.finish().await?);
         }
         body::check_digest(announced, blob.map_or_else(|| Digest::of(b""), |blob| blob.digest))?;
         Ok(blob)
@@ -192,7 +181,7 @@ impl RequestContext {
 
     /// Like [`Self::json_body`], with the higher limit for statements and their arguments.
     pub(crate) async fn sql_body(&mut self) -> Result<Bytes> {
-        self.json_bytes_max = self.shared.request_max;
+        self.json_bytes_max = self.shared.options.request_max;
         let body = self.json_body().await.map_err(|error| match error.code {
             Code::TooLarge => {
                 error.with_hint("store large values as media files, send fewer statements, or raise limits.request_max")

@@ -42,7 +42,7 @@ pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> 
     if announced_digest(&ctx.headers)?.is_some() {
         return Err(bad_request("in a multipart request, Repr-Digest must be set on the \"file\" part"));
     }
-    let bytes_max = ctx.shared.upload_max.saturating_add(JSON_BYTES_MAX);
+    let bytes_max = ctx.shared.options.upload_max.saturating_add(JSON_BYTES_MAX);
     body::check_length(&ctx.headers, bytes_max)?;
     let boundary = ctx.header(&CONTENT_TYPE)?.and_then(|value| multer::parse_boundary(value).ok());
     let boundary = boundary.ok_or_else(|| bad_request("the Content-Type header has no valid boundary"))?;
@@ -73,7 +73,7 @@ pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> 
                 body::check_encoding(field.headers())?;
                 let media_type = media_type(field.headers())?;
                 let announced = announced_digest(field.headers())?;
-                let upload = body::upload(field.map(produced), ctx.services(), ctx.shared.upload_max).await?;
+                let upload = body::upload(field.map(produced), ctx.services(), ctx.shared.options.upload_max).await?;
                 file = Some((upload, media_type, announced));
             }
             Some(name @ ("json" | "file")) => return Err(bad_request(format!("duplicate form part {name:?}"))),

@@ -198,7 +198,7 @@ fn route_filter<P: Send + 'static, A: Send + 'static, Q: QueryArgument>(
             handler: Box::new(move |prefix, ctx| {
                 let (query, options) = query?;
                 ctx.options = options;
-                ctx.options.timeout = ctx.options.timeout.or(ctx.shared.timeout);
+                ctx.options.timeout = ctx.options.timeout.or(ctx.shared.options.timeout);
                 Ok(handler(prefix, path?, query, ctx))
             }),
         };

@@ -1,7 +1,9 @@
 //! [CORS](https://fetch.spec.whatwg.org/#http-cors-protocol) and `Host` checks.
+//!
+//! `warp::cors()` cannot be used: it rejects same-origin requests unless their origin is listed, requires a fixed list of
+//! request headers, and checks neither `Host` nor `Sec-Fetch-Site`.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use d3b::{ApiError, Code};
 use hyper::header::{
@@ -11,40 +13,10 @@ use hyper::header::{
 };
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use warp::reply::{Reply as _, Response};
-use warp::{Filter, Rejection};
 
 use super::addressing::subdomain;
-use super::error::{self, header_text};
-use super::inbound::{self, Inbound, Source};
+use super::error::header_text;
 use crate::Result;
-
-/// The outcome of the CORS and Host checks.
-#[derive(Default)]
-pub(super) struct Cors {
-    /// A preflight response or a rejection, to be sent instead of running the handler.
-    pub(super) response: Option<Box<Response>>,
-    /// The request's origin, if it is an allowed cross-origin request.
-    pub(super) origin: Option<HeaderValue>,
-}
-
-/// Checks requests from HTTP clients. `warp::cors()` cannot be used: it rejects same-origin requests unless their origin is
-/// listed, requires a fixed list of request headers, and checks neither `Host` nor `Sec-Fetch-Site`.
-pub(super) fn filter(policy: CorsPolicy) -> impl Filter<Extract = (Cors,), Error = Rejection> + Clone {
-    let policy = Arc::new(policy);
-    inbound::filter().map(move |inbound: Arc<Inbound>| {
-        let Source::Client { sender, uri, .. } = &inbound.source else { return Cors::default() };
-        let headers = &inbound.head.headers;
-        // A browser can reach the Unix socket only through a proxy.
-        let response = if sender.is_on_socket() {
-            None
-        } else if let Err(error) = policy.check(uri, headers, sender.is_encrypted) {
-            Some(error::response(error))
-        } else {
-            policy.preflight(&inbound.head.method, headers)
-        };
-        Cors { response: response.map(Box::new), origin: policy.allowed_origin(headers).cloned() }
-    })
-}
 
 /// Adds the headers that let a page from `origin` read the response.
 pub(super) fn allow_origin(mut response: Response, origin: Option<HeaderValue>) -> Response {

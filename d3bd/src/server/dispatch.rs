@@ -17,8 +17,8 @@ use warp::reply::{Reply as _, Response};
 use warp::{Filter as _, Rejection};
 
 use super::addressing::wants_websocket;
-use super::cors::{self, Cors, CorsPolicy};
-use super::inbound::{self, Inbound, Source, complete};
+use super::cors::allow_origin;
+use super::inbound::{Inbound, Source, complete};
 use super::memory::SMALL;
 use super::relay::{RelayScope, Relays};
 use super::{error, streams, upgrade};
@@ -32,15 +32,19 @@ use crate::auth::access::{Caller, Permission};
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 const UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-pub(super) fn filter(shared: Arc<Shared>, policy: CorsPolicy) -> BoxedFilter<(Response,)> {
+pub(super) fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
     let dispatcher = Arc::new(Dispatcher { relays: Relays::new(shared.services.relay.connector.clone()), shared });
     let matched = API.filter.clone().map(Ok).or_else(|rejection| ready(Ok::<_, Infallible>((Err(rejection),))));
-    let respond = move |matched, Cors { response, origin }, inbound: Arc<Inbound>| {
+    let respond = move |matched, inbound: Arc<Inbound>| {
         let dispatcher = Arc::clone(&dispatcher);
         // Boxed because warp would otherwise move this large future several times.
-        Box::pin(async move { cors::allow_origin(dispatcher.dispatch(matched, response, &inbound).await, origin) })
+        Box::pin(async move {
+            let is_client = matches!(inbound.source, Source::Client { .. });
+            let origin = dispatcher.shared.options.cors.allowed_origin(&inbound.head.headers).filter(|_| is_client);
+            allow_origin(dispatcher.dispatch(matched, &inbound).await, origin.cloned())
+        })
     };
-    matched.and(cors::filter(policy)).and(inbound::filter()).then(respond).boxed()
+    matched.and(warp::ext::get()).then(respond).boxed()
 }
 
 struct Dispatcher {
@@ -49,13 +53,7 @@ struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// `cors_response` is a preflight response or a rejection. It takes precedence over routing errors.
-    async fn dispatch(
-        &self,
-        matched: Result<Endpoint, Rejection>,
-        cors_response: Option<Box<Response>>,
-        inbound: &Inbound,
-    ) -> Response {
+    async fn dispatch(&self, matched: Result<Endpoint, Rejection>, inbound: &Inbound) -> Response {
         let head = &inbound.head;
         let route = matched.as_ref().ok().map(|endpoint| endpoint.route);
         let address_error = match &inbound.source {
@@ -65,8 +63,15 @@ impl Dispatcher {
         if let (Some(route), None) = (route, address_error) {
             inbound.route.get_or_init(|| route.index);
         }
-        if let Some(response) = cors_response {
-            return *response;
+        // CORS takes precedence over routing errors. A browser can reach the Unix socket only through a proxy.
+        if let Source::Client { sender, uri, .. } = &inbound.source
+            && !sender.is_on_socket()
+        {
+            let policy = &self.shared.options.cors;
+            let rejection = policy.check(uri, &head.headers, sender.is_encrypted).err().map(error::response);
+            if let Some(response) = rejection.or_else(|| policy.preflight(&head.method, &head.headers)) {
+                return response;
+            }
         }
         let (body, link) = inbound.take(route.is_some_and(|route| route.permission != Permission::Nothing));
         if let Some(error) = address_error {
@@ -117,7 +122,7 @@ impl Dispatcher {
 
     /// Tells a peer whether this replica would serve a relayed request: 204 if so, otherwise 503.
     async fn probe(&self, route: Option<&Route>, path: &str) -> Response {
-        let is_stopping = *self.shared.drain.borrow();
+        let is_stopping = self.shared.drain.is_cancelled();
         let would_serve = match route.map(|route| RelayScope::of(route, path)) {
             Some(RelayScope::Database(db)) => self.shared.services.relay.can_serve_relayed(Some(&db)).await,
             Some(RelayScope::All) => self.shared.services.relay.can_serve_relayed(None).await,

@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 use super::error;
 use super::idle::{Connection, STALL_MAX};
 use super::service::{AcceptedClient, HEADER_BYTES_MAX};
-use crate::api::context::draining;
 
 /// Maximum concurrent streams per connection. The client queues further requests.
 const STREAMS_MAX: u32 = 256;
@@ -65,7 +64,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + '
                 if unread > 0 && unread == streams && last_progress.elapsed() >= STALL_MAX || is_closing && streams == 0 {
                     return;
                 }
-                if streams > 0 || last_progress.elapsed() < client.keep_alive {
+                if streams > 0 || last_progress.elapsed() < client.service.shared.options.keep_alive {
                     continue;
                 }
             }
@@ -79,9 +78,9 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + '
 /// GOAWAY instead may treat the connection attempt as failed.
 async fn closing(client: &AcceptedClient, first_request: &Notify) {
     let shared = &client.service.shared;
-    draining(shared.lame_duck.clone()).await;
+    shared.lame_duck.cancelled().await;
     let unused = async {
-        draining(shared.drain.clone()).await;
+        shared.drain.cancelled().await;
         client.connection.wait_for_next_request().await;
     };
     tokio::select! {

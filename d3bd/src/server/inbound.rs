@@ -8,7 +8,6 @@ use d3b_replica::client::ClientLink;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Uri, Version};
-use warp::{Filter, Rejection};
 
 use super::body::{RelayedBody, TimeoutBody};
 use crate::api::context::Head;
@@ -39,10 +38,6 @@ pub(super) enum Source {
 pub(super) enum InboundBody {
     Streamed(Incoming),
     Complete(Bytes),
-}
-
-pub(super) fn filter() -> impl Filter<Extract = (Arc<Inbound>,), Error = Rejection> + Copy {
-    warp::ext::get()
 }
 
 impl Inbound {

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
-use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -22,25 +21,21 @@ use tokio::task::JoinSet;
 use tokio_io_timeout::TimeoutWriter;
 use tokio_util::either::Either;
 use tokio_util::io::InspectWriter;
+use tokio_util::sync::CancellationToken;
 
-use super::addressing::Addressing;
-use super::cors::CorsPolicy;
 use super::http2;
 use super::idle::{Connections, LINGER, REQUEST_GRACE, STALL_MAX};
 use super::metrics::RequestCounters;
-use super::proxies::Proxies;
+use super::options::HttpOptions;
 use super::service::{AcceptedClient, HEADER_BYTES_MAX, HttpService};
 use super::tls::{Negotiated, TlsAcceptor};
 use super::upgrade::Upgrade;
-use crate::api::context::{Shared, draining};
-use crate::api::parameters::Timeout;
+use crate::api::context::Shared;
 use crate::api::routes::API;
 use crate::auth::access::{Authenticator, Sender};
-use crate::auth::initial_admin::InitialAdmin;
 use crate::hrana;
 use crate::shapes::feeds::Feeds;
 use d3b_replica::client::ClientLink;
-use d3b_replica::tls::Certificates;
 use d3b_replica::{PeerStream, PermitPool, Services};
 
 /// Upper bound for [`HttpServer::spare`], which is otherwise a quarter of the connection limit.
@@ -57,50 +52,16 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// A TCP, TLS or Unix socket stream. Using one type avoids compiling the serving code three times.
 type ClientStream = Either<PeerStream, UnixStream>;
 
-#[derive(Debug, Clone)]
-pub struct HttpOptions {
-    /// Maximum upload size, in bytes.
-    pub upload_max: u64,
-    /// Maximum size of a body or WebSocket message with SQL, in bytes.
-    pub request_max: u64,
-    /// The timeout of a request that does not set one.
-    pub request_timeout: Duration,
-    /// How much longer such a request waits for a running write.
-    pub write_time_max: Duration,
-    pub cors: CorsPolicy,
-    pub addressing: Addressing,
-    pub proxies: Proxies,
-    /// Certificates for HTTPS on the TCP listener, or `None` for plain HTTP.
-    pub tls: Option<Arc<Certificates>>,
-    /// Whether to serve remote clients while the cluster has no accounts.
-    pub insecure: bool,
-    pub initial_admin: Option<InitialAdmin>,
-    /// Timeout for receiving a request's headers, measured from the start of the connection or the end of the previous
-    /// response.
-    pub keep_alive: Duration,
-    /// Maximum concurrent connections, subject to the open file limit. Excess connections receive 429.
-    pub connections_max: u64,
-    /// The effective settings, for bug reports.
-    pub settings: String,
-}
-
-impl HttpOptions {
-    /// Returns `connections_max`, lowered to what the open file limit allows.
-    pub(crate) fn connection_limit(&self, services: &Services) -> u64 {
-        services.clients_max.min(self.connections_max)
-    }
-}
-
-/// Serves HTTP until `drain` becomes true or its sender is dropped, then waits for in-flight requests. Dropping the
-/// future closes all connections. While `lame_duck` is true, each connection is closed after its next response.
-pub async fn serve(
+/// Serves HTTP until `drain` is cancelled, then waits for in-flight requests. Dropping the
+/// future closes all connections. Once `lame_duck` is cancelled, each connection is closed after its next response.
+pub(crate) async fn serve(
     listener: TcpListener,
     unix: Option<UnixListener>,
     services: Arc<Services>,
     options: HttpOptions,
     sinks: watch::Receiver<Vec<StoredSink>>,
-    lame_duck: watch::Receiver<bool>,
-    drain: watch::Receiver<bool>,
+    lame_duck: CancellationToken,
+    drain: CancellationToken,
 ) {
     let mut relayed = services.relay.incoming.lock().await;
     let connections_max = options.connection_limit(&services);
@@ -108,16 +69,9 @@ pub async fn serve(
     let body_kib = ((options.request_max >> 10) * 5 / 2).max(256 << 10);
     let shared = Shared {
         sinks,
-        authenticator: Arc::new(Authenticator::new(
-            Arc::clone(&services),
-            options.insecure,
-            options.initial_admin.is_some(),
-        )),
+        authenticator: Authenticator::new(Arc::clone(&services), options.insecure, options.initial_admin.is_some()),
         services: Arc::clone(&services),
-        upload_max: options.upload_max,
-        request_max: options.request_max,
-        timeout: Timeout::configured(options.request_timeout, options.write_time_max),
-        settings: options.settings,
+        options,
         lame_duck,
         drain: drain.clone(),
         connections: PermitPool::new("connections", connections_max),
@@ -129,30 +83,22 @@ pub async fn serve(
         requests: RequestCounters::new(API.routes.iter().map(|route| (route.method.as_str(), route.path.as_str()))),
     };
     let mut server = HttpServer {
-        service: Arc::new(HttpService::new(
-            shared,
-            options.cors.clone(),
-            options.proxies.clone(),
-            options.addressing.clone(),
-        )),
+        service: Arc::new(HttpService::new(shared)),
         spare: SPARE_MAX.min(connections_max / 4),
         rejections: Arc::new(Semaphore::new(REJECTIONS_MAX)),
         connections: Connections::default(),
-        keep_alive: options.keep_alive,
-        tls: options.tls,
         acceptor: TlsAcceptor::new(),
         tasks: JoinSet::new(),
     };
-    let mut draining = pin!(draining(drain));
     loop {
         tokio::select! {
-            () = &mut draining => break,
+            () = drain.cancelled() => break,
             accepted = listener.accept() => match accepted {
                 Ok((stream, address)) => server.accept_tcp(stream, address),
                 Err(error) => pause_after(&error).await,
             },
-            accepted = accept_unix(unix.as_ref()) => match accepted {
-                Ok(stream) => server.connect_unix(stream),
+            Some(accepted) = async { Some(unix.as_ref()?.accept().await) } => match accepted {
+                Ok((stream, _)) => server.connect_unix(stream),
                 Err(error) => pause_after(&error).await,
             },
             Some(client) = server.acceptor.next() => server.connect_negotiated(client),
@@ -168,13 +114,6 @@ pub async fn serve(
         server.connect_negotiated(client);
     }
     while server.tasks.join_next().await.is_some() {}
-}
-
-async fn accept_unix(listener: Option<&UnixListener>) -> std::io::Result<tokio::net::UnixStream> {
-    match listener {
-        Some(listener) => listener.accept().await.map(|(stream, _)| stream),
-        None => std::future::pending().await,
-    }
 }
 
 /// Backs off after an `accept` error.
@@ -210,8 +149,6 @@ struct HttpServer {
     spare: u64,
     rejections: Arc<Semaphore>,
     connections: Connections,
-    keep_alive: Duration,
-    tls: Option<Arc<Certificates>>,
     acceptor: TlsAcceptor,
     tasks: JoinSet<()>,
 }
@@ -219,7 +156,7 @@ struct HttpServer {
 impl HttpServer {
     fn accept_tcp(&mut self, stream: tokio::net::TcpStream, address: SocketAddr) {
         configure_socket(&stream);
-        match &self.tls {
+        match &self.service.shared.options.tls {
             None => self.connect_tcp(Either::Left(stream), false),
             Some(certificates) => self.acceptor.begin(stream, address, certificates),
         }
@@ -291,7 +228,7 @@ impl HttpServer {
         let activity = Arc::clone(&connection);
         let mut stream = Box::pin(TimeoutWriter::new(InspectWriter::new(stream, move |_| activity.sent())));
         stream.as_mut().set_timeout_pinned(Some(STALL_MAX));
-        let client = Arc::new(AcceptedClient { service, sender, socket, connection, keep_alive: self.keep_alive });
+        let client = Arc::new(AcceptedClient { service, sender, socket, connection });
         self.tasks.spawn(async move {
             if is_http2 && !is_replica {
                 Box::pin(http2::serve(stream, client)).await;
@@ -310,8 +247,9 @@ impl HttpServer {
 }
 
 async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &AcceptedClient, is_replica: bool) {
-    let AcceptedClient { service, sender, socket, connection: state, keep_alive } = client;
-    let drain = &service.shared.drain;
+    let AcceptedClient { service, sender, socket, connection: state } = client;
+    // Connections would contend for the lock of the shared token whenever they are polled.
+    let drain = service.shared.drain.child_token();
     let upgrade = &OnceLock::<Upgrade>::new();
     let hyper_service = service_fn(move |request: Request<Incoming>| async move {
         state.begin();
@@ -323,7 +261,7 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Accep
         };
         if let Some(accepted) = response.extensions().get::<Upgrade>() {
             upgrade.get_or_init(|| accepted.clone());
-        } else if *service.shared.lame_duck.borrow() {
+        } else if service.shared.lame_duck.is_cancelled() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         state.end();
@@ -331,12 +269,12 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Accep
     });
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(*keep_alive)
+        .header_read_timeout(service.shared.options.keep_alive)
         .max_header_size(HEADER_BYTES_MAX.into())
         .half_close(true)
         .serve_connection(TokioIo::new(stream), hyper_service);
     let closing = async {
-        draining(drain.clone()).await;
+        drain.cancelled().await;
         state.wait_for_next_request().await;
     };
     let served = tokio::select! {
@@ -356,7 +294,7 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Accep
                 Box::pin(hrana::socket::serve(*socket, &mut stream, read_buf, upgrade, Arc::clone(service), state))
                     .await;
             }
-            linger(stream, if *drain.borrow() { LINGER_DRAINING } else { LINGER }).await;
+            linger(stream, if drain.is_cancelled() { LINGER_DRAINING } else { LINGER }).await;
         }
         // Not a server error: the client sent nothing, sent invalid HTTP, or disconnected.
         Err(error) => tracing::debug!(%error, "connection closed with an error"),

@@ -26,6 +26,7 @@ mod inbound;
 pub(crate) mod listener;
 pub(crate) mod memory;
 pub(crate) mod metrics;
+pub(crate) mod options;
 pub(crate) mod proxies;
 pub(crate) mod relay;
 pub(crate) mod service;
@@ -35,5 +36,5 @@ pub(crate) mod upgrade;
 
 pub use self::addressing::Addressing;
 pub use self::cors::CorsPolicy;
-pub use self::listener::{HttpOptions, serve};
+pub use self::options::HttpOptions;
 pub use self::proxies::Proxies;

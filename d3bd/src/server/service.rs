@@ -5,7 +5,7 @@ use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use d3b_replica::blocking_future;
@@ -20,11 +20,8 @@ use tower_service::Service as _;
 use warp::filters::BoxedFilter;
 use warp::reply::{Reply as _, Response};
 
-use super::addressing::Addressing;
-use super::cors::CorsPolicy;
 use super::idle::Connection;
 use super::inbound::{Inbound, InboundBody, Source};
-use super::proxies::Proxies;
 use super::relay::{RELAYED_FOR, RelayedFor};
 use super::{dispatch, error};
 use crate::api::context::{Head, Shared};
@@ -41,16 +38,12 @@ pub(crate) struct AcceptedClient {
     pub sender: Sender,
     pub socket: RawFd,
     pub connection: Arc<Connection>,
-    /// Idle timeout.
-    pub keep_alive: Duration,
 }
 
 /// Handles requests. Shared by all connections.
 pub(crate) struct HttpService {
     pub(crate) shared: Arc<Shared>,
     filter: BoxedFilter<(Response,)>,
-    proxies: Proxies,
-    addressing: Addressing,
     replica: HeaderValue,
     /// Request ID prefix, which differs between replicas and between processes.
     request_prefix: String,
@@ -58,15 +51,13 @@ pub(crate) struct HttpService {
 }
 
 impl HttpService {
-    pub(crate) fn new(shared: Shared, policy: CorsPolicy, proxies: Proxies, addressing: Addressing) -> HttpService {
+    pub(crate) fn new(shared: Shared) -> HttpService {
         let id = shared.services.driver.replica;
         let shared = Arc::new(shared);
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         HttpService {
-            filter: dispatch::filter(Arc::clone(&shared), policy),
+            filter: dispatch::filter(Arc::clone(&shared)),
             shared,
-            proxies,
-            addressing,
             replica: HeaderValue::from(id.0),
             request_prefix: format!("{id}-{:08x}-", now.subsec_nanos() ^ std::process::id().rotate_left(16)),
             requests: AtomicU64::new(1),
@@ -80,13 +71,13 @@ impl HttpService {
         let request_id = self.next_request_id();
         let started = Instant::now();
         let (Parts { method, uri, headers, version, .. }, body) = request.into_parts();
-        let sender = sender.behind(&self.proxies, version, &headers);
-        let resolved = self.addressing.resolve(&method, &uri, &headers);
+        let sender = sender.behind(&self.shared.options.proxies, version, &headers);
+        let resolved = self.shared.options.addressing.resolve(&method, &uri, &headers);
         let routed = resolved.as_ref().ok().and_then(Option::as_ref).unwrap_or(&uri).clone();
         let is_electric = uri.path().ends_with(super::addressing::SHAPE_PATH);
         let is_libsql = resolved.map(|uri| uri.is_some() && !is_electric).map_err(Box::new);
         let has_hrana_errors = !is_electric && !matches!(is_libsql, Ok(false));
-        let default_database = self.addressing.default_database.clone();
+        let default_database = self.shared.options.addressing.default_database.clone();
         let head = Arc::new(Head { method, uri: routed, headers, request_id, default_database, json: OnceLock::new() });
         let source = Source::Client { sender, uri: uri.clone(), is_libsql };
         let (response, index) = self.route(&head, source, version, link, InboundBody::Streamed(body)).await;
@@ -113,15 +104,9 @@ impl HttpService {
         let started = Instant::now();
         let (Parts { method, uri, headers, .. }, body) = request.into_parts();
         let head = Arc::new(Head { method, uri, headers, request_id, default_database: None, json: OnceLock::new() });
-        let (response, index) = self
-            .route(
-                &head,
-                Source::WebSocket(sender),
-                Version::HTTP_11,
-                ClientLink::new(socket),
-                InboundBody::Complete(body),
-            )
-            .await;
+        let source = Source::WebSocket(sender);
+        let body = InboundBody::Complete(body);
+        let (response, index) = self.route(&head, source, Version::HTTP_11, ClientLink::new(socket), body).await;
         let response = error::write_out(response, &head.request_id);
         self.record(&head, index, &response, started);
         response

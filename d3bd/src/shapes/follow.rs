@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use warp::reply::Response;
 
 use crate::Result;
-use crate::api::context::{Head, RequestContext, draining};
-use crate::auth::access::{Authenticator, Caller, Permission};
+use crate::api::context::{Head, RequestContext, Shared};
+use crate::auth::access::{Caller, Permission};
 use crate::server::streams;
 
 /// A heartbeat is sent after this much silence.
@@ -49,7 +49,6 @@ pub(crate) fn response(ctx: &RequestContext, need: Permission, lines: impl Lines
         lines,
         auth: AuthGuard::new(ctx, need),
         progress: ctx.services().reads.progress.clone(),
-        drain: ctx.shared.drain.clone(),
     };
     Ok(streams::response(futures_util::stream::unfold(Some(subscription), |subscription| async {
         let mut subscription = subscription?;
@@ -65,7 +64,6 @@ struct Subscription<L> {
     lines: L,
     auth: AuthGuard,
     progress: watch::Receiver<Slot>,
-    drain: watch::Receiver<bool>,
     _permit: Permit,
 }
 
@@ -82,7 +80,7 @@ impl<L: Lines> Subscription<L> {
                 _ => {}
             }
             tokio::select! {
-                () = draining(self.drain.clone()) => return Ok(None),
+                () = self.auth.shared.drain.cancelled() => return Ok(None),
                 changed = self.progress.changed() => match changed {
                     Ok(()) => tokio::time::sleep(PAUSE).await,
                     Err(_) => return Ok(None),
@@ -95,7 +93,7 @@ impl<L: Lines> Subscription<L> {
 
 /// The caller of a long-running request, whose access may be revoked while it runs.
 pub(crate) struct AuthGuard {
-    authenticator: Arc<Authenticator>,
+    shared: Arc<Shared>,
     need: Permission,
     head: Arc<Head>,
     caller: Caller,
@@ -103,12 +101,7 @@ pub(crate) struct AuthGuard {
 
 impl AuthGuard {
     pub fn new(ctx: &RequestContext, need: Permission) -> AuthGuard {
-        AuthGuard {
-            authenticator: Arc::clone(&ctx.shared.authenticator),
-            need,
-            head: Arc::clone(&ctx.head),
-            caller: ctx.caller.clone(),
-        }
+        AuthGuard { shared: Arc::clone(&ctx.shared), need, head: Arc::clone(&ctx.head), caller: ctx.caller.clone() }
     }
 
     /// Returns the caller, re-authenticating first if the accounts changed or the token expired.
@@ -117,9 +110,9 @@ impl AuthGuard {
     ///
     /// Fails if the accounts cannot be read or the caller is no longer authorized.
     pub async fn caller(&mut self) -> Result<&Caller> {
-        if !self.caller.is_current_for(&*self.authenticator.accounts().await?) {
+        if !self.caller.is_current_for(&*self.shared.authenticator.accounts().await?) {
             let Head { uri, headers, .. } = &*self.head;
-            self.caller = self.authenticator.admit(self.caller.sender(), self.need, uri, headers).await?;
+            self.caller = self.shared.authenticator.admit(self.caller.sender(), self.need, uri, headers).await?;
         }
         Ok(&self.caller)
     }

@@ -18,7 +18,7 @@ use super::LIVE;
 use super::feeds::{FeedKey, RecentChanges, options};
 use super::follow::AuthGuard;
 use crate::Result;
-use crate::api::context::{RequestContext, Shared, draining, set_header};
+use crate::api::context::{RequestContext, Shared, set_header};
 use crate::auth::access::Permission;
 use crate::encode::shape::{MessageFrame, up_to_date, write_messages};
 use crate::server::memory::{Memory, held};
@@ -96,7 +96,7 @@ impl ShapeSubscriber {
         let first = batch(first, self.slot);
         let rest = unfold(self, move |mut subscriber| async move {
             let chunks = subscriber.next(MessageFrame::Event, POLL_TIMEOUT).await.ok()?;
-            let is_stopping = *subscriber.shared.drain.borrow();
+            let is_stopping = subscriber.shared.drain.is_cancelled();
             (!is_stopping).then(|| (batch(chunks, subscriber.slot), subscriber))
         });
         let mut response = streams::response(first.chain(rest.flatten()).map(Ok));
@@ -115,14 +115,14 @@ impl ShapeSubscriber {
                 Some(chunks) => chunks,
                 None => Box::pin(self.read(frame)).await?,
             };
-            if !chunks.is_empty() || Instant::now() >= deadline || *self.shared.drain.borrow() {
+            if !chunks.is_empty() || Instant::now() >= deadline || self.shared.drain.is_cancelled() {
                 break chunks;
             }
             let Some(feed) = &mut self.feed else { continue };
             tokio::select! {
                 changed = feed.changed() => self.feed = self.feed.take().filter(|_| changed.is_ok()),
                 () = tokio::time::sleep_until(deadline) => {}
-                () = draining(self.shared.drain.clone()) => {}
+                () = self.shared.drain.cancelled() => {}
             }
         };
         self.auth.caller().await?;

@@ -10,11 +10,11 @@ use d3b::{Author, DatabaseName, Slot};
 use d3b_replica::{Level, ReadOptions, Services, WriteOptions};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::delivery::{Delivery, SinkOutbox};
 use crate::Result;
-use crate::api::context::draining;
 
 /// Progress is written to the log at most this often. After a failover, about this much is redelivered.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -30,15 +30,12 @@ pub(crate) async fn run(
     services: Arc<Services>,
     known: watch::Sender<Vec<StoredSink>>,
     connections_max: u64,
-    drain: watch::Receiver<bool>,
+    drain: CancellationToken,
 ) {
     let connections = Arc::new(Semaphore::new(usize::try_from(connections_max).unwrap_or(1)));
     let outbox = Arc::new(SinkOutbox { services, connections, progress_changed: Notify::new() });
     let mut supervisor = SinkSupervisor { outbox, known, running: BTreeMap::new() };
-    tokio::select! {
-        () = supervisor.supervise() => {}
-        () = draining(drain) => {}
-    }
+    drain.run_until_cancelled(supervisor.supervise()).await;
     supervisor.stop_all().await;
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn routes(api: &mut Router) {
 
 /// The response contains no secrets: settings only name the files that hold them.
 async fn debug(ctx: &mut RequestContext) -> Result<Response> {
-    let info = DebugInfo { settings: ctx.shared.settings.to_string(), log: logging::recent() };
+    let info = DebugInfo { settings: ctx.shared.options.settings.to_string(), log: logging::recent() };
     Ok(json(&info))
 }
 

@@ -45,7 +45,7 @@ struct ReadyQuery {
 }
 
 async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response> {
-    if *ctx.shared.lame_duck.borrow() {
+    if ctx.shared.lame_duck.is_cancelled() {
         return Err(ApiError::new(Code::NotReady, "this replica is shutting down").with_hint("use another replica"));
     }
     let slot = ctx.services().cluster.ready().await?;

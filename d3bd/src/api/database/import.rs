@@ -88,7 +88,7 @@ struct ImportRequest {
 }
 
 async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
-    let upload_max = ctx.shared.upload_max;
+    let upload_max = ctx.shared.options.upload_max;
     let mut body = ctx.take_body()?;
     let mut spool = ctx.services().uploads.begin(FILE_BYTES_MAX.min(upload_max)).await?;
     let mut size = 0;

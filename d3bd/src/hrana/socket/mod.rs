@@ -32,7 +32,6 @@ use tokio_util::sync::CancellationToken;
 use self::link::{SocketLink, SocketOutput};
 use self::meter::{MessageMeter, MeteredReader};
 use self::session::{REQUESTS_MAX, SocketSession};
-use crate::api::context::draining;
 use crate::server::idle::Connection;
 use crate::server::memory::SMALL;
 use crate::server::service::HttpService;
@@ -64,7 +63,7 @@ pub(crate) async fn serve(
     let inner = std::io::Cursor::new(early).chain(reader);
     let pool = shared.socket_memory.clone();
     let stream = tokio::io::join(MeteredReader { inner, meter: &meter, pool, memory: None }, writer);
-    let bytes_max = usize::try_from(shared.request_max).ok();
+    let bytes_max = usize::try_from(shared.options.request_max).ok();
     let config = WebSocketConfig::default().max_message_size(bytes_max).max_frame_size(bytes_max);
     let config = config.read_buffer_size(SMALL).write_buffer_size(0).max_write_buffer_size(2 * FRAME_BYTES);
     let (sink, mut source) = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await.split();
@@ -84,7 +83,7 @@ pub(crate) async fn serve(
             () = connection.evicted() => link.close(CloseCode::Again, "too many connections").await,
             () = link.ended.cancelled() => {}
             // Requests that have already arrived are still served.
-            () = draining(shared.drain.clone()) => {}
+            () = shared.drain.cancelled() => {}
         }
         session.finish().await;
         link.close(CloseCode::Away, "the replica is shutting down").await;
