@@ -3,7 +3,7 @@
 use hyper::Method;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
-use super::parameters::{ConsistencyQuery, FormatQuery, QuerySpec, TimeoutQuery};
+use super::parameters::{ConsistencyQuery, FormatQuery, QuerySpec};
 use crate::auth::access::Permission;
 
 /// A media type and a function that generates its schema.
@@ -14,6 +14,7 @@ pub(crate) const NDJSON: &str = "application/x-ndjson";
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 pub(crate) const OCTET_STREAM: &str = "application/octet-stream";
 
+#[derive(Default)]
 pub(crate) struct Route {
     /// Position in the list of all routes.
     pub(crate) index: usize,
@@ -32,10 +33,15 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Accepts the `timeout` parameter.
+    /// Accepts the `timeout` parameter on a `GET` route. The others accept it by default.
     pub(crate) fn timeout(&mut self) -> &mut Route {
-        self.query.declare::<TimeoutQuery>();
         self.query.has_timeout = true;
+        self
+    }
+
+    /// Rejects the `timeout` parameter, because the handler would not honor it.
+    pub(crate) fn without_timeout(&mut self) -> &mut Route {
+        self.query.has_timeout = false;
         self
     }
 

@@ -15,7 +15,7 @@ use warp::reply::{Reply as _, Response};
 use warp::{Filter, Rejection};
 
 use super::context::RequestContext;
-use super::parameters::{self, Parsed, QueryArgument, QuerySpec};
+use super::parameters::{self, Parsed, QueryArgument, QuerySpec, TimeoutQuery};
 use super::route::Route;
 use crate::Result;
 use crate::auth::access::Permission;
@@ -145,18 +145,9 @@ impl<P: Send + 'static> Router<P> {
     ) -> &mut Route {
         let index = self.routes.len();
         let path = format!("{}{template}", self.prefix);
-        self.routes.push(Route {
-            index,
-            method,
-            path: if path.is_empty() { "/".to_owned() } else { path },
-            permission,
-            summary,
-            query,
-            request: Vec::new(),
-            status: 200,
-            response: Vec::new(),
-            is_hrana: false,
-        });
+        let path = if path.is_empty() { "/".to_owned() } else { path };
+        let query = QuerySpec { has_timeout: method != Method::GET, ..query };
+        self.routes.push(Route { index, method, path, permission, summary, query, status: 200, ..Route::default() });
         &mut self.routes[index]
     }
 }
@@ -182,6 +173,9 @@ impl Router {
         let mut router = Router { prefix: String::new(), routes: Vec::new(), filters: Vec::new() };
         declare(&mut router);
         let routes = router.routes.leak();
+        for route in routes.iter_mut().filter(|route| route.query.has_timeout) {
+            route.query.declare::<TimeoutQuery>();
+        }
         (routes, first_match(router.filters, routes))
     }
 }

@@ -34,7 +34,7 @@ pub(crate) const COOKIE_NAME: &str = "d3b_session";
 const DIAGNOSTIC_PATHS: [&str; 2] = ["/v1/cluster", "/metrics"];
 
 /// The permission that a route requires.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Permission {
     #[display("nothing")]
     Nothing,
@@ -55,6 +55,7 @@ pub(crate) enum Permission {
     #[display("owner or admin of the database")]
     Owner,
     /// The admin role on all databases.
+    #[default]
     #[display("admin of all databases")]
     Admin,
 }

@@ -30,40 +30,30 @@ const DAYS_MAX: u32 = 3_650;
 
 pub(crate) fn routes(api: &mut Router) {
     api.get(path!("session"), AccountOrTenant, session, "Get the caller's account and rights").returns::<SessionInfo>();
-    api.post(path!("session"), Nothing, log_in, "Log in from a browser")
-        .timeout()
-        .takes::<Login>()
-        .returns::<SessionInfo>();
-    api.delete(path!("session"), Nothing, log_out, "Log out").timeout().status(204);
+    api.post(path!("session"), Nothing, log_in, "Log in from a browser").takes::<Login>().returns::<SessionInfo>();
+    api.delete(path!("session"), Nothing, log_out, "Log out").status(204);
     api.get(path!("accounts"), Account, list_accounts, "List accounts").returns::<AccountList>();
     api.post(path!("accounts"), Admin, create_account, "Create an account")
-        .timeout()
         .takes::<NewAccount>()
         .returns::<AccessChanged>()
         .status(201);
     api.patch(path!("accounts" / { account: AccountName }), Account, change_account, "Update an account")
-        .timeout()
         .takes::<AccountChanges>()
         .returns::<AccessChanged>();
     api.delete(path!("accounts" / { account: AccountName }), Admin, delete_account, "Delete an account")
-        .timeout()
         .returns::<AccessChanged>();
     api.get(path!("tokens"), Account, list_tokens, "List tokens").returns::<TokenList>();
     api.post(path!("tokens"), Account, post_token, "Create a token")
-        .timeout()
         .takes::<TokenRequest>()
         .returns::<CreatedToken>()
         .status(201);
-    api.delete(path!("tokens" / { id: String }), Account, delete_token, "Revoke a token")
-        .timeout()
-        .returns::<AccessChanged>();
+    api.delete(path!("tokens" / { id: String }), Account, delete_token, "Revoke a token").returns::<AccessChanged>();
     api.post(
         path!("tokens" / { id: String } / "rotate"),
         Account,
         rotate_key,
         "Replace a signing key and revoke its tokens",
     )
-    .timeout()
     .takes::<KeyRotation>()
     .returns::<CreatedToken>()
     .status(201);

@@ -17,17 +17,16 @@ use crate::{Result, logging};
 
 pub(crate) fn routes(api: &mut Router) {
     api.post(path!("admin" / "snapshot"), Admin, snapshot, "Sync this replica's databases to disk")
-        .timeout()
         .returns::<Snapshotted>();
-    api.post(path!("admin" / "compact"), Admin, compact, "Compact this replica's log").timeout().returns::<Compacted>();
+    api.post(path!("admin" / "compact"), Admin, compact, "Compact this replica's log").returns::<Compacted>();
     api.post(path!("admin" / "verify"), Admin, verify, "Compare this replica's databases with its peers'")
+        .without_timeout()
         .returns::<Verified>();
     api.post(path!("admin" / "rebuild"), Admin, rebuild, "Rebuild this replica from a healthy peer")
+        .without_timeout()
         .returns::<Rebuild>()
         .status(202);
-    api.post(path!("admin" / "void"), Admin, void, "Void a poison entry on all replicas")
-        .timeout()
-        .returns::<ClusterInfo>();
+    api.post(path!("admin" / "void"), Admin, void, "Void a poison entry on all replicas").returns::<ClusterInfo>();
     api.get(path!("admin" / "debug"), Admin, debug, "Get settings and recent logs for a bug report")
         .returns::<DebugInfo>();
 }

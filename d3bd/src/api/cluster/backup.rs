@@ -35,12 +35,16 @@ pub(crate) fn routes(api: &mut Router) {
     api.get(path!("backup"), Admin, backup, "Download a backup of the cluster")
         .timeout()
         .returns_as::<Binary>(archive::MEDIA_TYPE);
-    api.post(path!("backup" / "check"), Admin, check, "Test the continuous backup store").returns::<Vec<StoreCheck>>();
+    api.post(path!("backup" / "check"), Admin, check, "Test the continuous backup store")
+        .without_timeout()
+        .returns::<Vec<StoreCheck>>();
     api.get(path!("backup" / "list"), Admin, list, "List the point-in-time recovery windows")
         .returns::<Vec<BackupSpan>>();
     api.post(path!("backup" / "verify"), Admin, verify, "Verify the data needed to restore the latest state")
+        .without_timeout()
         .returns::<BackupVerified>();
     api.put(path!("restore" / "files" / { sha256: Digest }), Admin, put_file, "Stage a file for a restore")
+        .without_timeout()
         .takes_as::<Binary>(OCTET_STREAM)
         .status(204);
     api.post(
@@ -49,9 +53,9 @@ pub(crate) fn routes(api: &mut Router) {
         keep_file,
         "Stage a file that this replica already has",
     )
+    .without_timeout()
     .status(204);
     api.post(path!("restore"), Admin, restore, "Restore a backup into an empty cluster, or one database into any")
-        .timeout()
         .takes_as::<Binary>(OCTET_STREAM)
         .returns::<Restore>();
 }

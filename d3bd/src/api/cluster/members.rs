@@ -22,19 +22,17 @@ pub(crate) fn routes(api: &mut Router) {
     api.get(path!("cluster" / "history"), Account, history, "Get the last hour of replica metrics")
         .returns::<ClusterHistory>();
     api.post(path!("cluster" / "replicas"), Admin, add, "Add a replica")
-        .timeout()
         .takes::<AddReplica>()
         .returns::<MembersChanged>();
     api.delete(path!("cluster" / "replicas" / { id: String }), Admin, remove, "Remove a replica")
-        .timeout()
         .returns::<MembersChanged>();
     api.post(path!("cluster" / "transfer"), Admin, transfer, "Transfer leadership")
-        .timeout()
         .takes::<TransferRequest>()
         .returns::<MembersChanged>();
     api.get(path!("requests"), AccountOrTenant, requests, "List in-flight requests on this replica")
         .returns::<RequestList>();
     api.delete(path!("requests" / { id: String }), AccountOrTenant, cancel, "Cancel an in-flight request")
+        .without_timeout()
         .returns::<Cancelled>();
 }
 

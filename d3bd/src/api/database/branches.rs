@@ -23,18 +23,13 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1800);
 
 pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.post(path!("branches"), Owner, branch, "Copy a database with its media, now or at an earlier time")
-        .timeout()
         .takes::<NewBranch>()
         .returns::<DatabaseChange>()
         .status(201);
     api.post(path!("rollback"), Owner, roll_back, "Return a database to an earlier state")
-        .timeout()
         .takes::<Rollback>()
         .returns::<DatabaseChange>();
-    api.post(path!("rename"), Owner, rename, "Rename a database")
-        .timeout()
-        .takes::<Rename>()
-        .returns::<DatabaseChange>();
+    api.post(path!("rename"), Owner, rename, "Rename a database").takes::<Rename>().returns::<DatabaseChange>();
     api.get(
         path!("lineage"),
         Owner,

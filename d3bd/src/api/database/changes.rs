@@ -39,9 +39,8 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.get(path!("changes"), READ, follow, "Stream row changes")
         .returns_as::<String>(NDJSON)
         .returns_as::<String>(EVENT_STREAM);
-    api.put(path!("changes"), WRITE, set_capture, "Enable change data capture").timeout().returns::<SlotResponse>();
+    api.put(path!("changes"), WRITE, set_capture, "Enable change data capture").returns::<SlotResponse>();
     api.delete(path!("changes"), WRITE, set_capture, "Disable change data capture and discard captured changes")
-        .timeout()
         .returns::<SlotResponse>();
 }
 

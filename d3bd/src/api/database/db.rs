@@ -37,7 +37,7 @@ pub(crate) fn list_routes(api: &mut Router) {
 
 pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.get(path!(), READ, info, "Describe a database").read_options().returns::<DatabaseInfo>();
-    api.delete(path!(), Owner, delete, "Drop a database").timeout().returns::<DatabaseChange>();
+    api.delete(path!(), Owner, delete, "Drop a database").returns::<DatabaseChange>();
     api.get(path!("schema"), READ, schema, "List tables, indexes, views and triggers")
         .read_options()
         .returns::<Schema>();
@@ -45,7 +45,6 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
         .read_options()
         .returns_as::<Binary>("application/vnd.sqlite3");
     api.put(path!("file"), Owner, upload, "Upload a database, or create an empty one")
-        .timeout()
         .takes_as::<Binary>(OCTET_STREAM)
         .returns::<DatabaseChange>()
         .status(201);

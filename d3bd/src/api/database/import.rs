@@ -52,6 +52,7 @@ const PREVIEW_LENGTH_MAX: usize = 200;
 
 pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.post(path!("import"), WRITE, import, "Preview or import a file, for the web console")
+        .without_timeout()
         .takes_as::<String>(OCTET_STREAM)
         .returns::<AnyObject>();
     api.get(path!("import"), WRITE, checkpoint, "Find the latest batch of an import, for d3bctl")

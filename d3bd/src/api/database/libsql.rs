@@ -14,14 +14,12 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
     protobuf(api.post(path!("v3-protobuf" / "cursor"), READ, cursor::post, "Stream a batch's rows"));
     api.post(path!("v3" / "cursor"), READ, cursor::post, "Stream a Hrana 3 batch's rows")
         .hrana()
-        .timeout()
         .takes::<AnyObject>()
         .returns_as::<String>(NDJSON);
     json(api.post(path!("v1" / "execute"), READ, legacy::execute, "Execute a Hrana 1 statement"));
     json(api.post(path!("v1" / "batch"), READ, legacy::batch, "Execute a Hrana 1 batch"));
     api.post(path!(), READ, legacy::plain, "Execute statements with libsql's pre-Hrana API")
         .hrana()
-        .timeout()
         .takes::<AnyObject>()
         .returns::<Vec<Option<AnyObject>>>();
     for path in [path!("v3"), path!("v3-protobuf"), path!("v2"), path!("v1")] {
@@ -30,9 +28,9 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
 }
 
 fn json(route: &mut Route) {
-    route.hrana().timeout().takes::<AnyObject>().returns::<AnyObject>();
+    route.hrana().takes::<AnyObject>().returns::<AnyObject>();
 }
 
 fn protobuf(route: &mut Route) {
-    route.hrana().timeout().takes_as::<Binary>(PROTOBUF).returns_as::<Binary>(PROTOBUF);
+    route.hrana().takes_as::<Binary>(PROTOBUF).returns_as::<Binary>(PROTOBUF);
 }

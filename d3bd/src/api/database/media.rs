@@ -39,16 +39,12 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
         .read_options()
         .returns_as::<Binary>(OCTET_STREAM);
     api.put(path!("media" / { file_id: FileId }), WRITE, put, "Upload a media file")
-        .timeout()
         .takes_as::<Binary>(OCTET_STREAM)
         .returns::<MediaInfo>()
         .status(201);
-    api.delete(path!("media" / { file_id: FileId }), WRITE, delete, "Delete a media file")
-        .timeout()
-        .returns::<SlotResponse>();
+    api.delete(path!("media" / { file_id: FileId }), WRITE, delete, "Delete a media file").returns::<SlotResponse>();
     api.get(path!("media"), READ, list, "List media files").read_options().returns::<MediaList>();
     api.post(path!("media"), WRITE, post, "Upload a media file and execute a statement atomically")
-        .timeout()
         .format()
         .takes_as::<MediaForm>("multipart/form-data")
         .returns::<MediaStored>()

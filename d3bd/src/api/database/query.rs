@@ -39,7 +39,6 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
         .takes::<statement::BatchBody<'_>>()
         .returns::<BatchResults>();
     api.post(path!("script"), WRITE, script, "Execute an SQL script of any size atomically")
-        .timeout()
         .format()
         .takes_as::<String>("text/plain")
         .returns::<ScriptResults>();

@@ -12,21 +12,13 @@ use crate::auth::access::Permission::Admin;
 
 pub(crate) fn database_routes(api: &mut DatabaseRouter) {
     api.get(path!("quota"), READ, get, "Get a database's storage quota").read_options().returns::<QuotaInfo>();
-    api.put(path!("quota"), Admin, put, "Set a database's storage quota")
-        .timeout()
-        .takes::<Quota>()
-        .returns::<QuotaInfo>();
-    api.delete(path!("quota"), Admin, delete, "Make a database follow the default quota")
-        .timeout()
-        .returns::<QuotaInfo>();
+    api.put(path!("quota"), Admin, put, "Set a database's storage quota").takes::<Quota>().returns::<QuotaInfo>();
+    api.delete(path!("quota"), Admin, delete, "Make a database follow the default quota").returns::<QuotaInfo>();
 }
 
 pub(crate) fn routes(api: &mut Router) {
     api.get(path!("quota"), Admin, get_default, "Get the default storage quota").read_options().returns::<Quota>();
-    api.put(path!("quota"), Admin, put_default, "Set the default storage quota")
-        .timeout()
-        .takes::<Quota>()
-        .returns::<Quota>();
+    api.put(path!("quota"), Admin, put_default, "Set the default storage quota").takes::<Quota>().returns::<Quota>();
 }
 
 async fn get(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {

@@ -11,7 +11,6 @@ use crate::api::router::{DatabaseRouter, READ, WRITE, path};
 pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.get(path!("settings"), READ, get, "Get a database's settings").read_options().returns::<DatabaseSettings>();
     api.put(path!("settings"), WRITE, put, "Change a database's settings")
-        .timeout()
         .takes::<DatabaseSettings>()
         .returns::<DatabaseSettings>();
 }

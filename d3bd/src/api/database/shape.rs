@@ -12,6 +12,7 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
         .returns::<serde_json::Value>()
         .returns_as::<String>(EVENT_STREAM);
     api.post(path!("shape"), Permission::Shape, shapes::get, "Read a subset of a shape")
+        .without_timeout()
         .lenient()
         .takes::<AnyObject>()
         .returns::<AnyObject>();

@@ -17,7 +17,6 @@ use crate::webhooks::{Webhook, redact_url};
 
 pub(crate) fn database_routes(api: &mut DatabaseRouter) {
     api.post(path!("sinks"), Admin, add, "Deliver future changes to a webhook")
-        .timeout()
         .takes::<SinkTarget>()
         .returns::<SinkChanged>()
         .status(201);
@@ -26,10 +25,9 @@ pub(crate) fn database_routes(api: &mut DatabaseRouter) {
 pub(crate) fn routes(api: &mut Router) {
     api.get(path!("sinks"), Admin, list, "List sinks and their backlogs").read_options().returns::<SinkList>();
     api.patch(path!("sinks" / { id: String }), Admin, pause, "Pause or resume a sink")
-        .timeout()
         .takes::<SinkPause>()
         .returns::<SinkChanged>();
-    api.delete(path!("sinks" / { id: String }), Admin, remove, "Remove a sink").timeout().returns::<SinkChanged>();
+    api.delete(path!("sinks" / { id: String }), Admin, remove, "Remove a sink").returns::<SinkChanged>();
 }
 
 async fn add(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {

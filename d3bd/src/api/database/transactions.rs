@@ -20,15 +20,11 @@ use crate::server::error::bad_request;
 
 pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.post(path!("transactions"), READ, begin, "Begin a transaction")
-        .timeout()
         .takes::<BeginTransaction>()
         .returns::<OpenedTransaction>()
         .status(201);
-    api.delete(path!("transactions" / { id: String }), READ, roll_back, "Roll back a transaction")
-        .timeout()
-        .status(204);
+    api.delete(path!("transactions" / { id: String }), READ, roll_back, "Roll back a transaction").status(204);
     api.post(path!("transactions" / { id: String } / "commit"), READ, commit, "Commit a transaction")
-        .timeout()
         .returns::<SlotResponse>();
 }
 
