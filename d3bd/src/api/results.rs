@@ -48,12 +48,12 @@ impl Run {
         let form = self.form;
         let services = ctx.services();
         let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fits in usize");
-        let sink = BufferSink::new(form, bytes_max, ctx.result_memory());
-        let overflow = sink.overflow();
+        let sink = BufferSink::new(form, bytes_max, too_large, ctx.result_memory());
+        let overflow = Arc::clone(&sink.overflow);
         let options = self.options.read();
         let db = self.db.clone();
         let executed =
-            self.execute(services, options, sink).await.map_err(|error| overflow.explain(error, too_large))?;
+            self.execute(services, options, sink).await.map_err(|error| overflow.get().cloned().unwrap_or(error))?;
         let history = ctx.history(&db).await;
         match executed {
             Executed::Read { sink, slot } => {
@@ -69,15 +69,14 @@ impl Run {
     /// because the long stream timeout applies only to the rows.
     pub(crate) fn begin(self, services: Arc<Services>, level: Level, memory: Memory) -> StreamedResult {
         let deadline = self.options.timeout.deadline_or(STREAM_TIMEOUT);
-        let form = self.form;
         let options = ReadOptions { level, deadline, result_bytes_max: None };
-        let (mut sink, receiver) = StreamSink::new(form, memory);
+        let (mut sink, receiver) = StreamSink::new(self.form, memory);
         let work: StatementWork =
             match sink.try_inline(|sink| services.queries.read_now(&self.db, &self.statement, sink)) {
                 Some(slot) => Box::pin(std::future::ready(Ok(Executed::Read { sink, slot }))),
                 None => Box::pin(async move { self.execute(&services, options, sink).await }),
             };
-        StreamedResult { receiver, work, form }
+        StreamedResult { receiver, work }
     }
 
     async fn run_streamed(self, ctx: &RequestContext) -> Result<Response> {
@@ -93,13 +92,23 @@ impl Run {
         let first = match first {
             Continue(chunk) => futures_util::stream::iter([Ok(chunk)]),
             Break(Executed::Read { sink, slot }) => {
-                return Ok(with_position(whole(form, sink.finish(read_counts(history.position(slot)))), history, slot));
+                let bytes = sink.finish(read_counts(history.position(slot)));
+                return Ok(with_position(respond(form.content_type(), bytes), history, slot));
             }
             Break(Executed::Write(write_result)) => return Ok(write_response(form, &write_result, history)),
         };
-        let rest = futures_util::stream::unfold(Some(result), move |result| {
-            let request_id = request_id.clone();
-            async move { result?.next_chunk(request_id, history).await }
+        let rest = futures_util::stream::unfold(Some((result, request_id)), move |state| async move {
+            let (mut result, request_id) = state?;
+            let last = match result.next().await {
+                Ok(Continue(chunk)) => return Some((Ok(chunk), Some((result, request_id)))),
+                Ok(Break(Executed::Read { sink, slot })) => Ok(sink.finish(read_counts(history.position(slot)))),
+                Ok(Break(Executed::Write(_))) => return None,
+                Err(error) => {
+                    let error = ApiError { request_id: Some(request_id), ..error };
+                    form.encode_error(&error).ok_or_else(|| std::io::Error::other(error))
+                }
+            };
+            Some((last.map(Bytes::from), None))
         });
         let mut response = streams::response(first.chain(rest));
         set_header(&mut response, "content-type", form.content_type());
@@ -126,7 +135,6 @@ type StatementWork = Pin<Box<dyn Future<Output = Result<Executed<StreamSink>>> +
 pub(crate) struct StreamedResult {
     receiver: mpsc::Receiver<Bytes>,
     work: StatementWork,
-    form: Form,
 }
 
 impl StreamedResult {
@@ -142,24 +150,6 @@ impl StreamedResult {
         self.work = Box::pin(std::future::ready(result));
         Ok(Continue(chunk))
     }
-
-    /// Returns the next body chunk, and the remaining stream unless this chunk is the last.
-    async fn next_chunk(
-        mut self,
-        request_id: String,
-        history: History,
-    ) -> Option<(std::io::Result<Bytes>, Option<StreamedResult>)> {
-        let last = match self.next().await {
-            Ok(Continue(chunk)) => return Some((Ok(chunk), Some(self))),
-            Ok(Break(Executed::Read { sink, slot })) => Ok(sink.finish(read_counts(history.position(slot)))),
-            Ok(Break(Executed::Write(_))) => return None,
-            Err(error) => {
-                let error = ApiError { request_id: Some(request_id), ..error };
-                encode::Encoder::new(self.form).encode_error(&error).ok_or_else(|| std::io::Error::other(error))
-            }
-        };
-        Some((last.map(Bytes::from), None))
-    }
 }
 
 fn read_counts(position: Position) -> RowCounts {
@@ -171,11 +161,6 @@ pub(crate) fn end_line(form: Form, bytes: &mut Vec<u8>) {
     if matches!(form, Form::Json(..)) {
         bytes.push(b'\n');
     }
-}
-
-fn whole(form: Form, mut bytes: Vec<u8>) -> Response {
-    end_line(form, &mut bytes);
-    respond(form.content_type(), bytes)
 }
 
 pub(crate) fn write_response(form: Form, write_result: &WriteResponse, history: History) -> Response {

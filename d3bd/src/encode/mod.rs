@@ -82,6 +82,12 @@ impl Form {
         }
     }
 
+    /// Encodes an error that ends a streamed query. Returns `None` if the format cannot express it, in which case the
+    /// caller must abort the connection.
+    pub(crate) fn encode_error(self, error: &ApiError) -> Option<Vec<u8>> {
+        matches!(self, Form::Lines(..)).then(|| format!("{{\"error\":{}}}\n", error.to_json()).into_bytes())
+    }
+
     fn style(self) -> Style {
         match self {
             Form::Json(_, integers) | Form::Lines(_, integers) => Style { integers, non_json: NonJsonValues::Tagged },
@@ -227,23 +233,6 @@ impl Encoder {
                 hrana::write_end(out, end);
                 out.extend_from_slice(b"}\n");
             }
-        }
-    }
-
-    /// Encodes an error that occurs mid-stream. Returns `None` if the format cannot express it, in which case the
-    /// caller must abort the connection.
-    pub(crate) fn encode_error(&self, error: &ApiError) -> Option<Vec<u8>> {
-        match self.form {
-            Form::Lines(..) => {
-                let mut line = Vec::new();
-                json::write(&mut line, &serde_json::json!({ "error": error.to_json() }));
-                line.push(b'\n');
-                Some(line)
-            }
-            Form::HranaEntries { step, dialect, .. } => {
-                Some(hrana_error::Error::new(error, dialect).step_entry(step, dialect))
-            }
-            Form::Json(..) | Form::Csv | Form::Legacy | Form::Plain | Form::Hrana { .. } => None,
         }
     }
 }
@@ -445,19 +434,17 @@ mod tests {
     fn aborts_result_that_exceeds_limits() {
         let pool = d3b_replica::PermitPool::new("KiB of memory", 128);
         let memory = || crate::server::memory::Memory::new(&pool, d3b::Client::Host);
-        let explained = |flag: &sink::Overflow| {
-            let [other, too_large] = [Code::SqlError, Code::TooLarge].map(|code| ApiError::new(code, ""));
-            flag.explain(other, || too_large).code
-        };
-        let mut sink = BufferSink::new(Form::Legacy, 100, memory());
-        let flag = sink.overflow();
+        let explained = |flag: &sink::Overflow| flag.get().map_or(Code::SqlError, |error| error.code);
+        let too_large = || ApiError::new(Code::TooLarge, "");
+        let mut sink = BufferSink::new(Form::Legacy, 100, too_large, memory());
+        let flag = sink.overflow.clone();
         sink.columns(&["a".to_owned()], &[String::new()]).unwrap();
         let row = [ValueRef::Text("0123456789".into())];
         let rows = (0..20).take_while(|_| sink.row(&row).is_ok()).count();
         assert!(rows < 10);
         assert_eq!(explained(&flag), Code::TooLarge);
-        let mut sink = BufferSink::new(Form::Legacy, 1 << 20, memory());
-        let flag = sink.overflow();
+        let mut sink = BufferSink::new(Form::Legacy, 1 << 20, too_large, memory());
+        let flag = sink.overflow.clone();
         sink.columns(&["a".to_owned()], &[String::new()]).unwrap();
         assert_eq!(explained(&flag), Code::SqlError);
         while sink.row(&row).is_ok() {}
@@ -467,8 +454,8 @@ mod tests {
     #[test]
     fn ndjson_reports_mid_stream_errors_but_csv_cannot() {
         let error = ApiError::new(Code::SqlError, "no");
-        assert_eq!(Encoder::new(Form::Csv).encode_error(&error), None);
-        let line = Encoder::new(Form::Lines(Rows::Arrays, Integers::Numbers)).encode_error(&error).unwrap();
+        assert_eq!(Form::Csv.encode_error(&error), None);
+        let line = Form::Lines(Rows::Arrays, Integers::Numbers).encode_error(&error).unwrap();
         let line: serde_json::Value = serde_json::from_slice(&line).unwrap();
         assert_eq!(line["error"]["status"], 400);
     }

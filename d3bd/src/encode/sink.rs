@@ -19,60 +19,26 @@ const CHUNKS_MAX: usize = 4;
 /// The read is aborted if the client leaves the queue full for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Records why a [`BufferSink`] aborted its read. Shared separately, because a failed read does not return the sink.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Overflow {
-    cause: Arc<OnceLock<SinkFailure>>,
-}
-
-#[derive(Debug)]
-enum SinkFailure {
-    /// The result exceeded its size limit.
-    TooLarge,
-    /// The client has reached its memory limit for results.
-    OutOfMemory(ApiError),
-}
-
-impl Overflow {
-    /// Returns the error to report for a failed read: the sink's own failure if there was one, otherwise `error`.
-    pub(crate) fn explain(&self, error: ApiError, too_large: impl FnOnce() -> ApiError) -> ApiError {
-        match self.cause.get() {
-            None => error,
-            Some(SinkFailure::TooLarge) => too_large(),
-            Some(SinkFailure::OutOfMemory(error)) => error.clone(),
-        }
-    }
-
-    /// Records the failure, unless one is already recorded.
-    fn close(&self, cause: SinkFailure) -> SinkClosed {
-        let _ = self.cause.set(cause);
-        SinkClosed
-    }
-}
+/// Why a [`BufferSink`] aborted its read. Shared separately, because a failed read does not return the sink.
+pub(crate) type Overflow = Arc<OnceLock<ApiError>>;
 
 /// Buffers a complete result in memory.
 #[derive(Debug)]
 pub(crate) struct BufferSink {
-    form: Form,
     encoder: Encoder,
     out: Vec<u8>,
     bytes_max: usize,
+    too_large: fn() -> ApiError,
     memory: Memory,
-    overflow: Overflow,
+    pub(crate) overflow: Overflow,
 }
 
 impl BufferSink {
-    /// Creates a sink that aborts the read once the encoded result exceeds `bytes_max` or the client's memory limit.
-    pub(crate) fn new(form: Form, bytes_max: usize, memory: Memory) -> BufferSink {
-        let encoder = Encoder::new(form);
+    /// Creates a sink that aborts the read at the client's memory limit, or with `too_large` once the encoded result exceeds
+    /// `bytes_max`.
+    pub(crate) fn new(form: Form, bytes_max: usize, too_large: fn() -> ApiError, memory: Memory) -> BufferSink {
         let out = Vec::with_capacity(INITIAL_CAPACITY);
-        let overflow = Overflow::default();
-        BufferSink { form, encoder, out, bytes_max, memory, overflow }
-    }
-
-    /// Returns a handle for finding out later whether this sink caused a read to fail.
-    pub(crate) fn overflow(&self) -> Overflow {
-        self.overflow.clone()
+        BufferSink { encoder: Encoder::new(form), out, bytes_max, too_large, memory, overflow: Overflow::default() }
     }
 
     /// Returns the encoded result and its memory reservation.
@@ -89,17 +55,20 @@ impl RowSink for BufferSink {
     }
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
-        let out_of_memory = |error| self.overflow.close(SinkFailure::OutOfMemory(error));
-        self.memory.grow(self.out.len() + values.iter().map(size_bound).sum::<usize>()).map_err(out_of_memory)?;
+        let close = |error| {
+            self.overflow.get_or_init(|| error);
+            SinkClosed
+        };
+        self.memory.grow(self.out.len() + values.iter().map(size_bound).sum::<usize>()).map_err(close)?;
         self.encoder.row(&mut self.out, values);
         if self.out.len() > self.bytes_max {
-            return Err(self.overflow.close(SinkFailure::TooLarge));
+            return Err(close((self.too_large)()));
         }
-        self.memory.grow(self.out.len()).map_err(out_of_memory)
+        self.memory.grow(self.out.len()).map_err(close)
     }
 
     fn restart(&mut self) -> bool {
-        self.encoder = Encoder::new(self.form);
+        self.encoder = Encoder::new(self.encoder.form);
         self.out.clear();
         true
     }
@@ -122,10 +91,8 @@ impl StreamSink {
     pub(crate) fn new(form: Form, memory: Memory) -> (StreamSink, mpsc::Receiver<Bytes>) {
         let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
         let runtime = tokio::runtime::Handle::current();
-        (
-            StreamSink { encoder: Encoder::new(form), out: Vec::new(), chunks, runtime, memory, is_inline: false },
-            receiver,
-        )
+        let encoder = Encoder::new(form);
+        (StreamSink { encoder, out: Vec::new(), chunks, runtime, memory, is_inline: false }, receiver)
     }
 
     /// Tries a read on the current async thread. It fails if the result does not fit in one chunk, and the sink is then empty

@@ -436,8 +436,9 @@ impl Stream {
     /// Runs a statement in autocommit mode.
     async fn execute(&mut self, statement: Statement, form: Form) -> Result<Vec<u8>> {
         let bytes_max = ENCODED_BYTES_MAX.saturating_sub(self.result_bytes);
-        let sink = BufferSink::new(form, bytes_max, Memory::new(&self.shared.result_memory, self.client.clone()));
-        let overflow = sink.overflow();
+        let memory = Memory::new(&self.shared.result_memory, self.client.clone());
+        let sink = BufferSink::new(form, bytes_max, too_large, memory);
+        let overflow = Arc::clone(&sink.overflow);
         let read = self.options.read();
         let write = self.write_options();
         match self.services().queries.execute(self.db.clone(), statement, read, || write, sink).await {
@@ -453,7 +454,7 @@ impl Stream {
                 let result = self.results(reply.result).into_iter().next().unwrap_or_default();
                 Ok(self.encode(&result, form))
             }
-            Err(error) => Err(overflow.explain(error, too_large)),
+            Err(error) => Err(overflow.get().cloned().unwrap_or(error)),
         }
     }
 

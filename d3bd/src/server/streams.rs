@@ -1,8 +1,6 @@
 //! Streaming response bodies.
 
-use std::pin::Pin;
 use std::sync::Mutex;
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use d3b_replica::Permit;
@@ -18,8 +16,15 @@ use crate::api::context::respond;
 /// Returns a streaming response. An error aborts the connection, which is the only way to signal an incomplete body
 /// after a 200 status.
 pub(crate) fn response(stream: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static) -> Response {
-    warp::reply::stream(StreamedBody { stream: Mutex::new(Box::pin(stream)), request: StreamContext::begin() })
-        .into_response()
+    // Makes the stream `Sync`, as warp requires. It is only accessed through `&mut`.
+    let mut stream = Mutex::new(Box::pin(stream));
+    // Attributes the work of producing the body to the client's fair-share limit.
+    let request = StreamContext::begin();
+    let body = futures_util::stream::poll_fn(move |cx| {
+        let stream = stream.get_mut().expect("the mutex is never locked, so it cannot be poisoned");
+        request.work(|| stream.poll_next_unpin(cx))
+    });
+    warp::reply::stream(body).into_response()
 }
 
 /// Returns a buffered response whose memory is released as soon as it has been sent.
@@ -43,25 +48,5 @@ pub(crate) fn holding(permit: Permit, length: u64, response: Response) -> Respon
         chunk.map_err(std::io::Error::other)
     });
     parts.headers.insert(CONTENT_LENGTH, length.into());
-    let mut response = self::response(chunks);
-    *response.status_mut() = parts.status;
-    *response.headers_mut() = parts.headers;
-    response
-}
-
-struct StreamedBody<S> {
-    /// Makes the stream `Sync`, as warp requires. It is only accessed through `&mut`, so the mutex is never locked.
-    stream: Mutex<Pin<Box<S>>>,
-    /// Attributes the work of producing the body to the client's fair-share limit.
-    request: StreamContext,
-}
-
-impl<S: Stream> Stream for StreamedBody<S> {
-    type Item = S::Item;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
-        let StreamedBody { stream, request } = &mut *self;
-        let stream = stream.get_mut().expect("the mutex is never locked, so it cannot be poisoned").as_mut();
-        request.work(|| stream.poll_next(cx))
-    }
+    Response::from_parts(parts, self::response(chunks).into_body())
 }
