@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use d3b::{ApiError, BlobReference};
+use d3b::{ApiError, BlobReference, Code};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use hyper::header::CONTENT_TYPE;
 use multer::Multipart;
@@ -33,6 +33,12 @@ pub(crate) struct Received<T> {
 /// Whether the request body is a multipart form.
 pub(crate) fn is_form(ctx: &RequestContext) -> bool {
     matches!(ctx.header(&CONTENT_TYPE), Ok(Some(value)) if essence(value) == "multipart/form-data")
+}
+
+/// Rejects a form on a route whose body must be `expected`.
+pub(crate) fn reject_form(ctx: &RequestContext, expected: &str, hint: &str) -> Result<()> {
+    let detail = format!("the request body must be {expected}, not a multipart form");
+    if is_form(ctx) { Err(ApiError::new(Code::UnsupportedMediaType, detail).with_hint(hint)) } else { Ok(()) }
 }
 
 /// Receives a form. `read` validates the `json` part as soon as it arrives, so that an error is reported before a

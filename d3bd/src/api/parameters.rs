@@ -167,7 +167,10 @@ impl QuerySpec {
             }
         }
         if self.has_timeout && seen.contains("timeout") {
-            options.timeout = self.parse::<TimeoutQuery>(query)?.validate()?;
+            options.timeout.given = self.parse::<TimeoutQuery>(query)?.timeout.map(|timeout| timeout.0);
+            if options.timeout.given.is_some_and(|timeout| timeout.is_zero() || timeout > TIMEOUT_MAX) {
+                return Err(bad_request(format!("timeout must be positive and at most {}s", TIMEOUT_MAX.as_secs())));
+            }
         }
         if self.has_consistency {
             options.level = self.parse::<ConsistencyQuery>(query)?.level()?;
@@ -230,16 +233,6 @@ pub(crate) struct TimeoutQuery {
     timeout: Option<DurationValue>,
 }
 
-impl TimeoutQuery {
-    fn validate(self) -> Result<Timeout> {
-        let timeout = self.timeout.map(|timeout| timeout.0);
-        if timeout.is_some_and(|timeout| timeout.is_zero() || timeout > TIMEOUT_MAX) {
-            return Err(bad_request(format!("timeout must be positive and at most {}s", TIMEOUT_MAX.as_secs())));
-        }
-        Ok(Timeout { given: timeout, ..Timeout::default() })
-    }
-}
-
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct ConsistencyQuery {
     /// Read consistency level
@@ -294,7 +287,7 @@ pub(crate) struct FormatQuery {
 }
 
 /// A boolean parameter. A name without a value means true, and an absent parameter means false.
-#[derive(Default, JsonSchema)]
+#[derive(Clone, Default, JsonSchema)]
 pub(crate) struct Flag(pub(crate) bool);
 
 impl<'de> Deserialize<'de> for Flag {

@@ -1,8 +1,8 @@
 //! `POST /`: the original API. Its wire format is frozen so that old clients keep working.
 
 use d3b::{
-    ApiError, Arguments, Batch, CatalogueChange, Code, DatabaseName, FileId, MediaChange, Operation, Role, RowSink,
-    SinkClosed, Statement, Value, ValueRef,
+    ApiError, Arguments, Batch, CatalogueChange, Code, DatabaseName, FileId, MediaChange, Operation, Role, Statement,
+    Value,
 };
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -162,30 +162,10 @@ async fn find_database(ctx: &RequestContext, file_id: &FileId) -> Result<Databas
         expect: None,
     };
     let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..ctx.read_options() };
-    let (FirstText(name), _) =
-        ctx.services().queries.read(DatabaseName::catalogue(), statement, options, FirstText(None)).await?;
-    let missing = || ApiError::new(Code::MediaNotFound, format!("no database was uploaded as {:?}", file_id.as_str()));
-    Ok(DatabaseName::new(name.ok_or_else(missing)?)?)
-}
-
-/// Captures the first text value in a result's first column.
-struct FirstText(Option<String>);
-
-impl RowSink for FirstText {
-    fn columns(&mut self, _: &[String], _: &[String]) -> Result<(), SinkClosed> {
-        Ok(())
-    }
-
-    fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
-        if let (None, Some(ValueRef::Text(text))) = (&self.0, values.first()) {
-            self.0 = Some(text.to_string());
-        }
-        Ok(())
-    }
-
-    fn restart(&mut self) -> bool {
-        self.0 = None;
-        true
+    let (results, _) = ctx.services().queries.read_batch(DatabaseName::catalogue(), vec![statement], options).await?;
+    match results.iter().flat_map(|result| &result.rows).flatten().next() {
+        Some(Value::Text(name)) => Ok(name.parse()?),
+        _ => Err(ApiError::new(Code::MediaNotFound, format!("no database was uploaded as {:?}", file_id.as_str()))),
     }
 }
 

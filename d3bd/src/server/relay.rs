@@ -57,15 +57,12 @@ pub(crate) enum RelayScope {
 
 impl RelayScope {
     pub(crate) fn of(route: &Route, path: &str) -> RelayScope {
+        // An invalid name is rejected locally.
+        let in_path = || parameters::database(path).map_or(RelayScope::Nothing, RelayScope::Database);
         match route.permission {
-            Permission::Database(_) | Permission::Shape | Permission::Owner => {
-                // An invalid name is rejected locally.
-                parameters::database(path).map_or(RelayScope::Nothing, RelayScope::Database)
-            }
+            Permission::Database(_) | Permission::Shape | Permission::Owner => in_path(),
             // The response to a quota change describes the database.
-            Permission::Admin if route.path == "/v1/db/{db}/quota" => {
-                parameters::database(path).map_or(RelayScope::Nothing, RelayScope::Database)
-            }
+            Permission::Admin if route.path == "/v1/db/{db}/quota" => in_path(),
             Permission::AccountOrTenant | Permission::Admin if matches!(route.path.as_str(), "/" | "/v1/backup") => {
                 RelayScope::All
             }
@@ -119,6 +116,7 @@ impl Relays {
             default_database: head.default_database.clone(),
         };
         let client = serde_json::to_vec(&client).expect("RelayedFor serializes to JSON");
+        let client = HeaderValue::from_bytes(&client).expect("the JSON is a valid header value");
         let body = LentBody(Arc::new(Mutex::new(body)));
         for to in relay.relay_targets() {
             if !self.probe(to, head).await {
@@ -126,9 +124,7 @@ impl Relays {
             }
             let mut request = request(to, head, body.clone());
             *request.headers_mut() = without_hop_by_hop(head.headers.clone());
-            request
-                .headers_mut()
-                .insert(&RELAYED_FOR, HeaderValue::from_bytes(&client).expect("the JSON is a valid header value"));
+            request.headers_mut().insert(&RELAYED_FOR, client.clone());
             let mut lost = Box::pin(relay.lost(to));
             let response = tokio::select! {
                 response = self.client.request(request) => response,

@@ -32,10 +32,11 @@ pub(crate) fn routes(api: &mut Router) {
     api.get(path!("log" / { slot: String }), Account, entry, "Get a log entry").returns::<LogEntryInfo>();
 }
 
-#[derive(Deserialize, JsonSchema)]
-struct FilterQuery {
+// Selects the entries to return.
+#[derive(Clone, Deserialize, JsonSchema)]
+struct Filter {
     /// Only entries for this database
-    db: Option<String>,
+    db: Option<DatabaseName>,
     /// Only entries written by this account
     account: Option<String>,
     /// Only entries whose SQL, arguments or description contain this string
@@ -48,36 +49,18 @@ struct FilterQuery {
     full: Flag,
 }
 
-/// Selects the entries to return.
-#[derive(Debug, Clone)]
-struct Filter {
-    db: Option<DatabaseName>,
-    account: Option<String>,
-    form: EntryForm,
-}
-
 impl Filter {
-    fn new(query: FilterQuery) -> Result<Filter> {
-        Ok(Filter {
-            db: query.db.map(DatabaseName::new).transpose()?,
-            account: query.account,
-            form: EntryForm {
-                is_full: query.full.0,
-                with_arguments: query.args.0,
-                text: query.text.map(|text| text.to_lowercase()),
-            },
-        })
-    }
-
     fn query(&self, range: PageAnchor, limit: u32) -> LogQuery {
-        LogQuery { range, limit: limit as usize, since_ms: 0, form: self.form.clone(), groups: false }
+        let text = self.text.as_deref().map(str::to_lowercase);
+        let form = EntryForm { is_full: self.full.0, with_arguments: self.args.0, text };
+        LogQuery { range, limit: limit as usize, since_ms: 0, form, groups: false }
     }
 
     /// Returns a predicate that redacts an entry for `caller` and reports whether it matches.
     fn selection(self, caller: Caller) -> impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static {
         move |entry| {
             // Redacted content must not influence the match, or a search would leak it.
-            let may_search = self.form.text.is_none() || caller.may_see(entry);
+            let may_search = self.text.is_none() || caller.may_see(entry);
             caller.redact(entry);
             may_search
                 && self.db.as_ref().is_none_or(|db| entry.db.as_deref() == Some(db.as_str()))
@@ -100,13 +83,13 @@ struct ListQuery {
     #[serde(default)]
     group: Flag,
     #[serde(flatten)]
-    filter: FilterQuery,
+    filter: Filter,
 }
 
 async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
     let limit = page_size(query.limit, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT);
     let since_ms = query.since.map_or(0, |since| since.0);
-    let filter = Filter::new(query.filter)?;
+    let filter = query.filter;
     let range = match (query.from, query.before) {
         (None, None) => PageAnchor::Newest,
         (Some(from), None) => PageAnchor::From(Slot(from)),
@@ -114,7 +97,7 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
         (Some(_), Some(_)) => return Err(bad_request("from and before are mutually exclusive")),
     };
     let groups = query.group.0;
-    if groups && (filter.form.is_full || filter.form.text.is_some()) {
+    if groups && (filter.full.0 || filter.text.is_some()) {
         return Err(bad_request("group cannot be combined with full or text"));
     }
     let query = LogQuery { since_ms, groups, ..filter.query(range, limit) };
@@ -133,12 +116,11 @@ struct FollowQuery {
     /// First slot
     from: Option<u64>,
     #[serde(flatten)]
-    filter: FilterQuery,
+    filter: Filter,
 }
 
-async fn follow(query: FollowQuery, ctx: &mut RequestContext) -> Result<Response> {
-    let filter = Filter::new(query.filter)?;
-    let next = query.from.unwrap_or_else(|| ctx.newest_slot().0 + 1);
+async fn follow(FollowQuery { from, filter }: FollowQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let next = from.unwrap_or_else(|| ctx.newest_slot().0 + 1);
     // Read once before streaming starts, so that a compacted first slot results in an error status.
     let first = LogQuery { form: EntryForm::default(), ..filter.query(PageAnchor::From(Slot(next)), 1) };
     ctx.services().log.page(first, |_| true).await?;

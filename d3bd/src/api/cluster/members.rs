@@ -48,13 +48,11 @@ async fn cluster(ctx: &mut RequestContext) -> Result<Response> {
     cluster.complaints = complaints.into_iter().filter(|(db, _)| may_read(db)).take(WARNINGS_MAX).collect();
     // Error details may name the operator's bucket and account.
     if !ctx.caller.is_admin() {
-        cluster.media_problem = cluster.media_problem.map(|_| "details are visible to admins only".to_owned());
+        let hidden = "details are visible to admins only";
+        cluster.media_problem = cluster.media_problem.map(|_| hidden.to_owned());
         if let Some(backup) = &mut cluster.backup {
             "the store".clone_into(&mut backup.url);
-            backup.problem = backup
-                .problem
-                .take()
-                .map(|_| "a backup step is failing; details are visible to admins only".to_owned());
+            backup.problem = backup.problem.take().map(|_| format!("a backup step is failing; {hidden}"));
         }
     }
     Ok(json(&cluster))

@@ -73,12 +73,8 @@ async fn rename(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
 
 async fn lineage(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let author = ctx.caller.author();
-    let rights = ctx.caller.rights().clone();
-    let lineage = ctx
-        .services()
-        .branches
-        .lineage(&db, &author, ctx.deadline(), |branch| rights.include(Role::Reader, branch))
-        .await?;
+    let may_read = |branch: &DatabaseName| ctx.caller.rights().include(Role::Reader, branch);
+    let lineage = ctx.services().branches.lineage(&db, &author, ctx.deadline(), may_read).await?;
     Ok(ctx.read_response(&db, lineage).await)
 }
 

@@ -204,13 +204,7 @@ async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) 
         return Err(bad_request(format!("owner must be at most {OWNER_MAX} characters long and must not contain NUL")));
     }
     ctx.caller.check_owner(&owner)?;
-    if multipart::is_form(ctx) {
-        return Err(ApiError::new(
-            Code::UnsupportedMediaType,
-            "the request body must be the database file, not a multipart form",
-        )
-        .with_hint("with curl, use --data-binary @FILE or -T FILE instead of -F"));
-    }
+    multipart::reject_form(ctx, "the database file", "with curl, use --data-binary @FILE or -T FILE instead of -F")?;
     let mode = insert_mode(ctx)?;
     reject_existing(ctx, &db, mode).await?;
     let blob = ctx.store_body(false).await?;
@@ -251,9 +245,8 @@ async fn reject_existing(ctx: &RequestContext, db: &DatabaseName, mode: InsertMo
     }
     let deadline = Instant::now() + Duration::from_secs(1);
     // Local state may be stale, so confirm with a linearizable read.
-    for level in [Level::Stale { max_staleness: None }, Level::Linearizable] {
-        if ctx.services().reads.info(db.clone(), ReadOptions { level, deadline, result_bytes_max: None }).await.is_err()
-        {
+    for options in [ReadOptions::stale(deadline), ReadOptions::linearizable(deadline)] {
+        if ctx.services().reads.info(db.clone(), options).await.is_err() {
             return Ok(());
         }
     }

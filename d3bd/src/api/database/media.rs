@@ -2,9 +2,7 @@
 
 use d3b::api::{MediaInfo, MediaList, SlotResponse};
 use d3b::position::{History, Position};
-use d3b::{
-    ApiError, Batch, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Slot, Statement,
-};
+use d3b::{ApiError, Batch, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Slot, Statement};
 use hyper::header::{IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use hyper::{Method, StatusCode};
 use schemars::JsonSchema;
@@ -23,7 +21,7 @@ use crate::api::route::OCTET_STREAM;
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
 use crate::api::statement;
 use crate::api::statement::SqlValue;
-use crate::encode::{self, Form};
+use crate::encode;
 use crate::server::body::media_type;
 use crate::server::error::{self, bad_request};
 use crate::server::streams;
@@ -88,9 +86,7 @@ pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: boo
     if ctx.header(&IF_MATCH)?.is_some_and(|tags| !range::matches(tags, &tag)) {
         return Err(ApiError::new(Code::Precondition, format!("If-Match does not match the file's entity tag {tag}")));
     }
-    if let Some(tags) = ctx.header(&IF_NONE_MATCH)?
-        && range::matches(tags, &tag)
-    {
+    if ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &tag)) {
         let mut response = StatusCode::NOT_MODIFIED.into_response();
         set_header(&mut response, "etag", &tag);
         return Ok(with_slot(response, Slot(media.info.slot)));
@@ -135,7 +131,6 @@ pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: boo
     if !is_inline(&media.info.r#type) {
         set_header(&mut response, "content-disposition", "attachment");
     }
-    set_header(&mut response, "etag", &tag);
     set_digest(&mut response, &media.digest);
     Ok(with_slot(response, Slot(media.info.slot)))
 }
@@ -153,24 +148,14 @@ fn is_inline(media_type: &str) -> bool {
 
 async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Result<Response> {
     ctx.reject_preconditions()?;
-    if multipart::is_form(ctx) {
-        return Err(ApiError::new(
-            Code::UnsupportedMediaType,
-            "the request body must be the file content, not a multipart form",
-        )
-        .with_hint(format!("send the form to POST /v1/db/{}/media", db.in_path())));
-    }
+    let hint = format!("send the form to POST /v1/db/{}/media", db.in_path());
+    multipart::reject_form(ctx, "the file content", &hint)?;
     let media_type = media_type(&ctx.headers)?;
     let existed = existed(ctx, &db, &file_id).await?;
     let blob = ctx.store_body(true).await?.expect("empty bodies are stored when keep_empty is set");
-    let options = ctx.write_options(
-        &db,
-        &[b"media", db.as_str().as_bytes(), file_id.as_str().as_bytes(), media_type.as_bytes(), &blob.digest.0],
-    )?;
     let stored = StoredFile { db, file_id, blob, media_type };
-    let write = ctx.services().writes.write(stored.operation(Vec::new()), options).await?;
+    let (write, history) = stored.write(stored.file_id.as_str().as_bytes(), Vec::new(), ctx).await?;
     let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
-    let history = ctx.history(&stored.db).await;
     Ok(with_status(stored.respond(json(&stored.info(history.position(write.slot))), &write, history), status))
 }
 
@@ -216,14 +201,14 @@ async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     }
     let received = multipart::receive(ctx, read_post).await?;
     let (file_id, statements) = received.json;
-    let text = &received.text[..];
-    let digest = &received.blob.digest.0;
-    let options =
-        ctx.write_options(&db, &[b"media", db.as_str().as_bytes(), text, received.media_type.as_bytes(), digest])?;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
-    let write = ctx.services().writes.write(stored.operation(statements), options).await?;
-    let history = ctx.history(&stored.db).await;
-    let body = stored.info_with_results(&write, history, ctx.json_form());
+    let (write, history) = stored.write(&received.text, statements, ctx).await?;
+    let mut body = serde_json::to_vec(&stored.info(history.position(write.slot))).expect("MediaInfo is serializable");
+    // The results become the last member of that object.
+    body.pop();
+    body.push(b',');
+    encode::write_results(&mut body, &write.result, ctx.json_form());
+    body.extend_from_slice(b"}\n");
     Ok(with_status(stored.respond(respond("application/json", body), &write, history), StatusCode::CREATED))
 }
 
@@ -257,10 +242,19 @@ struct StoredFile {
 }
 
 impl StoredFile {
-    fn operation(&self, statements: Vec<Statement>) -> Operation {
-        let media =
-            MediaChange::Upload { file_id: self.file_id.clone(), blob: self.blob, media_type: self.media_type.clone() };
-        Batch { statements, media: Some(media), ..Batch::default() }.on(self.db.clone())
+    /// Replicates the file together with `statements`. `request` is the remaining input of the request digest.
+    async fn write(
+        &self,
+        request: &[u8],
+        statements: Vec<Statement>,
+        ctx: &RequestContext,
+    ) -> Result<(WriteResponse, History)> {
+        let StoredFile { db, file_id, blob, media_type } = self;
+        let parts = [b"media", db.as_str().as_bytes(), request, media_type.as_bytes(), &blob.digest.0];
+        let media = Some(MediaChange::Upload { file_id: file_id.clone(), blob: *blob, media_type: media_type.clone() });
+        let operation = Batch { statements, media, ..Batch::default() }.on(db.clone());
+        let write = ctx.services().writes.write(operation, ctx.write_options(db, &parts)?).await?;
+        Ok((write, ctx.history(db).await))
     }
 
     fn info(&self, position: Position) -> MediaInfo {
@@ -273,21 +267,9 @@ impl StoredFile {
         }
     }
 
-    /// Encodes the file's metadata together with the statement results.
-    fn info_with_results(&self, write: &WriteResponse, history: History, form: Form) -> Vec<u8> {
-        let mut body =
-            serde_json::to_vec(&self.info(history.position(write.slot))).expect("MediaInfo serializes to JSON");
-        body.pop();
-        body.push(b',');
-        encode::write_results(&mut body, &write.result, form);
-        body.extend_from_slice(b"}\n");
-        body
-    }
-
     fn respond(&self, mut response: Response, write: &WriteResponse, history: History) -> Response {
         let path = d3b::percent_encoded(self.file_id.as_str());
         set_header(&mut response, "location", &format!("/v1/db/{}/media/{path}", self.db.in_path()));
-        set_header(&mut response, "etag", &entity_tag(&self.blob.digest));
         set_digest(&mut response, &self.blob.digest);
         with_write_headers(response, write, history)
     }
@@ -298,6 +280,7 @@ fn entity_tag(digest: &Digest) -> String {
 }
 
 fn set_digest(response: &mut Response, digest: &Digest) {
+    set_header(response, "etag", &entity_tag(digest));
     set_header(response, "repr-digest", &digest.to_repr_digest());
 }
 
