@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command, ValueEnum as _};
 use d3b::entry::WriteLimits;
 use d3b::{DatabaseName, ReplicaId};
 use d3b_backup::cipher::Cipher;
@@ -335,10 +335,6 @@ impl Merged {
         &self.values[key].0
     }
 
-    fn is_given(&self, key: &'static str) -> bool {
-        self.values[key].1 != SettingSource::Default
-    }
-
     fn parse<T, E: fmt::Display>(
         &self,
         key: &'static str,
@@ -357,20 +353,29 @@ impl Merged {
         })
     }
 
+    /// Like [`Merged::parse`], for a setting that may be empty.
+    fn optional<T, E: fmt::Display>(
+        &self,
+        key: &'static str,
+        parse: fn(&str) -> Result<T, E>,
+    ) -> Result<Option<T>, ConfigError> {
+        (!self.get(key).is_empty()).then(|| self.parse(key, parse)).transpose()
+    }
+
     /// Parses and validates the merged values.
     ///
     /// # Errors
     ///
     /// Returns [`ConfigError::Value`] for an invalid value and [`ConfigError::Conflict`] for an invalid combination.
     pub fn settings(&self) -> Result<DaemonSettings, ConfigError> {
-        for setting in SETTINGS.iter().filter(|setting| setting.value == "FILE" && !self.get(setting.key).is_empty()) {
-            self.parse(setting.key, paths::check_file)?;
+        for setting in SETTINGS.iter().filter(|setting| setting.value == "FILE") {
+            self.optional(setting.key, paths::check_file)?;
         }
         let id: ReplicaId = self.parse("replica.id", str::parse)?;
         let peer_listen: SocketAddr = self.parse("peer.listen", parse_address)?;
         let mut replicas = self.parse("peer.replicas", parse_replicas)?;
         let given_addresses = replicas.clone();
-        let advertise = self.parse("peer.advertise", parse_advertise)?;
+        let advertise = self.optional("peer.advertise", parse_advertise)?;
         if replicas.is_empty() {
             replicas.insert(id, advertise.clone().unwrap_or_else(|| peer_listen.to_string()));
         }
@@ -380,7 +385,7 @@ impl Merged {
         };
         let replica = d3b_replica::ReplicaSettings {
             id,
-            configured_id: self.is_given("replica.id").then_some(id),
+            configured_id: (self.values["replica.id"].1 != SettingSource::Default).then_some(id),
             enrollment: d3b_replica::Enrollment::Configured,
             is_reader: self.parse("replica.reader", str::parse)?,
             join: self.parse("peer.join", parse_join)?,
@@ -390,7 +395,7 @@ impl Merged {
             peer_listen,
             replicas,
             given_addresses,
-            cluster_key: self.parse("peer.key_file", read_key)?,
+            cluster_key: self.optional("peer.key_file", read_key)?,
             peer_tls: self.certificates(CertificateUse::Peers)?,
             heartbeat: self.parse("paxos.heartbeat", parse_duration)?,
             election_timeout: self.parse("paxos.election_timeout", parse_duration)?,
@@ -408,9 +413,8 @@ impl Merged {
             backup: self.backup()?,
             media: self.media()?,
         };
-        let domain = self.parse("http.domain", parse_domain)?;
-        let default_database = self
-            .parse("http.default_database", |name| (!name.is_empty()).then(|| DatabaseName::new(name)).transpose())?;
+        let domain = self.optional("http.domain", parse_domain)?;
+        let default_database = self.optional("http.default_database", str::parse::<DatabaseName>)?;
         let mut hosts = list(self.get("http.hosts"));
         hosts.extend(domain.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]));
         let request_timeout = self.parse("limits.request_timeout", parse_request_timeout)?;
@@ -432,10 +436,11 @@ impl Merged {
             replica,
             http,
             listen: self.parse("http.listen", parse_address)?,
-            listen_unix: (!self.get("http.listen_unix").is_empty()).then(|| self.get("http.listen_unix").into()),
+            listen_unix: self.optional("http.listen_unix", str::parse)?,
             shutdown_delay: self.parse("http.shutdown_delay", parse_duration_or_none)?,
             log_level: self.parse("log.level", str::parse)?,
-            log_format: self.parse("log.format", str::parse)?,
+            log_format: self
+                .parse("log.format", |text| LogFormat::from_str(text, false).or(Err("must be text or json")))?,
         };
         check(&settings)?;
         Ok(settings)
@@ -460,13 +465,8 @@ impl Merged {
         let log_bytes_max = self.parse("backup.log_max", parse_size)?;
         let keys = ["backup.url", "backup.endpoint", "backup.region", "backup.credentials_file", "backup.key_file"];
         let url = self.get("backup.url").trim_end_matches('/').to_owned();
-        Ok(self.store(keys)?.map(|(store, cipher)| d3b_replica::BackupSettings {
-            url,
-            store,
-            cipher,
-            keep,
-            log_bytes_max,
-        }))
+        let Some((store, cipher)) = self.store(keys)? else { return Ok(None) };
+        Ok(Some(d3b_replica::BackupSettings { url, store, cipher, keep, log_bytes_max }))
     }
 
     fn media(&self) -> Result<Option<d3b_replica::MediaSettings>, ConfigError> {
@@ -523,9 +523,8 @@ impl Merged {
     }
 
     fn data_dir(&self, id: ReplicaId) -> Result<PathBuf, ConfigError> {
-        let given = self.get("replica.data_dir");
-        if !given.is_empty() {
-            return Ok(given.into());
+        if let Some(given) = self.optional("replica.data_dir", str::parse)? {
+            return Ok(given);
         }
         match directories::ProjectDirs::from("", "", "d3b") {
             Some(directories) => Ok(directories.data_dir().join(format!("replica-{id}"))),
@@ -576,27 +575,21 @@ fn read_file(path: &Path) -> Result<Vec<(&'static str, String)>, ConfigError> {
         ConfigError::File { path: path.to_owned(), line, column, reason }
     };
     let mut found = Vec::new();
-    for (section, keys) in file.get_ref() {
-        let start = section.span().start;
-        let Some(keys) = keys.get_ref().as_table() else {
-            return Err(error_at(start, format!("{} must be a section, such as [http]", section.get_ref())));
-        };
-        // Sections can nest one level, as in [peer.tls].
-        let keys = keys.iter().flat_map(|(key, value)| match value.get_ref().as_table() {
-            Some(inner) => {
-                let name = |inner: &str| format!("{}.{}.{inner}", section.get_ref(), key.get_ref());
-                inner.iter().map(|(key, value)| (name(key.get_ref()), key, value)).collect::<Vec<_>>()
+    // Sections can nest, as in [peer.tls].
+    let mut sections = vec![(String::new(), file.get_ref())];
+    while let Some((prefix, section)) = sections.pop() {
+        for (key, value) in section {
+            let name = format!("{prefix}{}", key.get_ref());
+            if let Some(inner) = value.get_ref().as_table() {
+                sections.push((format!("{name}."), inner));
+            } else if prefix.is_empty() {
+                return Err(error_at(key.span().start, format!("{name} must be a section, such as [http]")));
+            } else {
+                let setting = SETTINGS.iter().find(|setting| setting.key == name);
+                let setting = setting.ok_or_else(|| error_at(key.span().start, format!("unknown setting {name}")))?;
+                let unsupported = || error_at(value.span().start, format!("unsupported value type for {name}"));
+                found.push((setting.key, value_text(value.get_ref()).ok_or_else(unsupported)?));
             }
-            None => vec![(format!("{}.{}", section.get_ref(), key.get_ref()), key, value)],
-        });
-        for (name, key, value) in keys {
-            let Some(setting) = SETTINGS.iter().find(|setting| setting.key == name) else {
-                return Err(error_at(key.span().start, format!("unknown setting {name}")));
-            };
-            let Some(value) = value_text(value.get_ref()) else {
-                return Err(error_at(value.span().start, format!("unsupported value type for {name}")));
-            };
-            found.push((setting.key, value));
         }
     }
     Ok(found)
@@ -642,7 +635,12 @@ fn check(settings: &DaemonSettings) -> Result<(), ConfigError> {
             "set paxos.election_timeout to at least three times paxos.heartbeat; six is recommended",
         );
     }
-    if settings.http.insecure { Ok(()) } else { check_exposure(settings) }
+    if !settings.http.insecure {
+        check_exposure("http.listen", settings.listen, settings.http.tls.is_some(), "tls.cert (--tls-cert)")?;
+        let is_encrypted = replica.peer_tls.is_some();
+        check_exposure("peer.listen", replica.peer_listen, is_encrypted, "peer.tls.cert (--peer-tls-cert)")?;
+    }
+    Ok(())
 }
 
 fn conflict<T>(reason: impl Into<String>, hint: &str) -> Result<T, ConfigError> {
@@ -650,18 +648,10 @@ fn conflict<T>(reason: impl Into<String>, hint: &str) -> Result<T, ConfigError> 
 }
 
 /// Rejects unencrypted listeners on non-loopback addresses. `--insecure` skips this check.
-fn check_exposure(settings: &DaemonSettings) -> Result<(), ConfigError> {
-    let listeners = [
-        ("http.listen", settings.listen, settings.http.tls.is_some(), "tls.cert (--tls-cert)"),
-        (
-            "peer.listen",
-            settings.replica.peer_listen,
-            settings.replica.peer_tls.is_some(),
-            "peer.tls.cert (--peer-tls-cert)",
-        ),
-    ];
-    let open = listeners.into_iter().find(|(_, address, encrypted, _)| !address.ip().is_loopback() && !encrypted);
-    let Some((what, address, _, flag)) = open else { return Ok(()) };
+fn check_exposure(what: &str, address: SocketAddr, is_encrypted: bool, flag: &str) -> Result<(), ConfigError> {
+    if is_encrypted || address.ip().is_loopback() {
+        return Ok(());
+    }
     let hint = format!(
         "set {flag} to a certificate from `d3bd cert`, listen on 127.0.0.1, or set security.insecure (--insecure)"
     );

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b_replica::{Host, OpenReplica, ReplicaEnd, ReplicaError, ReplicaSettings, RunningReplica};
+use sd_notify::NotifyState;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -17,8 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::config::DaemonSettings;
 use crate::config::paths::diagnose_data_dir;
 use crate::server::listener;
-use crate::systemd::{self, Notification};
-use crate::{alerts, default_key, reload, webhooks};
+use crate::{alerts, default_key, reload, systemd, webhooks};
 
 /// How long shutdown waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -108,7 +108,7 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
         .build()
         .map_err(system_error("threads"))?;
     let alive = || {
-        systemd::notify(Notification::Alive);
+        systemd::notify(&[NotifyState::Watchdog]);
     };
     let host = Host { runtime: runtime.handle(), http: settings.listen, tls: settings.http.tls.clone(), alive };
     let replica = opened.start(&host)?;
@@ -127,11 +127,11 @@ pub(crate) fn single_threaded_runtime() -> Result<tokio::runtime::Runtime, Daemo
 /// Sleeps between start attempts and returns whether a stop signal arrived. Before the first start no handlers are
 /// installed, so a signal kills the process immediately.
 fn wait_for_stop_signal(signals: &mut Option<Signals>, pause: Duration) -> Result<bool, DaemonError> {
+    let Some(Signals { terminate, interrupt, .. }) = signals else {
+        std::thread::sleep(pause);
+        return Ok(false);
+    };
     Ok(single_threaded_runtime()?.block_on(async {
-        let Some(Signals { terminate, interrupt, .. }) = signals else {
-            tokio::time::sleep(pause).await;
-            return false;
-        };
         tokio::select! {
             _ = terminate.recv() => true,
             _ = interrupt.recv() => true,
@@ -193,13 +193,16 @@ async fn serve(
         Some(signals) => signals,
         None => signals.insert(Signals::catch().map_err(system_error("signal handlers"))?),
     };
-    systemd::notify(Notification::Ready);
+    systemd::notify(&[NotifyState::Ready]);
     let cause = signals.wait(replica, &lame_duck).await;
     drop(alerts);
     lame_duck.cancel();
     // systemd kills a process that keeps running after it has reported that it is stopping.
     if cause == StopCause::Signal || !replica.is_restarting() {
-        systemd::notify(Notification::Stopping);
+        systemd::notify(&[
+            NotifyState::Stopping,
+            NotifyState::Status("stopping: transferring leadership and draining"),
+        ]);
         tracing::info!("stopping: transferring leadership, then draining requests");
         if let (StopCause::Signal, Some(delay)) = (cause, settings.shutdown_delay) {
             tokio::join!(replica.hand_over(), keep_serving(replica, delay));
@@ -282,7 +285,7 @@ impl Signals {
                         return StopCause::Replica;
                     }
                     let summary = replica.services.cluster.summary();
-                    if summary != reported && systemd::notify(Notification::Status(summary.clone())) {
+                    if summary != reported && systemd::notify(&[NotifyState::Status(&summary)]) {
                         reported = summary;
                     }
                 }

@@ -5,7 +5,6 @@ mod recurring;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
 use std::io::{self, IsTerminal as _, Write};
-use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
@@ -16,7 +15,7 @@ use d3b::time::{now_ms, rfc3339};
 use tracing::{Level, Metadata};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
-use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use recurring::SuppressRepeats;
@@ -43,22 +42,10 @@ static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
 });
 
 /// The log output format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     Text,
     Json,
-}
-
-impl FromStr for LogFormat {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<LogFormat, &'static str> {
-        match text {
-            "text" => Ok(LogFormat::Text),
-            "json" => Ok(LogFormat::Json),
-            _ => Err("must be text or json"),
-        }
-    }
 }
 
 /// Initializes logging. Must be called only once.
@@ -75,25 +62,18 @@ pub fn start(format: LogFormat, level: Targets) -> io::Result<()> {
         let backtrace = backtrace.map_or_else(String::new, |trace| format!("\n{trace}"));
         tracing::error!(thread = std::thread::current().name(), "{panic}{backtrace}");
     }));
-    let log = tracing_subscriber::fmt()
-        .with_max_level(Level::TRACE)
-        .with_writer(LogOutput)
-        .with_target(false)
-        .with_ansi(format == LogFormat::Text && io::stderr().is_terminal());
-    let repeats = SuppressRepeats::default();
+    let log = tracing_subscriber::fmt::layer().with_writer(LogOutput).with_target(false);
+    let log = log.with_ansi(format == LogFormat::Text && io::stderr().is_terminal());
     // journald adds its own timestamps.
-    match format {
+    let log = match format {
         LogFormat::Json => {
             let log = log.json().flatten_event(true).with_current_span(false).with_span_list(false);
-            if *IS_JOURNAL {
-                log.without_time().finish().with(level).with(repeats).init();
-            } else {
-                log.finish().with(level).with(repeats).init();
-            }
+            if *IS_JOURNAL { log.without_time().boxed() } else { log.boxed() }
         }
-        LogFormat::Text if *IS_JOURNAL => log.without_time().finish().with(level).with(repeats).init(),
-        LogFormat::Text => log.finish().with(level).with(repeats).init(),
-    }
+        LogFormat::Text if *IS_JOURNAL => log.without_time().boxed(),
+        LogFormat::Text => log.boxed(),
+    };
+    tracing_subscriber::registry().with(log).with(level).with(SuppressRepeats::default()).init();
     Ok(())
 }
 
@@ -213,11 +193,8 @@ struct LogQueue {
 impl Write for LogQueue {
     /// Each call receives one complete event.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut entry = String::new();
         // Bug reports need the timestamp that the journal's lines omit.
-        if *IS_JOURNAL {
-            entry = rfc3339(now_ms()) + " ";
-        }
+        let mut entry = if *IS_JOURNAL { rfc3339(now_ms()) + " " } else { String::new() };
         entry += &strip_colors(String::from_utf8_lossy(line).trim_end());
         let mut lines = lock(&RECENT);
         if lines.len() >= LINES_MAX {

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use d3b::api::Certificate;
 use d3b_replica::tls::{Certificates, FileDigests, UnusableFile, Validity};
+use sd_notify::NotifyState;
 
-use crate::systemd::{self, Notification};
+use crate::systemd;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Unusable files are reported after this many polls without a change. Until then, they are probably being replaced
@@ -31,7 +32,11 @@ pub(crate) fn start(certificates: Vec<Arc<Certificates>>) -> io::Result<()> {
                     tracing::info!("SIGHUP: no certificates to reload; restart to change other settings");
                 }
                 watchers.iter_mut().for_each(Watcher::reload_now);
-                systemd::notify(Notification::Reloaded);
+                // `Type=notify-reload` requires both notifications after SIGHUP.
+                if let Ok(time) = NotifyState::monotonic_usec_now() {
+                    systemd::notify(&[NotifyState::Reloading, time]);
+                }
+                systemd::notify(&[NotifyState::Ready]);
             } else {
                 watchers.iter_mut().for_each(Watcher::poll);
             }

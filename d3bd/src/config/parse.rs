@@ -31,17 +31,14 @@ pub(super) fn parse_origins(text: &str) -> Result<Vec<String>, String> {
     list(text).into_iter().map(parse).collect()
 }
 
-pub(super) fn parse_domain(text: &str) -> Result<Option<String>, String> {
-    if text.is_empty() {
-        return Ok(None);
-    }
+pub(super) fn parse_domain(text: &str) -> Result<String, String> {
     let domain = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
     let is_label =
         |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     if !domain.split('.').all(is_label) || !domain.contains(char::is_alphabetic) {
         return Err("must be a host name without a scheme, port or wildcard, such as db.example".to_owned());
     }
-    Ok(Some(domain))
+    Ok(domain)
 }
 
 pub(super) fn parse_address(text: &str) -> Result<SocketAddr, String> {
@@ -60,11 +57,9 @@ pub(super) fn parse_replicas(text: &str) -> Result<BTreeMap<ReplicaId, String>, 
         if replicas.insert(id, address.to_owned()).is_some() {
             return Err(format!("replica {id} is listed twice"));
         }
-    }
-    let mut addresses: Vec<_> = replicas.values().collect();
-    addresses.sort_unstable();
-    if let Some(pair) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(format!("two replicas have the address {}", pair[0]));
+        if replicas.values().filter(|other| *other == address).count() > 1 {
+            return Err(format!("two replicas have the address {address}"));
+        }
     }
     if replicas.len() > 9 {
         return Err(format!("too many replicas: {} exceeds the limit of 9", replicas.len()));
@@ -72,12 +67,10 @@ pub(super) fn parse_replicas(text: &str) -> Result<BTreeMap<ReplicaId, String>, 
     Ok(replicas)
 }
 
-pub(super) fn parse_advertise(text: &str) -> Result<Option<String>, &'static str> {
-    match text {
-        "" => Ok(None),
-        _ if is_address(text) && !is_wildcard(text) && !text.contains('/') => Ok(Some(text.to_owned())),
-        _ => Err("must be an address that other replicas can connect to, such as db1.example:8124"),
-    }
+pub(super) fn parse_advertise(text: &str) -> Result<String, &'static str> {
+    let is_valid = is_address(text) && !is_wildcard(text) && !text.contains('/');
+    let hint = "must be an address that other replicas can connect to, such as db1.example:8124";
+    if is_valid { Ok(text.to_owned()) } else { Err(hint) }
 }
 
 pub(crate) fn parse_seed(text: &str) -> Result<String, String> {
@@ -90,12 +83,9 @@ pub(super) fn parse_join(text: &str) -> Result<Vec<String>, String> {
     list(text).iter().map(|seed| parse_seed(seed)).collect()
 }
 
-pub(super) fn read_key(path: &str) -> Result<Option<ClusterKey>, String> {
-    if path.is_empty() {
-        return Ok(None);
-    }
+pub(super) fn read_key(path: &str) -> Result<ClusterKey, String> {
     let contents = std::fs::read(path).map_err(|error| format!("cannot read the file: {error}"))?;
-    ClusterKey::parse(&contents).map(Some).map_err(|error| error.to_string())
+    ClusterKey::parse(&contents).map_err(|error| error.to_string())
 }
 
 /// Settings require a unit: `50` could be meant as either seconds or milliseconds.
