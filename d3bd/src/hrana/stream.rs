@@ -1,7 +1,7 @@
 //! A Hrana stream, which runs statements in order like a single SQLite connection.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
@@ -19,7 +19,7 @@ use super::baton::{Baton, BatonTransaction};
 use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
 use crate::Result;
-use crate::api::context::{RequestContext, Shared, request_digest};
+use crate::api::context::{RequestContext, Shared};
 use crate::api::parameters::{Options, TIMEOUT_MAX};
 use crate::api::results::{Run, StreamedResult};
 use crate::api::statement::check_size;
@@ -66,11 +66,9 @@ pub(super) struct Stream {
     has_lost_database: bool,
     /// The idempotency key and digest of a request that the client may retry. It has a single statement.
     pub request: Option<(IdempotencyKey, Digest)>,
-    /// Total size of this request's results, covered by `memory`.
-    result_bytes: usize,
+    /// Covers this request's results.
     memory: Memory,
-    /// Total size of copied stored SQL, covered by `copies`.
-    copied_bytes: usize,
+    /// Covers the copies of stored SQL.
     copies: Memory,
 }
 
@@ -81,27 +79,20 @@ impl Stream {
     ///
     /// Fails if `baton` is not valid for this database.
     pub fn open(ctx: &RequestContext, db: DatabaseName, baton: Option<&str>) -> Result<Stream> {
-        let shared = Arc::clone(&ctx.shared);
         let mut state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
         state.session.settings.default_busy_timeout = ctx.options.timeout.duration();
-        let memory = ctx.result_memory();
-        let client = ctx.caller.client();
-        let author = ctx.caller.author_for(&db);
-        let copies = Memory::new(&shared.body_memory, client.clone());
         Ok(Stream {
-            shared,
+            shared: Arc::clone(&ctx.shared),
+            author: ctx.caller.author_for(&db),
             db,
-            author,
-            client,
+            client: ctx.caller.client(),
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
             has_lost_database: false,
             request: None,
-            result_bytes: 0,
-            memory,
-            copied_bytes: 0,
-            copies,
+            memory: ctx.result_memory(),
+            copies: Memory::new(&ctx.shared.body_memory, ctx.caller.client()),
         })
     }
 
@@ -268,8 +259,7 @@ impl Stream {
                 let stored = self.state.stored.get(&id);
                 let stored = stored.ok_or_else(|| bad_request(format!("no stored SQL with ID {id}")))?;
                 // A small request can reference a long statement many times.
-                self.copied_bytes += stored.len();
-                self.copies.grow(self.copied_bytes)?;
+                self.copies.add(stored.len())?;
                 Ok(stored.clone())
             }
             (None, None) | (Some(_), Some(_)) => Err(bad_request("a statement requires exactly one of sql and sql_id")),
@@ -422,20 +412,19 @@ impl Stream {
 
     /// Charges an encoded result to the request's total.
     fn count(&mut self, result: Vec<u8>) -> Vec<u8> {
-        self.result_bytes += result.len();
         // The result already exists, and its size was limited while it was produced.
-        let _ = self.memory.grow(self.result_bytes);
+        let _ = self.memory.add(result.len());
         result
     }
 
     /// Fails if earlier results have used up the request's size limit.
     fn check_results(&self) -> Result<()> {
-        if self.result_bytes >= ENCODED_BYTES_MAX { Err(too_large()) } else { Ok(()) }
+        if self.memory.added >= ENCODED_BYTES_MAX { Err(too_large()) } else { Ok(()) }
     }
 
     /// Runs a statement in autocommit mode.
     async fn execute(&mut self, statement: Statement, form: Form) -> Result<Vec<u8>> {
-        let bytes_max = ENCODED_BYTES_MAX.saturating_sub(self.result_bytes);
+        let bytes_max = ENCODED_BYTES_MAX.saturating_sub(self.memory.added);
         let memory = Memory::new(&self.shared.result_memory, self.client.clone());
         let sink = BufferSink::new(form, bytes_max, too_large, memory);
         let overflow = Arc::clone(&sink.overflow);
@@ -475,12 +464,11 @@ impl Stream {
 
     fn write_options(&self) -> WriteOptions {
         // The digest can be constant: without an idempotency key, requests are never deduplicated.
-        static REQUEST: LazyLock<Digest> = LazyLock::new(|| request_digest(&[b"hrana"]));
         let (key, request) = self.request.clone().unzip();
         let author = self.author.clone();
         WriteOptions {
             key,
-            request: request.unwrap_or(*REQUEST),
+            request: request.unwrap_or(Digest([0; 32])),
             author,
             busy_timeout: self.busy_timeout(),
             deadline: self.deadline(),
@@ -501,7 +489,10 @@ impl Stream {
     async fn control(&mut self, action: Action, statement: Statement) -> Result<()> {
         match action {
             Action::Begin(mode) => self.begin(mode).await,
-            Action::BeginWithSavepoint => self.begin_with_savepoint(statement).await,
+            Action::BeginWithSavepoint => {
+                self.begin(TransactionMode::Deferred).await?;
+                self.set_up(vec![statement]).await
+            }
             Action::Commit => self.commit().await,
             Action::Rollback => self.roll_back().await,
             // The next transaction gets it when it starts.
@@ -530,9 +521,15 @@ impl Stream {
         let mut setup: Vec<_> =
             self.state.session.settings.transaction_setup().into_iter().map(Statement::new).collect();
         if !self.state.temporary.is_empty() {
-            setup.push(internal(sql::RESTORE_TEMPORARY, &self.state.temporary));
+            let arguments = Arguments::Positional(self.state.temporary.iter().cloned().map(Value::Text).collect());
+            setup.push(Statement { arguments, ..Statement::new(sql::RESTORE_TEMPORARY) });
         }
-        for statement in setup {
+        self.set_up(setup).await
+    }
+
+    /// Runs the first statements of a new transaction, and ends it if one fails.
+    async fn set_up(&mut self, statements: Vec<Statement>) -> Result<()> {
+        for statement in statements {
             if let Err(error) = self.run_in_transaction(statement, ResultParts::NOTHING).await {
                 self.close().await;
                 return Err(error);
@@ -644,9 +641,8 @@ impl Stream {
         let reply = match self.services().transactions.run(db, &id, request, self.deadline()).await? {
             Round::Complete(reply) => reply,
             Round::Incomplete(missing) => {
-                self.result_bytes +=
-                    missing.calls.iter().flat_map(|call| &call.rows).map(|row| row_size(row)).sum::<usize>();
-                let _ = self.memory.grow(self.result_bytes);
+                let _ =
+                    self.memory.add(missing.calls.iter().flat_map(|call| &call.rows).map(|row| row_size(row)).sum());
                 return Ok(Round::Incomplete(missing));
             }
         };
@@ -701,22 +697,6 @@ impl Stream {
         }
         result
     }
-
-    /// Starts a transaction with a `SAVEPOINT` statement.
-    async fn begin_with_savepoint(&mut self, statement: Statement) -> Result<()> {
-        self.begin(TransactionMode::Deferred).await?;
-        let result = self.run_in_transaction(statement, ResultParts::NOTHING).await;
-        if result.is_err() {
-            self.close().await;
-        }
-        result.map(drop)
-    }
-}
-
-/// Builds a statement that the stream runs on its client's behalf.
-fn internal(sql: &str, arguments: &[String]) -> Statement {
-    let arguments = Arguments::Positional(arguments.iter().cloned().map(Value::Text).collect());
-    Statement { sql: sql.into(), arguments, expect: None }
 }
 
 /// Builds a SQLITE_ERROR about the connection state.

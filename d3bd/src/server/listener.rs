@@ -246,8 +246,8 @@ impl HttpServer {
     }
 }
 
-async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &AcceptedClient, is_replica: bool) {
-    let AcceptedClient { service, sender, socket, connection: state } = client;
+async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Arc<AcceptedClient>, is_replica: bool) {
+    let AcceptedClient { service, sender, socket, connection: state } = &**client;
     // Connections would contend for the lock of the shared token whenever they are polled.
     let drain = service.shared.drain.child_token();
     let upgrade = &OnceLock::<Upgrade>::new();
@@ -291,8 +291,7 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Accep
             let mut stream = io.into_inner();
             if let Some(upgrade) = upgrade.get().cloned() {
                 // Boxed so that the WebSocket state does not enlarge every connection's future.
-                Box::pin(hrana::socket::serve(*socket, &mut stream, read_buf, upgrade, Arc::clone(service), state))
-                    .await;
+                Box::pin(hrana::socket::serve(&mut stream, read_buf, upgrade, Arc::clone(client))).await;
             }
             linger(stream, if drain.is_cancelled() { LINGER_DRAINING } else { LINGER }).await;
         }

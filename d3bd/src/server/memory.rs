@@ -22,12 +22,14 @@ pub(crate) struct Memory {
     pool: PermitPool,
     client: Client,
     held: Option<Permit>,
+    /// The sum of the bytes passed to [`Memory::add`].
+    pub(crate) added: usize,
 }
 
 impl Memory {
     /// Creates an empty reservation.
     pub(crate) fn new(pool: &PermitPool, client: Client) -> Memory {
-        Memory { pool: pool.clone(), client, held: None }
+        Memory { pool: pool.clone(), client, held: None, added: 0 }
     }
 
     /// Waits for a separate reservation of `bytes` for the same client.
@@ -37,7 +39,13 @@ impl Memory {
     /// Returns `overloaded` if the deadline passes.
     pub(crate) async fn wait_for_more(&self, bytes: usize, deadline: Instant) -> Result<Memory> {
         let permit = self.pool.wait(&self.client, (bytes as u64).div_ceil(1 << 10), deadline).await?;
-        Ok(Memory { pool: self.pool.clone(), client: self.client.clone(), held: Some(permit) })
+        Ok(Memory { held: Some(permit), ..Memory::new(&self.pool, self.client.clone()) })
+    }
+
+    /// Like [`Memory::grow`], for `bytes` more than the earlier calls of this method.
+    pub(crate) fn add(&mut self, bytes: usize) -> Result<()> {
+        self.added += bytes;
+        self.grow(self.added)
     }
 
     /// Grows the reservation to `bytes` in total.

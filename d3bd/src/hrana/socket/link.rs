@@ -1,7 +1,6 @@
 //! State shared by all streams of a WebSocket: dispatch to the HTTP routes, and the outgoing message queue.
 
 use std::io;
-use std::os::fd::RawFd;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -12,16 +11,17 @@ use futures_util::TryStreamExt as _;
 use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, Request};
 use tokio::io::AsyncBufRead;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
+use super::super::baton::Baton;
 use super::message::SocketRequest;
 use crate::Result;
 use crate::auth::access::Permission;
-use crate::server::service::HttpService;
+use crate::server::service::AcceptedClient;
 use crate::server::upgrade::Upgrade;
 
 /// Maximum length of a close frame's reason, in bytes.
@@ -35,9 +35,10 @@ pub(super) type ResponseReader = Pin<Box<dyn AsyncBufRead + Send + Sync>>;
 pub(super) type RequestPermit = (OwnedSemaphorePermit, Option<Permit>);
 
 pub(super) struct SocketLink {
-    pub service: Arc<HttpService>,
+    pub client: Arc<AcceptedClient>,
     pub upgrade: Upgrade,
-    pub socket: RawFd,
+    /// Limits the number of in-flight requests.
+    pub permits: Arc<Semaphore>,
     pub outbox: mpsc::Sender<SocketOutput>,
     /// Cancelled once responses can no longer reach the client. Requests that have not started are then dropped.
     pub ended: CancellationToken,
@@ -66,7 +67,8 @@ impl SocketLink {
     pub async fn admit(&self, headers: HeaderMap) -> Result<Hello> {
         let need = Permission::Database(Role::Reader);
         let uri = self.path().parse().expect("the database name is percent-encoded");
-        let caller = self.service.shared.authenticator.admit(self.upgrade.sender, need, &uri, &headers).await?;
+        let authenticator = &self.client.service.shared.authenticator;
+        let caller = authenticator.admit(self.upgrade.sender, need, &uri, &headers).await?;
         Ok(Hello { headers, client: caller.client() })
     }
 
@@ -75,17 +77,18 @@ impl SocketLink {
     /// # Errors
     ///
     /// Returns the route's error if it responds with an error status.
-    pub async fn call(&self, request: &SocketRequest, baton: String, hello: &Hello) -> Result<ResponseReader> {
+    pub async fn call(&self, request: &SocketRequest, baton: Baton, hello: &Hello) -> Result<ResponseReader> {
         let Upgrade { dialect, sender, .. } = self.upgrade;
         let version = if dialect.is_protobuf() { "v3-protobuf" } else { "v3" };
         let route = if request.opens_cursor() { "cursor" } else { "pipeline" };
-        let body = Bytes::from(request.http_body(&baton, dialect));
+        let body = Bytes::from(request.http_body(&baton.to_baton(), dialect));
         drop(baton);
         let mut request = Request::post(format!("{}/{version}/{route}", self.path()))
             .body(body)
             .expect("the database name is percent-encoded");
         request.headers_mut().clone_from(&hello.headers);
-        let (parts, body) = Box::pin(self.service.handle_websocket(request, sender, self.socket)).await.into_parts();
+        let (parts, body) =
+            Box::pin(self.client.service.handle_websocket(request, sender, self.client.socket)).await.into_parts();
         if parts.status.is_success() {
             return Ok(Box::pin(StreamReader::new(body.into_data_stream().map_err(io::Error::other))));
         }

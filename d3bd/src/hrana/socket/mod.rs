@@ -13,7 +13,6 @@ mod meter;
 mod session;
 mod worker;
 
-use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,9 +31,8 @@ use tokio_util::sync::CancellationToken;
 use self::link::{SocketLink, SocketOutput};
 use self::meter::{MessageMeter, MeteredReader};
 use self::session::{REQUESTS_MAX, SocketSession};
-use crate::server::idle::Connection;
 use crate::server::memory::SMALL;
-use crate::server::service::HttpService;
+use crate::server::service::AcceptedClient;
 use crate::server::upgrade::Upgrade;
 
 /// How long a client has to send its hello message.
@@ -50,15 +48,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a WebSocket until it closes. `early` holds any bytes that arrived with the handshake.
 pub(crate) async fn serve(
-    socket: RawFd,
     stream: impl AsyncRead + AsyncWrite + Unpin,
     early: Bytes,
     upgrade: Upgrade,
-    service: Arc<HttpService>,
-    connection: &Connection,
+    client: Arc<AcceptedClient>,
 ) {
     let meter = MessageMeter::default();
-    let shared = Arc::clone(&service.shared);
+    let shared = Arc::clone(&client.service.shared);
     let (reader, writer) = tokio::io::split(stream);
     let inner = std::io::Cursor::new(early).chain(reader);
     let pool = shared.socket_memory.clone();
@@ -68,22 +64,21 @@ pub(crate) async fn serve(
     let config = config.read_buffer_size(SMALL).write_buffer_size(0).max_write_buffer_size(2 * FRAME_BYTES);
     let (sink, mut source) = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await.split();
 
-    let kind = if upgrade.dialect.is_protobuf() { Data::Binary } else { Data::Text };
     let (outbox, outputs) = mpsc::channel(REQUESTS_MAX + 1);
-    let link = Arc::new(SocketLink { service, upgrade, socket, outbox, ended: CancellationToken::new() });
     let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let link = Arc::new(SocketLink { client, upgrade, permits, outbox, ended: CancellationToken::new() });
     let reading = async {
         let mut session = SocketSession::new(Arc::clone(&link));
         let mut is_rejected = false;
         tokio::select! {
-            (code, reason) = read(&mut source, &mut session, &meter, &permits, connection) => {
+            (code, reason) = read(&mut source, &mut session, &meter) => {
                 is_rejected = code == CloseCode::Policy;
                 link.close(code, &reason).await;
             }
-            () = connection.evicted() => link.close(CloseCode::Again, "too many connections").await,
+            () = link.client.connection.evicted() => link.close(CloseCode::Again, "too many connections").await,
             () = link.ended.cancelled() => {}
             // Requests that have already arrived are still served.
-            () = shared.drain.cancelled() => {}
+            () = shared.drain.child_token().cancelled_owned() => {}
         }
         session.finish().await;
         link.close(CloseCode::Away, "the replica is shutting down").await;
@@ -95,7 +90,7 @@ pub(crate) async fn serve(
         }
     };
     let writing = async {
-        if let Err(error) = write(sink, outputs, kind, &permits, connection).await {
+        if let Err(error) = write(sink, outputs, &link).await {
             tracing::debug!(%error, "WebSocket closed unexpectedly");
         }
         link.ended.cancel();
@@ -108,8 +103,6 @@ async fn read(
     mut source: impl Stream<Item = Result<Message, Error>> + Unpin,
     session: &mut SocketSession,
     meter: &MessageMeter,
-    permits: &Arc<Semaphore>,
-    connection: &Connection,
 ) -> (CloseCode, String) {
     let mut hello_timeout = std::pin::pin!(tokio::time::sleep(HELLO_TIMEOUT));
     loop {
@@ -128,9 +121,7 @@ async fn read(
             Some(Err(error)) => return (CloseCode::Protocol, error.to_string()),
         };
         meter.end_message();
-        let permit = Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed");
-        connection.begin();
-        if let Err(error) = session.receive(bytes, permit).await {
+        if let Err(error) = session.receive(bytes).await {
             let code = match error.code {
                 Code::BadRequest => CloseCode::Protocol,
                 Code::Unauthorized | Code::Forbidden => CloseCode::Policy,
@@ -148,23 +139,21 @@ async fn read(
 async fn write(
     mut sink: impl Sink<Message, Error = Error> + Unpin,
     mut outputs: mpsc::Receiver<SocketOutput>,
-    kind: Data,
-    permits: &Semaphore,
-    connection: &Connection,
+    link: &SocketLink,
 ) -> Result<(), Error> {
     loop {
         match tokio::time::timeout(PING_INTERVAL, outputs.recv()).await {
             Err(_) => sink.send(Message::Ping(Bytes::new())).await?,
             Ok(Some(SocketOutput::Response(mut response, permit))) => {
-                let mut kind = kind;
+                let mut kind = if link.upgrade.dialect.is_protobuf() { Data::Binary } else { Data::Text };
                 while !response.is_empty() {
                     let part = response.split_to(response.len().min(FRAME_BYTES));
                     sink.send(Message::Frame(Frame::message(part, OpCode::Data(kind), response.is_empty()))).await?;
                     kind = Data::Continue;
                 }
                 drop(permit);
-                if permits.available_permits() == REQUESTS_MAX {
-                    connection.end();
+                if link.permits.available_permits() == REQUESTS_MAX {
+                    link.client.connection.end();
                 }
             }
             Ok(Some(SocketOutput::Close(frame))) if frame.code != CloseCode::Normal => {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use d3b::{ApiError, Client, Code};
 use d3b_replica::{Permit, blocking_if};
 use hyper::header::AUTHORIZATION;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::super::protocol::{HranaRequest, missing};
@@ -58,7 +58,9 @@ impl SocketSession {
     /// # Errors
     ///
     /// Any error is fatal, and the caller must close the WebSocket.
-    pub async fn receive(&mut self, bytes: Bytes, permit: OwnedSemaphorePermit) -> Result<()> {
+    pub async fn receive(&mut self, bytes: Bytes) -> Result<()> {
+        let permit = Arc::clone(&self.link.permits).acquire_owned().await.expect("the semaphore is never closed");
+        self.link.client.connection.begin();
         let dialect = self.link.upgrade.dialect;
         let length = bytes.len() as u64;
         let is_large = length > JSON_BYTES_MAX;
@@ -110,7 +112,7 @@ impl SocketSession {
     }
 
     fn memory(&self, hello: &Hello, kib: u64) -> Result<Permit> {
-        self.link.service.shared.socket_memory.take(&hello.client, kib)
+        self.link.client.service.shared.socket_memory.take(&hello.client, kib)
     }
 
     /// Returns the queue of the stream that should run the request, or `None` if the request is already handled.

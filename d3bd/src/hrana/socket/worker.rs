@@ -68,7 +68,7 @@ pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<Stre
 
 impl StreamWorker {
     async fn execute(&mut self, job: &StreamJob) -> Result<Bytes> {
-        let memory = Memory::new(&self.link.service.shared.result_memory, job.hello.client.clone());
+        let memory = Memory::new(&self.link.client.service.shared.result_memory, job.hello.client.clone());
         match job.request.r#type.as_str() {
             "close_stream" => self.close(&job.hello).await,
             "close_cursor" => self.cursor = None,
@@ -89,11 +89,8 @@ impl StreamWorker {
     }
 
     async fn call(&self, job: &StreamJob) -> Result<ResponseReader> {
-        let baton = {
-            let mut baton = self.baton.clone();
-            baton.stored = job.texts.iter().map(|(id, text)| (*id, text.sql.clone())).collect();
-            baton.to_baton()
-        };
+        let mut baton = self.baton.clone();
+        baton.stored = job.texts.iter().map(|(id, text)| (*id, text.sql.clone())).collect();
         self.link.call(&job.request, baton, &job.hello).await
     }
 
@@ -126,17 +123,15 @@ impl StreamWorker {
         let cursor = self.cursor.as_mut().ok_or_else(|| bad_request("the cursor is closed"))?;
         let reader = cursor.as_mut().map_err(|error| error.clone())?;
         let mut entries = Vec::new();
-        let mut bytes = 0;
         let mut done = false;
-        while entries.len() < request.max_count as usize && bytes < FETCH_BYTES {
+        while entries.len() < request.max_count as usize && memory.added < FETCH_BYTES {
             let Some(entry) = next_entry(reader, self.dialect).await.map_err(response_lost)? else {
                 // Clients prefetch, so more fetch requests can arrive after the end.
                 *reader = Box::pin(tokio::io::empty());
                 done = true;
                 break;
             };
-            bytes += entry.len();
-            memory.grow(bytes).map_err(response_lost)?;
+            memory.add(entry.len()).map_err(response_lost)?;
             entries.push(entry);
         }
         Ok(held(request.entries_response(entries, done, self.dialect), memory))
@@ -146,8 +141,7 @@ impl StreamWorker {
         self.cursor = None;
         if self.baton.transaction.is_some() || self.baton.suspended.is_some() {
             // Errors are ignored: the idle timeout eventually rolls the transaction back.
-            let _ = self.link.call(&SocketRequest::close(self.dialect), self.baton.to_baton(), hello).await;
-            self.baton = Baton::default();
+            let _ = self.link.call(&SocketRequest::close(self.dialect), std::mem::take(&mut self.baton), hello).await;
         }
     }
 }
