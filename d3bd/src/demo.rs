@@ -5,7 +5,7 @@ mod sightings;
 use std::fs::File;
 use std::io::Write as _;
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,7 +57,8 @@ fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> DemoError {
 /// A replica process, killed on drop.
 struct ReplicaProcess {
     id: u32,
-    http: u16,
+    url: String,
+    log: PathBuf,
     child: Child,
 }
 
@@ -75,7 +76,10 @@ impl Drop for ReplicaProcess {
 ///
 /// Fails if the cluster cannot be started or the sample data cannot be written.
 pub fn run(arguments: &DemoArguments) -> Result<(), DemoError> {
-    let interrupted = catch_interrupts()?;
+    let interrupted = Arc::default();
+    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
+        signal_hook::flag::register(signal, Arc::clone(&interrupted)).map_err(system("install signal handlers"))?;
+    }
     let directory =
         tempfile::Builder::new().prefix("d3b-demo-").tempdir().map_err(system("create a temporary directory"))?;
     report(&format!("starting {} replicas on loopback in {}", arguments.replicas, directory.path().display()));
@@ -91,26 +95,14 @@ fn report(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-/// Sets a flag on SIGINT, SIGTERM and SIGHUP, so that the demo can clean up.
-fn catch_interrupts() -> Result<Arc<AtomicBool>, DemoError> {
-    let interrupted = Arc::default();
-    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-        signal_hook::flag::register(signal, Arc::clone(&interrupted)).map_err(system("install signal handlers"))?;
-    }
-    Ok(interrupted)
-}
-
 /// Finds free ports. All stay bound until the last is found, so they are distinct.
-fn free_ports(count: usize) -> Result<Vec<u16>, DemoError> {
-    let listeners: Result<Vec<TcpListener>, _> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
-    let ports = listeners.and_then(|listeners| {
-        listeners.iter().map(|listener| listener.local_addr().map(|address| address.port())).collect()
-    });
-    ports.map_err(system("find free ports"))
+fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
+    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
+    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
 fn start(count: u32, directory: &Path) -> Result<Vec<ReplicaProcess>, DemoError> {
-    let ports = free_ports(2 * count as usize)?;
+    let ports = free_ports(2 * count as usize).map_err(system("find free ports"))?;
     let (http, peer) = ports.split_at(count as usize);
     let replicas: Vec<String> = peer.iter().zip(1..).map(|(port, id)| format!("{id}=127.0.0.1:{port}")).collect();
     let replicas = replicas.join(",");
@@ -120,7 +112,7 @@ fn start(count: u32, directory: &Path) -> Result<Vec<ReplicaProcess>, DemoError>
     File::create(&settings).map_err(system("create the configuration file"))?;
     let mut processes = Vec::new();
     for (id, (http, peer)) in (1..).zip(http.iter().zip(peer)) {
-        let log = File::create(log_path(directory, id)).map_err(system("create a log file"))?;
+        let log = directory.join(format!("replica-{id}.log"));
         let mut command = Command::new(&program);
         command
             .arg("--config")
@@ -132,7 +124,7 @@ fn start(count: u32, directory: &Path) -> Result<Vec<ReplicaProcess>, DemoError>
             .current_dir(directory)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log);
+            .stderr(File::create(&log).map_err(system("create a log file"))?);
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with(crate::config::VARIABLE) || name == "NOTIFY_SOCKET" {
                 command.env_remove(name);
@@ -140,7 +132,7 @@ fn start(count: u32, directory: &Path) -> Result<Vec<ReplicaProcess>, DemoError>
         }
         isolate(&mut command);
         let child = command.spawn().map_err(system("start a replica"))?;
-        processes.push(ReplicaProcess { id, http: *http, child });
+        processes.push(ReplicaProcess { id, url: format!("http://127.0.0.1:{http}"), log, child });
     }
     Ok(processes)
 }
@@ -164,12 +156,8 @@ fn isolate(command: &mut Command) {
     }
 }
 
-fn log_path(directory: &Path, id: u32) -> std::path::PathBuf {
-    directory.join(format!("replica-{id}.log"))
-}
-
-fn log_tail(directory: &Path, id: u32) -> String {
-    let text = std::fs::read_to_string(log_path(directory, id)).unwrap_or_default();
+fn log_tail(process: &ReplicaProcess) -> String {
+    let text = std::fs::read_to_string(&process.log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(8)..].join("\n")
 }
@@ -177,40 +165,33 @@ fn log_tail(directory: &Path, id: u32) -> String {
 fn drive(
     arguments: &DemoArguments,
     directory: &Path,
-    processes: &mut [ReplicaProcess],
+    processes: &mut Vec<ReplicaProcess>,
     interrupted: &AtomicBool,
 ) -> Result<(), DemoError> {
-    let Some(leader) = wait_until_ready(directory, processes, interrupted)? else { return Ok(()) };
+    let Some(leader) = wait_until_ready(processes, interrupted)? else { return Ok(()) };
     let cluster = client(processes);
     create_sample(&cluster)?;
-    let mut sightings = Sightings::create(cluster, BIRDS.iter().map(|(name, ..)| *name).collect())?;
+    let mut sightings = Sightings::create(cluster)?;
     let mut out = std::io::stdout();
     match writeln!(out, "{}", instructions(directory, processes, leader)).and_then(|()| out.flush()) {
         // The output pipe was closed.
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
         result => result.map_err(system("write to stdout"))?,
     }
-    let mut exited = Vec::new();
+    let total = processes.len();
     while !arguments.once && !interrupted.load(Ordering::Acquire) {
-        for process in processes.iter_mut() {
-            if !exited.contains(&process.id)
-                && let Ok(Some(status)) = process.child.try_wait()
-            {
-                exited.push(process.id);
-                report(&format!("\nReplica {} exited ({status}).", process.id));
-                let left = arguments.replicas as usize - exited.len();
-                if left > exited.len() {
-                    sightings.report_next_write();
-                } else {
-                    report(&format!(
-                        "{left} of {} replicas remain, so there is no majority and writes are unavailable. \
-                         Press Ctrl-C to exit.",
-                        arguments.replicas
-                    ));
-                }
+        let exited = processes.iter_mut().enumerate().find_map(|(at, it)| Some((at, it.child.try_wait().ok()??)));
+        if let Some((at, status)) = exited {
+            report(&format!("\nReplica {} exited ({status}).", processes.remove(at).id));
+            sightings.report_next_write();
+            if 2 * processes.len() <= total {
+                report(&format!(
+                    "{} of {total} replicas remain, so there is no majority and writes are unavailable. \
+                     Press Ctrl-C to exit.",
+                    processes.len()
+                ));
             }
-        }
-        if 2 * exited.len() < processes.len() {
+        } else if 2 * processes.len() > total {
             sightings.write_if_due().into_iter().for_each(|message| report(&message));
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -218,16 +199,8 @@ fn drive(
     Ok(())
 }
 
-fn endpoint(process: &ReplicaProcess) -> String {
-    format!("http://127.0.0.1:{}", process.http)
-}
-
 /// Waits until every replica can serve a linearizable read, and returns the leader's ID. Returns `None` if interrupted.
-fn wait_until_ready(
-    directory: &Path,
-    processes: &mut [ReplicaProcess],
-    interrupted: &AtomicBool,
-) -> Result<Option<u32>, DemoError> {
+fn wait_until_ready(processes: &mut [ReplicaProcess], interrupted: &AtomicBool) -> Result<Option<u32>, DemoError> {
     let deadline = Instant::now() + READY_TIMEOUT;
     for process in processes.iter_mut() {
         while client(std::slice::from_ref(process)).send(&Request::get(&["readyz"]).once()).is_err() {
@@ -235,10 +208,10 @@ fn wait_until_ready(
                 return Ok(None);
             }
             if let Ok(Some(status)) = process.child.try_wait() {
-                return Err(DemoError::Exited { id: process.id, status, log: log_tail(directory, process.id) });
+                return Err(DemoError::Exited { id: process.id, status, log: log_tail(process) });
             }
             if Instant::now() > deadline {
-                return Err(DemoError::NotReady(log_tail(directory, 1)));
+                return Err(DemoError::NotReady(log_tail(&processes[0])));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -248,8 +221,7 @@ fn wait_until_ready(
 }
 
 fn client(processes: &[ReplicaProcess]) -> HttpClient {
-    let endpoints =
-        processes.iter().map(|process| endpoint(process).parse().expect("a loopback URL is a valid endpoint"));
+    let endpoints = processes.iter().map(|process| process.url.parse().expect("a loopback URL is a valid endpoint"));
     HttpClient::new(endpoints.collect(), &ClientTls::default(), "d3bd demo")
 }
 
@@ -266,7 +238,7 @@ fn create_sample(client: &HttpClient) -> Result<(), DemoError> {
     for (name, wingspan, colour) in BIRDS {
         let file = format!("{name}.svg");
         let put = Request::new(Method::PUT, &["v1", "db", "birds", "media", &file]);
-        send(put.body("image/svg+xml", Body::bytes(picture(*wingspan, colour))))?;
+        send(put.body("image/svg+xml", Body::bytes(picture(wingspan, colour))))?;
         statements.push(json!({ "sql": INSERT, "args": [name, wingspan, file] }));
     }
     send(Request::post(&["v1", "db", "birds", "batch"]).json(&json!({ "statements": statements })))?;
@@ -274,7 +246,7 @@ fn create_sample(client: &HttpClient) -> Result<(), DemoError> {
 }
 
 /// Name, wingspan in centimetres, colour.
-const BIRDS: &[(&str, f64, &str)] = &[
+const BIRDS: [(&str, f64, &str); 4] = [
     ("swift", 42.0, "#4b3f36"),
     ("heron", 185.0, "#8fa3ad"),
     ("kingfisher", 25.0, "#1f7a8c"),
@@ -286,23 +258,21 @@ fn picture(wingspan: f64, colour: &str) -> String {
     let half = wingspan / 2.0;
     format!(
         "<svg xmlns='http://www.w3.org/2000/svg' viewBox='-100 -50 200 100'>\
-         <path d='M {left} -10 Q {bend} -40 0 0 Q {other} -40 {half} -10' fill='none' stroke='{colour}' stroke-width='6'/></svg>\n",
-        left = -half,
-        bend = -half / 2.0,
-        other = half / 2.0,
+         <path d='M -{half} -10 Q -{bend} -40 0 0 Q {bend} -40 {half} -10' fill='none' stroke='{colour}' stroke-width='6'/></svg>\n",
+        bend = half / 2.0,
     )
 }
 
 fn instructions(directory: &Path, processes: &[ReplicaProcess], leader: u32) -> String {
     // Use followers, so that the link and commands keep working after the leader is killed.
-    let mut followers = processes.iter().filter(|process| process.id != leader).map(endpoint);
-    let first = followers.next().unwrap_or_else(|| endpoint(&processes[0]));
-    let last = followers.next_back().unwrap_or_else(|| first.clone());
+    let mut followers = processes.iter().filter(|process| process.id != leader).map(|process| &process.url);
+    let first = followers.next().unwrap_or(&processes[0].url);
+    let last = followers.next_back().unwrap_or(first);
     let mut text = format!("\nThe cluster is up: {} replicas, replica {leader} is the leader.\n\n", processes.len());
     for process in processes {
-        text.push_str(&format!("  replica {}  {}  pid {}\n", process.id, endpoint(process), process.child.id()));
+        text.push_str(&format!("  replica {}  {}  pid {}\n", process.id, process.url, process.child.id()));
     }
-    let all = processes.iter().map(endpoint).collect::<Vec<_>>().join(",");
+    let all = processes.iter().map(|process| process.url.as_str()).collect::<Vec<_>>().join(",");
     let victim = processes.iter().find(|process| process.id == leader).map_or(0, |process| process.child.id());
     let kill = if processes.len() >= 3 {
         format!(

@@ -18,7 +18,6 @@ const PLACES: [&str; 5] = ["harbour", "old mill", "river bend", "orchard", "chur
 /// Writes to the `sightings` table in the `birds` database through any available replica, as an application would.
 pub(super) struct Sightings {
     client: HttpClient,
-    birds: Vec<&'static str>,
     /// Sequence number of the current write. The idempotency key derives from it, so it advances only once the outcome
     /// is known.
     number: u64,
@@ -37,11 +36,10 @@ impl Sightings {
     /// # Errors
     ///
     /// Fails if the request fails.
-    pub fn create(client: HttpClient, birds: Vec<&'static str>) -> Result<Sightings, ClientError> {
+    pub fn create(client: HttpClient) -> Result<Sightings, ClientError> {
         const CREATE: &str = "CREATE TABLE sightings(id INTEGER PRIMARY KEY, bird TEXT, place TEXT, seen_at TEXT DEFAULT CURRENT_TIMESTAMP)";
         let due = Instant::now() + INTERVAL;
-        let failed_at = None;
-        let mut sightings = Sightings { client, birds, number: 0, last_id: 1, due, failed_at, is_rejected: false };
+        let mut sightings = Sightings { client, number: 0, last_id: 1, due, failed_at: None, is_rejected: false };
         sightings.client.send(&sightings.batch(json!([{ "sql": CREATE }, sightings.insert()])))?;
         sightings.number += 1;
         Ok(sightings)
@@ -100,7 +98,7 @@ impl Sightings {
         let mut seed = self.number;
         let mut choose =
             |texts: &[&'static str]| texts[usize::from(splitmix64(&mut seed).to_le_bytes()[0]) % texts.len()];
-        let args = [choose(&self.birds), choose(&PLACES)];
+        let args = [choose(&super::BIRDS.map(|(name, ..)| name)), choose(&PLACES)];
         json!({ "sql": "INSERT INTO sightings(bird, place) VALUES(?, ?)", "args": args })
     }
 
