@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::ReplicaId;
-use d3b::api::{ByteSize, ClusterInfo};
+use d3b::api::{ByteSize, ClusterInfo, ReplicaInfo};
 use d3b::sink::StoredSink;
 use d3b_replica::{Measurements, Next, Services, Worker};
 use tokio::sync::watch;
@@ -29,6 +29,8 @@ struct Observed {
     cluster: ClusterInfo,
     measured: Measurements,
     sinks: Vec<StoredSink>,
+    /// This replica's entry in `cluster`.
+    own: Option<ReplicaInfo>,
     /// Whether `peer.join` is set.
     joins: bool,
 }
@@ -54,9 +56,8 @@ const RULES: &[Rule] = &[
         resolved: "no longer waiting for the cluster to form",
     },
     Rule {
-        check: |Observed { cluster, joins, .. }| {
-            let own = cluster.replicas.iter().find(|replica| replica.id == cluster.replica);
-            (is_forming(cluster) && *joins).then(|| own.map(|own| own.peer.clone()).unwrap_or_default())
+        check: |Observed { cluster, own, joins, .. }| {
+            (is_forming(cluster) && *joins).then(|| own.as_ref().map(|own| own.peer.clone()).unwrap_or_default())
         },
         delay: DNS_CACHE_MAX,
         is_error: false,
@@ -76,10 +77,7 @@ const RULES: &[Rule] = &[
         resolved: "no longer waiting for a leader",
     },
     Rule {
-        check: |Observed { cluster, .. }| {
-            let own = cluster.replicas.iter().find(|replica| replica.id == cluster.replica)?;
-            own.stalled.map(|slot| format!("slot {slot}"))
-        },
+        check: |Observed { own, .. }| own.as_ref()?.stalled.map(|slot| format!("slot {slot}")),
         delay: SHORT,
         is_error: true,
         message: "the cluster has not resolved this replica's stall automatically",
@@ -183,8 +181,9 @@ pub(crate) async fn run(services: Arc<Services>, sinks: watch::Receiver<Vec<Stor
     tokio::time::sleep(POLL_INTERVAL).await;
     let step = async move || {
         let sinks = sinks.borrow().clone();
-        let observed =
-            Observed { cluster: services.cluster.describe(), measured: services.monitor.measurements(), sinks, joins };
+        let cluster = services.cluster.describe();
+        let own = cluster.replicas.iter().find(|replica| replica.id == cluster.replica).cloned();
+        let observed = Observed { cluster, own, measured: services.monitor.measurements(), sinks, joins };
         for (rule, Rule { check, delay, is_error, message, hint, resolved }) in RULES.iter().enumerate() {
             let Some(detail) = check(&observed) else {
                 if let Some(AlertState::Logged) = states.remove(&rule) {

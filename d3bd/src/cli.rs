@@ -44,37 +44,27 @@ pub enum DaemonCommand {
     /// Print the effective configuration and the source of each value
     PrintConfig(Flags),
     /// Print the replicated log in a data directory; works whether or not the replica is running
-    Log(LogArguments),
+    Log {
+        /// First slot to print
+        #[arg(long, value_name = "SLOT", default_value_t = 1)]
+        from: u64,
+        /// Maximum number of entries to print
+        #[arg(long, value_name = "N", default_value_t = 100)]
+        limit: u64,
+        #[command(flatten)]
+        flags: Flags,
+    },
     /// Form a new cluster from one surviving replica after a majority is permanently lost
-    Recover(RecoverArguments),
+    Recover {
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        flags: Flags,
+    },
     /// Lifecycle hooks for the Helm chart
     #[command(subcommand)]
     Kubernetes(KubernetesCommand),
-}
-
-/// The arguments of `d3bd recover`.
-#[derive(Debug, clap::Args)]
-pub struct RecoverArguments {
-    /// Do not ask for confirmation
-    #[arg(short, long)]
-    pub yes: bool,
-    /// Settings that locate the data directory.
-    #[command(flatten)]
-    pub flags: Flags,
-}
-
-/// The arguments of `d3bd log`.
-#[derive(Debug, clap::Args)]
-pub struct LogArguments {
-    /// First slot to print
-    #[arg(long, value_name = "SLOT", default_value_t = 1)]
-    pub from: u64,
-    /// Maximum number of entries to print
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    pub limit: u64,
-    /// Settings that locate the data directory.
-    #[command(flatten)]
-    pub flags: Flags,
 }
 
 /// Returns the command definition, for man pages and shell completions.

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 use d3b_replica::offline::{self, Confirmation, RecoverError};
-use d3bd::cli::{DaemonCli, DaemonCommand, LogArguments, RecoverArguments, command_first};
+use d3bd::cli::{DaemonCli, DaemonCommand, command_first};
 use d3bd::config::{ConfigError, DaemonSettings, Flags, Merged, environment};
 use d3bd::kubernetes::{self, KubernetesCommand};
 use d3bd::{cert, daemon, demo, logging, membership};
@@ -65,13 +65,13 @@ fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
         DaemonCommand::Cert(command) => print(&cert::run(&command)?)?,
         DaemonCommand::CheckConfig(flags) => print(settings(&flags).map(|_| "the configuration is valid\n")?)?,
         DaemonCommand::PrintConfig(flags) => print(&settings(&flags)?.http.settings)?,
-        DaemonCommand::Log(LogArguments { from, limit, flags }) => {
+        DaemonCommand::Log { from, limit, flags } => {
             match offline::print_log(&settings(&flags)?.replica.data_dir, from, limit, &mut std::io::stdout().lock()) {
                 Err(offline::OfflineError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => {}
                 other => other?,
             }
         }
-        DaemonCommand::Recover(RecoverArguments { yes, flags }) => {
+        DaemonCommand::Recover { yes, flags } => {
             let mut input = std::io::stdin().lock();
             let input = input.is_terminal().then_some(&mut input as &mut dyn BufRead);
             let confirmation = Confirmation { yes, input, out: &mut std::io::stdout() };

@@ -15,12 +15,8 @@ pub(crate) enum Selected {
 
 /// Parses a `Range` header. Unrecognized headers are ignored, as the RFC requires, and so are multiple ranges.
 pub(crate) fn select(header: Option<&str>, size: u64) -> Selected {
-    let Some(range) = header.and_then(|header| header.trim().strip_prefix("bytes=")) else {
-        return Selected::Whole;
-    };
-    let Some((first, last)) = range.split_once('-') else { return Selected::Whole };
-    let first = first.trim();
-    let last = last.trim();
+    let range = header.and_then(|header| header.trim().strip_prefix("bytes=")?.split_once('-'));
+    let Some((first, last)) = range.map(|(first, last)| (first.trim(), last.trim())) else { return Selected::Whole };
     match (number(first), number(last)) {
         (Some(offset), _) if offset >= size && (last.is_empty() || number(last).is_some()) => Selected::Unsatisfiable,
         (Some(offset), Some(last)) if last >= offset => {

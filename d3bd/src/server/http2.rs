@@ -78,7 +78,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + '
 /// GOAWAY instead may treat the connection attempt as failed.
 async fn closing(client: &AcceptedClient, first_request: &Notify) {
     let shared = &client.service.shared;
-    shared.lame_duck.cancelled().await;
+    shared.lame_duck.child_token().cancelled().await;
     let unused = async {
         shared.drain.cancelled().await;
         client.connection.wait_for_next_request().await;
@@ -97,11 +97,10 @@ async fn handle_stream(
 {
     let is_head = request.method() == Method::HEAD;
     let permit = client.service.shared.connections.take(&client.connection.client, 1);
-    let rejection = permit.as_ref().err().cloned();
-    let stream = Arc::new(OpenStream::new(traffic, permit.ok()));
-    let result = match rejection {
-        Some(rejection) => Err(rejection),
-        None => {
+    let stream = Arc::new(OpenStream::new(traffic, permit));
+    let result = match &stream.permit {
+        Err(rejection) => Err(rejection.clone()),
+        Ok(_) => {
             move_host_to_header(&mut request);
             // hyper drops this future if the client resets the stream. Handlers must run to completion, as with
             // HTTP/1.1, so they run in their own task and are only notified of the reset.
@@ -153,17 +152,17 @@ struct TrafficCounts {
 /// Lives until the request's handler has finished and its response is sent or dropped.
 struct OpenStream {
     traffic: Arc<Traffic>,
-    /// `None` if the request was rejected.
-    _permit: Option<Permit>,
+    /// An error if the request was rejected.
+    permit: Result<Permit, ApiError>,
     /// Number of response chunks waiting to be sent. Modified only while the counts are locked.
     chunks: AtomicUsize,
 }
 
 impl OpenStream {
-    fn new(traffic: Arc<Traffic>, permit: Option<Permit>) -> OpenStream {
+    fn new(traffic: Arc<Traffic>, permit: Result<Permit, ApiError>) -> OpenStream {
         lock(&traffic.counts).streams += 1;
         traffic.connection.begin();
-        OpenStream { traffic, _permit: permit, chunks: AtomicUsize::new(0) }
+        OpenStream { traffic, permit, chunks: AtomicUsize::new(0) }
     }
 }
 

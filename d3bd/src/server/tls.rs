@@ -40,11 +40,7 @@ impl TlsAcceptor {
             tracing::debug!(%address, "too many concurrent TLS handshakes; aborted the oldest");
         }
         let certificates = Arc::clone(certificates);
-        let handshake = async move {
-            tokio::time::timeout(HANDSHAKE_TIMEOUT, negotiate(stream, &certificates))
-                .await
-                .unwrap_or_else(|elapsed| Err(elapsed.into()))
-        };
+        let handshake = async move { tokio::time::timeout(HANDSHAKE_TIMEOUT, negotiate(stream, &certificates)).await? };
         self.limiter.add(address, self.tasks.spawn(handshake));
     }
 

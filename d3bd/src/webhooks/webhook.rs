@@ -206,12 +206,8 @@ impl Webhook {
         }
         let fresh = WebhookClient::new(Arc::clone(&self.tls));
         let response = fresh.client.request(request).await.map_err(|error| {
-            let cause = d3b::shortened(&describe(&error), 200);
-            if error.is_connect() {
-                format!("cannot connect to the receiver: {cause}")
-            } else {
-                format!("no response from the receiver: {cause}")
-            }
+            let problem = if error.is_connect() { "cannot connect to" } else { "no response from" };
+            format!("{problem} the receiver: {}", d3b::shortened(&describe(&error), 200))
         })?;
         Ok((fresh, response))
     }
