@@ -1,6 +1,5 @@
 //! The request context passed to handlers, and common response helpers.
 
-use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -88,8 +87,10 @@ impl Head {
 }
 
 /// An authorized request.
+#[derive(derive_more::Deref)]
 pub(crate) struct RequestContext {
     pub(crate) shared: Arc<Shared>,
+    #[deref]
     pub(crate) head: Arc<Head>,
     pub(crate) caller: Caller,
     /// The shared query parameters. Set just before the handler runs.
@@ -100,14 +101,6 @@ pub(crate) struct RequestContext {
     json_bytes_max: u64,
     /// Memory charged for the body; released when the request completes.
     pub(crate) body_memory: Memory,
-}
-
-impl Deref for RequestContext {
-    type Target = Head;
-
-    fn deref(&self) -> &Head {
-        &self.head
-    }
 }
 
 impl RequestContext {
