@@ -7,7 +7,7 @@ use d3b::shape::{Shape, ShapeFilter};
 use d3b::sql::{quoted_blob, quoted_name, quoted_text};
 use d3b::{Code, DatabaseId, Rejection, Slot, Value};
 use d3b_engine::reader::filter_functions::open_scratch_table;
-use d3b_engine::reader::{ReadConnection, failure, value_bytes};
+use d3b_engine::reader::{InternalSql as _, ReadConnection, failure, value_bytes};
 use d3b_sqlite::arguments::{self, from_sqlite};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};

@@ -13,17 +13,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use d3b::access::{Account, Accounts, NewToken, PasswordHash, Proof, PublicKey, Tenant, Token};
+use d3b::access::{Account, Accounts, NewToken, PasswordHash, Proof, Tenant, Token};
 use d3b::{
     AccessChange, AccountName, Author, CatalogueOperation, Code, DatabaseName, Digest, Identity, Operation, Rejection,
     Rights, Role, Slot, StatementResult,
 };
 use d3b_sqlite::error::{OperationError, sqlite_error};
-use rusqlite::{CachedStatement, Connection, OptionalExtension, Row, params};
+use rusqlite::{Connection, Row, params};
 use serde::{Deserialize, Serialize};
 
-use super::{decode, released};
+use super::released;
 use crate::database::Database;
+use crate::database::rows::{InternalSql, decode, encode, parse};
 use crate::entry::Entry;
 
 /// Maximum number of accounts per cluster.
@@ -50,7 +51,7 @@ pub(crate) fn change(
             if rights_of(catalogue, name)?.is_some() {
                 return reject(Code::Exists, format!("account {name} already exists"));
             }
-            let count = count(catalogue, "/*d3b*/SELECT count FROM sqlite_d3b_account_count", [])?;
+            let count: i64 = catalogue.value("/*d3b*/SELECT count FROM sqlite_d3b_account_count", [])?;
             if count == 0 && !rights.include_everywhere(Role::Admin) {
                 let rejection = Rejection::new(Code::BadRequest, "the first account must be an admin of all databases");
                 return Err(rejection
@@ -127,7 +128,7 @@ fn create_token(catalogue: &Database, token: &NewToken, entry: Entry<'_>) -> Res
     let sql = "/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE expires_ms <= ?";
     revoke(catalogue, token_ids(catalogue, sql, entry.time_ms)?)?;
     let sql = "/*d3b*/SELECT count(*) FROM sqlite_d3b_tokens WHERE account = ? AND is_session = ?";
-    let count = count(catalogue, sql, params![token.account.as_str(), token.is_session])?;
+    let count: i64 = catalogue.value(sql, params![token.account.as_str(), token.is_session])?;
     if token.is_session && count >= SESSIONS_MAX {
         let sql =
             "/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ? AND is_session ORDER BY created_ms, id LIMIT 1";
@@ -175,7 +176,7 @@ fn insert_token(catalogue: &Database, token: &Token) -> rusqlite::Result<bool> {
 const TOKENS_OF_ACCOUNT: &str = "/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ?";
 
 fn token_ids(catalogue: &Database, sql: &str, argument: impl rusqlite::ToSql) -> rusqlite::Result<Vec<String>> {
-    catalogue.own(sql)?.query_map([argument], |row| row.get(0))?.collect()
+    catalogue.list(sql, [argument], |row| row.get(0))
 }
 
 fn has_token(catalogue: &Database, account: &AccountName, id: &str) -> rusqlite::Result<bool> {
@@ -219,26 +220,26 @@ fn account_row(row: &Row<'_>) -> rusqlite::Result<(AccountName, Account)> {
         created_ms: row.get(3)?,
         slot: Slot(row.get(4)?),
     };
-    Ok((name_of(row, 0)?, account))
+    Ok((parse(row, 0)?, account))
 }
 
 fn token_row(row: &Row<'_>) -> rusqlite::Result<Token> {
     let new = NewToken {
         id: row.get(0)?,
-        account: name_of(row, 1)?,
+        account: parse(row, 1)?,
         secret: Digest(row.get(2)?),
         note: row.get(3)?,
         expires_ms: row.get(5)?,
         is_session: row.get(6)?,
-        public_key: public_key_at(row, 9)?,
+        public_key: row.get_ref(9)?.as_blob_or_null()?.map(|_| decode(row, 9)).transpose()?,
     };
     Ok(Token { new, created_ms: row.get(4)?, slot: Slot(row.get(7)?), parent: row.get(8)? })
 }
 
 /// Reads all accounts and tokens of a catalogue. [`Accounts::changed`] is left at zero.
-fn load<'c>(prepare: impl Fn(&str) -> rusqlite::Result<CachedStatement<'c>>) -> rusqlite::Result<Accounts> {
-    let by_name = prepare(ACCOUNTS)?.query_map([], account_row)?.collect::<rusqlite::Result<_>>()?;
-    let tokens = prepare(TOKENS)?.query_map([], token_row)?.collect::<rusqlite::Result<_>>()?;
+fn load(catalogue: &impl InternalSql) -> rusqlite::Result<Accounts> {
+    let by_name = catalogue.own(ACCOUNTS)?.query_map([], account_row)?.collect::<rusqlite::Result<_>>()?;
+    let tokens = catalogue.own(TOKENS)?.query_map([], token_row)?.collect::<rusqlite::Result<_>>()?;
     Ok(Accounts { changed: Slot::ZERO, by_name, tokens })
 }
 
@@ -256,35 +257,30 @@ impl LoadedAccounts {
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub fn read<'c>(
-        prepare: impl Fn(&str) -> rusqlite::Result<CachedStatement<'c>>,
-        earlier: Option<&LoadedAccounts>,
-    ) -> rusqlite::Result<LoadedAccounts> {
+    pub fn read(catalogue: &impl InternalSql, earlier: Option<&LoadedAccounts>) -> rusqlite::Result<LoadedAccounts> {
         let sql = "/*d3b*/SELECT (SELECT coalesce(max(number), 0) FROM sqlite_d3b_access_journal), \
                    coalesce((SELECT changed FROM sqlite_d3b_revoked), 0)";
-        let (last_row, changed) = prepare(sql)?.query_row([], |row| Ok((row.get(0)?, Slot(row.get(1)?))))?;
+        let (last_row, changed) = catalogue.own(sql)?.query_row([], |row| Ok((row.get(0)?, Slot(row.get(1)?))))?;
         let accounts = match earlier.filter(|it| (it.last_row..=it.last_row + JOURNAL_ROWS).contains(&last_row)) {
-            Some(earlier) => earlier.update(prepare)?,
-            None => load(prepare)?,
+            Some(earlier) => earlier.update(catalogue)?,
+            None => load(catalogue)?,
         };
         Ok(LoadedAccounts { accounts: Arc::new(Accounts { changed, ..accounts }), last_row })
     }
 
-    fn update<'c>(
-        &self,
-        prepare: impl Fn(&str) -> rusqlite::Result<CachedStatement<'c>>,
-    ) -> rusqlite::Result<Accounts> {
+    fn update(&self, catalogue: &impl InternalSql) -> rusqlite::Result<Accounts> {
         let mut accounts = Accounts::clone(&self.accounts);
         let mut token_ids = BTreeSet::<String>::new();
-        let mut journal = prepare("/*d3b*/SELECT account, token FROM sqlite_d3b_access_journal WHERE number > ?")?;
+        let sql = "/*d3b*/SELECT account, token FROM sqlite_d3b_access_journal WHERE number > ?";
+        let mut journal = catalogue.own(sql)?;
         let mut rows = journal.query([self.last_row])?;
         while let Some(row) = rows.next()? {
             if let Some(id) = row.get(1)? {
                 token_ids.insert(id);
                 continue;
             }
-            let name = name_of(row, 0)?;
-            match prepare(&format!("{ACCOUNTS} WHERE name = ?"))?.query_row([name.as_str()], account_row).optional()? {
+            let name: AccountName = parse(row, 0)?;
+            match catalogue.find(&format!("{ACCOUNTS} WHERE name = ?"), [name.as_str()], account_row)? {
                 Some((name, account)) => accounts.by_name.insert_mut(name, account),
                 None => _ = accounts.by_name.remove_mut(&name),
             }
@@ -292,7 +288,7 @@ impl LoadedAccounts {
         // All are removed first, because a new token may have the secret of a deleted one.
         token_ids.iter().for_each(|id| accounts.tokens.remove(id));
         for id in token_ids {
-            if let Some(token) = prepare(&format!("{TOKENS} WHERE id = ?"))?.query_row([id], token_row).optional()? {
+            if let Some(token) = catalogue.find(&format!("{TOKENS} WHERE id = ?"), [id], token_row)? {
                 accounts.tokens.insert(token);
             }
         }
@@ -380,7 +376,7 @@ pub(crate) fn auth_failure(
     };
     let sql = "/*d3b*/SELECT rights, password FROM sqlite_d3b_accounts WHERE name = ?";
     let account = |row: &Row<'_>| Ok((decode::<Rights>(row, 0)?, PasswordHash(row.get(1)?)));
-    let Some((rights, password)) = catalogue.own(sql)?.query_row([name.as_str()], account).optional()? else {
+    let Some((rights, password)) = catalogue.find(sql, [name.as_str()], account)? else {
         return Ok(Some(AuthFailure::Unknown));
     };
     let is_valid = match proof {
@@ -496,10 +492,8 @@ fn author_rights(catalogue: &Database, author: Option<&Author>) -> Result<Rights
 }
 
 fn rights_of(catalogue: &Database, name: &AccountName) -> rusqlite::Result<Option<Rights>> {
-    catalogue
-        .own("/*d3b*/SELECT rights FROM sqlite_d3b_accounts WHERE name = ?")?
-        .query_row([name.as_str()], |row| decode(row, 0))
-        .optional()
+    let sql = "/*d3b*/SELECT rights FROM sqlite_d3b_accounts WHERE name = ?";
+    catalogue.find(sql, [name.as_str()], |row| decode(row, 0))
 }
 
 fn existing(catalogue: &Database, name: &AccountName) -> Result<Rights, OperationError> {
@@ -518,10 +512,6 @@ fn check_not_last_admin(catalogue: &Database, name: &AccountName) -> Result<(), 
     reject(Code::Precondition, format!("{name} is the last admin of all databases"))
 }
 
-fn count(catalogue: &Database, sql: &str, arguments: impl rusqlite::Params) -> rusqlite::Result<i64> {
-    catalogue.own(sql)?.query_row(arguments, |row| row.get(0))
-}
-
 fn reject<T>(code: Code, detail: impl Into<String>) -> Result<T, OperationError> {
     Err(Rejection::new(code, detail).into())
 }
@@ -536,12 +526,12 @@ pub(crate) fn describe(change: &AccessChange) -> String {
 /// If an account name exists in both, neither account gains the other's access: the backup's account and its tokens are
 /// skipped. Browser sessions, expired tokens and descendants of skipped tokens are skipped too.
 pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
-    let backup = load(|sql| from.prepare_cached(sql)).map_err(|error| match sqlite_error(&error) {
+    let backup = load(from).map_err(|error| match sqlite_error(&error) {
         Some(cause) if cause.code != rusqlite::ErrorCode::Unknown => OperationError::Failed(error),
         // A malformed row.
         _ => Rejection::new(Code::NotADatabase, "the backup's accounts or tokens are malformed").into(),
     })?;
-    let existing = load(|sql| to.own(sql))?;
+    let existing = load(to)?;
     // Sorted, so that all replicas write the rows in the same order.
     for name in existing.by_name.keys().collect::<BTreeSet<_>>() {
         if !existing.agree_on(&backup, name.as_str()) {
@@ -561,22 +551,6 @@ pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Res
             insert_token(to, &Token { slot: entry.slot, ..token.clone() })?;
         }
     }
-    let orphans = load(|sql| to.own(sql))?.orphaned_tokens().into_iter().map(str::to_owned).collect();
+    let orphans = load(to)?.orphaned_tokens().into_iter().map(str::to_owned).collect();
     Ok(revoke(to, orphans).map(drop)?)
-}
-
-fn name_of(row: &Row<'_>, column: usize) -> rusqlite::Result<AccountName> {
-    AccountName::new(row.get::<_, String>(column)?).map_err(|error| broken(column, error))
-}
-
-pub(super) fn encode(value: &impl serde::Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("serializing to a Vec cannot fail")
-}
-
-fn public_key_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<PublicKey>> {
-    row.get_ref(column)?.as_blob_or_null()?.map(postcard::from_bytes).transpose().map_err(|error| broken(column, error))
-}
-
-pub(crate) fn broken(column: usize, error: impl std::error::Error + Send + Sync + 'static) -> rusqlite::Error {
-    rusqlite::Error::FromSqlConversionFailure(column, rusqlite::types::Type::Blob, error.into())
 }

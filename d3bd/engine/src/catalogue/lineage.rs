@@ -9,13 +9,11 @@
 use d3b::lineage::{FormerName, Lineage, Parent};
 use d3b::{Code, DatabaseId, DatabaseName, FileId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
-use rusqlite::{CachedStatement, OptionalExtension as _, Row, params};
+use rusqlite::{Row, params};
 
-use super::{
-    Changed, access, check_reserved, decode, id_of, live, new_id, not_found, quotas, record_created, release_name,
-    sinks,
-};
+use super::{Changed, access, check_reserved, live, new_id, not_found, quotas, record_created, release_name, sinks};
 use crate::database::Database;
+use crate::database::rows::{InternalSql, decode, encode, parse};
 use crate::entry::Entry;
 
 /// Number of renames per database that are retained below the durable mark, for local repairs.
@@ -31,14 +29,11 @@ pub struct LiveDatabase {
 }
 
 /// Looks up the database that currently has a name.
-pub(crate) fn find<'c>(
-    prepare: impl Fn(&'static str) -> rusqlite::Result<CachedStatement<'c>>,
-    name: &DatabaseName,
-) -> rusqlite::Result<Option<LiveDatabase>> {
+pub(crate) fn find(catalogue: &impl InternalSql, name: &DatabaseName) -> rusqlite::Result<Option<LiveDatabase>> {
     // A raw client can store values of any type in `tables`.
     let text = |row: &Row<'_>, column| row.get::<_, String>(column).unwrap_or_default();
     let read = |row: &Row<'_>| {
-        let id = id_of(row, 0)?;
+        let id = parse(row, 0)?;
         let lineage = match row.get_ref(4)?.as_blob_or_null()? {
             Some(_) => decode(row, 4)?,
             None => Lineage::new(id, Slot(row.get(1)?), d3b::time::parse(&text(row, 3)).unwrap_or_default()),
@@ -48,7 +43,7 @@ pub(crate) fn find<'c>(
     let sql = "/*d3b*/SELECT h.id, h.from_slot, t.owner, t.created, l.lineage FROM tables AS t \
                JOIN sqlite_d3b_history AS h ON h.name = t.name AND +h.until_slot IS NULL \
                LEFT JOIN sqlite_d3b_lineage AS l ON l.id = h.id WHERE t.name = ?";
-    prepare(sql)?.query_row([name.as_str()], read).optional()
+    catalogue.find(sql, [name.as_str()], read)
 }
 
 pub(super) fn of_branch(id: DatabaseId, parent: &Parent, entry: Entry<'_>) -> Lineage {
@@ -58,7 +53,7 @@ pub(super) fn of_branch(id: DatabaseId, parent: &Parent, entry: Entry<'_>) -> Li
 pub(super) fn store(catalogue: &Database, id: DatabaseId, lineage: &Lineage) -> rusqlite::Result<()> {
     let parent = lineage.parent.as_ref().map(|parent| parent.root.to_string());
     let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_lineage(id, parent, lineage) VALUES(?, ?, ?)";
-    catalogue.own(sql)?.execute(params![id.to_string(), parent, access::encode(lineage)]).map(drop)
+    catalogue.own(sql)?.execute(params![id.to_string(), parent, encode(lineage)]).map(drop)
 }
 
 pub(super) fn remove(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
@@ -126,13 +121,17 @@ fn record_renamed(catalogue: &Database, id: DatabaseId, to: &DatabaseName, slot:
 /// Whether every name that a database has had after `slot` is still known.
 pub(crate) fn knows_names_after(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite::Result<bool> {
     let sql = "/*d3b*/SELECT count(*) < ? FROM sqlite_d3b_former_names WHERE id = ? AND until_slot > ?";
-    catalogue.own(sql)?.query_row(params![RETAINED_RENAMES, id.to_string(), slot.0], |row| row.get(0))
+    catalogue.value(sql, params![RETAINED_RENAMES, id.to_string(), slot.0])
 }
 
 /// Looks up a database that the entry's author may replace.
-fn find_owned(catalogue: &Database, entry: Entry<'_>, name: &DatabaseName) -> Result<LiveDatabase, OperationError> {
+pub(super) fn find_owned(
+    catalogue: &Database,
+    entry: Entry<'_>,
+    name: &DatabaseName,
+) -> Result<LiveDatabase, OperationError> {
     check_reserved(name)?;
-    let current = find(|sql| catalogue.own(sql), name)?.ok_or_else(|| not_found(name))?;
+    let current = find(catalogue, name)?.ok_or_else(|| not_found(name))?;
     access::check_may_replace(catalogue, entry.author, name, Some(&current.owner))?;
     Ok(current)
 }

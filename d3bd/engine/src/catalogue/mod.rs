@@ -30,11 +30,12 @@ use d3b::{
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
-use rusqlite::{CachedStatement, Connection, OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
 use crate::database::keys::{inheritance, requests};
+use crate::database::rows::{InternalSql, copy_rows, decode, encode, parse};
 use crate::database::sql::statement;
 use crate::database::storage::watermarks::ADD_WITH_MEDIA;
 use crate::database::{Database, create_reserved};
@@ -211,6 +212,9 @@ pub(crate) fn has_all_tables(copy: &Connection) -> rusqlite::Result<bool> {
     definitions.try_fold(true, |has_all, sql| Ok(has_all && find.exists([sql])?))
 }
 
+/// A database with one of its names.
+pub(crate) type Named = (DatabaseId, DatabaseName);
+
 /// The result of applying a change to the catalogue rows.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Changed {
@@ -237,13 +241,10 @@ pub(crate) fn resolve(
                WHERE name = ?1 AND named_slot < ?2 AND (until_slot IS NULL OR until_slot > ?2) \
                UNION ALL SELECT id, named_slot, until_slot FROM sqlite_d3b_former_names \
                WHERE name = ?1 AND named_slot < ?2 AND until_slot > ?2";
-    catalogue
-        .own(sql)?
-        .query_row(params![name.as_str(), at.0], |row| {
-            let lifetime = Lifetime { from: Slot(row.get(1)?), until: row.get::<_, Option<u64>>(2)?.map(Slot) };
-            Ok((id_of(row, 0)?, lifetime))
-        })
-        .optional()
+    catalogue.find(sql, params![name.as_str(), at.0], |row| {
+        let lifetime = Lifetime { from: Slot(row.get(1)?), until: row.get::<_, Option<u64>>(2)?.map(Slot) };
+        Ok((parse(row, 0)?, lifetime))
+    })
 }
 
 /// The slot range in which a database has its name. Both bounds are exclusive, because they are the slots of the
@@ -262,62 +263,31 @@ impl Lifetime {
     }
 }
 
-/// Returns the database that the entry at `slot` replaced or dropped.
-pub(crate) fn ended_at(catalogue: &Database, slot: Slot) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
-    let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE until_slot = ?";
-    catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
-}
-
 /// Returns the database that the entry at `slot` renamed, with its old name.
-pub(crate) fn renamed_at(catalogue: &Database, slot: Slot) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
+pub(crate) fn renamed_at(catalogue: &impl InternalSql, slot: Slot) -> rusqlite::Result<Option<Named>> {
     let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_former_names WHERE until_slot = ?";
-    catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
+    catalogue.find(sql, [slot.0], id_and_name)
 }
 
 /// Returns the database that the operation at `slot` created, with its first name. Cluster restores are not considered.
-pub(crate) fn created_by(
-    catalogue: &Database,
-    slot: Slot,
-    operation: &Operation,
-) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
+pub(crate) fn created_by(catalogue: &Database, slot: Slot, operation: &Operation) -> rusqlite::Result<Option<Named>> {
     if matches!(operation, Operation::Catalogue(CatalogueOperation::Restore { .. })) {
         return Ok(None);
     }
     let sql = "/*d3b*/SELECT id, coalesce((SELECT name FROM sqlite_d3b_former_names WHERE id = h.id ORDER BY until_slot), name) \
                FROM sqlite_d3b_history AS h WHERE from_slot = ?";
-    catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
+    catalogue.find(sql, [slot.0], id_and_name)
 }
 
-fn id_and_name(row: &rusqlite::Row<'_>) -> rusqlite::Result<(DatabaseId, DatabaseName)> {
-    Ok((id_of(row, 0)?, name_of(row, 1)?))
-}
-
-pub(crate) fn name_of(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<DatabaseName> {
-    DatabaseName::new(row.get::<_, String>(column)?).map_err(|error| access::broken(column, error))
-}
-
-/// Decodes a column that [`access::encode`] wrote.
-pub(crate) fn decode<T: serde::de::DeserializeOwned>(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<T> {
-    postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| access::broken(column, error))
+fn id_and_name(row: &rusqlite::Row<'_>) -> rusqlite::Result<Named> {
+    Ok((parse(row, 0)?, parse(row, 1)?))
 }
 
 /// Returns the database that currently has the name. The `+` rules out the index on `until_slot`, in which all existing
 /// databases have the same key.
 fn live(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<DatabaseId>> {
-    catalogue
-        .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL")?
-        .query_row([name.as_str()], |row| id_of(row, 0))
-        .optional()
-}
-
-/// Returns the `owner` column of a database's row in `tables`.
-fn owner_of(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<String>> {
-    let mut statement = catalogue.own("/*d3b*/SELECT owner FROM tables WHERE name = ?")?;
-    Ok(statement.query_row([name.as_str()], |row| row.get(0)).optional()?.flatten())
-}
-
-pub(crate) fn id_of(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<DatabaseId> {
-    row.get_ref(column)?.as_str()?.parse().map_err(|error: d3b::InvalidId| access::broken(column, error))
+    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL";
+    catalogue.find(sql, [name.as_str()], |row| parse(row, 0))
 }
 
 /// Applies a change to the catalogue rows.
@@ -335,7 +305,8 @@ pub(crate) fn change(
         CatalogueChange::Upload { name, owner, file_id, .. }
         | CatalogueChange::RestoreDatabase { name, owner, file_id, .. } => {
             check_reserved(name)?;
-            let replaced = live(catalogue, name)?;
+            let current = lineage::find(catalogue, name)?;
+            let replaced = current.as_ref().map(|current| current.id);
             if !matches!(change, CatalogueChange::Upload { mode: InsertMode::Replace, .. }) && replaced.is_some() {
                 return Err(Rejection::new(Code::Exists, format!("database {name} already exists"))
                     .with_hint("replace it explicitly, or choose another name")
@@ -346,16 +317,13 @@ pub(crate) fn change(
                 _ => inherited_offset(replaced),
             };
             let id = new_id(name, keyed.key.as_str(), slot).with_offset(offset);
-            let before = owner_of(catalogue, name)?;
-            let changes_owner = !owner.is_empty() && before.as_ref() != Some(owner);
-            let lineage = match (origin, replaced) {
-                (Some(RestoreOrigin::Branch(parent)), _) => {
-                    quotas::inherit(catalogue, entry, &parent.name, name)?;
-                    Some(lineage::of_branch(id, parent, entry))
-                }
-                (_, Some(_)) if !changes_owner => lineage::find(|sql| catalogue.own(sql), name)?.map(|it| it.lineage),
-                _ => None,
-            };
+            let (before, lineage) = current.map(|current| (current.owner, current.lineage)).unzip();
+            // A new owner must not see the history of the old one.
+            let mut lineage = lineage.filter(|_| owner.is_empty() || before.as_ref() == Some(owner));
+            if let Some(RestoreOrigin::Branch(parent)) = origin {
+                quotas::inherit(catalogue, entry, &parent.name, name)?;
+                lineage = Some(lineage::of_branch(id, parent, entry));
+            }
             let owner = access::owner_after(entry.author, owner, before.as_deref());
             if replaced.is_some() {
                 access::check_may_replace(catalogue, entry.author, name, before.as_deref())?;
@@ -369,16 +337,9 @@ pub(crate) fn change(
             Ok(Changed { id, name: name.clone(), replaced, result: None })
         }
         CatalogueChange::Delete { name, .. } => {
-            check_reserved(name)?;
-            let Some(id) = live(catalogue, name)? else {
-                return Err(not_found(name).into());
-            };
-            access::check_may_replace(catalogue, entry.author, name, owner_of(catalogue, name)?.as_deref())?;
+            let id = lineage::find_owned(catalogue, entry, name)?.id;
             catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
-            record_dropped(catalogue, id, slot)?;
-            sinks::note_dropped(catalogue, name, slot)?;
-            release_name(catalogue, entry, name)?;
-            Ok(Changed { id, name: name.clone(), replaced: Some(id), result: None })
+            Ok(record_drop(catalogue, entry, id, name.clone())?)
         }
         CatalogueChange::Rename { name, to, file_id } => lineage::rename(catalogue, entry, name, to, file_id),
         CatalogueChange::RawUpload { statement, file_id, .. } => raw_upload(catalogue, statement, file_id, entry),
@@ -416,7 +377,7 @@ fn record_created(
     slot: Slot,
 ) -> rusqlite::Result<()> {
     if let Some(replaced) = replaced {
-        record_dropped(catalogue, replaced, slot)?;
+        record_ended(catalogue, replaced, slot)?;
     }
     catalogue.own(ADD_WITH_MEDIA)?.execute([id.to_string()])?;
     catalogue
@@ -425,12 +386,25 @@ fn record_created(
         .map(|_| ())
 }
 
-fn record_dropped(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite::Result<()> {
+fn record_ended(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite::Result<()> {
     lineage::remove(catalogue, id)?;
     let sql = "/*d3b*/UPDATE sqlite_d3b_history SET until_slot = ? WHERE id = ? AND until_slot IS NULL";
     let ended = catalogue.own(sql)?.execute(params![slot.0, id.to_string()])?;
     debug_assert_eq!(ended, 1, "only an existing database can be dropped or replaced");
     Ok(())
+}
+
+/// Completes a drop, after the database's row in `tables` was deleted.
+fn record_drop(
+    catalogue: &Database,
+    entry: Entry<'_>,
+    id: DatabaseId,
+    name: DatabaseName,
+) -> rusqlite::Result<Changed> {
+    record_ended(catalogue, id, entry.slot)?;
+    sinks::note_dropped(catalogue, &name, entry.slot)?;
+    release_name(catalogue, entry, &name)?;
+    Ok(Changed { id, name, replaced: Some(id), result: None })
 }
 
 /// Records that a drop or a rename has left a name without a database.
@@ -444,8 +418,7 @@ fn release_name(catalogue: &Database, entry: Entry<'_>, name: &DatabaseName) -> 
 /// rows at a different slot.
 pub(crate) fn check_empty(catalogue: &Database) -> Result<(), OperationError> {
     let sql = "/*d3b*/SELECT (SELECT count(*) FROM tables), (SELECT count(*) FROM users)";
-    let (tables, users) =
-        catalogue.own(sql)?.query_row([], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?)))?;
+    let (tables, users): (i64, i64) = catalogue.own(sql)?.query_row([], |row| row.try_into())?;
     if tables == 0 && users == 0 {
         return Ok(());
     }
@@ -464,25 +437,21 @@ pub(crate) fn restore(
     let unique = entry.keyed.key.as_str();
     let slot = entry.slot;
     check_empty(catalogue)?;
-    let invalid_backup = |detail: String| Rejection::new(Code::BadRequest, detail);
+    let invalid_backup = |detail: &str| Err(Rejection::new(Code::BadRequest, detail).into());
     let value = |row: &rusqlite::Row<'_>, column| row.get::<_, rusqlite::types::Value>(column);
-    let mut users = from.prepare("SELECT username, email, password, created FROM users ORDER BY rowid")?;
-    let mut rows = users.query([])?;
-    while let Some(row) = rows.next()? {
-        let sql = "/*d3b*/INSERT INTO users(username, email, password, created) VALUES(?, ?, ?, ?)";
-        let values = params![value(row, 0)?, value(row, 1)?, value(row, 2)?, value(row, 3)?];
-        catalogue.own(sql)?.execute(values)?;
-    }
+    let users = from.prepare("SELECT username, email, password, created FROM users ORDER BY rowid")?;
+    let sql = "/*d3b*/INSERT INTO users(username, email, password, created) VALUES(?, ?, ?, ?)";
+    copy_rows(users, &mut *catalogue.own(sql)?)?;
     let mut tables = from.prepare("SELECT id, name, owner, fileid, created FROM tables ORDER BY rowid")?;
     let mut rows = tables.query([])?;
     let mut made = BTreeMap::new();
     while let Some(row) = rows.next()? {
-        let (Ok(old), Ok(name)) = (id_of(row, 0), name_of(row, 1)) else {
-            return Err(invalid_backup("the backup's catalogue contains a malformed row".to_owned()).into());
+        let (Ok(old), Ok(name)) = (parse(row, 0), parse(row, 1)) else {
+            return invalid_backup("the backup's catalogue contains a malformed row");
         };
         check_reserved(&name)?;
         if files.get(&old) != Some(&name) {
-            return Err(invalid_backup(format!("the backup is missing the file for database {name}")).into());
+            return invalid_backup(&format!("the backup is missing the file for database {name}"));
         }
         let id = new_id(&name, unique, slot).with_offset(PositionOffset::restored_at(entry.time_ms));
         let sql = "/*d3b*/INSERT INTO tables(id, owner, name, fileid, created) VALUES(?, ?, ?, ?, ?)";
@@ -494,9 +463,7 @@ pub(crate) fn restore(
         made.insert(old, id);
     }
     if made.len() != files.len() {
-        return Err(
-            invalid_backup("the backup contains a database file that is not in its catalogue".to_owned()).into()
-        );
+        return invalid_backup("the backup contains a database file that is not in its catalogue");
     }
     requests::restore(from, catalogue)?;
     access::restore(from, catalogue, entry)?;
@@ -516,10 +483,6 @@ fn raw_rule(what: &str, file_id: &FileId, reason: &str) -> OperationError {
     .into()
 }
 
-fn number(catalogue: &Database, sql: &str) -> rusqlite::Result<i64> {
-    catalogue.own(sql)?.query_row([], |row| row.get(0))
-}
-
 fn raw_upload(
     catalogue: &mut Database,
     statement: &Statement,
@@ -528,17 +491,15 @@ fn raw_upload(
 ) -> Result<Changed, OperationError> {
     let slot = entry.slot;
     let broken = |reason: &str| raw_rule("insert", file_id, reason);
-    let last_rowid = number(catalogue, "/*d3b*/SELECT coalesce(max(rowid), 0) FROM tables")?;
-    let mut budget = result_bytes_max();
-    let result = statement::run(catalogue, statement, Mode::WholeRows, &mut budget)?;
+    let last_rowid: i64 = catalogue.value("/*d3b*/SELECT coalesce(max(rowid), 0) FROM tables", [])?;
+    let result = statement::run(catalogue, statement, Mode::WholeRows, &mut result_bytes_max())?;
     if result.rows_affected != 1 {
         return Err(broken(&format!("it changed {} rows", result.rows_affected)));
     }
-    let row = catalogue
-        .own("/*d3b*/SELECT name, fileid FROM tables WHERE rowid = ? AND typeof(name) = 'text' AND typeof(fileid) = 'text'")?
-        .query_row([result.counters.last_insert_rowid], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))
-        .optional()?;
-    let Some((name, found)) = row else {
+    let rowid = result.counters.last_insert_rowid;
+    let sql =
+        "/*d3b*/SELECT name, fileid FROM tables WHERE rowid = ? AND typeof(name) = 'text' AND typeof(fileid) = 'text'";
+    let Some((name, found)) = catalogue.find(sql, [rowid], |row| <(String, String)>::try_from(row))? else {
         return Err(broken("the inserted name or fileid is not text"));
     };
     if found != file_id.as_str() {
@@ -554,13 +515,11 @@ fn raw_upload(
     // REPLACE removes rows without counting them. Only the row with the same name may be removed. Any other conflict
     // needs an explicit rowid, so the usual statement does not pay for counting.
     let added = "/*d3b*/SELECT (SELECT count(*) FROM tables) - (SELECT count(*) FROM sqlite_d3b_history WHERE until_slot IS NULL)";
-    if result.counters.last_insert_rowid <= last_rowid && number(catalogue, added)? != i64::from(replaced.is_none()) {
+    if rowid <= last_rowid && catalogue.value::<i64>(added, [])? != i64::from(replaced.is_none()) {
         return Err(broken("it removed another row"));
     }
     let id = new_id(&name, file_id.as_str(), slot).with_offset(inherited_offset(replaced));
-    catalogue
-        .own("/*d3b*/UPDATE tables SET id = ? WHERE rowid = ?")?
-        .execute(params![id.to_string(), result.counters.last_insert_rowid])?;
+    catalogue.own("/*d3b*/UPDATE tables SET id = ? WHERE rowid = ?")?.execute(params![id.to_string(), rowid])?;
     record_created(catalogue, &name, id, replaced, slot)?;
     Ok(Changed { id, name, replaced, result: Some(result) })
 }
@@ -571,17 +530,11 @@ fn raw_delete(
     file_id: &FileId,
     entry: Entry<'_>,
 ) -> Result<Changed, OperationError> {
-    let slot = entry.slot;
     let broken = |reason: &str| raw_rule("delete", file_id, reason);
-    let names = |catalogue: &Database| -> rusqlite::Result<Vec<(String, Option<String>)>> {
-        catalogue
-            .own("/*d3b*/SELECT name, owner FROM tables WHERE fileid = ? ORDER BY name")?
-            .query_map([file_id.as_str()], |row| Ok((row.get(0)?, row.get(1)?)))?
-            .collect()
-    };
-    let before = names(catalogue)?;
-    let mut budget = result_bytes_max();
-    let result = statement::run(catalogue, statement, Mode::WholeRows, &mut budget)?;
+    let sql = "/*d3b*/SELECT name, owner FROM tables WHERE fileid = ? ORDER BY name";
+    let names = |catalogue: &Database| catalogue.list(sql, [file_id.as_str()], |row| row.try_into());
+    let before: Vec<(String, Option<String>)> = names(catalogue)?;
+    let result = statement::run(catalogue, statement, Mode::WholeRows, &mut result_bytes_max())?;
     if result.rows_affected != 1 {
         return Err(broken(&format!("it changed {} rows", result.rows_affected)));
     }
@@ -592,10 +545,7 @@ fn raw_delete(
     let name = DatabaseName::new(name).map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
     access::check_may_replace(catalogue, entry.author, &name, owner.as_deref())?;
     let id = live(catalogue, &name)?.ok_or_else(|| not_found(&name))?;
-    record_dropped(catalogue, id, slot)?;
-    sinks::note_dropped(catalogue, &name, slot)?;
-    release_name(catalogue, entry, &name)?;
-    Ok(Changed { id, name, replaced: Some(id), result: Some(result) })
+    Ok(Changed { result: Some(result), ..record_drop(catalogue, entry, id, name)? })
 }
 
 /// The durable mark: every database is durable up to this slot.
@@ -605,9 +555,7 @@ pub(crate) fn mark(catalogue: &Database) -> rusqlite::Result<Slot> {
 
 /// The serials that were stored with the durable mark.
 pub(crate) fn serials(catalogue: &Database) -> rusqlite::Result<Serials> {
-    let sql = "/*d3b*/SELECT executed FROM sqlite_d3b_serials";
-    let stored = catalogue.own(sql)?.query_row([], |row| row.get::<_, Vec<u8>>(0)).optional()?;
-    stored.map_or(Ok(Serials::default()), |bytes| Serials::decode(&bytes).map_err(|error| access::broken(0, error)))
+    Ok(catalogue.find("/*d3b*/SELECT executed FROM sqlite_d3b_serials", [], |row| decode(row, 0))?.unwrap_or_default())
 }
 
 /// Loads the state stored by [`set_revoked`].
@@ -619,33 +567,30 @@ pub(crate) fn revoked(catalogue: &Database) -> rusqlite::Result<Revoked> {
 
 /// Stores the slot of the last account change and the rejected entries, in the open transaction.
 pub(crate) fn set_revoked(catalogue: &Database, revoked: &Revoked) -> rusqlite::Result<()> {
-    let denied = postcard::to_allocvec(&revoked.denied).expect("serializing to a Vec cannot fail");
     let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_revoked(id, changed, refused) VALUES(1, ?, ?)";
-    catalogue.own(sql)?.execute(params![revoked.changed.0, denied]).map(|_| ())
+    catalogue.own(sql)?.execute(params![revoked.changed.0, encode(&revoked.denied)]).map(|_| ())
 }
 
 /// Advances the durable mark, in the open transaction.
 pub(crate) fn set_mark(catalogue: &Database, slot: Slot, serials: &Serials, revoked: &Revoked) -> rusqlite::Result<()> {
     set_revoked(catalogue, revoked)?;
     catalogue.own("/*d3b*/UPDATE sqlite_d3b_mark SET slot = ?")?.execute([slot.0])?;
-    catalogue.own(SET_SERIALS)?.execute([serials.encode()]).map(|_| ())
+    catalogue.own(SET_SERIALS)?.execute([encode(serials)]).map(|_| ())
 }
 
 pub(crate) const SET_SERIALS: &str = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_serials(id, executed) VALUES(1, ?)";
 
 /// Returns the databases that this replica has fenced, each with the reason.
 pub(crate) fn fenced(catalogue: &Database) -> rusqlite::Result<Vec<(DatabaseId, Corruption)>> {
-    catalogue
-        .own("/*d3b*/SELECT id, corruption FROM sqlite_d3b_fenced")?
-        .query_map([], |row| Ok((id_of(row, 0)?, decode(row, 1)?)))?
-        .collect()
+    let sql = "/*d3b*/SELECT id, corruption FROM sqlite_d3b_fenced";
+    catalogue.list(sql, [], |row| Ok((parse(row, 0)?, decode(row, 1)?)))
 }
 
 /// Returns the durable mark at the time a database was fenced, if the fence is stored. Its later entries were not
 /// applied.
 pub(crate) fn fenced_at(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<Option<Slot>> {
     let sql = "/*d3b*/SELECT slot FROM sqlite_d3b_fenced WHERE id = ?";
-    catalogue.own(sql)?.query_row([id.to_string()], |row| row.get(0).map(Slot)).optional()
+    catalogue.find(sql, [id.to_string()], |row| row.get(0).map(Slot))
 }
 
 /// Stores the set of fenced databases, in the open transaction. `slot` is the durable mark before the transaction.
@@ -659,15 +604,12 @@ pub(crate) fn set_fenced(
     }
     let mut insert =
         catalogue.own("/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_fenced(id, slot, corruption) VALUES(?, ?, ?)")?;
-    all.iter().try_for_each(|(id, it)| insert.execute(params![id.to_string(), slot.0, access::encode(it)]).map(|_| ()))
+    all.iter().try_for_each(|(id, it)| insert.execute(params![id.to_string(), slot.0, encode(it)]).map(|_| ()))
 }
 
 /// The entries that this replica has promised never to apply, with their databases.
 pub(crate) fn poisoned(catalogue: &Database) -> rusqlite::Result<Vec<(Slot, DatabaseId)>> {
-    catalogue
-        .own("/*d3b*/SELECT slot, id FROM sqlite_d3b_poisoned")?
-        .query_map([], |row| Ok((Slot(row.get(0)?), id_of(row, 1)?)))?
-        .collect()
+    catalogue.list("/*d3b*/SELECT slot, id FROM sqlite_d3b_poisoned", [], |row| Ok((Slot(row.get(0)?), parse(row, 1)?)))
 }
 
 /// Replaces the stored [`poisoned`] entries, in the open transaction.
@@ -681,36 +623,21 @@ pub(crate) fn set_poisoned(
 }
 
 /// Returns the databases that were dropped or replaced in the slot range `(after, upto]`.
-pub(crate) fn ended_between(
-    catalogue: &Database,
-    after: Slot,
-    upto: Slot,
-) -> rusqlite::Result<Vec<(DatabaseId, DatabaseName)>> {
+pub(crate) fn ended_between(catalogue: &Database, after: Slot, upto: Slot) -> rusqlite::Result<Vec<Named>> {
     let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE until_slot > ? AND until_slot <= ?";
-    catalogue.own(sql)?.query_map([after.0, upto.0], id_and_name)?.collect()
-}
-
-/// Whether a database was neither dropped nor replaced.
-pub(crate) fn exists(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<bool> {
-    let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_history WHERE id = ? AND until_slot IS NULL";
-    catalogue.own(sql)?.exists([id.to_string()])
+    catalogue.list(sql, [after.0, upto.0], id_and_name)
 }
 
 /// The name of a database that was neither dropped nor replaced.
-pub(crate) fn live_name<'c>(
-    prepare: impl FnOnce(&str) -> rusqlite::Result<CachedStatement<'c>>,
-    id: DatabaseId,
-) -> rusqlite::Result<Option<DatabaseName>> {
+pub(crate) fn live_name(catalogue: &impl InternalSql, id: DatabaseId) -> rusqlite::Result<Option<DatabaseName>> {
     let sql = "/*d3b*/SELECT name FROM sqlite_d3b_history WHERE id = ? AND until_slot IS NULL";
-    prepare(sql)?.query_row([id.to_string()], |row| name_of(row, 0)).optional()
+    catalogue.find(sql, [id.to_string()], |row| parse(row, 0))
 }
 
 /// Returns up to `limit` databases that were dropped or replaced at or before `upto` and whose files may still exist.
 pub(crate) fn dropped(catalogue: &Database, upto: Slot, limit: usize) -> rusqlite::Result<Vec<DatabaseId>> {
-    catalogue
-        .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NOT NULL AND until_slot <= ? LIMIT ?")?
-        .query_map(params![upto.0, limit], |row| id_of(row, 0))?
-        .collect()
+    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NOT NULL AND until_slot <= ? LIMIT ?";
+    catalogue.list(sql, params![upto.0, limit], |row| parse(row, 0))
 }
 
 /// Returns the IDs and names of the databases in a snapshot at `slot`. A database created or dropped after that slot is
@@ -719,19 +646,11 @@ pub(crate) fn in_snapshot(
     connection: &Connection,
     slot: Slot,
     has_file: impl Fn(DatabaseId) -> bool,
-) -> rusqlite::Result<Vec<(DatabaseId, DatabaseName)>> {
-    let sql = "SELECT id, name, from_slot <= ?1 AND until_slot IS NULL FROM sqlite_d3b_history \
+) -> rusqlite::Result<Vec<Named>> {
+    let sql = "/*d3b*/SELECT id, name, from_slot <= ?1 AND until_slot IS NULL FROM sqlite_d3b_history \
                WHERE until_slot IS NULL OR until_slot > ?1 ORDER BY id";
-    let mut statement = connection.prepare(sql)?;
-    let mut rows = statement.query([slot.0])?;
-    let mut databases = Vec::new();
-    while let Some(row) = rows.next()? {
-        let (id, name) = id_and_name(row)?;
-        if row.get(2)? || has_file(id) {
-            databases.push((id, name));
-        }
-    }
-    Ok(databases)
+    let listed = connection.list(sql, [slot.0], |row| Ok((id_and_name(row)?, row.get::<_, bool>(2)?)))?;
+    Ok(listed.into_iter().filter(|((id, _), is_required)| *is_required || has_file(*id)).map(|(it, _)| it).collect())
 }
 
 /// Removes a database from a copy of the catalogue.
@@ -751,13 +670,13 @@ pub(crate) fn forget(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<(
 }
 
 /// Returns the next `limit` existing databases after `after`, in ID order.
-pub(crate) fn live_ids_after<'c>(
-    prepare: impl FnOnce(&str) -> rusqlite::Result<CachedStatement<'c>>,
+pub(crate) fn live_ids_after(
+    catalogue: &impl InternalSql,
     after: Option<DatabaseId>,
     limit: u32,
 ) -> rusqlite::Result<Vec<DatabaseId>> {
     let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NULL AND id > ? ORDER BY id LIMIT ?";
-    prepare(sql)?.query_map(params![cursor(after), limit], |row| id_of(row, 0))?.collect()
+    catalogue.list(sql, params![cursor(after), limit], |row| parse(row, 0))
 }
 
 /// Like [`live_ids_after`], for the databases that were created after `slot`.
@@ -769,7 +688,7 @@ pub(crate) fn created_after(
 ) -> rusqlite::Result<Vec<DatabaseId>> {
     let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history \
                WHERE from_slot > ? AND +until_slot IS NULL AND +id > ? ORDER BY +id LIMIT ?";
-    catalogue.own(sql)?.query_map(params![slot.0, cursor(after), limit], |row| id_of(row, 0))?.collect()
+    catalogue.list(sql, params![slot.0, cursor(after), limit], |row| parse(row, 0))
 }
 
 /// Like [`live_ids_after`], for the databases that may have had media files at the last checkpoint. Includes dropped ones.
@@ -779,7 +698,7 @@ pub(crate) fn with_media_after(
     limit: u32,
 ) -> rusqlite::Result<Vec<DatabaseId>> {
     let sql = "/*d3b*/SELECT id FROM sqlite_d3b_with_media WHERE id > ? ORDER BY id LIMIT ?";
-    catalogue.own(sql)?.query_map(params![cursor(after), limit], |row| id_of(row, 0))?.collect()
+    catalogue.list(sql, params![cursor(after), limit], |row| parse(row, 0))
 }
 
 fn cursor(after: Option<DatabaseId>) -> String {

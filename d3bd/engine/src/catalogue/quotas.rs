@@ -7,14 +7,14 @@ use d3b::api::usage::QuotaSetting;
 use d3b::{Code, DatabaseName, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use foldhash::HashMap;
-use rusqlite::{CachedStatement, Connection, OptionalExtension as _, params};
+use rusqlite::{Connection, params};
 
 use super::access;
-use crate::database::Database;
+use crate::database::{Database, InternalSql};
 use crate::entry::Entry;
 
 /// The `name` of the cluster default. No database has an empty name.
-const DEFAULT: &str = "";
+pub(crate) const DEFAULT: &str = "";
 
 /// The `size` of [`QuotaSetting::Unlimited`]. [`QuotaSetting::Default`] is NULL.
 const UNLIMITED: i64 = -1;
@@ -25,8 +25,6 @@ const RETAINED_MS: u64 = 30 * 24 * 3_600_000;
 
 /// Capacity of the [`QuotaCache`]. It is cleared when full.
 const CACHED_MAX: usize = 16 * 1024;
-
-const CURRENT: &str = "/*d3b*/SELECT size FROM sqlite_d3b_quotas WHERE name = ? ORDER BY slot DESC LIMIT 1";
 
 /// Sets the quota of a database, or the cluster default.
 pub(crate) fn change(
@@ -68,13 +66,18 @@ pub(crate) fn inherit(
     from: &DatabaseName,
     to: &DatabaseName,
 ) -> rusqlite::Result<()> {
-    let mut quotas = CurrentQuotas::new(|sql| catalogue.own(sql))?;
-    if quotas.has_smaller(to.as_str(), from.as_str())? {
-        return Ok(());
-    }
-    let size = stored(&mut quotas.current, from.as_str())?;
-    drop(quotas);
-    store(catalogue, entry, to.as_str(), size)
+    store(catalogue, entry, to.as_str(), stored(catalogue, inherited_from(catalogue, from, to)?)?)
+}
+
+/// Returns the name whose quota [`inherit`] chooses.
+pub(crate) fn inherited_from<'n>(
+    catalogue: &impl InternalSql,
+    from: &'n DatabaseName,
+    to: &'n DatabaseName,
+) -> rusqlite::Result<&'n str> {
+    let (source, _) = current(catalogue, from.as_str())?;
+    let is_smaller = limit(stored(catalogue, to.as_str())?).is_some_and(|own| source.is_none_or(|source| own < source));
+    Ok(if is_smaller { to.as_str() } else { from.as_str() })
 }
 
 /// Copies the quotas of a backup's catalogue.
@@ -89,12 +92,13 @@ pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Res
     Ok(())
 }
 
-fn stored(current: &mut CachedStatement<'_>, name: &str) -> rusqlite::Result<Option<i64>> {
-    Ok(current.query_row([name], |row| row.get(0)).optional()?.flatten())
+fn stored(catalogue: &impl InternalSql, name: &str) -> rusqlite::Result<Option<i64>> {
+    let sql = "/*d3b*/SELECT size FROM sqlite_d3b_quotas WHERE name = ? ORDER BY slot DESC LIMIT 1";
+    Ok(catalogue.find(sql, [name], |row| row.get(0))?.flatten())
 }
 
 fn store(catalogue: &Database, entry: Entry<'_>, name: &str, size: Option<i64>) -> rusqlite::Result<()> {
-    if stored(&mut catalogue.own(CURRENT)?, name)? == size {
+    if stored(catalogue, name)? == size {
         return Ok(());
     }
     let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_quotas(name, slot, time_ms, size) VALUES(?, ?, ?, ?)";
@@ -108,45 +112,11 @@ fn limit(size: Option<i64>) -> Option<u64> {
     size?.try_into().ok()
 }
 
-/// Reads current quotas from any connection to the catalogue.
-pub(crate) struct CurrentQuotas<'c> {
-    current: CachedStatement<'c>,
-    default: Option<i64>,
-}
-
-impl<'c> CurrentQuotas<'c> {
-    /// # Errors
-    ///
-    /// Fails if the catalogue cannot be read.
-    pub fn new(prepare: impl FnOnce(&'static str) -> rusqlite::Result<CachedStatement<'c>>) -> rusqlite::Result<Self> {
-        let mut current = prepare(CURRENT)?;
-        let default = stored(&mut current, DEFAULT)?;
-        Ok(CurrentQuotas { current, default })
-    }
-
-    /// The cluster default, in bytes.
-    pub fn default_limit(&self) -> Option<u64> {
-        limit(self.default)
-    }
-
-    /// Returns a database's limit in bytes, and whether it follows the cluster default.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the catalogue cannot be read.
-    pub fn of(&mut self, db: &str) -> rusqlite::Result<(Option<u64>, bool)> {
-        let own = stored(&mut self.current, db)?;
-        Ok((limit(own.or(self.default)), own.is_none()))
-    }
-
-    /// Whether `db` has a quota of its own that is smaller than the limit of `source`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the catalogue cannot be read.
-    pub fn has_smaller(&mut self, db: &str, source: &str) -> rusqlite::Result<bool> {
-        let Some(own) = limit(stored(&mut self.current, db)?) else { return Ok(false) };
-        Ok(self.of(source)?.0.is_none_or(|source| own < source))
+/// Returns the limit of a name in bytes, and whether it follows the cluster default.
+pub(crate) fn current(catalogue: &impl InternalSql, name: &str) -> rusqlite::Result<(Option<u64>, bool)> {
+    match stored(catalogue, name)? {
+        None => Ok((limit(stored(catalogue, DEFAULT)?), true)),
+        own => Ok((limit(own), false)),
     }
 }
 
@@ -156,12 +126,9 @@ struct QuotaHistory(Vec<(Slot, Option<i64>)>);
 
 impl QuotaHistory {
     /// Loads the settings of a database, or of the cluster default.
-    fn load(catalogue: &Database, db: Option<&DatabaseName>) -> rusqlite::Result<QuotaHistory> {
-        catalogue
-            .own("/*d3b*/SELECT slot, size FROM sqlite_d3b_quotas WHERE name = ? ORDER BY slot")?
-            .query_map([db.map_or(DEFAULT, DatabaseName::as_str)], |row| Ok((Slot(row.get(0)?), row.get(1)?)))?
-            .collect::<rusqlite::Result<_>>()
-            .map(QuotaHistory)
+    fn load(catalogue: &Database, name: &str) -> rusqlite::Result<QuotaHistory> {
+        let sql = "/*d3b*/SELECT slot, size FROM sqlite_d3b_quotas WHERE name = ? ORDER BY slot";
+        catalogue.list(sql, [name], |row| Ok((Slot(row.get(0)?), row.get(1)?))).map(QuotaHistory)
     }
 
     /// Returns the limit for the entry at `slot`, in bytes.
@@ -190,7 +157,7 @@ impl QuotaCache {
             Some(cluster) => cluster,
             unknown @ None => {
                 let has_others = catalogue.own("/*d3b*/SELECT 1 FROM sqlite_d3b_quotas WHERE name > ''")?.exists([])?;
-                unknown.insert((QuotaHistory::load(catalogue, None)?, has_others))
+                unknown.insert((QuotaHistory::load(catalogue, DEFAULT)?, has_others))
             }
         };
         if !*has_others {
@@ -202,7 +169,7 @@ impl QuotaCache {
         if self.databases.len() >= CACHED_MAX {
             self.databases.clear();
         }
-        let history = QuotaHistory::load(catalogue, Some(db))?;
+        let history = QuotaHistory::load(catalogue, db.as_str())?;
         Ok(self.databases.entry(db.clone()).or_insert(history).limit_at(slot, default))
     }
 }

@@ -6,19 +6,20 @@
 
 use d3b::{Code, DatabaseName, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
-use rusqlite::{CachedStatement, Connection, OptionalExtension as _, params};
+use rusqlite::{Connection, params};
 
 use crate::database::Database;
+use crate::database::rows::{InternalSql, parse};
 use crate::entry::Entry;
 
 /// Returns the log time of the last release of `db` before `slot`, in milliseconds since the Unix epoch.
-pub(crate) fn last_before<'c>(
-    prepare: impl FnOnce(&'static str) -> rusqlite::Result<CachedStatement<'c>>,
+pub(crate) fn last_before(
+    catalogue: &impl InternalSql,
     db: &DatabaseName,
     slot: Slot,
 ) -> rusqlite::Result<Option<u64>> {
     let sql = "/*d3b*/SELECT time_ms FROM sqlite_d3b_released WHERE name = ? AND slot < ? ORDER BY slot DESC LIMIT 1";
-    prepare(sql)?.query_row(params![db.as_str(), slot.0], |row| row.get(0)).optional()
+    catalogue.find(sql, params![db.as_str(), slot.0], |row| row.get(0))
 }
 
 pub(super) fn record(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName) -> rusqlite::Result<()> {
@@ -40,8 +41,8 @@ pub(super) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Res
     let mut select = from.prepare("SELECT name, max(time_ms) FROM sqlite_d3b_released GROUP BY name ORDER BY name")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
-        let (Ok(db), Ok(time_ms)) = (super::name_of(row, 0), row.get(1)) else { return Err(malformed().into()) };
-        if last_before(|sql| to.own(sql), &db, entry.slot)? < Some(time_ms) {
+        let (Ok(db), Ok(time_ms)) = (parse(row, 0), row.get(1)) else { return Err(malformed().into()) };
+        if last_before(to, &db, entry.slot)? < Some(time_ms) {
             insert(to, &db, entry.slot, time_ms)?;
         }
     }
@@ -55,5 +56,5 @@ fn insert(catalogue: &Database, db: &DatabaseName, slot: Slot, time_ms: u64) -> 
 
 fn oldest_key_ms(catalogue: &Database) -> rusqlite::Result<Option<i64>> {
     let sql = "/*d3b*/SELECT created_ms FROM sqlite_d3b_tokens WHERE is_key = 1 ORDER BY created_ms LIMIT 1";
-    catalogue.own(sql)?.query_row([], |row| row.get(0)).optional()
+    catalogue.find(sql, [], |row| row.get(0))
 }

@@ -44,19 +44,6 @@ struct ExecutedSerials {
 }
 
 impl Serials {
-    /// Decodes the output of [`Serials::encode`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if the bytes are malformed.
-    pub fn decode(bytes: &[u8]) -> postcard::Result<Serials> {
-        postcard::from_bytes(bytes)
-    }
-
-    pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("serializing to a Vec cannot fail")
-    }
-
     /// Records an entry's serial. Returns true if the engine must skip the entry, either because an earlier entry
     /// executed the same write or because the sending replica has stopped waiting for its outcome.
     pub fn is_duplicate(&mut self, slot: Slot, origin: Origin, serial: Serial) -> bool {
@@ -175,7 +162,7 @@ mod tests {
         assert_eq!(verdicts, [false, false, true, false, true, false]);
         for mark in 0..=numbers.len() {
             serials.duplicates.prune(Slot(mark as u64));
-            let mut stored = Serials::decode(&serials.encode()).unwrap();
+            let mut stored: Serials = postcard::from_bytes(&postcard::to_stdvec(&serials).unwrap()).unwrap();
             assert_eq!(process(&mut stored, mark), verdicts[mark..], "after slot {mark}");
         }
     }

@@ -5,11 +5,10 @@
 use d3b::sink::{SINKS_EXECUTION, SINKS_MAX, SinkChange, SinkProgress, SinkTarget};
 use d3b::{Code, Counters, DatabaseName, Digest, Rejection, Slot, StatementResult};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::guard::Mode;
 use rusqlite::{Connection, params};
 
-use super::access::{self, encode};
-use super::decode;
+use super::access;
+use crate::database::rows::{InternalSql as _, decode, encode, parse};
 use crate::database::{Database, create_reserved};
 use crate::entry::Entry;
 
@@ -29,7 +28,7 @@ pub(crate) const TABLE: &str = "CREATE TABLE sqlite_d3b_sinks(
 pub(crate) const FIND_TABLE: &str = "/*d3b*/SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_d3b_sinks'";
 
 pub(crate) fn change(
-    catalogue: &mut Database,
+    catalogue: &Database,
     entry: Entry<'_>,
     change: &SinkChange,
 ) -> Result<Vec<StatementResult>, OperationError> {
@@ -89,7 +88,7 @@ pub(crate) fn note_renamed(catalogue: &Database, db: &DatabaseName, to: &Databas
 
 /// Copies the sinks of the restored databases. They start paused, because the cluster may be a test copy. Their
 /// position is before the first retained change, so receivers are notified of a gap.
-pub(crate) fn restore(from: &Connection, to: &mut Database, entry: Entry<'_>) -> Result<(), OperationError> {
+pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
     if !from.prepare(FIND_TABLE)?.exists([])? {
         return Ok(());
     }
@@ -103,7 +102,7 @@ pub(crate) fn restore(from: &Connection, to: &mut Database, entry: Entry<'_>) ->
     let mut select = from.prepare("SELECT db, target FROM sqlite_d3b_sinks WHERE dropped IS NULL ORDER BY id")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
-        let (Ok(db), Ok(target)) = (super::name_of(row, 0), decode(row, 1)) else {
+        let (Ok(db), Ok(target)) = (parse(row, 0), decode(row, 1)) else {
             return Err(invalid_backup("the backup's catalogue contains a malformed sink").into());
         };
         // Backups omit corrupt databases.
@@ -114,23 +113,18 @@ pub(crate) fn restore(from: &Connection, to: &mut Database, entry: Entry<'_>) ->
     Ok(())
 }
 
-fn create_table(catalogue: &mut Database) -> rusqlite::Result<()> {
+fn create_table(catalogue: &Database) -> rusqlite::Result<()> {
     if catalogue.own(FIND_TABLE)?.exists([])? {
         return Ok(());
     }
-    let (connection, guard, _) = catalogue.parts();
-    guard.set(Mode::Internal);
-    create_reserved(connection, TABLE)
+    create_reserved(catalogue.connection(), TABLE)
 }
 
 /// Rejects a sink that duplicates an existing one: same changes, same receiver.
 fn check_new(catalogue: &Database, db: &DatabaseName, target: &SinkTarget) -> Result<(), OperationError> {
-    let mut select =
-        catalogue.own("/*d3b*/SELECT id, target FROM sqlite_d3b_sinks WHERE db = ? AND dropped IS NULL")?;
-    let mut rows = select.query([db.as_str()])?;
-    while let Some(row) = rows.next()? {
-        let id: u64 = row.get(0)?;
-        let other: SinkTarget = decode(row, 1)?;
+    let sql = "/*d3b*/SELECT id, target FROM sqlite_d3b_sinks WHERE db = ? AND dropped IS NULL";
+    let sinks: Vec<(u64, SinkTarget)> = catalogue.list(sql, [db.as_str()], |row| Ok((row.get(0)?, decode(row, 1)?)))?;
+    for (id, other) in sinks {
         if other == *target {
             let detail = format!("sink {id} already sends these changes of {db} to that URL");
             return Err(Rejection::new(Code::Exists, detail).with_hint("run d3bctl sink list to see it").into());

@@ -31,7 +31,7 @@ use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, Verdict};
 use crate::database::size::{self, Size};
 use crate::database::sql::{rowids, statement, temporary, transaction};
-use crate::database::{changes, media, script};
+use crate::database::{InternalSql as _, changes, media, script};
 use crate::entry::Entry;
 use crate::mutants;
 

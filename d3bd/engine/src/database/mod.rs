@@ -9,6 +9,7 @@ pub(crate) mod changes;
 pub(crate) mod fingerprint;
 pub(crate) mod keys;
 pub(crate) mod media;
+pub(crate) mod rows;
 pub(crate) mod script;
 pub(crate) mod size;
 pub(crate) mod sql;
@@ -27,7 +28,7 @@ use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
-use d3b_sqlite::prepare::{Admission, OWN};
+use d3b_sqlite::prepare::Admission;
 use d3b_sqlite::text;
 use d3b_sqlite::{commit_check, connection, vfs, wal};
 use rusqlite::config::DbConfig;
@@ -41,6 +42,7 @@ use crate::database::sql::{rowids, shadow_tables, temporary};
 use crate::database::storage::files;
 use crate::error::DatabaseError;
 use crate::mutants;
+pub use rows::InternalSql;
 use storage::summary::Summary;
 use storage::watermarks::Watermarks;
 
@@ -239,6 +241,12 @@ pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<Stat
     Err(DatabaseError::corrupt(reason))
 }
 
+impl InternalSql for Database {
+    fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
+        self.connection().own(sql)
+    }
+}
+
 impl Database {
     /// Opens the file of an existing database.
     ///
@@ -320,21 +328,16 @@ impl Database {
             self.run_own("/*d3b*/ROLLBACK")?;
         }
         let frames: u64 = self.own("/*d3b*/PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))?;
-        let page: u64 = self.own("/*d3b*/PRAGMA page_size")?.query_row([], |row| row.get(0))?;
+        let page: u64 = self.value("/*d3b*/PRAGMA page_size", [])?;
         let Some(path) = self.connection.path() else { return Ok(()) };
         wal::trim(&wal::log_path(Path::new(path)), frames, page)
             .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))
     }
 
-    /// Prepares an internal statement, using the statement cache.
-    ///
-    /// # Errors
-    ///
-    /// Fails if SQLite cannot prepare the statement.
-    pub fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
-        debug_assert!(sql.starts_with(OWN), "{sql}");
+    /// Returns the underlying connection, with internal permissions.
+    pub fn connection(&self) -> &Connection {
         self.guard.set(Mode::Internal);
-        self.connection.prepare_cached(sql)
+        &self.connection
     }
 
     /// Reads whether the change feed is enabled.
@@ -382,7 +385,7 @@ impl Database {
         assert!(self.committed.slot <= self.state.slot, "a commit must not lower the slot");
         if self.file.is_some() && self.media_count.get().is_none() {
             let sql = "/*d3b*/SELECT count(*) FROM (SELECT 1 FROM sqlite_d3b_media LIMIT ?)";
-            let count: u64 = self.own(sql)?.query_row([MEDIA_COUNTED_MAX], |row| row.get(0))?;
+            let count: u64 = self.value(sql, [MEDIA_COUNTED_MAX])?;
             self.media_count.set(Some(if count < MEDIA_COUNTED_MAX { count } else { u64::MAX }));
         }
         let keys_late = mutant!(KeysOutsideTransaction);
@@ -671,11 +674,7 @@ impl Database {
 
     fn load_virtual_tables(&mut self) -> rusqlite::Result<bool> {
         let sql = "/*d3b*/SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
-        let text = |row: &rusqlite::Row<'_>, at| -> rusqlite::Result<String> {
-            Ok(String::from_utf8_lossy(row.get_ref(at)?.as_bytes()?).into_owned())
-        };
-        let tables: Vec<(String, String)> =
-            self.own(sql)?.query_map([], |row| Ok((text(row, 0)?, text(row, 1)?)))?.collect::<rusqlite::Result<_>>()?;
+        let tables = self.list(sql, [], |row| Ok((rows::text_at(row, 0)?, rows::text_at(row, 1)?)))?;
         let has_any = !tables.is_empty();
         self.shadow_tables = tables.iter().flat_map(|(name, create)| shadow_tables::names(name, create)).collect();
         self.guard.set_virtual_tables(tables.into_iter().map(|(name, _)| name));
@@ -694,8 +693,7 @@ impl Database {
             return Ok(Arc::clone(known));
         }
         let sql = "/*d3b*/SELECT CAST(tbl_name AS BLOB), count(*) FROM sqlite_schema WHERE type = 'index' GROUP BY 1";
-        let counts: HashMap<Vec<u8>, u64> =
-            self.own(sql)?.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect::<rusqlite::Result<_>>()?;
+        let counts = self.list(sql, [], |row| <(Vec<u8>, u64)>::try_from(row))?.into_iter().collect();
         Ok(Arc::clone(self.indexes.insert(Arc::new(counts))))
     }
 
@@ -705,8 +703,8 @@ impl Database {
     ///
     /// Fails if the schema cannot be read.
     pub fn schema_text(&self) -> rusqlite::Result<String> {
-        let user: i64 = self.own("/*d3b*/PRAGMA user_version")?.query_row([], |row| row.get(0))?;
-        let application: i64 = self.own("/*d3b*/PRAGMA application_id")?.query_row([], |row| row.get(0))?;
+        let user: i64 = self.value("/*d3b*/PRAGMA user_version", [])?;
+        let application: i64 = self.value("/*d3b*/PRAGMA application_id", [])?;
         let mut text = format!("{user}\0{application}\0");
         let sql = "/*d3b*/SELECT type, name, tbl_name, coalesce(sql, '') FROM sqlite_schema ORDER BY rowid";
         let mut statement = self.own(sql)?;
@@ -747,7 +745,7 @@ impl Database {
     ///
     /// Fails if the schema cannot be read.
     pub fn schema_version(&self) -> rusqlite::Result<i64> {
-        self.own("/*d3b*/PRAGMA main.schema_version")?.query_row([], |row| row.get(0))
+        self.value("/*d3b*/PRAGMA main.schema_version", [])
     }
 
     /// Runs a passive WAL checkpoint.
@@ -769,7 +767,7 @@ impl Database {
     /// Returns `SQLITE_BUSY` if a reader blocks the checkpoint. Also fails if the checkpoint or an fsync fails.
     pub fn flush(&self) -> rusqlite::Result<()> {
         debug_assert!(!self.in_transaction, "an open transaction would keep the WAL from being truncated");
-        let is_busy: bool = self.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |row| row.get(0))?;
+        let is_busy: bool = self.value("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)", [])?;
         let failure = |code, text: String| sqlite_failure(code, Some(text));
         if is_busy {
             return Err(failure(

@@ -21,6 +21,7 @@ use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Row, params};
 
+use crate::database::rows::text_at;
 use crate::database::sql::shadow_tables;
 
 /// Fixed size of a row, in addition to its values.
@@ -225,10 +226,6 @@ fn without_limits<T>(connection: &Connection, measure: impl FnOnce() -> rusqlite
 fn definition(connection: &Connection, table: &str) -> rusqlite::Result<Option<(String, bool)>> {
     let sql = "SELECT sql, rootpage IS NOT 0 FROM main.sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE";
     connection.query_row(sql, [table], |row| Ok((text_at(row, 0)?, row.get(1)?))).optional()
-}
-
-fn text_at(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
-    Ok(String::from_utf8_lossy(row.get_ref(column)?.as_bytes_or_null()?.unwrap_or_default()).into_owned())
 }
 
 /// Returns the quoted names of the columns that a table stores. There are none if it is virtual or does not exist.

@@ -69,7 +69,7 @@ impl Audit {
     /// Fails if the catalogue cannot be read.
     pub fn find_lost(&mut self, catalogue: &Database, watermarks: &Watermarks) -> rusqlite::Result<()> {
         let Some(after) = self.after else { return Ok(()) };
-        let ids = catalogue::live_ids_after(|sql| catalogue.own(sql), after, DATABASES_PER_STEP)?;
+        let ids = catalogue::live_ids_after(catalogue, after, DATABASES_PER_STEP)?;
         self.after = (ids.len() == DATABASES_PER_STEP as usize).then(|| ids.last().copied());
         for id in ids.into_iter().filter(|id| !watermarks.is_lost(*id)) {
             if let Err(error) = watermarks.open_reader(id) {

@@ -70,8 +70,7 @@ impl LocalRepair {
             return Ok(None);
         }
         // A renamed database inherits keys that an unfinished task may still be saving.
-        if catalogue::live_name(|sql| router.catalogue.own(sql), id)?.is_none_or(|name| router.handovers.concern(&name))
-        {
+        if catalogue::live_name(&router.catalogue, id)?.is_none_or(|name| router.handovers.concern(&name)) {
             return Ok(None);
         }
         // Without a watermark, no checkpoint has covered a write to the database.

@@ -87,7 +87,7 @@ impl MediaScan {
         // The watermark of a fenced database does not cover its rejected entries.
         let may_have_media = engine.scheduler.corrupt().contains_key(&id)
             || engine.readers.watermarks.get(id)?.is_none_or(|watermark| watermark.may_have_media());
-        Ok(may_have_media && catalogue::exists(&engine.router.catalogue, id)?)
+        Ok(may_have_media && catalogue::live_name(&engine.router.catalogue, id)?.is_some())
     }
 
     fn visit(&mut self, engine: &Engine, id: DatabaseId, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {

@@ -348,7 +348,7 @@ impl Engine {
     /// of dropped databases are retained until the source is dropped.
     #[must_use]
     pub fn snapshot_at_mark(&self) -> SnapshotSource {
-        let serials = self.router.serials.encode();
+        let serials = database::rows::encode(&self.router.serials);
         SnapshotSource::new(
             self.checkpointer.durable,
             serials,
@@ -441,7 +441,7 @@ impl Engine {
     /// Fails if the catalogue cannot be read.
     pub fn begin_repair(&mut self, id: DatabaseId) -> Result<Option<Slot>, Fatal> {
         let after = self.queued();
-        let exists = catalogue::exists(&self.router.catalogue, id).map_err(failed(after))?;
+        let exists = catalogue::live_name(&self.router.catalogue, id).map_err(failed(after))?.is_some();
         let state = self.scheduler.record(id).map_or(RecordState::Idle, |record| record.state);
         let is_repairable = match state {
             RecordState::Idle => self.scheduler.fenced.contains_key(&id),

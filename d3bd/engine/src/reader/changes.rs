@@ -7,11 +7,12 @@ use d3b::sink::SinkBacklog;
 use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::reservation::Reservation;
-use rusqlite::{OptionalExtension as _, Row};
+use rusqlite::Row;
 
 use super::pool::connection::ReadConnection;
 use super::{CancelToken, CatalogueReader, CommitProgress, deadline};
 use crate::catalogue::not_found;
+use crate::database::InternalSql as _;
 use crate::database::changes::changed_rows::Changes;
 
 /// The distance between milestones, see [`milestone`].
@@ -113,7 +114,7 @@ impl ChangeFeeds {
                    FROM sqlite_d3b_changes WHERE slot >= ?1 ORDER BY slot LIMIT 1";
         let backlog = |row: &Row<'_>| Ok(SinkBacklog { bytes: row.get(0)?, since_ms: row.get(1)? });
         self.with_change_feed(db, id, from, |connection, first| {
-            Ok(connection.own(sql)?.query_row([first.0], backlog).optional()?.unwrap_or_default())
+            Ok(connection.find(sql, [first.0], backlog)?.unwrap_or_default())
         })
     }
 
@@ -131,7 +132,7 @@ impl ChangeFeeds {
             }
             connection.snapshot(|connection| {
                 let sql = "/*d3b*/SELECT coalesce(min(slot), 0) FROM sqlite_d3b_changes";
-                let first = from.max(Slot(connection.own(sql)?.query_row([], |row| row.get(0))?).next());
+                let first = from.max(Slot(connection.value(sql, [])?).next());
                 check(connection, db, first, first)?;
                 read(connection, first)
             })

@@ -8,13 +8,13 @@ use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaLis
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::{connection, missing};
-use rusqlite::{OptionalExtension, Row, params};
+use rusqlite::{Row, params};
 
 use super::activity::Activity;
 use super::pool::connection::ReadConnection;
 use super::{CancelToken, CatalogueReader, LastOutcomes, Pool, deadline, timed_out};
-use crate::catalogue::not_found;
-use crate::catalogue::quotas::CurrentQuotas;
+use crate::catalogue::{not_found, quotas};
+use crate::database::InternalSql as _;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, StoredRequest};
 use crate::database::storage::integrity::IntegrityWarnings;
@@ -65,14 +65,8 @@ impl Describer {
              LEFT JOIN sqlite_d3b_watermarks AS w ON w.id = h.id \
              WHERE t.name > ?1 AND instr(lower(t.name), lower(?2)) > 0 AND {scope} ORDER BY t.name LIMIT ?3"
         );
-        let mut rows = self.catalogue.read(|catalogue| {
-            catalogue
-                .own(&sql)?
-                .query_map(params![page.after, page.find, limit, only], |row| {
-                    Ok((info_of(row)?, Watermark::from_row(row, 4)?))
-                })?
-                .collect::<rusqlite::Result<Vec<_>>>()
-        })?;
+        let read = |row: &Row<'_>| Ok((info_of(row)?, Watermark::from_row(row, 4)?));
+        let mut rows = self.catalogue.read(|it| it.list(&sql, params![page.after, page.find, limit, only], read))?;
         let mut next = None;
         if let Some(limit) = page.limit.map(|limit| limit as usize)
             && rows.len() > limit
@@ -118,13 +112,8 @@ impl Describer {
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn database(&self, db: &DatabaseName) -> Result<DatabaseInfo, Rejection> {
         let id = self.catalogue.existing(db)?;
-        let info = self.catalogue.read(|catalogue| {
-            catalogue
-                .own("/*d3b*/SELECT name, id, owner, created FROM tables WHERE name = ?")?
-                .query_row([db.as_str()], info_of)
-                .optional()
-        })?;
-        let info = match info {
+        let sql = "/*d3b*/SELECT name, id, owner, created FROM tables WHERE name = ?";
+        let info = match self.catalogue.read(|catalogue| catalogue.find(sql, [db.as_str()], info_of))? {
             Some(info) => info,
             None if db.is_catalogue() => {
                 DatabaseInfo { name: db.to_string(), id: id.to_string(), ..DatabaseInfo::default() }
@@ -173,8 +162,7 @@ impl Describer {
             let object = |row: &Row<'_>| {
                 Ok(SchemaObject { r#type: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
             };
-            let objects = connection.own(sql)?.query_map([], object)?.collect::<rusqlite::Result<_>>()?;
-            Ok(Schema { objects })
+            Ok(Schema { objects: connection.list(sql, [], object)? })
         })
     }
 
@@ -186,7 +174,7 @@ impl Describer {
     pub fn media(&self, db: &DatabaseName, file_id: &FileId) -> Result<Option<(MediaInfo, Digest)>, Rejection> {
         self.catalogue.read_database(db, deadline(), |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id = ?";
-            Ok(connection.own(sql)?.query_row([file_id.as_str()], |row| media_of(row, connection.id)).optional()?)
+            Ok(connection.find(sql, [file_id.as_str()], |row| media_of(row, connection.id))?)
         })
     }
 
@@ -200,10 +188,8 @@ impl Describer {
         self.catalogue.read_database(db, deadline(), |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id > ? \
                        ORDER BY file_id LIMIT ?";
-            let mut media: Vec<MediaInfo> = connection
-                .own(sql)?
-                .query_map(params![after.unwrap_or_default(), limit + 1], |row| Ok(media_of(row, connection.id)?.0))?
-                .collect::<rusqlite::Result<_>>()?;
+            let read = |row: &Row<'_>| Ok(media_of(row, connection.id)?.0);
+            let mut media = connection.list(sql, params![after.unwrap_or_default(), limit + 1], read)?;
             let more = media.len() > limit as usize;
             media.truncate(limit as usize);
             let next = if more { media.last().map(|last| last.file_id.clone()) } else { None };
@@ -219,9 +205,8 @@ impl Describer {
     /// Fails if a database cannot be read.
     pub fn request(&self, db: &DatabaseName, key: &IdempotencyKey) -> Result<Option<StoredRequest>, Rejection> {
         self.find_request(db, |connection, id| {
-            let created =
-                connection.own("/*d3b*/SELECT created FROM sqlite_d3b_state")?.query_row([], |row| row.get(0))?;
-            let found = requests::find(|sql| connection.own(sql), Slot(created), key)?;
+            let created = connection.value("/*d3b*/SELECT created FROM sqlite_d3b_state", [])?;
+            let found = requests::find(connection, Slot(created), key)?;
             // The catalogue also stores requests for other databases. A database stores those for its former names.
             let is_own = id != DatabaseId::catalogue() || db.is_catalogue();
             Ok(found.filter(|found| is_own || found.subject.as_ref().is_none_or(|subject| subject == db)))
@@ -238,7 +223,7 @@ impl Describer {
             // Keys are printable ASCII. The unary plus makes SQLite use their index.
             let sql = "/*d3b*/SELECT key FROM sqlite_d3b_requests \
                        WHERE key >= ?1 AND key < ?1 || char(127) AND code = 'ok' ORDER BY +slot DESC LIMIT 1";
-            Ok(connection.own(sql)?.query_row([prefix], |row| row.get(0)).optional()?)
+            Ok(connection.find(sql, [prefix], |row| row.get(0))?)
         })
     }
 
@@ -254,7 +239,7 @@ impl Describer {
         }
         self.find_request(db, |connection, _| {
             let sql = "/*d3b*/SELECT code, fingerprint FROM sqlite_d3b_requests WHERE slot = ?";
-            Ok(connection.own(sql)?.query_row([slot.0], |row| Ok((row.get(0)?, row.get(1)?))).optional()?)
+            Ok(connection.find(sql, [slot.0], |row| Ok((row.get(0)?, row.get(1)?)))?)
         })
     }
 
@@ -266,9 +251,8 @@ impl Describer {
     pub fn complete(&self, databases: &mut [DatabaseInfo]) -> Result<(), Rejection> {
         self.pool.read(DatabaseId::catalogue(), deadline(), |catalogue| {
             catalogue.snapshot(|catalogue| {
-                let mut quotas = CurrentQuotas::new(|sql| catalogue.own(sql))?;
                 for info in databases.iter_mut().filter(|info| info.name != DatabaseName::CATALOGUE) {
-                    info.usage.quota = quotas.of(&info.name)?.0;
+                    info.usage.quota = quotas::current(catalogue, &info.name)?.0;
                     info.usage = info.id.parse().map_or(info.usage, |id| self.with_activity(id, info.usage));
                 }
                 Ok(())

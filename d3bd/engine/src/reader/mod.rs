@@ -34,6 +34,7 @@ use crate::overlay::Overlays;
 use activity::Activity;
 use scrub::Scrubber;
 
+pub use crate::database::InternalSql;
 pub use crate::database::keys::requests::StoredRequest;
 pub use crate::database::sql::statement::size as value_bytes;
 pub use catalogue::{CatalogueReader, Origin};

@@ -53,7 +53,7 @@ impl Handovers {
         mut entry: Box<QueuedEntry>,
         result: &Applied,
     ) -> rusqlite::Result<Option<NewTask>> {
-        let ended = catalogue::ended_at(catalogue, entry.slot)?;
+        let ended = catalogue::ended_between(catalogue, entry.slot.previous(), entry.slot)?.pop();
         let created = catalogue::created_by(catalogue, entry.slot, entry.operation())?;
         let renamed = catalogue::renamed_at(catalogue, entry.slot)?.zip(entry.operation().new_name().cloned());
         let (kind, queue, name, released) = match (created, renamed, ended.clone()) {

@@ -16,7 +16,7 @@ use d3b_sqlite::limits;
 use rusqlite::{Connection, params};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::database::Database;
+use crate::database::{Database, InternalSql as _};
 use crate::entry::Entry;
 use changed_rows::{ChangedTable, Changes};
 
@@ -58,9 +58,8 @@ pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
             // Another replica may have this cached, so the lookup must not count toward the operation's limits.
             let sql = "/*d3b*/SELECT iif(hidden = 2, NULL, name), lower(type) IN ('bool', 'boolean') \
                        FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid";
-            let described = |row: &rusqlite::Row<'_>| <(Option<String>, bool)>::try_from(row);
-            let (columns, booleans) =
-                limits::apart(|| database.own(sql)?.query_map([&table], described)?.collect::<rusqlite::Result<_>>())?;
+            let described = limits::apart(|| database.list(sql, [&table], |row| row.try_into()))?;
+            let (columns, booleans) = described.into_iter().unzip::<Option<String>, bool, _, _>();
             database.changed_columns.insert(table.clone(), ChangedTable { name: table.clone(), columns, booleans });
         }
         if let Some(changes) = &mut *database.recorder.changes() {
@@ -128,7 +127,7 @@ pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) ->
     debug_assert!(database.keeps_changes, "a first row would enable the feed");
     let bytes = postcard::to_allocvec(changes).expect("serializing to a Vec cannot fail");
     let sql = "/*d3b*/SELECT total FROM sqlite_d3b_changes ORDER BY slot DESC LIMIT 1";
-    let before: u64 = database.own(sql)?.query_row([], |row| row.get(0))?;
+    let before: u64 = database.value(sql, [])?;
     let total = before + ENTRY_OVERHEAD + bytes.len() as u64;
     let account = entry.author.and_then(|author| author.identity.name());
     database

@@ -15,7 +15,7 @@ use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, KEY_RETENTION_MS};
-use crate::database::{Database, changes, media};
+use crate::database::{Database, InternalSql as _, changes, media};
 use crate::entry::Entry;
 
 /// Number of slots for which a replica-generated key stays relevant. A replica retries a write within seconds, if at

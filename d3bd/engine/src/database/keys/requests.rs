@@ -13,11 +13,13 @@
 //! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
 
 use d3b::{Code, DatabaseName, Digest, Effect, IdempotencyKey, Outcome, Rejection, Slot, mutant};
-use rusqlite::{CachedStatement, OptionalExtension, params};
+use rusqlite::params;
+use rusqlite::types::{FromSqlError, FromSqlResult};
 use serde::{Deserialize, Serialize};
 
 use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
+use crate::database::rows::{InternalSql, copy_rows};
 use crate::entry::Entry;
 use crate::mutants;
 
@@ -56,13 +58,6 @@ enum StoredResult {
     Erased,
 }
 
-/// This build cannot read a stored outcome.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("cannot decode a stored result: {reason}")]
-pub(crate) struct StoredResultError {
-    reason: String,
-}
-
 /// The result of looking up an entry's idempotency key.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Verdict {
@@ -88,19 +83,15 @@ pub(crate) fn code(outcome: &Outcome) -> &'static str {
 /// # Errors
 ///
 /// Fails if the bytes are corrupt or have an unknown version.
-pub(crate) fn decode_result(bytes: &[u8], slot: Slot) -> Result<(Option<DatabaseName>, Outcome), StoredResultError> {
-    let reason = |reason: String| StoredResultError { reason };
-    match bytes.split_first() {
-        None => Err(reason("it is empty".to_owned())),
-        Some((&VERSION, body)) => match postcard::from_bytes(body) {
-            Ok(StoredResult::Outcome(db, outcome)) => Ok((Some(db), outcome)),
-            Ok(StoredResult::Omitted { db, bytes }) => Ok((Some(db), Err(omitted(bytes, slot)))),
-            Ok(StoredResult::Dropped) => Ok((None, Err(dropped(slot)))),
-            Ok(StoredResult::Erased) => Ok((None, Err(erased(slot)))),
-            Err(error) => Err(reason(error.to_string())),
-        },
-        Some((version, _)) => Err(reason(format!("unsupported version {version}, expected {VERSION}"))),
-    }
+fn decode_result(bytes: &[u8], slot: Slot) -> FromSqlResult<(Option<DatabaseName>, Outcome)> {
+    let unsupported = || FromSqlError::Other(format!("a stored result does not have version {VERSION}").into());
+    let body = bytes.strip_prefix(&[VERSION]).ok_or_else(unsupported)?;
+    Ok(match postcard::from_bytes(body).map_err(FromSqlError::other)? {
+        StoredResult::Outcome(db, outcome) => (Some(db), outcome),
+        StoredResult::Omitted { db, bytes } => (Some(db), Err(omitted(bytes, slot))),
+        StoredResult::Dropped => (None, Err(dropped(slot))),
+        StoredResult::Erased => (None, Err(erased(slot))),
+    })
 }
 
 fn omitted(bytes: u64, slot: Slot) -> Rejection {
@@ -163,7 +154,7 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
     }
     let keyed = entry.keyed;
     let time_ms = mutants::wall_clock_if(mutant!(KeysExpireByWallClock), entry.time_ms);
-    let found = find(|sql| database.own(sql), database.state.created, &keyed.key)?;
+    let found = find(database, database.state.created, &keyed.key)?;
     let has_expired = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
     if let Some(found) = found.filter(|_| !has_expired) {
         if found.request != keyed.request {
@@ -238,21 +229,17 @@ pub struct StoredRequest {
 }
 
 /// Looks up a key in the database that was created at slot `created`.
-pub(crate) fn find<'c>(
-    prepare: impl FnOnce(&str) -> rusqlite::Result<CachedStatement<'c>>,
+pub(crate) fn find(
+    database: &impl InternalSql,
     created: Slot,
     key: &IdempotencyKey,
 ) -> rusqlite::Result<Option<StoredRequest>> {
-    prepare("/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?")?
-        .query_row([key.as_str()], |row| {
-            let slot = slot_of(row.get(0)?, created);
-            let result = row.get_ref(3)?.as_blob()?;
-            let (subject, outcome) = decode_result(result, slot).map_err(|error| {
-                rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, error.into())
-            })?;
-            Ok(StoredRequest { slot, subject, request: Digest(row.get(1)?), time_ms: row.get(2)?, outcome })
-        })
-        .optional()
+    let sql = "/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?";
+    database.find(sql, [key.as_str()], |row| {
+        let slot = slot_of(row.get(0)?, created);
+        let (subject, outcome) = decode_result(row.get_ref(3)?.as_blob()?, slot)?;
+        Ok(StoredRequest { slot, subject, request: Digest(row.get(1)?), time_ms: row.get(2)?, outcome })
+    })
 }
 
 /// Stores an outcome under its key, unless its write has a serial. Removes a few expired keys.
@@ -311,18 +298,10 @@ fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
 /// Copies the keys of a backup's catalogue into this catalogue. Existing keys take precedence.
 pub(crate) fn restore(from: &rusqlite::Connection, to: &mut Database) -> rusqlite::Result<()> {
     to.keys_expire_at = None;
-    let sql = "SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot";
-    let mut read = from.prepare(sql)?;
+    let sql = "SELECT CAST(slot - ? AS INTEGER), key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot";
+    let mut select = from.prepare(sql)?;
+    select.raw_bind_parameter(1, EARLIER_LOG)?;
     let sql = "/*d3b*/INSERT OR IGNORE INTO \
                sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
-    let mut write = to.own(sql)?;
-    let mut rows = read.query([])?;
-    while let Some(row) = rows.next()? {
-        write.raw_bind_parameter(1, row.get::<_, i64>(0)?.saturating_sub(EARLIER_LOG))?;
-        for column in 1..7 {
-            write.raw_bind_parameter(column + 1, row.get_ref(column)?)?;
-        }
-        write.raw_execute()?;
-    }
-    Ok(())
+    copy_rows(select, &mut *to.own(sql)?)
 }

@@ -15,9 +15,9 @@ use d3b_sqlite::{connection, limits, missing};
 use rusqlite::config::DbConfig;
 use rusqlite::{OptionalExtension as _, ffi};
 
-use crate::database::Database;
 use crate::database::size::Resize;
 use crate::database::sql::temporary;
+use crate::database::{Database, InternalSql as _};
 
 /// Executes a statement with the user's permissions and the operation's limits.
 pub(crate) type AsUser<'a> = dyn FnMut(&mut Database, &Statement) -> Result<StatementResult, OperationError> + 'a;
@@ -74,7 +74,7 @@ pub(crate) fn execute(
     check_no_temporary(database, "ALTER COLUMN")?;
     let sql = "/*d3b*/SELECT rowid, name, sql FROM sqlite_schema \
                WHERE type = 'table' AND rootpage AND name = ? COLLATE NOCASE";
-    let table = database.own(sql)?.query_row([name], Table::read).optional()?;
+    let table = database.find(sql, [name], Table::read)?;
     let table = table.ok_or_else(|| Rejection::about(Reason::NoSuchTable, "no such table", name))?;
     let no_column = || Rejection::about(Reason::NoSuchColumn, "no such column", &change.column);
     let new = change.apply_to(&table.sql).ok_or_else(no_column)?;
@@ -126,7 +126,7 @@ fn edit_row(database: &mut Database, row: &[Value], as_user: &mut AsUser<'_>) ->
         return Err(rejection(sqlite_failure(ffi::SQLITE_INTERRUPT, None), &database.guard)?.into());
     }
     let sql = "/*d3b*/SELECT rowid, name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage AND rowid = ?";
-    let table = database.own(sql)?.query_row([row], Table::read).optional()?.ok_or_else(denied)?;
+    let table = database.find(sql, [row], Table::read)?.ok_or_else(denied)?;
     let Some((old, new)) = parse_compatible(&table, new.map_or("", String::as_str))? else {
         let detail = format!(
             "the new definition of {} must be a CREATE TABLE statement with the same name, columns, PRIMARY KEY and \

@@ -14,9 +14,8 @@ use d3b::sql::quoted_name;
 use d3b::{Code, Rejection, RowidRule, StatementResult, Value, mutant};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::rowids::NewRowid;
-use rusqlite::OptionalExtension;
 
-use crate::database::Database;
+use crate::database::{Database, InternalSql as _};
 
 /// The first unreserved rowid, by table name. Tables without reservations are omitted.
 pub(crate) type Reservations = Arc<BTreeMap<String, i64>>;
@@ -59,7 +58,7 @@ fn highest_rowid(database: &Database, table: &str) -> rusqlite::Result<Option<i6
         return Ok(None);
     }
     // `index_info` of a table has rows only if it is WITHOUT ROWID.
-    let Some(alias) = database.own(sql)?.query_row([table], |row| row.get::<_, String>(0)).optional()? else {
+    let Some(alias) = database.find(sql, [table], |row| row.get::<_, String>(0))? else {
         return Ok(None);
     };
     let sql = format!("SELECT coalesce(max({alias}), 0) FROM main.{}", quoted_name(table));
@@ -68,7 +67,7 @@ fn highest_rowid(database: &Database, table: &str) -> rusqlite::Result<Option<i6
         return Ok(Some(highest));
     }
     let sql = "/*d3b*/SELECT coalesce(max(CAST(seq AS INTEGER)), ?2) FROM main.sqlite_sequence WHERE name = ?1";
-    let sequence: i64 = database.own(sql)?.query_row(rusqlite::params![table, highest], |row| row.get(0))?;
+    let sequence: i64 = database.value(sql, rusqlite::params![table, highest])?;
     Ok(Some(highest.max(sequence)))
 }
 

@@ -12,12 +12,12 @@ use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::{arguments, client_functions, text};
 use rusqlite::hooks::TransactionOperation;
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, OptionalExtension as _, StatementStatus};
+use rusqlite::{Connection, StatementStatus};
 
 use crate::database::Database;
 use crate::database::size::Resize;
 use crate::database::sql::{alter_column, shadow_tables, temporary};
-use crate::database::{changes, create_reserved};
+use crate::database::{InternalSql as _, changes, create_reserved};
 
 /// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
 /// which rarely have fewer digits than this.
@@ -201,7 +201,7 @@ fn shadows_of_dropped(database: &Database, info: &StatementInfo) -> rusqlite::Re
         return Ok(Vec::new());
     };
     let sql = "/*d3b*/SELECT sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0 AND name = ? COLLATE NOCASE";
-    let create: Option<String> = database.own(sql)?.query_row([table], |row| row.get(0)).optional()?;
+    let create: Option<String> = database.find(sql, [table], |row| row.get(0))?;
     Ok(create.map_or_else(Vec::new, |create| shadow_tables::owned(table, &create)))
 }
 
@@ -369,10 +369,7 @@ fn check_created(database: &Database, objects: Vec<Created>, sql: &str) -> Resul
 }
 
 fn columns_of(database: &Database, schema: &str, table: &str) -> rusqlite::Result<Vec<String>> {
-    database
-        .own("/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?, ?)")?
-        .query_map([table, schema], |row| row.get(0))?
-        .collect()
+    database.list("/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?, ?)", [table, schema], |row| row.get(0))
 }
 
 /// Whether SQLite generated a column name: it ends with a colon and at least `digits_min` digits, and does not appear

@@ -12,6 +12,7 @@ use d3b_sqlite::limits;
 use d3b_sqlite::text::starts_with;
 
 use crate::database::Database;
+use crate::database::rows::{InternalSql as _, text_at};
 
 /// Maximum size of the saved statements, in bytes. A stream's client sends them back with every request.
 const SAVED_BYTES_MAX: usize = 256 << 10;
@@ -29,11 +30,9 @@ struct Object {
 
 fn objects(database: &Database) -> rusqlite::Result<Vec<Object>> {
     let sql = "/*d3b*/SELECT type, name, tbl_name, sql FROM sqlite_temp_schema WHERE sql NOT NULL ORDER BY rowid";
-    let object = |row: &rusqlite::Row<'_>| {
-        let text = |at| Ok::<_, rusqlite::Error>(String::from_utf8_lossy(row.get_ref(at)?.as_bytes()?).into_owned());
-        Ok(Object { kind: text(0)?, name: text(1)?, table: text(2)?, sql: text(3)? })
-    };
-    database.own(sql)?.query_map([], object)?.collect()
+    database.list(sql, [], |row| {
+        Ok(Object { kind: text_at(row, 0)?, name: text_at(row, 1)?, table: text_at(row, 2)?, sql: text_at(row, 3)? })
+    })
 }
 
 pub(crate) fn exists(database: &Database) -> rusqlite::Result<bool> {
@@ -166,8 +165,7 @@ impl Saved {
                    SELECT column1 FROM (VALUES('rowid'), ('_rowid_'), ('oid')) \
                    WHERE NOT EXISTS(SELECT 1 FROM temp.pragma_table_xinfo(?1, 'temp') WHERE name = column1 COLLATE NOCASE) \
                    AND NOT EXISTS(SELECT 1 FROM temp.pragma_index_info(?1, 'temp')) LIMIT 1)";
-        let name = |row: &rusqlite::Row<'_>| Ok(quoted_name(&String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?)));
-        let columns: Vec<String> = database.own(sql)?.query_map([table], name)?.collect::<rusqlite::Result<_>>()?;
+        let columns = database.list(sql, [table], |row| Ok(quoted_name(&text_at(row, 0)?)))?;
         // A string literal cannot hold NUL characters or invalid text.
         let literal = |column: &String| {
             format!(

@@ -23,7 +23,7 @@ use rusqlite::limits::Limit;
 
 use crate::database::apply::{self, Conclusion};
 use crate::database::keys::requests;
-use crate::database::{Database, changes, size};
+use crate::database::{Database, InternalSql as _, changes, size};
 use crate::entry::Entry;
 use crate::error::DatabaseError;
 

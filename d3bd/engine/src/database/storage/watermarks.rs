@@ -24,7 +24,7 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::summary::Summary;
-use crate::database::{self, Database, State};
+use crate::database::{self, Database, InternalSql as _, State};
 use crate::error::{Corruption, CorruptionKind, DatabaseError};
 
 /// Maximum number of stored watermarks that are cached.

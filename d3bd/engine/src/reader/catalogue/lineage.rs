@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 
 use d3b::lineage::Lineage;
 use d3b::{DatabaseId, DatabaseName, Rejection, Slot};
-use rusqlite::{OptionalExtension as _, Row, params};
+use rusqlite::{Row, params};
 
 use super::CatalogueReader;
-use crate::catalogue::access::broken;
 use crate::catalogue::lineage::{self, LiveDatabase};
 use crate::catalogue::serials::Serials;
-use crate::catalogue::{decode, name_of};
+use crate::database::rows::{InternalSql as _, decode, parse};
 
 /// Maximum number of branches in a listing.
 const BRANCHES_MAX: u32 = 1_000;
@@ -22,7 +21,7 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn find(&self, name: &DatabaseName) -> Result<Option<LiveDatabase>, Rejection> {
-        self.read(|catalogue| lineage::find(|sql| catalogue.own(sql), name))
+        self.read(|catalogue| lineage::find(catalogue, name))
     }
 
     /// Returns existing branches of the lineage with this root, in no particular order.
@@ -33,8 +32,8 @@ impl CatalogueReader {
     pub fn branches(&self, root: DatabaseId) -> Result<Vec<(DatabaseName, Lineage)>, Rejection> {
         let sql = "/*d3b*/SELECT name, lineage FROM sqlite_d3b_lineage JOIN sqlite_d3b_history USING(id) \
                    WHERE parent = ? LIMIT ?";
-        let read = |row: &Row<'_>| Ok((name_of(row, 0)?, decode(row, 1)?));
-        self.read(|catalogue| catalogue.own(sql)?.query_map(params![root.to_string(), BRANCHES_MAX], read)?.collect())
+        let read = |row: &Row<'_>| Ok((parse(row, 0)?, decode(row, 1)?));
+        self.read(|catalogue| catalogue.list(sql, params![root.to_string(), BRANCHES_MAX], read))
     }
 
     /// Returns a set that contains the slots in `(after, upto]` whose writes were skipped because of their
@@ -47,8 +46,7 @@ impl CatalogueReader {
     /// Fails if the catalogue cannot be read.
     pub fn skipped_writes(&self, after: Slot, upto: Slot) -> Result<Option<BTreeSet<Slot>>, Rejection> {
         let sql = "/*d3b*/SELECT executed FROM sqlite_d3b_serials, sqlite_d3b_mark WHERE slot >= ?";
-        let read = |row: &Row<'_>| Serials::decode(row.get_ref(0)?.as_blob()?).map_err(|error| broken(0, error));
-        let serials = self.read(|catalogue| catalogue.own(sql)?.query_row([upto.0], read).optional())?;
+        let serials = self.read(|catalogue| catalogue.find(sql, [upto.0], |row| decode::<Serials>(row, 0)))?;
         let duplicates = serials.map(|serials| serials.duplicates).filter(|it| it.is_complete_after(after));
         Ok(duplicates.map(|duplicates| duplicates.slots().collect()))
     }

@@ -75,7 +75,7 @@ impl CatalogueReader {
         };
         let earlier = lock(&self.last_accounts).clone();
         let loaded = self.pool.read(DatabaseId::catalogue(), deadline(), |catalogue| {
-            catalogue.snapshot(|catalogue| Ok(LoadedAccounts::read(|sql| catalogue.own(sql), earlier.as_ref())?))
+            catalogue.snapshot(|catalogue| Ok(LoadedAccounts::read(catalogue, earlier.as_ref())?))
         })?;
         *lock(&self.last_accounts) = Some(loaded.clone());
         self.accounts.set(&(), Arc::clone(&loaded.accounts), generation);

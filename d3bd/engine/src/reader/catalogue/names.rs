@@ -2,10 +2,10 @@
 
 use d3b::access::Tenant;
 use d3b::{DatabaseId, DatabaseName, Rejection, Slot};
-use rusqlite::OptionalExtension as _;
 
 use super::{CatalogueReader, Origin};
-use crate::catalogue::{id_of, live_ids_after, live_name, not_found, released};
+use crate::catalogue::{live_ids_after, live_name, not_found, released};
+use crate::database::rows::{InternalSql as _, parse};
 
 impl CatalogueReader {
     /// Returns the database that currently has a name, and the slot that gave it the name.
@@ -33,7 +33,7 @@ impl CatalogueReader {
             while let Some(row) = rows.next()?
                 && row.get::<_, Option<u64>>(3)? == replaced_at
             {
-                let origin @ (id, named) = (id_of(row, 0)?, Slot(row.get(1)?));
+                let origin @ (id, named) = (parse(row, 0)?, Slot(row.get(1)?));
                 // The file of a renamed database may not have the writes to its old name yet.
                 let is_first_name: bool = row.get(2)?;
                 if named <= committed || is_first_name && has_file(id) || self.pool.fenced(id).is_some() {
@@ -87,7 +87,7 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn ids_after(&self, after: Option<DatabaseId>, limit: u32) -> Result<Vec<DatabaseId>, Rejection> {
-        self.read(|catalogue| live_ids_after(|sql| catalogue.own(sql), after, limit))
+        self.read(|catalogue| live_ids_after(catalogue, after, limit))
     }
 
     /// The name of an existing database, if the catalogue can be read.
@@ -95,7 +95,7 @@ impl CatalogueReader {
         if id == DatabaseId::catalogue() {
             return Some(DatabaseName::catalogue());
         }
-        self.read(|catalogue| live_name(|sql| catalogue.own(sql), id)).ok()?
+        self.read(|catalogue| live_name(catalogue, id)).ok()?
     }
 
     /// The name of a database and the slot of its last committed write, if both are known.
@@ -110,12 +110,8 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn created(&self, db: &str) -> Result<Option<Slot>, Rejection> {
-        self.read(|catalogue| {
-            catalogue
-                .own("/*d3b*/SELECT named_slot FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL")?
-                .query_row([db], |row| row.get(0).map(Slot))
-                .optional()
-        })
+        let sql = "/*d3b*/SELECT named_slot FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL";
+        self.read(|catalogue| catalogue.find(sql, [db], |row| row.get(0).map(Slot)))
     }
 
     /// Whether a tenant token was issued before its database was dropped or renamed.
@@ -129,7 +125,7 @@ impl CatalogueReader {
             Err(generation) => generation,
         };
         let end = Slot(i64::MAX.unsigned_abs());
-        let released_ms = self.read(|catalogue| released::last_before(|sql| catalogue.own(sql), &tenant.db, end))?;
+        let released_ms = self.read(|catalogue| released::last_before(catalogue, &tenant.db, end))?;
         self.releases.set(&tenant.db, released_ms, generation);
         Ok(tenant.predates(released_ms))
     }

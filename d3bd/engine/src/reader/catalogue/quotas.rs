@@ -3,7 +3,7 @@
 use d3b::{DatabaseName, Rejection};
 
 use super::CatalogueReader;
-use crate::catalogue::quotas::CurrentQuotas;
+use crate::catalogue::quotas;
 
 impl CatalogueReader {
     /// Returns the cluster's default quota, in bytes.
@@ -12,7 +12,7 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn default_quota(&self) -> Result<Option<u64>, Rejection> {
-        self.read(|catalogue| Ok(CurrentQuotas::new(|sql| catalogue.own(sql))?.default_limit()))
+        self.read(|catalogue| Ok(quotas::current(catalogue, quotas::DEFAULT)?.0))
     }
 
     /// Returns the quota for a name in bytes, and whether it is the cluster default. The database need not exist.
@@ -24,7 +24,7 @@ impl CatalogueReader {
         if db.is_catalogue() {
             return Ok((None, false));
         }
-        self.read(|catalogue| CurrentQuotas::new(|sql| catalogue.own(sql))?.of(db.as_str()))
+        self.read(|catalogue| quotas::current(catalogue, db.as_str()))
     }
 
     /// Returns the quota that a branch of `source` named `db` would get, in bytes.
@@ -33,10 +33,6 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn quota_of_branch(&self, db: &DatabaseName, source: &DatabaseName) -> Result<Option<u64>, Rejection> {
-        self.read(|catalogue| {
-            let mut quotas = CurrentQuotas::new(|sql| catalogue.own(sql))?;
-            let from = if quotas.has_smaller(db.as_str(), source.as_str())? { db } else { source };
-            Ok(quotas.of(from.as_str())?.0)
-        })
+        self.read(|catalogue| Ok(quotas::current(catalogue, quotas::inherited_from(catalogue, source, db)?)?.0))
     }
 }

@@ -6,7 +6,7 @@ use rusqlite::Row;
 
 use super::CatalogueReader;
 use crate::catalogue::sinks::FIND_TABLE;
-use crate::catalogue::{decode, id_of, name_of};
+use crate::database::rows::{InternalSql as _, decode, parse};
 
 impl CatalogueReader {
     /// Returns all sinks, ordered by ID.
@@ -23,7 +23,7 @@ impl CatalogueReader {
                        FROM sqlite_d3b_sinks AS sink \
                        LEFT JOIN sqlite_d3b_history AS history ON name = db AND +until_slot IS NULL \
                        WHERE dropped IS NOT NULL OR history.id IS NOT NULL ORDER BY sink.id";
-            catalogue.own(sql)?.query_map([], sink)?.collect()
+            catalogue.list(sql, [], sink)
         })
     }
 }
@@ -31,11 +31,11 @@ impl CatalogueReader {
 fn sink(row: &Row<'_>) -> rusqlite::Result<StoredSink> {
     let source = match row.get(2)? {
         Some(dropped) => SinkSource::Dropped(Slot(dropped)),
-        None => SinkSource::Database(id_of(row, 3)?),
+        None => SinkSource::Database(parse(row, 3)?),
     };
     Ok(StoredSink {
         id: row.get(0)?,
-        db: name_of(row, 1)?,
+        db: parse(row, 1)?,
         source,
         target: decode(row, 4)?,
         is_paused: row.get(5)?,

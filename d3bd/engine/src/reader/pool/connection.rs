@@ -6,7 +6,7 @@ use d3b::sql::Sql;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
-use d3b_sqlite::prepare::{Admission, OWN, describe};
+use d3b_sqlite::prepare::{Admission, describe};
 use d3b_sqlite::{checksum, limits, missing};
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Statement, ffi};
@@ -14,6 +14,7 @@ use rusqlite::{CachedStatement, Connection, Statement, ffi};
 use super::cancel_token::CancelToken;
 use super::filter_functions;
 use super::quick::{QuickStatements, VALUE_BYTES_MAX};
+use crate::database::InternalSql;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::watermarks::Watermarks;
 use crate::error::DatabaseError;
@@ -40,6 +41,12 @@ pub struct ReadConnection {
     pub scratch_tables: HashMap<String, (Connection, Guard)>,
     /// A [`ReadConnection::data_version`], and the database's [`ReadConnection::slots`] at that version.
     seen: Option<(u32, (Slot, Slot))>,
+}
+
+impl InternalSql for ReadConnection {
+    fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
+        self.connection().own(sql)
+    }
 }
 
 impl ReadConnection {
@@ -72,17 +79,6 @@ impl ReadConnection {
     /// Fails if [`checksum::check`] does.
     pub(crate) fn check(&self) -> rusqlite::Result<()> {
         checksum::check(&self.connection)
-    }
-
-    /// Prepares an internal statement, using the statement cache.
-    ///
-    /// # Errors
-    ///
-    /// Fails if SQLite cannot prepare the statement.
-    pub fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
-        debug_assert!(sql.starts_with(OWN), "{sql}");
-        self.guard.set(Mode::Internal);
-        self.connection.prepare_cached(sql)
     }
 
     /// Returns a user's read statement from the cache.
