@@ -127,6 +127,9 @@ pub(crate) enum InstallError {
     /// A local file system failure.
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, io::Error),
+    /// The file must be fetched from a peer first.
+    #[error("blob {} is missing", .0.digest)]
+    Missing(BlobReference),
     /// The local copy of the uploaded file does not match its digest. Other replicas have an intact copy.
     #[error("blob {} is corrupt", .0.digest)]
     Corrupt(BlobReference),
@@ -141,7 +144,7 @@ pub(crate) enum ApplyError {
     #[error(transparent)]
     Database(#[from] DatabaseError),
     #[error(transparent)]
-    Install(InstallError),
+    Install(#[from] InstallError),
     /// A panic or a violated invariant.
     #[error("internal error: {0}")]
     Internal(String),
@@ -213,8 +216,7 @@ impl ApplyError {
             {
                 FailureKind::DiskFull
             }
-            ApplyError::Database(DatabaseError::Io(_))
-            | ApplyError::Install(InstallError::Io(..) | InstallError::Corrupt(_)) => FailureKind::Environment,
+            ApplyError::Database(DatabaseError::Io(_)) | ApplyError::Install(_) => FailureKind::Environment,
             ApplyError::Internal(_) => FailureKind::Unexpected,
         }
     }
@@ -222,9 +224,11 @@ impl ApplyError {
     /// Converts to the fatal error with which the replica stops if it cannot continue without the entry.
     pub fn into_fatal(self, slot: Slot, database: DatabaseId) -> Fatal {
         match self {
-            ApplyError::Database(error) => database_failed(error, slot, database),
-            ApplyError::Install(error) => install_failed(error, slot, database),
-            ApplyError::Internal(reason) => Fatal::State { slot, database, reason },
+            ApplyError::Database(DatabaseError::Failed(error)) | ApplyError::Install(InstallError::Sqlite(error)) => {
+                sqlite_failed(error, slot, database)
+            }
+            ApplyError::Install(InstallError::Io(path, source)) => Fatal::Io { slot, path, source },
+            other => Fatal::State { slot, database, reason: other.to_string() },
         }
     }
 }
@@ -232,21 +236,6 @@ impl ApplyError {
 pub(crate) fn sqlite_failed(source: rusqlite::Error, slot: Slot, database: DatabaseId) -> Fatal {
     let code = sqlite_error(&source).map_or(0, |error| error.extended_code.get());
     Fatal::Sqlite { slot, database, code, source }
-}
-
-pub(crate) fn database_failed(error: DatabaseError, slot: Slot, database: DatabaseId) -> Fatal {
-    match error {
-        DatabaseError::Failed(error) => sqlite_failed(error, slot, database),
-        other => Fatal::State { slot, database, reason: other.to_string() },
-    }
-}
-
-pub(crate) fn install_failed(error: InstallError, slot: Slot, database: DatabaseId) -> Fatal {
-    match error {
-        InstallError::Sqlite(error) => sqlite_failed(error, slot, database),
-        InstallError::Io(path, source) => Fatal::Io { slot, path, source },
-        other => Fatal::State { slot, database, reason: other.to_string() },
-    }
 }
 
 pub(crate) fn file_failed(slot: Slot, path: &Path) -> impl Fn(io::Error) -> Fatal + Copy {

@@ -3,19 +3,18 @@
 //! Only rows change here, so other databases are not blocked for long; files are built afterwards by a
 //! [`FileTask`](super::file_task::FileTask). The exception is a cluster restore, which requires an empty cluster.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use d3b::api::ByteSize;
 use d3b::{
-    BlobReference, CatalogueChange, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Operation,
-    OperationResult, Rejection, StatementResult,
+    CatalogueChange, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Operation, OperationResult, Rejection,
+    StatementResult,
 };
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 
-use super::restore::{BackupLookup, LocalBackup};
 use super::revoked::Revoked;
-use super::{access, quotas, sinks};
+use super::{access, quotas, restore, sinks};
 use crate::Blobs;
 use crate::database::apply::{self, Conclusion, Execution, atomically};
 use crate::database::{Database, media};
@@ -27,15 +26,11 @@ const NEW_DATABASE_BYTES: u64 = 256 << 10;
 
 /// Engine state that is lent to a catalogue job and returned when the job ends.
 pub(crate) struct CatalogueWork {
-    directory: PathBuf,
+    pub directory: PathBuf,
     pub revoked: Revoked,
 }
 
 impl CatalogueWork {
-    pub fn new(directory: &Path, revoked: Revoked) -> CatalogueWork {
-        CatalogueWork { directory: directory.to_owned(), revoked }
-    }
-
     /// Executes an entry in the open transaction.
     ///
     /// # Errors
@@ -51,14 +46,14 @@ impl CatalogueWork {
         if let Some(conclusion) = apply::conclude_by_key(catalogue, entry)? {
             return Ok(Execution::Done(conclusion));
         }
-        let execution = match operation {
+        let (result, change) = match operation {
             Operation::Catalogue(operation) => self.execute_fresh(catalogue, entry, operation, blobs)?,
             Operation::Database(db, operation) => {
                 let change = entry.keyed.operation.batch().map(media::describe).unwrap_or_default();
-                let result = execute_as_database(catalogue, entry, db, operation).map(OperationResult::Results);
-                conclude(catalogue, entry, result, &change)?
+                (execute_as_database(catalogue, entry, db, operation).map(OperationResult::Results), change)
             }
         };
+        let execution = apply::conclude_attempt(catalogue, entry, result, &change)?;
         if matches!(execution, Execution::Done(Conclusion { outcome: Ok(_), .. })) && operation.changes_accounts() {
             self.revoked.changed = entry.slot;
             super::set_revoked(catalogue, &self.revoked)?;
@@ -66,17 +61,25 @@ impl CatalogueWork {
         Ok(execution)
     }
 
-    /// Executes an operation that is not a duplicate.
+    /// Executes an operation that is not a duplicate. Also describes it for the fingerprint.
     fn execute_fresh(
         &self,
         catalogue: &mut Database,
         entry: Entry<'_>,
         operation: &CatalogueOperation,
         blobs: &dyn Blobs,
-    ) -> Result<Execution, ApplyError> {
+    ) -> Result<(Result<OperationResult, OperationError>, String), ApplyError> {
         let (results, change) = match operation {
-            CatalogueOperation::Databases(change) => return change_rows(catalogue, entry, change),
-            CatalogueOperation::Restore { manifest } => return self.restore(catalogue, entry, *manifest, blobs),
+            CatalogueOperation::Databases(change) => return Ok((change_rows(catalogue, entry, change), String::new())),
+            CatalogueOperation::Restore { manifest } => {
+                let restored = match restore::execute(catalogue, entry, *manifest, &self.directory, blobs) {
+                    Err(ApplyError::Install(InstallError::Rejected(rejection))) => Err(rejection.into()),
+                    restored => restored?,
+                };
+                let result =
+                    OperationResult::Catalogue { id: catalogue.id, name: DatabaseName::catalogue(), replaced: false };
+                return Ok((restored.map(|()| result), format!("restore {}", manifest.digest)));
+            }
             CatalogueOperation::Access(change) => {
                 (atomically(catalogue, entry, false, |it| access::change(it, entry, change)), access::describe(change))
             }
@@ -88,48 +91,7 @@ impl CatalogueWork {
                 (set.map(|()| Vec::new()), format!("quota {} {setting}", db.as_ref().map_or("", DatabaseName::as_str)))
             }
         };
-        conclude(catalogue, entry, results.map(OperationResult::Results), &change)
-    }
-
-    /// Restores a backup, if the catalogue is empty.
-    fn restore(
-        &self,
-        catalogue: &mut Database,
-        entry: Entry<'_>,
-        manifest: BlobReference,
-        blobs: &dyn Blobs,
-    ) -> Result<Execution, ApplyError> {
-        let result = OperationResult::Catalogue { id: catalogue.id, name: DatabaseName::catalogue(), replaced: false };
-        let change = format!("restore {}", manifest.digest);
-        let backup = match LocalBackup::locate(catalogue, manifest, blobs)? {
-            BackupLookup::Missing(blob) => return Ok(Execution::NeedsBlob(blob)),
-            BackupLookup::Rejected(rejection) => return conclude(catalogue, entry, Err(rejection.into()), &change),
-            BackupLookup::Complete(backup) => backup,
-        };
-        let (from, names) = backup.open()?;
-        // Released by the commit that follows this entry.
-        catalogue.run_own("/*d3b*/SAVEPOINT d3b_change")?;
-        let new_ids = match atomically(catalogue, entry, false, |to| super::restore(to, &from, &names, entry)) {
-            Ok(new_ids) => new_ids,
-            Err(error) => return conclude(catalogue, entry, Err(error), &change),
-        };
-        let Err(error) = backup.install(&self.directory, entry.slot, &new_ids) else {
-            return conclude(catalogue, entry, Ok(result), &change);
-        };
-        catalogue.recorder.discard();
-        catalogue.keys_expire_at = None;
-        catalogue.run_own("/*d3b*/ROLLBACK TO d3b_change")?;
-        match error {
-            ApplyError::Install(InstallError::Rejected(rejection)) => {
-                conclude(catalogue, entry, Err(rejection.into()), &change)
-            }
-            ApplyError::Install(InstallError::Corrupt(blob)) => {
-                tracing::error!(digest = %blob.digest, "backup file is corrupt on this disk; fetching it from a peer");
-                blobs.set_aside(&blob.digest);
-                Ok(Execution::NeedsBlob(blob))
-            }
-            error => Err(error),
-        }
+        Ok((results.map(OperationResult::Results), change))
     }
 }
 
@@ -159,30 +121,21 @@ fn execute_as_database(
 }
 
 /// Updates the catalogue rows to create, replace, rename or drop a database.
-fn change_rows(catalogue: &mut Database, entry: Entry<'_>, change: &CatalogueChange) -> Result<Execution, ApplyError> {
+fn change_rows(
+    catalogue: &mut Database,
+    entry: Entry<'_>,
+    change: &CatalogueChange,
+) -> Result<OperationResult, OperationError> {
     // Replacing or dropping a database frees space, so only a new database is checked against the write budget.
-    let result = atomically(catalogue, Entry { budget: None, ..entry }, false, |catalogue| {
+    atomically(catalogue, Entry { budget: None, ..entry }, false, |catalogue| {
         let changed = super::change(catalogue, entry, change)?;
         let is_new = changed.replaced.is_none() && !matches!(change, CatalogueChange::Rename { .. });
         if let Some(budget) = entry.budget.filter(|it| is_new && it.bytes < NEW_DATABASE_BYTES) {
             let detail = format!("not enough free space for a new database: the disks have {}", ByteSize(budget.bytes));
             return Err(Rejection::new(Code::DiskFull, detail).with_hint("free some space, or drop a database").into());
         }
-        Ok(match changed.result {
-            Some(result) => OperationResult::Results(vec![result]),
-            None => {
-                OperationResult::Catalogue { id: changed.id, name: changed.name, replaced: changed.replaced.is_some() }
-            }
-        })
-    });
-    conclude(catalogue, entry, result, "")
-}
-
-fn conclude(
-    catalogue: &mut Database,
-    entry: Entry<'_>,
-    result: Result<OperationResult, OperationError>,
-    change: &str,
-) -> Result<Execution, ApplyError> {
-    Ok(apply::conclude_attempt(catalogue, entry, result, change)?)
+        let super::Changed { id, name, replaced, result } = changed;
+        let summary = OperationResult::Catalogue { id, name, replaced: replaced.is_some() };
+        Ok(result.map_or(summary, |result| OperationResult::Results(vec![result])))
+    })
 }

@@ -11,11 +11,9 @@
 //!
 //! Tasks are idempotent and derived from the catalogue's history, so recovery simply runs them again.
 
-use std::path::Path;
-
 use d3b::entry::Applied;
 use d3b::lineage::RestoreOrigin;
-use d3b::{BlobReference, CatalogueChange, DatabaseId, DatabaseName};
+use d3b::{CatalogueChange, DatabaseId, DatabaseName};
 use d3b_sqlite::context::OperationContext;
 use rusqlite::Connection;
 
@@ -73,8 +71,6 @@ pub(crate) enum InheritanceSource {
 /// The state of a task after a job has run one step.
 pub(crate) enum TaskProgress {
     Finished,
-    /// The uploaded file must be fetched from a peer first.
-    NeedsBlob(BlobReference),
     /// The engine must unblock the task, or store a batch of keys in the catalogue.
     Waiting,
 }
@@ -86,7 +82,6 @@ impl FileTask {
     /// A local failure, or [`InstallError::Unusable`] if the database cannot be created on this replica at all.
     pub fn run(
         &mut self,
-        directory: &Path,
         watermarks: &Watermarks,
         id: DatabaseId,
         entry: Entry<'_>,
@@ -96,14 +91,7 @@ impl FileTask {
             (TaskStage::Blocked, _) => Ok(TaskProgress::Waiting),
             (TaskStage::Exported, _) => Ok(TaskProgress::Finished),
             (_, TaskKind::Drop | TaskKind::Rename) => self.export(watermarks, entry).map(|()| TaskProgress::Waiting),
-            (_, TaskKind::Create) => match self.create(directory, watermarks, id, entry, blobs) {
-                Err(InstallError::Corrupt(blob)) => {
-                    tracing::error!(digest = %blob.digest, "uploaded file is corrupt on this disk; fetching it from a peer");
-                    blobs.set_aside(&blob.digest);
-                    Ok(TaskProgress::NeedsBlob(blob))
-                }
-                progress => progress,
-            },
+            (_, TaskKind::Create) => self.create(watermarks, id, entry, blobs).map(|()| TaskProgress::Finished),
         }
     }
 
@@ -131,15 +119,15 @@ impl FileTask {
 
     fn create(
         &self,
-        directory: &Path,
         watermarks: &Watermarks,
         id: DatabaseId,
         entry: Entry<'_>,
         blobs: &dyn Blobs,
-    ) -> Result<TaskProgress, InstallError> {
+    ) -> Result<(), InstallError> {
+        let directory = &watermarks.directory;
         let operation = &entry.keyed.operation;
         if install::is_installed(directory, id)? {
-            return Ok(TaskProgress::Finished);
+            return Ok(());
         }
         let from = match &self.inheritance.source {
             InheritanceSource::Database(source) => open(watermarks, *source)?,
@@ -147,7 +135,7 @@ impl FileTask {
             InheritanceSource::Lost(reason) => return Err(InstallError::Unusable(reason.clone())),
         };
         if self.is_voided && self.inheritance.source != InheritanceSource::DroppedKeys {
-            return install::install_unchanged(directory, id, entry.slot, from).map(|()| TaskProgress::Finished);
+            return install::install_unchanged(directory, id, entry.slot, from);
         }
         let from = from.into_connection()?;
         let is_replacement = self.inheritance.source != InheritanceSource::DroppedKeys;
@@ -162,22 +150,19 @@ impl FileTask {
         // A zero-length upload is an empty database. It may replace a large one, so it must fit on a full disk.
         let Some(blob) = operation.blob().filter(|blob| blob.size > 0 && !self.is_voided) else {
             let context = OperationContext { uses_reserve: true, ..OperationContext::default() };
-            return context.run(|| install(None)).0.map(|()| TaskProgress::Finished);
+            return context.run(|| install(None)).0;
         };
-        let Some(path) = blobs.path(&blob.digest) else { return Ok(TaskProgress::NeedsBlob(blob)) };
-        if origin.is_some() {
-            let replace_keys = |to: &Connection| {
-                if has_own_keys {
-                    return Ok(());
-                }
-                to.execute("DELETE FROM sqlite_d3b_requests", [])?;
-                inherit(to)
-            };
-            install::install_copy(directory, id, entry.slot, blob, &path, &replace_keys)?;
-        } else {
-            install(Some((blob, &path)))?;
+        let path = blobs.path(&blob.digest).ok_or(InstallError::Missing(blob))?;
+        if origin.is_none() {
+            return install(Some((blob, &path)));
         }
-        Ok(TaskProgress::Finished)
+        install::install_copy(directory, id, entry.slot, blob, &path, &|to| {
+            if has_own_keys {
+                Ok(())
+            } else {
+                to.execute("DELETE FROM sqlite_d3b_requests", []).and_then(|_| inherit(to))
+            }
+        })
     }
 
     /// `from` is a connection to the database being inherited from.

@@ -4,157 +4,113 @@
 //! exists, this entry created it before a crash, and it is kept. A database that was restored and dropped earlier has a
 //! different ID.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use d3b::fs::hash_file;
 use d3b::restore::{BYTES_MAX, RestoreManifest};
-use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Digest, Rejection, Slot};
+use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Digest, Rejection};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::OperationError;
-use rusqlite::Connection;
 
 use crate::Blobs;
+use crate::database::apply::atomically;
 use crate::database::{self, Database};
+use crate::entry::Entry;
 use crate::error::{ApplyError, InstallError};
-use crate::image::check::{check_catalogue, check_copy};
+use crate::image::check::check_copy;
 use crate::image::install;
 
-/// A backup whose files are all on this replica.
-pub(super) struct LocalBackup {
-    manifest: RestoreManifest,
-    catalogue: PathBuf,
-    /// Keyed by the old IDs.
-    databases: BTreeMap<DatabaseId, (BlobReference, PathBuf)>,
-}
-
-pub(super) enum BackupLookup {
-    Complete(LocalBackup),
-    Missing(BlobReference),
-    Rejected(Rejection),
-}
-
-impl LocalBackup {
-    /// Locates and checks the backup's files. Nothing is fetched unless the catalogue is empty.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the catalogue or the backup's files cannot be read on this replica.
-    pub fn locate(
-        catalogue: &Database,
-        manifest: BlobReference,
-        blobs: &dyn Blobs,
-    ) -> Result<BackupLookup, ApplyError> {
-        match super::check_empty(catalogue) {
-            Ok(()) => locate(manifest, blobs),
-            Err(OperationError::Rejected(rejection)) => Ok(BackupLookup::Rejected(rejection)),
-            Err(OperationError::Failed(error)) => Err(error.into()),
-        }
+/// Copies the backup's rows into the catalogue, and creates the files of all its databases, or of none. Nothing is fetched unless the
+/// catalogue is empty.
+///
+/// # Errors
+///
+/// The inner error is for [`conclude_attempt`](crate::database::apply::conclude_attempt). Of the outer errors, only
+/// [`InstallError::Rejected`] is an outcome.
+pub(super) fn execute(
+    catalogue: &mut Database,
+    entry: Entry<'_>,
+    manifest: BlobReference,
+    directory: &Path,
+    blobs: &dyn Blobs,
+) -> Result<Result<(), OperationError>, ApplyError> {
+    if let Err(error) = super::check_empty(catalogue) {
+        return Ok(Err(error));
     }
-
-    /// Opens the backup's catalogue. Also returns the database names, keyed by their old IDs.
-    ///
-    /// # Errors
-    ///
-    /// Fails if SQLite cannot open the file.
-    pub fn open(&self) -> rusqlite::Result<(Connection, BTreeMap<DatabaseId, DatabaseName>)> {
-        let names = self.manifest.databases.iter().map(|database| (database.id, database.name.clone())).collect();
-        Ok((open_immutable(&self.catalogue)?, names))
-    }
-
-    /// Creates the files of all databases, or of none. `new_ids` maps old IDs to new IDs.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a database in the backup has no file, or if its file cannot be installed.
-    pub fn install(
-        &self,
-        directory: &Path,
-        slot: Slot,
-        new_ids: &BTreeMap<DatabaseId, DatabaseId>,
-    ) -> Result<(), ApplyError> {
-        for (old, id) in new_ids {
-            let Some((blob, path)) = self.databases.get(old) else {
-                return Err(ApplyError::Internal("a database in the backup has no file".to_owned()));
-            };
-            let Err(error) = install::install_copy(directory, *id, slot, *blob, path, &|_| Ok(())) else {
-                continue;
-            };
-            if let InstallError::Rejected(_) = error {
-                for id in new_ids.values() {
-                    let path = database::path(directory, *id);
-                    install::remove(&path).map_err(|source| ApplyError::Install(InstallError::Io(path, source)))?;
-                }
-            }
-            return Err(ApplyError::Install(error));
-        }
-        Ok(())
-    }
-}
-
-/// Reads the manifest and locates its files on this replica.
-fn locate(reference: BlobReference, blobs: &dyn Blobs) -> Result<BackupLookup, ApplyError> {
-    let Some(path) = blobs.path(&reference.digest) else { return Ok(BackupLookup::Missing(reference)) };
-    let rejected = |detail: String| Ok(BackupLookup::Rejected(Rejection::new(Code::BadRequest, detail)));
-    if reference.size > BYTES_MAX {
-        return rejected(format!("the backup manifest is too large: {} bytes", reference.size));
-    }
-    let bytes = std::fs::read(&path).map_err(|error| ApplyError::Install(InstallError::Io(path, error)))?;
-    if Digest::of(&bytes) != reference.digest {
-        blobs.set_aside(&reference.digest);
-        return Ok(BackupLookup::Missing(reference));
-    }
-    let manifest = match RestoreManifest::decode(&bytes) {
-        Ok(manifest) => manifest,
-        Err(error) => return rejected(format!("invalid restore manifest: {error}")),
+    let (from, files) = locate(manifest, blobs)?;
+    let from = open_immutable(&from.path)?;
+    let names = files.iter().map(|file| (file.id, file.name.clone())).collect();
+    // Released by the commit that follows this entry.
+    catalogue.run_own("/*d3b*/SAVEPOINT d3b_change")?;
+    let new_ids = match atomically(catalogue, entry, false, |to| super::restore(to, &from, &names, entry)) {
+        Ok(new_ids) => new_ids,
+        Err(error) => return Ok(Err(error)),
     };
-    let mut paths = Vec::new();
-    for file in manifest.files() {
-        match blobs.path(&file.digest) {
-            Some(path) => paths.push((file, path)),
-            None => return Ok(BackupLookup::Missing(file)),
+    let install = |file: &BackupFile| {
+        install::install_copy(directory, new_ids[&file.id], entry.slot, file.blob, &file.path, &|_| Ok(()))
+    };
+    let Err(error) = files.iter().try_for_each(install) else { return Ok(Ok(())) };
+    catalogue.recorder.discard();
+    catalogue.keys_expire_at = None;
+    catalogue.run_own("/*d3b*/ROLLBACK TO d3b_change")?;
+    if let InstallError::Rejected(_) = error {
+        for path in new_ids.values().map(|id| database::path(directory, *id)) {
+            install::remove(&path).map_err(|error| InstallError::Io(path, error))?;
         }
     }
-    let all = paths.clone();
-    let mut paths = paths.into_iter();
-    let (_, catalogue) = paths.next().expect("the catalogue is the first file in the manifest");
-    let databases: BTreeMap<_, _> = manifest.databases.iter().map(|database| database.id).zip(paths).collect();
-    if databases.len() != manifest.databases.len() || databases.contains_key(&DatabaseId::catalogue()) {
-        return rejected("the backup manifest lists a database twice".to_owned());
+    Err(error.into())
+}
+
+/// A database of the backup, whose file is on this replica.
+struct BackupFile {
+    /// Its old ID.
+    id: DatabaseId,
+    name: DatabaseName,
+    blob: BlobReference,
+    path: PathBuf,
+}
+
+/// Reads the manifest, and checks all files before any is installed. Returns the catalogue and the other databases.
+fn locate(reference: BlobReference, blobs: &dyn Blobs) -> Result<(BackupFile, Vec<BackupFile>), InstallError> {
+    let find = |blob: BlobReference| blobs.path(&blob.digest).ok_or(InstallError::Missing(blob));
+    let rejected = |detail: String| InstallError::Rejected(Rejection::new(Code::BadRequest, detail));
+    let path = find(reference)?;
+    if reference.size > BYTES_MAX {
+        return Err(rejected(format!("the backup manifest is too large: {} bytes", reference.size)));
     }
-    let backup = LocalBackup { manifest, catalogue, databases };
-    let checked = check(&backup);
+    let bytes = std::fs::read(&path).map_err(|error| InstallError::Io(path, error))?;
+    if Digest::of(&bytes) != reference.digest {
+        return Err(InstallError::Corrupt(reference));
+    }
+    let manifest =
+        RestoreManifest::decode(&bytes).map_err(|error| rejected(format!("invalid restore manifest: {error}")))?;
+    let databases = manifest.databases.iter().map(|database| (database.id, database.name.clone()));
+    let all = std::iter::once((DatabaseId::catalogue(), DatabaseName::catalogue())).chain(databases);
+    let mut files = Vec::new();
+    for ((id, name), blob) in all.zip(manifest.files()) {
+        files.push(BackupFile { id, name, blob, path: find(blob)? });
+    }
+    if files.iter().map(|file| file.id).collect::<BTreeSet<_>>().len() != files.len() {
+        return Err(rejected("the backup manifest lists a database twice".to_owned()));
+    }
+    let checked = files.iter().try_for_each(check);
     // Local corruption must not decide the outcome. If the checks pass, only the catalogue is used without a later
     // digest check.
-    for (file, path) in all.iter().take(if checked.is_ok() { 1 } else { all.len() }) {
-        let failed = |error| ApplyError::Install(InstallError::Io(path.clone(), error));
-        let hasher = File::open(path).and_then(|file| hash_file(&file, &mut |_| Ok(()))).map_err(failed)?;
-        if hasher.finish() != file.digest {
-            blobs.set_aside(&file.digest);
-            return Ok(BackupLookup::Missing(*file));
+    for BackupFile { blob, path, .. } in files.iter().take(if checked.is_ok() { 1 } else { files.len() }) {
+        let hasher = File::open(path).and_then(|file| hash_file(&file, &mut |_| Ok(())));
+        if hasher.map_err(|error| InstallError::Io(path.clone(), error))?.finish() != blob.digest {
+            return Err(InstallError::Corrupt(*blob));
         }
     }
-    match checked {
-        Err(InstallError::Rejected(rejection)) => Ok(BackupLookup::Rejected(rejection)),
-        checked => checked.map(|()| BackupLookup::Complete(backup)).map_err(ApplyError::Install),
-    }
+    checked.map(|()| (files.remove(0), files))
 }
 
-/// Checks all files before any is installed.
-fn check(backup: &LocalBackup) -> Result<(), InstallError> {
-    let for_database = |name: &DatabaseName, error, path: &Path| match InstallError::of_check(error, path) {
-        InstallError::Rejected(rejection) => InstallError::Rejected(Rejection {
-            detail: format!("invalid backup file for database {name}: {}", rejection.detail),
-            ..rejection
-        }),
-        local => local,
-    };
-    check_catalogue(&backup.catalogue)
-        .map_err(|error| for_database(&DatabaseName::catalogue(), error, &backup.catalogue))?;
-    for restored in &backup.manifest.databases {
-        let Some((_, path)) = backup.databases.get(&restored.id) else { continue };
-        check_copy(path, restored.id).map_err(|error| for_database(&restored.name, error, path))?;
+fn check(file: &BackupFile) -> Result<(), InstallError> {
+    let mut checked = check_copy(&file.path, file.id).map_err(|error| InstallError::of_check(error, &file.path));
+    if let Err(InstallError::Rejected(rejection)) = &mut checked {
+        rejection.detail = format!("invalid backup file for database {}: {}", file.name, rejection.detail);
     }
-    Ok(())
+    checked
 }

@@ -40,8 +40,6 @@ use crate::mutants;
 pub(crate) enum Execution {
     /// The entry is applied, in the open transaction.
     Done(Conclusion),
-    /// A blob must be fetched from a peer first. Nothing was done.
-    NeedsBlob(BlobReference),
     /// The operation was rejected and SQLite rolled back the open transaction. The caller must re-execute the
     /// transaction's earlier entries, then [`conclude`] this one with the rejection.
     Ended(Rejection),

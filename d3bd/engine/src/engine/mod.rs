@@ -30,9 +30,7 @@ use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::files::{self, Checkpoint};
 use crate::database::{self, Database, FILE_MISSING};
 use crate::entry::ApplyResult;
-use crate::error::{
-    Corruption, CorruptionKind, DatabaseError, Fatal, database_failed, file_failed, install_failed, sqlite_failed,
-};
+use crate::error::{ApplyError, Corruption, CorruptionKind, DatabaseError, Fatal, file_failed, sqlite_failed};
 use crate::image::install;
 use crate::image::snapshot::SnapshotSource;
 use crate::reader::{ReadServices, Readers};
@@ -76,9 +74,9 @@ impl Engine {
         // The disk may be too full to start.
         audit.delete_temporary(|_| false);
         local_repair::recover(directory).map_err(io)?;
-        install::install_catalogue(directory).map_err(|error| install_failed(error, Slot::ZERO, id))?;
-        let catalogue = Database::open(&database::path(directory, id), id)
-            .map_err(|error| database_failed(error, Slot::ZERO, id))?;
+        let fatal = |error: ApplyError| error.into_fatal(Slot::ZERO, id);
+        install::install_catalogue(directory).map_err(|error| fatal(error.into()))?;
+        let catalogue = Database::open(&database::path(directory, id), id).map_err(|error| fatal(error.into()))?;
         let durable = catalogue::mark(&catalogue).map_err(sqlite)?;
         let readers = ReadServices::new(directory, options.readers_max);
         let mut scheduler = Scheduler::new(directory, options, readers.clone());

@@ -199,7 +199,7 @@ fn edit_file(path: &Path, edit: impl FnOnce(&Connection) -> rusqlite::Result<()>
 /// Checks a copy's structure, so that undetected corruption does not spread. Inconsistencies that users can cause are
 /// ignored, because they are the same on every replica.
 fn find_corruption(copy: &Connection) -> rusqlite::Result<Option<String>> {
-    match integrity::find(copy, "PRAGMA quick_check(1)", &[]) {
+    match integrity::find(copy, "PRAGMA quick_check(1)", |_| false) {
         Ok(Some((Cause::Structure, reason))) => Ok(Some(reason.replace('\n', " "))),
         Ok(_) => Ok(None),
         Err(error) if is_corruption(&error) => Ok(Some(error.to_string())),

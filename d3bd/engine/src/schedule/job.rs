@@ -2,18 +2,17 @@
 //! from each other.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::Applied;
-use d3b::{BlobReference, DatabaseId, DatabaseOperation, Operation, OperationResult, Slot, mutant};
+use d3b::{DatabaseId, DatabaseOperation, Operation, OperationResult, Slot, mutant};
 use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::{context, limits};
 use rusqlite::ffi;
 
-use super::record::Backlog;
+use super::record::{Backlog, DatabaseRecord, RecordState};
 use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
 use crate::catalogue::file_task::{TaskKind, TaskProgress, TaskStage};
@@ -21,7 +20,7 @@ use crate::database::apply::{self, Execution};
 use crate::database::keys::requests;
 use crate::database::sql::vacuum;
 use crate::database::storage::files::fenced_rejection;
-use crate::database::{self, Database, script};
+use crate::database::{Database, script};
 use crate::error::{ApplyError, DatabaseError, FailureKind, InstallError};
 use crate::reader::Readers;
 use crate::reader::activity::CpuTimer;
@@ -38,7 +37,6 @@ pub(crate) const PENDING_RESULT_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } els
 #[must_use = "the database is blocked until the job is passed to Engine::end_job"]
 pub struct Job {
     pub(crate) id: DatabaseId,
-    directory: Arc<Path>,
     readers: Readers,
     pub(super) backlog: Backlog,
     ending: Ending,
@@ -54,10 +52,8 @@ pub struct Job {
     pub(super) committed_bytes: usize,
     /// Whether the next checkpoint must sync the database.
     pub(crate) is_dirty: bool,
-    /// The next entry's blob, if this replica does not have it.
-    pub(super) missing_file: Option<BlobReference>,
-    /// Whether the file task is waiting for the engine.
-    pub(super) is_waiting: bool,
+    /// What the next entry is waiting for, if anything.
+    pub(super) next_state: RecordState,
     /// Number of consecutive failed jobs on this database. After a failure, a job commits each entry separately.
     pub(super) failures: u32,
     /// Whether the job must recover from a failed fsync, see [`Database::flush`].
@@ -92,30 +88,21 @@ pub(crate) enum Ending {
 }
 
 impl Job {
-    pub(super) fn new(
-        id: DatabaseId,
-        directory: Arc<Path>,
-        readers: Readers,
-        backlog: Backlog,
-        ending: Ending,
-        is_slow: Arc<AtomicBool>,
-        slice: Arc<TimeSlice>,
-    ) -> Job {
+    /// Borrows the record's backlog.
+    pub(super) fn new(id: DatabaseId, readers: Readers, record: &mut DatabaseRecord, ending: Ending) -> Job {
         Job {
             id,
-            directory,
             readers,
-            backlog,
+            backlog: record.lend(),
             ending,
-            is_slow,
-            slice,
+            is_slow: Arc::clone(&record.is_slow),
+            slice: Arc::clone(&record.slice),
             catalogue: None,
             results: Vec::new(),
             result_bytes: 0,
             committed_bytes: 0,
             is_dirty: false,
-            missing_file: None,
-            is_waiting: false,
+            next_state: RecordState::Idle,
             failures: 0,
             must_flush: false,
             has_failed_sync: false,
@@ -128,10 +115,6 @@ impl Job {
     #[must_use]
     pub fn database(&self) -> DatabaseId {
         self.id
-    }
-
-    pub(super) fn path(&self) -> PathBuf {
-        database::path(&self.directory, self.id)
     }
 
     /// Runs the job. It may take minutes, and needs a stack of [`STACK_BYTES`](crate::STACK_BYTES).
@@ -199,7 +182,7 @@ impl Job {
             is_plain &= entry.is_plain;
             if is_new && (only_repeats || has_enough && !self.results.is_empty())
                 || self.slice.is_over()
-                || !self.step(blobs)?
+                || !self.step(blobs).or_else(|error| self.await_blob(error, blobs))?
             {
                 break;
             }
@@ -225,6 +208,19 @@ impl Job {
         Ok(())
     }
 
+    /// If a step failed for lack of an intact blob, makes the queue wait for it. Returns false, like any step that must wait.
+    fn await_blob(&mut self, error: ApplyError, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
+        let ApplyError::Install(cause @ (InstallError::Missing(blob) | InstallError::Corrupt(blob))) = &error else {
+            return Err(error);
+        };
+        if let InstallError::Corrupt(_) = cause {
+            tracing::error!(digest = %blob.digest, "uploaded file is corrupt on this disk; fetching it from a peer");
+            blobs.set_aside(&blob.digest);
+        }
+        self.next_state = RecordState::WithoutFile(*blob);
+        Ok(false)
+    }
+
     fn open(&mut self) -> Result<&mut Database, ApplyError> {
         let database = match self.backlog.database.take() {
             Some(database) => database,
@@ -240,18 +236,16 @@ impl Job {
     /// Executes the next entry. Returns false if it must wait.
     fn step(&mut self, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
         self.executing = None;
-        if self.backlog.next().is_some_and(|next| next.task.is_some()) {
+        let next = self.backlog.next().expect("checked by the caller");
+        if next.task.is_some() {
             return self.step_task(blobs);
         }
+        let is_comparison = matches!(next.operation(), Operation::Database(_, DatabaseOperation::Compare));
+        let is_vacuum = vacuum::is_requested(self.id, next.operation());
         self.open()?;
-        if self
-            .backlog
-            .next()
-            .is_some_and(|next| matches!(next.operation(), Operation::Database(_, DatabaseOperation::Compare)))
-        {
+        if is_comparison {
             return self.compare().map(|()| true);
         }
-        let is_vacuum = self.backlog.next().is_some_and(|next| vacuum::is_requested(self.id, next.operation()));
         if is_vacuum {
             self.commit()?;
         }
@@ -277,16 +271,10 @@ impl Job {
         if queued.is_poisoned && !queued.voided {
             return Err(ApplyError::Internal(format!("slot {} failed repeatedly and is not retried", entry.slot)));
         }
-        let mut file = None;
         let runs =
             self.catalogue.is_none() && queued.rollback.is_none() && !queued.voided && queued.auth_failure.is_none();
-        if let Some(blob) = queued.operation().blob().filter(|_| runs && queued.operation().needs_blob_to_apply()) {
-            file = script::open(blob, blobs).map_err(ApplyError::Install)?;
-            if file.is_none() {
-                self.missing_file = Some(blob);
-                return Ok(false);
-            }
-        }
+        let blob = queued.operation().blob().filter(|_| runs && queued.operation().needs_blob_to_apply());
+        let file = blob.map(|blob| script::open(blob, blobs)).transpose()?;
         database.begin()?;
         let execution = if let Some(rejection) = &queued.rollback {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
@@ -297,16 +285,12 @@ impl Job {
         } else if let Some(catalogue) = &mut self.catalogue {
             catalogue.execute(database, entry, blobs)?
         } else if is_vacuum {
-            Execution::Done(vacuum::execute(database, entry, &database::path(&self.directory, self.id))?)
+            Execution::Done(vacuum::execute(database, entry, &self.readers.watermarks.path(self.id))?)
         } else {
             apply::execute(database, entry, file)?
         };
         let conclusion = match execution {
             Execution::Done(conclusion) => conclusion,
-            Execution::NeedsBlob(blob) => {
-                self.missing_file = Some(blob);
-                return Ok(false);
-            }
             Execution::Ended(rejection) => {
                 // Re-execute the transaction's earlier entries, then reject this one.
                 queued.rollback = Some(Box::new(rejection));
@@ -360,18 +344,12 @@ impl Job {
         let queued = &mut self.backlog.entries[0];
         let mut task = queued.task.take().expect("checked by the caller");
         let watermarks = &self.readers.watermarks;
-        let progress = catch_failures(|| {
-            task.run(&self.directory, watermarks, self.id, queued.entry(), blobs).map_err(ApplyError::Install)
-        });
+        let progress = catch_failures(|| Ok(task.run(watermarks, self.id, queued.entry(), blobs)?));
         let task = queued.task.insert(task);
         match progress {
             Ok(TaskProgress::Finished) => {}
-            Ok(TaskProgress::NeedsBlob(blob)) => {
-                self.missing_file = Some(blob);
-                return Ok(false);
-            }
             Ok(TaskProgress::Waiting) => {
-                self.is_waiting = true;
+                self.next_state = RecordState::Waiting;
                 return Ok(false);
             }
             Err(error) if task.kind != TaskKind::Create => {

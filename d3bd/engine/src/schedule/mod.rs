@@ -362,10 +362,8 @@ impl Scheduler {
             ending = Ending::Close;
         }
         self.running.push((id, record.backlog.next().map(|entry| (entry.client(), entry.slot))));
-        let is_slow = Arc::clone(&record.is_slow);
-        let slice = Arc::clone(&record.slice);
-        let backlog = self.change(id, DatabaseRecord::lend);
-        let mut job = Job::new(id, Arc::clone(&self.directory), self.readers.clone(), backlog, ending, is_slow, slice);
+        let readers = self.readers.clone();
+        let mut job = self.change(id, |record| Job::new(id, readers, record, ending));
         self.failures.prepare(&mut job);
         job
     }
@@ -404,8 +402,7 @@ impl Scheduler {
                     self.failures.unsynced.remove(&id);
                 }
                 self.clear_failures(id);
-                let state = if job.is_waiting { RecordState::Waiting } else { RecordState::Idle };
-                job.missing_file.map_or(state, RecordState::WithoutFile)
+                job.next_state
             }
         };
         let needs_job = job.backlog.waiting() > 0 || self.failures.unsynced.contains_key(&id);
@@ -461,7 +458,7 @@ impl Scheduler {
             self.clear_failures(id);
             return Ok(RecordState::Idle);
         }
-        let history = self.failures.record(id, &failure, job.path());
+        let history = self.failures.record(id, &failure, self.readers.watermarks.path(id));
         let reason = match history.culprit() {
             Some(slot) => format!("slot {slot} cannot be applied: {}", history.message),
             None => history.message.clone(),

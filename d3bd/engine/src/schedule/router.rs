@@ -139,7 +139,8 @@ impl Router {
                 self.names.clear();
             }
             let mut job = scheduler.start(id, Ending::Commit);
-            job.catalogue = Some(Box::new(CatalogueWork::new(&scheduler.directory, self.revoked.clone())));
+            let work = CatalogueWork { directory: scheduler.directory.to_path_buf(), revoked: self.revoked.clone() };
+            job.catalogue = Some(Box::new(work));
             return Ok(Some(job));
         }
     }

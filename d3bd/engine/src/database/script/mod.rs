@@ -40,15 +40,11 @@ const SAVEPOINT_NAME_BYTES_MAX: usize = 1_000;
 /// The savepoint that stands for the script's open transaction.
 const TRANSACTION: &str = "sqlite_d3b_script";
 
-/// Opens a script's blob, or returns `None` if this replica must fetch it first. The file is verified against its
-/// digest, so corruption on one disk cannot change the outcome.
-pub(crate) fn open(blob: BlobReference, blobs: &dyn Blobs) -> Result<Option<ScriptFile>, InstallError> {
-    let Some(path) = blobs.path(&blob.digest) else { return Ok(None) };
+/// Opens a script's blob. The file is verified against its digest, so corruption on one disk cannot change the outcome.
+pub(crate) fn open(blob: BlobReference, blobs: &dyn Blobs) -> Result<ScriptFile, InstallError> {
+    let path = blobs.path(&blob.digest).ok_or(InstallError::Missing(blob))?;
     let file = ScriptFile::open(&path, &blob.digest).map_err(|error| InstallError::Io(path, error))?;
-    if file.is_none() {
-        blobs.set_aside(&blob.digest);
-    }
-    Ok(file)
+    file.ok_or(InstallError::Corrupt(blob))
 }
 
 /// Runs a script of `size` bytes. Returns the results that have columns, followed by a summary of the other statements.

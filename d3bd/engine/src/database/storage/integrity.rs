@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use d3b::DatabaseId;
 use d3b::api::IntegrityWarning;
-use d3b::sql::message::{Finding, is_about};
+use d3b::sql::message::Finding;
 use d3b::sql::quoted_name;
 use d3b_sqlite::error::{has_code, is_corruption};
 use d3b_sqlite::missing;
@@ -38,7 +38,7 @@ impl Cause {
     }
 }
 
-/// Runs the pragma `check` and returns its most severe finding, ignoring those about the `ignored` indexes. This
+/// Runs the pragma `check` and returns its most severe finding, ignoring those that `is_expected` accepts. This
 /// registers stub functions on the connection and may drop its modules, so it must not serve user queries afterwards.
 ///
 /// # Errors
@@ -47,21 +47,7 @@ impl Cause {
 pub(crate) fn find(
     connection: &Connection,
     check: &str,
-    ignored: &[String],
-) -> rusqlite::Result<Option<(Cause, String)>> {
-    find_each(connection, check, ignored, &mut |_| ())
-}
-
-/// Like [`find`], but also passes every finding to `visit`, including the ignored ones.
-///
-/// # Errors
-///
-/// Fails if the database cannot be read.
-pub(crate) fn find_each(
-    connection: &Connection,
-    check: &str,
-    ignored: &[String],
-    visit: &mut dyn FnMut(&str),
+    mut is_expected: impl FnMut(&str) -> bool,
 ) -> rusqlite::Result<Option<(Cause, String)>> {
     let has_missing_collations = !missing::add_collations(connection)?.is_empty();
     let mut worst = None;
@@ -73,14 +59,14 @@ pub(crate) fn find_each(
         let mut rows = check.query([])?;
         while let Some(row) = rows.next()? {
             let finding: String = row.get(0)?;
-            visit(&finding);
+            let is_expected = is_expected(&finding);
             let cause = Cause::of(&finding);
             let is_ignored = match Finding::of(&finding) {
                 Finding::Ok => true,
                 Finding::Structure => false,
                 Finding::KeyOrder if has_missing_collations => true,
                 Finding::NullValue if has_missing_functions => true,
-                _ => ignored.iter().any(|index| is_about(&finding, index)),
+                _ => is_expected,
             };
             if !is_ignored && worst.as_ref().is_none_or(|(known, _)| *known < cause) {
                 *worst = Some((cause, finding));

@@ -22,7 +22,7 @@ use rusqlite::{Connection, ErrorCode};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::integrity::{self, Cause};
 use crate::error::DatabaseError;
-use crate::reader::CancelToken;
+use crate::reader::{CancelToken, STEPS_PER_CALL};
 use crate::{catalogue, database};
 
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
@@ -52,7 +52,7 @@ pub fn check_upload(path: &Path, scratch: &Path, token: &CancelToken) -> Result<
     check_header(path)?;
     let bytes = io::copy(&mut File::open(path)?, &mut File::create(scratch)?)?;
     checksum::seal_unverified(scratch)?;
-    let opened = admit(scratch, Depth::Indexes, Some(token)).and_then(|it| Ok((it, open_unfinished(scratch)?)));
+    let opened = admit(scratch, FileKind::Upload(token)).and_then(|it| Ok((it, open_unfinished(scratch)?)));
     // The connection keeps the checksum file open.
     std::fs::remove_file(checksum::path(scratch))?;
     let (findings, (mut copy, guard)) = opened?;
@@ -132,11 +132,11 @@ fn fit_indexes(copy: &Connection, differing: &BTreeSet<String>) -> Result<Vec<St
 ///
 /// See [`CheckError`].
 pub(crate) fn check_admitted(path: &Path) -> Result<(), CheckError> {
-    admit(path, Depth::Schema, None).map(drop)
+    admit(path, FileKind::Admitted).map(drop)
 }
 
 /// Removes the irregularities that SQLite tolerates from the sealed copy of an upload, and checks it.
-fn admit(copy: &Path, depth: Depth, token: Option<&CancelToken>) -> Result<Findings, CheckError> {
+fn admit(copy: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
     check_verified_header(copy)?;
     // SQLite ignores bytes after the last page. The checksums already cover the padding.
     let file = checksum::VerifiedFile::open(copy)?;
@@ -146,7 +146,7 @@ fn admit(copy: &Path, depth: Depth, token: Option<&CancelToken>) -> Result<Findi
     }
     drop(file);
     let converted = latin1::convert_schema(copy)?;
-    let mut findings = check(copy, InternalTables::None, depth, token)?;
+    let mut findings = check(copy, kind)?;
     findings.notices.extend(
         converted
             .iter()
@@ -161,27 +161,20 @@ fn admit(copy: &Path, depth: Depth, token: Option<&CancelToken>) -> Result<Findi
 ///
 /// See [`CheckError`]. Also fails if the file belongs to a different database.
 pub(crate) fn check_copy(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
-    check(path, InternalTables::Of(id), Depth::Schema, None).map(drop)
+    check(path, if id == DatabaseId::catalogue() { FileKind::Catalogue } else { FileKind::Copy(id) }).map(drop)
 }
 
-/// Checks the catalogue from a backup. It must contain exactly the catalogue's tables.
-///
-/// # Errors
-///
-/// See [`CheckError`].
-pub(crate) fn check_catalogue(path: &Path) -> Result<(), CheckError> {
-    check(path, InternalTables::All, Depth::Rows, None).map(drop)
-}
-
-/// How much of a file is checked.
+/// Decides how much of a file is checked, and which internal tables it must have.
 #[derive(Clone, Copy)]
-enum Depth {
-    /// Only the schema.
-    Schema,
-    /// Also all pages and rows.
-    Rows,
-    /// Also whether each index matches its table.
-    Indexes,
+enum FileKind<'t> {
+    /// All pages, rows and indexes, until the token is cancelled. The other checks always run to completion.
+    Upload(&'t CancelToken),
+    /// An upload at apply time: only the schema.
+    Admitted,
+    /// A database from a backup: only the schema, with its internal tables.
+    Copy(DatabaseId),
+    /// The catalogue from a backup: all pages and rows. It has only internal tables.
+    Catalogue,
 }
 
 /// Why a check failed. Only [`CheckError::Rejected`] is determined by the file's contents and may become an entry's
@@ -249,30 +242,12 @@ impl From<rusqlite::Error> for CheckError {
     }
 }
 
-/// Number of VDBE steps or pages between cancellation checks.
-const STEPS_PER_CALL: i32 = 4_000;
-
-/// Which internal d3b tables a file is expected to contain.
-#[derive(Clone, Copy)]
-enum InternalTables {
-    None,
-    /// The internal tables of the database with this ID.
-    Of(DatabaseId),
-    /// Only internal tables: the file is a catalogue.
-    All,
-}
-
-/// At apply time there is no `token`, and the check always runs to completion.
-fn check(
-    path: &Path,
-    internal: InternalTables,
-    depth: Depth,
-    token: Option<&CancelToken>,
-) -> Result<Findings, CheckError> {
+fn check(path: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
     check_verified_header(path)?;
     let mut connection = open_immutable(path)?;
-    connection.progress_handler(STEPS_PER_CALL, token.cloned().map(|token| move || token.is_cancelled()))?;
-    let checked = check_content(&connection, internal, depth);
+    let token = if let FileKind::Upload(token) = kind { Some(token.clone()) } else { None };
+    connection.progress_handler(STEPS_PER_CALL, token.map(|token| move || token.is_cancelled()))?;
+    let checked = check_content(&connection, kind);
     checksum::check(&connection)?;
     checked
 }
@@ -334,13 +309,13 @@ fn check_header(path: &Path) -> Result<(), CheckError> {
     Ok(())
 }
 
-fn check_content(connection: &Connection, internal: InternalTables, depth: Depth) -> Result<Findings, CheckError> {
+fn check_content(connection: &Connection, kind: FileKind<'_>) -> Result<Findings, CheckError> {
     let mut findings = Findings::default();
-    check_schema(connection, internal)?;
-    let id = match internal {
-        InternalTables::None => None,
-        InternalTables::Of(id) => Some(id),
-        InternalTables::All => Some(DatabaseId::catalogue()),
+    check_schema(connection, kind)?;
+    let id = match kind {
+        FileKind::Upload(_) | FileKind::Admitted => None,
+        FileKind::Copy(id) => Some(id),
+        FileKind::Catalogue => Some(DatabaseId::catalogue()),
     };
     if let Some(id) = id {
         database::read_state(connection, id).map_err(|error| match error {
@@ -350,27 +325,26 @@ fn check_content(connection: &Connection, internal: InternalTables, depth: Depth
         })?;
     }
     // Any database that was served must be restorable, even if a virtual table's backing table has since been dropped.
-    if matches!(internal, InternalTables::Of(_)) {
+    if matches!(kind, FileKind::Copy(_)) {
         return Ok(findings);
     }
     findings.notices = check_virtual_tables(connection)?;
     if let Some(message) = d3b_sqlite::full_text::find_tampering(connection)? {
         return Err(not_a_database(message).with_hint("remove it, or recreate the full-text table").into());
     }
-    let found = match depth {
-        Depth::Schema => None,
-        Depth::Rows => integrity::find(connection, "PRAGMA quick_check(1)", &[])?,
-        Depth::Indexes => {
+    let found = match kind {
+        FileKind::Admitted | FileKind::Copy(_) => None,
+        FileKind::Catalogue => integrity::find(connection, "PRAGMA quick_check(1)", |_| false)?,
+        FileKind::Upload(_) => {
             // Computed indexes are rebuilt anyway. Indexes with an application-defined collation cannot be verified
             // here.
             let mut ignored: Vec<String> = indexes::computed(connection)?.into_iter().map(|index| index.name).collect();
             ignored.extend(missing::unordered_indexes(connection)?);
-            let mut visit = |finding: &str| {
-                findings
-                    .differing_indexes
-                    .extend(ignored.iter().find(|it| d3b::sql::message::is_about(finding, it)).cloned());
-            };
-            integrity::find_each(connection, &format!("PRAGMA integrity_check({FINDINGS_MAX})"), &ignored, &mut visit)?
+            integrity::find(connection, &format!("PRAGMA integrity_check({FINDINGS_MAX})"), |finding| {
+                let index = ignored.iter().find(|index| d3b::sql::message::is_about(finding, index));
+                findings.differing_indexes.extend(index.cloned());
+                index.is_some()
+            })?
         }
     };
     // A full-text index may lag behind its table, and rows may violate a constraint that was added later.
@@ -394,7 +368,7 @@ fn check_content(connection: &Connection, internal: InternalTables, depth: Depth
 
 /// Checks the untrusted schema. It must be valid UTF-8 and must not reference d3b's internal tables, which are added to
 /// the same file: otherwise internal statements could fire a user's trigger or foreign key action.
-fn check_schema(connection: &Connection, internal: InternalTables) -> Result<(), CheckError> {
+fn check_schema(connection: &Connection, kind: FileKind<'_>) -> Result<(), CheckError> {
     let mut statement = connection.prepare("SELECT name, tbl_name, coalesce(sql, '') FROM sqlite_schema")?;
     let mut rows = statement.query([])?;
     while let Some(row) = rows.next()? {
@@ -404,12 +378,11 @@ fn check_schema(connection: &Connection, internal: InternalTables) -> Result<(),
                 .map_err(|_| not_a_database("the schema contains a name that is not valid UTF-8"))?;
         }
         let [name, table, sql] = texts;
-        match internal {
-            InternalTables::None => {}
-            InternalTables::Of(_) if database::is_own(table, sql) => continue,
-            InternalTables::Of(_) => {}
-            InternalTables::All if database::is_own(table, sql) || catalogue::is_own(sql) => continue,
-            InternalTables::All => {
+        match kind {
+            FileKind::Copy(_) if database::is_own(table, sql) => continue,
+            FileKind::Upload(_) | FileKind::Admitted | FileKind::Copy(_) => {}
+            FileKind::Catalogue if database::is_own(table, sql) || catalogue::is_own(sql) => continue,
+            FileKind::Catalogue => {
                 return Err(not_a_database(format!("unexpected object {name} in the catalogue")).into());
             }
         }
@@ -424,7 +397,7 @@ fn check_schema(connection: &Connection, internal: InternalTables) -> Result<(),
             return Err(not_a_database(detail).with_hint("rewrite its USING or NATURAL join with ON").into());
         }
     }
-    if matches!(internal, InternalTables::All) && !catalogue::has_all_tables(connection)? {
+    if matches!(kind, FileKind::Catalogue) && !catalogue::has_all_tables(connection)? {
         return Err(not_a_database("a table of the catalogue is missing").into());
     }
     Ok(())

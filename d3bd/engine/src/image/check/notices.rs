@@ -47,7 +47,7 @@ pub(super) fn find(
     // A read-only connection skips CHECK constraints. A stub's result says nothing about them.
     let has_checks = objects.iter().any(|(_, _, sql)| tokens(sql).any(|token| token.is("CHECK")));
     if contents.is_none() && has_checks && missing.is_empty() {
-        contents = integrity::find(copy, "PRAGMA quick_check(1)", &[])?.map(|(_, finding)| finding);
+        contents = integrity::find(copy, "PRAGMA quick_check(1)", |_| false)?.map(|(_, finding)| finding);
     }
     notices.extend(missing.iter().map(|what| format!("{what} is not available, so statements that need it fail")));
     notices.extend(contents.map(|finding| {

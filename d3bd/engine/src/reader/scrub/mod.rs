@@ -127,7 +127,7 @@ fn verify(
     let DatabaseImage { state, mut connection } = image;
     let handler_pace = Arc::clone(pace);
     connection.progress_handler(STEPS_PER_CALL, Some(move || !handler_pace.read(0)))?;
-    *finding = integrity::find(&connection, &format!("PRAGMA quick_check({FINDINGS_MAX})"), &[])?;
+    *finding = integrity::find(&connection, &format!("PRAGMA quick_check({FINDINGS_MAX})"), |_| false)?;
     if let Some((Cause::Index | Cause::Structure, reason)) = finding {
         return Err(DatabaseError::corrupt(reason.clone()));
     }
