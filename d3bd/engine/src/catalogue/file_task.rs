@@ -141,7 +141,8 @@ impl FileTask {
         let is_replacement = self.inheritance.source != InheritanceSource::DroppedKeys;
         let origin = operation.restore_origin();
         let has_own_keys = origin == Some(&RestoreOrigin::Backup);
-        if !is_replacement && !has_own_keys && inheritance::is_missing_dropped_keys(&from, &self.name, entry)? {
+        let inherits_keys = !is_replacement && !has_own_keys;
+        if inherits_keys && inheritance::incomplete_export(&from, &self.name, entry.slot, entry.time_ms)?.is_some() {
             let reason = "its idempotency keys were lost; if no peer repairs this, drop the database again";
             return Err(InstallError::Unusable(reason.to_owned()));
         }

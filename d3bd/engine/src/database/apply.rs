@@ -249,7 +249,7 @@ pub(crate) fn conclude(
 }
 
 /// Applies a rename that the catalogue has committed, in the open transaction. The database inherits the idempotency keys of its new
-/// name. If this replica has lost some of them, that must not cost the database its rows.
+/// name, which must be complete.
 pub(crate) fn take_name(
     database: &mut Database,
     catalogue: &rusqlite::Connection,

@@ -59,9 +59,7 @@ impl Handovers {
         let (kind, queue, name, released) = match (created, renamed, ended.clone()) {
             (Some((id, name)), ..) => (TaskKind::Create, id, name, None),
             (_, Some(((id, from), to)), _) => (TaskKind::Rename, id, to, Some(from)),
-            (.., Some((_, name))) => {
-                (TaskKind::Drop, DatabaseId::derive(&name, &format!("drop at {}", entry.slot)), name, None)
-            }
+            (.., Some((_, name))) => (TaskKind::Drop, inheritance::drop_queue(&name, entry.slot), name, None),
             (None, None, None) => return Ok(None),
         };
         let is_rename = kind == TaskKind::Rename;
@@ -276,13 +274,12 @@ impl Handover {
             if export.is_finished() {
                 task.stage = TaskStage::Exported;
             }
-let name = self.released.as_ref().unwrap_or(&self.name);
-let slot = task.result.slot;
-let store =
-                || catalogue.write_locally(|| inheritance::store_dropped_keys(catalogue, name, slot, &keys, oldest_ms));
+            let name = self.released.as_ref().unwrap_or(&self.name);
+            let slot = task.result.slot;
+            let insert = || inheritance::store_dropped_keys(catalogue, name, slot, &keys, oldest_ms);
+            let store = || catalogue.write_locally(insert);
             // After a checkpoint the WAL restarts, and reuses the space that it already has.
-            let retry =
-                |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };
+            let retry = |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };
             match store().or_else(retry) {
                 Err(error) if is_full(&error) => {
                     tracing::warn!(%name, "not enough free space to save the idempotency keys of a dropped or renamed database");

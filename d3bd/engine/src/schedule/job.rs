@@ -17,7 +17,7 @@ use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
 use crate::catalogue::file_task::{TaskKind, TaskProgress, TaskStage};
 use crate::database::apply::{self, Execution};
-use crate::database::keys::requests;
+use crate::database::keys::{inheritance, requests};
 use crate::database::sql::vacuum;
 use crate::database::storage::files::fenced_rejection;
 use crate::database::{Database, script};
@@ -357,7 +357,9 @@ impl Job {
                 if error.kind().is_retried_at_once(self.failures + 1) {
                     return Err(error);
                 }
-                tracing::warn!(name = %task.name, %error, "idempotency keys of a dropped or renamed database are lost on this replica");
+                let is_rename = task.kind == TaskKind::Rename;
+                let name = if is_rename { queued.command.keyed.operation.subject() } else { task.name.clone() };
+                tracing::warn!(%name, %error, "idempotency keys of a dropped or renamed database are lost on this replica");
                 task.stage = TaskStage::Exported;
                 return Ok(true);
             }
@@ -394,8 +396,15 @@ impl Job {
             return Ok(());
         }
         let (catalogue, _guard, _) = self.readers.watermarks.open_reader(DatabaseId::catalogue())?;
+        let name = queued.name();
+        // The replica that proposed the rename has the keys, so it can repair this one.
+        if inheritance::incomplete_export(&catalogue, &name, queued.slot, queued.time_ms)?.is_some() {
+            return Err(InstallError::Unusable("its idempotency keys were lost".to_owned()).into());
+        }
+        let warnings = &self.readers.warnings;
+        warnings.set(self.id, warnings.of(self.id).map(|warning| (name.to_string(), warning)));
         database.begin()?;
-        apply::take_name(database, &catalogue, &queued.name(), queued.entry())?;
+        apply::take_name(database, &catalogue, &name, queued.entry())?;
         Ok(database.commit()?)
     }
 

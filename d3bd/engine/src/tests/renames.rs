@@ -169,6 +169,52 @@ fn old_name_of_a_fenced_database_needs_a_repair() {
 }
 
 #[test]
+fn rename_onto_a_name_with_lost_keys_needs_a_repair() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let [lost, id] = ["shop", "other"].map(|database| lab.id(database));
+    lab.one_keyed("once", insert("shop"));
+    lab.engine().set_corrupt(lost, "a test".to_owned()).unwrap();
+    lab.one(rename("shop", "old"));
+    catalogue_result(&lab.one(rename("other", "shop")));
+    check_code(&lab.one_keyed("once", insert("shop")), Code::DatabaseFenced);
+
+    let after = lab.engine().begin_repair(id).unwrap().unwrap();
+    let copy = lab.databases().join("copy.tmp");
+    let mut peer = lab.replica(1);
+    peer.engine().readers().images.copy_database(id, after, &copy, &mut |_| Ok(())).unwrap().unwrap();
+    lab.engine().end_repair(id, after, Some(&copy)).unwrap().unwrap();
+    check_code(&lab.one_keyed("once", insert("shop")), Code::DatabaseNotFound);
+    assert_eq!(rows(&mut lab, "shop"), Value::Integer(0));
+}
+
+#[test]
+fn refuses_a_name_with_lost_keys_until_they_are_discarded() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let id = lab.id("shop");
+    let readers = lab.engine().readers();
+    let check = |database| readers.catalogue.check_has_keys(&name(database), START_MS).map_err(|it| it.code);
+    lab.engine().set_corrupt(id, "a test".to_owned()).unwrap();
+    lab.one(rename("shop", "old"));
+    assert_eq!(check("shop"), Err(Code::DatabaseFenced));
+    lab.one(create("shop"));
+    lab.one(discard("shop"));
+    assert_eq!(check("shop"), Ok(()));
+    lab.one(rename("other", "shop"));
+    results(&lab.one(insert("shop")));
+    assert_eq!(check("other"), Ok(()));
+}
+
+#[test]
+fn integrity_warning_follows_the_name() {
+    let mut lab = Lab::with_database("shop");
+    let readers = lab.engine().readers();
+    let warning = d3b::api::IntegrityWarning { problem: String::new(), hint: String::new() };
+    readers.warnings.set(lab.id("shop"), Some(("shop".to_owned(), warning)));
+    lab.one(rename("shop", "store"));
+    assert!(readers.warnings.by_name().keys().eq(["store"]));
+}
+
+#[test]
 fn transaction_ends_when_its_database_loses_its_name() {
     let changes = [
         vec![rename("shop", "store")],

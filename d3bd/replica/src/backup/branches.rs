@@ -139,6 +139,8 @@ impl Branches {
         let attempt = async {
             self.find_owned(db, &author_of(&options)?, deadline).await?;
             self.check_unused(&to, deadline).await?;
+            let name = to.clone();
+            self.on_catalogue(deadline, move |readers| readers.catalogue.check_has_keys(&name, now_ms())).await?;
             let change = CatalogueChange::Rename { name: db.clone(), file_id: file_id(&to), to };
             self.writes.write(Operation::from(change), options.clone()).await
         };

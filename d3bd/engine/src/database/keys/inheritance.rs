@@ -7,10 +7,10 @@
 //! Both must work on a full disk. So the write budget in the entry, which is the same on every replica, limits what is carried
 //! over: stored results are left out first, then the oldest keys.
 //!
-//! Each drop or rename has a marker row that says whether this replica has all keys, see [`ExportStatus`].
+//! Each drop or rename has a marker row that says whether this replica has all keys, see [`INCOMPLETE`].
 
 use d3b::command::GENERATED_KEY_PREFIX;
-use d3b::{Batch, Code, DatabaseName, DatabaseOperation, MediaChange, Operation, Slot, mutant};
+use d3b::{Batch, Code, DatabaseId, DatabaseName, DatabaseOperation, MediaChange, Operation, Slot, mutant};
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
@@ -78,8 +78,8 @@ impl KeyRow {
         })
     }
 
-    fn marker(status: ExportStatus, entry: Entry<'_>) -> KeyRow {
-        KeyRow { key: MARKER.to_owned(), code: status.name().to_owned(), ..KeyRow::of(entry) }
+    fn marker(status: &str, entry: Entry<'_>) -> KeyRow {
+        KeyRow { key: MARKER.to_owned(), code: status.to_owned(), ..KeyRow::of(entry) }
     }
 
     /// Copies the row into a database at slot `imported`. Returns whether it was inserted.
@@ -131,49 +131,43 @@ impl UnappliedWrite {
     }
 }
 
-/// How the keys of a dropped database were saved on this replica.
-#[derive(Debug, Clone, Copy)]
-enum ExportStatus {
-    Complete,
-    /// The export has not finished, or a local failure ended it. The next database with the name must come from a peer, or this replica could execute a
-    /// retried request that the others recognize as a duplicate.
-    Incomplete,
-    /// The drop discards the keys on every replica.
-    Discarded,
-}
+/// The code of a marker row once this replica has saved all keys.
+const COMPLETE: &str = "complete";
 
-impl ExportStatus {
-    fn name(self) -> &'static str {
-        match self {
-            ExportStatus::Complete => "complete",
-            ExportStatus::Incomplete => "incomplete",
-            ExportStatus::Discarded => "discarded",
-        }
-    }
-}
+/// The export has not finished, or a local failure ended it. The next database with the name must come from a peer, or this replica
+/// could execute a retried request that the others recognize as a duplicate.
+const INCOMPLETE: &str = "incomplete";
 
-/// Returns the slot of the last drop of `name` before `entry` that ended with `status`, unless its keys have expired.
-fn last_drop(
+/// The drop discards the keys on every replica.
+const DISCARDED: &str = "discarded";
+
+/// Returns the slot and code of the markers of `name` before slot `at`, oldest first, unless their keys have expired by `time_ms`.
+fn markers(
     catalogue: &Connection,
     name: &DatabaseName,
-    status: ExportStatus,
-    entry: Entry<'_>,
-) -> rusqlite::Result<Option<i64>> {
-    let sql = "SELECT max(slot) FROM sqlite_d3b_dropped_requests \
-               WHERE name = ? AND slot < ? AND time_ms >= ? AND key = ? AND code = ?";
-    let arguments =
-        params![name.as_str(), entry.slot.0, entry.time_ms.saturating_sub(KEY_RETENTION_MS), MARKER, status.name()];
-    catalogue.query_row(sql, arguments, |row| row.get(0))
+    at: Slot,
+    time_ms: u64,
+) -> rusqlite::Result<Vec<(i64, String)>> {
+    let sql = "/*d3b*/SELECT slot, code FROM sqlite_d3b_dropped_requests \
+               WHERE name = ? AND slot < ? AND time_ms >= ? AND key = ? ORDER BY slot";
+    catalogue
+        .list(sql, params![name.as_str(), at.0, time_ms.saturating_sub(KEY_RETENTION_MS), MARKER], |row| row.try_into())
 }
 
-/// Whether this replica is missing keys that the database created by `entry` must inherit.
-pub(crate) fn is_missing_dropped_keys(
+/// If this replica lacks keys that a database must inherit when it gets a name at slot `at`, returns the slot that released the name.
+pub(crate) fn incomplete_export(
     catalogue: &Connection,
     name: &DatabaseName,
-    entry: Entry<'_>,
-) -> rusqlite::Result<bool> {
-    let last = |status| last_drop(catalogue, name, status, entry);
-    Ok(last(ExportStatus::Incomplete)? > last(ExportStatus::Complete)?.max(last(ExportStatus::Discarded)?))
+    at: Slot,
+    time_ms: u64,
+) -> rusqlite::Result<Option<Slot>> {
+    let last = markers(catalogue, name, at, time_ms)?.pop();
+    Ok(last.filter(|(_, code)| code == INCOMPLETE).map(|(slot, _)| Slot(slot.unsigned_abs())))
+}
+
+/// The ID of the temporary queue in which a drop exports its keys.
+pub(crate) fn drop_queue(name: &DatabaseName, slot: Slot) -> DatabaseId {
+    DatabaseId::derive(name, &format!("drop at {slot}"))
 }
 
 /// Slot thresholds: only rows with a higher slot fit into the entry's write budget.
@@ -243,7 +237,8 @@ pub(crate) fn copy_dropped_keys(
     let mut read = catalogue.prepare(&sql)?;
     let mut write = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
     let dropped = requests::dropped_result();
-    let after = last_drop(catalogue, name, ExportStatus::Discarded, entry)?.unwrap_or(i64::MIN);
+    let markers = markers(catalogue, name, entry.slot, entry.time_ms)?;
+    let after = markers.iter().rfind(|(_, code)| code == DISCARDED).map_or(i64::MIN, |(slot, _)| *slot);
     let arguments = params![name.as_str(), after, entry.slot.0, entry.time_ms.saturating_sub(KEY_RETENTION_MS), MARKER];
     read.query_map(arguments, KeyRow::read)?.try_for_each(|key| key?.insert(&mut write, &dropped, entry.slot).map(drop))
 }
@@ -275,7 +270,7 @@ pub(crate) fn add_unapplied(
 /// Marks the keys of a released name as incomplete, in the transaction of the catalogue change. If anything keeps their
 /// [`KeyExport`] from finishing, that marker remains.
 pub(crate) fn begin_export(catalogue: &Database, name: &DatabaseName, entry: Entry<'_>) -> rusqlite::Result<()> {
-    insert_dropped_keys(catalogue, name, entry.slot, &[KeyRow::marker(ExportStatus::Incomplete, entry)])
+    insert_dropped_keys(catalogue, name, entry.slot, &[KeyRow::marker(INCOMPLETE, entry)])
 }
 
 /// Reads the keys of a dropped or renamed database in batches. The last batch is the marker row.
@@ -305,13 +300,13 @@ impl KeyExport {
             None => i64::MIN,
         };
         let unapplied = unapplied.iter().map(|write| write.key.clone()).collect();
-        let marker = KeyRow::marker(ExportStatus::Complete, drop);
+        let marker = KeyRow::marker(COMPLETE, drop);
         Ok(KeyExport { source, after, unapplied, marker, is_finished: false, batch: None })
     }
 
     /// An export that consists only of its marker row.
     pub fn discarded(drop: Entry<'_>) -> KeyExport {
-        let marker = KeyRow::marker(ExportStatus::Discarded, drop);
+        let marker = KeyRow::marker(DISCARDED, drop);
         KeyExport { source: None, after: i64::MIN, unapplied: Vec::new(), marker, is_finished: false, batch: None }
     }
 
@@ -381,20 +376,9 @@ fn insert_dropped_keys(
                sqlite_d3b_dropped_requests(name, released, slot, key, request, time_ms, code, fingerprint) \
                VALUES(?, ?, ?, ?, ?, ?, ?, ?) \
                ON CONFLICT DO UPDATE SET code = excluded.code WHERE code = ?";
-    let incomplete = ExportStatus::Incomplete.name();
     let mut insert = catalogue.own(sql)?;
     for KeyRow { slot, key, request, time_ms, code, fingerprint } in keys {
-        insert.execute(params![
-            name.as_str(),
-            released.0,
-            slot,
-            key,
-            request,
-            time_ms,
-            code,
-            fingerprint,
-            incomplete
-        ])?;
+        insert.execute((name.as_str(), released.0, slot, key, request, time_ms, code, fingerprint, INCOMPLETE))?;
     }
     Ok(())
 }

@@ -1,11 +1,15 @@
 //! Resolves database names.
 
 use d3b::access::Tenant;
-use d3b::{DatabaseId, DatabaseName, Rejection, Slot};
+use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot};
 
-use super::{CatalogueReader, Origin};
-use crate::catalogue::{live_ids_after, live_name, not_found, released};
+use super::{CatalogueReader, Origin, deadline};
+use crate::catalogue::{live_ids_after, live_name, not_found, released, renamed_at};
+use crate::database::keys::inheritance::{drop_queue, incomplete_export};
 use crate::database::rows::{InternalSql as _, parse};
+
+/// A slot after all entries.
+const END: Slot = Slot(i64::MAX.unsigned_abs());
 
 impl CatalogueReader {
     /// Returns the database that currently has a name, and the slot that gave it the name.
@@ -114,6 +118,22 @@ impl CatalogueReader {
         self.read(|catalogue| catalogue.find(sql, [db], |row| row.get(0).map(Slot)))
     }
 
+    /// Checks that this replica may propose a rename onto `name` at Unix time `now_ms`. Replicas without the name's idempotency keys fence
+    /// the renamed database, so at least one must have them.
+    ///
+    /// # Errors
+    ///
+    /// Returns `database-fenced` if this replica has lost the keys, or takes too long to save them.
+    pub fn check_has_keys(&self, name: &DatabaseName, now_ms: u64) -> Result<(), Rejection> {
+        let incomplete = || self.read(|catalogue| incomplete_export(catalogue.connection(), name, END, now_ms));
+        let Some(slot) = incomplete()? else { return Ok(()) };
+        let renamed = self.read(|catalogue| renamed_at(catalogue, slot))?;
+        self.progress.wait(renamed.map_or_else(|| drop_queue(name, slot), |(id, _)| id), slot, deadline());
+        let detail = format!("this replica lacks the idempotency keys of the last database named {name}");
+        let hint = format!("nothing was changed; try another replica, or create and drop {name} to discard the keys");
+        incomplete()?.map_or(Ok(()), |_| Err(Rejection::new(Code::DatabaseFenced, detail).with_hint(hint)))
+    }
+
     /// Whether a tenant token was issued before its database was dropped or renamed.
     ///
     /// # Errors
@@ -124,8 +144,7 @@ impl CatalogueReader {
             Ok(released_ms) => return Ok(tenant.predates(released_ms)),
             Err(generation) => generation,
         };
-        let end = Slot(i64::MAX.unsigned_abs());
-        let released_ms = self.read(|catalogue| released::last_before(catalogue, &tenant.db, end))?;
+        let released_ms = self.read(|catalogue| released::last_before(catalogue, &tenant.db, END))?;
         self.releases.set(&tenant.db, released_ms, generation);
         Ok(tenant.predates(released_ms))
     }
