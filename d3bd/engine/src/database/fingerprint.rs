@@ -12,28 +12,23 @@ use std::borrow::Cow;
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
 use std::ffi::{CStr, c_char, c_int, c_void};
-use std::fmt;
 use std::sync::Arc;
 
 use d3b::{Slot, Value, mutant};
 use d3b_sqlite::limits::{self, RowChange};
 use d3b_sqlite::text;
+use rusqlite::hooks::TransactionOperation;
 use rusqlite::types::{Assign, FromSql, FromSqlError, FromSqlResult, ToSql, ValueRef};
 use rusqlite::{Connection, ffi};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::database::changes::changed_rows::Collector;
-use crate::database::size::Meter;
+use crate::database::changes::changed_rows::{Collector, Extent};
+use crate::database::size::{Meter, value_bytes};
 
 /// The fingerprint of a database after an entry: xxh3-128, displayed as 32 hexadecimal digits.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("{:032x}", u128::from_be_bytes(*_0))]
 pub struct Fingerprint(pub [u8; 16]);
-
-impl fmt::Display for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
 
 impl ToSql for Fingerprint {
     fn to_sql(&self, target: Assign<'_>) -> rusqlite::Result<()> {
@@ -71,6 +66,7 @@ unsafe extern "C" {
 }
 
 /// The effects of the current operation, written by the hook.
+#[derive(Default)]
 struct Effects {
     /// Whether an operation is running.
     active: Cell<bool>,
@@ -87,6 +83,8 @@ struct Effects {
     /// Tracks whether changed rows are adjacent; `None` if there is no write budget.
     neighbours: RefCell<Option<Neighbours>>,
     meter: Meter,
+    /// The client's open savepoints, each with [`Meter::rows`] and the extent of `changes` at its start.
+    savepoints: RefCell<Vec<(String, i64, Extent)>>,
 }
 
 /// Rows whose rowids differ by at most this much are assumed to be in the same or the next page.
@@ -130,16 +128,7 @@ impl Recorder {
     /// SQLite executes `DELETE FROM t` without WHERE row by row.
     #[must_use]
     pub fn attach(connection: &Connection) -> Recorder {
-        let effects = Box::new(Effects {
-            active: Cell::new(false),
-            rows: Cell::new(0),
-            hasher: RefCell::new(Xxh3::new()),
-            greatest_rowid: Cell::new(false),
-            failed: Cell::new(false),
-            changes: RefCell::new(None),
-            neighbours: RefCell::new(None),
-            meter: Meter::default(),
-        });
+        let effects = Box::<Effects>::default();
         let context = std::ptr::from_ref::<Effects>(&effects).cast_mut().cast();
         // SAFETY: the context is boxed, and outlives every statement of the connection by the contract above.
         unsafe { sqlite3_preupdate_hook(connection.handle(), Some(preupdate), context) };
@@ -153,6 +142,7 @@ impl Recorder {
         self.effects.neighbours.replace(indexes.map(|indexes| Neighbours { indexes, last: (Vec::new(), 0) }));
         self.effects.active.set(true);
         self.effects.meter.reset();
+        self.effects.savepoints.borrow_mut().clear();
         self.effects.changes.replace(keeps_changes.then(Collector::default));
     }
 
@@ -164,6 +154,28 @@ impl Recorder {
     /// How the operation has changed the logical size.
     pub(crate) fn meter(&self) -> &Meter {
         &self.effects.meter
+    }
+
+    /// Follows a savepoint statement that has succeeded.
+    pub(crate) fn note_savepoint(&self, operation: TransactionOperation, name: &str) {
+        let mut savepoints = self.effects.savepoints.borrow_mut();
+        if operation == TransactionOperation::Begin {
+            let extent = self.changes().as_ref().map(Collector::extent).unwrap_or_default();
+            return savepoints.push((name.to_owned(), self.meter().rows.get(), extent));
+        }
+        let Some(at) = savepoints.iter().rposition(|(known, ..)| known.eq_ignore_ascii_case(name)) else { return };
+        if operation != TransactionOperation::Rollback {
+            return savepoints.truncate(at);
+        }
+        savepoints.truncate(at + 1);
+        let (_, bytes, extent) = savepoints[at];
+        self.meter().rows.set(bytes);
+        self.changes().iter_mut().for_each(|changes| changes.roll_back_to(extent));
+    }
+
+    /// The number of open savepoints that a client has set.
+    pub(crate) fn savepoint_count(&self) -> usize {
+        self.effects.savepoints.borrow().len()
     }
 
     /// Discards the effects of an operation that was rolled back.
@@ -187,28 +199,14 @@ impl Recorder {
         self.effects.rows.set(self.effects.rows.get() + 1);
         let mut hasher = self.effects.hasher.borrow_mut();
         for part in [b"row of", table.as_bytes()] {
-            hash_bytes(&mut hasher, part);
+            hasher.update(&(part.len() as u64).to_le_bytes());
+            hasher.update(part);
         }
         hasher.update(&(values.len() as u64).to_le_bytes());
         for value in values {
             match value {
                 ValueRef::Null => hasher.update(&[0]),
-                ValueRef::Integer(integer) => {
-                    hasher.update(&[1]);
-                    hasher.update(&integer.to_le_bytes());
-                }
-                ValueRef::Real(real) => {
-                    hasher.update(&[2]);
-                    hasher.update(&real.to_bits().to_le_bytes());
-                }
-                ValueRef::Text(bytes) => {
-                    hasher.update(&[3]);
-                    hash_bytes(&mut hasher, bytes);
-                }
-                ValueRef::Blob(bytes) => {
-                    hasher.update(&[4]);
-                    hash_bytes(&mut hasher, bytes);
-                }
+                value => _ = hash_value(&mut hasher, *value),
             }
         }
     }
@@ -344,7 +342,7 @@ unsafe fn hash_row(
         // SAFETY: guaranteed by the caller. A value is valid until the hook returns.
         unsafe {
             match get(db, column, &mut value) {
-                ffi::SQLITE_OK if !value.is_null() => bytes += hash_value(hasher, value, is_lossy)?,
+                ffi::SQLITE_OK if !value.is_null() => bytes += hash_value(hasher, read_value(value, is_lossy)?),
                 ffi::SQLITE_OK | ffi::SQLITE_NOMEM => return None,
                 // SQLite stores no value for a virtual column (SQLITE_RANGE). Any other code is the same on every
                 // replica.
@@ -385,36 +383,46 @@ unsafe fn values(db: *mut ffi::sqlite3, count: c_int, get: Get, is_lossy: &mut b
     (0..count).map(value).collect()
 }
 
-/// Adds a value to the hash, and returns its length; `None` if memory ran out.
+/// Returns `None` if memory ran out. Sets `is_lossy` if it converts invalid UTF-16.
 ///
 /// # Safety
-/// The value must be valid and protected.
-unsafe fn hash_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value, is_lossy: &mut bool) -> Option<u64> {
+///
+/// The value must be valid and protected, and outlive the result.
+#[inline]
+unsafe fn read_value<'v>(value: *mut ffi::sqlite3_value, is_lossy: &mut bool) -> Option<ValueRef<'v>> {
     // SAFETY: guaranteed by the caller. Text and blob pointers are fetched before their lengths, as SQLite requires.
     unsafe {
-        let kind = ffi::sqlite3_value_type(value);
-        hasher.update(&[u8::try_from(kind).unwrap_or(u8::MAX)]);
-        match kind {
-            ffi::SQLITE_INTEGER => hasher.update(&ffi::sqlite3_value_int64(value).to_le_bytes()),
-            ffi::SQLITE_FLOAT => hasher.update(&ffi::sqlite3_value_double(value).to_bits().to_le_bytes()),
+        match ffi::sqlite3_value_type(value) {
+            ffi::SQLITE_INTEGER => Some(ValueRef::Integer(ffi::sqlite3_value_int64(value))),
+            ffi::SQLITE_FLOAT => Some(ValueRef::Real(ffi::sqlite3_value_double(value))),
             ffi::SQLITE_TEXT => {
-                if ffi::sqlite3_value_encoding(value) != ffi::SQLITE_UTF8 {
-                    *is_lossy |= has_lone_surrogate(value)?;
-                }
-                let start = ffi::sqlite3_value_text(value);
+                *is_lossy |= ffi::sqlite3_value_encoding(value) != ffi::SQLITE_UTF8 && has_lone_surrogate(value)?;
                 // A text pointer is null only if the conversion ran out of memory.
-                if start.is_null() {
-                    return None;
-                }
-                return Some(hash_bytes(hasher, bytes(start, value)));
+                let start = ffi::sqlite3_value_text(value);
+                (!start.is_null()).then(|| ValueRef::Text(bytes(start, value)))
             }
-            ffi::SQLITE_BLOB => {
-                return Some(hash_bytes(hasher, bytes(ffi::sqlite3_value_blob(value).cast(), value)));
-            }
-            _ => {}
+            ffi::SQLITE_BLOB => Some(ValueRef::Blob(bytes(ffi::sqlite3_value_blob(value).cast(), value))),
+            _ => Some(ValueRef::Null),
         }
     }
-    Some(size_of::<u64>() as u64)
+}
+
+/// Hashes a value with SQLite's code for its type, and returns its logical size in bytes.
+#[inline]
+pub(crate) fn hash_value(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
+    let mut hash = |kind: c_int, parts: &[&[u8]]| {
+        hasher.update(&[kind as u8]);
+        parts.iter().for_each(|part| hasher.update(part));
+    };
+    let size = value_bytes(value).unsigned_abs();
+    match value {
+        ValueRef::Null => hash(ffi::SQLITE_NULL, &[]),
+        ValueRef::Integer(integer) => hash(ffi::SQLITE_INTEGER, &[&integer.to_le_bytes()]),
+        ValueRef::Real(real) => hash(ffi::SQLITE_FLOAT, &[&real.to_le_bytes()]),
+        ValueRef::Text(text) => hash(ffi::SQLITE_TEXT, &[&size.to_le_bytes(), text]),
+        ValueRef::Blob(blob) => hash(ffi::SQLITE_BLOB, &[&size.to_le_bytes(), blob]),
+    }
+    size
 }
 
 /// SQLite converts a lone surrogate and the next code unit to an unrelated character. Returns `None` if memory ran out.
@@ -446,13 +454,6 @@ unsafe fn bytes<'v>(start: *const u8, value: *mut ffi::sqlite3_value) -> &'v [u8
     }
     // SAFETY: the length is the one that SQLite returned for `start`.
     unsafe { std::slice::from_raw_parts(start, length) }
-}
-
-/// Hashes length-prefixed bytes and returns the length.
-pub(crate) fn hash_bytes(hasher: &mut Xxh3, bytes: &[u8]) -> u64 {
-    hasher.update(&(bytes.len() as u64).to_le_bytes());
-    hasher.update(bytes);
-    bytes.len() as u64
 }
 
 #[cfg(test)]

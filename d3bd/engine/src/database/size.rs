@@ -16,7 +16,6 @@ use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::has_code;
 use d3b_sqlite::limits::{self, READ_VALUE_BYTES_MAX};
 use d3b_sqlite::text;
-use rusqlite::hooks::TransactionOperation;
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Row, params};
@@ -77,8 +76,6 @@ pub(crate) struct Meter {
     pub may_add: Cell<bool>,
     /// The tables that a [`Resize`] is measuring. Their changed rows are ignored.
     measured: RefCell<Vec<String>>,
-    /// The open savepoints, each with the value of `rows` at its start.
-    savepoints: RefCell<Vec<(String, i64)>>,
 }
 
 impl Meter {
@@ -88,7 +85,6 @@ impl Meter {
         self.touched_reserved.set(false);
         self.may_add.set(false);
         self.measured.borrow_mut().clear();
-        self.savepoints.borrow_mut().clear();
     }
 
     /// Records a changed row in the main database. `rows` is 1 for an insert and -1 for a delete, and `bytes` is the change
@@ -106,26 +102,6 @@ impl Meter {
         self.add((i64::from(new.is_some()) - i64::from(old.is_some())) * MEDIA_ROW_BYTES);
         self.media.set(new.unwrap_or(0).saturating_sub(old.unwrap_or(0)));
         self.may_add.set(self.may_add.get() || new.is_some());
-    }
-
-    /// Follows a savepoint statement that has succeeded.
-    pub fn note_savepoint(&self, operation: TransactionOperation, name: &str) {
-        let mut savepoints = self.savepoints.borrow_mut();
-        if operation == TransactionOperation::Begin {
-            return savepoints.push((name.to_owned(), self.rows.get()));
-        }
-        let Some(at) = savepoints.iter().rposition(|(known, _)| known.eq_ignore_ascii_case(name)) else { return };
-        if operation == TransactionOperation::Rollback {
-            self.rows.set(savepoints[at].1);
-            savepoints.truncate(at + 1);
-        } else {
-            savepoints.truncate(at);
-        }
-    }
-
-    /// The number of open savepoints that a client has set.
-    pub fn savepoint_count(&self) -> usize {
-        self.savepoints.borrow().len()
     }
 
     fn add(&self, bytes: i64) {
@@ -237,8 +213,7 @@ fn stored_columns(connection: &Connection, table: &str) -> rusqlite::Result<Vec<
     connection.prepare(sql)?.query_map([table], |row| Ok(quoted_name(&text_at(row, 0)?)))?.collect()
 }
 
-/// Must agree with the sizes that the preupdate hook reports.
-fn value_bytes(value: ValueRef<'_>) -> i64 {
+pub(super) fn value_bytes(value: ValueRef<'_>) -> i64 {
     match value {
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len() as i64,
         ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 8,

@@ -3,10 +3,11 @@
 use d3b::sql::quoted_name;
 use d3b_sqlite::missing;
 use rusqlite::Connection;
-use rusqlite::types::ValueRef;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::database::fingerprint::hash_bytes;
+use crate::database::InternalSql as _;
+use crate::database::fingerprint::hash_value;
+use crate::database::sql::rowids;
 
 /// Minimum number of bytes charged per row.
 const ROW_BYTES_MIN: u64 = 16;
@@ -16,18 +17,12 @@ const ROW_BYTES_MIN: u64 = 16;
 pub(crate) fn digest(connection: &Connection, pace: &mut dyn FnMut(u64) -> bool) -> rusqlite::Result<Option<[u8; 16]>> {
     let mut hasher = Xxh3::new();
     // A virtual table's rows are covered through its shadow tables.
-    let sql = "SELECT s.name, coalesce(s.sql, ''), t.wr FROM sqlite_schema AS s \
-               JOIN temp.pragma_table_list AS t ON t.schema = 'main' AND t.name = s.name \
-               WHERE s.type = 'table' AND s.rootpage > 0 \
-                   AND (substr(s.name, 1, 11) <> 'sqlite_d3b_' OR s.name = 'sqlite_d3b_media') ORDER BY s.name";
-    let table = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
-    let tables: Vec<(String, String, bool)> =
-        connection.prepare(sql)?.query_map([], table)?.collect::<rusqlite::Result<_>>()?;
-    for (name, definition, without_rowid) in tables {
-        hash_typed(&mut hasher, b't', name.as_bytes());
-        hash_typed(&mut hasher, b'd', definition.as_bytes());
-        let rowid = if without_rowid { None } else { rowid_name(connection, &name)? };
-        let rowid = rowid.map_or_else(String::new, |rowid| format!("{rowid}, "));
+    let sql = "/*d3b*/SELECT name, coalesce(sql, '') FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 \
+               AND (substr(name, 1, 11) <> 'sqlite_d3b_' OR name = 'sqlite_d3b_media') ORDER BY name";
+    for (name, definition) in connection.list(sql, [], |row| <(String, String)>::try_from(row))? {
+        hash_value(&mut hasher, name.as_str().into());
+        hash_value(&mut hasher, definition.as_str().into());
+        let rowid = rowids::alias(connection, "main", &name)?.map_or_else(String::new, |rowid| format!("{rowid}, "));
         let select = format!("SELECT {rowid}* FROM main.{} NOT INDEXED", quoted_name(&name));
         missing::add_functions(connection, &select)?;
         let mut select = connection.prepare(&select)?;
@@ -44,29 +39,4 @@ pub(crate) fn digest(connection: &Connection, pace: &mut dyn FnMut(u64) -> bool)
         }
     }
     Ok(Some(hasher.digest128().to_be_bytes()))
-}
-
-/// Hashes a value with its type, and returns its size in bytes.
-fn hash_value(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
-    match value {
-        ValueRef::Null => hash_typed(hasher, b'n', &[]),
-        ValueRef::Integer(integer) => hash_typed(hasher, b'i', &integer.to_le_bytes()),
-        ValueRef::Real(real) => hash_typed(hasher, b'r', &real.to_bits().to_le_bytes()),
-        ValueRef::Text(text) => hash_typed(hasher, b's', text),
-        ValueRef::Blob(blob) => hash_typed(hasher, b'b', blob),
-    }
-}
-
-fn hash_typed(hasher: &mut Xxh3, kind: u8, bytes: &[u8]) -> u64 {
-    hasher.update(&[kind]);
-    hash_bytes(hasher, bytes)
-}
-
-/// Returns an alias for a table's rowid, or `None` if columns shadow all three aliases.
-pub(crate) fn rowid_name(connection: &Connection, table: &str) -> rusqlite::Result<Option<&'static str>> {
-    let columns: Vec<String> = connection
-        .prepare("SELECT lower(name) FROM temp.pragma_table_xinfo(?)")?
-        .query_map([table], |row| row.get(0))?
-        .collect::<rusqlite::Result<_>>()?;
-    Ok(["rowid", "oid", "_rowid_"].into_iter().find(|name| !columns.iter().any(|column| column == name)))
 }

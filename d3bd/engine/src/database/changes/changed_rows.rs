@@ -39,7 +39,7 @@ pub struct Changes {
     pub txid: Option<u64>,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ChangedTable {
     pub name: String,
     /// Column names; `None` for a virtual generated column.
@@ -91,8 +91,7 @@ impl Changes {
 
 /// Decodes a value from the start of `bytes`, and advances past it.
 fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> rusqlite::Result<T> {
-    let corrupt = |error| rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, Box::new(error));
-    let (value, rest) = postcard::take_from_bytes(bytes).map_err(corrupt)?;
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(rusqlite::types::FromSqlError::other)?;
     *bytes = rest;
     Ok(value)
 }
@@ -109,14 +108,12 @@ pub(crate) struct Collector {
     current: usize,
     /// Memory used by the names of incomplete tables so far, in bytes.
     incomplete_bytes: usize,
-    savepoints: Vec<Savepoint>,
 }
 
-/// A savepoint, with the number of changed rows and incomplete tables before it.
-#[derive(Debug)]
-struct Savepoint {
-    name: String,
-    rows: usize,
+/// The number of changed rows and incomplete tables at a savepoint.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Extent {
+    pub rows: usize,
     incomplete: usize,
 }
 
@@ -172,11 +169,7 @@ impl Collector {
             Some(at) => self.current + at,
             None if !self.charge(0, table.len()) => return self.invalidate(table),
             None => {
-                self.changes.tables.push(ChangedTable {
-                    name: table.to_owned(),
-                    columns: Vec::new(),
-                    booleans: Vec::new(),
-                });
+                self.changes.tables.push(ChangedTable { name: table.to_owned(), ..ChangedTable::default() });
                 self.changes.tables.len() - 1
             }
         };
@@ -214,42 +207,23 @@ impl Collector {
         self.changes.txid = Some(txid);
     }
 
-    /// The number of changes so far, for use with [`Collector::return_to`].
-    pub fn count(&self) -> usize {
-        self.changes.rows.len()
-    }
-
     /// Discards the changes after the first `count`, because they were rolled back.
     pub fn return_to(&mut self, count: usize) {
         self.changes.rows.truncate(count);
     }
 
-    pub fn set_savepoint(&mut self, name: &str) {
-        let incomplete = self.changes.incomplete.len();
-        self.savepoints.push(Savepoint { name: name.to_owned(), rows: self.count(), incomplete });
+    pub fn extent(&self) -> Extent {
+        Extent { rows: self.changes.rows.len(), incomplete: self.changes.incomplete.len() }
     }
 
-    pub fn release_savepoint(&mut self, name: &str) {
-        if let Some(at) = self.find_savepoint(name) {
-            self.savepoints.truncate(at);
+    pub fn roll_back_to(&mut self, savepoint: Extent) {
+        self.return_to(savepoint.rows);
+        // Leaving rows out also invalidates the tables that changed before the savepoint.
+        if !self.changes.left_out {
+            self.changes.incomplete.truncate(savepoint.incomplete);
         }
-    }
-
-    pub fn roll_back_to_savepoint(&mut self, name: &str) {
-        if let Some(at) = self.find_savepoint(name) {
-            self.return_to(self.savepoints[at].rows);
-            // Leaving rows out also invalidates the tables that changed before the savepoint.
-            if !self.changes.left_out {
-                self.changes.incomplete.truncate(self.savepoints[at].incomplete);
-            }
-            self.savepoints.truncate(at + 1);
-            // The rollback may have restored an older schema.
-            self.current = self.changes.tables.len();
-        }
-    }
-
-    fn find_savepoint(&self, name: &str) -> Option<usize> {
-        self.savepoints.iter().rposition(|known| known.name.eq_ignore_ascii_case(name))
+        // The rollback may have restored an older schema.
+        self.current = self.changes.tables.len();
     }
 
     /// Returns the changes, if any. Omits tables without known columns: dropped tables and shadow tables.

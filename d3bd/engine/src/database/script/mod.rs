@@ -231,7 +231,7 @@ impl ScriptRun {
         }
         self.virtual_tables.create(database)?;
         let verb = match operation {
-            TransactionOperation::Begin if database.recorder.meter().savepoint_count() > SAVEPOINTS_MAX => {
+            TransactionOperation::Begin if database.recorder.savepoint_count() > SAVEPOINTS_MAX => {
                 let detail = format!("a script can have at most {SAVEPOINTS_MAX} open savepoints");
                 return Err(Rejection::new(Code::TooLarge, detail).with_hint("release savepoints after use").into());
             }
@@ -243,7 +243,7 @@ impl ScriptRun {
         database
             .run_own(&format!("/*d3b*/{verb} {}", quoted_name(name)))
             .map_err(|error| database.guard.failure(error))?;
-        statement::note_savepoint(database, operation, name);
+        database.recorder.note_savepoint(operation, name);
         // Whether SQLite reloads the schema and statistics automatically depends on the other entries in the
         // transaction.
         if undoes && database.touched_schema {

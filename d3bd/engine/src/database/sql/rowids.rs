@@ -15,7 +15,7 @@ use d3b::{Code, Rejection, RowidRule, StatementResult, Value, mutant};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::rowids::NewRowid;
 
-use crate::database::{Database, InternalSql as _};
+use crate::database::{Database, InternalSql};
 
 /// The first unreserved rowid, by table name. Tables without reservations are omitted.
 pub(crate) type Reservations = Arc<BTreeMap<String, i64>>;
@@ -51,14 +51,10 @@ pub(crate) fn reserve(
 /// Returns the highest rowid that a table has or, with AUTOINCREMENT, ever had. Returns `None` if there is no such table,
 /// or if its columns hide the rowid.
 fn highest_rowid(database: &Database, table: &str) -> rusqlite::Result<Option<i64>> {
-    let sql = "/*d3b*/SELECT column1 FROM (VALUES('rowid'), ('_rowid_'), ('oid')) \
-               WHERE NOT EXISTS(SELECT 1 FROM temp.pragma_table_xinfo(?1, 'main') WHERE name = column1 COLLATE NOCASE) \
-               AND NOT EXISTS(SELECT 1 FROM temp.pragma_index_info(?1, 'main'))";
     if !exists(database, table)? {
         return Ok(None);
     }
-    // `index_info` of a table has rows only if it is WITHOUT ROWID.
-    let Some(alias) = database.find(sql, [table], |row| row.get::<_, String>(0))? else {
+    let Some(alias) = alias(database, "main", table)? else {
         return Ok(None);
     };
     let sql = format!("SELECT coalesce(max({alias}), 0) FROM main.{}", quoted_name(table));
@@ -69,6 +65,15 @@ fn highest_rowid(database: &Database, table: &str) -> rusqlite::Result<Option<i6
     let sql = "/*d3b*/SELECT coalesce(max(CAST(seq AS INTEGER)), ?2) FROM main.sqlite_sequence WHERE name = ?1";
     let sequence: i64 = database.value(sql, rusqlite::params![table, highest])?;
     Ok(Some(highest.max(sequence)))
+}
+
+/// Returns a name for a table's rowid, unless it has none or its columns hide it.
+pub(crate) fn alias(database: &impl InternalSql, schema: &str, table: &str) -> rusqlite::Result<Option<String>> {
+    // `index_info` of a table has rows only if it is WITHOUT ROWID.
+    let sql = "/*d3b*/SELECT column1 FROM (VALUES('rowid'), ('_rowid_'), ('oid')) \
+               WHERE NOT EXISTS(SELECT 1 FROM temp.pragma_table_xinfo(?1, ?2) WHERE name = column1 COLLATE NOCASE) \
+               AND NOT EXISTS(SELECT 1 FROM temp.pragma_index_info(?1, ?2))";
+    database.find(sql, [table, schema], |row| row.get(0))
 }
 
 fn exists(database: &Database, table: &str) -> rusqlite::Result<bool> {

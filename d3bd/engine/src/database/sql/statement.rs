@@ -10,7 +10,6 @@ use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::{arguments, client_functions, text};
-use rusqlite::hooks::TransactionOperation;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, StatementStatus};
 
@@ -158,19 +157,6 @@ fn is_delete_command(sql: &Sql, guard: &Guard) -> bool {
 pub(crate) fn keeps_changes(rejection: &Rejection, report: &Report) -> bool {
     // d3b's own checks have no SQLite code, and always undo the statement.
     report.is_kept && rejection.code == Code::Constraint && rejection.sqlite_code.is_some()
-}
-
-/// Forwards a savepoint operation to the change collector and the size meter.
-pub(crate) fn note_savepoint(database: &Database, operation: TransactionOperation, name: &str) {
-    database.recorder.meter().note_savepoint(operation, name);
-    if let Some(changes) = &mut *database.recorder.changes() {
-        match operation {
-            TransactionOperation::Begin => changes.set_savepoint(name),
-            TransactionOperation::Release => changes.release_savepoint(name),
-            TransactionOperation::Rollback => changes.roll_back_to_savepoint(name),
-            _ => {}
-        }
-    }
 }
 
 /// Makes other connections load the new statistics. They read them only together with the schema, and a client cannot

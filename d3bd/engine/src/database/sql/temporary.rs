@@ -160,12 +160,9 @@ impl Saved {
 
     /// Stops early if the size limit is exceeded.
     fn add_rows(&mut self, database: &Database, table: &str) -> rusqlite::Result<()> {
-        // The stored columns, and a name for the rowid. `index_info` of a table has rows only if it is WITHOUT ROWID.
-        let sql = "/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?1, 'temp') WHERE hidden = 0 UNION ALL SELECT * FROM ( \
-                   SELECT column1 FROM (VALUES('rowid'), ('_rowid_'), ('oid')) \
-                   WHERE NOT EXISTS(SELECT 1 FROM temp.pragma_table_xinfo(?1, 'temp') WHERE name = column1 COLLATE NOCASE) \
-                   AND NOT EXISTS(SELECT 1 FROM temp.pragma_index_info(?1, 'temp')) LIMIT 1)";
-        let columns = database.list(sql, [table], |row| Ok(quoted_name(&text_at(row, 0)?)))?;
+        let sql = "/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?, 'temp') WHERE hidden = 0";
+        let mut columns = database.list(sql, [table], |row| Ok(quoted_name(&text_at(row, 0)?)))?;
+        columns.extend(super::rowids::alias(database, "temp", table)?.as_deref().map(quoted_name));
         // A string literal cannot hold NUL characters or invalid text.
         let literal = |column: &String| {
             format!(

@@ -26,7 +26,6 @@ use rusqlite::config::DbConfig;
 use rusqlite::hooks::TransactionOperation;
 
 use crate::database::Database;
-use crate::database::changes::changed_rows::Collector;
 use crate::database::script;
 use crate::database::sql::rowids::RowidReplay;
 use crate::database::sql::{statement, temporary};
@@ -156,7 +155,7 @@ pub(crate) fn run(database: &mut Database, step: &TransactionStep) -> rusqlite::
     if let Err(error) = database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_statement") {
         return abort(database, error);
     }
-    let collected_before = database.recorder.changes().as_ref().map_or(0, Collector::count);
+    let collected_before = database.recorder.changes().as_ref().map_or(0, |changes| changes.extent().rows);
     let meter_before = database.recorder.meter().rows.get();
     let (mut outcome, report) = run_unprotected(database, step)?;
     if database.has_ended() {
@@ -175,11 +174,7 @@ pub(crate) fn run(database: &mut Database, step: &TransactionStep) -> rusqlite::
     database.recorder.forget_greatest_rowid();
     if is_rejected_by_d3b || is_undone {
         database.recorder.meter().rows.set(meter_before);
-    }
-    if (is_rejected_by_d3b || is_undone)
-        && let Some(changes) = &mut *database.recorder.changes()
-    {
-        changes.return_to(collected_before);
+        database.recorder.changes().iter_mut().for_each(|changes| changes.return_to(collected_before));
     }
     match database.run_own("/*d3b*/RELEASE sqlite_d3b_statement") {
         Ok(()) => Ok(outcome),
@@ -261,9 +256,9 @@ fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOut
     let outcome = split_error(prepare_single(connection, guard, sql).and_then(execute).map(drop))?;
     database.guard.set(Mode::Internal);
     match sql.info().control().filter(|_| outcome.is_ok()) {
-        Some(Control::Savepoint(name)) => statement::note_savepoint(database, TransactionOperation::Begin, name),
-        Some(Control::Release(name)) => statement::note_savepoint(database, TransactionOperation::Release, name),
-        Some(Control::RollbackTo(name)) => statement::note_savepoint(database, TransactionOperation::Rollback, name),
+        Some(Control::Savepoint(name)) => database.recorder.note_savepoint(TransactionOperation::Begin, name),
+        Some(Control::Release(name)) => database.recorder.note_savepoint(TransactionOperation::Release, name),
+        Some(Control::RollbackTo(name)) => database.recorder.note_savepoint(TransactionOperation::Rollback, name),
         Some(Control::Begin(_) | Control::Commit | Control::Rollback) | None => {}
     }
     // A rollback may have restored an older schema.
