@@ -126,7 +126,8 @@ fn open_for_reading(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connecti
 ///
 /// Fails if the overlay's pages cannot be read.
 pub fn open_overlay(vfs: &CStr) -> rusqlite::Result<(Connection, Guard)> {
-    let (mut connection, guard) = open(Path::new("overlay"), vfs, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    // No file is opened. A relative name would depend on the working directory.
+    let (mut connection, guard) = open(Path::new("/d3b-overlay"), vfs, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.execute_batch("PRAGMA secure_delete=FAST; PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF")?;
     guard.limit_steps(&mut connection)?;
     Ok((connection, guard))

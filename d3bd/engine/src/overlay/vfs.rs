@@ -2,8 +2,7 @@
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_int, c_void};
-use std::mem::size_of;
-use std::sync::{Once, OnceLock};
+use std::sync::Once;
 
 use d3b_sqlite::checksum::FILE_CONTROL_STATUS;
 use d3b_sqlite::{context, vfs};
@@ -56,13 +55,13 @@ static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     xRead: Some(read),
     xWrite: Some(write),
     xTruncate: Some(truncate),
-    xSync: Some(sync),
+    xSync: Some(do_nothing),
     xFileSize: Some(file_size),
-    xLock: Some(lock),
-    xUnlock: Some(lock),
+    xLock: Some(do_nothing),
+    xUnlock: Some(do_nothing),
     xCheckReservedLock: Some(check_reserved_lock),
     xFileControl: Some(file_control),
-    xSectorSize: Some(sector_size),
+    xSectorSize: None,
     xDeviceCharacteristics: Some(device_characteristics),
     xShmMap: None,
     xShmLock: None,
@@ -71,17 +70,6 @@ static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     xFetch: None,
     xUnfetch: None,
 };
-
-/// The signature of `xOpen`.
-type OpenFunction = unsafe extern "C" fn(
-    *mut ffi::sqlite3_vfs,
-    ffi::sqlite3_filename,
-    *mut ffi::sqlite3_file,
-    c_int,
-    *mut c_int,
-) -> c_int;
-
-static FALLBACK_OPEN: OnceLock<OpenFunction> = OnceLock::new();
 
 fn register() {
     static ONCE: Once = Once::new();
@@ -96,10 +84,8 @@ fn register() {
             copy.zName = VFS.as_ptr();
             copy.pNext = std::ptr::null_mut();
             copy.szOsFile = copy.szOsFile.max(size_of::<OverlayFile>() as c_int);
-            FALLBACK_OPEN.set(copy.xOpen.expect("every VFS has xOpen")).expect("the VFS is registered only once");
             copy.xOpen = Some(open);
             copy.xAccess = Some(access);
-            copy.xFullPathname = Some(full_pathname);
             let copy = Box::leak(Box::new(copy));
             assert_eq!(ffi::sqlite3_vfs_register(copy, 0), ffi::SQLITE_OK, "failed to register the overlay VFS");
         }
@@ -114,9 +100,11 @@ unsafe extern "C" fn open(
     out_flags: *mut c_int,
 ) -> c_int {
     if flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
-        let Some(fallback) = FALLBACK_OPEN.get() else { return ffi::SQLITE_CANTOPEN };
-        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying VFS.
-        return unsafe { fallback(vfs, name, file, flags, out_flags) };
+        // SAFETY: the `d3b` VFS was registered first, and SQLite's arguments are forwarded to it unchanged.
+        return unsafe {
+            let fallback = (*ffi::sqlite3_vfs_find(vfs::VFS.as_ptr())).xOpen;
+            fallback.map_or(ffi::SQLITE_CANTOPEN, |open| open(vfs, name, file, flags, out_flags))
+        };
     }
     let Some(pages) = NEXT.take() else { return ffi::SQLITE_CANTOPEN };
     // SAFETY: SQLite has allocated `szOsFile` bytes for the file, and `out_flags` is valid or null.
@@ -184,11 +172,7 @@ unsafe extern "C" fn file_size(file: *mut ffi::sqlite3_file, size: *mut i64) -> 
     ffi::SQLITE_OK
 }
 
-unsafe extern "C" fn sync(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
-    ffi::SQLITE_OK
-}
-
-unsafe extern "C" fn lock(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
+unsafe extern "C" fn do_nothing(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
     ffi::SQLITE_OK
 }
 
@@ -206,10 +190,6 @@ unsafe extern "C" fn file_control(file: *mut ffi::sqlite3_file, operation: c_int
     ffi::SQLITE_NOTFOUND
 }
 
-unsafe extern "C" fn sector_size(_: *mut ffi::sqlite3_file) -> c_int {
-    4096
-}
-
 unsafe extern "C" fn device_characteristics(_: *mut ffi::sqlite3_file) -> c_int {
     0
 }
@@ -218,22 +198,5 @@ unsafe extern "C" fn device_characteristics(_: *mut ffi::sqlite3_file) -> c_int 
 unsafe extern "C" fn access(_: *mut ffi::sqlite3_vfs, _: *const c_char, _: c_int, exists: *mut c_int) -> c_int {
     // SAFETY: SQLite passes a valid pointer.
     unsafe { *exists = 0 };
-    ffi::SQLITE_OK
-}
-
-unsafe extern "C" fn full_pathname(
-    _: *mut ffi::sqlite3_vfs,
-    name: *const c_char,
-    length: c_int,
-    out: *mut c_char,
-) -> c_int {
-    // SAFETY: SQLite passes a C string, and a buffer of this length.
-    unsafe {
-        let name = CStr::from_ptr(name).to_bytes_with_nul();
-        if name.len() > length.unsigned_abs() as usize {
-            return ffi::SQLITE_CANTOPEN;
-        }
-        std::ptr::copy_nonoverlapping(name.as_ptr().cast(), out, name.len());
-    }
     ffi::SQLITE_OK
 }
