@@ -46,8 +46,8 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     assert_eq!(database.state, database.committed, "earlier entries must be committed before VACUUM");
     database.run_own("/*d3b*/ROLLBACK")?;
     database.in_transaction = false;
-    let mut file = CompactFile::new(path.with_extension("vacuum.tmp"))?;
-    match check_size(database, entry).and_then(|()| write_copy(database, &file.0)) {
+    let mut file = compact_file(path.with_extension("vacuum.tmp"))?;
+    match check_size(database, entry).and_then(|()| write_copy(database, &file)) {
         Ok(()) => {}
         Err(OperationError::Failed(error)) => return Err(error.into()),
         Err(OperationError::Rejected(rejected)) => {
@@ -56,9 +56,9 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
         }
     }
     if entry.keyed.operation.is_erasure() {
-        file = erase(&file, CompactFile::new(path.with_extension("erase.tmp"))?, database.id, entry)?;
+        file = erase(&file, compact_file(path.with_extension("erase.tmp"))?, database.id, entry)?;
     }
-    let (connection, guard) = connection::open_unfinished(&file.0)?;
+    let (connection, guard) = connection::open_unfinished(&file)?;
     let mut copy = Database::with(connection, guard, database.id)?;
     copy.begin()?;
     // VACUUM reorders the schema objects, and drops `sqlite_sequence` if no table needs it.
@@ -92,7 +92,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
 /// Removes the change feed and the stored results from a copy. Deleting rows leaves their bytes in the file, so the rest is
 /// copied again, to `to`.
 fn erase(from: &CompactFile, to: CompactFile, id: DatabaseId, entry: Entry<'_>) -> Result<CompactFile, DatabaseError> {
-    let (connection, guard) = connection::open_unfinished(&from.0)?;
+    let (connection, guard) = connection::open_unfinished(&from)?;
     let copy = Database::with(connection, guard, id)?;
     // A failure discards the copy, and the journal would be held in memory.
     copy.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
@@ -100,7 +100,7 @@ fn erase(from: &CompactFile, to: CompactFile, id: DatabaseId, entry: Entry<'_>) 
     requests::erase_results(&copy)?;
     changes::restart(&copy.connection, entry.slot)?;
     copy.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
-    copy.own("/*d3b*/VACUUM INTO ?")?.execute([to.0.to_string_lossy()])?;
+    copy.own("/*d3b*/VACUUM INTO ?")?.execute([to.to_string_lossy()])?;
     checksum::check(&copy.connection)?;
     Ok(to)
 }
@@ -159,18 +159,10 @@ fn classify_error(error: rusqlite::Error, database: &Database) -> OperationError
 }
 
 /// Deletes the compact copy on drop. After a crash, it is deleted at the next startup.
-struct CompactFile(PathBuf);
+type CompactFile = scopeguard::ScopeGuard<PathBuf, fn(PathBuf)>;
 
-impl CompactFile {
-    /// Removes any leftover from a failed attempt. SQLite would report it as an SQL error, which would become the outcome.
-    fn new(path: PathBuf) -> std::io::Result<CompactFile> {
-        if_exists(std::fs::remove_file(&path))?;
-        Ok(CompactFile(path))
-    }
-}
-
-impl Drop for CompactFile {
-    fn drop(&mut self) {
-        checksum::discard(&self.0);
-    }
+/// Removes any leftover from a failed attempt. SQLite would report it as an SQL error, which would become the outcome.
+fn compact_file(path: PathBuf) -> std::io::Result<CompactFile> {
+    if_exists(std::fs::remove_file(&path))?;
+    Ok(CompactFile::with_strategy(path, |path| checksum::discard(&path)))
 }

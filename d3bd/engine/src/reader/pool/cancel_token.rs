@@ -68,19 +68,8 @@ impl CancelToken {
 
     /// Lets [`CancelToken::cancel`] interrupt a connection until the returned guard is dropped. The connection may then
     /// be reused for other reads.
-    pub(crate) fn running(&self, connection: InterruptHandle) -> Running<'_> {
+    pub(crate) fn running(&self, connection: InterruptHandle) -> impl Drop {
         *lock(&self.shared.connection) = Some(connection);
-        Running { token: self }
-    }
-}
-
-/// Guard for the scope in which a read runs on a connection.
-pub(crate) struct Running<'w> {
-    token: &'w CancelToken,
-}
-
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        *lock(&self.token.shared.connection) = None;
+        scopeguard::guard(&self.shared.connection, |connection| *lock(connection) = None)
     }
 }

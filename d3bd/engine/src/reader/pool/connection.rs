@@ -9,7 +9,7 @@ use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::{Admission, describe};
 use d3b_sqlite::{checksum, limits, missing};
 use rusqlite::limits::Limit;
-use rusqlite::{CachedStatement, Connection, Statement, ffi};
+use rusqlite::{CachedStatement, Connection, FileControl, Statement};
 
 use super::cancel_token::CancelToken;
 use super::filter_functions;
@@ -192,10 +192,10 @@ impl ReadConnection {
     ///
     /// Fails if `sqlite_d3b_state` cannot be read.
     pub(crate) fn slot_of_last_read(&mut self, named: Slot) -> rusqlite::Result<Option<Slot>> {
-        let version = self.data_version();
+        let version = self.data_version()?;
         if self.seen.is_none_or(|(seen, _)| seen != version) {
             let slots = self.slots()?;
-            self.seen = Some((self.data_version(), slots));
+            self.seen = Some((self.data_version()?, slots));
         }
         Ok(self.seen.filter(|(seen, slots)| *seen == version && slots.1 <= named).map(|(_, (slot, _))| slot))
     }
@@ -220,16 +220,9 @@ impl ReadConnection {
     }
 
     /// A counter that changes when a statement starts reading and finds that the database has changed.
-    fn data_version(&self) -> u32 {
-        let mut version = 0_u32;
-        // SAFETY: the handle belongs to an open connection, and SQLite writes an unsigned integer.
-        let code = unsafe {
-            let handle = self.connection.handle();
-            let main = std::ptr::null();
-            ffi::sqlite3_file_control(handle, main, ffi::SQLITE_FCNTL_DATA_VERSION, (&raw mut version).cast())
-        };
-        debug_assert_eq!(code, ffi::SQLITE_OK, "SQLITE_FCNTL_DATA_VERSION is handled by SQLite itself and cannot fail");
-        version
+    fn data_version(&self) -> rusqlite::Result<u32> {
+        let mut version = 0;
+        self.connection.file_control(None::<&str>, FileControl::DataVersion(&mut version)).map(|()| version)
     }
 
     /// The database's last applied slot and its fingerprint at that slot.
