@@ -200,12 +200,8 @@ pub(crate) fn conclude_attempt(
 }
 
 /// Rejects an operation, unless its idempotency key already has an outcome. A retry gets the same response.
-pub(crate) fn reject(database: &mut Database, entry: Entry<'_>, rejection: Rejection) -> rusqlite::Result<Execution> {
-    let conclusion = match conclude_by_key(database, entry)? {
-        Some(conclusion) => conclusion,
-        None => conclude(database, entry, Err(rejection), "")?,
-    };
-    Ok(Execution::Done(conclusion))
+pub(crate) fn reject(database: &mut Database, entry: Entry<'_>, rejection: Rejection) -> rusqlite::Result<Conclusion> {
+    conclude_by_key(database, entry)?.map_or_else(|| conclude(database, entry, Err(rejection), ""), Ok)
 }
 
 /// Concludes an entry whose idempotency key is a duplicate or invalid. Returns `None` if the operation must be
@@ -299,12 +295,8 @@ fn run(database: &mut Database, batch: &Batch, mode: Mode, slot: Slot) -> Result
         #[cfg(debug_assertions)]
         crash_if_requested(&statement.sql);
         let result = statement::run(database, statement, mode, &mut budget);
-        results.push(result.map_err(|error| match error {
-            OperationError::Rejected(rejection) => {
-                OperationError::Rejected(Rejection { statement: u32::try_from(index).ok(), ..rejection })
-            }
-            failed @ OperationError::Failed(_) => failed,
-        })?);
+        let locate = |rejection| Rejection { statement: u32::try_from(index).ok(), ..rejection };
+        results.push(result.map_err(|error| error.map_rejection(locate))?);
     }
     if let Some(change) = media
         && let Some(rejection) = media::apply(database, change, slot)?
@@ -395,8 +387,7 @@ pub(crate) fn atomically<T>(
     if deferred_foreign_keys {
         database.defer_foreign_keys(false)?;
     }
-    if database.touched_schema {
-        database.touched_schema = false;
+    if std::mem::take(&mut database.touched_schema) {
         database.reload_schema()?;
     }
     Err(rejected.into())
@@ -412,8 +403,7 @@ fn check_quota(database: &Database, entry: Entry<'_>) -> Result<Size, OperationE
     let rows = before.rows.saturating_add(meter.rows.get());
     let mut after = Size { rows, media: before.media.saturating_add(meter.media.get()), ..before };
     if database.touched_schema || meter.touched_reserved.get() {
-        database.guard.set(Mode::Internal);
-        after.schema = size::measure_schema(&database.connection)?.0;
+        after.schema = size::measure_schema(database.connection())?.0;
     }
     let Some(quota) = entry.quota.filter(|quota| after.total() > quota.cast_signed()) else {
         return Ok(Size { admitted: after.total(), ..after });

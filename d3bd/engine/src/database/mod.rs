@@ -221,18 +221,11 @@ pub(crate) fn is_own(table: &str, sql: &str) -> bool {
 /// Reads `sqlite_d3b_state` and checks that the file belongs to database `id`.
 pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<State, DatabaseError> {
     let sql = "SELECT format, database, created, named, slot, fingerprint FROM sqlite_d3b_state";
-    let row = connection
-        .query_row(sql, [], |row| {
-            let state = State {
-                created: Slot(row.get(2)?),
-                named: Slot(row.get(3)?),
-                slot: Slot(row.get(4)?),
-                fingerprint: row.get(5)?,
-            };
-            Ok((row.get::<_, u32>(0)?, row.get::<_, String>(1)?, state))
-        })
-        .optional()?;
-    let reason = match row {
+    let read = |row: &rusqlite::Row<'_>| {
+        let (format, database, created, named, slot, fingerprint): (u32, String, _, _, _, _) = row.try_into()?;
+        Ok((format, database, State { created: Slot(created), named: Slot(named), slot: Slot(slot), fingerprint }))
+    };
+    let reason = match connection.query_row(sql, [], read).optional()? {
         None => "its sqlite_d3b_state row is missing".to_owned(),
         Some((FORMAT, database, state)) if database == id.to_string() => return Ok(state),
         Some((FORMAT, database, _)) => format!("its file belongs to database {database}"),
@@ -322,11 +315,14 @@ impl Database {
         self.close_quickly();
     }
 
+    /// Rolls back SQLite's transaction, unless it has already ended. The in-memory state is not reset.
+    fn abort(&self) -> rusqlite::Result<()> {
+        if self.connection.is_autocommit() { Ok(()) } else { self.run_own("/*d3b*/ROLLBACK") }
+    }
+
     /// Rolls back the open transaction and frees the space that it used in the WAL.
     fn trim_log(&self) -> rusqlite::Result<()> {
-        if !self.connection.is_autocommit() {
-            self.run_own("/*d3b*/ROLLBACK")?;
-        }
+        self.abort()?;
         let frames: u64 = self.own("/*d3b*/PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))?;
         let page: u64 = self.value("/*d3b*/PRAGMA page_size", [])?;
         let Some(path) = self.connection.path() else { return Ok(()) };
@@ -431,9 +427,7 @@ impl Database {
         debug_assert!(!self.in_transaction, "local state must not commit together with an entry");
         self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
         if let Err(error) = write().and_then(|()| self.run_own("/*d3b*/COMMIT")) {
-            if !self.connection.is_autocommit() {
-                self.run_own("/*d3b*/ROLLBACK")?;
-            }
+            self.abort()?;
             return Err(error);
         }
         self.check_syncs()
@@ -484,9 +478,7 @@ impl Database {
     ///
     /// Fails if SQLite cannot roll back.
     pub fn roll_back(&mut self) -> rusqlite::Result<()> {
-        if !self.connection.is_autocommit() {
-            self.run_own("/*d3b*/ROLLBACK")?;
-        }
+        self.abort()?;
         self.in_transaction = false;
         self.recorder.discard();
         if self.guard.used_virtual.take() {
@@ -616,8 +608,7 @@ impl Database {
         if mutant!(SchemaKeptInMemory) {
             return Ok(());
         }
-        self.guard.set(Mode::Internal);
-        self.connection.execute_batch("PRAGMA writable_schema=RESET")
+        self.connection().execute_batch("PRAGMA writable_schema=RESET")
     }
 
     /// Makes virtual tables flush their buffers. Otherwise they would flush at the next savepoint or COMMIT, whose
@@ -730,8 +721,7 @@ impl Database {
         if mutant!(CreatedRowsOutsideChain) {
             return Ok(());
         }
-        self.guard.set(Mode::Internal);
-        let mut statement = self.connection.prepare(&format!("SELECT * FROM main.{}", quoted_name(table)))?;
+        let mut statement = self.connection().prepare(&format!("SELECT * FROM main.{}", quoted_name(table)))?;
         let width = statement.column_count();
         let mut rows = statement.raw_query();
         while let Some(row) = rows.next()? {
@@ -812,8 +802,7 @@ impl Database {
     pub fn defer_foreign_keys(&mut self, defer: bool) -> rusqlite::Result<()> {
         // Otherwise SQLite would re-prepare every cached statement on its first step.
         self.connection.flush_prepared_statement_cache();
-        self.guard.set(Mode::Internal);
-        self.connection.execute_batch(if defer {
+        self.connection().execute_batch(if defer {
             "PRAGMA defer_foreign_keys=ON"
         } else {
             "PRAGMA defer_foreign_keys=OFF"

@@ -9,6 +9,7 @@ use d3b_sqlite::{functions, indexes};
 use rusqlite::Connection;
 
 use super::DatabaseImage;
+use crate::database::InternalSql as _;
 use crate::error::DatabaseError;
 use crate::reader::pool::cancel_token::CancelToken;
 use crate::reader::pool::connection::STEPS_PER_CALL;
@@ -43,12 +44,8 @@ fn strip(copy: &Connection) -> rusqlite::Result<()> {
          PRAGMA writable_schema=RESET;",
         version + 1
     ))?;
-    let mut tables: Vec<String> = copy
-        .prepare("SELECT name FROM sqlite_schema WHERE type = 'table' AND substr(name, 1, 16) = 'sqlite_stat_d3b_'")?
-        .query_map([], |row| row.get(0))?
-        .collect::<rusqlite::Result<_>>()?;
-    tables.sort();
-    for table in tables {
+    let sql = "/*d3b*/SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB 'sqlite_stat_d3b_*' ORDER BY 1";
+    for table in copy.list(sql, [], |row| row.get::<_, String>(0))? {
         copy.execute_batch(&format!("DROP TABLE {}", quoted_name(&table)))?;
     }
     copy.execute_batch("COMMIT")

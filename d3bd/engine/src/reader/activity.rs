@@ -47,7 +47,6 @@ pub(super) struct Counts {
     /// The part of `cpu_ns` that was used in the ranking period `period`.
     recent_ns: u64,
     period: u32,
-    is_busiest: bool,
 }
 
 impl Counts {
@@ -88,7 +87,7 @@ impl Activity {
         counts.cpu_ns += cpu_ns;
         counts.recent_ns = counts.ns_in(state.period) + cpu_ns;
         counts.period = state.period;
-        if !counts.is_busiest && counts.recent_ns >= state.floor_ns {
+        if counts.recent_ns >= state.floor_ns && !state.busiest.contains(&id) {
             state.promote(id);
         }
     }
@@ -108,7 +107,7 @@ impl Activity {
         state.busiest.clone()
     }
 
-    /// Moves the counters to a database's successor, so that a rename, rollback or replacement does not reset them.
+    /// Moves the counters to a database's successor, so that a rollback or replacement does not reset them.
     pub fn transfer(&self, from: DatabaseId, to: DatabaseId) {
         let Counts { reads, writes, cpu_ns, .. } = self.of(from);
         self.forget(from);
@@ -117,7 +116,7 @@ impl Activity {
 
     pub fn forget(&self, id: DatabaseId) {
         let mut state = lock(&self.0);
-        if state.databases.remove(&id).is_some_and(|counts| counts.is_busiest) {
+        if state.databases.remove(&id).is_some() && state.busiest.contains(&id) {
             state.busiest.retain(|other| *other != id);
             state.floor_ns = 0;
         }
@@ -127,18 +126,12 @@ impl Activity {
 impl ActivityState {
     /// Adds a database to `busiest`, and removes the least busy one if there are too many.
     fn promote(&mut self, id: DatabaseId) {
-        self.set_busiest(id, true);
         self.busiest.push(id);
         if self.busiest.len() > BUSIEST_MAX {
             self.busiest.sort_by_cached_key(|id| std::cmp::Reverse(self.databases[id].ns_in(self.period)));
             self.floor_ns = self.databases[&self.busiest[BUSIEST_MAX - 1]].ns_in(self.period);
-            let least = self.busiest.remove(BUSIEST_MAX);
-            self.set_busiest(least, false);
+            self.busiest.truncate(BUSIEST_MAX);
         }
-    }
-
-    fn set_busiest(&mut self, id: DatabaseId, is_busiest: bool) {
-        self.databases.entry(id).and_modify(|counts| counts.is_busiest = is_busiest);
     }
 }
 

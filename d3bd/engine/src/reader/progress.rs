@@ -54,11 +54,11 @@ pub(crate) struct Overview {
 /// The state of a database that has uncommitted entries.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Lag {
-    committed: Slot,
+    pub committed: Slot,
     /// The last entry with a result, if the next one is slow.
-    slow_after: Option<Slot>,
+    pub slow_after: Option<Slot>,
     /// Whether a read has requested the entries.
-    is_requested: bool,
+    pub is_requested: bool,
 }
 
 #[derive(Default)]
@@ -209,12 +209,6 @@ impl CommitProgress {
 
     fn lock(&self) -> MutexGuard<'_, Lags> {
         lock(&self.lags)
-    }
-}
-
-impl Lag {
-    pub fn new(committed: Slot, slow_after: Option<Slot>) -> Lag {
-        Lag { committed, slow_after, is_requested: false }
     }
 }
 

@@ -22,8 +22,6 @@ use crate::error::FailureKind;
 #[derive(Debug)]
 pub(crate) struct FailureHistory {
     pub kind: FailureKind,
-    /// The last failure's error message.
-    pub message: String,
     pub attempts: u32,
     /// The entry that the last failure was attributed to.
     entry: Option<Slot>,
@@ -84,8 +82,7 @@ impl Failures {
         let is_repeated = last.as_ref().is_some_and(|last| last.entry == failure.entry && last.kind == kind);
         let is_persistent = !kind.is_retried_at_once(attempts);
         let backoff = is_persistent.then(|| SpaceBackoff::after(last.and_then(|last| last.backoff), path));
-        let message = failure.error.to_string();
-        let history = FailureHistory { kind, message, attempts, entry: failure.entry, is_repeated, backoff };
+        let history = FailureHistory { kind, attempts, entry: failure.entry, is_repeated, backoff };
         self.by_database.entry(id).or_insert(history)
     }
 

@@ -279,7 +279,7 @@ impl Job {
         let execution = if let Some(rejection) = &queued.rollback {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
         } else if let Some(rejection) = queued.void_rejection() {
-            apply::reject(database, entry, rejection)?
+            Execution::Done(apply::reject(database, entry, rejection)?)
         } else if let Some(auth_failure) = queued.auth_failure {
             Execution::Done(apply::reject_without_storing(database, entry, auth_failure.into())?)
         } else if let Some(catalogue) = &mut self.catalogue {

@@ -460,8 +460,8 @@ impl Scheduler {
         }
         let history = self.failures.record(id, &failure, self.readers.watermarks.path(id));
         let reason = match history.culprit() {
-            Some(slot) => format!("slot {slot} cannot be applied: {}", history.message),
-            None => history.message.clone(),
+            Some(slot) => format!("slot {slot} cannot be applied: {}", failure.error),
+            None => failure.error.to_string(),
         };
         if !history.is_persistent() {
             tracing::warn!(database = %id, reason, "failed to apply entries; retrying");

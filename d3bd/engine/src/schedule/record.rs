@@ -129,7 +129,8 @@ impl DatabaseRecord {
 
     /// The lag to publish to readers; `None` if all entries are committed.
     pub fn lag(&self) -> Option<Lag> {
-        Some(Lag::new(self.first()?.previous(), self.is_long_running().then_some(self.applied)))
+        let slow_after = self.is_long_running().then_some(self.applied);
+        Some(Lag { committed: self.first()?.previous(), slow_after, is_requested: false })
     }
 
     pub fn push(&mut self, entry: Box<QueuedEntry>) {

@@ -68,14 +68,8 @@ impl KeyRow {
     }
 
     fn read(row: &Row<'_>) -> rusqlite::Result<KeyRow> {
-        Ok(KeyRow {
-            slot: row.get(0)?,
-            key: row.get(1)?,
-            request: row.get(2)?,
-            time_ms: row.get(3)?,
-            code: row.get(4)?,
-            fingerprint: row.get(5)?,
-        })
+        let (slot, key, request, time_ms, code, fingerprint) = row.try_into()?;
+        Ok(KeyRow { slot, key, request, time_ms, code, fingerprint })
     }
 
     fn marker(status: &str, entry: Entry<'_>) -> KeyRow {
@@ -111,15 +105,12 @@ enum InheritedEffect {
 
 impl UnappliedWrite {
     pub fn new(entry: Entry<'_>, is_voided: bool) -> UnappliedWrite {
-        let effect = match &entry.keyed.operation {
+        let operation = &entry.keyed.operation;
+        let effect = match (operation, operation.batch()) {
             _ if is_voided => InheritedEffect::None,
-            Operation::Database(_, DatabaseOperation::Sql(Batch { media: Some(change), statements, .. }))
-                if statements.is_empty() =>
-            {
-                InheritedEffect::Media(change.clone())
-            }
-            Operation::Database(_, DatabaseOperation::Sql(Batch { media: Some(_), .. })) => InheritedEffect::Unknown,
-            Operation::Database(_, DatabaseOperation::KeepChanges { keep, .. }) => InheritedEffect::KeepChanges(*keep),
+            (_, Some(Batch { media: Some(_), statements, .. })) if !statements.is_empty() => InheritedEffect::Unknown,
+            (_, Some(Batch { media: Some(change), .. })) => InheritedEffect::Media(change.clone()),
+            (Operation::Database(_, DatabaseOperation::KeepChanges { keep }), _) => InheritedEffect::KeepChanges(*keep),
             _ => InheritedEffect::None,
         };
         UnappliedWrite { key: KeyRow::of(entry), effect }
@@ -324,11 +315,9 @@ impl KeyExport {
         debug_assert!(!self.is_finished, "the marker row is the last batch");
         let mut keys = Vec::new();
         if let Some(source) = &self.source {
-            let sql = format!("SELECT {} {KEYS_AS_OF} AND slot > ?2 ORDER BY slot LIMIT ?3", KeyRow::COLUMNS);
-            let mut read = source.prepare(&sql)?;
-            keys = read
-                .query_map(params![self.marker.slot, self.after, BATCH_KEYS], KeyRow::read)?
-                .collect::<rusqlite::Result<_>>()?;
+            let columns = KeyRow::COLUMNS;
+            let sql = format!("/*d3b*/SELECT {columns} {KEYS_AS_OF} AND slot > ?2 ORDER BY slot LIMIT ?3");
+            keys = source.list(&sql, params![self.marker.slot, self.after, BATCH_KEYS], KeyRow::read)?;
         }
         if let Some(last) = keys.last() {
             self.after = last.slot;

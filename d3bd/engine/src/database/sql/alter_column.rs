@@ -138,8 +138,7 @@ fn edit_row(database: &mut Database, row: &[Value], as_user: &mut AsUser<'_>) ->
     // A new type changes the default that rows without the column read as.
     let resize = Resize::tables(&database.connection, database.recorder.meter(), vec![table.name.clone()])?;
     let redefined = redefine(database, &table, &old, &new, as_user);
-    database.guard.set(Mode::Internal);
-    resize.end(&database.connection, database.recorder.meter(), redefined.is_ok())?;
+    resize.end(database.connection(), database.recorder.meter(), redefined.is_ok())?;
     redefined
 }
 

@@ -58,8 +58,7 @@ pub(crate) fn run(
         resize = Resize::begin(&database.connection, database.recorder.meter(), info)?;
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
-        database.guard.set(Mode::Internal);
-        d3b_sqlite::missing::deactivate(&database.connection, &database.unordered_indexes)?;
+        d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes)?;
         database.guard.set(mode);
         let result = step(database, statement, is_data, budget, &mut has_indexed_vector);
         database.guard.running.set(false);
@@ -88,8 +87,7 @@ pub(crate) fn run(
             Err(OperationError::Rejected(it)) => it.code == Code::Constraint && !database.has_ended(),
             Err(OperationError::Failed(_)) => false,
         };
-        database.guard.set(Mode::Internal);
-        resize.end(&database.connection, database.recorder.meter(), may_have_changed)?;
+        resize.end(database.connection(), database.recorder.meter(), may_have_changed)?;
     }
     if !is_data {
         database.schema_changed();
@@ -176,8 +174,7 @@ fn raise_schema_version(database: &Database, info: &StatementInfo) -> Result<(),
 }
 
 fn set_schema_version(database: &Database, version: i32) -> Result<(), OperationError> {
-    database.guard.set(Mode::Internal);
-    create_reserved(&database.connection, &format!("PRAGMA schema_version={version}"))
+    create_reserved(database.connection(), &format!("PRAGMA schema_version={version}"))
         .map_err(|error| database.guard.failure(error))
 }
 
@@ -317,8 +314,7 @@ pub(crate) fn check_full_text(database: &mut Database) -> Result<(), OperationEr
         return Ok(());
     }
     temporary::check(database)?;
-    database.guard.set(Mode::Internal);
-    let Some(reason) = d3b_sqlite::full_text::find_tampering(&database.connection)? else { return Ok(()) };
+    let Some(reason) = d3b_sqlite::full_text::find_tampering(database.connection())? else { return Ok(()) };
     Err(Rejection::new(Code::StatementDenied, reason).with_hint("this table is managed by its full-text module").into())
 }
 

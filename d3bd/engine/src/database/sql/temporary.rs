@@ -83,9 +83,7 @@ pub(crate) fn invalid_schema(database: &Database, error: rusqlite::Error) -> rus
     if !database.has_temporary || d3b_sqlite::error::reason(&error) != Some(Reason::MalformedSchema) {
         return Err(error);
     }
-    if !database.has_ended() {
-        database.run_own("/*d3b*/ROLLBACK")?;
-    }
+    database.abort()?;
     let rejection = Rejection::new(Code::SqlError, "the statements would leave an invalid temporary schema");
     Ok(rejection.with_hint("drop temporary triggers before you rename or shadow their tables"))
 }

@@ -232,9 +232,7 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
         database.set_counters(counters)?;
         return Ok(Ok(StatementResult { counters, ..StatementResult::default() }));
     };
-    if !database.has_ended() {
-        database.run_own("/*d3b*/ROLLBACK")?;
-    }
+    database.abort()?;
     let detail = format!("cannot restore the stream's temporary objects: {}", rejection.detail);
     Ok(Err(Rejection::new(rejection.code, detail).with_hint("open a new stream")))
 }
@@ -243,9 +241,7 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
 /// caused by the data, and loses the buffered writes of earlier statements.
 fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOutcome> {
     let rejection = rejection(error, &database.guard)?;
-    if !database.has_ended() {
-        database.run_own("/*d3b*/ROLLBACK")?;
-    }
+    database.abort()?;
     Ok(Err(rejection))
 }
 

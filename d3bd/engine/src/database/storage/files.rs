@@ -1,12 +1,13 @@
 //! Database files on disk: listing, syncing and WAL checkpoints.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use d3b::fs::{if_exists, sync_directory};
-use d3b::{Code, DatabaseId, Digest, Rejection, Slot};
+use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::{describe, is_checksum_mismatch, is_corruption, is_full, sqlite_error};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal::log_path;
@@ -92,11 +93,9 @@ pub fn is_corruption_reported(directory: &Path) -> bool {
 /// Checkpoints the WALs in a directory until a deadline. Call it after a clean shutdown. Otherwise any other program that reads a
 /// database would checkpoint it on close, without updating the checksums.
 pub fn checkpoint_all(directory: &Path, deadline: Instant) {
-    let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    for file in files.take_while(|_| Instant::now() < deadline).map(|file| file.path()) {
-        if file.extension().is_some_and(|extension| extension == "sqlite3-wal")
-            && let Err(error) = checkpoint_wal(&file.with_extension("sqlite3"), false)
-        {
+    let ids = list(directory, ".sqlite3-wal").unwrap_or_default();
+    for file in ids.into_iter().take_while(|_| Instant::now() < deadline).map(|id| database::path(directory, id)) {
+        if let Err(error) = checkpoint_wal(&file, false) {
             tracing::warn!(path = %file.display(), %error, "final WAL checkpoint failed");
         }
     }
@@ -121,24 +120,17 @@ const NEWEST_READ_MAX: usize = 64;
 /// Fails if the directory cannot be listed.
 pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Result<Slot> {
     let mut written = Vec::new();
-    for entry in std::fs::read_dir(directory)? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let id = name.strip_suffix(".sqlite3-wal").and_then(|id| id.parse::<Digest>().ok()).map(DatabaseId);
+    for id in list(directory, ".sqlite3-wal")? {
         // A database with an empty WAL is durable, so its slot is not above the durable mark.
-        if let Some(id) = id
-            && let Ok(metadata) = entry.metadata()
+        if let Ok(metadata) = log_path(&watermarks.path(id)).metadata()
             && metadata.len() > 0
         {
             written.push((metadata.modified()?, id));
         }
     }
     written.sort_unstable_by(|one, other| other.cmp(one));
-    let slots = written.iter().take(NEWEST_READ_MAX).filter_map(|(_, id)| {
-        let (_, _, state) = watermarks.open_reader(*id).ok()?;
-        Some(state.slot)
-    });
-    Ok(slots.max().unwrap_or(Slot::ZERO))
+    let opened = written.iter().take(NEWEST_READ_MAX).filter_map(|(_, id)| watermarks.open_reader(*id).ok());
+    Ok(opened.map(|(_, _, state)| state.slot).max().unwrap_or(Slot::ZERO))
 }
 
 /// Checkpoints a database's WAL on a separate connection. A busy, corrupt or deleted database is skipped; its next use
@@ -200,4 +192,10 @@ pub(crate) fn is_log_long(path: &Path, is_open: bool) -> bool {
 /// syncs before it removes or restarts the WAL.
 pub(crate) fn sync_log(path: &Path) -> io::Result<()> {
     if_exists(File::open(log_path(path)))?.map_or(Ok(()), |file| file.sync_data())
+}
+
+/// Lists the databases that have a file with the given suffix. After a crash, the catalogue may not list all of them yet.
+pub(crate) fn list(directory: &Path, suffix: &str) -> io::Result<BTreeSet<DatabaseId>> {
+    let id = |file: std::fs::DirEntry| file.file_name().to_str()?.strip_suffix(suffix)?.parse().ok();
+    std::fs::read_dir(directory)?.filter_map(|file| file.map(id).transpose()).collect()
 }

@@ -6,6 +6,7 @@ use d3b_sqlite::error::{has_code, message, reason};
 use d3b_sqlite::missing;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _};
 
+use crate::database::InternalSql as _;
 use crate::database::storage::integrity::{self, Cause, shorten};
 
 /// Maximum number of notices per upload.
@@ -22,9 +23,8 @@ pub(super) fn find(
     mut contents: Option<String>,
     should_continue: impl Fn() -> bool,
 ) -> rusqlite::Result<Vec<String>> {
-    let sql = "SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL AND name NOT GLOB 'sqlite_*'";
-    let objects: Vec<(String, String, String)> =
-        copy.prepare(sql)?.query_map([], |row| row.try_into())?.collect::<rusqlite::Result<_>>()?;
+    let sql = "/*d3b*/SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL AND name NOT GLOB 'sqlite_*'";
+    let objects: Vec<(String, String, String)> = copy.list(sql, [], |row| row.try_into())?;
     let mut notices = Vec::new();
     for (kind, name, sql) in objects.iter().take_while(|_| should_continue()) {
         let is_modifier = |text: &str| ["'localtime'", "'utc'"].iter().any(|known| text.eq_ignore_ascii_case(known));
@@ -82,9 +82,8 @@ fn check_stored_columns(copy: &Connection, table: &str, definition: &str) -> rus
     if expressions.is_empty() {
         return Ok(Vec::new());
     }
-    let sql = "SELECT name, hidden = 3 FROM temp.pragma_table_xinfo(?, 'main') WHERE hidden > 1 ORDER BY cid";
-    let columns: Vec<(String, bool)> =
-        copy.prepare(sql)?.query_map([table], |row| row.try_into())?.collect::<rusqlite::Result<_>>()?;
+    let sql = "/*d3b*/SELECT name, hidden = 3 FROM temp.pragma_table_xinfo(?, 'main') WHERE hidden > 1 ORDER BY cid";
+    let columns: Vec<(String, bool)> = copy.list(sql, [table], |row| row.try_into())?;
     let mut notices = Vec::new();
     for ((column, _), expression) in columns.iter().zip(expressions).filter(|((_, is_stored), _)| *is_stored) {
         let from = quoted_name(table);

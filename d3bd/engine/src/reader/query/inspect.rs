@@ -3,7 +3,7 @@
 use d3b::sql::Sql;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
-use rusqlite::Statement;
+use rusqlite::{Connection, Statement};
 
 use super::cache::Kind;
 use super::run;
@@ -23,12 +23,7 @@ pub struct Inspection {
 }
 
 impl Inspection {
-    pub(crate) fn of(
-        connection: &rusqlite::Connection,
-        sql: &Sql,
-        statement: &Statement<'_>,
-        is_readonly: bool,
-    ) -> Inspection {
+    pub(crate) fn of(connection: &Connection, sql: &Sql, statement: &Statement<'_>, is_readonly: bool) -> Inspection {
         Inspection {
             parameters: (1..=statement.parameter_count())
                 .map(|index| statement.parameter_name(index).map(str::to_owned))
@@ -46,7 +41,7 @@ impl Inspection {
 
 /// Looks for the [opcode](https://www.sqlite.org/opcode.html#Transaction) that takes SQLite's write lock. `sqlite3_stmt_readonly`
 /// is false for conditional statements even without it.
-fn opens_write_transaction(connection: &rusqlite::Connection, sql: &str) -> rusqlite::Result<bool> {
+fn opens_write_transaction(connection: &Connection, sql: &str) -> rusqlite::Result<bool> {
     let mut program = connection.prepare(&format!("EXPLAIN {sql}"))?;
     let mut writes =
         program.query_map([], |row| Ok(row.get_ref("opcode")?.as_str()? == "Transaction" && row.get("p2")?))?;
@@ -56,9 +51,7 @@ fn opens_write_transaction(connection: &rusqlite::Connection, sql: &str) -> rusq
 pub(super) fn inspect(connection: &mut ReadConnection, sql: &Sql) -> Result<Inspection, OperationError> {
     // Preparing a statement does not notice a schema change, but running one does.
     connection.state()?;
-    let (kind, mode) = match run::classify(connection, sql)? {
-        Kind::Read => (Kind::Read, run::mode(sql)),
-        Kind::Write => (Kind::Write, Mode::Write),
-    };
+    let kind = run::classify(connection, sql)?;
+    let mode = if kind == Kind::Read { run::mode(sql) } else { Mode::Write };
     connection.prepare(sql, mode).map(|it| Inspection::of(connection.connection(), sql, &it, kind == Kind::Read))
 }

@@ -165,8 +165,7 @@ impl Queries {
     ///
     /// Fails if the statement is invalid or not allowed, or the database does not exist.
     pub fn inspect(&self, db: &DatabaseName, sql: &Sql, token: &CancelToken) -> Result<Inspection, Rejection> {
-        let id = self.catalogue.existing(db)?;
-        self.pool.read(id, token.deadline(), |connection| {
+        self.catalogue.read_database(db, token.deadline(), |connection| {
             connection.run_cancellable(token, |connection| inspect::inspect(connection, sql))
         })
     }

@@ -13,6 +13,7 @@ use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
 
 use crate::database;
+use crate::database::storage::files;
 use crate::reader::Demand;
 
 /// The version of the bundled SQLite.
@@ -44,17 +45,8 @@ pub fn reindex_file(path: &Path) -> io::Result<()> {
 ///
 /// Fails if the directory cannot be listed, or as [`reindex_file`] does.
 pub fn reindex_all(directory: &Path) -> io::Result<()> {
-    let ids = if directory.exists() { with_file(directory)? } else { Vec::new() };
+    let ids = d3b::fs::if_exists(files::list(directory, ".sqlite3"))?.unwrap_or_default();
     ids.into_iter().try_for_each(|id| reindex_file(&database::path(directory, id)))
-}
-
-/// The databases that have a file. After a crash, the catalogue may not list all of them yet.
-fn with_file(directory: &Path) -> io::Result<Vec<DatabaseId>> {
-    let files = std::fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
-    let id = |file: &std::fs::DirEntry| file.file_name().to_str()?.strip_suffix(".sqlite3")?.parse().ok();
-    let mut ids: Vec<DatabaseId> = files.iter().filter_map(id).collect();
-    ids.sort_unstable();
-    Ok(ids)
 }
 
 impl super::Scrubber {
@@ -76,7 +68,8 @@ impl super::Scrubber {
             let (_, _, state) = self.pool.watermarks.open_reader(id).ok()?;
             Some(FingerprintRead::After(state.slot, state.fingerprint.0))
         };
-        let ids = databases.or_else(|| with_file(&self.pool.watermarks.directory).ok())?;
+        let all = || files::list(&self.pool.watermarks.directory, ".sqlite3").ok().map(Vec::from_iter);
+        let ids = databases.or_else(all)?;
         Some(ids.into_iter().map(|id| (id, read(id).unwrap_or(FingerprintRead::Unserved))).collect())
     }
 }
