@@ -519,9 +519,10 @@ impl RunningReplica {
         // Stop the driver first. Dropping its effects stops the applier, which syncs the databases.
         stop.ask();
         driver.thread().unpark();
-        let event_loop = driver.join().ok().flatten();
-        let event_loop = event_loop.ok_or_else(|| ReplicaError::Poisoned("the driver panicked".to_owned()))?;
-        let EffectRunner { replies, log, applier, .. } = event_loop.effects;
+        // Drop everything else now: that wakes the tasks that watch the status, and closes the log's readers before the log.
+        let effects = driver.join().ok().flatten().map(|event_loop| event_loop.effects);
+        let EffectRunner { replies, log, applier, .. } =
+            effects.ok_or_else(|| ReplicaError::Poisoned("the driver panicked".to_owned()))?;
         // Wake the clients that are still waiting on the driver, so that they fail now instead of timing out.
         replies.close();
         for _ in scrubber.into_iter().filter_map(|thread| thread.join().err()) {
