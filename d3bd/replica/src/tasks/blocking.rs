@@ -3,7 +3,6 @@
 use d3b::{ApiError, Code, Rejection};
 use futures_util::future::{MapErr, TryFutureExt as _};
 use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
 
 /// Runs `work` on Tokio's blocking pool and returns a future for its result. The work continues if the future is
 /// dropped.
@@ -33,10 +32,17 @@ pub async fn blocking_if<T: Send + 'static>(
 pub async fn blocking_future<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, NoResult> {
-    let dropped = CancellationToken::new();
-    let _waiting = dropped.clone().drop_guard();
+    let (_waiting, dropped) = oneshot::channel::<()>();
     let runtime = tokio::runtime::Handle::current();
-    blocking(move || runtime.block_on(dropped.run_until_cancelled(future))).await?.ok_or(NoResult)
+    // Never poll an abandoned future: its timers panic once the runtime has shut down.
+    let cancellable = async {
+        tokio::select! {
+            biased;
+            _ = dropped => Err(NoResult),
+            output = future => Ok(output),
+        }
+    };
+    blocking(move || runtime.block_on(cancellable)).await?
 }
 
 /// Like [`blocking`], but on a dedicated thread, for object store requests. A hung store then neither starves the pool
