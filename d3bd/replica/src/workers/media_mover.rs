@@ -66,8 +66,14 @@ pub(crate) fn spawn(
 impl MediaMover {
     fn step(&mut self, interval: Duration) -> Step {
         lower_priority();
-        let started_at = SystemTime::now();
-        let Some(census) = self.census() else { return Ok(Next::After(POLL_INTERVAL)) };
+        // Ending the step without a round would report a failing bucket as healthy.
+        let (started_at, census) = loop {
+            match (SystemTime::now(), self.census()) {
+                (started_at, Some(census)) => break (started_at, census),
+                (_, None) if self.stop.sleep(POLL_INTERVAL) => {}
+                (_, None) => return Ok(Next::Done),
+            }
+        };
         match self.round(&census, started_at) {
             Err(error) if !self.stop.asked() => Err(error.into()),
             Ok(()) | Err(_) => Ok(Next::After(interval)),
