@@ -111,7 +111,9 @@ impl Describer {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn database(&self, db: &DatabaseName) -> Result<DatabaseInfo, Rejection> {
-        let id = self.catalogue.existing(db)?;
+        let (id, complaint, watermark) = self.catalogue.read_database(db, deadline(), |connection| {
+            Ok((connection.id, self.warnings.of(connection.id), read_summary(connection)?))
+        })?;
         let sql = "/*d3b*/SELECT name, id, owner, created FROM tables WHERE name = ?";
         let info = match self.catalogue.read(|catalogue| catalogue.find(sql, [db.as_str()], info_of))? {
             Some(info) => info,
@@ -120,9 +122,7 @@ impl Describer {
             }
             None => return Err(not_found(db)),
         };
-        let complaint = self.warnings.of(id);
-        let info = complete(info, self.pool.read(id, deadline(), read_summary)?);
-        Ok(DatabaseInfo { complaint, ..info })
+        Ok(DatabaseInfo { complaint, ..complete(info, watermark) })
     }
 
     /// Lists the application-defined features that a database's schema depends on, see [`DatabaseInfo::missing`].
@@ -131,9 +131,8 @@ impl Describer {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn missing(&self, db: &DatabaseName, token: &CancelToken) -> Result<Vec<String>, Rejection> {
-        let id = self.catalogue.existing(db)?;
-        self.pool.read(id, token.deadline(), |_| {
-            let probe = connection::open_probe(&self.pool.watermarks.path(id))?;
+        self.catalogue.read_database(db, token.deadline(), |pooled| {
+            let probe = connection::open_probe(&self.pool.watermarks.path(pooled.id))?;
             Ok(token.meter().context().run(|| missing::find(&probe, || !token.is_cancelled())).0?)
         })
     }
@@ -272,14 +271,17 @@ impl Describer {
         Usage { reads: counts.reads, writes: counts.writes, cpu_us: counts.cpu_ns / 1_000, ..usage }
     }
 
-    /// Looks for a request in a database, then in the catalogue.
+    /// Looks for a request in a database, then in the catalogue. Fails with `db-not-found` after a concurrent rename.
     fn find_request<T>(
         &self,
         db: &DatabaseName,
         find: impl Fn(&ReadConnection, DatabaseId) -> Result<Option<T>, OperationError>,
     ) -> Result<Option<T>, Rejection> {
-        for id in [self.catalogue.resolve(db)?, Some(DatabaseId::catalogue())].into_iter().flatten() {
-            let found = self.pool.read(id, deadline(), |connection| find(connection, id))?;
+        for (id, named) in self.catalogue.origin(db)?.into_iter().chain([(DatabaseId::catalogue(), Slot::ZERO)]) {
+            let found = self.pool.read(id, deadline(), |connection| {
+                let found = find(connection, id)?;
+                connection.slot_if_named(named).map(|_| found)
+            })?;
             if found.is_some() {
                 return Ok(found);
             }

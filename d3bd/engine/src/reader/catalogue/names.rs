@@ -161,3 +161,33 @@ impl CatalogueReader {
         if db.is_catalogue() { Some((DatabaseId::catalogue(), Slot::ZERO)) } else { self.names.get(db).ok() }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use d3b::{Code, IdempotencyKey};
+
+    use crate::reader::{CancelToken, deadline};
+    use crate::tests::{Lab, create, name, rename, sql};
+
+    #[test]
+    fn metadata_reads_fail_after_a_concurrent_rename() {
+        let mut lab = Lab::with_database("shop");
+        let readers = lab.engine().readers();
+        let shop = name("shop");
+        let origin = readers.catalogue.existing_origin(&shop).unwrap();
+        lab.one(rename("shop", "store"));
+        lab.one_keyed("secret", sql("store", &["CREATE TABLE t(x)"]));
+        lab.one(create("shop"));
+        // The reads behave as if they had resolved the name before the rename.
+        let names = &readers.catalogue.names;
+        names.invalidate();
+        names.set(&shop, origin, names.get(&shop).unwrap_err());
+        let errors = [
+            readers.metadata.database(&shop).err(),
+            readers.metadata.missing(&shop, &CancelToken::until(deadline())).err(),
+            readers.metadata.request(&shop, &IdempotencyKey::new("secret").unwrap()).err(),
+            readers.metadata.latest_key(&shop, "s").err(),
+        ];
+        assert_eq!(errors.map(|error| error.map(|it| it.code)), [Some(Code::DatabaseNotFound); 4]);
+    }
+}
