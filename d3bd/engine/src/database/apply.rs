@@ -245,7 +245,7 @@ pub(crate) fn conclude(
 }
 
 /// Applies a rename that the catalogue has committed, in the open transaction. The database inherits the idempotency keys of its new
-/// name, which must be complete.
+/// name. A replica must have all of them.
 pub(crate) fn take_name(
     database: &mut Database,
     catalogue: &rusqlite::Connection,

@@ -54,6 +54,8 @@ pub struct Job {
     pub(crate) is_dirty: bool,
     /// What the next entry is waiting for, if anything.
     pub(super) next_state: RecordState,
+    /// Whether the job replays a backup. No peer can repair its databases, and recorded fingerprints verify them.
+    pub(super) replays_backup: bool,
     /// Number of consecutive failed jobs on this database. After a failure, a job commits each entry separately.
     pub(super) failures: u32,
     /// Whether the job must recover from a failed fsync, see [`Database::flush`].
@@ -103,6 +105,7 @@ impl Job {
             committed_bytes: 0,
             is_dirty: false,
             next_state: RecordState::Idle,
+            replays_backup: false,
             failures: 0,
             must_flush: false,
             has_failed_sync: false,
@@ -398,7 +401,9 @@ impl Job {
         let (catalogue, _guard, _) = self.readers.watermarks.open_reader(DatabaseId::catalogue())?;
         let name = queued.name();
         // The replica that proposed the rename has the keys, so it can repair this one.
-        if inheritance::incomplete_export(&catalogue, &name, queued.slot, queued.time_ms)?.is_some() {
+        if !self.replays_backup
+            && inheritance::incomplete_export(&catalogue, &name, queued.slot, queued.time_ms)?.is_some()
+        {
             return Err(InstallError::Unusable("its idempotency keys were lost".to_owned()).into());
         }
         let warnings = &self.readers.warnings;

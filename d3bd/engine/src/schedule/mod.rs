@@ -364,6 +364,7 @@ impl Scheduler {
         self.running.push((id, record.backlog.next().map(|entry| (entry.client(), entry.slot))));
         let readers = self.readers.clone();
         let mut job = self.change(id, |record| Job::new(id, readers, record, ending));
+        job.replays_backup = self.options.is_replay && !matches!(self.scope, ReplayScope::Database(_));
         self.failures.prepare(&mut job);
         job
     }

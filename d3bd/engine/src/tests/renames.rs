@@ -188,6 +188,17 @@ fn rename_onto_a_name_with_lost_keys_needs_a_repair() {
 }
 
 #[test]
+fn backup_replay_keeps_a_database_that_takes_the_name_of_a_corrupt_one() {
+    let options = Options { is_replay: true, ..Options::default() };
+    let mut lab = Lab::with_tables(options, ["shop", "other"]);
+    let lost = lab.id("shop");
+    lab.engine().set_corrupt(lost, "a test".to_owned()).unwrap();
+    lab.one(rename("shop", "old"));
+    lab.one(rename("other", "shop"));
+    results(&lab.one(insert("shop")));
+}
+
+#[test]
 fn refuses_a_name_with_lost_keys_until_they_are_discarded() {
     let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
     let id = lab.id("shop");
