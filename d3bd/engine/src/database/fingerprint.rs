@@ -409,7 +409,7 @@ unsafe fn read_value<'v>(value: *mut ffi::sqlite3_value, is_lossy: &mut bool) ->
 
 /// Hashes a value with SQLite's code for its type, and returns its logical size in bytes.
 #[inline]
-pub(crate) fn hash_value(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
+fn hash_value(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
     let mut hash = |kind: c_int, parts: &[&[u8]]| {
         hasher.update(&[kind as u8]);
         parts.iter().for_each(|part| hasher.update(part));

@@ -3,10 +3,10 @@
 use d3b::sql::quoted_name;
 use d3b_sqlite::missing;
 use rusqlite::Connection;
+use rusqlite::types::ValueRef;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::database::InternalSql as _;
-use crate::database::fingerprint::hash_value;
 use crate::database::sql::rowids;
 
 /// Minimum number of bytes charged per row.
@@ -20,8 +20,8 @@ pub(crate) fn digest(connection: &Connection, pace: &mut dyn FnMut(u64) -> bool)
     let sql = "/*d3b*/SELECT name, coalesce(sql, '') FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 \
                AND (substr(name, 1, 11) <> 'sqlite_d3b_' OR name = 'sqlite_d3b_media') ORDER BY name";
     for (name, definition) in connection.list(sql, [], |row| <(String, String)>::try_from(row))? {
-        hash_value(&mut hasher, name.as_str().into());
-        hash_value(&mut hasher, definition.as_str().into());
+        hash_typed(&mut hasher, b't', name.as_bytes());
+        hash_typed(&mut hasher, b'd', definition.as_bytes());
         let rowid = rowids::alias(connection, "main", &name)?.map_or_else(String::new, |rowid| format!("{rowid}, "));
         let select = format!("SELECT {rowid}* FROM main.{} NOT INDEXED", quoted_name(&name));
         missing::add_functions(connection, &select)?;
@@ -39,4 +39,23 @@ pub(crate) fn digest(connection: &Connection, pace: &mut dyn FnMut(u64) -> bool)
         }
     }
     Ok(Some(hasher.digest128().to_be_bytes()))
+}
+
+/// Hashes a value with its type, and returns its size in bytes. The encoding must not change: backups store digests, and a copy
+/// counts as corrupt if a later snapshot has another digest at the same slot.
+fn hash_value(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
+    match value {
+        ValueRef::Null => hash_typed(hasher, b'n', &[]),
+        ValueRef::Integer(integer) => hash_typed(hasher, b'i', &integer.to_le_bytes()),
+        ValueRef::Real(real) => hash_typed(hasher, b'r', &real.to_bits().to_le_bytes()),
+        ValueRef::Text(text) => hash_typed(hasher, b's', text),
+        ValueRef::Blob(blob) => hash_typed(hasher, b'b', blob),
+    }
+}
+
+fn hash_typed(hasher: &mut Xxh3, kind: u8, bytes: &[u8]) -> u64 {
+    hasher.update(&[kind]);
+    hasher.update(&(bytes.len() as u64).to_le_bytes());
+    hasher.update(bytes);
+    bytes.len() as u64
 }
