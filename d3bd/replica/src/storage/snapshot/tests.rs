@@ -428,11 +428,15 @@ fn reuses_copies_of_unchanged_databases() {
     // The first call applies the whole log, so the next two snapshots have the same slot.
     drop(take_snapshot(source.path(), None));
     let one = take_snapshot(source.path(), None);
-    let other = take_snapshot(source.path(), Some(&one.manifest));
-    assert_eq!(one.manifest.databases[1..], other.manifest.databases[1..]);
+    // A new copy would equal the old one, so only swapped files show that none is made.
+    let mut swapped = one.manifest.clone();
+    swapped.databases[1].file = one.manifest.databases[2].file;
+    swapped.databases[2].file = one.manifest.databases[1].file;
+    let other = take_snapshot(source.path(), Some(&swapped));
+    assert_eq!(swapped.databases[1..], other.manifest.databases[1..]);
     // Without an earlier snapshot, everything is copied again and the copies are identical.
     let third = take_snapshot(source.path(), None);
-    assert_eq!(third.manifest.databases[1..], other.manifest.databases[1..]);
+    assert_eq!(third.manifest.databases[1..], one.manifest.databases[1..]);
 }
 
 #[test]
