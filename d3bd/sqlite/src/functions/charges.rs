@@ -14,13 +14,11 @@ const BYTES_PER_KEYS: u64 = 64;
 impl FunctionCall<'_> {
     /// The length of an argument in bytes; 0 for numbers.
     pub(super) fn length(&self, index: usize) -> u64 {
-        let has_bytes = matches!(self.kind(index), ffi::SQLITE_TEXT | ffi::SQLITE_BLOB);
-        // SAFETY: arguments are valid during the call.
-        if has_bytes {
-            u64::try_from(unsafe { ffi::sqlite3_value_bytes(self.arguments[index]) }).unwrap_or(0)
-        } else {
-            0
+        if !matches!(self.kind(index), ffi::SQLITE_TEXT | ffi::SQLITE_BLOB) {
+            return 0;
         }
+        // SAFETY: arguments are valid during the call.
+        u64::try_from(unsafe { ffi::sqlite3_value_bytes(self.arguments[index]) }).unwrap_or(0)
     }
 
     /// Charges work, and interrupts the statement if it exceeds the limit.
