@@ -114,6 +114,9 @@ impl BackupJob {
         })?;
         let mut blobs = Vec::new();
         for (digest, (size, need)) in needed {
+            if abandoned() {
+                return Err(internal("the client has disconnected".to_owned()));
+            }
             let blob = BlobReference { digest, size };
             blobs.extend(self.secure(blob, need)?.then(|| archive::File::from(blob)));
         }
