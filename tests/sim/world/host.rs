@@ -8,6 +8,7 @@ use d3b_driver::transactions::{
     Done, Drain, Finished, Host, HostEffect, HostSettings, RowidBlock, Step, TICK_INTERVAL, TransactionId, Turn,
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockRequest, LockUpdate, ReadRequest, Unavailable};
+use d3b_engine::overlay::name_lost;
 use d3b_paxos::types::{Ballot, Ticks};
 
 use super::disk::Written;
@@ -321,12 +322,18 @@ impl<M: Machine> Executor<'_, M> {
         self.world.after(delay, SimEvent::HostTick { at: self.at, start });
     }
 
-    /// Runs the host's timers, and now and then pretends that the WAL has grown.
+    /// Runs the host's timers, and now and then pretends that the WAL has grown or the database has lost its name.
     pub fn tick(&mut self) -> Result<(), Violation> {
         if !self.process().paused {
             self.decide(Host::tick);
             let db = workload::name(DATABASE);
             let bytes = if self.world.random.percent(3) { self.world.random.below(2 * WAL_BYTES_MAX) } else { 0 };
+            let named = match bytes % 16 {
+                1 => None,
+                2 => Some(Slot(u64::MAX)),
+                _ => Some(Slot::ZERO),
+            };
+            self.decide(|host, now| host.name_resolved(now, &db, named, name_lost));
             if self.decide(|host, now| host.wals_to_measure().contains(&db) && host.wal_measured(now, &db, bytes)) {
                 self.process().transactions.is_resetting_wal = true;
             }
