@@ -3,13 +3,13 @@
 //! The first request, a HEAD or the query, is linearizable. It guarantees that the responding replica is up to date, so
 //! the files can then be downloaded from it with plain GETs.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use d3b::Value;
 use d3b::client::{ClientError, Endpoint, Response};
 use d3b::sync::parallel_map;
-use itertools::Itertools as _;
 
 use super::{from_headers, head};
 use crate::cli::MediaGet;
@@ -177,15 +177,19 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
 /// Returns the distinct IDs in a query's first column, and the endpoint that responded.
 fn ids_of(db: &str, sql: &str, session: &Session) -> Result<(Vec<String>, Endpoint)> {
     let mut result = ResultReader::select(session, db, sql)?;
+    let mut seen = BTreeSet::new();
     let mut ids = Vec::new();
     while let Some(row) = result.next()? {
-        ids.push(match row.into_iter().next() {
+        let id = match row.into_iter().next() {
             None | Some(Value::Null) => continue,
             Some(Value::Text(text)) => text,
             Some(Value::Integer(integer)) => integer.to_string(),
             Some(Value::Real(real)) => format!("{real:?}"),
             Some(Value::Blob(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
-        });
+        };
+        if seen.insert(id.clone()) {
+            ids.push(id);
+        }
     }
-    Ok((ids.into_iter().unique().collect(), result.response().endpoint().clone()))
+    Ok((ids, result.response().endpoint().clone()))
 }
