@@ -92,7 +92,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
 /// Removes the change feed and the stored results from a copy. Deleting rows leaves their bytes in the file, so the rest is
 /// copied again, to `to`.
 fn erase(from: &CompactFile, to: CompactFile, id: DatabaseId, entry: Entry<'_>) -> Result<CompactFile, DatabaseError> {
-    let (connection, guard) = connection::open_unfinished(&from)?;
+    let (connection, guard) = connection::open_unfinished(from)?;
     let copy = Database::with(connection, guard, id)?;
     // A failure discards the copy, and the journal would be held in memory.
     copy.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
