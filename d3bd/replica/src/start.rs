@@ -501,7 +501,8 @@ impl RunningReplica {
                 return;
             }
             asked |= status.phase == Phase::Leader && driver.send(Event::TransferLeadership).is_ok();
-            if !asked || driver.wait_for(Instant::now() + backoff.next_delay(), handed_over).await != Ok(false) {
+            let retry_at = deadline.min(Instant::now() + backoff.next_delay());
+            if !asked || driver.wait_for(retry_at, handed_over).await != Ok(false) {
                 return;
             }
         }

@@ -70,13 +70,17 @@ impl PermitPool {
     ///
     /// # Errors
     ///
-    /// Returns `overloaded` if the deadline passes.
+    /// Returns `overloaded` if the deadline passes, or at once if `amount` is more than half of the pool.
     pub async fn wait(&self, client: &Client, amount: u64, deadline: Instant) -> Result<Permit, ApiError> {
         let reply = {
             let mut state = self.lock();
             if state.take(client, amount) {
                 drop(state);
                 return Ok(self.permit(client, amount));
+            }
+            if !may_take(0, amount, state.total, state.total) {
+                drop(state);
+                return Err(self.overloaded(client, amount));
             }
             state.wait(client, amount)
         };
@@ -105,7 +109,7 @@ impl PermitPool {
         let state = self.lock();
         let PoolState { what, total, .. } = *state;
         match state.clients.get(client).map_or(0, |holder| holder.held) {
-            0 if !may_take(0, amount, total, total) => {
+            _ if !may_take(0, amount, total, total) => {
                 ApiError::new(Code::Overloaded, format!("the request needs {amount} of {total} {what}"))
                     .with_hint("one client can hold half; send or select less data at a time")
             }
@@ -297,6 +301,7 @@ mod tests {
     #[tokio::test]
     async fn abandoned_requests_do_not_block_others() {
         let permits = PermitPool::new("permits", 2);
+        assert!(poll(pin!(permits.wait(&client(1), 2, later()))).expect("it can never be granted").is_err());
         let first = permits.take(&client(1), 1).unwrap();
         let overloaded = permits.wait(&client(1), 1, Instant::now()).await.unwrap_err();
         assert_eq!(overloaded.detail, "address 10.0.0.1 holds 1 of 2 permits");
