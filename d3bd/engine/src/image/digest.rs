@@ -59,3 +59,23 @@ fn hash_typed(hasher: &mut Xxh3, kind: u8, bytes: &[u8]) -> u64 {
     hasher.update(bytes);
     bytes.len() as u64
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_of_values_is_stable() {
+        for (value, encoded) in [
+            (ValueRef::Null, &b"n\0\0\0\0\0\0\0\0"[..]),
+            (ValueRef::Integer(1), b"i\x08\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0"),
+            (ValueRef::Real(2.0), b"r\x08\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x40"),
+            (ValueRef::Text(b"xy"), b"s\x02\0\0\0\0\0\0\0xy"),
+            (ValueRef::Blob(b"x"), b"b\x01\0\0\0\0\0\0\0x"),
+        ] {
+            let mut hasher = Xxh3::new();
+            hash_value(&mut hasher, value);
+            assert_eq!(hasher.digest128(), xxhash_rust::xxh3::xxh3_128(encoded), "{value:?}");
+        }
+    }
+}
