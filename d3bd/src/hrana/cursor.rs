@@ -25,6 +25,8 @@ use crate::server::streams;
 
 /// How long the baton is held back, so that a small result can be sent with it in one write.
 const FIRST_ROWS_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the baton waits for this replica to catch up. A linked program cannot interrupt a read until it has the baton.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `POST /v1/db/{db}/v3/cursor` and its `v3-protobuf` variant.
 ///
@@ -52,7 +54,14 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
         // These steps may start a transaction, so re-check the remaining ones.
         outcomes = steps::resume(&mut stream, &steps[..=last], Encoding::Entries(dialect), outcomes).await;
     }
-    let level = if outcomes.len() < steps.len() { Some(stream.prepare_streaming().await) } else { None };
+    let mut level = None;
+    if outcomes.len() < steps.len() {
+        level = tokio::time::timeout(CATCH_UP_TIMEOUT, stream.prepare_streaming()).await.ok();
+        if level.is_none() {
+            // If the stream is known to have ended, the baton must start a new one, however long that takes.
+            level = stream.check_database().await.err().map(Err);
+        }
+    }
     let mut out = Vec::new();
     if dialect.is_protobuf() {
         write_delimited(&mut out, |out| write_bytes(out, 1, stream.baton()));
@@ -67,7 +76,9 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     for (step, outcome) in outcomes.iter_mut().enumerate() {
         out.extend(take_entries(outcome, step, dialect));
     }
-    let Some(level) = level else { return Ok(streams::whole(dialect.cursor_type(), out, stream.into_memory())) };
+    if outcomes.len() == steps.len() {
+        return Ok(streams::whole(dialect.cursor_type(), out, stream.into_memory()));
+    }
     let no_memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
     let _body = std::mem::replace(&mut ctx.body_memory, no_memory);
     let reads = CursorReads { stream, steps, outcomes, dialect, level, running: None, _body };
@@ -101,8 +112,8 @@ struct CursorReads {
     steps: Vec<Step>,
     outcomes: Vec<HranaOutcome>,
     dialect: Dialect,
-    /// The consistency level that the replica has reached, or the error for all of these steps.
-    level: Result<Level>,
+    /// The consistency level that the replica has reached, or the error for all of these steps. `None` while it catches up.
+    level: Option<Result<Level>>,
     /// The current step's result, if it has been partly sent.
     running: Option<StreamedResult>,
     /// The memory reservation for `steps`.
@@ -131,7 +142,11 @@ impl CursorReads {
     async fn read(&mut self) -> Result<Bytes> {
         let Step { statement, shown, .. } = &self.steps[self.outcomes.len()];
         let form = Encoding::Entries(self.dialect).form(self.outcomes.len(), *shown);
-        let level = self.level.clone()?;
+        let level = match self.level.take() {
+            Some(level) => level,
+            None => self.stream.prepare_streaming().await,
+        };
+        let level = self.level.insert(level).clone()?;
         let mut result = match self.running.take() {
             Some(result) => result,
             None if shown.rows => self.stream.streamed(statement.clone()?, form, level),

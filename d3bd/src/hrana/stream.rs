@@ -153,7 +153,11 @@ impl Stream {
 
     /// Fails if another database has taken the stream's name. Statements call it before they run, and again once they have
     /// made this replica catch up, unless they have already taken effect.
-    async fn check_database(&mut self) -> Result<()> {
+    ///
+    /// # Errors
+    ///
+    /// Returns `conflict`, or fails if the leader cannot confirm the change.
+    pub async fn check_database(&mut self) -> Result<()> {
         if self.state.origin.is_some() && self.state.origin != self.origin().await {
             Box::pin(self.end_if_replaced()).await?;
         }
