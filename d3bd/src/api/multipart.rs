@@ -61,7 +61,9 @@ pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> 
         }
         Ok(chunk)
     });
-    let mut parser = Multipart::new(bounded, boundary);
+    // It also takes a body for truncated if the first chunk and the end arrive in one poll: findings/multer-ready-end.sh.
+    let pause = futures_util::stream::once(tokio::task::yield_now()).filter_map(|()| async { None });
+    let mut parser = Multipart::new(bounded.chain(pause), boundary);
     let produced = |chunk: multer::Result<Bytes>| {
         unparsed.store(0, Ordering::Relaxed);
         chunk.map_err(|error| form_error(&error))
