@@ -250,6 +250,7 @@ impl RequestContext {
                 deadline,
                 extension,
                 counters: d3b::Counters::default(),
+                named: None,
             }
         })
     }

@@ -447,7 +447,7 @@ impl Stream {
                 let result = self.results(reply.result).into_iter().next().unwrap_or_default();
                 Ok(self.encode(&result, form))
             }
-            Err(error) => Err(overflow.get().cloned().unwrap_or(error)),
+            Err(error) => Err(Box::pin(self.after_failure(overflow.get().cloned().unwrap_or(error))).await),
         }
     }
 
@@ -460,10 +460,20 @@ impl Stream {
         self.check_results()?;
         self.check_database().await?;
         self.abandon_rounds().await;
-        let operation = Batch { statements, autocommit, ..Batch::default() }.on(self.db.clone());
-        let reply = self.services().writes.write(operation, self.write_options()).await?;
-        self.bind().await;
-        Ok(self.results(reply.result))
+        let options = self.write_options();
+        let operation = Batch { statements, autocommit, named: options.named, ..Batch::default() }.on(self.db.clone());
+        match self.services().writes.write(operation, options).await {
+            Ok(reply) => {
+                self.bind().await;
+                Ok(self.results(reply.result))
+            }
+            Err(error) => Err(self.after_failure(error).await),
+        }
+    }
+
+    /// Ends the stream if its write reached the log after another database had taken the name.
+    async fn after_failure(&mut self, error: ApiError) -> ApiError {
+        if error.code == Code::Conflict { self.check_database().await.err().unwrap_or(error) } else { error }
     }
 
     fn write_options(&self) -> WriteOptions {
@@ -478,6 +488,7 @@ impl Stream {
             deadline: self.deadline(),
             extension: self.extension(),
             counters: self.state.session.counters,
+            named: self.state.origin.map(|(_, named)| named),
         }
     }
 

@@ -225,6 +225,7 @@ mod tests {
                 key: IdempotencyKey::new("k1").unwrap(),
                 request: Digest::of(b"request"),
                 operation: Batch {
+                    named: Some(crate::Slot(3)),
                     statements: vec![Statement {
                         sql: "INSERT INTO t VALUES(?, ?)".into(),
                         arguments: Arguments::Positional(vec![Value::Real(0.5), Value::Null]),

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::script::ScriptText;
-use crate::{BlobReference, DatabaseName, FileId, Operation, Statement, Transaction};
+use crate::{BlobReference, DatabaseName, FileId, Operation, Slot, Statement, Transaction};
 
 /// An operation that one database executes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, strum::EnumDiscriminants)]
@@ -89,6 +89,8 @@ pub struct Batch {
     /// Whether this is a single statement in SQLite's autocommit mode, and not an atomic batch. If it is rejected
     /// with [`Effect::Kept`](crate::Effect::Kept), its changes are committed.
     pub autocommit: bool,
+    /// Binds the batch to the database that got its name at this slot. A later database with that name rejects it.
+    pub named: Option<Slot>,
 }
 
 impl Batch {

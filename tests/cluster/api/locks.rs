@@ -294,6 +294,20 @@ fn idle_stream_ends_with_its_database() {
 }
 
 #[test]
+fn waiting_write_does_not_reach_the_next_database() {
+    let (cluster, [mut holder, mut writer, mut reader]) = shop("60s");
+    let replacement = d3b_tests::sample::database_bytes("CREATE TABLE t(n)");
+    writer.run("SELECT 1 FROM t");
+    holder.run("BEGIN IMMEDIATE; INSERT INTO t(n) VALUES(1)");
+    std::thread::scope(|scope| {
+        scope.spawn(|| writer.fails("INSERT INTO t(n) VALUES(2)", REPLACED));
+        cluster.replica(1).put("/v1/db/shop/file", &replacement).expect(200);
+    });
+    assert_eq!(reader.run("SELECT count(*) FROM t"), Some(0));
+    writer.run("INSERT INTO t VALUES(3)");
+}
+
+#[test]
 fn ended_stream_fails_the_whole_cursor_but_not_a_retried_write() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(n)");

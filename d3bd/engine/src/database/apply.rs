@@ -281,7 +281,10 @@ fn advance(database: &mut Database, slot: Slot, code: &str, change: &str) -> rus
 
 /// Runs the statements and the media change of an operation.
 fn run(database: &mut Database, batch: &Batch, mode: Mode, slot: Slot) -> Result<Vec<StatementResult>, OperationError> {
-    let Batch { statements, media, .. } = batch;
+    let Batch { statements, media, named, .. } = batch;
+    if let Some(named) = named {
+        transaction::check_not_replaced(database, *named)?;
+    }
     if statements.is_empty() && media.is_none() {
         return Err(Rejection::new(Code::BadRequest, "the operation contains no statements").into());
     }

@@ -71,8 +71,9 @@ impl Queries {
                 Ok(Executed::Read { sink, slot })
             }
             Some(write) => {
-                let operation = Batch { statements: vec![statement], autocommit: true, ..Batch::default() }.on(db);
-                Ok(Executed::Write(Box::pin(self.writes.write(operation, write)).await?))
+                let batch =
+                    Batch { statements: vec![statement], autocommit: true, named: write.named, ..Batch::default() };
+                Ok(Executed::Write(Box::pin(self.writes.write(batch.on(db), write)).await?))
             }
         }
     }

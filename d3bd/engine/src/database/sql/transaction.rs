@@ -108,7 +108,7 @@ pub(crate) fn repeat(
     }))
 }
 
-/// Fails if a transaction whose snapshot was at slot `began` ran on an earlier database with the same name, or before a
+/// Fails if a transaction or stream that saw slot `began` used an earlier database with the same name, or this one before a
 /// rename.
 pub(crate) fn check_not_replaced(database: &Database, began: Slot) -> Result<(), Rejection> {
     if database.state.named > began { Err(name_lost()) } else { Ok(()) }

@@ -61,6 +61,8 @@ pub struct WriteOptions {
     pub extension: Duration,
     /// Connection state carried over from earlier operations.
     pub counters: Counters,
+    /// The connection's [`d3b::Batch::named`], for a statement that turns out to write.
+    pub named: Option<Slot>,
 }
 
 impl WriteOptions {
@@ -75,6 +77,7 @@ impl WriteOptions {
             deadline,
             extension: Duration::ZERO,
             counters: Counters::default(),
+            named: None,
         }
     }
 }
