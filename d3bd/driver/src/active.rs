@@ -10,8 +10,8 @@ use d3b_paxos::types::{Now, PersistId, ProposalId, Ticks};
 use d3b_paxos::{Input, Ready, Replica, Reply, Storage, StorageError};
 
 use crate::apply::batching::Batching;
+use crate::message::Requester;
 use crate::peers::leadership::Leadership;
-use crate::requests::Requester;
 use crate::requests::locks::{LockRequests, Locks};
 use crate::requests::offers::Offers;
 use crate::requests::reads::Reads;

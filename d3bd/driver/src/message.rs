@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::health::crash_loop::Stall;
 use crate::health::disk_space::DiskReport;
 
+/// The replica whose client made a request, and its ticket there.
+pub(crate) type Requester = (ReplicaId, Ticket);
+
 /// A message between replicas. Any message may be lost or delayed.
 ///
 /// [`PeerMessage::Forward`] and its reply arrive at most once, because connections never duplicate a frame. This is

@@ -14,8 +14,7 @@ use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Status, Storage, StorageError};
 
 use crate::event::list_ids;
-use crate::message::{About, MemberFailure, MemberRequest, PeerMessage};
-use crate::requests::Requester;
+use crate::message::{About, MemberFailure, MemberRequest, PeerMessage, Requester};
 use crate::requests::deadlines::Deadlines;
 use crate::{DurabilityProof, Effect, Local, Stage, StartState};
 

@@ -14,9 +14,8 @@ use d3b::{Client, DatabaseName, IdempotencyKey, ReplicaId, Slot, Ticket, command
 use d3b_paxos::types::Ticks;
 
 use crate::event::LockRequest;
-use crate::message::{LockGrant, LockOwner, LockUpdate};
+use crate::message::{LockGrant, LockOwner, LockUpdate, Requester};
 use crate::push_bounded;
-use crate::requests::Requester;
 use crate::requests::deadlines::Deadlines;
 use crate::requests::writes::HOLD_MAX;
 

@@ -12,7 +12,7 @@ use d3b_paxos::types::{ProposalId, Ticks};
 use d3b_paxos::{Input, Proposal, Storage, StorageError};
 
 use crate::active::{Active, Context};
-use crate::message::{ForwardResult, LockGrant, LockOwner, LockUpdate, PeerMessage};
+use crate::message::{ForwardResult, LockGrant, LockOwner, LockUpdate, PeerMessage, Requester};
 use crate::requests::locks::{Admission, PendingCommand};
 use crate::requests::writes::RoutedWrite;
 use crate::{
@@ -22,9 +22,6 @@ use crate::{
 
 /// The number of pending proposals at which forwarded commands are rejected.
 const FORWARDED_MAX: usize = 65_536;
-
-/// The replica whose client made a request, and its ticket there.
-pub(crate) type Requester = (ReplicaId, Ticket);
 
 // Requests can arrive in any stage, and are rejected unless the replica is active.
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {

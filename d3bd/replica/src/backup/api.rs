@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::BufReader;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::access::Accounts;
@@ -22,10 +22,8 @@ use d3b_backup::restore::{Inventory, RestorePlan};
 use d3b_engine::reader::{DatabasePage, Demand};
 use futures_util::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::create::{BackupJob, BackupStream};
 use super::download::download;
 use super::replay::{RestoreTarget, RestoredFiles, replay};
 use super::unpack::Unpacked;
@@ -89,26 +87,6 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Takes a backup that contains every write acknowledged before this call. Unless `whole` is set, a corrupt
-    /// database is copied as is, or omitted and listed in the header.
-    ///
-    /// # Errors
-    ///
-    /// Returns `database-fenced` if `whole` is set and a local database is corrupt, or `overloaded` if a backup is
-    /// already running. Also fails if a copy cannot be made or the cluster is unavailable.
-    pub async fn take(self: &Arc<Self>, whole: bool, deadline: Instant) -> Result<BackupStream, ApiError> {
-        self.driver.check_quarantine()?;
-        let time = SystemTime::now();
-        self.reads.read_index(deadline).await?;
-        let permit = self.taking.begin();
-        let permit =
-            permit.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already taking a backup"))?;
-        let job = BackupJob::begin(Arc::clone(self), whole, time).await?;
-        // `_client` is dropped if the client disconnects, which stops the copying thread.
-        let (abandoned, _client) = oneshot::channel::<()>();
-        blocking(move || job.prepare(&|| abandoned.is_closed(), permit)).await?
-    }
-
     /// Briefly waits for the continuous backup to catch up with the local log, unless it is already lagging.
     ///
     /// Followers wait too, because the leader needs a majority in order to upload. A follower may not yet know that its

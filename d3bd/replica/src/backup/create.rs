@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::{self, Write};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::{ClusterInfo, CorruptDatabase};
@@ -13,7 +13,7 @@ use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, ArchivedMember,
 use d3b_engine::snapshot::Listed;
 use d3b_engine::{Corruption, DatabaseError, DatabaseImage};
 use futures_util::Stream;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::api::Backups;
 use super::records;
@@ -73,6 +73,28 @@ pub(crate) struct BackupCopy {
 
 /// The copies that an incremental backup already has, by database ID.
 pub(crate) type EarlierCopies<'a> = HashMap<&'a str, &'a ArchivedDatabase>;
+
+impl Backups {
+    /// Takes a backup that contains every write acknowledged before this call. Unless `whole` is set, a corrupt
+    /// database is copied as is, or omitted and listed in the header.
+    ///
+    /// # Errors
+    ///
+    /// Returns `database-fenced` if `whole` is set and a local database is corrupt, or `overloaded` if a backup is
+    /// already running. Also fails if a copy cannot be made or the cluster is unavailable.
+    pub async fn take(self: &Arc<Self>, whole: bool, deadline: Instant) -> Result<BackupStream, ApiError> {
+        self.driver.check_quarantine()?;
+        let time = SystemTime::now();
+        self.reads.read_index(deadline).await?;
+        let permit = self.taking.begin();
+        let permit =
+            permit.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already taking a backup"))?;
+        let job = BackupJob::begin(Arc::clone(self), whole, time).await?;
+        // `_client` is dropped if the client disconnects, which stops the copying thread.
+        let (abandoned, _client) = oneshot::channel::<()>();
+        blocking(move || job.prepare(&|| abandoned.is_closed(), permit)).await?
+    }
+}
 
 impl BackupJob {
     /// Waits for the checkpoint that starts a backup. If `whole` is set, a corrupt database fails the backup: another replica
