@@ -145,7 +145,7 @@ impl Stream {
     }
 
     /// Binds a new stream to its database. Call it once the database was used: before that, this replica may be lagging.
-    async fn bind(&mut self) {
+    pub async fn bind(&mut self) {
         if self.state.origin.is_none() {
             self.state.origin = self.origin().await;
         }
@@ -473,7 +473,10 @@ impl Stream {
 
     /// Ends the stream if its write reached the log after another database had taken the name.
     async fn after_failure(&mut self, error: ApiError) -> ApiError {
-        if error.code == Code::Conflict { self.check_database().await.err().unwrap_or(error) } else { error }
+        if error.code != Code::Conflict {
+            return error;
+        }
+        self.check_database().await.err().filter(|ended| ended.code == Code::Conflict).unwrap_or(error)
     }
 
     fn write_options(&self) -> WriteOptions {

@@ -301,6 +301,9 @@ fn waiting_write_does_not_reach_the_next_database() {
     holder.run("BEGIN IMMEDIATE; INSERT INTO t(n) VALUES(1)");
     std::thread::scope(|scope| {
         scope.spawn(|| writer.fails("INSERT INTO t(n) VALUES(2)", REPLACED));
+        d3b_tests::wait_until("the write is waiting", || {
+            cluster.replica(2).get("/v1/requests").text().contains("INSERT INTO t")
+        });
         cluster.replica(1).put("/v1/db/shop/file", &replacement).expect(200);
     });
     assert_eq!(reader.run("SELECT count(*) FROM t"), Some(0));

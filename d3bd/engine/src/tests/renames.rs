@@ -171,17 +171,20 @@ fn old_name_of_a_fenced_database_needs_a_repair() {
 #[test]
 fn bound_batch_never_reaches_a_later_database_with_its_name() {
     let mut lab = Lab::with_tables(Options::default(), ["first", "second"]);
-    let bound = |named| {
-        let statements = vec![d3b::Statement::new("INSERT INTO t VALUES(1)")];
+    let insert = "INSERT INTO t VALUES(1)";
+    let bound = |sql: &str, named| {
+        let statements = vec![d3b::Statement::new(sql)];
         d3b::Batch { statements, named: Some(named), ..d3b::Batch::default() }
             .on(d3b::DatabaseName::new("shop").unwrap())
     };
     let first = lab.one(rename("first", "shop")).slot;
-    results(&lab.one(bound(first)));
+    results(&lab.one(bound(insert, first)));
     lab.one(rename("shop", "old"));
     let second = lab.one(rename("second", "shop")).slot;
-    check_code(&lab.one(bound(first)), Code::Conflict);
-    results(&lab.one(bound(second)));
+    for sql in [insert, "VACUUM"] {
+        check_code(&lab.one(bound(sql, first)), Code::Conflict);
+        results(&lab.one(bound(sql, second)));
+    }
     assert_eq!(rows(&mut lab, "shop"), Value::Integer(1));
 }
 

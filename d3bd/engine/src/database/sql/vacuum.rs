@@ -43,6 +43,10 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     if let Some(conclusion) = apply::conclude_by_key(database, entry)? {
         return Ok(conclusion);
     }
+    let named = entry.keyed.operation.batch().and_then(|batch| batch.named);
+    if let Some(Err(rejection)) = named.map(|named| super::transaction::check_not_replaced(database, named)) {
+        return Ok(apply::conclude(database, entry, Err(rejection), "")?);
+    }
     assert_eq!(database.state, database.committed, "earlier entries must be committed before VACUUM");
     database.run_own("/*d3b*/ROLLBACK")?;
     database.in_transaction = false;
