@@ -11,7 +11,7 @@ use crate::cli::shell::{CommandOutput, ctl, one_replica, run};
 const SETUP: &str = "PRAGMA foreign_keys = ON; CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO p VALUES(1); \
     CREATE TABLE t(id INTEGER PRIMARY KEY, p REFERENCES p, CHECK(id > 0))";
 
-/// Each case either succeeds, or fails at its last statement. Every result has one column.
+/// For a case that fails, only the message is compared. Every result has one column.
 const CASES: &[&str] = &[
     // Transactions and savepoints.
     "BEGIN IMMEDIATE; INSERT INTO t VALUES(1, 1); SELECT count(*) FROM t; ROLLBACK TRANSACTION; SELECT count(*) FROM t",
@@ -57,10 +57,13 @@ const CASES: &[&str] = &[
     "CREATE TABLE c(p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES(1), (1); DELETE FROM p; \
      SELECT total_changes(); BEGIN; INSERT INTO p VALUES(2); SELECT total_changes(); INSERT INTO p VALUES(3); \
      ROLLBACK; INSERT INTO p VALUES(total_changes()); SELECT id FROM p",
+    "PRAGMA ignore_check_constraints = 1; INSERT INTO t VALUES(-1, 1); SELECT id FROM t",
+    "PRAGMA query_only = ON; BEGIN; SELECT count(*) FROM p; COMMIT",
     // Flags as tables.
     "PRAGMA foreign_keys = OFF; SELECT * FROM pragma_foreign_keys; PRAGMA recursive_triggers = ON; \
      SELECT * FROM \"PRAGMA_recursive_triggers\"(); PRAGMA foreign_keys = ON; SELECT * FROM pragma_foreign_keys",
     // Temporary objects.
+    "BEGIN; CREATE TEMP TABLE u(a); INSERT INTO u VALUES(7); SELECT a FROM u; DROP TABLE u; COMMIT",
     "BEGIN; CREATE TEMP TABLE u(a); INSERT INTO u VALUES(7); SELECT a FROM u; DROP TABLE u; COMMIT; SELECT a FROM u",
     TEMPORARY_TABLE,
     CASE_SENSITIVE_LIKE,

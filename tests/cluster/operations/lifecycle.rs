@@ -186,7 +186,7 @@ fn enforce_permissions(command: &mut Command) {
 }
 
 #[test]
-pub fn startup_errors_name_setting_and_fix() {
+fn startup_errors_name_setting_and_fix() {
     let authority = Authority::new();
     let expired = Authority::new();
     expired.replace_node(&["localhost"], SystemTime::now() - Duration::from_secs(60));
