@@ -1,6 +1,6 @@
 //! The kind of a statement, determined once from its leading tokens.
 //!
-//! This only routes a statement: to a reader or the log, to the session or to SQLite. SQLite decides whether it is valid and
+//! This routes a statement: to a reader or the log, to the session or to SQLite. SQLite decides whether it is valid and
 //! what it touches. The grammar is that of <https://sqlite.org/lang.html>.
 
 use derive_more::{Deref, Display, Into};
