@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -56,6 +56,8 @@ pub(crate) struct RunningStatement {
     request: Option<Arc<ClientRequest>>,
     db: DatabaseName,
     started_at: Instant,
+    /// Unix time of the start, in milliseconds. The first listing computes it, so that all listings agree.
+    since_ms: OnceLock<u64>,
     work: StatementKind,
     rows: AtomicU64,
     /// The slot of a write, or 0 until it has an outcome.
@@ -78,7 +80,8 @@ impl StatementList {
         let request = client::current();
         let db = db.clone();
         let started_at = Instant::now();
-        let statement = Arc::new(RunningStatement { request, db, started_at, work, rows, slot });
+        let statement =
+            Arc::new(RunningStatement { request, db, started_at, since_ms: OnceLock::new(), work, rows, slot });
         let number = self.next.fetch_add(1, Relaxed);
         lock(&self.statements).insert(number, Arc::clone(&statement));
         scopeguard::guard(statement, move |statement| {
@@ -152,11 +155,12 @@ impl StatementList {
         let requests = statements.iter().filter_map(|statement| {
             let request = statement.request.as_ref().filter(|request| is_visible(&request.author.identity))?;
             let age_ms = u64::try_from(statement.started_at.elapsed().as_millis()).ok()?;
+            let since_ms = statement.since_ms.get_or_init(|| d3b::time::now_ms().saturating_sub(age_ms));
             Some(RunningRequest {
                 id: request.id.clone(),
                 account: request.author.identity.name(),
                 db: statement.db.to_string(),
-                since: d3b::time::rfc3339(d3b::time::now_ms().checked_sub(age_ms)?),
+                since: d3b::time::rfc3339(*since_ms),
                 kind: if matches!(statement.work, StatementKind::Write(_)) { "write" } else { "read" }.to_owned(),
                 statement: d3b::truncate_bytes(&statement.work.text(), TEXT_BYTES_MAX).to_owned(),
             })
