@@ -50,7 +50,10 @@ impl LocalCopy {
         let file = self.file.reopen().map_err(Error::io)?;
         let length = file.metadata().map_err(Error::io)?.len();
         db.schema.is_stale.set(true);
-        db.stream.cluster.upload(Body::file(file, length))
+        db.stream.cluster.upload(Body::file(file, length))?;
+        // The replacement has ended this connection's own stream. This query takes that error, and starts the next stream.
+        drop(db.query("SELECT 1"));
+        Ok(())
     }
 }
 
