@@ -62,6 +62,8 @@ pub(super) struct Stream {
     state: Baton,
     /// Whether the stream is closed right after the steps that it is running.
     pub is_ending: bool,
+    /// Whether the stream is closed right after the current step, and so needs no binding.
+    pub is_last_step: bool,
     /// Whether this request has found another database under the stream's name. Its remaining statements fail.
     has_lost_database: bool,
     /// The idempotency key and digest of a request that the client may retry. It has a single statement.
@@ -89,6 +91,7 @@ impl Stream {
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
+            is_last_step: false,
             has_lost_database: false,
             request: None,
             memory: ctx.result_memory(),
@@ -146,7 +149,7 @@ impl Stream {
 
     /// Binds a new stream to its database. Call it once the database was used: before that, this replica may be lagging.
     pub async fn bind(&mut self) {
-        if self.state.origin.is_none() {
+        if self.state.origin.is_none() && !self.is_last_step {
             self.state.origin = self.origin().await;
         }
     }
