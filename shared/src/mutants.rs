@@ -192,6 +192,8 @@ define_mutants! {
         SchemaKeptInMemory,
         /// A database does not inherit the idempotency keys of the database it replaces.
         KeysLostOnReplace,
+        /// A write from a transaction or stream reaches a later database with the same name.
+        BoundWriteFollowsName,
         /// The fingerprint omits rows inserted by `CREATE TABLE AS`.
         CreatedRowsOutsideChain,
         /// Virtual table modules keep in-memory state between operations.

@@ -90,7 +90,8 @@ fn fixed_seeds_with_tenants() {
     let runs: Vec<_> = reports.iter().map(|report| report.tenants).collect();
     println!("{runs:?}");
     let is_covered = |it: &sim::TenantCoverage| {
-        ![it.inserted, it.over_quota, it.renamed, it.branched, it.rolled_back, it.resent_to_successor].contains(&0)
+        ![it.inserted, it.over_quota, it.renamed, it.branched, it.rolled_back, it.resent_to_successor, it.outlived]
+            .contains(&0)
     };
     let covered = reports.iter().find(|report| is_covered(&report.tenants)).expect("no run reached every case");
     assert_eq!(*covered, run(covered.seed), "the run is not deterministic");
@@ -400,8 +401,8 @@ fn catches_engine_mutants() {
         Mutant::OpenTransactionNotAwaited,
     ];
     let all = all.map(|mutant| (mutant, "fixed_seeds_with_engine"));
-    let tenants =
-        [Mutant::NamesResolvedAsOfNow, Mutant::KeysLostOnReplace].map(|mutant| (mutant, "fixed_seeds_with_tenants"));
+    let tenants = [Mutant::NamesResolvedAsOfNow, Mutant::KeysLostOnReplace, Mutant::BoundWriteFollowsName]
+        .map(|mutant| (mutant, "fixed_seeds_with_tenants"));
     for (mutant, test) in tenants.into_iter().chain(all) {
         let mut process = Command::new(std::env::current_exe().expect("failed to locate test binary"));
         process.args(["--include-ignored", "--exact", test]).env(mutants::ENV_VAR, format!("{mutant:?}"));

@@ -155,6 +155,11 @@ impl Machine for Real {
         copied.map_err(|error| error.to_string())?.map(|_| directory).ok_or_else(|| "not ready".to_owned())
     }
 
+    fn tenant_named(&self, name: &str) -> Option<Slot> {
+        let (_, named) = self.readers().catalogue.origin(&workload::name(name)).ok()??;
+        Some(named)
+    }
+
     fn copy_tenant(&self, name: &'static str) -> Option<TenantCopy> {
         let id = self.readers().catalogue.resolve(&workload::name(name)).ok()??;
         let rows = self.tokens(name, TENANT_TOKENS).ok()?;

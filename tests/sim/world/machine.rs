@@ -134,6 +134,11 @@ pub trait Machine: Sized {
         Err(format!("{database} cannot be copied individually"))
     }
 
+    /// The slot in which a tenant got its name, if it exists.
+    fn tenant_named(&self, _name: &str) -> Option<Slot> {
+        None
+    }
+
     /// Copies a tenant, if it exists and can be read. Only the real engine has tenants.
     fn copy_tenant(&self, _name: &'static str) -> Option<TenantCopy> {
         None

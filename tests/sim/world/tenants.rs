@@ -49,7 +49,7 @@ pub type TenantRows = BTreeMap<String, Vec<u64>>;
 pub enum TenantRequest {
     Create(&'static str),
     CreateTable(&'static str),
-    /// Stores the request's token.
+    /// Stores the request's token. Some inserts are bound to one database, like those of a Hrana stream.
     Insert(&'static str),
     /// Sets a quota in bytes, or removes it.
     Quota(&'static str, Option<u64>),
@@ -87,6 +87,8 @@ pub struct TenantCoverage {
     pub rolled_back: u32,
     /// Inserts that were chosen again after another database had taken over the name.
     pub resent_to_successor: u32,
+    /// Bound inserts that were rejected because their database had lost the name.
+    pub outlived: u32,
 }
 
 /// A copy of a tenant's database.
@@ -126,8 +128,8 @@ impl<M: Machine> World<M> {
     /// Builds the operation that every attempt of a request sends. Returns `None` if there is no copy for it.
     pub(super) fn prepare_tenant_request(&mut self, request: TenantRequest, token: u64) -> Option<()> {
         let file_id = FileId::new(format!("tenant {token}")).expect("invalid file ID");
-        let sql = |name, sql, arguments: &[u64]| {
-            Batch { statements: vec![workload::statement(sql, arguments, None)], ..Batch::default() }
+        let sql = |name, sql, arguments: &[u64], named| {
+            Batch { statements: vec![workload::statement(sql, arguments, None)], named, ..Batch::default() }
                 .on(workload::name(name))
         };
         let restore = |name, blob, origin| {
@@ -148,8 +150,8 @@ impl<M: Machine> World<M> {
                 blob: None,
                 mode: InsertMode::Replace,
             }),
-            TenantRequest::CreateTable(name) => sql(name, "CREATE TABLE done(token INTEGER)", &[]),
-            TenantRequest::Insert(name) => sql(name, TOKEN, &[token]),
+            TenantRequest::CreateTable(name) => sql(name, "CREATE TABLE done(token INTEGER)", &[], None),
+            TenantRequest::Insert(name) => sql(name, TOKEN, &[token], self.draw_binding(name)),
             TenantRequest::Quota(name, bytes) => Operation::Catalogue(CatalogueOperation::Quota {
                 db: Some(workload::name(name)),
                 setting: bytes.map_or(QuotaSetting::Default, QuotaSetting::Bytes),
@@ -175,6 +177,13 @@ impl<M: Machine> World<M> {
         };
         self.tenants.requests.insert(token, PreparedRequest { token, request, operation });
         Some(())
+    }
+
+    /// Half of the time, returns a value for [`Batch::named`] from a random replica, which may be lagging.
+    fn draw_binding(&mut self, name: &str) -> Option<Slot> {
+        let ids = self.ids();
+        let at = self.random.percent(50).then(|| *self.random.pick(&ids))?;
+        self.nodes[&at].process.as_ref()?.machine.tenant_named(name)
     }
 
     /// Copies a tenant on a random replica that is up to date. Returns the ID of the original.
@@ -280,6 +289,8 @@ impl Blobs for HeldBlobs<'_> {
 #[derive(Default)]
 struct TenantModel {
     names: BTreeMap<&'static str, DatabaseId>,
+    /// The slot in which each name was last taken.
+    named: BTreeMap<&'static str, Slot>,
     /// The tokens of every database that has existed, each with the slot that put it there.
     databases: BTreeMap<DatabaseId, Vec<(Slot, u64)>>,
     /// The slot in which each request took effect, by token.
@@ -305,6 +316,15 @@ impl TenantModel {
             Ok(OperationResult::Results(_)) => None,
             Err(rejection) => {
                 self.coverage.over_quota += u32::from(rejection.code == Code::QuotaExceeded);
+                if let TenantRequest::Insert(name) = request
+                    && rejection.code == Code::Conflict
+                {
+                    ensure!(
+                        self.has_outlived(prepared, name),
+                        "request {token} conflicts in slot {slot} with its own database"
+                    );
+                    self.coverage.outlived += 1;
+                }
                 return Ok(());
             }
         };
@@ -327,12 +347,13 @@ impl TenantModel {
         match prepared.request {
             TenantRequest::CreateTable(_) | TenantRequest::Quota(..) => {}
             TenantRequest::Create(name) => self.create(slot, name, created?, &[])?,
+            TenantRequest::Insert(name) if self.has_outlived(prepared, name) => return None,
             TenantRequest::Insert(name) => {
                 self.databases.get_mut(self.names.get(name)?)?.push((slot, prepared.token));
                 self.coverage.inserted += 1;
             }
             TenantRequest::Rename(name, to) => {
-                self.take_name(to, *self.names.get(name)?)?;
+                self.take_name(slot, to, *self.names.get(name)?)?;
                 self.names.remove(name);
                 self.coverage.renamed += 1;
             }
@@ -353,12 +374,19 @@ impl TenantModel {
 
     fn create(&mut self, slot: Slot, name: &'static str, id: DatabaseId, rows: &[u64]) -> Option<()> {
         self.databases.insert(id, rows.iter().map(|token| (slot, *token)).collect());
-        self.take_name(name, id)
+        self.take_name(slot, name, id)
     }
 
     /// Returns `None` if the name is in use.
-    fn take_name(&mut self, name: &'static str, id: DatabaseId) -> Option<()> {
+    fn take_name(&mut self, slot: Slot, name: &'static str, id: DatabaseId) -> Option<()> {
+        self.named.insert(name, slot);
         self.names.insert(name, id).is_none().then_some(())
+    }
+
+    /// Whether a request is bound to an earlier holder of `name`.
+    fn has_outlived(&self, prepared: &PreparedRequest, name: &str) -> bool {
+        let bound = prepared.operation.batch().and_then(|batch| batch.named);
+        bound.is_some_and(|bound| self.named.get(name) != Some(&bound))
     }
 
     fn count_duplicate(&mut self, prepared: &PreparedRequest) {

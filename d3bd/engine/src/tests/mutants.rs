@@ -21,6 +21,7 @@ fn finder(mutant: Mutant) -> &'static str {
         Mutant::ConnectionStateKept => "tests::operations::sql_cannot_see_other_operations",
         Mutant::SchemaKeptInMemory => "tests::process_state::in_memory_schema_order_does_not_affect_results",
         Mutant::KeysLostOnReplace => "tests::keys::replacement_inherits_keys",
+        Mutant::BoundWriteFollowsName => "tests::renames::bound_batch_never_reaches_a_later_database_with_its_name",
         Mutant::CreatedRowsOutsideChain => "tests::process_state::fingerprint_covers_create_table_as_rows",
         Mutant::ModulesKeptInMemory => "tests::process_state::stale_fts_bindings_do_not_affect_results",
         Mutant::VirtualTablesFlushLate => "tests::process_state::fingerprint_covers_fts_buffers",

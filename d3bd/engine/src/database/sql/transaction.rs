@@ -111,7 +111,7 @@ pub(crate) fn repeat(
 /// Fails if a transaction or stream that saw slot `began` used an earlier database with the same name, or this one before a
 /// rename.
 pub(crate) fn check_not_replaced(database: &Database, began: Slot) -> Result<(), Rejection> {
-    if database.state.named > began { Err(name_lost()) } else { Ok(()) }
+    if database.state.named > began && !mutant!(BoundWriteFollowsName) { Err(name_lost()) } else { Ok(()) }
 }
 
 /// Ends a transaction whose database no longer has the name under which it started.
