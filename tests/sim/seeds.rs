@@ -173,6 +173,8 @@ fn runs_are_deterministic() {
 /// scenarios change, so each bug also has a dedicated test next to its fix.
 const REGRESSIONS: &[(u64, Scale, &str)] = &[
     (149, Scale::Short, "a file was collected while the entry referring to it waited on a hung log"),
+    (1_798_409_958_892_588_755, Scale::Readers, "quarantined voters asked only each other for a snapshot"),
+    (1_798_399_049_413_333_027, Scale::Readers, "the only active voter was too far behind to rebuild the others"),
     (293, Scale::Files, "the checker mistook a file overwritten elsewhere for a lost one"),
     (2_965, Scale::Short, "a disk still hung after it was repaired"),
     (23, Scale::Short, "a learner counted toward the majority that stores a file"),

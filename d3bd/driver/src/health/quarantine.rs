@@ -321,30 +321,38 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     ///
     /// 1. voters that are gossiping, which only active replicas do;
     /// 2. any gossiping replicas other than read replicas, since they may have joined after the quarantine;
-    /// 3. reachable voters;
-    /// 4. all voters;
-    /// 5. read replicas, since a sole voter has no other source.
+    /// 3. gossiping read replicas, which after a SQLite upgrade may have the only usable copies;
+    /// 4. reachable voters;
+    /// 5. all voters;
+    /// 6. read replicas, since a sole voter has no other source.
+    ///
+    /// Gossip counts only if its sender has reached the start of this replica's log. Without a quorum, it cannot catch up.
     pub(crate) fn healthy_members(&self) -> Vec<ReplicaId> {
-        let Some(configuration) = self.local.configuration() else { return Vec::new() };
+        let Stage::Quarantined(quarantine) = &self.local.stage else { return Vec::new() };
+        let Quarantine { configuration, base, .. } = &**quarantine;
         let others: Vec<ReplicaId> = configuration.voters().filter(|id| *id != self.local.me()).collect();
         let is_heard = |id: &ReplicaId| *id != self.local.me() && self.local.is_reachable(*id);
         let heard: Vec<ReplicaId> = others.iter().copied().filter(is_heard).collect();
         let is_reader = |id: &ReplicaId| configuration.is_reader(*id);
-        let gossiping: Vec<ReplicaId> =
-            self.local.peers.gossiping().filter(|id| is_heard(id) && !is_reader(id)).collect();
+        let can_serve = |id: &ReplicaId| is_heard(id) && self.local.peers.applied(*id) >= Some(*base);
+        let (gossiping_readers, gossiping): (Vec<_>, Vec<_>) =
+            self.local.peers.gossiping().filter(can_serve).partition(is_reader);
         let mut readers: Vec<ReplicaId> = configuration.members.keys().copied().filter(is_reader).collect();
         if readers.iter().any(is_heard) {
             readers.retain(is_heard);
         }
         let both = gossiping.iter().copied().filter(|id| others.contains(id)).collect();
-        [both, gossiping, heard, others, readers].into_iter().find(|some| !some.is_empty()).unwrap_or_default()
+        [both, gossiping, gossiping_readers, heard, others, readers]
+            .into_iter()
+            .find(|some| !some.is_empty())
+            .unwrap_or_default()
     }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use d3b::{ClusterId, DiskId};
-    use d3b_paxos::types::{Ballot, Member, Now, PersistId, Record, Ticks};
+    use d3b_paxos::types::{Ballot, Change, Member, Now, PersistId, Record, Ticks};
     use d3b_paxos::{CoreSettings, StorageError};
 
     use super::*;
@@ -670,6 +678,28 @@ pub(crate) mod tests {
             }));
         }
         assert!(requested.contains(&4), "{requested:?}");
+    }
+
+    #[test]
+    fn rebuilds_from_read_replica_only_if_no_voter_can_serve() {
+        let sources = |gossip: &[(u32, u64)]| {
+            let mut start = start(3, Repair { quarantined: Some("diverged".to_owned()), auto: true });
+            let disk = DiskId([4; 16]).for_reader();
+            let add = Change::Add { id: ReplicaId(4), disk, peer: String::new(), replaces: None };
+            start.configuration = start.configuration.map(|voters| voters.changed(&add, Slot::ZERO).unwrap());
+            start.base = Slot(10);
+            start.last = Slot(12);
+            start.applied = Slot(12);
+            let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
+            for &(from, applied) in gossip {
+                let message = PeerMessage::Gossip { applied: Slot(applied), fingerprints: Vec::new() };
+                driver.handle(now(1), Event::Peer { from: ReplicaId(from), message }).unwrap();
+            }
+            driver.snapshots().healthy_members()
+        };
+        assert_eq!(sources(&[(2, 10), (4, 12)]), [ReplicaId(2)]);
+        assert_eq!(sources(&[(2, 9), (4, 12)]), [ReplicaId(4)], "the voter's snapshot would end before the log");
+        assert_eq!(sources(&[(4, 12)]), [ReplicaId(4)], "the other voters are quarantined too");
     }
 
     #[test]
