@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::task::Poll;
 
+use bytes::Bytes;
 use d3b::{Code, Rejection, ReplicaId, Slot, Ticket, Transaction};
 use d3b_driver::transactions::{
     Done, Drain, Finished, Host, HostEffect, HostSettings, RowidBlock, Step, TICK_INTERVAL, TransactionId, Turn,
@@ -227,7 +228,7 @@ impl<M: Machine> Executor<'_, M> {
                 if let Some(snapshot) = &mut snapshot {
                     snapshot.is_concurrent_by_default = self.world.random.percent(10);
                     if snapshot.is_speculative {
-                        self.note_speculation(id);
+                        self.note_speculation(id, &predecessors);
                     }
                 }
                 Poll::Ready(Ok(Done::Opened(snapshot)))
@@ -261,8 +262,8 @@ impl<M: Machine> Executor<'_, M> {
         }
     }
 
-    fn note_speculation(&mut self, id: TransactionId) {
-        self.world.transactions.coverage.speculative += 1;
+    fn note_speculation(&mut self, id: TransactionId, predecessors: &[(Slot, Bytes)]) {
+        self.world.transactions.speculate(&id.key(), predecessors);
         // These faults can make the engine reject a predecessor.
         let rejects = [Fault::FullDisk, Fault::LowDiskSpace, Fault::Poison, Fault::ClockJump];
         if rejects.iter().any(|fault| self.world.faults.contains_key(fault)) {

@@ -17,6 +17,7 @@ use super::machine::Machine;
 use super::oracle::{Violation, ensure};
 use super::tenants::LOST_RESPONSES_PERCENT;
 use super::transactions::{TransactionPhase, Transactions};
+use super::transfers::Program;
 use super::workload::{self, Register};
 use super::world::{SimEvent, World};
 use crate::serializability::ObservedTransaction;
@@ -125,8 +126,11 @@ impl<M: Machine> World<M> {
         let process = node.process.as_mut().expect("process was checked above");
         request.attempts += 1;
         if request.attempts == 1 {
-            request.called = time;
             request.floor = floor;
+            // A read-only transaction may be ordered at its snapshot, before its commit request.
+            if request.transfer.as_ref().is_none_or(|transfer| transfer.program != Program::Read) {
+                request.called = time;
+            }
         }
         process.next_ticket += 1;
         let ticket = Ticket(process.next_ticket);

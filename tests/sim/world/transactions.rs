@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::task::Poll;
 
+use bytes::Bytes;
 use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
-use d3b::{Code, IdempotencyKey, OperationResult, Outcome, Rejection, ReplicaId, Transaction, Value};
+use d3b::{Code, IdempotencyKey, OperationResult, Outcome, Rejection, ReplicaId, Slot, Transaction, Value, command};
 use d3b_driver::transactions::{Begin, Commit, Finished, Intent, Timeouts, TransactionId};
 use d3b_driver::{Event, LOCK_LEASE, LockUpdate, PeerMessage, Unavailable, WriteFailure};
 use d3b_paxos::types::{Ballot, Ticks};
@@ -82,6 +83,8 @@ pub struct TransactionOracle {
     leases: BTreeMap<IdempotencyKey, Lease>,
     /// The transactions that have requested the lock.
     requested: BTreeSet<IdempotencyKey>,
+    /// The transactions that the log may reject despite their lock: aborted ones, and those that ran on top of them.
+    doomed: BTreeSet<IdempotencyKey>,
     reservations: Vec<Range<i64>>,
     pub coverage: TransactionCoverage,
 }
@@ -117,6 +120,16 @@ impl TransactionOracle {
             && let Some(ballot) = ballot
         {
             self.leases.insert(key.clone(), Lease { ballot, requested_at: now, until: now + LEASE_MIN_US });
+        }
+    }
+
+    /// Observes that a transaction runs on top of commits that are not yet chosen. It conflicts if one is rejected.
+    pub fn speculate(&mut self, key: &IdempotencyKey, predecessors: &[(Slot, Bytes)]) {
+        self.coverage.speculative += 1;
+        let mut keys = predecessors.iter().filter_map(|(_, commit)| command::target(commit)?.key);
+        if keys.any(|key| self.doomed.contains(&key)) {
+            self.doomed.insert(key.clone());
+            self.forget_lease(key);
         }
     }
 
@@ -299,7 +312,11 @@ impl<M: Machine> Transactions<'_, M> {
             Ok(Finished::Writes(statements)) => Ok(statements),
             Err(rejection) => Err(rejection),
         };
+        let aborts = statements.is_err();
         let (commit, proposed) = Commit::new(statements).map_err(|_| Observed::Done(false))?;
+        if aborts {
+            self.world.transactions.doomed.insert(id.key());
+        }
         transaction.phase = TransactionPhase::Committing(Some(commit));
         Ok(proposed)
     }
