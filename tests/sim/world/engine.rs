@@ -184,6 +184,10 @@ impl Machine for Real {
             &*target
         });
         let repaired = self.engine.get_mut().end_repair(database, after, copy).map_err(|fatal| fatal.to_string())?;
+        if repaired.is_some() {
+            // The old WAL was durably removed, so a power failure cannot bring it back.
+            self.synced.remove(&format!("{database}.sqlite3-wal"));
+        }
         Ok(repaired.map(|(slot, chain)| (slot, chain.0)))
     }
 
