@@ -26,6 +26,8 @@ int d3b_is_entry(void);
 void d3b_undone(void);
 /* Reports that the current statement has failed and keeps its changes, because its conflict resolution is FAIL. */
 void d3b_kept(void);
+/* Reports a row or command that is written to an FTS5 table. */
+void d3b_full_text_write(int is_delete_command);
 /* Chooses the rowid of a new row. `next` is SQLite's choice. `is_retry` is set if the previous result was in use. */
 int64_t d3b_new_rowid(const char *table, int64_t next, int is_retry);
 /* Returns random bits for a rowid, from the entry's seed. */

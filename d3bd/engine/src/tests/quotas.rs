@@ -122,7 +122,7 @@ fn quota_is_exact_and_rejects_every_kind_of_growth() {
 #[test]
 fn deletes_may_grow_a_full_database_within_a_bound() {
     let mut lab = shop();
-    let schema = "CREATE VIRTUAL TABLE f USING fts5(x, content=''); INSERT INTO f(rowid, x) VALUES(1, 'a b c');
+    let schema = "CREATE VIRTUAL TABLE f USING fts5(x, content=''); INSERT INTO f(rowid, x) VALUES(1, 'a b c'), (3, 'd'), (4, 'e');
         INSERT INTO t(x) VALUES(100), (200), (1000000); CREATE TABLE audit(x); CREATE TABLE p(p, x);
         CREATE TRIGGER audit AFTER DELETE ON t BEGIN INSERT INTO audit VALUES(zeroblob(old.x)); END";
     results(&lab.one(script(schema)));
@@ -131,12 +131,18 @@ fn deletes_may_grow_a_full_database_within_a_bound() {
         "DELETE FROM t WHERE id = 1",
         "WITH old(id) AS (VALUES(2)) DELETE FROM t WHERE id IN old",
         "INSERT INTO f(f, rowid, x) VALUES('delete', 1, 'a b c')",
+        "INSERT INTO f(rowid, x, f) SELECT 3, 'd', 'DELETE'",
     ];
     for text in deletes {
         results(&lab.one(sql("shop", &[text])));
     }
     check_code(&lab.one(script("DELETE FROM t")), Code::QuotaExceeded);
-    for text in ["INSERT INTO p(p, x) VALUES('delete', 1)", "INSERT INTO f(f, rowid, x) VALUES(NULL, 2, 'delete')"] {
+    for text in [
+        "INSERT INTO p(p, x) VALUES('delete', 1)",
+        "INSERT INTO f(f, rowid, x) VALUES(NULL, 2, 'delete')",
+        "INSERT INTO f(f, rowid, x) VALUES('delete', 4, 'e'), (NULL, 2, 'f g h')",
+        "WITH f(f) AS (VALUES('delete')) INSERT INTO p SELECT f, 1 FROM f",
+    ] {
         check_code(&lab.one(sql("shop", &[text])), Code::QuotaExceeded);
     }
 }

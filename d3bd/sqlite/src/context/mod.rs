@@ -22,6 +22,7 @@ pub mod time_slice;
 pub mod txid;
 
 use std::cell::{Cell, RefCell};
+use std::ffi::c_int;
 use std::sync::Arc;
 
 use crate::client_functions::Calls;
@@ -69,6 +70,10 @@ pub struct Report {
     pub is_kept: bool,
     /// SQLite computed an entry of a vector index.
     pub has_indexed_vector: bool,
+    /// An FTS5 table ran [the `delete` command](https://sqlite.org/fts5.html#the_delete_command).
+    pub has_full_text_delete: bool,
+    /// An FTS5 table ran any other write.
+    pub has_other_full_text_write: bool,
     /// A [missing collation](crate::missing) whose stub compared values.
     pub missing_collation: Option<Arc<str>>,
     /// A dry run of COMMIT passed SQLite's checks.
@@ -137,6 +142,15 @@ pub fn observe<T>(work: impl FnOnce() -> T) -> (T, Report) {
 pub fn note(event: impl Fn(&mut Report)) {
     with_scope(|scope| {
         std::iter::successors(scope, |scope| scope.outer).for_each(|scope| event(&mut scope.report.borrow_mut()));
+    });
+}
+
+/// Called by FTS5 for each row that a statement writes.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_full_text_write(is_delete_command: c_int) {
+    note(|report| match is_delete_command {
+        0 => report.has_other_full_text_write = true,
+        _ => report.has_full_text_delete = true,
     });
 }
 

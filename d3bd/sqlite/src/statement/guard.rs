@@ -265,11 +265,6 @@ impl Guard {
         *lock(&self.virtual_tables) = names.map(|name| name.to_ascii_lowercase()).collect();
     }
 
-    /// Whether [`Guard::set_virtual_tables`] has named a table.
-    pub fn is_virtual_table(&self, name: &str) -> bool {
-        lock(&self.virtual_tables).contains(&name.to_ascii_lowercase())
-    }
-
     /// Resets the authorizer for the statement about to be prepared, whose SQL text it cannot see.
     pub fn announce(&self, statement: &StatementInfo) {
         let alters = matches!(statement, StatementInfo::Alter(_));

@@ -1,6 +1,6 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
-use d3b::sql::{Sql, StatementInfo, quoted_name, significant_tokens};
+use d3b::sql::{StatementInfo, quoted_name};
 use d3b::{Code, Expectation, Reason, Rejection, Statement, StatementResult, Value, mutant};
 use d3b_sqlite::context::{self, Report};
 use d3b_sqlite::error::OperationError;
@@ -45,11 +45,9 @@ pub(crate) fn run(
     let mut before = None;
     let mut shadows = Vec::new();
     let mut resize = None;
-    let mut has_indexed_vector = false;
-    let has_virtual_tables = database.has_virtual_tables()?;
-    if !database.recorder.meter().may_add.get() && !may_overdraw(&statement.sql, has_virtual_tables, &database.guard) {
-        database.recorder.meter().may_add.set(true);
-    }
+    let mut report = Report::default();
+    // The authorizer needs their names.
+    database.has_virtual_tables()?;
     if !is_data {
         database.touched_schema = true;
         database.has_temporary |= info.creates_temporary();
@@ -60,7 +58,7 @@ pub(crate) fn run(
     let mut as_user = |database: &mut Database, statement: &Statement| {
         d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes)?;
         database.guard.set(mode);
-        let result = step(database, statement, is_data, budget, &mut has_indexed_vector);
+        let result = step(database, statement, is_data, budget, &mut report);
         database.guard.running.set(false);
         database.guard.set(Mode::Internal);
         result
@@ -80,6 +78,9 @@ pub(crate) fn run(
     } else {
         as_user(database, statement)
     };
+    if !may_overdraw(info, &report) {
+        database.recorder.meter().may_add.set(true);
+    }
     if let Some(resize) = resize {
         // A trigger that DROP TABLE fires may stop the statement with RAISE(FAIL), which keeps its changes.
         let may_have_changed = match &result {
@@ -100,7 +101,8 @@ pub(crate) fn run(
         database.note_counted()?;
     }
     // OR FAIL keeps the rows written before the failing one.
-    if matches!(&result, Err(OperationError::Rejected(it)) if it.code == Code::Constraint) && has_indexed_vector {
+    if matches!(&result, Err(OperationError::Rejected(it)) if it.code == Code::Constraint) && report.has_indexed_vector
+    {
         check_vectors(database)?;
     }
     let result = StatementResult { counters: database.counters(), ..result? };
@@ -120,7 +122,7 @@ pub(crate) fn run(
             publish_statistics(database)?;
         }
     }
-    if has_indexed_vector || !is_data && vector_index::is_mentioned(&statement.sql) {
+    if report.has_indexed_vector || !is_data && vector_index::is_mentioned(&statement.sql) {
         check_vectors(database)?;
     }
     check_expectation(statement, &result)?;
@@ -129,26 +131,15 @@ pub(crate) fn run(
 
 /// Whether a statement may grow a database beyond its quota, because it only reads or deletes, apart from its triggers. See
 /// [`crate::database::size::Size::may_follow`].
-fn may_overdraw(sql: &Sql, has_virtual_tables: bool, guard: &Guard) -> bool {
+fn may_overdraw(info: &StatementInfo, report: &Report) -> bool {
     use StatementInfo as S;
-    match sql.info() {
+    match info {
         S::Delete => true,
-        S::Insert => has_virtual_tables && is_delete_command(sql, guard),
-        info @ (S::Query | S::Transaction(_) | S::Pragma(_) | S::Explain { .. } | S::Invalid) => !info.may_write(),
+        // FTS5 deletes from a contentless or external content table with `INSERT INTO f(f, ...) VALUES('delete', ...)`.
+        S::Insert => report.has_full_text_delete && !report.has_other_full_text_write,
+        S::Query | S::Transaction(_) | S::Pragma(_) | S::Explain { .. } | S::Invalid => !info.may_write(),
         S::Update | S::Create { .. } | S::Alter(_) | S::Drop { .. } | S::Analyze | S::Reindex | S::Vacuum(_) => false,
     }
-}
-
-/// FTS5 deletes from a contentless or external content table with `INSERT INTO f(f, ...) VALUES('delete', ...)`.
-fn is_delete_command(sql: &Sql, guard: &Guard) -> bool {
-    let mut tokens = significant_tokens(sql);
-    let Some(table) = tokens.by_ref().take_while(|token| token.text != "(").last().and_then(|token| token.name())
-    else {
-        return false;
-    };
-    let has_command_column = guard.is_virtual_table(&table) && tokens.next().is_some_and(|column| column.names(&table));
-    let values = tokens.skip_while(|token| !token.is_any(&["VALUES", "SELECT"])).skip(1);
-    has_command_column && values.filter(|token| token.text != "(").take(1).any(|token| token.text == "'delete'")
 }
 
 /// Whether a statement that [`run`] has rejected keeps the changes that it made before the error.
@@ -218,7 +209,7 @@ fn step(
     statement: &Statement,
     is_data: bool,
     budget: &mut u64,
-    has_indexed_vector: &mut bool,
+    report: &mut Report,
 ) -> Result<StatementResult, OperationError> {
     let (connection, guard, admission) = database.parts();
     let declared = client_functions::declare(connection)?;
@@ -249,8 +240,8 @@ fn step(
     }
     guard.running.set(true);
     // Planning may also compute an index entry, but only if the statement is not cached, so the report must exclude it.
-    let (rows, report) = context::observe(|| collect_rows(connection, guard, &mut prepared, &result.columns, budget));
-    *has_indexed_vector |= report.has_indexed_vector;
+    let (rows, observed) = context::observe(|| collect_rows(connection, guard, &mut prepared, &result.columns, budget));
+    *report = observed;
     result.rows = rows?;
     drop(prepared);
     result.rows_affected = if writes_rows { connection.changes() } else { 0 };
