@@ -179,7 +179,7 @@ impl OpenReplica {
         let (mut engine, lost_catalogue) =
             catalogue::open_engine(&settings.data_dir, options, &log, &blobs, upgrade_marker)?;
         let reached = crash_marker::reached(&settings.data_dir).map_err(directory)?;
-        check_end(&settings.data_dir, &log, engine.newest_slot()?.max(reached))?;
+        check_end(&settings.data_dir, &log, &mut engine, reached)?;
         let open_marks = || CrashMarker::open(&settings.data_dir, engine.resume_after(), log.last);
         // On a full disk, take space for this small file from the log's reserve.
         let marks = open_marks().or_else(|error| {
@@ -589,18 +589,15 @@ fn open_log(settings: &ReplicaSettings, events: &Events, stop: &Arc<Stop>) -> Re
 /// Checks that the log has not been truncated. A replica that voted with a truncated log would have forgotten entries
 /// that it accepted.
 ///
-/// Only entries that are durable in the log are applied, so a log that ends before `newest`, the last applied slot, has
-/// lost entries. The exception is databases installed from a snapshot, which may be ahead up to
-/// `opened.meta.snapshot_applied_max`.
-fn check_end(data_dir: &Path, opened: &log::OpenLog, newest: Slot) -> Result<(), LogError> {
-    if newest <= opened.last.max(opened.meta.snapshot_applied_max) || newest.next() <= opened.meta.base {
-        return Ok(());
-    }
-    let reason = format!(
-        "it ends at slot {}, but this replica has applied slot {newest}, so acknowledged entries are lost",
-        opened.last
-    );
-    Err(log::corruption::record(data_dir, reason))
+/// Only entries that are durable in the log are applied, so a log that ends before an applied slot has lost entries. The
+/// exception is databases installed from a snapshot, which may be ahead up to `opened.meta.snapshot_applied_max`.
+///
+/// `reached` comes from the crash marker, and covers every database unless a power failure has lost its last update. For that
+/// case, the engine also checks each database when it opens it.
+fn check_end(data_dir: &Path, opened: &log::OpenLog, engine: &mut Engine, reached: Slot) -> Result<(), LogError> {
+    let end = opened.last.max(opened.meta.snapshot_applied_max).max(opened.meta.base.previous());
+    engine.set_log_end(end);
+    log::corruption::check_truncation(data_dir, engine.beyond_log().max((reached > end).then_some(reached)))
 }
 
 /// Returns the poison entry that crashed earlier processes, if any. It is ignored if the last of them managed to apply

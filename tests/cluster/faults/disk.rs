@@ -495,6 +495,35 @@ fn rejects_log_with_lost_tail() {
     assert_eq!(cluster.replica(healthy).value("shop", "SELECT count(*) FROM t"), 20);
 }
 
+/// After a power failure, one database may be the only evidence that the log has lost entries.
+#[test]
+fn stops_if_a_database_is_ahead_of_the_log() {
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    cluster.replica_mut(1).start_ready();
+    cluster.create_with("shop", "t(n)");
+    let info: d3b::api::DatabaseInfo = cluster.replica(1).get("/v1/db/shop").expect(200).json();
+    let file = cluster.replica(1).database_file(&info.id);
+    let data_dir = cluster.replica(1).data_dir.clone();
+    let earlier = cluster.directory().join("earlier");
+    cluster.replica_mut(1).stop();
+    let copied = std::process::Command::new("cp").arg("-a").arg(&data_dir).arg(&earlier).status();
+    assert!(copied.expect("failed to run cp").success());
+
+    cluster.replica_mut(1).start_ready();
+    cluster.replica(1).sql("shop", "INSERT INTO t VALUES(1)", json!([]));
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 1);
+    cluster.replica_mut(1).kill();
+    let later = save(&file);
+    std::fs::remove_dir_all(&data_dir).expect("directory I/O failed");
+    std::fs::rename(&earlier, &data_dir).expect("directory I/O failed");
+    later.iter().for_each(|(path, bytes)| std::fs::write(path, bytes).expect("file I/O failed"));
+
+    cluster.replica_mut(1).start();
+    assert!(!cluster.replica_mut(1).wait_for_exit().success());
+    cluster.replica(1).wait_for_log("acknowledged entries are lost");
+    assert!(data_dir.join("log-corrupt").exists());
+}
+
 /// The other replicas execute the write, so the client must not get a definite rejection.
 #[test]
 fn write_via_corrupt_replica_is_never_falsely_rejected() {

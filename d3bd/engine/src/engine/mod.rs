@@ -253,8 +253,22 @@ impl Engine {
         Ok(!self.audit.is_finished())
     }
 
+    /// Sets the last slot that an earlier process can have applied, unless the log has lost entries. Call it before the first
+    /// entry is queued. Each database is compared with it on first use or by [`Engine::audit`], and one that is beyond it cannot be
+    /// opened.
+    pub fn set_log_end(&mut self, end: Slot) {
+        self.readers.watermarks.set_log_end(end, self.router.catalogue.state.slot.max(self.queued()));
+    }
+
+    /// An applied slot that was found beyond the [end of the log](Engine::set_log_end). The replica must then stop.
+    #[must_use]
+    pub fn beyond_log(&self) -> Option<Slot> {
+        self.readers.watermarks.beyond_log()
+    }
+
     /// The highest slot that an earlier process is known to have applied. If the log ends before it, the log has lost
-    /// entries. Considers the catalogue and the most recently written databases.
+    /// entries. Considers the catalogue and the most recently written databases. It lists the whole directory, so it is for
+    /// offline tools.
     ///
     /// # Errors
     ///

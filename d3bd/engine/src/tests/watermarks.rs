@@ -258,3 +258,24 @@ fn rejects_snapshot_with_stale_copy() {
     lab.restart_from(restored.path());
     check_unreadable(&mut lab);
 }
+
+#[test]
+fn database_beyond_the_log_is_found_on_first_use_or_by_the_audit() {
+    let uses: [fn(&mut Lab, DatabaseId) -> bool; 3] = [
+        |lab, _| lab.engine().audit().is_ok() && lab.engine().beyond_log().is_none(),
+        |lab, _| lab.engine().readers().metadata.schema(&name("shop")).is_ok(),
+        |lab, id| lab.engine().readers().watermarks.open_writer(id).is_ok(),
+    ];
+    for is_usable in uses {
+        for is_truncated in [true, false] {
+            let (mut lab, id, path) = filled();
+            let last = lab.one(sql("shop", INSERT)).slot;
+            let lost = is_truncated.then_some(last);
+            crash(&mut lab, &path, |_| {});
+            lab.engine().set_log_end(lost.map_or(last, Slot::previous));
+            assert_eq!(lab.engine().beyond_log(), None, "the start opens no database");
+            assert_eq!(is_usable(&mut lab, id), lost.is_none());
+            assert_eq!(lab.engine().beyond_log(), lost);
+        }
+    }
+}

@@ -34,7 +34,7 @@ use crate::storage::blobs::{BlobStore, Fetcher, Prefetcher, Sources};
 use crate::storage::disk::{self, DiskPressure, DiskSpace};
 use crate::storage::entry_blobs::blobs_needed_by;
 use crate::storage::events::Events;
-use crate::storage::log::{LogReader, Reserve};
+use crate::storage::log::{LogReader, Reserve, corruption};
 use crate::storage::snapshot::PublishedSnapshot;
 use crate::storage::snapshot::exchange::{CopyPurpose, Snapshotter};
 use crate::tasks::process::{Clock, Stop};
@@ -514,7 +514,9 @@ impl Applier {
 
     fn maintain(&mut self) -> Result<(), Failure> {
         self.parts.engine.scheduler.retry(&self.parts.blobs);
-        crate::storage::log::corruption::check_reports(&self.parts.data_dir).map_err(|error| error.to_string())?;
+        corruption::check_reports(&self.parts.data_dir)
+            .and_then(|()| corruption::check_truncation(&self.parts.data_dir, self.parts.engine.beyond_log()))
+            .map_err(|error| error.to_string())?;
         for (database, reason) in self.parts.engine.scheduler.take_corrupt() {
             self.parts.engine.set_corrupt(database, reason)?;
         }

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::time::SystemTime;
 
 use d3b::lock;
 
@@ -44,6 +45,12 @@ pub fn log_path(path: &Path) -> PathBuf {
     let mut log = path.as_os_str().to_owned();
     log.push("-wal");
     PathBuf::from(log)
+}
+
+/// When the WAL of the database at `path` was last written, or `None` if it is empty or missing.
+#[must_use]
+pub fn written_at(path: &Path) -> Option<SystemTime> {
+    log_path(path).metadata().ok().filter(|wal| wal.len() > 0)?.modified().ok()
 }
 
 /// Truncates a WAL after its last committed frame, reclaiming the space of a rolled-back transaction. The WAL must not

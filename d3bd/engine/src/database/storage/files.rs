@@ -10,7 +10,7 @@ use d3b::fs::{if_exists, sync_directory};
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::{describe, is_checksum_mismatch, is_corruption, is_full, sqlite_error};
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::wal::log_path;
+use d3b_sqlite::wal::{self, log_path};
 use d3b_sqlite::{checksum, connection, vfs};
 use rusqlite::ErrorCode;
 
@@ -119,15 +119,9 @@ const NEWEST_READ_MAX: usize = 64;
 ///
 /// Fails if the directory cannot be listed.
 pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Result<Slot> {
-    let mut written = Vec::new();
-    for id in list(directory, ".sqlite3-wal")? {
-        // A database with an empty WAL is durable, so its slot is not above the durable mark.
-        if let Ok(metadata) = log_path(&watermarks.path(id)).metadata()
-            && metadata.len() > 0
-        {
-            written.push((metadata.modified()?, id));
-        }
-    }
+    // A database with an empty WAL is durable, so its slot is not above the durable mark.
+    let ids = list(directory, ".sqlite3-wal")?.into_iter();
+    let mut written: Vec<_> = ids.filter_map(|id| Some((wal::written_at(&watermarks.path(id))?, id))).collect();
     written.sort_unstable_by(|one, other| other.cmp(one));
     let opened = written.iter().take(NEWEST_READ_MAX).filter_map(|(_, id)| watermarks.open_reader(*id).ok());
     Ok(opened.map(|(_, _, state)| state.slot).max().unwrap_or(Slot::ZERO))

@@ -8,18 +8,22 @@
 //! A commit raises the watermark in memory. A checkpoint stores the watermarks of the databases that it has synced in the
 //! catalogue, in the same transaction as the durable mark. They are loaded on first use, so idle databases cost nothing.
 //!
+//! The same check finds the opposite fault, a log that has lost entries which a database has applied. That database must not
+//! be used, because it would skip the new entries in those slots.
+//!
 //! A watermark also carries the [`Summary`] of that state, if it is known. `sqlite_d3b_with_media` lists the databases
 //! whose stored watermark does not prove that they have no media files, so that media scans can skip all others.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use d3b::{DatabaseId, Slot, lock};
 use d3b_sqlite::guard::{Guard, Mode};
-use d3b_sqlite::{checksum, connection};
-use foldhash::HashMap;
+use d3b_sqlite::{checksum, connection, wal};
+use foldhash::{HashMap, HashSet};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
@@ -87,6 +91,12 @@ struct Table {
     synced: BTreeMap<DatabaseId, Watermark>,
     /// Databases that failed a check since the last [`Watermarks::take_regressed`].
     regressed: BTreeSet<DatabaseId>,
+    /// The existing databases that this process has opened for writing.
+    written: HashSet<DatabaseId>,
+    /// Where the log ended when this process started.
+    log_end: Option<Slot>,
+    /// A later slot that an earlier process has applied.
+    beyond_log: Option<Slot>,
 }
 
 impl Watermarks {
@@ -115,6 +125,7 @@ impl Watermarks {
             database.close_quickly();
             return Err(error);
         }
+        self.lock().written.insert(id);
         let summary = watermark.filter(|watermark| watermark.is_at(database.state)).and_then(|it| it.summary);
         self.raise(id, database.state, summary);
         database.media_count.set(summary.map(|summary| summary.media));
@@ -149,7 +160,7 @@ impl Watermarks {
 
     fn compare(&self, id: DatabaseId, watermark: Option<Watermark>, state: State) -> Result<(), DatabaseError> {
         let Some(Watermark { slot, .. }) = watermark.filter(|watermark| state.slot < watermark.slot) else {
-            return Ok(());
+            return self.compare_with_log(id, state);
         };
         self.lock().regressed.insert(id);
         let reason = format!(
@@ -158,6 +169,30 @@ impl Watermarks {
             state.slot
         );
         Err(DatabaseError::Corrupt(Corruption { kind: CorruptionKind::Regressed, reason }))
+    }
+
+    fn compare_with_log(&self, id: DatabaseId, state: State) -> Result<(), DatabaseError> {
+        let mut table = self.lock();
+        let is_beyond = table.log_end.is_some_and(|end| state.slot > end) && !table.written.contains(&id);
+        // A peer's copy may be ahead of the log, but its WAL stays empty until this replica applies an entry to it.
+        if !is_beyond || wal::written_at(&self.path(id)).is_none() {
+            return Ok(());
+        }
+        table.beyond_log = Some(state.slot);
+        Err(io::Error::other(format!("the database has applied slot {}, which the log has lost", state.slot)).into())
+    }
+
+    /// See [`Engine::set_log_end`](crate::Engine::set_log_end). `catalogue` is the last slot that the catalogue knows of.
+    pub fn set_log_end(&self, slot: Slot, catalogue: Slot) {
+        let mut table = self.lock();
+        table.log_end = Some(slot);
+        table.beyond_log = (catalogue > slot).then_some(catalogue);
+        table.written.insert(DatabaseId::catalogue());
+    }
+
+    /// The slot of a database that was found beyond the end of the log.
+    pub fn beyond_log(&self) -> Option<Slot> {
+        self.lock().beyond_log
     }
 
     /// The watermark of a database, or `None` if it has none.
@@ -272,6 +307,7 @@ impl Watermarks {
         let mut table = self.lock();
         table.unsaved.remove(&id);
         table.cached.remove(&id);
+        table.written.remove(&id);
         table.syncing.remove(&id);
         table.synced.remove(&id);
     }

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use d3b::Slot;
 use d3b_engine::checksum;
 
 use super::LogError;
@@ -20,6 +21,15 @@ pub(crate) fn check_reports(directory: &Path) -> Result<(), LogError> {
         Some(found) => Err(record(directory, found.reason)),
         None => Ok(()),
     }
+}
+
+/// Fails if this replica has applied a slot that its log no longer had at startup.
+pub(crate) fn check_truncation(directory: &Path, lost: Option<Slot>) -> Result<(), LogError> {
+    let Some(slot) = lost else { return Ok(()) };
+    Err(record(
+        directory,
+        format!("it ends before slot {slot}, which this replica has applied, so acknowledged entries are lost"),
+    ))
 }
 
 /// Writes the marker and returns the error that stops the replica.
