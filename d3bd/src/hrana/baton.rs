@@ -26,7 +26,7 @@ const TEXT_BYTES_MAX: usize = 512 << 10;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Baton {
     db: String,
-    /// The database that the stream has used: its history, and the slot that gave it its name.
+    /// Where the stream first used its database: the cluster's history, and a slot at which the database had the name.
     pub origin: Option<(HistoryId, Slot)>,
     /// SQL stored with `store_sql`, by ID.
     pub stored: BTreeMap<i32, String>,

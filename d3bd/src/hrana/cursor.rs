@@ -60,8 +60,8 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
         if level.is_none() {
             // If the stream is known to have ended, the baton must start a new one, however long that takes.
             level = stream.check_database().await.err().map(Err);
-            // If the replica has missed a change of the name, this costs the client one retry.
-            stream.bind().await;
+            // If the replica has missed a change of the name, this request and the next one fail with `conflict`.
+            stream.bind_to_current().await;
         }
     }
     let mut out = Vec::new();

@@ -182,9 +182,9 @@ pub(super) async fn resume(
         {
             continue;
         }
-        stream.is_last_step = stream.is_ending && outcomes.len() + 1 == steps.len();
+        let is_last = stream.is_ending && outcomes.len() + 1 == steps.len();
         let result = match &step.statement {
-            Ok(_) if stream.is_last_step && step.creates_temporary() => Err(Rejection::vanishing_temporary().into()),
+            Ok(_) if is_last && step.creates_temporary() => Err(Rejection::vanishing_temporary().into()),
             Ok(statement) => {
                 let form = encoding.form(outcomes.len(), step.shown);
                 stream.run(statement.clone(), step.functions.as_ref(), form).await

@@ -10,8 +10,8 @@ use d3b::position::HistoryId;
 use d3b::session::{Action, Flag, Setting};
 use d3b::sql::Sql;
 use d3b::{
-    ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseName, Digest, Effect, IdempotencyKey,
-    OperationResult, Reason, ResultParts, Slot, Statement, StatementResult, Value, sql,
+    ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseId, DatabaseName, Digest, Effect,
+    IdempotencyKey, OperationResult, Reason, ResultParts, Slot, Statement, StatementResult, Value, sql,
 };
 use d3b_replica::{BeginOptions, Executed, Inspection, Level, Services, StatementRequest, WriteOptions};
 
@@ -62,8 +62,6 @@ pub(super) struct Stream {
     state: Baton,
     /// Whether the stream is closed right after the steps that it is running.
     pub is_ending: bool,
-    /// Whether the stream is closed right after the current step, and so needs no binding.
-    pub is_last_step: bool,
     /// Whether this request has found another database under the stream's name. Its remaining statements fail.
     has_lost_database: bool,
     /// The idempotency key and digest of a request that the client may retry. It has a single statement.
@@ -91,7 +89,6 @@ impl Stream {
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
-            is_last_step: false,
             has_lost_database: false,
             request: None,
             memory: ctx.result_memory(),
@@ -141,17 +138,36 @@ impl Stream {
         }
     }
 
-    /// Identifies the database that has the stream's name on this replica.
-    async fn origin(&self) -> Option<(HistoryId, Slot)> {
-        let history = self.services().reads.history(&self.db).await.ok()?;
-        Some((history.id?, history.start))
+    /// Identifies the log that slots refer to. A restore or recovery of the cluster starts a new one.
+    fn cluster_history(&self) -> Option<HistoryId> {
+        Some(HistoryId::new(self.services().driver.cluster_id()?, DatabaseId::catalogue()))
     }
 
-    /// Binds a new stream to its database. Call it once the database was used: before that, this replica may be lagging.
-    pub async fn bind(&mut self) {
-        if self.state.origin.is_none() && !self.is_last_step {
-            self.state.origin = self.origin().await;
+    /// The slot in which the stream's name was taken, if a database has it on this replica.
+    async fn named(&self) -> Option<Slot> {
+        let history = self.services().reads.history(&self.db).await.ok()?;
+        history.id.map(|_| history.start)
+    }
+
+    /// Binds a new stream to the database that had its name at `slot`.
+    fn bind(&mut self, slot: Slot) {
+        self.state.origin = self.state.origin.or_else(|| Some((self.cluster_history()?, slot)));
+    }
+
+    /// Like [`Stream::bind`], where no result has a slot. Call it once the database was used: before that, this replica may be
+    /// lagging.
+    pub async fn bind_to_current(&mut self) {
+        if self.state.origin.is_none()
+            && let Some(named) = self.named().await
+        {
+            self.bind(named);
         }
+    }
+
+    /// Whether this replica knows that another database has taken the name. Without any database, statements fail by themselves.
+    async fn is_replaced(&self) -> bool {
+        let Some((history, slot)) = self.state.origin else { return false };
+        self.cluster_history() != Some(history) || self.named().await > Some(slot)
     }
 
     /// Fails if another database has taken the stream's name. Statements call it before they run, and again once they have
@@ -161,7 +177,7 @@ impl Stream {
     ///
     /// Returns `conflict`, or fails if the leader cannot confirm the change.
     pub async fn check_database(&mut self) -> Result<()> {
-        if self.state.origin.is_some() && self.state.origin != self.origin().await {
+        if self.is_replaced().await {
             Box::pin(self.end_if_replaced()).await?;
         }
         if self.has_lost_database {
@@ -179,9 +195,12 @@ impl Stream {
     /// remain: clients send them once per connection, and losing `foreign_keys = OFF` would enable cascades.
     async fn end_if_replaced(&mut self) -> Result<()> {
         let options = self.options.read();
-        self.services().reads.wait_until_fresh(options, Some(&self.db)).await?;
-        // Without any database, the statement fails by itself.
-        if self.origin().await.is_none_or(|origin| self.state.origin == Some(origin)) {
+        if let Err(error) = self.services().reads.wait_until_fresh(options, Some(&self.db)).await {
+            // Its first statement may have run on the other database, and later ones are not checked.
+            self.abort().await;
+            return Err(error);
+        }
+        if !self.is_replaced().await {
             return Ok(());
         }
         if let Some((key, _)) = &self.request {
@@ -191,15 +210,19 @@ impl Stream {
                 outcome => return outcome.map(drop),
             }
         }
-        // As with any lost transaction, statements fail until the client ends it.
-        let transaction = self.state.transaction.clone();
-        self.close().await;
-        self.state.transaction = transaction;
+        self.abort().await;
         self.state.origin = None;
         self.state.temporary.clear();
         self.state.session.counters = Counters::default();
         self.has_lost_database = true;
         Ok(())
+    }
+
+    /// Rolls back the transaction on its host. As with any lost transaction, statements fail until the client ends it.
+    async fn abort(&mut self) {
+        let transaction = self.state.transaction.clone();
+        self.close().await;
+        self.state.transaction = transaction;
     }
 
     /// Rolls back an autocommit statement that is between rounds. Its write lock would block the stream's next write.
@@ -338,7 +361,7 @@ impl Stream {
     pub async fn prepare_streaming(&mut self) -> Result<Level> {
         let level = self.services().reads.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
         self.check_database().await?;
-        self.bind().await;
+        self.bind_to_current().await;
         Ok(level)
     }
 
@@ -438,15 +461,15 @@ impl Stream {
         let read = self.options.read();
         let write = self.write_options();
         match self.services().queries.execute(self.db.clone(), statement, read, || write, sink).await {
-            Ok(Executed::Read { sink, .. }) => {
+            Ok(Executed::Read { sink, slot }) => {
                 self.check_database().await?;
-                self.bind().await;
+                self.bind(slot);
                 let last_insert_rowid = self.state.session.counters.last_insert_rowid;
                 let end = RowCounts { last_insert_rowid, ..RowCounts::default() };
                 Ok(self.count(sink.finish(end).0))
             }
             Ok(Executed::Write(reply)) => {
-                self.bind().await;
+                self.bind(reply.slot);
                 let result = self.results(reply.result).into_iter().next().unwrap_or_default();
                 Ok(self.encode(&result, form))
             }
@@ -467,7 +490,7 @@ impl Stream {
         let operation = Batch { statements, autocommit, named: options.named, ..Batch::default() }.on(self.db.clone());
         match self.services().writes.write(operation, options).await {
             Ok(reply) => {
-                self.bind().await;
+                self.bind(reply.slot);
                 Ok(self.results(reply.result))
             }
             Err(error) => Err(self.after_failure(error).await),
@@ -476,6 +499,9 @@ impl Stream {
 
     /// Ends the stream if its write reached the log after another database had taken the name.
     async fn after_failure(&mut self, error: ApiError) -> ApiError {
+        if error.effect == Effect::Kept {
+            self.bind_to_current().await;
+        }
         if error.code != Code::Conflict {
             return error;
         }
@@ -494,7 +520,7 @@ impl Stream {
             deadline: self.deadline(),
             extension: self.extension(),
             counters: self.state.session.counters,
-            named: self.state.origin.map(|(_, named)| named),
+            named: self.state.origin.map(|(_, slot)| slot),
         }
     }
 
@@ -674,7 +700,7 @@ impl Stream {
         // The first statement takes the snapshot.
         if statements == 0 {
             self.check_database().await?;
-            self.bind().await;
+            self.bind_to_current().await;
         }
         let result = reply.result.map_err(|rejection| ApiError::from(rejection).with_db(self.db.as_str()))?;
         self.state.session.counters = result.counters;

@@ -89,7 +89,7 @@ pub struct Batch {
     /// Whether this is a single statement in SQLite's autocommit mode, and not an atomic batch. If it is rejected
     /// with [`Effect::Kept`](crate::Effect::Kept), its changes are committed.
     pub autocommit: bool,
-    /// Binds the batch to the database that got its name at this slot. A later database with that name rejects it.
+    /// Binds the batch to the database that had its name at this slot. A later database with that name rejects it.
     pub named: Option<Slot>,
 }
 

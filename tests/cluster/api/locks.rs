@@ -294,6 +294,20 @@ fn idle_stream_ends_with_its_database() {
 }
 
 #[test]
+fn any_first_use_binds_a_stream() {
+    let (cluster, _) = shop("60s");
+    let replacement = d3b_tests::sample::database_bytes("CREATE TABLE t(id INTEGER PRIMARY KEY, n)");
+    let kept = "INSERT OR FAIL INTO t VALUES(7, 0), (7, 0)";
+    for first in ["SELECT 1 FROM t", "INSERT INTO t(n) VALUES(1)", kept] {
+        let mut stream = Connection::to(&cluster, 1);
+        assert_eq!(stream.try_run(first).is_err(), first == kept, "{first}");
+        cluster.replica(1).put("/v1/db/shop/file", &replacement).expect(200);
+        stream.fails("INSERT INTO t(n) VALUES(2)", REPLACED);
+        assert_eq!(stream.run("SELECT count(*) FROM t"), Some(0));
+    }
+}
+
+#[test]
 fn waiting_write_does_not_reach_the_next_database() {
     let (cluster, [mut holder, mut writer, mut reader]) = shop("60s");
     let replacement = d3b_tests::sample::database_bytes("CREATE TABLE t(n)");

@@ -386,7 +386,7 @@ impl TenantModel {
     /// Whether a request is bound to an earlier holder of `name`.
     fn has_outlived(&self, prepared: &PreparedRequest, name: &str) -> bool {
         let bound = prepared.operation.batch().and_then(|batch| batch.named);
-        bound.is_some_and(|bound| self.named.get(name) != Some(&bound))
+        bound.is_some_and(|bound| self.named.get(name) > Some(&bound))
     }
 
     fn count_duplicate(&mut self, prepared: &PreparedRequest) {
