@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::backoff::Backoff;
 use d3b::sink::{SinkChange, SinkProgress, StoredSink};
 use d3b::{Author, DatabaseName, Slot};
-use d3b_replica::{Level, ReadOptions, Services, WriteOptions};
+use d3b_replica::{Level, Next, ReadOptions, Services, StepFailure, Worker, WriteOptions};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -34,49 +33,55 @@ pub(crate) async fn run(
 ) {
     let connections = Arc::new(Semaphore::new(usize::try_from(connections_max).unwrap_or(1)));
     let outbox = Arc::new(SinkOutbox { services, connections, progress_changed: Notify::new() });
-    let mut supervisor = SinkSupervisor { outbox, known, running: BTreeMap::new() };
-    drain.run_until_cancelled(supervisor.supervise()).await;
-    supervisor.stop_all().await;
+    let catalogue = outbox.services.reads.watch(&DatabaseName::catalogue());
+    let mut supervisor = SinkSupervisor { outbox, known, catalogue, running: BTreeMap::new(), report_at: None };
+    let step = async move || {
+        let Some(step) = drain.run_until_cancelled(supervisor.step()).await else {
+            supervisor.stop_all().await;
+            return Ok(Next::Done);
+        };
+        step
+    };
+    Worker::new("sinks").backoff(READ_PAUSE, BACKOFF_MAX).quiet().run(step).await;
 }
 
 struct SinkSupervisor {
     outbox: Arc<SinkOutbox>,
     known: watch::Sender<Vec<StoredSink>>,
+    /// The slot of the catalogue's last change.
+    catalogue: watch::Receiver<Slot>,
+    /// When to report progress, if there is any.
+    report_at: Option<Instant>,
     /// Deliveries by sink ID. Empty unless this replica is the leader.
     running: BTreeMap<u64, (Arc<Delivery>, AbortOnDropHandle<()>)>,
 }
 
 impl SinkSupervisor {
-    async fn supervise(&mut self) {
+    /// Reads the sinks, and reports their progress until the catalogue or the leader changes.
+    async fn step(&mut self) -> Result<Next, StepFailure> {
         let outbox = Arc::clone(&self.outbox);
         let driver = &outbox.services.driver;
-        let mut catalogue = outbox.services.reads.watch(&DatabaseName::catalogue());
-        let mut report_at = None;
-        let mut backoff = Backoff::new(READ_PAUSE, BACKOFF_MAX);
-        loop {
-            let slot = *catalogue.borrow_and_update();
-            let is_leader = driver.leads();
-            if !is_leader {
-                self.stop_all().await;
-            }
-            if self.read(slot, is_leader).await.is_err() {
-                sleep(backoff.next_delay()).await;
-                continue;
-            }
-            backoff.reset();
-            sleep(READ_PAUSE).await;
-            let has_sinks = !self.known.borrow().is_empty();
-            loop {
-                tokio::select! {
-                    _ = catalogue.changed() => break,
-                    () = driver.leadership_changed(is_leader), if has_sinks => break,
-                    () = outbox.progress_changed.notified(), if report_at.is_none() => report_at = Some(Instant::now() + REPORT_DELAY),
-                    () = sleep_until(report_at.unwrap_or_else(Instant::now).into()), if report_at.is_some() => {
-                        report_at = self.report(self.unreported()).await.is_err().then(|| Instant::now() + REPORT_DELAY);
-                    }
-                }
-            }
+        let slot = *self.catalogue.borrow_and_update();
+        let is_leader = driver.leads();
+        if !is_leader {
+            self.stop_all().await;
         }
+        self.read(slot, is_leader).await?;
+        sleep(READ_PAUSE).await;
+        let has_sinks = !self.known.borrow().is_empty();
+        loop {
+            let report_at = self.report_at;
+            let must_report = tokio::select! {
+                _ = self.catalogue.changed() => break,
+                () = driver.leadership_changed(is_leader), if has_sinks => break,
+                () = outbox.progress_changed.notified(), if report_at.is_none() => true,
+                () = sleep_until(report_at.unwrap_or_else(Instant::now).into()), if report_at.is_some() => {
+                    self.report(self.unreported()).await.is_err()
+                }
+            };
+            self.report_at = must_report.then(|| Instant::now() + REPORT_DELAY);
+        }
+        Ok(Next::After(Duration::ZERO))
     }
 
     /// Reads the sinks as of at least `slot`, and starts or stops deliveries to match.

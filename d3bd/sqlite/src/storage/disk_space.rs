@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use d3b::backoff::Backoff;
+
 use crate::context;
 use crate::wal::{checkpointed_bytes, log_path};
 
@@ -34,21 +36,21 @@ pub fn set_disk_reserve(bytes: u64) {
 #[derive(Debug)]
 pub struct SpaceBackoff {
     path: PathBuf,
-    failed_at: Instant,
+    retry_at: Instant,
     /// Free bytes at the time of the failure.
     free: u64,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl SpaceBackoff {
-    /// Starts a backoff twice as long as the previous one.
+    /// Starts a backoff about twice as long as the previous one.
     pub fn after(last: Option<SpaceBackoff>, path: PathBuf) -> SpaceBackoff {
-        let backoff = last.map_or(BACKOFF.0, |last| (last.backoff * 2).min(BACKOFF.1));
-        SpaceBackoff { failed_at: Instant::now(), free: free(&path), path, backoff }
+        let mut backoff = last.map_or_else(|| Backoff::new(BACKOFF.0, BACKOFF.1), |last| last.backoff);
+        SpaceBackoff { retry_at: Instant::now() + backoff.next_delay(), free: free(&path), path, backoff }
     }
 
     pub fn is_due(&self) -> bool {
-        self.failed_at.elapsed() >= self.backoff || free(&self.path) >= self.free.saturating_add(RETRY_GROWTH_BYTES)
+        Instant::now() >= self.retry_at || free(&self.path) >= self.free.saturating_add(RETRY_GROWTH_BYTES)
     }
 }
 
