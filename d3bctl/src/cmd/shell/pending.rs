@@ -32,7 +32,7 @@ impl InputStatement {
     pub fn has_rows(&self) -> bool {
         let sql = &self.statement.sql;
         match sql.info() {
-            StatementInfo::Pragma(_) => !sql.contains('='),
+            StatementInfo::Pragma(_) => sql::tokens(sql).all(|token| !matches!(token.text, "=" | "==")),
             info => info.is_query() || info.is_dml() && sql::tokens(sql).any(|token| token.is("RETURNING")),
         }
     }
