@@ -145,7 +145,7 @@ fn markers(
         .list(sql, params![name.as_str(), at.0, time_ms.saturating_sub(KEY_RETENTION_MS), MARKER], |row| row.try_into())
 }
 
-/// If this replica lacks keys that a database must inherit when it gets a name at slot `at`, returns the slot that released the name.
+/// If this replica does not have keys that a database must inherit when it gets a name at slot `at`, returns the slot that released the name.
 pub(crate) fn incomplete_export(
     catalogue: &Connection,
     name: &DatabaseName,

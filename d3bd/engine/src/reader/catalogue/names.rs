@@ -129,7 +129,7 @@ impl CatalogueReader {
         let Some(slot) = incomplete()? else { return Ok(()) };
         let renamed = self.read(|catalogue| renamed_at(catalogue, slot))?;
         self.progress.wait(renamed.map_or_else(|| drop_queue(name, slot), |(id, _)| id), slot, deadline());
-        let detail = format!("this replica lacks the idempotency keys of the last database named {name}");
+        let detail = format!("this replica does not have the idempotency keys of the last database named {name}");
         let hint = format!("nothing was changed; try another replica, or create and drop {name} to discard the keys");
         incomplete()?.map_or(Ok(()), |_| Err(Rejection::new(Code::DatabaseFenced, detail).with_hint(hint)))
     }
