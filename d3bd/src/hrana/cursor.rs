@@ -149,13 +149,19 @@ impl CursorReads {
             None => self.stream.prepare_streaming().await,
         };
         let level = self.level.insert(level).clone()?;
+        let is_first = self.running.is_none();
         let mut result = match self.running.take() {
             Some(result) => result,
             None if shown.rows => self.stream.streamed(statement.clone()?, form, level),
             // No rows are returned, so no streaming permit is needed.
             None => return self.stream.run(statement.clone()?, None, form).await?.complete().map(Bytes::from),
         };
-        Ok(match result.next().await? {
+        let next = result.next().await?;
+        // Another database may have taken the name while an earlier step was streamed.
+        if is_first && !matches!(next, Break(Executed::Write(_))) {
+            self.stream.check_database().await?;
+        }
+        Ok(match next {
             Continue(chunk) => {
                 self.running = Some(result);
                 chunk

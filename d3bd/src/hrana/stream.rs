@@ -144,9 +144,9 @@ impl Stream {
     }
 
     /// The slot in which the stream's name was taken, if a database has it on this replica.
-    async fn named(&self) -> Option<Slot> {
-        let history = self.services().reads.history(&self.db).await.ok()?;
-        history.id.map(|_| history.start)
+    async fn named(&self) -> Result<Option<Slot>> {
+        let history = self.services().reads.history(&self.db).await?;
+        Ok(history.id.map(|_| history.start))
     }
 
     /// Binds a new stream to the database that had its name at `slot`.
@@ -158,16 +158,15 @@ impl Stream {
     /// lagging.
     pub async fn bind_to_current(&mut self) {
         if self.state.origin.is_none()
-            && let Some(named) = self.named().await
+            && let Ok(Some(named)) = self.named().await
         {
             self.bind(named);
         }
     }
 
-    /// Whether this replica knows that another database has taken the name. Without any database, statements fail by themselves.
-    async fn is_replaced(&self) -> bool {
-        let Some((history, slot)) = self.state.origin else { return false };
-        self.cluster_history() != Some(history) || self.named().await > Some(slot)
+    /// Whether a database that got the name at `named` is a successor of the stream's. Without one, statements fail by themselves.
+    fn is_successor(&self, named: Option<Slot>) -> bool {
+        self.state.origin.is_some_and(|(history, slot)| self.cluster_history() != Some(history) || named > Some(slot))
     }
 
     /// Fails if another database has taken the stream's name. Statements call it before they run, and again once they have
@@ -177,9 +176,13 @@ impl Stream {
     ///
     /// Returns `conflict`, or fails if the leader cannot confirm the change.
     pub async fn check_database(&mut self) -> Result<()> {
-        if self.is_replaced().await {
+        if self.state.origin.is_some() && self.is_successor(self.named().await?) {
             Box::pin(self.end_if_replaced()).await?;
         }
+        self.check_not_lost()
+    }
+
+    fn check_not_lost(&self) -> Result<()> {
         if self.has_lost_database {
             let detail =
                 format!("database {} was replaced, renamed or dropped while this connection was open", self.db);
@@ -195,12 +198,8 @@ impl Stream {
     /// remain: clients send them once per connection, and losing `foreign_keys = OFF` would enable cascades.
     async fn end_if_replaced(&mut self) -> Result<()> {
         let options = self.options.read();
-        if let Err(error) = self.services().reads.wait_until_fresh(options, Some(&self.db)).await {
-            // Its first statement may have run on the other database, and later ones are not checked.
-            self.abort().await;
-            return Err(error);
-        }
-        if !self.is_replaced().await {
+        self.services().reads.wait_until_fresh(options, Some(&self.db)).await?;
+        if !self.is_successor(self.named().await?) {
             return Ok(());
         }
         if let Some((key, _)) = &self.request {
@@ -699,8 +698,14 @@ impl Stream {
         }
         // The first statement takes the snapshot.
         if statements == 0 {
-            self.check_database().await?;
-            self.bind_to_current().await;
+            if self.is_successor(Some(reply.named))
+                && let Err(error) = Box::pin(self.end_if_replaced()).await
+            {
+                Box::pin(self.abort()).await;
+                return Err(error);
+            }
+            self.check_not_lost()?;
+            self.bind(reply.named);
         }
         let result = reply.result.map_err(|rejection| ApiError::from(rejection).with_db(self.db.as_str()))?;
         self.state.session.counters = result.counters;

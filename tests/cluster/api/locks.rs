@@ -298,9 +298,9 @@ fn any_first_use_binds_a_stream() {
     let (cluster, _) = shop("60s");
     let replacement = d3b_tests::sample::database_bytes("CREATE TABLE t(id INTEGER PRIMARY KEY, n)");
     let kept = "INSERT OR FAIL INTO t VALUES(7, 0), (7, 0)";
-    for first in ["SELECT 1 FROM t", "INSERT INTO t(n) VALUES(1)", kept] {
+    for first in ["SELECT 1 FROM t", "INSERT INTO t(n) VALUES(1)", kept, "BEGIN; SELECT 1 FROM t; ROLLBACK"] {
         let mut stream = Connection::to(&cluster, 1);
-        assert_eq!(stream.try_run(first).is_err(), first == kept, "{first}");
+        first.split("; ").for_each(|sql| assert_eq!(stream.try_run(sql).is_err(), sql == kept, "{sql}"));
         cluster.replica(1).put("/v1/db/shop/file", &replacement).expect(200);
         stream.fails("INSERT INTO t(n) VALUES(2)", REPLACED);
         assert_eq!(stream.run("SELECT count(*) FROM t"), Some(0));

@@ -90,6 +90,8 @@ pub struct StepResult {
     pub result: Result<StatementResult, Rejection>,
     /// Whether the transaction is still open. If not, it was rolled back entirely.
     pub open: bool,
+    /// The slot in which the transaction's database got its name.
+    pub named: Slot,
 }
 
 /// Why a transaction cannot continue on its overlay.
@@ -330,7 +332,7 @@ impl Overlay {
         time_max: Duration,
     ) -> StepResult {
         if let Err(rejection) = self.resume(time_max) {
-            return StepResult { result: Err(rejection), open: false };
+            return self.step_result(Err(rejection), false);
         }
         match statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
             None => self.execute(statement, shown, stamp, time_max, true),
@@ -352,8 +354,8 @@ impl Overlay {
         });
         self.database.guard.unreplicated.set(false);
         match result {
-            Ok(result) => StepResult { result, open: !self.database.has_ended() },
-            Err(stop) => StepResult { result: Err(stop.into()), open: false },
+            Ok(result) => self.step_result(result, !self.database.has_ended()),
+            Err(stop) => self.step_result(Err(stop.into()), false),
         }
     }
 
@@ -391,7 +393,8 @@ impl Overlay {
         stamp: StepStamp,
         time_max: Duration,
     ) -> Result<StepResult, Vec<Call>> {
-        let ended = |rejection| Ok(StepResult { result: Err(rejection), open: false });
+        let named = self.database.state.named;
+        let ended = |rejection| Ok(StepResult { result: Err(rejection), open: false, named });
         if let Err(rejection) = self.resume(time_max) {
             return ended(rejection);
         }
@@ -429,6 +432,10 @@ impl Overlay {
                 return Err(calls.into_inner().into_missing());
             }
         }
+    }
+
+    fn step_result(&self, result: Result<StatementResult, Rejection>, open: bool) -> StepResult {
+        StepResult { result, open, named: self.database.state.named }
     }
 
     fn origin(&self) -> Origin {
@@ -469,7 +476,7 @@ impl Overlay {
         let info = statement.sql.info();
         debug_assert!(!self.is_interrupted, "an interrupted transaction must be restarted first");
         let is_no_op = match statement.sql.is_conditional().then(|| self.inspect(&statement.sql, time_max)) {
-            Some(Err(rejection)) => return StepResult { result: Err(rejection), open: false },
+            Some(Err(rejection)) => return self.step_result(Err(rejection), false),
             Some(Ok(inspection)) => inspection.is_ok_and(|it| it.is_no_op),
             None => false,
         };
@@ -518,16 +525,16 @@ impl Overlay {
         self.is_interrupted = !may_block && (matches!(outcome, Err(Stop::Preempted)) || needs_reservation.get());
         self.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
         match outcome {
-            _ if self.is_interrupted => StepResult { result: Err(timed_out()), open: false },
-            Ok(result) if self.database.has_ended() => StepResult { result, open: false },
+            _ if self.is_interrupted => self.step_result(Err(timed_out()), false),
+            Ok(result) if self.database.has_ended() => self.step_result(result, false),
             Ok(result) => {
                 step.failed = result.is_err();
                 step.rowids = recorder.into_inner().rules;
                 step.result_digest = transaction::digest(&result, step.shown);
                 self.transaction.steps.push(step);
-                StepResult { result, open: true }
+                self.step_result(result, true)
             }
-            Err(stop) => StepResult { result: Err(stop.into()), open: false },
+            Err(stop) => self.step_result(Err(stop.into()), false),
         }
     }
 

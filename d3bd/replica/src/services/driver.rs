@@ -98,7 +98,9 @@ impl DriverClient {
     /// Returns the cluster ID, or `None` until the cluster has formed.
     #[must_use]
     pub fn cluster_id(&self) -> Option<d3b::ClusterId> {
-        self.status().cluster
+        // It never changes, so the driver's lock is needed only until it has been published.
+        let published = self.status.borrow().cluster;
+        published.or_else(|| self.status().cluster)
     }
 
     pub(crate) fn other_replicas(&self) -> Vec<ReplicaId> {

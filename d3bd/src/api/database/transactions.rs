@@ -104,7 +104,7 @@ pub(crate) async fn query(
         busy_timeout: None,
         extension,
     };
-    let StepResult { result, open } =
+    let StepResult { result, open, .. } =
         ctx.services().transactions.run(db.clone(), &id.parse()?, request, deadline).await?.complete()?;
     let result = result.map_err(|rejection| {
         let error = ApiError::from(rejection).with_db(db.as_str());

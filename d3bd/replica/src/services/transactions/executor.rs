@@ -570,7 +570,7 @@ impl Request {
         outcome: Result<StepResult, Vec<Call>>,
     ) -> Result<TransactionReply, Rejection> {
         self.executor.decide(|host, now| match outcome {
-            Ok(StepResult { result: Err(rejection), open: false }) if rejection.code == Code::Conflict => {
+            Ok(StepResult { result: Err(rejection), open: false, .. }) if rejection.code == Code::Conflict => {
                 Err(host.conflict(now, &self.turn, rejection))
             }
             Ok(step) => host.executed(&self.turn, execution, step.open).map(|()| TransactionReply::Ran(step)),
