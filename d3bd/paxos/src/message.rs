@@ -179,11 +179,12 @@ impl Message {
         }
     }
 
-    /// Returns the form of this message that may be sent while voting is disabled, if any. It must not promise, accept
-    /// or acknowledge a leader.
+    /// Returns the form of this message that may be sent while voting is disabled, if any. It must not grant a pre-vote,
+    /// promise, accept or acknowledge a leader.
     pub(crate) fn without_vote(self) -> Option<Message> {
         match self {
-            Message::Prepare { .. }
+            Message::PreVoteReply { granted: true, .. }
+            | Message::Prepare { .. }
             | Message::Promise { .. }
             | Message::PromiseMore { .. }
             | Message::Accept { .. }
@@ -193,7 +194,7 @@ impl Message {
             | Message::TimeoutNow { .. } => None,
             Message::ReadIndex { read, .. } => Some(Message::ReadIndex { read, ballot: None }),
             Message::PreVote { .. }
-            | Message::PreVoteReply { .. }
+            | Message::PreVoteReply { granted: false, .. }
             | Message::ReadIndexReply { index: None, .. }
             | Message::Behind { .. }
             | Message::Superseded { .. } => Some(self),

@@ -105,6 +105,23 @@ fn grants_pre_votes_only_without_live_leader() {
 }
 
 #[test]
+fn grants_no_pre_vote_while_voting_is_disabled() {
+    for epoch in [Epoch(0), Epoch(1)] {
+        for may_vote in [true, false] {
+            let mut core = SingleCore::new(3);
+            core.step(Input::Vote(may_vote));
+            core.now.ticks.0 += 4 * 600;
+            let request = core.envelope(2, Message::PreVote { round: 9, commit: Slot(0), nonce: 5 });
+            core.step(Input::Message(Envelope { epoch, ..request }));
+            let sent = core.outgoing();
+            let granted =
+                sent.iter().any(|(_, message)| matches!(message, Message::PreVoteReply { granted: true, .. }));
+            assert_eq!(granted, may_vote, "{epoch:?}");
+        }
+    }
+}
+
+#[test]
 fn own_promise_counts_only_when_durable() {
     // Failure mode 18 in docs/internals/failure-modes.md.
     let mut core = SingleCore::new(3);
