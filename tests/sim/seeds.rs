@@ -86,7 +86,7 @@ fn fixed_seeds_with_transactions() {
 fn fixed_seeds_with_tenants() {
     let options = RunOptions { scale: Scale::Tenants, ..options(MachineKind::Real) };
     let run = |seed| run(seed, options).unwrap_or_else(|failure| panic!("{failure}"));
-    let reports: Vec<_> = (0..10).map(run).collect();
+    let reports: Vec<_> = (0..20).map(run).collect();
     let runs: Vec<_> = reports.iter().map(|report| report.tenants).collect();
     println!("{runs:?}");
     let is_covered = |it: &sim::TenantCoverage| {

@@ -156,7 +156,8 @@ impl Machine for Real {
     }
 
     fn tenant_named(&self, name: &str) -> Option<Slot> {
-        let (_, named) = self.readers().catalogue.origin(&workload::name(name)).ok()??;
+        // `Self::readers` would apply all deferred entries, which makes their reordering too rare.
+        let (_, named) = self.engine.borrow().readers().catalogue.origin(&workload::name(name)).ok()??;
         Some(named)
     }
 
