@@ -1,12 +1,12 @@
 //! Hrana encodings.
 
 use hyper::HeaderMap;
-use hyper::header::USER_AGENT;
+use hyper::header::{HeaderName, USER_AGENT};
 
 /// Sent by the Go and Rust libsql clients, and by clients built on them, such as Python's.
-pub(crate) const CLIENT_VERSION: &str = "x-libsql-client-version";
+pub(crate) static CLIENT_VERSION: HeaderName = HeaderName::from_static("x-libsql-client-version");
 /// Selects [`Dialect::Extended`].
-const EXTENSIONS: &str = "d3b-extensions";
+static EXTENSIONS: HeaderName = HeaderName::from_static("d3b-extensions");
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dialect {
@@ -24,11 +24,11 @@ pub(crate) enum Dialect {
 impl Dialect {
     /// Selects the JSON variant that the requesting client can parse.
     pub(crate) fn json_for(headers: &HeaderMap) -> Dialect {
-        if headers.get(EXTENSIONS).is_some_and(|value| value == "library") {
+        if headers.get(&EXTENSIONS).is_some_and(|value| value == "library") {
             return Dialect::Extended;
         }
         let is_go = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Go-http-client"));
-        if is_go || headers.contains_key(CLIENT_VERSION) { Dialect::FiniteJson } else { Dialect::Json }
+        if is_go || headers.contains_key(&CLIENT_VERSION) { Dialect::FiniteJson } else { Dialect::Json }
     }
 
     pub(crate) fn is_protobuf(self) -> bool {

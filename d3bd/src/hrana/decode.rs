@@ -29,7 +29,7 @@ pub(super) async fn body<T: DeserializeOwned>(
     protobuf: fn(&[u8]) -> Result<T>,
 ) -> Result<(T, Dialect)> {
     let body: Bytes = ctx.sql_body().await?;
-    if ctx.uri.path().split('/').nth(4) == Some("v3-protobuf") {
+    if ctx.uri.path().as_bytes().split(|byte| *byte == b'/').nth(4) == Some(b"v3-protobuf") {
         return Ok((protobuf(&body)?, Dialect::Protobuf));
     }
     Ok((json(&utf8(&body)?)?, Dialect::json_for(&ctx.headers)))

@@ -49,20 +49,20 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
     let is_close = |request: &HranaRequest| request.r#type == "close";
     let mut requests = body.requests.into_iter().peekable();
     while let Some(request) = requests.next() {
-        let name = request.r#type.clone();
         if closed {
-            response.push(&name, Err(Error::new(&bad_request("the stream is closed"), dialect)));
-        } else if name == "execute" {
+            response.push(&request.r#type, Err(Error::new(&bad_request("the stream is closed"), dialect)));
+        } else if request.r#type == "execute" {
             let steps = executes(&mut stream, request, &mut requests);
             stream.is_ending = requests.peek().is_some_and(is_close);
             for outcome in steps::run(&mut stream, &steps, encoding).await {
-                response.push(&name, outcome.into_result(dialect).map(HranaResponse::Statement));
+                response.push("execute", outcome.into_result(dialect).map(HranaResponse::Statement));
             }
-        } else if name == "close" {
+        } else if is_close(&request) {
             closed = true;
             stream.close().await;
-            response.push(&name, Ok(HranaResponse::Empty));
+            response.push("close", Ok(HranaResponse::Empty));
         } else {
+            let name = request.r#type.clone();
             stream.is_ending = requests.peek().is_some_and(is_close);
             let result = Box::pin(respond(&mut stream, request, encoding)).await;
             response.push(&name, result.map_err(|error| Error::new(&error, dialect)));

@@ -164,7 +164,7 @@ impl Stream {
         }
     }
 
-    /// Whether a database that got the name at `named` is a successor of the stream's. Without one, statements fail by themselves.
+    /// Whether a database that got the name at `named` is a successor of the stream's. An unused name gives `db-not-found` later.
     fn is_successor(&self, named: Option<Slot>) -> bool {
         self.state.origin.is_some_and(|(history, slot)| self.cluster_history() != Some(history) || named > Some(slot))
     }
