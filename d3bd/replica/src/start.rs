@@ -597,7 +597,8 @@ fn open_log(settings: &ReplicaSettings, events: &Events, stop: &Arc<Stop>) -> Re
 fn check_end(data_dir: &Path, opened: &log::OpenLog, engine: &mut Engine, reached: Slot) -> Result<(), LogError> {
     let end = opened.last.max(opened.meta.snapshot_applied_max).max(opened.meta.base.previous());
     engine.set_log_end(end);
-    log::corruption::check_truncation(data_dir, engine.beyond_log().max((reached > end).then_some(reached)))
+    let newest = engine.catalogue_slot().max(reached);
+    log::corruption::check_truncation(data_dir, (newest > end).then_some(newest))
 }
 
 /// Returns the poison entry that crashed earlier processes, if any. It is ignored if the last of them managed to apply

@@ -257,7 +257,13 @@ impl Engine {
     /// entry is queued. Each database is compared with it on first use or by [`Engine::audit`], and one that is beyond it cannot be
     /// opened.
     pub fn set_log_end(&mut self, end: Slot) {
-        self.readers.watermarks.set_log_end(end, self.router.catalogue.state.slot.max(self.queued()));
+        self.readers.watermarks.set_log_end(end);
+    }
+
+    /// The last slot that the catalogue has applied, or has recorded as durable. Call it before the first entry is queued.
+    #[must_use]
+    pub fn catalogue_slot(&self) -> Slot {
+        self.router.catalogue.state.slot.max(self.queued())
     }
 
     /// An applied slot that was found beyond the [end of the log](Engine::set_log_end). The replica must then stop.
@@ -274,10 +280,9 @@ impl Engine {
     ///
     /// Fails if the directory cannot be listed.
     pub fn newest_slot(&self) -> Result<Slot, Fatal> {
-        let known = self.router.catalogue.state.slot.max(self.queued());
         let newest = files::newest_slot(&self.scheduler.directory, &self.readers.watermarks)
             .map_err(file_failed(self.queued(), &self.scheduler.directory))?;
-        Ok(newest.max(known))
+        Ok(newest.max(self.catalogue_slot()))
     }
 
     /// Whether the entry's database has already applied it, for example before a crash. No job may be running.

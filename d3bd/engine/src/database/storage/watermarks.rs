@@ -182,11 +182,10 @@ impl Watermarks {
         Err(io::Error::other(format!("the database has applied slot {}, which the log has lost", state.slot)).into())
     }
 
-    /// See [`Engine::set_log_end`](crate::Engine::set_log_end). `catalogue` is the last slot that the catalogue knows of.
-    pub fn set_log_end(&self, slot: Slot, catalogue: Slot) {
+    /// See [`Engine::set_log_end`](crate::Engine::set_log_end).
+    pub fn set_log_end(&self, slot: Slot) {
         let mut table = self.lock();
         table.log_end = Some(slot);
-        table.beyond_log = (catalogue > slot).then_some(catalogue);
         table.written.insert(DatabaseId::catalogue());
     }
 

@@ -33,7 +33,7 @@ pub(crate) fn check_truncation(directory: &Path, lost: Option<Slot>) -> Result<(
 }
 
 /// Writes the marker and returns the error that stops the replica.
-pub(crate) fn record(directory: &Path, reason: String) -> LogError {
+fn record(directory: &Path, reason: String) -> LogError {
     if let Err(error) = markers::LOG_CORRUPT.write(directory, &reason) {
         tracing::error!(%error, "cannot create log-corrupt; do not start this replica again");
     }
