@@ -162,3 +162,13 @@ pub fn last_lines(path: &Path, count: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
+
+/// Copies a directory with `cp -a`, as an operator would.
+///
+/// # Panics
+///
+/// Panics if the copy fails.
+pub fn copy_directory(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("failed to run cp");
+    assert!(copied.success(), "{copied}");
+}

@@ -9,6 +9,7 @@ use d3b_tests::faults::mounts::{Mount, unshare_mounts};
 use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::faults::with_seeds;
+use d3b_tests::process::copy_directory;
 use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::rng::Random;
 use d3b_tests::sample::Noise;
@@ -506,8 +507,7 @@ fn stops_if_a_database_is_ahead_of_the_log() {
     let data_dir = cluster.replica(1).data_dir.clone();
     let earlier = cluster.directory().join("earlier");
     cluster.replica_mut(1).stop();
-    let copied = std::process::Command::new("cp").arg("-a").arg(&data_dir).arg(&earlier).status();
-    assert!(copied.expect("failed to run cp").success());
+    copy_directory(&data_dir, &earlier);
 
     cluster.replica_mut(1).start_ready();
     cluster.replica(1).sql("shop", "INSERT INTO t VALUES(1)", json!([]));

@@ -1,16 +1,9 @@
 //! Rolled-back disks: a replica is started on an old copy of its data directory.
 
-use std::path::Path;
-use std::process::Command;
-
+use d3b_tests::process::copy_directory;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use rusqlite::{Connection, OpenFlags};
 use serde_json::json;
-
-fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("failed to run cp");
-    assert!(copied.success(), "{copied}");
-}
 
 /// Starts a cluster with an empty table `t`.
 fn prepare() -> Cluster {
@@ -50,7 +43,7 @@ fn start_on_copy(cluster: &mut Cluster, id: u32) {
     let yesterday = cluster.directory().join("yesterday");
     cluster.replica_mut(id).kill();
     std::fs::remove_dir_all(&data).expect("failed to delete data directory");
-    copy(&yesterday, &data);
+    copy_directory(&yesterday, &data);
     cluster.replica_mut(id).start();
 }
 
@@ -75,7 +68,7 @@ fn wait_evicted(cluster: &Cluster) {
 fn replica_on_stale_copy_never_votes() {
     let mut cluster = prepare();
     cluster.replica_mut(2).stop();
-    copy(&cluster.replica(2).data_dir, &cluster.directory().join("yesterday"));
+    copy_directory(&cluster.replica(2).data_dir, &cluster.directory().join("yesterday"));
     let before = starts_known_to(&cluster, 3);
     cluster.replica_mut(2).start_ready();
     wait_until("replica 3 has recorded the restart", || starts_known_to(&cluster, 3) != before);
@@ -99,7 +92,7 @@ fn replica_on_stale_copy_never_votes() {
 fn copy_of_running_replica_is_detected_by_later_acknowledgements() {
     let mut cluster = prepare();
     cluster.replica(2).pause();
-    copy(&cluster.replica(2).data_dir, &cluster.directory().join("yesterday"));
+    copy_directory(&cluster.replica(2).data_dir, &cluster.directory().join("yesterday"));
     cluster.replica(2).resume();
     write_without_third(&mut cluster);
     let written = cluster.replica(2).databases()[0].slot;
@@ -117,7 +110,7 @@ fn copy_from_before_cluster_grew_is_evicted() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--election-timeout", "1s"));
     cluster.create_with("shop", "t(n)");
     cluster.replica_mut(1).stop();
-    copy(&cluster.replica(1).data_dir, &cluster.directory().join("yesterday"));
+    copy_directory(&cluster.replica(1).data_dir, &cluster.directory().join("yesterday"));
     cluster.replica_mut(1).start_ready();
     for _ in 0..2 {
         let id = cluster.join();
