@@ -234,6 +234,13 @@ def check_differences():
     assert api.serialize(db, b"main", None, 0) is None and b"commit it first" in api.errmsg(db)
     run(db, "ROLLBACK")
 
+    assert run(db, "CREATE TEMP TABLE scratch(a)")[0] == 0 and table(db, "SELECT last_insert_rowid()")[1] == b"21"
+    memory = out(api.open, b":memory:")
+    for source, destination in [(db, memory), (memory, db)]:
+        backup = api.backup_init(destination, b"main", source, b"main")
+        assert api.backup_step(backup, -1) == DONE and api.backup_finish(backup) == 0
+    assert table(db, "SELECT last_insert_rowid()")[1] == b"0" and b"no such table" in run(db, "SELECT a FROM scratch")[1]
+
     api.auto_extension(extension := CFUNCTYPE(c_int)(lambda: 0))
     assert api.open(b"linked.db", byref(failed := c_void_p())) != 0 and b"sqlite3_auto_extension" in api.errmsg(failed)
     api.cancel_auto_extension(extension)
