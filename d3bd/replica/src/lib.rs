@@ -64,7 +64,7 @@ pub use services::queries::Executed;
 pub use services::request::client;
 pub use services::request::describe::EntryForm;
 pub use services::request::options::{Level, ReadOptions, WriteOptions};
-pub use services::transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementRequest};
+pub use services::transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, StatementReply, StatementRequest};
 pub use services::writes::WriteResponse;
 pub use settings::{BackupSettings, Enrollment, MediaSettings, ReplicaSettings, is_address, is_wildcard};
 pub use start::services::Services;

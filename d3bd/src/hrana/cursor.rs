@@ -156,10 +156,13 @@ impl CursorReads {
             // No rows are returned, so no streaming permit is needed.
             None => return self.stream.run(statement.clone()?, None, form).await?.complete().map(Bytes::from),
         };
-        let next = result.next().await?;
+        let next = match result.next().await {
+            Ok(next) => next,
+            Err(error) => return Err(Box::pin(self.stream.after_failure(error)).await),
+        };
         // Another database may have taken the name while an earlier step was streamed.
         if is_first && !matches!(next, Break(Executed::Write(_))) {
-            self.stream.check_database().await?;
+            self.stream.check_read().await?;
         }
         Ok(match next {
             Continue(chunk) => {

@@ -13,7 +13,9 @@ use d3b::{
     ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseId, DatabaseName, Digest, Effect,
     IdempotencyKey, OperationResult, Reason, ResultParts, Slot, Statement, StatementResult, Value, sql,
 };
-use d3b_replica::{BeginOptions, Executed, Inspection, Level, Services, StatementRequest, WriteOptions};
+use d3b_replica::{
+    BeginOptions, Executed, Inspection, Level, Services, StatementReply, StatementRequest, WriteOptions,
+};
 
 use super::baton::{Baton, BatonTransaction};
 use super::error::is_rejection;
@@ -169,15 +171,32 @@ impl Stream {
         self.state.origin.is_some_and(|(history, slot)| self.cluster_history() != Some(history) || named > Some(slot))
     }
 
-    /// Fails if another database has taken the stream's name. Statements call it before they run, and again once they have
-    /// made this replica catch up, unless they have already taken effect.
+    /// Fails if another database has the stream's name on this replica. Statements call it before they run.
     ///
     /// # Errors
     ///
     /// Returns `conflict`, or fails if the leader cannot confirm the change.
     pub async fn check_database(&mut self) -> Result<()> {
-        if self.state.origin.is_some() && self.is_successor(self.named().await?) {
-            Box::pin(self.end_if_replaced()).await?;
+        if self.state.origin.is_none() { self.check_not_lost() } else { self.check_named(self.named().await?).await }
+    }
+
+    /// Fails if a successful read outside a transaction may have seen another database than the stream's.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Stream::check_database`].
+    pub async fn check_read(&mut self) -> Result<()> {
+        if self.state.origin.is_none() {
+            return self.check_not_lost();
+        }
+        // If the name is unused by now, any database may have had it during the read.
+        self.check_named(self.named().await?.or(Some(Slot(u64::MAX)))).await
+    }
+
+    /// Fails if the database that got the name at `named` is a successor of the stream's, even if it has lost the name since.
+    async fn check_named(&mut self, named: Option<Slot>) -> Result<()> {
+        if self.is_successor(named) {
+            Box::pin(self.end_if_replaced(named)).await?;
         }
         self.check_not_lost()
     }
@@ -192,14 +211,14 @@ impl Stream {
         Ok(())
     }
 
-    /// Discards all state that came from the stream's database, if the leader confirms that another one has its name.
+    /// Discards all state that came from the stream's database, unless this replica has only missed the start of the stream's log.
     ///
     /// The baton then starts a new stream, because some clients never replace a rejected one. PRAGMAs and stored SQL
     /// remain: clients send them once per connection, and losing `foreign_keys = OFF` would enable cascades.
-    async fn end_if_replaced(&mut self) -> Result<()> {
+    async fn end_if_replaced(&mut self, named: Option<Slot>) -> Result<()> {
         let options = self.options.read();
         self.services().reads.wait_until_fresh(options, Some(&self.db)).await?;
-        if !self.is_successor(self.named().await?) {
+        if !self.is_successor(self.named().await?.max(named)) {
             return Ok(());
         }
         if let Some((key, _)) = &self.request {
@@ -461,7 +480,7 @@ impl Stream {
         let write = self.write_options();
         match self.services().queries.execute(self.db.clone(), statement, read, || write, sink).await {
             Ok(Executed::Read { sink, slot }) => {
-                self.check_database().await?;
+                self.check_read().await?;
                 self.bind(slot);
                 let last_insert_rowid = self.state.session.counters.last_insert_rowid;
                 let end = RowCounts { last_insert_rowid, ..RowCounts::default() };
@@ -496,12 +515,13 @@ impl Stream {
         }
     }
 
-    /// Ends the stream if its write reached the log after another database had taken the name.
-    async fn after_failure(&mut self, error: ApiError) -> ApiError {
+    /// Returns the error to report for a statement outside a transaction. It is `conflict` if the statement had no effect, and may
+    /// have failed because another database had taken the name.
+    pub async fn after_failure(&mut self, error: ApiError) -> ApiError {
         if error.effect == Effect::Kept {
             self.bind_to_current().await;
         }
-        if error.code != Code::Conflict {
+        if matches!(error.effect, Effect::Kept | Effect::Unknown) {
             return error;
         }
         self.check_database().await.err().filter(|ended| ended.code == Code::Conflict).unwrap_or(error)
@@ -684,7 +704,22 @@ impl Stream {
             busy_timeout: self.busy_timeout(),
             extension: self.extension(),
         };
-        let reply = match self.services().transactions.run(db, &id, request, self.deadline()).await? {
+        let StatementReply { round, named } =
+            self.services().transactions.run(db, &id, request, self.deadline()).await?;
+        match (&round, &mut self.state.transaction) {
+            (Round::Incomplete(_), _) => {}
+            (Round::Complete(reply), Some(transaction)) if reply.open => transaction.statements += 1,
+            (Round::Complete(_), transaction) => *transaction = None,
+        }
+        // The first statement takes the snapshot.
+        if statements == 0 {
+            if let Err(error) = self.check_named(Some(named)).await {
+                Box::pin(self.abort()).await;
+                return Err(error);
+            }
+            self.bind(named);
+        }
+        let reply = match round {
             Round::Complete(reply) => reply,
             Round::Incomplete(missing) => {
                 let _ =
@@ -692,21 +727,6 @@ impl Stream {
                 return Ok(Round::Incomplete(missing));
             }
         };
-        match &mut self.state.transaction {
-            Some(transaction) if reply.open => transaction.statements += 1,
-            transaction => *transaction = None,
-        }
-        // The first statement takes the snapshot.
-        if statements == 0 {
-            if self.is_successor(Some(reply.named))
-                && let Err(error) = Box::pin(self.end_if_replaced()).await
-            {
-                Box::pin(self.abort()).await;
-                return Err(error);
-            }
-            self.check_not_lost()?;
-            self.bind(reply.named);
-        }
         let result = reply.result.map_err(|rejection| ApiError::from(rejection).with_db(self.db.as_str()))?;
         self.state.session.counters = result.counters;
         Ok(Round::Complete(result))

@@ -95,7 +95,7 @@ pub fn row_size(row: &[CallValue]) -> usize {
 }
 
 /// How one run of a statement has ended, unless it failed.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Round<T> {
     /// The statement has run, with this result.
     Complete(T),

@@ -148,3 +148,17 @@ fn query_over_many_rows_takes_few_rounds() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     fill(&cluster, 100_000).check("SELECT sum(twice(x)) FROM t", "210000100000", 6);
 }
+
+#[test]
+fn functions_are_not_called_for_a_replacement() {
+    let cluster = Cluster::with(ClusterOptions::replicas(3));
+    let mut client = fill(&cluster, 1);
+    client.check("SELECT count(*) FROM t", "1", 1);
+    client.check("BEGIN", "", 1);
+    let replacement = d3b_tests::sample::database_bytes("CREATE TABLE t AS SELECT 1 AS x");
+    cluster.replica(1).put("/v1/db/shop/file", &replacement).expect(200);
+    client.fails("SELECT next() FROM t", "replaced, renamed or dropped");
+    assert_eq!(client.counter, 0);
+    client.check("ROLLBACK", "", 1);
+    client.check("SELECT twice(x) FROM t", "2", 2);
+}

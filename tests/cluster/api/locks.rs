@@ -1,5 +1,6 @@
 //! Write locks and `BEGIN CONCURRENT`, through the libsql protocol. Each connection uses a different replica.
 
+use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
 use d3b::Code;
@@ -352,6 +353,25 @@ fn ended_stream_fails_the_whole_cursor_but_not_a_retried_write() {
         assert_eq!(cursor(&new, &[], &["SELECT n FROM t"]).1, 0);
     }
     assert_eq!(replica.run("shop", "SELECT count(*) FROM t"), json!([[0]]));
+}
+
+#[test]
+fn cursor_step_after_a_replacement_reports_it() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n)");
+    let replica = cluster.replica(1);
+    // This result exceeds all buffers, so the next step waits for the client.
+    let large = "WITH c(x) AS (SELECT 1 UNION ALL SELECT x FROM c LIMIT 400) SELECT zeroblob(65536) FROM c";
+    let steps = [large, "SELECT n FROM t"].map(|sql| json!({"stmt": {"sql": sql}}));
+    let body = json!({"batch": {"steps": steps}}).to_string();
+    for schema in ["CREATE TABLE t(n)", "CREATE TABLE other(n)"] {
+        let request = ureq::post(replica.url("/v1/db/shop/v3/cursor")).content_type("application/json");
+        let mut entries = BufReader::new(request.send(&body).unwrap().into_body().into_reader()).lines();
+        assert!(entries.nth(1).unwrap().unwrap().contains("step_begin"));
+        replica.put("/v1/db/shop/file", &d3b_tests::sample::database_bytes(schema)).expect(200);
+        let last = entries.map(Result::unwrap).last().unwrap();
+        assert!(last.contains(REPLACED), "{schema}: {last}");
+    }
 }
 
 #[test]

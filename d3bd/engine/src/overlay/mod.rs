@@ -90,8 +90,6 @@ pub struct StepResult {
     pub result: Result<StatementResult, Rejection>,
     /// Whether the transaction is still open. If not, it was rolled back entirely.
     pub open: bool,
-    /// The slot in which the transaction's database got its name.
-    pub named: Slot,
 }
 
 /// Why a transaction cannot continue on its overlay.
@@ -332,7 +330,7 @@ impl Overlay {
         time_max: Duration,
     ) -> StepResult {
         if let Err(rejection) = self.resume(time_max) {
-            return self.step_result(Err(rejection), false);
+            return StepResult { result: Err(rejection), open: false };
         }
         match statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
             None => self.execute(statement, shown, stamp, time_max, true),
@@ -354,8 +352,8 @@ impl Overlay {
         });
         self.database.guard.unreplicated.set(false);
         match result {
-            Ok(result) => self.step_result(result, !self.database.has_ended()),
-            Err(stop) => self.step_result(Err(stop.into()), false),
+            Ok(result) => StepResult { result, open: !self.database.has_ended() },
+            Err(stop) => StepResult { result: Err(stop.into()), open: false },
         }
     }
 
@@ -393,8 +391,7 @@ impl Overlay {
         stamp: StepStamp,
         time_max: Duration,
     ) -> Result<StepResult, Vec<Call>> {
-        let named = self.database.state.named;
-        let ended = |rejection| Ok(StepResult { result: Err(rejection), open: false, named });
+        let ended = |rejection| Ok(StepResult { result: Err(rejection), open: false });
         if let Err(rejection) = self.resume(time_max) {
             return ended(rejection);
         }
@@ -434,8 +431,10 @@ impl Overlay {
         }
     }
 
-    fn step_result(&self, result: Result<StatementResult, Rejection>, open: bool) -> StepResult {
-        StepResult { result, open, named: self.database.state.named }
+    /// The slot in which the transaction's database got its name.
+    #[must_use]
+    pub fn named(&self) -> Slot {
+        self.database.state.named
     }
 
     fn origin(&self) -> Origin {
@@ -476,7 +475,7 @@ impl Overlay {
         let info = statement.sql.info();
         debug_assert!(!self.is_interrupted, "an interrupted transaction must be restarted first");
         let is_no_op = match statement.sql.is_conditional().then(|| self.inspect(&statement.sql, time_max)) {
-            Some(Err(rejection)) => return self.step_result(Err(rejection), false),
+            Some(Err(rejection)) => return StepResult { result: Err(rejection), open: false },
             Some(Ok(inspection)) => inspection.is_ok_and(|it| it.is_no_op),
             None => false,
         };
@@ -525,16 +524,16 @@ impl Overlay {
         self.is_interrupted = !may_block && (matches!(outcome, Err(Stop::Preempted)) || needs_reservation.get());
         self.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
         match outcome {
-            _ if self.is_interrupted => self.step_result(Err(timed_out()), false),
-            Ok(result) if self.database.has_ended() => self.step_result(result, false),
+            _ if self.is_interrupted => StepResult { result: Err(timed_out()), open: false },
+            Ok(result) if self.database.has_ended() => StepResult { result, open: false },
             Ok(result) => {
                 step.failed = result.is_err();
                 step.rowids = recorder.into_inner().rules;
                 step.result_digest = transaction::digest(&result, step.shown);
                 self.transaction.steps.push(step);
-                self.step_result(result, true)
+                StepResult { result, open: true }
             }
-            Err(stop) => self.step_result(Err(stop.into()), false),
+            Err(stop) => StepResult { result: Err(stop.into()), open: false },
         }
     }
 

@@ -104,8 +104,8 @@ pub(crate) async fn query(
         busy_timeout: None,
         extension,
     };
-    let StepResult { result, open, .. } =
-        ctx.services().transactions.run(db.clone(), &id.parse()?, request, deadline).await?.complete()?;
+    let StepResult { result, open } =
+        ctx.services().transactions.run(db.clone(), &id.parse()?, request, deadline).await?.round.complete()?;
     let result = result.map_err(|rejection| {
         let error = ApiError::from(rejection).with_db(db.as_str());
         if open || error.effect == Effect::RolledBack {

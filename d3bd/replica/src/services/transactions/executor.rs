@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
-use d3b::functions::{Call, MissingResults};
+use d3b::functions::{Call, MissingResults, Round};
 use d3b::sql::Sql;
 use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, Slot, Transaction, lock};
 use d3b_driver::transactions::{
@@ -25,7 +25,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::sequences::{Sequences, TransactionRowids};
-use super::{BeginOptions, StatementRequest, TransactionAction, TransactionReply};
+use super::{BeginOptions, StatementReply, StatementRequest, TransactionAction, TransactionReply};
 use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
 use crate::services::request::errors::{busy, unavailable};
@@ -565,20 +565,22 @@ impl Request {
 
     /// Reports a statement's result, or its missing function results, to the host.
     fn reply(
-        self,
+        mut self,
         execution: Execution,
         outcome: Result<StepResult, Vec<Call>>,
     ) -> Result<TransactionReply, Rejection> {
-        self.executor.decide(|host, now| match outcome {
-            Ok(StepResult { result: Err(rejection), open: false, .. }) if rejection.code == Code::Conflict => {
+        let named = self.workspace.overlay()?.named();
+        let round = self.executor.decide(|host, now| match outcome {
+            Ok(StepResult { result: Err(rejection), open: false }) if rejection.code == Code::Conflict => {
                 Err(host.conflict(now, &self.turn, rejection))
             }
-            Ok(step) => host.executed(&self.turn, execution, step.open).map(|()| TransactionReply::Ran(step)),
+            Ok(step) => host.executed(&self.turn, execution, step.open).map(|()| Round::Complete(step)),
             Err(calls) => {
                 let context = host.suspend(&self.turn, execution)?;
-                Ok(TransactionReply::Incomplete(MissingResults { calls, context }))
+                Ok(Round::Incomplete(MissingResults { calls, context }))
             }
-        })
+        })?;
+        Ok(TransactionReply::Ran(StatementReply { round, named }))
     }
 
     /// Inspects a statement against the transaction's overlay, if it has one. After the outer error, the transaction can only be

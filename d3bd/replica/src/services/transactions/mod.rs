@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
-use d3b::functions::{MissingResults, Round, StepFunctions};
+use d3b::functions::{Round, StepFunctions};
 use d3b::sql::Sql;
 use d3b::{
     ApiError, Author, Client, Code, Counters, DatabaseName, DatabaseOperation, Digest, Rejection, ReplicaId,
@@ -46,7 +46,7 @@ pub struct StatementRequest {
     pub statement: Statement,
     /// The client's functions, and the results so far.
     pub functions: Option<Box<StepFunctions>>,
-    /// The [`MissingResults::context`] of the previous round.
+    /// The [context](d3b::functions::MissingResults::context) of the previous round.
     pub context: Option<String>,
     /// The parts of the result that the client will see.
     pub shown: ResultParts,
@@ -58,6 +58,14 @@ pub struct StatementRequest {
     pub busy_timeout: Option<Duration>,
     /// How long the statement may run, or wait for a long write, beyond the request timeout.
     pub extension: Duration,
+}
+
+/// The response to a [`StatementRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StatementReply {
+    pub round: Round<StepResult>,
+    /// The slot in which the database that the statement saw got its name.
+    pub named: Slot,
 }
 
 /// Options for starting a transaction.
@@ -93,8 +101,7 @@ enum TransactionAction {
 /// The response to a [`TransactionAction`].
 #[derive(Debug, Serialize, Deserialize)]
 enum TransactionReply {
-    Ran(StepResult),
-    Incomplete(MissingResults),
+    Ran(StatementReply),
     Inspected(Option<Inspection>),
     Finished(Finished),
     RolledBack { may_commit: bool },
@@ -160,7 +167,7 @@ impl Transactions {
         id: &TransactionId,
         request: StatementRequest,
         deadline: Instant,
-    ) -> Result<Round<StepResult>, ApiError> {
+    ) -> Result<StatementReply, ApiError> {
         let running = self.statements.begin(&db, StatementKind::read(&request.statement.sql));
         let reply = self.act(&db, id, TransactionAction::Run(request), deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
@@ -168,13 +175,12 @@ impl Transactions {
             return Err(about(&db, cancelled));
         }
         match reply.map_err(|rejection| about(&db, rejection))? {
-            TransactionReply::Ran(step) => {
-                if let Ok(result) = &step.result {
+            TransactionReply::Ran(reply) => {
+                if let Round::Complete(StepResult { result: Ok(result), .. }) = &reply.round {
                     running.set_rows(result.rows_affected.max(result.rows.len() as u64));
                 }
-                Ok(Round::Complete(step))
+                Ok(reply)
             }
-            TransactionReply::Incomplete(missing) => Ok(Round::Incomplete(missing)),
             other => Err(unexpected(&other)),
         }
     }
