@@ -17,6 +17,7 @@ use super::revoked::Revoked;
 use super::{access, quotas, restore, sinks};
 use crate::Blobs;
 use crate::database::apply::{self, Conclusion, Execution, atomically};
+use crate::database::keys::inheritance::{self, KeyRow};
 use crate::database::{Database, media};
 use crate::entry::Entry;
 use crate::error::{ApplyError, InstallError};
@@ -28,6 +29,8 @@ const NEW_DATABASE_BYTES: u64 = 256 << 10;
 pub(crate) struct CatalogueWork {
     pub directory: PathBuf,
     pub revoked: Revoked,
+    /// Log time of the oldest unfinished file task, in milliseconds. It may need idempotency keys that have expired since.
+    pub oldest_task_ms: Option<u64>,
 }
 
 impl CatalogueWork {
@@ -48,9 +51,16 @@ impl CatalogueWork {
         }
         let (result, change) = match operation {
             Operation::Catalogue(operation) => self.execute_fresh(catalogue, entry, operation, blobs)?,
-            Operation::Database(db, operation) => {
+            Operation::Database(db, _) if !db.is_catalogue() => {
+                if !entry.has_serial {
+                    let needed_ms = self.oldest_task_ms.unwrap_or(entry.time_ms);
+                    inheritance::store_dropped_keys(catalogue, db, entry.slot, &[KeyRow::not_found(entry)], needed_ms)?;
+                }
+                (Err(super::not_found(db).into()), String::new())
+            }
+            Operation::Database(_, operation) => {
                 let change = entry.keyed.operation.batch().map(media::describe).unwrap_or_default();
-                (execute_as_database(catalogue, entry, db, operation).map(OperationResult::Results), change)
+                (execute_as_database(catalogue, entry, operation).map(OperationResult::Results), change)
             }
         };
         let execution = apply::conclude_attempt(catalogue, entry, result, &change)?;
@@ -95,16 +105,12 @@ impl CatalogueWork {
     }
 }
 
-/// Executes a database operation whose name does not resolve to a user database. The catalogue itself accepts only plain SQL.
+/// Executes a database operation on the catalogue itself, which accepts only plain SQL.
 fn execute_as_database(
     catalogue: &mut Database,
     entry: Entry<'_>,
-    db: &DatabaseName,
     operation: &DatabaseOperation,
 ) -> Result<Vec<StatementResult>, OperationError> {
-    if !db.is_catalogue() {
-        return Err(super::not_found(db).into());
-    }
     let DatabaseOperation::Sql(batch) = operation else {
         let detail = "the catalogue does not support scripts, transactions, large batches, settings or a change feed";
         let hint = "send statements separately; d3bctl log shows which databases were created and dropped";

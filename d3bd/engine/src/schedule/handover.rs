@@ -126,8 +126,7 @@ impl Handovers {
         // In reverse order, because finishing a task may discard an earlier one.
         let finished: Vec<Slot> = self.0.iter().rev().filter_map(|(slot, it)| it.finish(*slot, scheduler)).collect();
         finished.iter().for_each(|slot| drop(self.0.remove(slot)));
-        // Log time never decreases, so no unfinished task needs a key that had expired by then.
-        let oldest_ms = self.0.first_key_value().map_or(0, |(_, oldest)| oldest.time_ms);
+        let oldest_ms = self.oldest_ms().unwrap_or(0);
         // Nothing depends on the media of a database that a later task drops.
         let mut dropped_later = BTreeSet::new();
         for (slot, handover) in self.0.iter_mut().rev() {
@@ -149,6 +148,12 @@ impl Handovers {
             }
         }
         Ok(())
+    }
+
+    /// Log time of the oldest unfinished task, in milliseconds. Log time never decreases, so no task needs a key that had expired by
+    /// then.
+    pub fn oldest_ms(&self) -> Option<u64> {
+        self.0.first_key_value().map(|(_, oldest)| oldest.time_ms)
     }
 
     /// Whether an unfinished task affects `name`.

@@ -87,6 +87,17 @@ fn accepts_new_keys_after_clock_jumped_a_year_ahead() {
 }
 
 #[test]
+fn keys_of_an_unused_name_expire() {
+    let mut lab = shop();
+    for _ in 0..3 {
+        check_code(&lab.one(sql("missing", ROW)), Code::DatabaseNotFound);
+        lab.clock_ms += 2 * KEY_AGE_MAX_MS;
+    }
+    let catalogue = open_file(crate::database::path(&lab.databases(), DatabaseId::catalogue()));
+    assert_eq!(catalogue.query_row("SELECT count(*) FROM sqlite_d3b_dropped_requests", [], |row| row.get(0)), Ok(1));
+}
+
+#[test]
 fn keys_outlive_their_database() {
     let mut lab = shop();
     let first = lab.one_keyed("k", sql("shop", ROW));
@@ -204,7 +215,7 @@ fn retry_on_missing_database_returns_same_outcome() {
     let again = lab.one_keyed("k", sql("nowhere", &["SELECT 1"]));
     assert_eq!((again.outcome, again.executed_at), (first.outcome, first.slot));
     lab.one(create("nowhere"));
-    results(&lab.one_keyed("k", sql("nowhere", &["SELECT 1"])));
+    check_code(&lab.one_keyed("k", sql("nowhere", &["SELECT 1"])), Code::DatabaseNotFound);
 }
 
 #[test]

@@ -95,6 +95,52 @@ fn recovery_does_not_inherit_keys_that_the_name_got_later() {
     check_mixed_recovery(append, 4);
 }
 
+/// A replica resends a write after a leader change, so the client may already have the rejection.
+#[test]
+fn write_to_an_unused_name_stays_rejected() {
+    for take_name in [create("new"), rename("shop", "new")] {
+        let mut lab = Lab::with_database("shop");
+        let write = || sql("new", &["CREATE TABLE late(x)"]);
+        let first = lab.one_keyed("early", write());
+        check_code(&first, Code::DatabaseNotFound);
+        for changes in
+            [vec![take_name], vec![upload("new", None, InsertMode::Replace)], vec![delete("new"), create("new")]]
+        {
+            changes.into_iter().for_each(|change| _ = catalogue_result(&lab.one(change)));
+            let resent = lab.one_keyed("early", write());
+            check_code(&resent, Code::DatabaseNotFound);
+            assert_eq!((resent.executed_at, rejected(&resent).effect), (first.slot, d3b::Effect::None));
+        }
+        results(&lab.one(write()));
+    }
+}
+
+#[test]
+fn rejected_retry_does_not_hide_an_execution_from_the_next_database() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let executed = lab.one_keyed("once", insert("shop"));
+    lab.one(delete("shop"));
+    check_code(&lab.one_keyed("once", insert("shop")), Code::DatabaseNotFound);
+    lab.one(rename("other", "shop"));
+    let retry = lab.one_keyed("once", insert("shop"));
+    assert_eq!((retry.executed_at, rejected(&retry).effect), (executed.slot, d3b::Effect::Unknown));
+}
+
+#[test]
+fn recovery_inherits_only_earlier_rejections() {
+    let append = |lab: &mut Lab| {
+        lab.append(create("a"));
+        lab.append(sql("a", &["CREATE TABLE t(x)"]));
+        lab.append_keyed("before", insert("b"));
+        lab.append(rename("a", "b"));
+        lab.append_keyed("before", insert("b"));
+        lab.append_keyed("after", insert("b"));
+        lab.append(rename("b", "a"));
+        lab.append_keyed("after", insert("b"));
+    };
+    check_mixed_recovery(append, 2);
+}
+
 /// Recovers from the state at each slot after `skipped`, combined with the final catalogue or the final databases.
 fn check_mixed_recovery(append: fn(&mut Lab), skipped: usize) {
     let mut reference = Lab::in_memory(Options::default());

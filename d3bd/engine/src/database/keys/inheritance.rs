@@ -7,6 +7,8 @@
 //! Both must work on a full disk. So the write budget in the entry, which is the same on every replica, limits what is carried
 //! over: stored results are left out first, then the oldest keys.
 //!
+//! The key of a write to an unused name is kept like that of a dropped database, so a duplicate of a rejected write stays rejected.
+//!
 //! Each drop or rename has a marker row that says whether this replica has all keys, see [`INCOMPLETE`].
 
 use d3b::command::GENERATED_KEY_PREFIX;
@@ -70,6 +72,11 @@ impl KeyRow {
     fn read(row: &Row<'_>) -> rusqlite::Result<KeyRow> {
         let (slot, key, request, time_ms, code, fingerprint) = row.try_into()?;
         Ok(KeyRow { slot, key, request, time_ms, code, fingerprint })
+    }
+
+    /// The row for a write to a name that no database has.
+    pub fn not_found(entry: Entry<'_>) -> KeyRow {
+        KeyRow { code: Code::DatabaseNotFound.name().to_owned(), ..KeyRow::of(entry) }
     }
 
     fn marker(status: &str, entry: Entry<'_>) -> KeyRow {
@@ -211,7 +218,8 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
 }
 
 /// Copies the keys of dropped databases named `name` into the database that `entry` gives that name. If a key was used more
-/// than once, the last use wins. Keys that the database already has are kept.
+/// than once, the last use wins, but a retry that found no database never hides an execution. Keys that the database already has are
+/// kept.
 pub(crate) fn copy_dropped_keys(
     catalogue: &Connection,
     name: &DatabaseName,
@@ -222,7 +230,7 @@ pub(crate) fn copy_dropped_keys(
     // which the catalogue has during recovery, and which may contain older keys of another database.
     let sql = format!(
         "SELECT {} FROM sqlite_d3b_dropped_requests WHERE name = ? AND slot > ? AND released < ? AND time_ms >= ? AND key <> ? \
-         ORDER BY slot DESC",
+         ORDER BY code = ?, slot DESC",
         KeyRow::COLUMNS
     );
     let mut read = catalogue.prepare(&sql)?;
@@ -230,8 +238,15 @@ pub(crate) fn copy_dropped_keys(
     let dropped = requests::dropped_result();
     let markers = markers(catalogue, name, entry.slot, entry.time_ms)?;
     let after = markers.iter().rfind(|(_, code)| code == DISCARDED).map_or(i64::MIN, |(slot, _)| *slot);
-    let arguments = params![name.as_str(), after, entry.slot.0, entry.time_ms.saturating_sub(KEY_RETENTION_MS), MARKER];
-    read.query_map(arguments, KeyRow::read)?.try_for_each(|key| key?.insert(&mut write, &dropped, entry.slot).map(drop))
+    let expired_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS);
+    let not_found = Code::DatabaseNotFound.name();
+    let arguments = params![name.as_str(), after, entry.slot.0, expired_before_ms, MARKER, not_found];
+    let rejected = requests::not_found_result(name);
+    for key in read.query_map(arguments, KeyRow::read)? {
+        let key = key?;
+        key.insert(&mut write, if key.code == not_found { &rejected } else { &dropped }, entry.slot)?;
+    }
+    Ok(())
 }
 
 /// Adds the keys and inherited effects of unapplied writes to the database created at slot `created`.
@@ -354,7 +369,7 @@ pub(crate) fn store_dropped_keys(
     insert_dropped_keys(catalogue, name, released, keys)
 }
 
-/// `released` is the slot of the drop or rename. Existing rows win, except for the marker of an incomplete export.
+/// `released` is the slot of the drop, rename or rejected write. Existing rows win, except for the marker of an incomplete export.
 fn insert_dropped_keys(
     catalogue: &Database,
     name: &DatabaseName,

@@ -132,6 +132,13 @@ pub(crate) fn dropped_result() -> Vec<u8> {
     encode(&StoredResult::Dropped)
 }
 
+/// The result for the inherited key of a write that was rejected because no database had the name `db`.
+pub(crate) fn not_found_result(db: &DatabaseName) -> Vec<u8> {
+    let detail = format!("database {db} did not exist when this idempotency key was first used");
+    let rejection = Rejection::new(Code::DatabaseNotFound, detail).with_hint("retry with a new key");
+    encode_result(db.clone(), &Err(rejection))
+}
+
 fn encode_result(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
     // Measured first, so that a large outcome is never copied. The version and the variant take one byte each.
     let size = postcard::serialize_with_flavor(&(&db, outcome), postcard::ser_flavors::Size::default());
