@@ -336,6 +336,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             // starts. The log does not grow during a quarantine.
             Event::CompactionDue(_) if matches!(self.local.stage, Stage::Quarantined(_)) => {}
             Event::CompactionDue(base) => {
+                self.local.upgrade.record_durable(base);
                 let is_useful =
                     |bound: &Slot| *bound == base || self.local.core().is_some_and(|core| core.status().base < *bound);
                 let Some(base) = self.local.upgrade.limit_compaction(base).filter(is_useful) else { return Ok(()) };

@@ -188,6 +188,8 @@ pub struct UpgradeStatus {
     pub applied: Slot,
     /// The member has executed and committed every entry up to this slot.
     pub executed: Slot,
+    /// The member's databases are durable at least up to this slot. After a crash, it may need any later entry from a peer.
+    pub durable: Slot,
     /// The member's databases are verified up to this slot.
     pub exact: Slot,
     /// The version that the leader is about to activate. Replicas on any other version pause new requests.

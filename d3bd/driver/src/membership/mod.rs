@@ -418,6 +418,20 @@ mod tests {
     }
 
     #[test]
+    fn unverified_replica_keeps_the_entries_that_an_authoritative_one_can_lose() {
+        let unverified = UpgradeMarker { doubts: true, ..UpgradeMarker::FIRST };
+        let mut here = SqliteUpgrade::new(ReplicaId(1), SqliteVersion::FIRST, unverified, Slot(30));
+        let mut there = SqliteUpgrade::new(ReplicaId(2), SqliteVersion::FIRST, UpgradeMarker::FIRST, Slot(10));
+        let process = crate::Process { replica: ReplicaId(2), incarnation: 0 };
+        there.record_applied(&crate::ApplyReport::new(process, Slot(30), Vec::new(), true));
+        for (durable, base) in [(10, 10), (20, 20), (30, 25)] {
+            there.record_durable(Slot(durable));
+            here.observe(ReplicaId(2), there.standing(), Ticks(0));
+            assert_eq!(here.limit_compaction(Slot(25)), Some(Slot(base)));
+        }
+    }
+
+    #[test]
     fn upgrade_waits_only_for_up_to_date_read_replica() {
         let configuration = with_reader().configuration.unwrap();
         let new = SqliteVersion(SqliteVersion::FIRST.0 + 1);

@@ -51,6 +51,8 @@ pub(crate) struct SqliteUpgrade {
     applied: Slot,
     /// See [`ApplyReport::executed`].
     executed: Slot,
+    /// See [`UpgradeStatus::durable`].
+    durable: Slot,
     /// The value of [`UpgradeStatus::exact`] while this replica is unverified.
     exact: Slot,
     /// `None` until verification is needed.
@@ -124,6 +126,7 @@ impl SqliteUpgrade {
             active: None,
             applied,
             executed: applied,
+            durable: applied,
             exact: mark.exact,
             comparison: None,
             reading: BTreeSet::new(),
@@ -146,6 +149,7 @@ impl SqliteUpgrade {
             is_authoritative: self.is_authoritative(),
             applied,
             executed: self.executed,
+            durable: self.durable,
             exact,
             pause_for,
         }
@@ -372,14 +376,19 @@ impl SqliteUpgrade {
     // Snapshots. A single replica may be the only one with the results that clients received. No snapshot may overwrite
     // its databases.
 
-    /// Limits a log compaction to `base` so that no authoritative replica is forced to install a snapshot of unverified
-    /// databases.
+    /// Records that the local databases are durable up to `slot`.
+    pub(crate) fn record_durable(&mut self, slot: Slot) {
+        self.durable = self.durable.max(slot);
+    }
+
+    /// Limits a log compaction to `base` so that an authoritative replica can catch up without a snapshot of unverified
+    /// databases, even after a crash.
     pub(crate) fn limit_compaction(&self, base: Slot) -> Option<Slot> {
         let authoritative = self.peer_states.values().filter(|(standing, _)| standing.is_authoritative);
         if self.is_authoritative() {
             Some(base)
         } else {
-            authoritative.map(|(standing, _)| standing.applied.min(base)).max()
+            authoritative.map(|(standing, _)| standing.durable.min(base)).max()
         }
     }
 
