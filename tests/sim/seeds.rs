@@ -242,6 +242,11 @@ const REGRESSIONS: &[(u64, Scale, &str)] = &[
         Scale::Readers,
         "the only voter was quarantined and did not request a snapshot from a read replica",
     ),
+    (
+        1_798_416_377_176_143_498,
+        Scale::Readers,
+        "the only voter could not apply an entry, and the operator never started a read replica that had applied it",
+    ),
 ];
 
 #[test]

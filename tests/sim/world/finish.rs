@@ -80,15 +80,8 @@ impl<M: Machine> World<M> {
         let healthy_ids = self.choose_healthy()?;
         let all: Vec<ReplicaId> = self.ids().into_iter().filter(|id| !self.nodes[id].stopped).collect();
         self.note(2_000, |_| format!("*** healed: {healthy_ids:?}"));
-        let newest = self.nodes.values().map(|node| node.execution).max().unwrap_or(1);
         for id in all {
-            self.restore_disk(id);
-            if self.node(id).execution < newest && healthy_ids.contains(&id) {
-                self.crash(id, false)?;
-                self.node(id).execution = newest;
-            }
-            self.after(0, SimEvent::Start { at: id });
-            self.after(0, SimEvent::Resume { at: id });
+            self.heal(id, healthy_ids.contains(&id))?;
         }
         if self.has_updates() {
             self.finish_update(PROGRESS_US)?;
@@ -122,6 +115,19 @@ impl<M: Machine> World<M> {
             self.check_no_leaks(&healthy)?;
         }
         self.check_end(&healthy)
+    }
+
+    /// Gets a replica running on a working disk, optionally with the newest execution version.
+    pub(super) fn heal(&mut self, id: ReplicaId, upgrades: bool) -> Result<(), Violation> {
+        let newest = self.nodes.values().map(|node| node.execution).max().unwrap_or(1);
+        self.restore_disk(id);
+        if self.node(id).execution < newest && upgrades {
+            self.crash(id, false)?;
+            self.node(id).execution = newest;
+        }
+        self.after(0, SimEvent::Start { at: id });
+        self.after(0, SimEvent::Resume { at: id });
+        Ok(())
     }
 
     /// Checks that each of these replicas serves writes and reads.
@@ -222,6 +228,7 @@ impl<M: Machine> World<M> {
                 }
             }
             self.node(broken).stopped = true;
+            self.operator.left_broken.push(broken);
         }
         Ok(members.into_iter().filter(|id| !missing.contains(id)).collect())
     }

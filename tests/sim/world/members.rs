@@ -37,12 +37,14 @@ pub struct Operator {
     pending: Vec<PendingRequest>,
     /// The last ticket issued. Client tickets are always lower.
     pub(super) ticket: u64,
+    /// The members that were deliberately not healed when the faults ended.
+    pub(super) left_broken: Vec<ReplicaId>,
 }
 
 impl Operator {
     #[must_use]
     pub fn new(random: Random) -> Operator {
-        Operator { random, pending: Vec::new(), ticket: 1 << 60 }
+        Operator { random, pending: Vec::new(), ticket: 1 << 60, left_broken: Vec::new() }
     }
 
     /// Whether any request can still take effect.

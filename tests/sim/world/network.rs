@@ -127,7 +127,11 @@ impl SimNetwork {
         self.late_per_mille = 0;
     }
 
-    /// Partitions a replica for the rest of the run.
+    pub fn reconnect(&mut self, replica: ReplicaId) {
+        self.isolated.remove(&replica);
+    }
+
+    /// Partitions a replica until [`Self::reconnect`].
     pub fn isolate(&mut self, replica: ReplicaId) {
         self.isolated.insert(replica);
     }

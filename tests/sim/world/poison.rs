@@ -115,6 +115,7 @@ impl<M: Machine> World<M> {
             return Ok(());
         }
         if self.oracle.was_applied(slot) {
+            self.bring_back_if_needed(slot)?;
             self.note(1_700 + u64::from(id.0), |_| format!("*** the operator makes {id} retry slot {slot}"));
             self.crash(id, false)?;
             let node = self.node(id);
@@ -128,6 +129,20 @@ impl<M: Machine> World<M> {
         let deadline = Ticks(now.ticks.0 + 5_000);
         self.operator.ticket += 1;
         self.event(id, Event::MemberRequest { ticket: Ticket(self.operator.ticket), request, deadline })
+    }
+
+    /// Brings back the missing members if no other one has applied the entry, as d3b-recovery(7) advises.
+    fn bring_back_if_needed(&mut self, slot: Slot) -> Result<(), Violation> {
+        if self.healthy_members().iter().any(|id| self.nodes[id].applied() >= slot) {
+            return Ok(());
+        }
+        for id in std::mem::take(&mut self.operator.left_broken) {
+            self.note(1_700 + u64::from(id.0), |_| format!("*** the operator brings back {id}"));
+            self.node(id).stopped = false;
+            self.network.reconnect(id);
+            self.heal(id, true)?;
+        }
+        Ok(())
     }
 
     /// Whether the members can void the entry automatically: all are up, stalled at it, and certain that they never
