@@ -202,6 +202,24 @@ fn repair_auto_rebuilds_divergent_replica() {
 }
 
 #[test]
+fn only_voter_is_rebuilt_from_a_read_replica() {
+    let mut cluster = counter_cluster(ClusterOptions { replicas: 1, ..without_scrubber() });
+    let reader = cluster.join_reader();
+    cluster.replica_mut(1).stop();
+    diverge_catalogue(&cluster, 1);
+    cluster.replica_mut(1).start_ready();
+    wait_until("the voter accepts the rebuild", || {
+        cluster.replica(1).post("/v1/admin/rebuild?force=true", &json!({})).status < 300
+    });
+    cluster.replica(1).wait_for_log("restarting to install");
+    cluster.replica_mut(1).wait_ready();
+    let info: d3b::api::DatabaseInfo = cluster.replica(1).get("/v1/db/shop").expect(200).json();
+    assert_ne!(info.owner, "eve");
+    increment(&cluster, reader);
+    cluster.assert_same_everywhere();
+}
+
+#[test]
 fn leader_with_divergent_catalogue_is_quarantined_and_replaced() {
     let mut cluster = counter_cluster(with_fast_scrubber());
     let divergent_id = cluster.leader();
