@@ -120,6 +120,8 @@ pub enum Event<D> {
     ChainsRead { asker: ReplicaId, found: Option<Vec<(DatabaseId, FingerprintRead)>> },
     /// The log has exceeded its size or age limit. Records below this slot are durably applied and may be compacted.
     CompactionDue(Slot),
+    /// Every entry up to this slot is durable in every local database.
+    Checkpointed(Slot),
 }
 
 #[derive(Debug)]

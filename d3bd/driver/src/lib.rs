@@ -158,6 +158,8 @@ pub struct Driver<S, D> {
     local: Local<S, D>,
     storage: S,
     timers: Timers,
+    /// The log base of a compaction that a SQLite upgrade has delayed.
+    deferred_compaction: Option<Slot>,
     members: Members,
     starts: StartState,
     fingerprints: FingerprintStore,
@@ -175,6 +177,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     pub fn new(start: Start, storage: S, now: Now) -> Result<Driver<S, D>, StorageError> {
         let mut driver = Driver {
             storage,
+            deferred_compaction: None,
             timers: Timers { hello_at: now.ticks, gossip_at: now.ticks, retry_at: now.ticks },
             members: Members::default(),
             starts: StartState::new(start.starts.clone()),
@@ -332,19 +335,27 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.snapshots().handle_snapshot_progress(manifest, here, of)
             }
             Event::SnapshotStaged { manifest, result } => self.snapshots().handle_snapshot_staged(manifest, result),
-            // A quarantined replica does not compact its log, because the rebuild snapshot must not end before the log
-            // starts. The log does not grow during a quarantine.
-            Event::CompactionDue(_) if matches!(self.local.stage, Stage::Quarantined(_)) => {}
-            Event::CompactionDue(base) => {
-                self.local.upgrade.record_durable(base);
-                let is_useful =
-                    |bound: &Slot| *bound == base || self.local.core().is_some_and(|core| core.status().base < *bound);
-                let Some(base) = self.local.upgrade.limit_compaction(base).filter(is_useful) else { return Ok(()) };
-                // Notify the core first, so that it directs members that need older records to a snapshot.
-                self.local.step(Input::Compact(base))?;
-                self.local.effects.push(Effect::CompactLog(base));
-            }
+            Event::CompactionDue(base) => self.compact(base)?,
+            Event::Checkpointed(durable) => self.local.upgrade.record_durable(durable),
         }
+        Ok(())
+    }
+
+    /// Compacts the log as close to `wanted` as a SQLite upgrade allows, and defers the rest.
+    fn compact(&mut self, wanted: Slot) -> Result<(), StorageError> {
+        // A quarantined replica does not compact its log, because the rebuild snapshot must not end before the log
+        // starts. The log does not grow during a quarantine.
+        if matches!(self.local.stage, Stage::Quarantined(_)) {
+            return Ok(());
+        }
+        let allowed = self.local.upgrade.limit_compaction(wanted);
+        self.deferred_compaction = (allowed != Some(wanted)).then_some(wanted);
+        let is_useful =
+            |base: &Slot| *base == wanted || self.local.core().is_some_and(|core| core.status().base < *base);
+        let Some(base) = allowed.filter(is_useful) else { return Ok(()) };
+        // Notify the core first, so that it directs members that need older records to a snapshot.
+        self.local.step(Input::Compact(base))?;
+        self.local.effects.push(Effect::CompactLog(base));
         Ok(())
     }
 
@@ -416,6 +427,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         self.local.with_active(|active, ctx| active.expire_requests(ctx, is_repairing));
         self.membership().expire_member_requests();
         self.snapshots().expire_catch_up();
+        if let Some(wanted) = self.deferred_compaction {
+            self.compact(wanted)?;
+        }
         if now.ticks >= self.members.next_check_at {
             self.members.next_check_at = Ticks(now.ticks.0 + MEMBERS_INTERVAL.0);
             self.membership().notify_unresponsive_members();

@@ -70,6 +70,19 @@ fn wait_until_relaying(cluster: &Cluster, expected: &[u32]) {
 }
 
 #[test]
+fn upgraded_replica_compacts_what_an_authoritative_one_has_checkpointed() {
+    let (mut cluster, mut acknowledged) = set_up(3);
+    update(&mut cluster, 3, NEW);
+    wait_until_relaying(&cluster, &[3]);
+    check(&cluster, &mut acknowledged, OLD);
+    let compact = |timeout| cluster.replica(3).post(&format!("/v1/admin/compact?timeout={timeout}"), &json!({}));
+    // This times out, unless a peer happens to checkpoint.
+    compact("1s");
+    cluster.replica(1).post("/v1/admin/snapshot", &json!({})).expect(200);
+    compact("30s").expect(200);
+}
+
+#[test]
 fn rolling_upgrade_and_downgrade_under_load() {
     let (mut cluster, mut acknowledged) = set_up(3);
     cluster.create_with("same", "t(x)");

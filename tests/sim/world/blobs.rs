@@ -30,6 +30,8 @@ impl<M: Machine> World<M> {
         }
         let paused = process.paused;
         if !paused {
+            let durable = process.retention.durable();
+            self.event(id, Event::Checkpointed(durable))?;
             self.fetch_missing_files(id)?;
             self.expire_offer(id);
             self.cut_if_due(id)?;

@@ -545,6 +545,7 @@ impl Applier {
         self.report_failures();
         if let Some(requests) = self.checkpoints.advance(&mut self.parts, &self.waker)? {
             self.parts.retention.synced(self.parts.engine.resume_after());
+            self.parts.events.send(Event::Checkpointed(self.parts.retention.durable()));
             requests.into_iter().try_for_each(|request| self.execute(request))?;
             // More requests may be waiting for the next checkpoint.
             self.waker.wake();
