@@ -115,7 +115,7 @@ impl<M: Machine> World<M> {
             return Ok(());
         }
         if self.oracle.was_applied(slot) {
-            self.bring_back_if_needed(slot)?;
+            self.bring_back_if_needed()?;
             self.note(1_700 + u64::from(id.0), |_| format!("*** the operator makes {id} retry slot {slot}"));
             self.crash(id, false)?;
             let node = self.node(id);
@@ -131,9 +131,9 @@ impl<M: Machine> World<M> {
         self.event(id, Event::MemberRequest { ticket: Ticket(self.operator.ticket), request, deadline })
     }
 
-    /// Brings back the missing members if no other one has applied the entry, as d3b-recovery(7) advises.
-    fn bring_back_if_needed(&mut self, slot: Slot) -> Result<(), Violation> {
-        if self.healthy_members().iter().any(|id| self.nodes[id].applied() >= slot) {
+    /// Brings back the missing members if all others are stalled, as d3b-recovery(7) advises.
+    fn bring_back_if_needed(&mut self) -> Result<(), Violation> {
+        if self.healthy_members().iter().any(|id| self.nodes[id].deaths.stall().is_none()) {
             return Ok(());
         }
         for id in std::mem::take(&mut self.operator.left_broken) {
