@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use d3b::api::ByteSize;
 use d3b::{
-    CatalogueChange, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Operation, OperationResult, Rejection,
-    StatementResult,
+    CatalogueChange, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Effect, Operation, OperationResult,
+    Rejection, StatementResult,
 };
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
@@ -17,7 +17,7 @@ use super::revoked::Revoked;
 use super::{access, quotas, restore, sinks};
 use crate::Blobs;
 use crate::database::apply::{self, Conclusion, Execution, atomically};
-use crate::database::keys::inheritance::{self, KeyRow};
+use crate::database::keys::inheritance;
 use crate::database::{Database, media};
 use crate::entry::Entry;
 use crate::error::{ApplyError, InstallError};
@@ -29,8 +29,6 @@ const NEW_DATABASE_BYTES: u64 = 256 << 10;
 pub(crate) struct CatalogueWork {
     pub directory: PathBuf,
     pub revoked: Revoked,
-    /// Log time of the oldest unfinished file task, in milliseconds. It may need idempotency keys that have expired since.
-    pub oldest_task_ms: Option<u64>,
 }
 
 impl CatalogueWork {
@@ -45,22 +43,33 @@ impl CatalogueWork {
         entry: Entry<'_>,
         blobs: &dyn Blobs,
     ) -> Result<Execution, ApplyError> {
+        let execution = self.execute_once(catalogue, entry, blobs)?;
+        if let Operation::Database(db, _) = &entry.keyed.operation
+            && !db.is_catalogue()
+            && let Execution::Done(Conclusion { outcome: Err(rejection), executed_at, .. }) = &execution
+            && (*executed_at, rejection.effect) == (entry.slot, Effect::None)
+        {
+            inheritance::store_rejected_key(catalogue, db, entry)?;
+        }
+        Ok(execution)
+    }
+
+    /// Executes an entry, unless its idempotency key decides the outcome.
+    fn execute_once(
+        &mut self,
+        catalogue: &mut Database,
+        entry: Entry<'_>,
+        blobs: &dyn Blobs,
+    ) -> Result<Execution, ApplyError> {
         let operation = &entry.keyed.operation;
         if let Some(conclusion) = apply::conclude_by_key(catalogue, entry)? {
             return Ok(Execution::Done(conclusion));
         }
         let (result, change) = match operation {
             Operation::Catalogue(operation) => self.execute_fresh(catalogue, entry, operation, blobs)?,
-            Operation::Database(db, _) if !db.is_catalogue() => {
-                if !entry.has_serial {
-                    let needed_ms = self.oldest_task_ms.unwrap_or(entry.time_ms);
-                    inheritance::store_dropped_keys(catalogue, db, entry.slot, &[KeyRow::not_found(entry)], needed_ms)?;
-                }
-                (Err(super::not_found(db).into()), String::new())
-            }
-            Operation::Database(_, operation) => {
+            Operation::Database(db, operation) => {
                 let change = entry.keyed.operation.batch().map(media::describe).unwrap_or_default();
-                (execute_as_database(catalogue, entry, operation).map(OperationResult::Results), change)
+                (execute_as_database(catalogue, entry, db, operation).map(OperationResult::Results), change)
             }
         };
         let execution = apply::conclude_attempt(catalogue, entry, result, &change)?;
@@ -105,12 +114,16 @@ impl CatalogueWork {
     }
 }
 
-/// Executes a database operation on the catalogue itself, which accepts only plain SQL.
+/// Executes a database operation whose name does not resolve to a user database. The catalogue itself accepts only plain SQL.
 fn execute_as_database(
     catalogue: &mut Database,
     entry: Entry<'_>,
+    db: &DatabaseName,
     operation: &DatabaseOperation,
 ) -> Result<Vec<StatementResult>, OperationError> {
+    if !db.is_catalogue() {
+        return Err(super::not_found(db).into());
+    }
     let DatabaseOperation::Sql(batch) = operation else {
         let detail = "the catalogue does not support scripts, transactions, large batches, settings or a change feed";
         let hint = "send statements separately; d3bctl log shows which databases were created and dropped";

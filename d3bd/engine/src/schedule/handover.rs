@@ -31,8 +31,6 @@ pub(crate) struct Handover {
     /// The queue that must be drained first.
     predecessor: Option<DatabaseId>,
     kind: TaskKind,
-    /// Log time of the change, in milliseconds.
-    time_ms: u64,
 }
 
 /// A file task that is not queued yet.
@@ -74,7 +72,6 @@ impl Handovers {
             queue,
             predecessor: ended.or(earlier.filter(|(_, earlier)| precedes(earlier)).map(|(_, earlier)| earlier.queue)),
             kind,
-            time_ms: entry.time_ms,
         };
         let source = if is_rename { Some(queue) } else { ended };
         let source = source.map_or(InheritanceSource::DroppedKeys, InheritanceSource::Database);
@@ -126,7 +123,6 @@ impl Handovers {
         // In reverse order, because finishing a task may discard an earlier one.
         let finished: Vec<Slot> = self.0.iter().rev().filter_map(|(slot, it)| it.finish(*slot, scheduler)).collect();
         finished.iter().for_each(|slot| drop(self.0.remove(slot)));
-        let oldest_ms = self.oldest_ms().unwrap_or(0);
         // Nothing depends on the media of a database that a later task drops.
         let mut dropped_later = BTreeSet::new();
         for (slot, handover) in self.0.iter_mut().rev() {
@@ -144,16 +140,10 @@ impl Handovers {
             if let TaskStage::Blocked = task.stage {
                 handover.start(is_dropped_later, scheduler);
             } else if !scheduler.load().is_changing_catalogue {
-                handover.store_keys(catalogue, oldest_ms, scheduler)?;
+                handover.store_keys(catalogue, scheduler)?;
             }
         }
         Ok(())
-    }
-
-    /// Log time of the oldest unfinished task, in milliseconds. Log time never decreases, so no task needs a key that had expired by
-    /// then.
-    pub fn oldest_ms(&self) -> Option<u64> {
-        self.0.first_key_value().map(|(_, oldest)| oldest.time_ms)
     }
 
     /// Whether an unfinished task affects `name`.
@@ -270,7 +260,7 @@ impl Handover {
         (is_predictable || is_dropped_later).then_some(inheritance)
     }
 
-    fn store_keys(&self, catalogue: &Database, oldest_ms: u64, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
+    fn store_keys(&self, catalogue: &Database, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
         self.resume(scheduler, |task| {
             let TaskStage::Exporting(export) = &mut task.stage else {
                 unreachable!("only an export waits after its task has started")
@@ -281,7 +271,7 @@ impl Handover {
             }
             let name = self.released.as_ref().unwrap_or(&self.name);
             let slot = task.result.slot;
-            let insert = || inheritance::store_dropped_keys(catalogue, name, slot, &keys, oldest_ms);
+            let insert = || inheritance::store_dropped_keys(catalogue, name, slot, &keys);
             let store = || catalogue.write_locally(insert);
             // After a checkpoint the WAL restarts, and reuses the space that it already has.
             let retry = |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };

@@ -139,11 +139,7 @@ impl Router {
                 self.names.clear();
             }
             let mut job = scheduler.start(id, Ending::Commit);
-            let work = CatalogueWork {
-                directory: scheduler.directory.to_path_buf(),
-                revoked: self.revoked.clone(),
-                oldest_task_ms: self.handovers.oldest_ms(),
-            };
+            let work = CatalogueWork { directory: scheduler.directory.to_path_buf(), revoked: self.revoked.clone() };
             job.catalogue = Some(Box::new(work));
             return Ok(Some(job));
         }

@@ -87,14 +87,39 @@ fn accepts_new_keys_after_clock_jumped_a_year_ahead() {
 }
 
 #[test]
-fn keys_of_an_unused_name_expire() {
+fn keys_of_an_unused_name_are_deleted_once_recovery_cannot_need_them() {
     let mut lab = shop();
-    for _ in 0..3 {
+    let keys_after_write = |lab: &mut Lab| -> u32 {
         check_code(&lab.one(sql("missing", ROW)), Code::DatabaseNotFound);
-        lab.clock_ms += 2 * KEY_AGE_MAX_MS;
+        let catalogue = open_file(crate::database::path(&lab.databases(), DatabaseId::catalogue()));
+        catalogue.query_row("SELECT count(*) FROM sqlite_d3b_dropped_requests", [], |row| row.get(0)).unwrap()
+    };
+    assert_eq!(keys_after_write(&mut lab), 1);
+    lab.clock_ms += 2 * KEY_AGE_MAX_MS;
+    assert_eq!(keys_after_write(&mut lab), 2);
+    lab.engine().checkpoint().unwrap();
+    assert_eq!(keys_after_write(&mut lab), 2);
+}
+
+#[test]
+fn full_disk_inherits_only_the_newest_rejected_keys() {
+    let mut lab = shop();
+    (0..100).for_each(|number| _ = lab.one_keyed(&format!("early {number}"), sql("store", ROW)));
+    lab.budget = Some(WriteBudget { bytes: 0, database: 0 });
+    catalogue_result(&lab.one(rename("shop", "store")));
+    lab.budget = None;
+    check_code(&lab.one_keyed("early 99", sql("store", ROW)), Code::DatabaseNotFound);
+    results(&lab.one_keyed("early 0", sql("store", ROW)));
+}
+
+#[test]
+fn key_that_was_sent_to_two_unused_names_stays_rejected_for_both() {
+    let mut lab = Lab::new();
+    for database in ["a", "b"] {
+        rejected(&lab.one_keyed("k", sql(database, &["SELECT 1"])));
+        lab.one(create(database));
+        check_code(&lab.one_keyed("k", sql(database, &["SELECT 1"])), Code::DatabaseNotFound);
     }
-    let catalogue = open_file(crate::database::path(&lab.databases(), DatabaseId::catalogue()));
-    assert_eq!(catalogue.query_row("SELECT count(*) FROM sqlite_d3b_dropped_requests", [], |row| row.get(0)), Ok(1));
 }
 
 #[test]

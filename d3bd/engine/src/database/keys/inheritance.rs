@@ -2,12 +2,11 @@
 //!
 //! A replacement copies the keys and their stored results into the new file. A drop moves the keys to the catalogue, without
 //! their results, because the next database may have another owner. A rename is a drop for the old name. It also
-//! keeps the keys in the file, and adds those of the new name.
+//! keeps the keys in the file, and adds those of the new name. The key of a write to an unused name also waits in the catalogue, so that
+//! a duplicate of that rejected write is rejected too.
 //!
-//! Both must work on a full disk. So the write budget in the entry, which is the same on every replica, limits what is carried
+//! All this must work on a full disk. So the write budget in the entry, which is the same on every replica, limits what is carried
 //! over: stored results are left out first, then the oldest keys.
-//!
-//! The key of a write to an unused name is kept like that of a dropped database, so a duplicate of a rejected write stays rejected.
 //!
 //! Each drop or rename has a marker row that says whether this replica has all keys, see [`INCOMPLETE`].
 
@@ -72,11 +71,6 @@ impl KeyRow {
     fn read(row: &Row<'_>) -> rusqlite::Result<KeyRow> {
         let (slot, key, request, time_ms, code, fingerprint) = row.try_into()?;
         Ok(KeyRow { slot, key, request, time_ms, code, fingerprint })
-    }
-
-    /// The row for a write to a name that no database has.
-    pub fn not_found(entry: Entry<'_>) -> KeyRow {
-        KeyRow { code: Code::DatabaseNotFound.name().to_owned(), ..KeyRow::of(entry) }
     }
 
     fn marker(status: &str, entry: Entry<'_>) -> KeyRow {
@@ -168,6 +162,12 @@ pub(crate) fn drop_queue(name: &DatabaseName, slot: Slot) -> DatabaseId {
     DatabaseId::derive(name, &format!("drop at {slot}"))
 }
 
+/// The space for the keys that an entry carries over, in bytes, or `None` if it has no write budget.
+fn inherited_bytes_max(entry: Entry<'_>) -> Option<u64> {
+    // Each page is written twice: to a WAL and to its file.
+    entry.budget.map(|budget| (budget.bytes / 2).max(INHERITED_BYTES_MIN))
+}
+
 /// Slot thresholds: only rows with a higher slot fit into the entry's write budget.
 struct Cutoffs {
     keys_after: i64,
@@ -176,9 +176,9 @@ struct Cutoffs {
 
 impl Cutoffs {
     fn find(from: &Connection, entry: Entry<'_>) -> rusqlite::Result<Cutoffs> {
-        let Some(budget) = entry.budget else { return Ok(Cutoffs { keys_after: i64::MIN, results_after: i64::MIN }) };
-        // The catalogue writes each page twice: to its WAL and to its file.
-        let mut left = (budget.bytes / 2).max(INHERITED_BYTES_MIN);
+        let Some(mut left) = inherited_bytes_max(entry) else {
+            return Ok(Cutoffs { keys_after: i64::MIN, results_after: i64::MIN });
+        };
         let mut first_excess = |size: &str| -> rusqlite::Result<i64> {
             let mut sizes = from.prepare(&format!("SELECT slot, {size} {KEYS_AS_OF} ORDER BY slot DESC"))?;
             let mut rows = sizes.query([entry.slot.0])?;
@@ -218,8 +218,8 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
 }
 
 /// Copies the keys of dropped databases named `name` into the database that `entry` gives that name. If a key was used more
-/// than once, the last use wins, but a retry that found no database never hides an execution. Keys that the database already has are
-/// kept.
+/// than once, the last use wins. Keys that the database already has are kept. The keys of [rejected writes](store_rejected_key)
+/// come last, so a retry that found no database never hides an execution.
 pub(crate) fn copy_dropped_keys(
     catalogue: &Connection,
     name: &DatabaseName,
@@ -230,7 +230,7 @@ pub(crate) fn copy_dropped_keys(
     // which the catalogue has during recovery, and which may contain older keys of another database.
     let sql = format!(
         "SELECT {} FROM sqlite_d3b_dropped_requests WHERE name = ? AND slot > ? AND released < ? AND time_ms >= ? AND key <> ? \
-         ORDER BY code = ?, slot DESC",
+         AND (released = slot) = ? ORDER BY slot DESC",
         KeyRow::COLUMNS
     );
     let mut read = catalogue.prepare(&sql)?;
@@ -239,12 +239,20 @@ pub(crate) fn copy_dropped_keys(
     let markers = markers(catalogue, name, entry.slot, entry.time_ms)?;
     let after = markers.iter().rfind(|(_, code)| code == DISCARDED).map_or(i64::MIN, |(slot, _)| *slot);
     let expired_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS);
-    let not_found = Code::DatabaseNotFound.name();
-    let arguments = params![name.as_str(), after, entry.slot.0, expired_before_ms, MARKER, not_found];
-    let rejected = requests::not_found_result(name);
-    for key in read.query_map(arguments, KeyRow::read)? {
-        let key = key?;
-        key.insert(&mut write, if key.code == not_found { &rejected } else { &dropped }, entry.slot)?;
+    let arguments = |is_rejected: bool| (name.as_str(), after, entry.slot.0, expired_before_ms, MARKER, is_rejected);
+    for key in read.query_map(arguments(false), KeyRow::read)? {
+        key?.insert(&mut write, &dropped, entry.slot)?;
+    }
+    // No export has limited the number of these.
+    let rejected = requests::encode_result(name.clone(), &Err(requests::name_was_unused(name)));
+    let mut left = inherited_bytes_max(entry).unwrap_or(u64::MAX);
+    for row in read.query_map(arguments(true), KeyRow::read)? {
+        let row = row?;
+        let Some(rest) = left.checked_sub(KEY_OVERHEAD_BYTES + (2 * row.key.len() + rejected.len()) as u64) else {
+            break;
+        };
+        left = rest;
+        row.insert(&mut write, &rejected, entry.slot)?;
     }
     Ok(())
 }
@@ -354,18 +362,32 @@ impl KeyExport {
     }
 }
 
-/// Stores keys of a dropped database in the catalogue's open transaction, and deletes some keys that had expired by the log time
-/// `time_ms`. It deletes more than it adds, so expired keys do not accumulate.
+/// Stores the key of a write that was rejected while no database had its name. Markers aside, only such a row is
+/// released in its own slot.
+pub(crate) fn store_rejected_key(catalogue: &Database, name: &DatabaseName, entry: Entry<'_>) -> rusqlite::Result<()> {
+    if entry.has_serial {
+        return Ok(());
+    }
+    let row = KeyRow { code: Code::DatabaseNotFound.name().to_owned(), ..KeyRow::of(entry) };
+    store_dropped_keys(catalogue, name, entry.slot, &[row])
+}
+
+/// Stores keys of a dropped database in the catalogue's open transaction, and deletes some expired keys. It deletes more than it adds,
+/// so expired keys do not accumulate.
 pub(crate) fn store_dropped_keys(
     catalogue: &Database,
     name: &DatabaseName,
     released: Slot,
     keys: &[KeyRow],
-    time_ms: u64,
 ) -> rusqlite::Result<()> {
+    // An entry after the durable mark may still inherit keys, also during recovery. Log time never decreases, so none of them needs a key
+    // that had expired at the last catalogue request before the mark.
     let sql = "/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE (name, slot) IN \
-               (SELECT name, slot FROM sqlite_d3b_dropped_requests WHERE time_ms < ? LIMIT ?)";
-    catalogue.own(sql)?.execute(params![time_ms.saturating_sub(KEY_RETENTION_MS), 2 * BATCH_KEYS])?;
+               (SELECT name, slot FROM sqlite_d3b_dropped_requests WHERE time_ms < \
+                 (SELECT time_ms - ? FROM sqlite_d3b_requests \
+                  WHERE slot BETWEEN 1 AND (SELECT slot FROM sqlite_d3b_mark) ORDER BY slot DESC LIMIT 1) \
+                LIMIT ?)";
+    catalogue.own(sql)?.execute(params![KEY_RETENTION_MS, 2 * BATCH_KEYS])?;
     insert_dropped_keys(catalogue, name, released, keys)
 }
 

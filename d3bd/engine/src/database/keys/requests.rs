@@ -132,14 +132,13 @@ pub(crate) fn dropped_result() -> Vec<u8> {
     encode(&StoredResult::Dropped)
 }
 
-/// The result for the inherited key of a write that was rejected because no database had the name `db`.
-pub(crate) fn not_found_result(db: &DatabaseName) -> Vec<u8> {
+/// The outcome of a retry if no database had the name `db` at the first attempt.
+pub(crate) fn name_was_unused(db: &DatabaseName) -> Rejection {
     let detail = format!("database {db} did not exist when this idempotency key was first used");
-    let rejection = Rejection::new(Code::DatabaseNotFound, detail).with_hint("retry with a new key");
-    encode_result(db.clone(), &Err(rejection))
+    Rejection::new(Code::DatabaseNotFound, detail).with_hint("retry with a new key")
 }
 
-fn encode_result(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
+pub(super) fn encode_result(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
     // Measured first, so that a large outcome is never copied. The version and the variant take one byte each.
     let size = postcard::serialize_with_flavor(&(&db, outcome), postcard::ser_flavors::Size::default());
     let bytes = 2 + size.expect("serializing to a Vec cannot fail");

@@ -8,7 +8,7 @@ use d3b::{
 };
 
 use super::log::LogBuilder;
-use crate::database::keys::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
+use crate::database::keys::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS, name_was_unused};
 
 /// The last request with a key.
 #[derive(Clone)]
@@ -27,6 +27,7 @@ struct Known {
 pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
     let mut keys: HashMap<DatabaseId, HashMap<IdempotencyKey, Known>> = HashMap::new();
     let mut latest: HashMap<DatabaseName, DatabaseId> = HashMap::new();
+    let mut refused: HashMap<DatabaseName, HashMap<IdempotencyKey, Known>> = HashMap::new();
     let mut numbers = HashSet::new();
     let mut oldest = 0;
     for (entry, applied) in builder.lab.log.iter().zip(&builder.applied) {
@@ -41,8 +42,8 @@ pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
         let keyed = command.keyed;
         let id = applied.database.unwrap_or_else(DatabaseId::catalogue);
         let known = keys.entry(id).or_default();
-        let found =
-            known.get(&keyed.key).filter(|found| entry.time_ms <= found.time_ms + KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS);
+        let is_valid = |known: &Known| entry.time_ms <= known.time_ms + KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
+        let found = known.get(&keyed.key).filter(|found| is_valid(found));
         let executed = match found {
             Some(found) if found.request != keyed.request => {
                 expect(applied.slot, outcome.as_ref().is_err_and(|it| it.code == Code::KeyReused), "a reused key")?;
@@ -78,12 +79,30 @@ pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
                 true
             }
         };
+        if let Operation::Database(db, _) = &keyed.operation
+            && applied.database.is_none()
+            && applied.executed_at == entry.slot
+            && outcome.as_ref().is_err_and(|it| it.effect == d3b::Effect::None)
+        {
+            let outcome = Err(name_was_unused(db));
+            let write = Known { request: keyed.request, slot: entry.slot, time_ms: entry.time_ms, outcome };
+            refused.entry(db.clone()).or_default().insert(keyed.key.clone(), write);
+        }
         if !executed {
             continue;
         }
         let now = Known { request: keyed.request, slot: entry.slot, time_ms: entry.time_ms, outcome: outcome.clone() };
         known.insert(keyed.key, now);
-        follow(&keyed.operation, &outcome, entry.slot, &mut keys, &mut latest);
+        let Some((name, id)) = created(&keyed.operation, &outcome, entry.slot) else { continue };
+        // A new database inherits the keys of the last one with its name, and those of writes while the name was unused.
+        let mut inherited =
+            latest.insert(name.clone(), id).and_then(|before| keys.get(&before).cloned()).unwrap_or_default();
+        for (key, write) in refused.remove(&name).into_iter().flatten().filter(|(_, write)| is_valid(write)) {
+            if !inherited.get(&key).is_some_and(|earlier| is_valid(earlier) && earlier.outcome != write.outcome) {
+                inherited.insert(key, write);
+            }
+        }
+        keys.insert(id, inherited);
     }
     Ok(())
 }
@@ -108,15 +127,9 @@ fn is_ahead(key: &IdempotencyKey, now_ms: u64) -> bool {
     key.uuid_v7_time_ms().is_some_and(|key_ms| key_ms > now_ms + KEY_AHEAD_MAX_MS)
 }
 
-/// A new database inherits the keys of the last one with its name, whether that was replaced or dropped.
-fn follow(
-    operation: &Operation,
-    outcome: &Outcome,
-    slot: Slot,
-    keys: &mut HashMap<DatabaseId, HashMap<IdempotencyKey, Known>>,
-    latest: &mut HashMap<DatabaseName, DatabaseId>,
-) {
-    let created = match (operation, outcome) {
+/// The database that an operation has created, if any.
+fn created(operation: &Operation, outcome: &Outcome, slot: Slot) -> Option<(DatabaseName, DatabaseId)> {
+    Some(match (operation, outcome) {
         (
             Operation::Catalogue(CatalogueOperation::Databases(CatalogueChange::Upload { name, .. })),
             Ok(OperationResult::Catalogue { id, .. }),
@@ -132,11 +145,6 @@ fn follow(
             let id = DatabaseId::derive(&name, &format!("{}\0{slot}", file_id.as_str()));
             (name, id)
         }
-        _ => return,
-    };
-    let (name, id) = created;
-    if let Some(before) = latest.insert(name, id) {
-        let inherited = keys.get(&before).cloned().unwrap_or_default();
-        keys.insert(id, inherited);
-    }
+        _ => return None,
+    })
 }
