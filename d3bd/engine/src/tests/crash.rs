@@ -1,6 +1,7 @@
 //! Crash recovery tests: between transactions, with some databases ahead of others, and during database creation.
 
 use super::*;
+use crate::database::keys::requests::KEY_RETENTION_MS;
 
 /// Appends a mixed workload: creates, writes, replacements, renames, drops, duplicate keys, rejections and media.
 fn append_mixed_workload(lab: &mut Lab) {
@@ -51,7 +52,15 @@ pub(super) fn content(lab: &Lab) -> Vec<String> {
         tables.retain(|table| !local.contains(&&**table));
         tables.push("sqlite_schema".to_owned());
         for table in tables {
-            all.extend(rows_of(&connection, &table).into_iter().map(|row| format!("{file} {table} {row}")));
+            let rows = if table == "sqlite_d3b_dropped_requests" {
+                // Replicas delete expired rows at different times.
+                let now_ms = lab.log.last().map_or(0, |entry| entry.time_ms);
+                read_rows(&connection, &format!("SELECT * FROM {table} WHERE time_ms >= {now_ms} - {KEY_RETENTION_MS}"))
+                    .unwrap()
+            } else {
+                rows_of(&connection, &table)
+            };
+            all.extend(rows.into_iter().map(|row| format!("{file} {table} {row}")));
         }
     }
     all
