@@ -57,6 +57,7 @@ type Hook = unsafe extern "C" fn(
 // SQLite is built with SQLITE_ENABLE_PREUPDATE_HOOK.
 unsafe extern "C" {
     fn sqlite3_preupdate_hook(db: *mut ffi::sqlite3, hook: Option<Hook>, context: *mut c_void) -> *mut c_void;
+    fn sqlite3_preupdate_blobwrite(db: *mut ffi::sqlite3) -> c_int;
     fn sqlite3_preupdate_count(db: *mut ffi::sqlite3) -> c_int;
     fn sqlite3_preupdate_old(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
     fn sqlite3_preupdate_new(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
@@ -295,7 +296,8 @@ unsafe extern "C" fn preupdate(
                 0
             })
         });
-        if database != c"temp" {
+        // FTS5 overwrites part of a BLOB when an option is set. SQLite reports that as a deletion, but the row keeps its size.
+        if database != c"temp" && sqlite3_preupdate_blobwrite(db) < 0 {
             let added = i64::from(operation == ffi::SQLITE_INSERT) - i64::from(operation == ffi::SQLITE_DELETE);
             effects.meter.note_row(table.to_bytes(), added, new.cast_signed() - old.cast_signed());
         }

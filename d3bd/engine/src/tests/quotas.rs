@@ -54,6 +54,7 @@ fn size_follows_every_kind_of_change() {
         "SAVEPOINT s; INSERT INTO w VALUES('c', zeroblob(100)); DROP TABLE other; ROLLBACK TO s; RELEASE s",
         "CREATE VIRTUAL TABLE f USING fts5(x); INSERT INTO f VALUES('some words'), ('more words')",
         "DELETE FROM f WHERE rowid = 1; INSERT INTO f(f) VALUES('optimize')",
+        "INSERT INTO f(f, rank) VALUES('automerge', 2)",
         "CREATE VIRTUAL TABLE r USING rtree(id, a, b); INSERT INTO r VALUES(1, 2, 3)",
         "CREATE TABLE child(p REFERENCES w ON DELETE CASCADE); INSERT INTO child VALUES('a'); DELETE FROM w",
         "CREATE TEMP TABLE a(x); INSERT INTO a VALUES(zeroblob(100)); DROP TABLE a",
