@@ -97,6 +97,9 @@ pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
         // A new database inherits the keys of the last one with its name, and those of writes while the name was unused.
         let mut inherited =
             latest.insert(name.clone(), id).and_then(|before| keys.get(&before).cloned()).unwrap_or_default();
+        // Expired keys survive a replacement, but not a drop.
+        let is_replacement = matches!(outcome, Ok(OperationResult::Catalogue { replaced: true, .. }));
+        inherited.retain(|_, known| is_replacement || is_valid(known));
         for (key, write) in refused.remove(&name).into_iter().flatten().filter(|(_, write)| is_valid(write)) {
             if !inherited.get(&key).is_some_and(|earlier| is_valid(earlier) && earlier.outcome != write.outcome) {
                 inherited.insert(key, write);
