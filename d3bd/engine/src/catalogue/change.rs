@@ -46,10 +46,10 @@ impl CatalogueWork {
         let execution = self.execute_once(catalogue, entry, blobs)?;
         if let Operation::Database(db, _) = &entry.keyed.operation
             && !db.is_catalogue()
-            && let Execution::Done(Conclusion { outcome: Err(rejection), executed_at, .. }) = &execution
-            && (*executed_at, rejection.effect) == (entry.slot, Effect::None)
+            && let Execution::Done(Conclusion { outcome: Err(rejection), .. }) = &execution
+            && rejection.effect == Effect::None
         {
-            inheritance::store_rejected_key(catalogue, db, entry)?;
+            inheritance::store_rejected_key(catalogue, db, entry, rejection.code)?;
         }
         Ok(execution)
     }

@@ -123,6 +123,32 @@ fn key_that_was_sent_to_two_unused_names_stays_rejected_for_both() {
 }
 
 #[test]
+fn inherited_rejection_keeps_its_slot_and_fingerprint() {
+    let mut lab = Lab::new();
+    let first = lab.one_keyed("k", sql("shop", ROW));
+    check_code(&lab.one_keyed("k", sql("shop", &["SELECT 1"])), Code::KeyReused);
+    lab.one(create("shop"));
+    assert_eq!(lab.one_keyed("k", sql("shop", ROW)).executed_at, first.slot);
+    let file = open_file(crate::database::path(&lab.databases(), lab.id("shop")));
+    assert_eq!(
+        file.query_row("SELECT fingerprint FROM sqlite_d3b_requests", [], |row| row.get(0)),
+        Ok(first.fingerprint)
+    );
+}
+
+#[test]
+fn expired_key_of_a_renamed_database_does_not_hide_an_inherited_one() {
+    let mut lab = Lab::with_tables(Options::default(), ["a", "b"]);
+    let insert = |database| sql(database, &["INSERT INTO t VALUES(1)"]);
+    results(&lab.one_keyed("nightly", insert("a")));
+    lab.clock_ms += 2 * KEY_AGE_MAX_MS;
+    let first = lab.one_keyed("nightly", insert("b"));
+    lab.one(delete("b"));
+    lab.one(rename("a", "b"));
+    assert_eq!(lab.one_keyed("nightly", insert("b")).executed_at, first.slot);
+}
+
+#[test]
 fn keys_outlive_their_database() {
     let mut lab = shop();
     let first = lab.one_keyed("k", sql("shop", ROW));

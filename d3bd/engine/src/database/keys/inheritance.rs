@@ -15,7 +15,7 @@ use d3b::{Batch, Code, DatabaseId, DatabaseName, DatabaseOperation, MediaChange,
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
-use crate::database::keys::requests::{self, KEY_RETENTION_MS};
+use crate::database::keys::requests::{self, KEY_RETENTION_MS, StoredRequest};
 use crate::database::{Database, InternalSql as _, changes, media};
 use crate::entry::Entry;
 
@@ -218,7 +218,7 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
 }
 
 /// Copies the keys of dropped databases named `name` into the database that `entry` gives that name. If a key was used more
-/// than once, the last use wins. Keys that the database already has are kept. The keys of [rejected writes](store_rejected_key)
+/// than once, the last use wins. The database keeps its own unexpired keys. The keys of [rejected writes](store_rejected_key)
 /// come last, so a retry that found no database never hides an execution.
 pub(crate) fn copy_dropped_keys(
     catalogue: &Connection,
@@ -240,19 +240,20 @@ pub(crate) fn copy_dropped_keys(
     let after = markers.iter().rfind(|(_, code)| code == DISCARDED).map_or(i64::MIN, |(slot, _)| *slot);
     let expired_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS);
     let arguments = |is_rejected: bool| (name.as_str(), after, entry.slot.0, expired_before_ms, MARKER, is_rejected);
-    for key in read.query_map(arguments(false), KeyRow::read)? {
-        key?.insert(&mut write, &dropped, entry.slot)?;
-    }
-    // No export has limited the number of these.
     let rejected = requests::encode_result(name.clone(), &Err(requests::name_was_unused(name)));
-    let mut left = inherited_bytes_max(entry).unwrap_or(u64::MAX);
-    for row in read.query_map(arguments(true), KeyRow::read)? {
-        let row = row?;
-        let Some(rest) = left.checked_sub(KEY_OVERHEAD_BYTES + (2 * row.key.len() + rejected.len()) as u64) else {
-            break;
-        };
-        left = rest;
-        row.insert(&mut write, &rejected, entry.slot)?;
+    let mut delete_expired = to.prepare("DELETE FROM sqlite_d3b_requests WHERE key = ? AND time_ms < ?")?;
+    let mut bytes = 0;
+    // An export was limited by its own budget.
+    for (is_rejected, result, bytes_max) in [(false, &dropped, None), (true, &rejected, inherited_bytes_max(entry))] {
+        for row in read.query_map(arguments(is_rejected), KeyRow::read)? {
+            let row = row?;
+            bytes += KEY_OVERHEAD_BYTES + (2 * row.key.len() + result.len()) as u64;
+            if bytes_max.is_some_and(|bytes_max| bytes > bytes_max) {
+                break;
+            }
+            delete_expired.execute((&row.key, expired_before_ms))?;
+            row.insert(&mut write, result, entry.slot)?;
+        }
     }
     Ok(())
 }
@@ -364,11 +365,19 @@ impl KeyExport {
 
 /// Stores the key of a write that was rejected while no database had its name. Markers aside, only such a row is
 /// released in its own slot.
-pub(crate) fn store_rejected_key(catalogue: &Database, name: &DatabaseName, entry: Entry<'_>) -> rusqlite::Result<()> {
-    if entry.has_serial {
+pub(crate) fn store_rejected_key(
+    catalogue: &Database,
+    name: &DatabaseName,
+    entry: Entry<'_>,
+    code: Code,
+) -> rusqlite::Result<()> {
+    // The key belongs to the first request that used it for this name.
+    let is_earlier = |first: StoredRequest| first.slot < entry.slot && first.subject.as_ref() == Some(name);
+    if entry.has_serial || requests::find(catalogue, catalogue.state.created, &entry.keyed.key)?.is_some_and(is_earlier)
+    {
         return Ok(());
     }
-    let row = KeyRow { code: Code::DatabaseNotFound.name().to_owned(), ..KeyRow::of(entry) };
+    let row = KeyRow { code: code.name().to_owned(), fingerprint: catalogue.state.fingerprint, ..KeyRow::of(entry) };
     store_dropped_keys(catalogue, name, entry.slot, &[row])
 }
 

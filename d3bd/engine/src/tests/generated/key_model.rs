@@ -13,6 +13,7 @@ use crate::database::keys::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS, name_was
 /// The last request with a key.
 #[derive(Clone)]
 struct Known {
+    subject: DatabaseName,
     request: d3b::Digest,
     slot: Slot,
     time_ms: u64,
@@ -81,17 +82,29 @@ pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
         };
         if let Operation::Database(db, _) = &keyed.operation
             && applied.database.is_none()
-            && applied.executed_at == entry.slot
+            && found.is_none_or(|first| first.subject != *db)
             && outcome.as_ref().is_err_and(|it| it.effect == d3b::Effect::None)
         {
             let outcome = Err(name_was_unused(db));
-            let write = Known { request: keyed.request, slot: entry.slot, time_ms: entry.time_ms, outcome };
+            let write = Known {
+                subject: keyed.operation.subject(),
+                request: keyed.request,
+                slot: entry.slot,
+                time_ms: entry.time_ms,
+                outcome,
+            };
             refused.entry(db.clone()).or_default().insert(keyed.key.clone(), write);
         }
         if !executed {
             continue;
         }
-        let now = Known { request: keyed.request, slot: entry.slot, time_ms: entry.time_ms, outcome: outcome.clone() };
+        let now = Known {
+            subject: keyed.operation.subject(),
+            request: keyed.request,
+            slot: entry.slot,
+            time_ms: entry.time_ms,
+            outcome: outcome.clone(),
+        };
         known.insert(keyed.key, now);
         let Some((name, id)) = created(&keyed.operation, &outcome, entry.slot) else { continue };
         // A new database inherits the keys of the last one with its name, and those of writes while the name was unused.
