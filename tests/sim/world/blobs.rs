@@ -22,16 +22,19 @@ impl<M: Machine> World<M> {
         let pinned = self.pinned(id);
         let node = self.node(id);
         let start = node.starts;
-        let now = node.now(time).ticks;
+        let now = node.now(time);
         let Some(process) = &mut node.process else { return Ok(()) };
         if !process.paused && !node.full {
             process.machine.checkpoint().map_err(Violation)?;
             process.retention.synced(process.machine.resume_after());
+            // This event has no effects. `World::event` would draw random numbers, and so change every regression seed's run.
+            process
+                .driver
+                .handle(now, Event::Checkpointed(process.retention.durable()))
+                .map_err(|error| error.message)?;
         }
         let paused = process.paused;
         if !paused {
-            let durable = process.retention.durable();
-            self.event(id, Event::Checkpointed(durable))?;
             self.fetch_missing_files(id)?;
             self.expire_offer(id);
             self.cut_if_due(id)?;
@@ -43,7 +46,7 @@ impl<M: Machine> World<M> {
         if !paused {
             let status = process.driver.status();
             let files_of = |record: &Record| blob_of(record).into_iter().collect();
-            let retained = process.retention.files(&node.disk.log, &files_of, &status, now, None);
+            let retained = process.retention.files(&node.disk.log, &files_of, &status, now.ticks, None);
             match retained {
                 Ok(Some(retained)) => {
                     let referenced: BTreeSet<_> =

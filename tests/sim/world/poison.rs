@@ -115,7 +115,7 @@ impl<M: Machine> World<M> {
             return Ok(());
         }
         if self.oracle.was_applied(slot) {
-            self.bring_back_if_needed()?;
+            self.bring_back_if_needed(slot)?;
             self.note(1_700 + u64::from(id.0), |_| format!("*** the operator makes {id} retry slot {slot}"));
             self.crash(id, false)?;
             let node = self.node(id);
@@ -131,11 +131,16 @@ impl<M: Machine> World<M> {
         self.event(id, Event::MemberRequest { ticket: Ticket(self.operator.ticket), request, deadline })
     }
 
-    /// Brings back the missing members if all others are stalled, as d3b-recovery(7) advises.
-    fn bring_back_if_needed(&mut self) -> Result<(), Violation> {
-        if self.healthy_members().iter().any(|id| self.nodes[id].deaths.stall().is_none()) {
+    /// Brings back the missing members if all others are stalled at `slot`, as d3b-recovery(7) advises.
+    fn bring_back_if_needed(&mut self, slot: Slot) -> Result<(), Violation> {
+        let is_stalled = |id: &ReplicaId| self.nodes[id].deaths.stall().is_some_and(|stall| stall.slot == slot);
+        if !self.healthy_members().iter().all(is_stalled) {
             return Ok(());
         }
+        // A replacement would remove a member that the final checks expect to serve.
+        let members = &self.oracle.core.last_configuration().members;
+        let replaces_member = |id: &ReplicaId| members.get(id).and_then(|it| members.get(&it.replaces?)).is_some();
+        self.operator.left_broken.retain(|id| !replaces_member(id));
         for id in std::mem::take(&mut self.operator.left_broken) {
             self.note(1_700 + u64::from(id.0), |_| format!("*** the operator brings back {id}"));
             self.node(id).stopped = false;
