@@ -149,6 +149,19 @@ fn expired_key_of_a_renamed_database_does_not_hide_an_inherited_one() {
 }
 
 #[test]
+fn exported_keys_do_not_displace_a_rejected_one() {
+    let mut lab = Lab::with_tables(Options::default(), ["a", "b"]);
+    let insert = || sql("b", &["INSERT INTO t VALUES(1)"]);
+    (0..100).for_each(|_| _ = lab.one(insert()));
+    lab.one_keyed("k", delete("b"));
+    check_code(&lab.one_keyed("k", insert()), Code::KeyReused);
+    lab.budget = Some(WriteBudget { bytes: 0, database: 0 });
+    catalogue_result(&lab.one(rename("a", "b")));
+    lab.budget = None;
+    check_code(&lab.one_keyed("k", insert()), Code::DatabaseNotFound);
+}
+
+#[test]
 fn keys_outlive_their_database() {
     let mut lab = shop();
     let first = lab.one_keyed("k", sql("shop", ROW));

@@ -15,7 +15,7 @@ use d3b::{Batch, Code, DatabaseId, DatabaseName, DatabaseOperation, MediaChange,
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
-use crate::database::keys::requests::{self, KEY_RETENTION_MS, StoredRequest};
+use crate::database::keys::requests::{self, KEY_RETENTION_MS};
 use crate::database::{Database, InternalSql as _, changes, media};
 use crate::entry::Entry;
 
@@ -242,9 +242,10 @@ pub(crate) fn copy_dropped_keys(
     let arguments = |is_rejected: bool| (name.as_str(), after, entry.slot.0, expired_before_ms, MARKER, is_rejected);
     let rejected = requests::encode_result(name.clone(), &Err(requests::name_was_unused(name)));
     let mut delete_expired = to.prepare("DELETE FROM sqlite_d3b_requests WHERE key = ? AND time_ms < ?")?;
-    let mut bytes = 0;
-    // An export was limited by its own budget.
+    // An export was limited by its own budget. Its size must not affect the rejected keys, because a replica with unapplied writes
+    // also exports their duplicates.
     for (is_rejected, result, bytes_max) in [(false, &dropped, None), (true, &rejected, inherited_bytes_max(entry))] {
+        let mut bytes = 0;
         for row in read.query_map(arguments(is_rejected), KeyRow::read)? {
             let row = row?;
             bytes += KEY_OVERHEAD_BYTES + (2 * row.key.len() + result.len()) as u64;
@@ -371,10 +372,11 @@ pub(crate) fn store_rejected_key(
     entry: Entry<'_>,
     code: Code,
 ) -> rusqlite::Result<()> {
-    // The key belongs to the first request that used it for this name.
-    let is_earlier = |first: StoredRequest| first.slot < entry.slot && first.subject.as_ref() == Some(name);
-    if entry.has_serial || requests::find(catalogue, catalogue.state.created, &entry.keyed.key)?.is_some_and(is_earlier)
-    {
+    // The key belongs to the first write that used it for this name.
+    let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_dropped_requests \
+               WHERE name = ?1 AND key = ?2 AND released = slot \
+               AND slot = (SELECT slot FROM sqlite_d3b_requests WHERE key = ?2)";
+    if entry.has_serial || catalogue.own(sql)?.exists([name.as_str(), entry.keyed.key.as_str()])? {
         return Ok(());
     }
     let row = KeyRow { code: code.name().to_owned(), fingerprint: catalogue.state.fingerprint, ..KeyRow::of(entry) };

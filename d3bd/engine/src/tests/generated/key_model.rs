@@ -13,7 +13,7 @@ use crate::database::keys::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS, name_was
 /// The last request with a key.
 #[derive(Clone)]
 struct Known {
-    subject: DatabaseName,
+    database: DatabaseName,
     request: d3b::Digest,
     slot: Slot,
     time_ms: u64,
@@ -82,12 +82,12 @@ pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
         };
         if let Operation::Database(db, _) = &keyed.operation
             && applied.database.is_none()
-            && found.is_none_or(|first| first.subject != *db)
+            && found.is_none_or(|first| first.database != *db)
             && outcome.as_ref().is_err_and(|it| it.effect == d3b::Effect::None)
         {
             let outcome = Err(name_was_unused(db));
             let write = Known {
-                subject: keyed.operation.subject(),
+                database: keyed.operation.database(),
                 request: keyed.request,
                 slot: entry.slot,
                 time_ms: entry.time_ms,
@@ -99,7 +99,7 @@ pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
             continue;
         }
         let now = Known {
-            subject: keyed.operation.subject(),
+            database: keyed.operation.database(),
             request: keyed.request,
             slot: entry.slot,
             time_ms: entry.time_ms,
