@@ -134,7 +134,8 @@ impl<M: Machine> World<M> {
     /// Brings back the missing members if all others are stalled at `slot`, as d3b-recovery(7) advises.
     fn bring_back_if_needed(&mut self, slot: Slot) -> Result<(), Violation> {
         let is_stalled = |id: &ReplicaId| self.nodes[id].deaths.stall().is_some_and(|stall| stall.slot == slot);
-        if !self.healthy_members().iter().all(is_stalled) {
+        let is_voided = self.oracle.core.last_configuration().voided.contains(slot);
+        if is_voided || !self.healthy_members().iter().all(is_stalled) {
             return Ok(());
         }
         // A replacement would remove a member that the final checks expect to serve.
