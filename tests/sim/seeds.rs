@@ -416,8 +416,10 @@ fn catches_engine_mutants() {
         process.args(["--include-ignored", "--exact", test]).env(mutants::ENV_VAR, format!("{mutant:?}"));
         let output = process.env("RUST_BACKTRACE", "0").output().expect("failed to run test binary");
         let stdout = String::from_utf8_lossy(&output.stdout);
-        // One of the engine's own assertions may fail before a checker does.
-        let found = stdout.lines().find(|line| line.starts_with("seed ") || line.contains("panicked at d3bd/engine/"));
+        // An assertion of the engine, or of the simulator about it, may fail before a checker does.
+        let assertions = ["panicked at d3bd/engine/", "panicked at tests/sim/world/engine.rs"];
+        let found =
+            stdout.lines().find(|line| line.starts_with("seed ") || assertions.iter().any(|it| line.contains(it)));
         let found = found.unwrap_or_else(|| panic!("mutant {mutant:?} was not caught: {stdout}"));
         println!("{mutant:?}: {}", found.chars().take(120).collect::<String>());
     }
