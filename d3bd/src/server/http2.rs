@@ -34,8 +34,9 @@ const STREAMS_MAX: u32 = 256;
 /// How often to check for an idle or stalled connection.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Serves a connection until the client disconnects, goes idle or stops reading, or the daemon shuts down.
-pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, client: Arc<AcceptedClient>) {
+/// Serves a connection until the client disconnects, goes idle or stops reading, or the daemon shuts down. Returns whether it ended
+/// gracefully.
+pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: Arc<AcceptedClient>) -> bool {
     let counts = Mutex::new(TrafficCounts { streams: 0, unread: 0, last_progress: Instant::now() });
     let traffic = Arc::new(Traffic { connection: Arc::clone(&client.connection), counts });
     let first_request = Notify::new();
@@ -53,16 +54,16 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + '
     loop {
         tokio::select! {
             served = &mut connection => {
-                return served.unwrap_or_else(|error| tracing::debug!(%error, "connection closed with an error"));
+                return served.inspect_err(|error| tracing::debug!(%error, "connection closed with an error")).is_ok();
             }
-            () = client.connection.evicted() => return,
+            () = client.connection.evicted() => return false,
             () = &mut closing, if !is_closing => {}
             () = tokio::time::sleep(POLL_INTERVAL) => {
                 let TrafficCounts { streams, unread, last_progress } = *lock(&traffic.counts);
                 // hyper cannot abort a single stalled stream, so close the whole connection, but only if all of its
                 // streams are stalled.
                 if unread > 0 && unread == streams && last_progress.elapsed() >= STALL_MAX || is_closing && streams == 0 {
-                    return;
+                    return false;
                 }
                 if streams > 0 || last_progress.elapsed() < client.service.shared.options.keep_alive {
                     continue;

@@ -231,7 +231,9 @@ impl HttpServer {
         let client = Arc::new(AcceptedClient { service, sender, socket, connection });
         self.tasks.spawn(async move {
             if is_http2 && !is_replica {
-                Box::pin(http2::serve(stream, client)).await;
+                if Box::pin(http2::serve(&mut stream, Arc::clone(&client))).await {
+                    linger(stream, linger_timeout(&client)).await;
+                }
             } else {
                 serve_http1(stream, &client, is_replica).await;
             }
@@ -293,11 +295,15 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Arc<A
                 // Boxed so that the WebSocket state does not enlarge every connection's future.
                 Box::pin(hrana::socket::serve(&mut stream, read_buf, upgrade, Arc::clone(client))).await;
             }
-            linger(stream, if drain.is_cancelled() { LINGER_DRAINING } else { LINGER }).await;
+            linger(stream, linger_timeout(client)).await;
         }
         // Not a server error: the client sent nothing, sent invalid HTTP, or disconnected.
         Err(error) => tracing::debug!(%error, "connection closed with an error"),
     }
+}
+
+fn linger_timeout(client: &AcceptedClient) -> Duration {
+    if client.service.shared.drain.is_cancelled() { LINGER_DRAINING } else { LINGER }
 }
 
 /// Closes a connection gracefully, so that the client can read the last response.

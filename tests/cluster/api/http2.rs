@@ -134,7 +134,7 @@ fn shutdown_delay_serves_requests_and_sends_goaway() {
     for client in [unused, server.connect(WINDOW)] {
         assert_eq!(client.request("POST", "/v1/db/shop/query", br#"{"sql":"INSERT INTO t VALUES(1)"}"#).status(), 200);
         wait_until("the connection is closed", || client.connection.is_finished());
-        assert!(server.runtime.block_on(client.connection).unwrap().is_ok(), "expected a graceful close");
+        server.runtime.block_on(client.connection).unwrap().expect("expected a graceful close");
     }
 }
 
