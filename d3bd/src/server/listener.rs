@@ -42,7 +42,7 @@ use d3b_replica::{PeerStream, PermitPool, Services};
 const SPARE_MAX: u64 = 1_024;
 /// Maximum number of rejected connections concurrently being sent an error. Any more are closed without a response.
 const REJECTIONS_MAX: usize = 64;
-/// Replaces [`LINGER`] during shutdown, which idle clients would otherwise delay.
+/// Shortens [`LINGER`] during shutdown, which idle clients would otherwise delay.
 const LINGER_DRAINING: Duration = Duration::from_millis(200);
 /// Maximum number of queued connections to accept per listener at shutdown.
 const BACKLOG_MAX: usize = 4_096;
@@ -232,7 +232,7 @@ impl HttpServer {
         self.tasks.spawn(async move {
             if is_http2 && !is_replica {
                 if Box::pin(http2::serve(&mut stream, Arc::clone(&client))).await {
-                    linger(stream, linger_timeout(&client)).await;
+                    linger(stream, &client.service.shared.drain).await;
                 }
             } else {
                 serve_http1(stream, &client, is_replica).await;
@@ -243,7 +243,7 @@ impl HttpServer {
 
     fn reject(&mut self, stream: ClientStream, error: ApiError) {
         if let Ok(permit) = Arc::clone(&self.rejections).try_acquire_owned() {
-            self.tasks.spawn(reject(stream, error, permit));
+            self.tasks.spawn(reject(stream, error, permit, self.service.shared.drain.clone()));
         }
     }
 }
@@ -295,29 +295,32 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Arc<A
                 // Boxed so that the WebSocket state does not enlarge every connection's future.
                 Box::pin(hrana::socket::serve(&mut stream, read_buf, upgrade, Arc::clone(client))).await;
             }
-            linger(stream, linger_timeout(client)).await;
+            linger(stream, &drain).await;
         }
         // Not a server error: the client sent nothing, sent invalid HTTP, or disconnected.
         Err(error) => tracing::debug!(%error, "connection closed with an error"),
     }
 }
 
-fn linger_timeout(client: &AcceptedClient) -> Duration {
-    if client.service.shared.drain.is_cancelled() { LINGER_DRAINING } else { LINGER }
-}
-
 /// Closes a connection gracefully, so that the client can read the last response.
-async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin, timeout: Duration) {
-    let drained = async {
+async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin, drain: &CancellationToken) {
+    let closed = async {
         stream.shutdown().await?;
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
-    // An error means that the client has already closed the connection.
-    let _ = tokio::time::timeout(timeout, drained).await;
+    let shutting_down = async {
+        drain.cancelled().await;
+        tokio::time::sleep(LINGER_DRAINING).await;
+    };
+    tokio::select! {
+        // An error means that the client has already closed the connection.
+        _ = tokio::time::timeout(LINGER, closed) => {}
+        () = shutting_down => {}
+    }
 }
 
 /// Sends an error response and closes the connection.
-async fn reject(mut stream: ClientStream, error: ApiError, permit: OwnedSemaphorePermit) {
+async fn reject(mut stream: ClientStream, error: ApiError, permit: OwnedSemaphorePermit, drain: CancellationToken) {
     let status = super::error::status(&error);
     let retry_after = error.retry_after.map(|seconds| format!("Retry-After: {seconds}\r\n")).unwrap_or_default();
     let body = error.to_json().to_string();
@@ -328,7 +331,38 @@ async fn reject(mut stream: ClientStream, error: ApiError, permit: OwnedSemaphor
     );
     let written = tokio::time::timeout(LINGER, stream.write_all(response.as_bytes())).await;
     if matches!(written, Ok(Ok(()))) {
-        linger(stream, LINGER).await;
+        linger(stream, &drain).await;
     }
     drop(permit);
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn lingers_for_an_idle_client() {
+        let (stream, _idle_client) = tokio::io::duplex(1);
+        let timer = tokio::time::sleep(LINGER / 2);
+        let drain = CancellationToken::new();
+        tokio::select! {
+            biased;
+            () = timer => {}
+            () = linger(stream, &drain) => panic!("the connection was closed early"),
+        }
+    }
+
+    #[tokio::test]
+    async fn shutdown_shortens_a_linger_that_has_begun() {
+        let (stream, _idle_client) = tokio::io::duplex(1);
+        let drain = CancellationToken::new();
+        let mut lingering = std::pin::pin!(linger(stream, &drain));
+        assert_eq!(lingering.as_mut().now_or_never(), None);
+        drain.cancel();
+        assert_eq!(lingering.as_mut().now_or_never(), None, "the client needs time to read its response");
+        // This timer starts later, so it cannot fire first, however slow the machine is.
+        tokio::time::timeout(LINGER_DRAINING, lingering).await.unwrap();
+    }
 }
