@@ -177,7 +177,7 @@ impl Stream {
     ///
     /// Returns `conflict`, or fails if the leader cannot confirm the change.
     pub async fn check_database(&mut self) -> Result<()> {
-        if self.state.origin.is_none() { self.check_not_lost() } else { self.check_named(self.named().await?).await }
+        self.check_current(None).await
     }
 
     /// Fails if a successful read outside a transaction may have seen another database than the stream's.
@@ -186,11 +186,14 @@ impl Stream {
     ///
     /// Same as [`Stream::check_database`].
     pub async fn check_read(&mut self) -> Result<()> {
-        if self.state.origin.is_none() {
-            return self.check_not_lost();
-        }
         // If the name is unused by now, any database may have had it during the read.
-        self.check_named(self.named().await?.or(Some(Slot(u64::MAX)))).await
+        self.check_current(Some(Slot(u64::MAX))).await
+    }
+
+    /// Calls [`Stream::check_named`] for the database that has the name now, or with `if_unused` if there is none.
+    async fn check_current(&mut self, if_unused: Option<Slot>) -> Result<()> {
+        let named = if self.state.origin.is_some() { self.named().await? } else { None };
+        self.check_named(named.or(if_unused)).await
     }
 
     /// Fails if the database that got the name at `named` is a successor of the stream's, even if it has lost the name since.
@@ -198,10 +201,6 @@ impl Stream {
         if self.is_successor(named) {
             Box::pin(self.end_if_replaced(named)).await?;
         }
-        self.check_not_lost()
-    }
-
-    fn check_not_lost(&self) -> Result<()> {
         if self.has_lost_database {
             let detail =
                 format!("database {} was replaced, renamed or dropped while this connection was open", self.db);
@@ -211,7 +210,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Discards all state that came from the stream's database, unless this replica has only missed the start of the stream's log.
+    /// Discards the state that came from the stream's database, unless this replica has only missed the start of the stream's log.
+    /// The caller aborts an open transaction.
     ///
     /// The baton then starts a new stream, because some clients never replace a rejected one. PRAGMAs and stored SQL
     /// remain: clients send them once per connection, and losing `foreign_keys = OFF` would enable cascades.
@@ -228,7 +228,7 @@ impl Stream {
                 outcome => return outcome.map(drop),
             }
         }
-        self.abort().await;
+        self.abandon_rounds().await;
         self.state.origin = None;
         self.state.temporary.clear();
         self.state.session.counters = Counters::default();
