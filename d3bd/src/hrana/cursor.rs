@@ -156,15 +156,16 @@ impl CursorReads {
             // No rows are returned, so no streaming permit is needed.
             None => return self.stream.run(statement.clone()?, None, form).await?.complete().map(Bytes::from),
         };
-        let next = match result.next().await {
-            Ok(next) => next,
-            Err(error) => return Err(Box::pin(self.stream.after_failure(error)).await),
-        };
-        // Another database may have taken the name while an earlier step was streamed.
-        if is_first && !matches!(next, Break(Executed::Write(_))) {
-            self.stream.check_read().await?;
+        let next = result.next().await;
+        // Another database may have taken the name while an earlier step was streamed. Later chunks share the first one's snapshot.
+        if is_first {
+            match next {
+                Err(error) => return Err(Box::pin(self.stream.after_failure(error)).await),
+                Ok(Break(Executed::Write(_))) => {}
+                Ok(_) => self.stream.check_read().await?,
+            }
         }
-        Ok(match next {
+        Ok(match next? {
             Continue(chunk) => {
                 self.running = Some(result);
                 chunk

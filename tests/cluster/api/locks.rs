@@ -356,21 +356,26 @@ fn ended_stream_fails_the_whole_cursor_but_not_a_retried_write() {
 }
 
 #[test]
-fn cursor_step_after_a_replacement_reports_it() {
+fn cursor_reports_a_replacement_only_for_later_steps() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(n)");
     let replica = cluster.replica(1);
-    // This result exceeds all buffers, so the next step waits for the client.
+    // This result exceeds all buffers, so whatever follows it waits for the client.
     let large = "WITH c(x) AS (SELECT 1 UNION ALL SELECT x FROM c LIMIT 400) SELECT zeroblob(65536) FROM c";
-    let steps = [large, "SELECT n FROM t"].map(|sql| json!({"stmt": {"sql": sql}}));
-    let body = json!({"batch": {"steps": steps}}).to_string();
-    for schema in ["CREATE TABLE t(n)", "CREATE TABLE other(n)"] {
+    let fails_late = format!("{large} UNION ALL SELECT json('{{')");
+    for (steps, schema, expected) in [
+        (vec![large, "SELECT n FROM t"], "CREATE TABLE t(n)", REPLACED),
+        (vec![large, "SELECT n FROM t"], "CREATE TABLE other(n)", REPLACED),
+        (vec![&fails_late], "CREATE TABLE t(n)", "malformed JSON"),
+    ] {
+        let steps: Vec<_> = steps.iter().map(|sql| json!({"stmt": {"sql": sql}})).collect();
+        let body = json!({"batch": {"steps": steps}}).to_string();
         let request = ureq::post(replica.url("/v1/db/shop/v3/cursor")).content_type("application/json");
         let mut entries = BufReader::new(request.send(&body).unwrap().into_body().into_reader()).lines();
         assert!(entries.nth(1).unwrap().unwrap().contains("step_begin"));
         replica.put("/v1/db/shop/file", &d3b_tests::sample::database_bytes(schema)).expect(200);
         let last = entries.map(Result::unwrap).last().unwrap();
-        assert!(last.contains(REPLACED), "{schema}: {last}");
+        assert!(last.contains(expected), "{schema}: {last}");
     }
 }
 
