@@ -417,7 +417,7 @@ fn catches_engine_mutants() {
         let output = process.env("RUST_BACKTRACE", "0").output().expect("failed to run test binary");
         let stdout = String::from_utf8_lossy(&output.stdout);
         // An assertion of the engine, or of the simulator about it, may fail before a checker does.
-        let assertions = ["panicked at d3bd/engine/", "panicked at tests/sim/world/engine.rs"];
+        let assertions = ["panicked at d3bd/engine/", "a read would block forever"];
         let found =
             stdout.lines().find(|line| line.starts_with("seed ") || assertions.iter().any(|it| line.contains(it)));
         let found = found.unwrap_or_else(|| panic!("mutant {mutant:?} was not caught: {stdout}"));
