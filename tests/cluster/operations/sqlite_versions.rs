@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use d3b::Code;
 use d3b::api::Version;
 use d3b_tests::workers::{WorkerControl, Workers};
-use d3b_tests::{Cluster, ClusterOptions, Http, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, Http, wait_for, wait_until};
 use serde_json::{Value, json};
 
 /// The value of `cosh(0)` in the two versions.
@@ -74,10 +75,13 @@ fn upgraded_replica_compacts_what_an_authoritative_one_has_checkpointed() {
     let (mut cluster, mut acknowledged) = set_up(3);
     update(&mut cluster, 3, NEW);
     wait_until_relaying(&cluster, &[3]);
-    check(&cluster, &mut acknowledged, OLD);
     let compact = |timeout| cluster.replica(3).post(&format!("/v1/admin/compact?timeout={timeout}"), &json!({}));
-    // This times out, unless a peer happens to checkpoint.
-    compact("1s");
+    // This takes a second attempt only if a peer happens to checkpoint.
+    let delayed = wait_for("a compaction is delayed", || {
+        check(&cluster, &mut acknowledged, OLD);
+        Some(compact("1s")).filter(|response| response.status != 200)
+    });
+    delayed.expect_error(Code::RequestTimeout);
     cluster.replica(1).post("/v1/admin/snapshot", &json!({})).expect(200);
     compact("30s").expect(200);
 }

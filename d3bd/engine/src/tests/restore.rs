@@ -1,5 +1,6 @@
-//! Tests of restoring backups into an empty engine.
+//! Tests of restoring backups.
 
+use d3b::lineage::RestoreOrigin;
 use d3b::restore::{RestoreManifest, RestoredDatabase};
 
 use super::crash::content;
@@ -80,6 +81,33 @@ fn restores_all_rows_and_keys() {
     assert_eq!(lab.one_keyed("the restore", restore(manifest)).executed_at, Slot(1));
     let other = lab.replica(1);
     assert_eq!(content(&other), content(&lab));
+}
+
+#[test]
+fn restored_database_has_only_the_keys_in_its_backup() {
+    let mut lab = Lab::in_memory(Options::default());
+    let insert = || sql("shop", &["INSERT INTO t VALUES(1)"]);
+    let (id, _) = catalogue_result(&lab.one(create("shop")));
+    results(&lab.one(sql("shop", &["CREATE TABLE t(x)"])));
+    results(&lab.one_keyed("in the backup", insert()));
+    let copy = lab.directory.path().join("copy");
+    lab.engine().readers().images.copy_database(id, Slot::ZERO, &copy, &mut |_| Ok(())).unwrap().unwrap();
+    results(&lab.one_keyed("after the backup", insert()));
+    catalogue_result(&lab.one(delete("shop")));
+    check_code(&lab.one_keyed("rejected", insert()), Code::DatabaseNotFound);
+    let restore = CatalogueChange::RestoreDatabase {
+        name: name("shop"),
+        owner: String::new(),
+        file_id: file_id("shop"),
+        blob: lab.blob(&fs::read(copy).unwrap()),
+        media: Vec::new(),
+        origin: Box::new(RestoreOrigin::Backup),
+    };
+    catalogue_result(&lab.one(Operation::from(restore)));
+    for (key, rows) in [("in the backup", 1), ("after the backup", 2), ("rejected", 3)] {
+        results(&lab.one_keyed(key, insert()));
+        assert_eq!(count(&mut lab, "shop"), Value::Integer(rows), "{key}");
+    }
 }
 
 #[test]
