@@ -1,6 +1,6 @@
 //! Types shared by the d3b daemon, CLI and tests: IDs, operations and their outcomes, HTTP API bodies, and error codes.
 //!
-//! Only [`fs`], [`backoff`], [`client`], [`marker`] and [`tls`] do I/O or wait. The last four require the `client` feature.
+//! Only [`fs`], [`backoff`], [`client`], [`marker`] and [`tls`] do I/O or wait. The last three require the `client` feature.
 
 #![warn(missing_docs)]
 
@@ -22,10 +22,10 @@ mod values;
 
 pub use api::shape;
 #[cfg(feature = "client")]
-pub use client::{backoff, marker, tls};
+pub use client::{marker, tls};
 pub use ids::position;
 pub use operation::{access, command, entry, lineage, restore, sink};
-pub use util::{fair_share, fs, sync, time};
+pub use util::{backoff, fair_share, fs, sync, time};
 pub use values::{csv, functions, json};
 
 pub use error::rejection::{Effect, Reason, Rejection};

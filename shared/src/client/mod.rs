@@ -14,7 +14,6 @@
 //! Any other response is final. The request timeout covers connecting and waiting for response headers. It excludes
 //! body transfers, which fail only if they stop making progress.
 
-pub mod backoff;
 mod endpoint;
 mod error;
 pub mod marker;
@@ -30,7 +29,7 @@ use std::time::{Duration, Instant};
 use ureq::http::HeaderValue;
 use ureq::http::header::AUTHORIZATION;
 
-use crate::client::backoff::Backoff;
+use crate::backoff::Backoff;
 use crate::client::tls::ClientTls;
 use crate::{ApiError, Code, InvalidId, Retry};
 

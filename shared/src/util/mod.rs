@@ -1,5 +1,6 @@
 //! Small helpers that know nothing about replication.
 
+pub mod backoff;
 pub mod fair_share;
 pub mod fs;
 pub(crate) mod random;
