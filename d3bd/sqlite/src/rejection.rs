@@ -79,6 +79,9 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
         }
         E::DiskFull => Rejection::new(Code::SqlError, "the table has exhausted its AUTOINCREMENT values"),
         E::Unknown | E::OperationAborted | E::DatabaseLocked | E::ParameterOutOfRange => sql_error(&message),
+        // Only the query planner raises it, so it follows from the statement and the schema.
+        E::InternalMalfunction => sql_error(&message)
+            .with_hint("SQLite cannot compile this statement; rewrite it, for example with NOT INDEXED"),
         // Inconsistent virtual table content came from an upload or from SQL, so every replica has it.
         E::DatabaseCorrupt if cause.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => sql_error(&message),
         _ => return None,
