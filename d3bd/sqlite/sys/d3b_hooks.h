@@ -64,12 +64,16 @@ int d3b_charge_snippet(const struct Fts5ExtensionApi*, struct Fts5Context*, stru
 int d3b_charge_search(int, struct sqlite3_value**);
 /* Charges inserted bytes. Returns zero if the write limit is exceeded. */
 int d3b_insert(uint64_t bytes);
+/* Returns zero if a temporary b-tree or sorter may not grow to this size. */
+int d3b_permit_temporary(uint64_t bytes);
 /* Charges one function call. */
 void d3b_call(void);
 /* Charges bytes that were copied or compared. */
 void d3b_work(uint64_t bytes);
 /* Like d3b_work(), but returns zero if the operation must stop. */
 int d3b_spend(uint64_t bytes);
+/* The cost of passing one b-tree cell, in bytes of copying. */
+#define D3B_CELL_WORK 32
 
 /*
 ** The system's libm selects its code by CPU model. Functions whose results IEEE 754 does not define exactly come from

@@ -505,6 +505,16 @@ extern "C" fn d3b_insert(bytes: u64) -> c_int {
     c_int::from(write(RowChange { old: 0, new: bytes, indexes: 0, is_scattered: false }))
 }
 
+/// Called by SQLite before a temporary b-tree or a sorter's file grows to `bytes`. Returns 0 if that exceeds the limit.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_permit_temporary(bytes: u64) -> c_int {
+    let fits = bytes <= temporary_max().0;
+    if !fits {
+        context::note(|report| report.is_temporary_full = true);
+    }
+    c_int::from(fits)
+}
+
 /// Called by SQLite when malloc fails.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_memory_failed() {

@@ -9,7 +9,7 @@
 //! The file remembers it, see [`check_syncs`].
 //!
 //! **Full disks.** SQLITE_FULL has three meanings: the disk is full, a table has exhausted its AUTOINCREMENT values, or
-//! a temporary file would exceed the limit that this VFS enforces. The first is a local failure; the others are
+//! a temporary file would exceed its limit. The first is a local failure; the others are
 //! deterministic outcomes. The context's report says which one occurred.
 //!
 //! **Checksums.** Every page that is read from a database file or its WAL is verified, see [`crate::checksum`].
@@ -34,7 +34,7 @@ use rusqlite::{Connection, ffi};
 use crate::checksum::{Checksums, FILE_CONTROL_STATUS, Verifier};
 use crate::error::sqlite_failure;
 use crate::wal::{FileIdentity, identity};
-use crate::{context, disk_space, has_low_limits, limits};
+use crate::{context, disk_space, has_low_limits};
 
 /// The name of the VFS.
 pub const VFS: &CStr = c"d3b";
@@ -129,8 +129,6 @@ struct FileState {
     wrapping: ffi::sqlite3_io_methods,
     /// The methods of the underlying VFS.
     original: &'static ffi::sqlite3_io_methods,
-    /// Whether the file is a temporary file that holds rows.
-    is_temporary: bool,
     /// `None` unless the file is a mutable database.
     database: Option<FileIdentity>,
     /// SQLite keeps it valid until the file is closed.
@@ -150,9 +148,6 @@ enum Role {
 
 /// Index of the write lock among the WAL locks.
 const WAL_WRITE_LOCK: c_int = 0;
-
-/// Open flags of the temporary files for sorting and subquery results.
-const TEMPORARY: c_int = ffi::SQLITE_OPEN_TEMP_DB | ffi::SQLITE_OPEN_TRANSIENT_DB | ffi::SQLITE_OPEN_TEMP_JOURNAL;
 
 /// Offset of [`FileState`] in an open file, after the underlying VFS's struct.
 static STATE_OFFSET: OnceLock<usize> = OnceLock::new();
@@ -198,11 +193,10 @@ unsafe extern "C" fn open(
         if code == ffi::SQLITE_OK && !(*file).pMethods.is_null() {
             let original = &*(*file).pMethods;
             let wrapping = wrap(original);
-            let is_temporary = flags & TEMPORARY != 0;
             let respects_reserve =
                 flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) != 0 && !may_use_reserve(name);
             let role = Role::Unverified;
-            state(file).write(FileState { wrapping, original, is_temporary, database, name, respects_reserve, role });
+            state(file).write(FileState { wrapping, original, database, name, respects_reserve, role });
             (*file).pMethods = &raw const (*state(file)).wrapping;
             match find_role(name, flags, database) {
                 Ok(role) => (*state(file)).role = role,
@@ -464,11 +458,6 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
     }
     // SAFETY: the file was opened by `open`.
     let state = unsafe { &*state(file) };
-    let end = offset.unsigned_abs().saturating_add(length.unsigned_abs().into());
-    if state.is_temporary && end > limits::temporary_max().0 {
-        context::note(|report| report.is_temporary_full = true);
-        return ffi::SQLITE_FULL;
-    }
     if !stays_above_reserve(state, length.unsigned_abs().into()) {
         return note_full(ffi::SQLITE_FULL);
     }
