@@ -14,7 +14,7 @@ use d3b::api::usage::quota_exceeded;
 use d3b::script::ScriptText;
 use d3b::{
     Batch, BlobReference, Code, DatabaseId, DatabaseName, DatabaseOperation, Operation, OperationResult, Outcome,
-    Rejection, Slot, StatementResult, Transaction, mutant,
+    Reason, Rejection, Slot, StatementResult, Transaction, mutant,
 };
 use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::error::{OperationError, sqlite_error, sqlite_failure};
@@ -30,7 +30,7 @@ use crate::database::changes::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, Verdict};
 use crate::database::size::{self, Size};
-use crate::database::sql::{rowids, statement, temporary, transaction};
+use crate::database::sql::{rowids, statement, transaction};
 use crate::database::{InternalSql as _, changes, media, script};
 use crate::entry::Entry;
 use crate::mutants;
@@ -360,7 +360,7 @@ pub(crate) fn atomically<T>(
     };
     let (result, report) = context.run(|| {
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
-        let value = temporary::check_schema(database, result)?;
+        let value = check_schema(database, result)?;
         Ok((value, check_quota(database, entry)?))
     });
     if let Some(txid) = report.txid
@@ -394,6 +394,39 @@ pub(crate) fn atomically<T>(
         database.reload_schema()?;
     }
     Err(rejected.into())
+}
+
+/// Rejects an operation that leaves a schema which a new connection cannot load, and rolls back the transaction. SQLite would
+/// report it as corruption. Renames can separate a temporary trigger from its table, and a definition may be valid only with
+/// the client's functions.
+fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -> Result<T, OperationError> {
+    if !database.touched_schema {
+        return result;
+    }
+    let result = result.and_then(|value| {
+        database.reload_schema()?;
+        database.has_virtual_tables()?;
+        Ok(value)
+    });
+    match result {
+        Err(OperationError::Failed(error)) => Err(invalid_schema(database, error)?.into()),
+        result => result,
+    }
+}
+
+/// Converts the error that [`check_schema`] describes to a rejection, and rolls back the transaction. Returns other errors.
+pub(crate) fn invalid_schema(database: &mut Database, error: rusqlite::Error) -> rusqlite::Result<Rejection> {
+    if !database.touched_schema || d3b_sqlite::error::reason(&error) != Some(Reason::MalformedSchema) {
+        return Err(error);
+    }
+    database.abort()?;
+    // If the schema is still malformed, the file is corrupt.
+    database.reload_schema()?;
+    database.has_virtual_tables()?;
+    Ok(Rejection::new(Code::SqlError, "the statements would leave a schema that SQLite cannot load").with_hint(
+        "drop temporary triggers before you rename or shadow their tables, and give functions in the schema names that \
+         are not built in",
+    ))
 }
 
 /// Returns the database's size after the running operation, or rejects the operation if that exceeds the quota.

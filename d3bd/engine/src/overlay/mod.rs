@@ -517,7 +517,7 @@ impl Overlay {
             ..OperationContext::default()
         };
         let outcome = self.run_limited(context, time_max, |database| {
-            transaction::run(database, &step).or_else(|error| temporary::invalid_schema(database, error).map(Err))
+            transaction::run(database, &step).or_else(|error| apply::invalid_schema(database, error).map(Err))
         });
         self.rowids = reserved_rowids.map(RefCell::into_inner);
         self.took += started_at.elapsed();

@@ -45,6 +45,7 @@ mod sinks;
 mod slow;
 mod snapshot;
 mod transactions;
+mod unmetered;
 mod vacuum;
 mod vectors;
 mod voided;

@@ -5,7 +5,7 @@
 //! [saves](save) them as SQL before each commit, and runs that SQL at the start of its next transaction.
 
 use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, quoted_name, tokens};
-use d3b::{Code, Reason, Rejection};
+use d3b::{Code, Rejection};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits;
@@ -59,33 +59,6 @@ pub(crate) fn check(database: &mut Database) -> Result<(), OperationError> {
         return Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint).into());
     }
     Ok(())
-}
-
-/// Rejects an operation that has made the temp schema unparsable, and rolls back the transaction. Renames can separate a
-/// temporary trigger from its table, and SQLite reports the result as corruption, at whichever statement next loads the schema.
-pub(crate) fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -> Result<T, OperationError> {
-    if !database.has_temporary {
-        return result;
-    }
-    let result = result.and_then(|value| {
-        database.reload_schema()?;
-        database.has_virtual_tables()?;
-        Ok(value)
-    });
-    match result {
-        Err(OperationError::Failed(error)) => Err(invalid_schema(database, error)?.into()),
-        result => result,
-    }
-}
-
-/// Converts the error that [`check_schema`] describes to a rejection, and rolls back the transaction. Returns other errors.
-pub(crate) fn invalid_schema(database: &Database, error: rusqlite::Error) -> rusqlite::Result<Rejection> {
-    if !database.has_temporary || d3b_sqlite::error::reason(&error) != Some(Reason::MalformedSchema) {
-        return Err(error);
-    }
-    database.abort()?;
-    let rejection = Rejection::new(Code::SqlError, "the statements would leave an invalid temporary schema");
-    Ok(rejection.with_hint("drop temporary triggers before you rename or shadow their tables"))
 }
 
 /// Drops all temporary objects and deletes their file. No transaction may be open.

@@ -1,0 +1,92 @@
+//! Whatever a tenant stores or sends, d3b's own work is bounded, and the database stays in service.
+
+use d3b::ResultParts;
+use d3b::functions::{Declaration, StepFunctions};
+
+use super::transactions::{STAMP, TIME_MAX, begin, commit};
+use super::*;
+
+#[track_caller]
+fn check_in_service(lab: &mut Lab) {
+    lab.restart();
+    results(&lab.one(sql("shop", &["INSERT INTO t DEFAULT VALUES"])));
+    assert_eq!(lab.replica(7).fingerprints(), lab.fingerprints());
+}
+
+#[test]
+fn temporary_limit_does_not_depend_on_the_page_cache() {
+    let rows = |count| format!("SELECT printf('%0900d', value) FROM generate_series(1, {count})");
+    let mut lab = shop();
+    let id = lab.id("shop");
+    // With the large cache, no temporary page reaches a file.
+    for cache in ["temp.cache_size = 100000", "temp.cache_size = 5"] {
+        for (count, fits) in [(700, true), (1_300, false)] {
+            lab.open_database(id).connection().execute_batch(&format!("PRAGMA {cache}")).unwrap();
+            let fill = format!("INSERT INTO staged {}", rows(count));
+            let outcome = lab.one(sql("shop", &["CREATE TEMP TABLE staged(a UNIQUE)", &fill])).outcome.unwrap();
+            assert_eq!(outcome.err().map(|it| it.code), (!fits).then_some(Code::TooLarge), "{cache}: {count}");
+        }
+    }
+    check_in_service(&mut lab);
+}
+
+#[test]
+fn steps_that_visit_many_pages_are_charged() {
+    play(
+        &mut shop(),
+        "CREATE TABLE many AS SELECT value FROM generate_series(1, 100000)
+         CREATE TABLE wide AS SELECT zeroblob(900000) AS first, 'x' AS last
+         CREATE VIEW counts AS SELECT 1
+         CREATE VIEW skips AS SELECT 1
+         CREATE TRIGGER c INSTEAD OF INSERT ON counts BEGIN SELECT count(*) FROM many; END
+         CREATE TRIGGER s INSTEAD OF INSERT ON skips BEGIN SELECT last FROM wide; END
+         INSERT INTO counts SELECT value FROM generate_series(1, 10)
+         INSERT INTO skips SELECT value FROM generate_series(1, 10)
+         INSERT INTO counts SELECT value FROM generate_series(1, 2000) !> million steps
+         INSERT INTO skips SELECT value FROM generate_series(1, 2000) !> million steps",
+    );
+}
+
+/// SQLite 3.55.0 fails to compile the insert, with `SQLITE_INTERNAL`.
+#[test]
+fn planner_error_is_an_outcome() {
+    play(
+        &mut shop(),
+        "CREATE TABLE orders(doc, deleted_at, cents AS (CAST(doc ->> 'cents' AS INTEGER)))
+         CREATE INDEX live ON orders(cents) WHERE deleted_at IS NULL
+         SELECT 1 && INSERT INTO t(x) SELECT sum(cents) FROM orders WHERE deleted_at IS NULL !> query planner
+         INSERT INTO t(x) SELECT sum(cents) FROM orders NOT INDEXED WHERE deleted_at IS NULL",
+    );
+}
+
+#[test]
+fn client_function_with_a_built_in_name_cannot_break_the_schema() {
+    let mut lab = shop();
+    for function in ["abs", "stddev", "uuid4", "row_number", "sum", "vector32", "sqlite_version", "unknown"] {
+        for arguments in [&["a"][..], &["a", "a"]] {
+            let call = format!("{function}({})", arguments.join(", "));
+            let arity = arguments.len() as i32;
+            let declared =
+                vec![Declaration { name: function.to_owned(), arity, aggregate: false, deterministic: true }];
+            for text in [
+                format!("CREATE TABLE u(a CHECK({call}))"),
+                format!("CREATE TEMP TABLE u(a CHECK({call}))"),
+                format!("CREATE TABLE u(a, b AS ({call}))"),
+                format!("ALTER TABLE t ADD a CHECK({call})"),
+                format!(
+                    "ALTER TABLE t ALTER COLUMN x TO x UNIQUE CHECK({})",
+                    call.replace("(a", "(x").replace(" a", " x")
+                ),
+            ] {
+                let mut overlay = begin(&mut lab);
+                let functions = StepFunctions { declared: declared.clone(), ..StepFunctions::default() };
+                let step = overlay.run_round(&Statement::new(&*text), functions, 0, ResultParts::ALL, STAMP, TIME_MAX);
+                let outcome = step.unwrap().result.and_then(|_| commit(&mut lab, overlay).outcome.unwrap());
+                assert!(outcome.as_ref().err().is_none_or(|it| it.code == Code::SqlError), "{text}: {outcome:?}");
+                let reset = ["DROP TABLE IF EXISTS u", "DROP TABLE t", "CREATE TABLE t(x UNIQUE)"];
+                results(&lab.one(sql("shop", &reset)));
+            }
+        }
+    }
+    check_in_service(&mut lab);
+}
