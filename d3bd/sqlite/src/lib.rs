@@ -26,7 +26,7 @@ pub mod text;
 pub use context::{client_functions, limits, random, reservation, rowids, time_slice, txid};
 pub use schema::{full_text, indexes, missing};
 pub use statement::{arguments, commit_check, guard, prepare};
-pub use storage::{checksum, disk_space, vfs, wal};
+pub use storage::{checksum, disk_space, records, vfs, wal};
 
 /// Whether the limits are lowered so that ordinary test statements reach them.
 fn has_low_limits() -> bool {

@@ -28,6 +28,12 @@ void d3b_undone(void);
 void d3b_kept(void);
 /* Reports a row or command that is written to an FTS5 table. */
 void d3b_full_text_write(int is_delete_command);
+/* The size of a row in addition to its record, in bytes. Must equal ROW_OVERHEAD in the d3b-sqlite crate. */
+#define D3B_ROW_OVERHEAD 8
+/* Reports a b-tree that was emptied as a whole: the size of its rows, and the cost in bytes of copying. */
+void d3b_cleared(uint64_t row_bytes, uint64_t work);
+/* Returns nonzero if the preupdate hook must see each row of a DELETE without WHERE. */
+int d3b_captures_rows(void);
 /* Chooses the rowid of a new row. `next` is SQLite's choice. `is_retry` is set if the previous result was in use. */
 int64_t d3b_new_rowid(const char *table, int64_t next, int is_retry);
 /* Returns random bits for a rowid, from the entry's seed. */

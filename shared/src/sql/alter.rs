@@ -8,21 +8,8 @@ use super::split::{DEFINITION_TOKENS_MAX, list_item, rest_of_statement, span};
 pub struct Alteration {
     /// The unquoted name, without its schema.
     pub table: String,
-    /// What it does to the table.
-    pub change: TableChange,
-}
-
-/// The clause that follows the name in `ALTER TABLE`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TableChange {
-    /// `RENAME`
-    Rename,
-    /// `ADD`
-    Add,
     /// libsql's `ALTER COLUMN column TO definition`, which SQLite does not have.
-    Column(ColumnChange),
-    /// Any other clause, such as `DROP COLUMN`.
-    Other,
+    pub change: Option<ColumnChange>,
 }
 
 /// A new definition for a column.
@@ -42,14 +29,8 @@ impl Alteration {
         let first = tokens.next()?;
         let schema = tokens.next_if(|token| token.text == ".").map(|_| first);
         let table = if schema.is_some() { tokens.next()? } else { first };
-        let change = match tokens.next() {
-            Some(verb) if verb.is("RENAME") => TableChange::Rename,
-            Some(verb) if verb.is("ADD") => TableChange::Add,
-            Some(verb) if verb.is("ALTER") && schema.is_none_or(|schema| schema.names("main")) => {
-                ColumnChange::parse(sql, tokens).map_or(TableChange::Other, TableChange::Column)
-            }
-            _ => TableChange::Other,
-        };
+        let is_main = schema.is_none_or(|schema| schema.names("main"));
+        let change = tokens.next_if(|verb| verb.is("ALTER") && is_main).and_then(|_| ColumnChange::parse(sql, tokens));
         Some(Alteration { table: table.name()?, change })
     }
 }

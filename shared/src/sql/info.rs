@@ -7,7 +7,7 @@ use derive_more::{Deref, Display, Into};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::alter::{Alteration, ColumnChange, TableChange};
+use super::alter::{Alteration, ColumnChange};
 use super::lexer::{SqlToken, TokenKind, significant_tokens};
 use super::pragma::Pragma;
 use super::split::rest_of_statement;
@@ -75,8 +75,8 @@ pub enum StatementInfo {
     Create {
         /// Whether it has the form `CREATE TEMP ...` or `CREATE ... temp.name`.
         is_temporary: bool,
-        /// For `CREATE TABLE ... AS`, the unquoted name without its schema.
-        filled_table: Option<Box<str>>,
+        /// Whether it is `CREATE TABLE ... AS`.
+        has_query: bool,
     },
     /// `ALTER TABLE`
     Alter(Box<Alteration>),
@@ -284,7 +284,7 @@ impl StatementInfo {
     /// The table and the change, if the statement is libsql's `ALTER COLUMN`.
     pub fn column_change(&self) -> Option<(&str, &ColumnChange)> {
         let StatementInfo::Alter(alteration) = self else { return None };
-        if let TableChange::Column(change) = &alteration.change { Some((&alteration.table, change)) } else { None }
+        Some((&alteration.table, alteration.change.as_ref()?))
     }
 
     /// The table that a `DROP TABLE` statement names.
@@ -318,10 +318,9 @@ fn create<'a>(tokens: impl Iterator<Item = SqlToken<'a>>) -> StatementInfo {
     let head = &head[usize::from(is_temporary)..];
     let before_name = ["UNIQUE", "VIRTUAL", "TABLE", "VIEW", "INDEX", "TRIGGER", "IF", "NOT", "EXISTS"];
     let name = &head[head.iter().take_while(|token| token.is_any(&before_name)).count()..];
-    let before_query = head.windows(2).find(|pair| head[0].is("TABLE") && pair[1].is("AS"));
     StatementInfo::Create {
         is_temporary: is_temporary || matches!(name, [schema, dot, ..] if schema.names("temp") && dot.text == "."),
-        filled_table: before_query.and_then(|pair| pair[0].name()).map(Box::from),
+        has_query: head.iter().any(|token| token.is("AS")) && head[0].is("TABLE"),
     }
 }
 
@@ -425,8 +424,7 @@ mod tests {
 
     #[test]
     fn describes_schema_changes() {
-        let create =
-            |is_temporary, has_query: bool| S::Create { is_temporary, filled_table: has_query.then(|| "t".into()) };
+        let create = |is_temporary, has_query: bool| S::Create { is_temporary, has_query };
         check(
             &["CREATE TABLE temp(x AS (1))", "CREATE VIEW v AS SELECT 1", "CREATE INDEX main.temp ON t(x)"],
             &create(false, false),
@@ -446,24 +444,21 @@ mod tests {
 
     #[test]
     fn finds_the_table_that_a_statement_alters_or_fills() {
-        let alter = |change| S::Alter(Box::new(Alteration { table: "t".to_owned(), change }));
-        check(&["ALTER TABLE t RENAME TO u", "; alter table temp.[t] rename a to b"], &alter(TableChange::Rename));
-        check(&["ALTER TABLE main.'t' ADD c"], &alter(TableChange::Add));
         check(
             &[
+                "ALTER TABLE t RENAME TO u",
+                "; alter table temp.[t] rename a to b",
+                "ALTER TABLE main.'t' ADD c",
                 "ALTER TABLE t DROP c",
                 "ALTER TABLE t ALTER COLUMN c SET NOT NULL",
                 "ALTER TABLE temp.t ALTER COLUMN c TO c",
                 "ALTER TABLE t ALTER COLUMN c TO c, d",
                 "ALTER TABLE t ALTER COLUMN c TO c; SELECT 1",
             ],
-            &alter(TableChange::Other),
+            &S::Alter(Box::new(Alteration { table: "t".to_owned(), change: None })),
         );
         check(&["ALTER VIEW v", "ALTER TABLE", "ALTER TABLE main."], &S::Invalid);
-        check(
-            &["CREATE TABLE view AS SELECT 1 AS a"],
-            &S::Create { is_temporary: false, filled_table: Some("view".into()) },
-        );
+        check(&["CREATE TABLE view AS SELECT 1 AS a"], &S::Create { is_temporary: false, has_query: true });
 
         let info = S::of("ALTER TABLE main.t ALTER COLUMN [c] TO c CHECK(c IN (1, 2)); -- d");
         let (table, change) = info.column_change().unwrap();

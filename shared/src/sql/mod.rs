@@ -10,7 +10,7 @@ pub(crate) mod split;
 
 use std::collections::HashSet;
 
-pub use alter::{Alteration, ColumnChange, TableChange};
+pub use alter::{Alteration, ColumnChange};
 pub use info::{Sql, StatementInfo, TransactionControl, TransactionMode, Vacuum};
 pub use lexer::{SqlToken, TokenKind, significant_tokens, tokens};
 pub use split::{DEFINITION_TOKENS_MAX, first_complete, is_blank, list_item, rest_of_statement, span, statements};

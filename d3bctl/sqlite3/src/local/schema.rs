@@ -188,7 +188,7 @@ impl SchemaCopy {
         let names_schema = || sql::tokens(sql).any(|it| it.names("sqlite_master") || it.names("sqlite_schema"));
         if info.is_ddl() {
             self.has_temporary.set(self.has_temporary.get() || info.creates_temporary());
-            if matches!(info, StatementInfo::Create { filled_table: Some(_), .. }) || self.execute(sql).is_err() {
+            if matches!(info, StatementInfo::Create { has_query: true, .. }) || self.execute(sql).is_err() {
                 self.is_stale.set(true);
             }
             self.called.borrow_mut().extend(called_functions(sql));
@@ -210,7 +210,7 @@ impl SchemaCopy {
 
 /// Whether a statement is a `CREATE` that runs no query, unlike `CREATE TABLE ... AS`.
 fn is_plain_create(sql: &str) -> bool {
-    matches!(StatementInfo::of(sql), StatementInfo::Create { filled_table: None, .. })
+    matches!(StatementInfo::of(sql), StatementInfo::Create { has_query: false, .. })
 }
 
 /// Returns the lowercase names of the functions that SQL may call, including those behind operators.

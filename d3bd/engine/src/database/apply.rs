@@ -20,6 +20,7 @@ use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::error::{OperationError, sqlite_error, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
+use d3b_sqlite::records;
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
 use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::txid::TxidSource;
@@ -29,7 +30,7 @@ use crate::database::Database;
 use crate::database::changes::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, Verdict};
-use crate::database::size::{self, Size};
+use crate::database::size::Size;
 use crate::database::sql::{rowids, statement, transaction};
 use crate::database::{InternalSql as _, changes, media, script};
 use crate::entry::Entry;
@@ -128,11 +129,8 @@ fn execute_fresh(
             (results, String::new())
         }
         DatabaseOperation::KeepChanges { keep } => {
-            let set = atomically(database, entry, false, |database| changes::set_enabled(database, entry.slot, *keep));
-            if set.is_ok() {
-                database.keeps_changes = *keep;
-            }
-            (set.map(|()| Vec::new()), if *keep { "keep changes" } else { "drop changes" }.to_owned())
+            changes::set_enabled(database, entry.slot, *keep)?;
+            (Ok(Vec::new()), if *keep { "keep changes" } else { "drop changes" }.to_owned())
         }
         DatabaseOperation::ReserveRowids { table, count, gap } => {
             // This can only be rejected before it writes, so it needs no savepoint.
@@ -356,12 +354,15 @@ pub(crate) fn atomically<T>(
         entry: Some(&source),
         txid: Some(TxidSource { seed: entry.seed, offset: database.id.offset() }),
         rowids: if reservations.is_empty() { None } else { Some(&unreserved) },
+        captures_rows: database.keeps_changes,
         ..meter.context()
     };
+    let total_before = records::running_total(&database.connection);
     let (result, report) = context.run(|| {
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
         let value = check_schema(database, result)?;
-        Ok((value, check_quota(database, entry)?))
+        let added = records::running_total(&database.connection) - total_before;
+        Ok((value, check_quota(database, entry, added)?))
     });
     if let Some(txid) = report.txid
         && let Some(changes) = &mut *database.recorder.changes()
@@ -429,22 +430,25 @@ pub(crate) fn invalid_schema(database: &mut Database, error: rusqlite::Error) ->
     ))
 }
 
-/// Returns the database's size after the running operation, or rejects the operation if that exceeds the quota.
-fn check_quota(database: &Database, entry: Entry<'_>) -> Result<Size, OperationError> {
+/// Returns the database's size after the running operation, or rejects the operation if that exceeds the quota. `added`
+/// is the change in the size of its tables' rows.
+fn check_quota(database: &Database, entry: Entry<'_>, added: i64) -> Result<Size, OperationError> {
     let before = database.size;
     if database.id == DatabaseId::catalogue() {
         return Ok(before);
     }
-    let meter = database.recorder.meter();
-    let rows = before.rows.saturating_add(meter.rows.get());
-    let mut after = Size { rows, media: before.media.saturating_add(meter.media.get()), ..before };
-    if database.touched_schema || meter.touched_reserved.get() {
-        after.schema = size::measure_schema(database.connection())?.0;
-    }
+    let growth = &database.growth;
+    debug_assert!(database.has_virtual.is_some(), "the operation's last check has measured the schema");
+    let after = Size {
+        rows: before.rows.saturating_add(added + growth.media_rows.get()),
+        schema: database.schema_bytes,
+        media: before.media.saturating_add(growth.media.get()),
+        ..before
+    };
     let Some(quota) = entry.quota.filter(|quota| after.total() > quota.cast_signed()) else {
         return Ok(Size { admitted: after.total(), ..after });
     };
-    if after.may_follow(before, !meter.may_add.get()) {
+    if after.may_follow(before, !growth.may_add.get()) {
         return Ok(after);
     }
     Err(quota_exceeded(&entry.keyed.operation.database(), after.total().unsigned_abs(), quota).into())

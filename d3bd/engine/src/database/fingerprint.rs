@@ -5,6 +5,8 @@
 //! changes. Each fingerprint hashes the previous one, the operation's effects, its result code and, after a schema
 //! change, the new schema. Replicas that have applied the same entries must have the same fingerprint.
 //!
+//! A table that is emptied or dropped as a whole contributes only the size of its rows.
+//!
 //! The effects of a rejected operation are excluded if they were rolled back. d3b's internal tables are excluded
 //! because their contents are derived from the rest.
 
@@ -23,7 +25,6 @@ use rusqlite::{Connection, ffi};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::database::changes::changed_rows::{Collector, Extent};
-use crate::database::size::{Meter, value_bytes};
 
 /// The fingerprint of a database after an entry: xxh3-128, displayed as 32 hexadecimal digits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, derive_more::Display)]
@@ -57,7 +58,6 @@ type Hook = unsafe extern "C" fn(
 // SQLite is built with SQLITE_ENABLE_PREUPDATE_HOOK.
 unsafe extern "C" {
     fn sqlite3_preupdate_hook(db: *mut ffi::sqlite3, hook: Option<Hook>, context: *mut c_void) -> *mut c_void;
-    fn sqlite3_preupdate_blobwrite(db: *mut ffi::sqlite3) -> c_int;
     fn sqlite3_preupdate_count(db: *mut ffi::sqlite3) -> c_int;
     fn sqlite3_preupdate_old(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
     fn sqlite3_preupdate_new(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
@@ -83,9 +83,8 @@ struct Effects {
     changes: RefCell<Option<Collector>>,
     /// Tracks whether changed rows are adjacent; `None` if there is no write budget.
     neighbours: RefCell<Option<Neighbours>>,
-    meter: Meter,
-    /// The client's open savepoints, each with [`Meter::rows`] and the extent of `changes` at its start.
-    savepoints: RefCell<Vec<(String, i64, Extent)>>,
+    /// The client's open savepoints, each with the extent of `changes` at its start.
+    savepoints: RefCell<Vec<(String, Extent)>>,
 }
 
 /// Rows whose rowids differ by at most this much are assumed to be in the same or the next page.
@@ -125,8 +124,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Installs the hook on a connection. The connection must run nothing after the recorder is dropped. With the hook,
-    /// SQLite executes `DELETE FROM t` without WHERE row by row.
+    /// Installs the hook on a connection. The connection must run nothing after the recorder is dropped.
     #[must_use]
     pub fn attach(connection: &Connection) -> Recorder {
         let effects = Box::<Effects>::default();
@@ -142,7 +140,6 @@ impl Recorder {
         self.discard();
         self.effects.neighbours.replace(indexes.map(|indexes| Neighbours { indexes, last: (Vec::new(), 0) }));
         self.effects.active.set(true);
-        self.effects.meter.reset();
         self.effects.savepoints.borrow_mut().clear();
         self.effects.changes.replace(keeps_changes.then(Collector::default));
     }
@@ -152,25 +149,19 @@ impl Recorder {
         self.effects.changes.borrow_mut()
     }
 
-    /// How the operation has changed the logical size.
-    pub(crate) fn meter(&self) -> &Meter {
-        &self.effects.meter
-    }
-
     /// Follows a savepoint statement that has succeeded.
     pub(crate) fn note_savepoint(&self, operation: TransactionOperation, name: &str) {
         let mut savepoints = self.effects.savepoints.borrow_mut();
         if operation == TransactionOperation::Begin {
             let extent = self.changes().as_ref().map(Collector::extent).unwrap_or_default();
-            return savepoints.push((name.to_owned(), self.meter().rows.get(), extent));
+            return savepoints.push((name.to_owned(), extent));
         }
         let Some(at) = savepoints.iter().rposition(|(known, ..)| known.eq_ignore_ascii_case(name)) else { return };
         if operation != TransactionOperation::Rollback {
             return savepoints.truncate(at);
         }
         savepoints.truncate(at + 1);
-        let (_, bytes, extent) = savepoints[at];
-        self.meter().rows.set(bytes);
+        let (_, extent) = savepoints[at];
         self.changes().iter_mut().for_each(|changes| changes.roll_back_to(extent));
     }
 
@@ -195,20 +186,13 @@ impl Recorder {
         self.effects.greatest_rowid.set(false);
     }
 
-    /// Adds a new row that the hook does not report.
-    pub fn record_row(&self, table: &str, values: &[ValueRef<'_>]) {
+    /// Adds an effect that the hook does not report.
+    pub fn record(&self, kind: &str, bytes: &[u8]) {
         self.effects.rows.set(self.effects.rows.get() + 1);
         let mut hasher = self.effects.hasher.borrow_mut();
-        for part in [b"row of", table.as_bytes()] {
+        for part in [kind.as_bytes(), bytes] {
             hasher.update(&(part.len() as u64).to_le_bytes());
             hasher.update(part);
-        }
-        hasher.update(&(values.len() as u64).to_le_bytes());
-        for value in values {
-            match value {
-                ValueRef::Null => hasher.update(&[0]),
-                value => _ = hash_value(&mut hasher, *value),
-            }
         }
     }
 
@@ -296,11 +280,6 @@ unsafe extern "C" fn preupdate(
                 0
             })
         });
-        // FTS5 overwrites part of a BLOB when an option is set. SQLite reports that as a deletion, but the row keeps its size.
-        if database != c"temp" && sqlite3_preupdate_blobwrite(db) < 0 {
-            let added = i64::from(operation == ffi::SQLITE_INSERT) - i64::from(operation == ffi::SQLITE_DELETE);
-            effects.meter.note_row(table.to_bytes(), added, new.cast_signed() - old.cast_signed());
-        }
         let rowid = if operation == ffi::SQLITE_INSERT { new_rowid } else { old_rowid };
         let mut neighbours = effects.neighbours.borrow_mut();
         let is_scattered = neighbours.as_mut().is_some_and(|it| it.is_scattered(table.to_bytes(), rowid));
@@ -409,14 +388,17 @@ unsafe fn read_value<'v>(value: *mut ffi::sqlite3_value, is_lossy: &mut bool) ->
     }
 }
 
-/// Hashes a value with SQLite's code for its type, and returns its logical size in bytes.
+/// Hashes a value with SQLite's code for its type, and returns its size in bytes.
 #[inline]
 fn hash_value(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
     let mut hash = |kind: c_int, parts: &[&[u8]]| {
         hasher.update(&[kind as u8]);
         parts.iter().for_each(|part| hasher.update(part));
     };
-    let size = value_bytes(value).unsigned_abs();
+    let size = match value {
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len() as u64,
+        ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 8,
+    };
     match value {
         ValueRef::Null => hash(ffi::SQLITE_NULL, &[]),
         ValueRef::Integer(integer) => hash(ffi::SQLITE_INTEGER, &[&integer.to_le_bytes()]),
@@ -502,7 +484,7 @@ mod tests {
                 "UPDATE t SET id = 7 WHERE id = 1",
                 "DELETE FROM t WHERE id = 1",
                 "DELETE FROM t WHERE id = 2",
-                "DELETE FROM t",
+                "DELETE FROM t WHERE true",
                 "REPLACE INTO t VALUES(1, 'c')",
                 "INSERT INTO t VALUES(3, ''), (4, 'a')",
                 "INSERT INTO t VALUES(3, 'a'), (4, '')",
@@ -520,7 +502,7 @@ mod tests {
                 "UPDATE w SET c = 4 WHERE a = 1",
                 "UPDATE w SET c = 4 WHERE a = 4",
                 "DELETE FROM w WHERE a = 1",
-                "DELETE FROM w",
+                "DELETE FROM w WHERE true",
             ],
         );
     }
@@ -530,7 +512,7 @@ mod tests {
         check_differ(
             "CREATE TABLE g(a INTEGER PRIMARY KEY, v AS (a + 1), b, s AS (b || a) STORED); INSERT INTO g(b) VALUES(1), (2);
              ALTER TABLE g ADD COLUMN late DEFAULT 5;",
-            &["", "INSERT INTO g(b) VALUES(3)", "UPDATE g SET b = 9 WHERE a = 1", "UPDATE g SET late = 6", "DELETE FROM g"],
+            &["", "INSERT INTO g(b) VALUES(3)", "UPDATE g SET b = 9 WHERE a = 1", "UPDATE g SET late = 6", "DELETE FROM g WHERE true"],
         );
     }
 

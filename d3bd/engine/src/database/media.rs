@@ -18,7 +18,7 @@ pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> ru
     };
     let sql = "/*d3b*/SELECT size FROM sqlite_d3b_media WHERE file_id = ?";
     let old = database.find(sql, [file_id.as_str()], |row| row.get(0))?;
-    database.recorder.meter().note_media(old, new);
+    database.growth.note_media(old, new);
     apply_to(database.connection(), change, slot)
 }
 

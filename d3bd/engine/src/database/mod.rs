@@ -17,27 +17,27 @@ pub(crate) mod storage;
 
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::sql::pragma::{PRAGMAS, PragmaRule};
-use d3b::sql::quoted_name;
 use d3b::{Counters, DatabaseId, Slot, mutant};
-use d3b_sqlite::error::sqlite_failure;
+use d3b_sqlite::error::{OperationError, sqlite_failure};
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::Admission;
 use d3b_sqlite::text;
-use d3b_sqlite::{commit_check, connection, vfs, wal};
+use d3b_sqlite::{commit_check, connection, records, vfs, wal};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
 
 use crate::database::changes::changed_rows;
 use crate::database::fingerprint::{Fingerprint, Indexes, Recorder};
-use crate::database::size::Size;
+use crate::database::size::{Growth, Size};
 use crate::database::sql::{rowids, shadow_tables, temporary};
 use crate::database::storage::files;
 use crate::error::DatabaseError;
@@ -151,6 +151,8 @@ pub(crate) struct Database {
     has_virtual: Option<bool>,
     /// Indexes whose collation is missing. Valid whenever `has_virtual` is cached.
     unordered_indexes: Vec<String>,
+    /// The current [`Size::schema`]. Valid whenever `has_virtual` is cached.
+    schema_bytes: i64,
     /// Cache for [`Database::indexes`].
     indexes: Option<Indexes>,
     /// Cached columns of the tables with captured changes. Cleared on schema changes.
@@ -164,10 +166,20 @@ pub(crate) struct Database {
     pub reservations: rowids::Reservations,
     /// The logical size that the open transaction will commit. Always zero for the catalogue.
     pub size: Size,
+    pub growth: Growth,
     /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
     pub has_long_tail: bool,
     /// No idempotency key expires before this log time, in milliseconds; `None` if unknown.
     pub keys_expire_at: Option<u64>,
+}
+
+/// Work on the whole schema, for which SQLite counts no steps.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SchemaWork {
+    /// d3b reads the text, as it does around every statement that may change it.
+    Scan,
+    /// SQLite loads it again.
+    Parse,
 }
 
 /// Restrictions on user SQL in the catalogue.
@@ -284,6 +296,7 @@ impl Database {
             has_temporary: false,
             has_virtual: None,
             unordered_indexes: Vec::new(),
+            schema_bytes: 0,
             indexes: None,
             changed_columns: HashMap::new(),
             shadow_tables: HashSet::new(),
@@ -291,6 +304,7 @@ impl Database {
             is_concurrent: false,
             reservations: Arc::default(),
             size: Size::default(),
+            growth: Growth::default(),
             has_long_tail: false,
             keys_expire_at: None,
         };
@@ -549,6 +563,7 @@ impl Database {
     /// Fails if SQLite rejects the length limit.
     pub fn begin_operation(&mut self) -> rusqlite::Result<()> {
         self.guard.begin_operation();
+        self.growth = Growth::default();
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max()).map(|_| ())
     }
 
@@ -670,6 +685,7 @@ impl Database {
         self.shadow_tables = tables.iter().flat_map(|(name, create)| shadow_tables::names(name, create)).collect();
         self.guard.set_virtual_tables(tables.into_iter().map(|(name, _)| name));
         self.unordered_indexes = d3b_sqlite::missing::unordered_indexes(&self.connection)?;
+        self.schema_bytes = size::measure_schema(&self.connection)?;
         self.has_virtual = Some(has_any);
         Ok(has_any)
     }
@@ -721,14 +737,38 @@ impl Database {
         if mutant!(CreatedRowsOutsideChain) {
             return Ok(());
         }
-        let mut statement = self.connection().prepare(&format!("SELECT * FROM main.{}", quoted_name(table)))?;
-        let width = statement.column_count();
-        let mut rows = statement.raw_query();
-        while let Some(row) = rows.next()? {
-            let values = (0..width).map(|column| row.get_ref(column)).collect::<rusqlite::Result<Vec<_>>>()?;
-            self.recorder.record_row(table, &values);
+        records::scan(self.connection(), table.as_bytes(), |chunk| {
+            self.recorder.record(table, chunk.bytes);
+            ControlFlow::Continue(())
+        })
+    }
+
+    /// Charges steps to the operation, and ends it if it is over its limit or time slice. The progress handler does not fire
+    /// for short statements.
+    ///
+    /// # Errors
+    ///
+    /// Returns `too-large`, or a local failure after a preemption.
+    pub fn charge(&self, steps: u64) -> Result<(), OperationError> {
+        if self.guard.charge(steps) {
+            Ok(())
+        } else {
+            Err(self.guard.failure(sqlite_failure(ffi::SQLITE_INTERRUPT, None)))
         }
-        Ok(())
+    }
+
+    /// Charges for work that grows with the schema's text.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Database::charge`]. Also fails if the schema cannot be read.
+    pub fn charge_schema(&mut self, work: SchemaWork) -> Result<(), OperationError> {
+        self.has_virtual_tables()?;
+        let bytes_per_step = match work {
+            SchemaWork::Scan => 32,
+            SchemaWork::Parse => 1,
+        };
+        self.charge(self.schema_bytes.unsigned_abs() / bytes_per_step)
     }
 
     /// # Errors

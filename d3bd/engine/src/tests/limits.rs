@@ -81,7 +81,7 @@ fn rejects_write_over_budget_on_every_replica() {
         (false, "CREATE TABLE copy AS SELECT zeroblob(90000) AS x".to_owned()),
         (false, "CREATE INDEX large ON plain(x || zeroblob(900))".to_owned()),
         (false, "UPDATE keyed SET x = -x".to_owned()),
-        (false, "DELETE FROM keyed".to_owned()),
+        (false, "DELETE FROM keyed WHERE x NOT NULL".to_owned()),
     ];
     lab.budget = Some(WriteBudget { bytes: 100_000, database: 1 << 20 });
     for (fits, text) in &texts {
@@ -92,7 +92,7 @@ fn rejects_write_over_budget_on_every_replica() {
     }
     // A small database keeps all its rows in a few pages.
     lab.budget = Some(WriteBudget { bytes: 100_000, database: 40_000 });
-    results(&lab.one(sql("shop", &["DELETE FROM keyed"])));
+    results(&lab.one(sql("shop", &["DELETE FROM keyed WHERE x NOT NULL"])));
     lab.budget = Some(WriteBudget { bytes: 20_000, database: 1 << 20 });
     results(&lab.one(sql("shop", &["DROP TABLE keyed"])));
     assert_eq!(lab.replica(7).fingerprints(), lab.fingerprints());

@@ -58,6 +58,10 @@ fn size_follows_every_kind_of_change() {
         "CREATE VIRTUAL TABLE r USING rtree(id, a, b); INSERT INTO r VALUES(1, 2, 3)",
         "CREATE TABLE child(p REFERENCES w ON DELETE CASCADE); INSERT INTO child VALUES('a'); DELETE FROM w",
         "CREATE TEMP TABLE a(x); INSERT INTO a VALUES(zeroblob(100)); DROP TABLE a",
+        "INSERT INTO w VALUES('d', zeroblob(200000)); CREATE INDEX wv ON w(length(v)); REINDEX w; UPDATE w SET v = 1",
+        "CREATE TABLE w2(k TEXT PRIMARY KEY, v, g AS (v || v) STORED) WITHOUT ROWID; INSERT INTO w2 SELECT k, v FROM w",
+        "CREATE TABLE twin AS SELECT * FROM other WHERE 0; INSERT INTO twin SELECT * FROM other; DROP INDEX wv",
+        "SAVEPOINT s; DELETE FROM twin; ROLLBACK TO s; DELETE FROM w2; RELEASE s; ANALYZE",
         "DELETE FROM t; DROP TABLE f; DROP TABLE r; DROP TABLE w; DROP TABLE a",
     ];
     for text in scripts {
@@ -88,8 +92,8 @@ fn size_follows_every_kind_of_change() {
 fn quota_is_exact_and_rejects_every_kind_of_growth() {
     let mut lab = shop();
     results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)", "INSERT INTO f VALUES('a b c'), ('d')"])));
-    // A row counts 8 bytes, and so does its ID.
-    let full = used(&mut lab) + 1_016;
+    // A row counts 8 bytes, and this one has a record header of 4.
+    let full = used(&mut lab) + 1_012;
     lab.one(quota(Some("shop"), QuotaSetting::Bytes(full)));
     check_code(&lab.one(insert("shop", 1_001)), Code::QuotaExceeded);
     results(&lab.one(insert("shop", 1_000)));

@@ -90,3 +90,88 @@ fn client_function_with_a_built_in_name_cannot_break_the_schema() {
     }
     check_in_service(&mut lab);
 }
+
+#[test]
+fn temporary_object_with_a_built_in_name_does_not_disturb_internal_sql() {
+    let mut lab = shop();
+    results(&lab.one(DatabaseOperation::KeepChanges { keep: true }.on(name("shop"))));
+    for object in ["dbstat", "json_each", "pragma_table_xinfo", "pragma_index_info", "pragma_foreign_key_list", "t"] {
+        for create in [
+            format!("TEMP TABLE {object}(x)"),
+            format!("TABLE temp.{object} AS SELECT 1"),
+            format!("TEMP VIEW {object} AS SELECT 1"),
+        ] {
+            let create = format!("CREATE {create}");
+            let texts =
+                [&*create, "CREATE TABLE u AS SELECT 1", "ALTER TABLE u ADD y", "DELETE FROM u", "DROP TABLE u"];
+            let code = lab.one(sql("shop", &texts)).outcome.unwrap().err().map(|it| it.code);
+            assert_eq!(code, object.starts_with("pragma_").then_some(Code::StatementDenied), "{create}");
+        }
+    }
+    check_in_service(&mut lab);
+}
+
+/// A database whose table `big` has 2,000 pages, more than one operation may write.
+fn large() -> Lab {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE TABLE big(x)"])));
+    for _ in 0..5 {
+        results(&lab.one(sql("shop", &["INSERT INTO big SELECT zeroblob(1000) FROM generate_series(1, 1600)"])));
+    }
+    lab
+}
+
+#[test]
+fn bookkeeping_touches_no_more_pages_than_the_statement() {
+    use rusqlite::ffi;
+    let take_count = |lab: &mut Lab, counter| {
+        let id = lab.id("shop");
+        let mut count = 0;
+        // SAFETY: the connection is open, and no job is using it.
+        unsafe {
+            ffi::sqlite3_db_status(lab.open_database(id).connection().handle(), counter, &raw mut count, &mut 0, 1)
+        };
+        count
+    };
+    for (text, reads_max) in [
+        ("ALTER TABLE big ADD y DEFAULT 'long'", 20),
+        ("CREATE TABLE IF NOT EXISTS big AS SELECT 1", 20),
+        ("DELETE FROM big", 2_100),
+        ("DROP TABLE big", 2_100),
+    ] {
+        let mut lab = large();
+        let counters = [ffi::SQLITE_DBSTATUS_CACHE_MISS, ffi::SQLITE_DBSTATUS_CACHE_WRITE];
+        counters.iter().for_each(|counter| _ = take_count(&mut lab, *counter));
+        results(&lab.one(sql("shop", &[text])));
+        let [reads, writes] = counters.map(|counter| take_count(&mut lab, counter));
+        assert!(reads <= reads_max && writes <= 20, "{text}: {reads} reads, {writes} writes");
+        assert_eq!(quotas::check_sizes(&mut lab), Ok(()));
+    }
+}
+
+#[test]
+fn emptying_a_table_is_counted_and_fingerprinted() {
+    let [mut fewer, mut more] = [shop(), shop()];
+    for (lab, text) in [(&mut fewer, "DELETE FROM t WHERE 0"), (&mut more, "DELETE FROM t")] {
+        results(&lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1), (2)"])));
+        let deleted = results(&lab.one(sql("shop", &[text])))[0].rows_affected;
+        assert_eq!(count(lab), Value::Integer(2 - deleted as i64));
+    }
+    assert_ne!(fewer.fingerprints(), more.fingerprints());
+}
+
+#[test]
+fn batch_of_short_statements_reaches_the_step_limit() {
+    let mut lab = large();
+    let script = format!("SAVEPOINT s; {} RELEASE s", "DELETE FROM big; ROLLBACK TO s;".repeat(200));
+    check_code(&lab.one(scripts::script(&script)), Code::TooLarge);
+    for view in 0..20 {
+        results(&lab.one(sql("shop", &[&format!("CREATE VIEW v{view} AS SELECT /*{}*/ 1", "x".repeat(45_000))])));
+    }
+    results(&lab.one(sql("shop", &["CREATE TABLE many AS SELECT value FROM generate_series(1, 100000)"])));
+    for (text, times) in [("DROP TABLE IF EXISTS missing", 1_000), ("SELECT count(*) FROM many", 500)] {
+        results(&lab.one(sql("shop", &[text; 10])));
+        let rejection = rejected(&lab.one(sql("shop", &vec![text; times])));
+        assert!(rejection.detail.contains("million steps"), "{text}: {rejection:?}");
+    }
+}

@@ -309,11 +309,6 @@ pub fn apart<T>(work: impl FnOnce() -> T) -> T {
     meter.context().run(work).0
 }
 
-/// Runs internal work that must not be rejected, without limits.
-pub fn lifted<T>(work: impl FnOnce() -> T) -> T {
-    Meter::unlimited().context().run(work).0
-}
-
 /// The current operation's work, in equivalent VDBE steps.
 pub fn steps() -> u64 {
     with_meter(|meter| meter.usage.get().work / BYTES_PER_STEP).unwrap_or(0)

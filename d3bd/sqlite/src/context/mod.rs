@@ -55,6 +55,8 @@ pub struct OperationContext<'a> {
     pub rounds_up: bool,
     /// Whether COMMIT is a [dry run](crate::commit_check).
     pub is_dry_run: bool,
+    /// Whether the preupdate hook must see every deleted row, so that `DELETE FROM t` cannot just free the table's pages.
+    pub captures_rows: bool,
 }
 
 /// What happened in an [`OperationContext`] that SQLite's results do not show.
@@ -68,6 +70,10 @@ pub struct Report {
     pub is_undone: bool,
     /// A statement stopped because of `OR FAIL`, `ON CONFLICT FAIL` or `RAISE(FAIL)`, which keep its earlier changes.
     pub is_kept: bool,
+    /// The [size](crate::records) of the rows that SQLite removed by freeing whole tables, unseen by the preupdate hook.
+    pub cleared_bytes: u64,
+    /// The cost of freeing tables and indexes, in bytes of copying. It has not been charged.
+    pub clearing_work: u64,
     /// SQLite computed an entry of a vector index.
     pub has_indexed_vector: bool,
     /// An FTS5 table ran [the `delete` command](https://sqlite.org/fts5.html#the_delete_command).
@@ -129,6 +135,7 @@ impl<'a> OperationContext<'a> {
             uses_reserve: self.uses_reserve || outer.uses_reserve,
             rounds_up: self.rounds_up || outer.rounds_up,
             is_dry_run: self.is_dry_run || outer.is_dry_run,
+            captures_rows: self.captures_rows || outer.captures_rows,
         }
     }
 }

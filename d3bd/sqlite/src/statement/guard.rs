@@ -198,7 +198,13 @@ impl Guard {
         let calls = if self.running.get() { &self.calls } else { &self.calls_of_preparation };
         let per_call = u64::from(STEPS_PER_CALL.unsigned_abs());
         let within = limits::steps() / per_call;
-        !self.is_internal() && calls.fetch_add(1, Ordering::Relaxed) + within >= self.steps_max() / per_call
+        let is_limited = self.running.get() || !self.is_internal();
+        is_limited && calls.fetch_add(1, Ordering::Relaxed) + within >= self.steps_max() / per_call
+    }
+
+    /// Charges steps between statements. Returns false if the operation is over its limit or time slice.
+    pub fn charge(&self, steps: u64) -> bool {
+        limits::spend_steps(steps) && !lock(&self.slice).as_ref().is_some_and(|slice| slice.is_over())
     }
 
     /// Sets the time slice that preempts statements on this connection.

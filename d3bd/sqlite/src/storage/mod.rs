@@ -5,5 +5,6 @@
 
 pub mod checksum;
 pub mod disk_space;
+pub mod records;
 pub mod vfs;
 pub mod wal;

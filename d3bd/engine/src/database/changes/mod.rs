@@ -11,7 +11,6 @@ pub(crate) mod changed_rows;
 use std::collections::BTreeMap;
 
 use d3b::Slot;
-use d3b_sqlite::error::OperationError;
 use d3b_sqlite::limits;
 use rusqlite::{Connection, params};
 use xxhash_rust::xxh3::xxh3_128;
@@ -31,12 +30,11 @@ const ADD_FIRST: &str =
     "/*d3b*/INSERT INTO sqlite_d3b_changes(slot, time_ms, account, total, changes) VALUES(?, 0, NULL, 0, x'')";
 
 /// Enables the change feed after `slot`, or disables it and deletes the retained changes.
-pub(crate) fn set_enabled(database: &mut Database, slot: Slot, keep: bool) -> Result<(), OperationError> {
+pub(crate) fn set_enabled(database: &mut Database, slot: Slot, keep: bool) -> rusqlite::Result<()> {
     if keep == database.keeps_changes {
         return Ok(());
     }
-    // These writes are internal and not part of the fingerprint.
-    database.recorder.discard();
+    database.keeps_changes = keep;
     if keep {
         database.own(ADD_FIRST)?.execute([slot.0])?;
     } else {
@@ -87,7 +85,7 @@ impl Definitions {
             return Ok(Definitions(tables));
         }
         database.has_virtual_tables()?;
-        // Enabling the feed must not change an outcome, so this does not count toward the operation's limits.
+        // The statement has been charged for the schema, whether or not the feed is enabled.
         limits::apart(|| {
             let sql = "/*d3b*/SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage <> 0";
             let mut statement = database.own(sql)?;

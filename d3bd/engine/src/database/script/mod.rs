@@ -17,15 +17,15 @@ use d3b::{BlobReference, Code, Rejection, StatementResult};
 use d3b_sqlite::error::{OperationError, sqlite_failure};
 use d3b_sqlite::guard::{HIDDEN, Mode};
 use d3b_sqlite::limits::{self, result_bytes_max};
-use d3b_sqlite::rejection::{check_written, deferred_violation, rejection};
+use d3b_sqlite::rejection::{check_written, deferred_violation};
 use d3b_sqlite::text::is_hidden;
 use rusqlite::ffi;
 use rusqlite::hooks::TransactionOperation;
 
 pub(crate) use self::file::ScriptFile;
 use crate::Blobs;
-use crate::database::Database;
 use crate::database::sql::statement;
+use crate::database::{Database, SchemaWork};
 use crate::error::InstallError;
 use reserved::VirtualTables;
 
@@ -118,7 +118,7 @@ struct ScriptRun {
 
 impl ScriptRun {
     fn step(&mut self, database: &mut Database, sql: Sql) -> Result<(), OperationError> {
-        charge(database, STATEMENT_STEPS.0)?;
+        database.charge(STATEMENT_STEPS.0)?;
         let info = sql.info().clone();
         let did_defer = self.session.settings.is_on(Flag::DeferForeignKeys);
         let action = self.session.route(&info)?;
@@ -169,6 +169,7 @@ impl ScriptRun {
     fn set(&mut self, database: &mut Database, flag: Flag, on: bool, sql: Sql) -> Result<(), OperationError> {
         match flag {
             Flag::ForeignKeys => {
+                database.charge_schema(SchemaWork::Scan)?;
                 database.schema_changed();
                 database.set_foreign_keys(on)?;
             }
@@ -200,9 +201,10 @@ impl ScriptRun {
         let statement = literals::statement(sql)?;
         let reserved = ReservedWrite::of(&statement.sql);
         if reserved.is_some() || !statement.sql.info().is_data() {
-            charge(database, STATEMENT_STEPS.1)?;
+            database.charge(STATEMENT_STEPS.1)?;
         }
         if let Some(reserved) = reserved {
+            database.charge_schema(SchemaWork::Scan)?;
             return reserved::run(reserved, database, &statement, &mut self.virtual_tables);
         }
         let before = database.counters().total_changes;
@@ -247,8 +249,9 @@ impl ScriptRun {
         // Whether SQLite reloads the schema and statistics automatically depends on the other entries in the
         // transaction.
         if undoes && database.touched_schema {
-            charge(database, STATEMENT_STEPS.1)?;
             database.reload_schema()?;
+            database.charge(STATEMENT_STEPS.1)?;
+            database.charge_schema(SchemaWork::Parse)?;
         }
         Ok(())
     }
@@ -271,14 +274,4 @@ fn user_name(name: &str) -> Result<&str, Rejection> {
 fn drops_parent(database: &Database, statement: &StatementInfo) -> Result<bool, OperationError> {
     let found = cascade_query(statement).map_or(Ok(false), |query| database.connection.prepare(&query)?.exists([]));
     found.map_err(|error| database.guard.failure(error))
-}
-
-/// Charges steps, and aborts the script if it is over its limit or time slice. The progress handler does not fire for
-/// short statements.
-pub(super) fn charge(database: &Database, steps: u64) -> Result<(), OperationError> {
-    if limits::spend_steps(steps) && !database.guard.slice().is_some_and(|slice| slice.is_over()) {
-        return Ok(());
-    }
-    let interrupt = sqlite_failure(ffi::SQLITE_INTERRUPT, None);
-    Err(rejection(interrupt, &database.guard)?.into())
 }

@@ -15,7 +15,7 @@ use d3b_sqlite::prepare::prepare_single;
 use crate::database::changes::Definitions;
 use crate::database::sql::shadow_tables;
 use crate::database::sql::statement;
-use crate::database::{Database, create_reserved};
+use crate::database::{Database, SchemaWork, create_reserved};
 
 /// Maximum number of virtual tables declared per transaction.
 const TABLES_MAX: usize = 1_000;
@@ -119,6 +119,7 @@ impl VirtualTables {
 }
 
 fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), OperationError> {
+    database.charge_schema(SchemaWork::Parse)?;
     // Validates the syntax, name and module, with user permissions.
     let (connection, guard, _) = database.parts();
     guard.set(Mode::Write);

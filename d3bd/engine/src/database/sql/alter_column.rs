@@ -7,22 +7,20 @@
 
 use d3b::sql::{ColumnChange, quoted_name};
 use d3b::{Arguments, Code, Counters, Reason, Rejection, Statement, StatementResult, Value, sql};
-use d3b_sqlite::error::{OperationError, sqlite_failure};
+use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::prepare::prepare_single;
-use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::{connection, limits, missing};
+use d3b_sqlite::{connection, missing};
+use rusqlite::OptionalExtension as _;
 use rusqlite::config::DbConfig;
-use rusqlite::{OptionalExtension as _, ffi};
 
-use crate::database::size::Resize;
 use crate::database::sql::temporary;
-use crate::database::{Database, InternalSql as _};
+use crate::database::{Database, InternalSql as _, SchemaWork};
 
 /// Executes a statement with the user's permissions and the operation's limits.
 pub(crate) type AsUser<'a> = dyn FnMut(&mut Database, &Statement) -> Result<StatementResult, OperationError> + 'a;
 
-/// Steps charged per edited definition, for the scratch databases and the schema reload.
+/// Steps charged per edited definition, for the scratch databases.
 const EDIT_STEPS: u64 = 100_000;
 
 /// Selects the fields of a [`Definition`].
@@ -122,9 +120,8 @@ fn edit_row(database: &mut Database, row: &[Value], as_user: &mut AsUser<'_>) ->
     if database.own(sql)?.exists((row, new))? {
         return Ok(());
     }
-    if !limits::spend_steps(EDIT_STEPS) {
-        return Err(rejection(sqlite_failure(ffi::SQLITE_INTERRUPT, None), &database.guard)?.into());
-    }
+    database.charge(EDIT_STEPS)?;
+    database.charge_schema(SchemaWork::Parse)?;
     let sql = "/*d3b*/SELECT rowid, name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage AND rowid = ?";
     let table = database.find(sql, [row], Table::read)?.ok_or_else(denied)?;
     let Some((old, new)) = parse_compatible(&table, new.map_or("", String::as_str))? else {
@@ -135,11 +132,7 @@ fn edit_row(database: &mut Database, row: &[Value], as_user: &mut AsUser<'_>) ->
         );
         return Err(sql_error(detail).with_hint("use ALTER TABLE, or copy the rows into a new table").into());
     };
-    // A new type changes the default that rows without the column read as.
-    let resize = Resize::tables(&database.connection, database.recorder.meter(), vec![table.name.clone()])?;
-    let redefined = redefine(database, &table, &old, &new, as_user);
-    resize.end(database.connection(), database.recorder.meter(), redefined.is_ok())?;
-    redefined
+    redefine(database, &table, &old, &new, as_user)
 }
 
 /// Temporary objects could shadow the tables that are used here, and SQLite cannot disable temporary triggers.

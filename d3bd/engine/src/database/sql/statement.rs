@@ -6,17 +6,15 @@ use d3b_sqlite::context::{self, Report};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::functions::vector_index;
 use d3b_sqlite::guard::{Created, Guard, Mode};
-use d3b_sqlite::limits::result_bytes_max;
+use d3b_sqlite::limits::{self, result_bytes_max};
 use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
 use d3b_sqlite::{arguments, client_functions, text};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, StatementStatus};
 
-use crate::database::Database;
-use crate::database::size::Resize;
 use crate::database::sql::{alter_column, shadow_tables, temporary};
-use crate::database::{InternalSql as _, changes, create_reserved};
+use crate::database::{Database, InternalSql as _, SchemaWork, changes, create_reserved};
 
 /// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
 /// which rarely have fewer digits than this.
@@ -44,23 +42,28 @@ pub(crate) fn run(
     let is_data = edit.is_none() && info.is_data();
     let mut before = None;
     let mut shadows = Vec::new();
-    let mut resize = None;
     let mut report = Report::default();
     // The authorizer needs their names.
     database.has_virtual_tables()?;
     if !is_data {
+        database.charge_schema(if matches!(info, StatementInfo::Alter(_)) {
+            SchemaWork::Parse
+        } else {
+            SchemaWork::Scan
+        })?;
         database.touched_schema = true;
         database.has_temporary |= info.creates_temporary();
         before = Some((database.schema_version()?, changes::Definitions::read(database)?));
         shadows = shadows_of_dropped(database, info)?;
-        resize = Resize::begin(&database.connection, database.recorder.meter(), info)?;
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
+        database.charge(0)?;
         d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes)?;
         database.guard.set(mode);
         let result = step(database, statement, is_data, budget, &mut report);
         database.guard.running.set(false);
         database.guard.set(Mode::Internal);
+        note_cleared(database, &mut report);
         result
     };
     let may_alter = !is_data && mode == Mode::Write;
@@ -79,16 +82,7 @@ pub(crate) fn run(
         as_user(database, statement)
     };
     if !may_overdraw(info, &report) {
-        database.recorder.meter().may_add.set(true);
-    }
-    if let Some(resize) = resize {
-        // A trigger that DROP TABLE fires may stop the statement with RAISE(FAIL), which keeps its changes.
-        let may_have_changed = match &result {
-            Ok(_) => true,
-            Err(OperationError::Rejected(it)) => it.code == Code::Constraint && !database.has_ended(),
-            Err(OperationError::Failed(_)) => false,
-        };
-        resize.end(database.connection(), database.recorder.meter(), may_have_changed)?;
+        database.growth.may_add.set(true);
     }
     if !is_data {
         database.schema_changed();
@@ -115,7 +109,7 @@ pub(crate) fn run(
         check_created(database, temporary, &statement.sql)?;
         // With IF NOT EXISTS it may have created nothing.
         if database.schema_version()? != version {
-            definitions.note_change(database, matches!(info, StatementInfo::Create { filled_table: Some(_), .. }))?;
+            definitions.note_change(database, matches!(info, StatementInfo::Create { has_query: true, .. }))?;
             check_created(database, main, &statement.sql)?;
             check_full_text(database)?;
         } else if *info == StatementInfo::Analyze {
@@ -127,6 +121,15 @@ pub(crate) fn run(
     }
     check_expectation(statement, &result)?;
     Ok(result)
+}
+
+/// Accounts for the tables and indexes that a statement has freed as a whole. The charge only interrupts later statements, so a
+/// table of any size can be emptied or dropped.
+fn note_cleared(database: &Database, report: &mut Report) {
+    if report.clearing_work > 0 {
+        limits::spend(std::mem::take(&mut report.clearing_work));
+        database.recorder.record("cleared", &report.cleared_bytes.to_le_bytes());
+    }
 }
 
 /// Whether a statement may grow a database beyond its quota, because it only reads or deletes, apart from its triggers. See
@@ -295,7 +298,11 @@ pub fn size(value: ValueRef<'_>) -> u64 {
 /// Rejects vectors that do not match their index. The SQLite code is cleared so that an interactive transaction rolls
 /// back the whole statement.
 fn check_vectors(database: &Database) -> Result<(), OperationError> {
-    let Err(error) = vector_index::check(&database.connection) else { return Ok(()) };
+    // It may evaluate the condition of a partial index.
+    database.guard.running.set(true);
+    let checked = vector_index::check(&database.connection);
+    database.guard.running.set(false);
+    let Err(error) = checked else { return Ok(()) };
     Err(Rejection { sqlite_code: None, offset: None, ..rejection(error, &database.guard)? }.into())
 }
 

@@ -25,10 +25,10 @@ use d3b_sqlite::rowids::NewRowid;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::TransactionOperation;
 
-use crate::database::Database;
 use crate::database::script;
 use crate::database::sql::rowids::RowidReplay;
 use crate::database::sql::{statement, temporary};
+use crate::database::{Database, SchemaWork};
 use crate::entry::Entry;
 
 /// The outcome of one statement in a transaction. A rejected statement leaves the transaction open, unless SQLite
@@ -156,7 +156,6 @@ pub(crate) fn run(database: &mut Database, step: &TransactionStep) -> rusqlite::
         return abort(database, error);
     }
     let collected_before = database.recorder.changes().as_ref().map_or(0, |changes| changes.extent().rows);
-    let meter_before = database.recorder.meter().rows.get();
     let (mut outcome, report) = run_unprotected(database, step)?;
     if database.has_ended() {
         return Ok(outcome);
@@ -173,7 +172,6 @@ pub(crate) fn run(database: &mut Database, step: &TransactionStep) -> rusqlite::
     }
     database.recorder.forget_greatest_rowid();
     if is_rejected_by_d3b || is_undone {
-        database.recorder.meter().rows.set(meter_before);
         database.recorder.changes().iter_mut().for_each(|changes| changes.return_to(collected_before));
     }
     match database.run_own("/*d3b*/RELEASE sqlite_d3b_statement") {
@@ -221,7 +219,7 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
         {
             return Err(unexpected());
         }
-        script::charge(database, script::STATEMENT_STEPS.1)?;
+        database.charge(script::STATEMENT_STEPS.1)?;
         statement::run(database, &statement, Mode::Write, &mut budget).map(drop)
     });
     database.guard.temporary_only.set(false);
@@ -246,6 +244,13 @@ fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOu
 }
 
 fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOutcome> {
+    if database.touched_schema {
+        let reloads = matches!(sql.info().control(), Some(Control::RollbackTo(_)));
+        let charged = database.charge_schema(if reloads { SchemaWork::Parse } else { SchemaWork::Scan });
+        if let Err(rejection) = split_error(charged)? {
+            return Ok(Err(rejection));
+        }
+    }
     database.guard.set(Mode::Write);
     let (connection, guard, _) = database.parts();
     let execute = |mut prepared: rusqlite::Statement<'_>| prepared.raw_execute().map_err(|error| guard.failure(error));

@@ -68,7 +68,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     // VACUUM reorders the schema objects, and drops `sqlite_sequence` if no table needs it.
     copy.touched_schema = true;
     copy.guard.set(Mode::Internal);
-    copy.size.schema = size::measure_schema(&copy.connection)?.0;
+    copy.size = size::Size { admitted: copy.size.admitted, ..size::measure(&copy.connection)? };
     let result = StatementResult { counters: entry.counters, ..StatementResult::default() };
     let conclusion = apply::conclude(&mut copy, entry, Ok(OperationResult::Results(vec![result])), "")?;
     copy.commit()?;

@@ -13,7 +13,7 @@ use rusqlite::ffi;
 /// A class of fallible calls, and how they fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// `sqlite3_prepare_v3` and `sqlite3_step` return `SQLITE_INTERNAL`.
+    /// `sqlite3_prepare_v3` and `sqlite3_step` return `SQLITE_MISUSE`.
     SqliteCall,
     /// An allocation by SQLite fails.
     Allocation,
@@ -124,7 +124,7 @@ thread_local! {
 /// Some linkers also wrap the calls that SQLite makes to itself. Those are not injection points.
 fn call_sqlite(call: impl FnOnce() -> c_int) -> c_int {
     let is_nested = IS_IN_SQLITE.replace(true);
-    let code = if !is_nested && fails(Fault::SqliteCall) { ffi::SQLITE_INTERNAL } else { call() };
+    let code = if !is_nested && fails(Fault::SqliteCall) { ffi::SQLITE_MISUSE } else { call() };
     IS_IN_SQLITE.set(is_nested);
     code
 }
