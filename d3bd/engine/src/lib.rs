@@ -35,7 +35,7 @@ pub use catalogue::lineage::LiveDatabase;
 pub use d3b_sqlite::disk_space::{Sizes, set_disk_reserve};
 pub use d3b_sqlite::limits::SQL_BYTES_MAX;
 pub use d3b_sqlite::patches::ensure_patched_sqlite;
-pub use d3b_sqlite::time_slice::ThreadPriority;
+pub use d3b_sqlite::time_slice::{ThreadPriority, TimeSlice};
 pub use d3b_sqlite::{checksum, error::is_checksum_mismatch, vfs};
 pub use database::changes::changed_rows::{ChangedRow, ChangedTable, Changes};
 pub use database::fingerprint::Fingerprint;

@@ -34,6 +34,8 @@ void d3b_full_text_write(int is_delete_command);
 void d3b_cleared(uint64_t row_bytes, uint64_t work);
 /* Returns nonzero if the preupdate hook must see each row of a DELETE without WHERE. */
 int d3b_captures_rows(void);
+/* Returns nonzero if PRAGMA quick_check must not look at rows. */
+int d3b_checks_only_pages(void);
 /* Chooses the rowid of a new row. `next` is SQLite's choice. `is_retry` is set if the previous result was in use. */
 int64_t d3b_new_rowid(const char *table, int64_t next, int is_retry);
 /* Returns random bits for a rowid, from the entry's seed. */

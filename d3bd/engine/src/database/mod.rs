@@ -30,7 +30,7 @@ use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::Admission;
 use d3b_sqlite::text;
-use d3b_sqlite::{commit_check, connection, records, vfs, wal};
+use d3b_sqlite::{commit_check, connection, metered, records, vfs, wal};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
@@ -776,6 +776,21 @@ impl Database {
     /// Fails if the schema cannot be read.
     pub fn schema_version(&self) -> rusqlite::Result<i64> {
         self.value("/*d3b*/PRAGMA main.schema_version", [])
+    }
+
+    /// Rebuilds all indexes, in a transaction of its own.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DatabaseError::Corrupt`] if the rows do not allow it, or it costs too much.
+    pub fn reindex(&mut self) -> Result<(), DatabaseError> {
+        self.guard.set(Mode::Internal);
+        let rebuilt = metered::run(&mut self.connection, || false, |connection| connection.execute_batch("REINDEX"));
+        self.guard.limit_steps(&mut self.connection)?;
+        rebuilt.map_err(|error| match error {
+            OperationError::Rejected(rejection) => DatabaseError::corrupt(rejection.detail),
+            OperationError::Failed(error) => error.into(),
+        })
     }
 
     /// Runs a passive WAL checkpoint.

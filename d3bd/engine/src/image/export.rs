@@ -5,14 +5,14 @@ use std::path::Path;
 
 use d3b::sql::quoted_name;
 use d3b_sqlite::checksum::VerifiedFile;
-use d3b_sqlite::{functions, indexes};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::{functions, indexes, metered};
 use rusqlite::Connection;
 
 use super::DatabaseImage;
 use crate::database::InternalSql as _;
 use crate::error::DatabaseError;
 use crate::reader::pool::cancel_token::CancelToken;
-use crate::reader::pool::connection::STEPS_PER_CALL;
 
 impl DatabaseImage {
     /// Writes a copy without d3b's internal tables, and returns the names of the suspended indexes. The structure is not checked,
@@ -20,10 +20,15 @@ impl DatabaseImage {
     pub(crate) fn export(self, to: &Path, token: CancelToken) -> Result<Vec<String>, DatabaseError> {
         let mut pace = |_| if token.is_cancelled() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) };
         let mut copy = self.copy_pages(to, &mut pace)?;
-        copy.progress_handler(STEPS_PER_CALL, Some(move || token.is_cancelled()))?;
         functions::register(&copy)?;
         strip(&copy)?;
-        let suspended = indexes::suspend(&copy)?;
+        copy.execute_batch("BEGIN")?;
+        let suspended = match metered::run(&mut copy, token.probe(), indexes::suspend) {
+            Ok(suspended) => copy.execute_batch("COMMIT").map(|()| suspended)?,
+            // Indexes that cost too much to check are exported as they are.
+            Err(OperationError::Rejected(_)) => Vec::new(),
+            Err(OperationError::Failed(error)) => return Err(error.into()),
+        };
         copy.close().map_err(|(_, error)| error)?;
         erase_free_pages(to)?;
         Ok(suspended)

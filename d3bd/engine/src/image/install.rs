@@ -10,8 +10,10 @@ use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 
 use d3b::fs::{if_exists, sync_directory};
-use d3b::{BlobReference, DatabaseId, Slot};
-use d3b_sqlite::{checksum, connection, indexes};
+use d3b::{BlobReference, Code, DatabaseId, Rejection, Slot};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::metered::{self, Metered};
+use d3b_sqlite::{checksum, connection, context, indexes, time_slice};
 use rusqlite::{Connection, params};
 
 use super::{DatabaseImage, SYNC_BYTES, edit_file, finish_file};
@@ -81,11 +83,9 @@ pub(crate) fn install_upload(
         let Some((blob, source)) = upload else { return Ok(edit_file(building, create)?) };
         copy(blob, source, building)?;
         check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
-        write_image(building, |connection| {
-            indexes::rebuild(connection)?;
-            indexes::resume(connection)?;
-            create(connection)
-        })
+        rebuild_indexes(building, indexes::resume, "COMMIT")
+            .map_err(|error| InstallError::of_check(error, building))?;
+        write_image(building, create)
     })
 }
 
@@ -101,6 +101,8 @@ pub(crate) fn install_copy(
 ) -> Result<(), InstallError> {
     install(directory, id, |building| {
         copy(blob, source, building)?;
+        rebuild_indexes(building, indexes::rebuild, "COMMIT")
+            .map_err(|error| InstallError::of_check(error, building))?;
         write_image(building, |connection| {
             adopt(connection, id, created, first_fingerprint(Some(blob)))?;
             finish(connection)
@@ -133,11 +135,37 @@ pub(crate) fn install_unchanged(
 /// Returns [`CheckError::Rejected`] if the file cannot be restored, and another variant on a local failure.
 pub fn check_restorable(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
     check_copy(path, id)?;
+    rebuild_indexes(path, indexes::rebuild, "ROLLBACK")?;
     let (connection, _) = connection::open_unfinished(path)?;
     connection.execute_batch("BEGIN IMMEDIATE")?;
     adopt(&connection, id, Slot(1), first_fingerprint(None))?;
     connection.execute_batch("ROLLBACK")?;
     Ok(())
+}
+
+/// Rebuilds the computed indexes of a file that another SQLite version may have written, and ends with the statement `end`.
+///
+/// If that exceeds the limits, the file keeps its entries. Many writes can build what one operation cannot, and their database
+/// must stay restorable.
+fn rebuild_indexes(
+    path: &Path,
+    rebuild: fn(&Metered<'_>) -> rusqlite::Result<()>,
+    end: &str,
+) -> Result<(), CheckError> {
+    let (rebuilt, report) = context::observe(|| {
+        let (mut connection, _) = connection::open_unfinished(path)?;
+        connection.execute_batch("BEGIN IMMEDIATE")?;
+        metered::run(&mut connection, || false, rebuild)?;
+        Ok(connection.execute_batch(end)?)
+    });
+    match rebuilt {
+        Err(OperationError::Rejected(Rejection { code: Code::TooLarge, detail, .. })) => {
+            let hint = "if another SQLite version wrote this database, create its expression indexes again";
+            tracing::warn!(path = %path.display(), detail, hint, "indexes were not rebuilt");
+        }
+        rebuilt => rebuilt?,
+    }
+    if report.has_failed_write { Err(io::Error::other("a write failed during a rollback").into()) } else { Ok(()) }
 }
 
 /// Adopts a database from another log as if this log had created it. Its idempotency keys are marked as belonging to
@@ -149,8 +177,6 @@ fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fi
     )?;
     connection.execute("UPDATE sqlite_d3b_requests SET slot = slot - ?, imported = NULL", [requests::EARLIER_LOG])?;
     connection.execute("UPDATE sqlite_d3b_media SET slot = ?", [created.0])?;
-    // The backup may have been written by a different SQLite version.
-    indexes::rebuild(connection)?;
     changes::restart(connection, created)
 }
 
@@ -266,6 +292,7 @@ fn copy(blob: BlobReference, from: &Path, to: &Path) -> Result<(), InstallError>
         let mut target = File::create_new(to)?;
         while io::copy(&mut source.by_ref().take(SYNC_BYTES), &mut target)? == SYNC_BYTES {
             target.sync_data()?;
+            time_slice::heartbeat();
         }
         checksum::seal(to, to, &blob.digest)
     };
@@ -276,7 +303,7 @@ fn copy(blob: BlobReference, from: &Path, to: &Path) -> Result<(), InstallError>
 }
 
 /// Writes to the copy of an uploaded file. Rejects the upload if the write fails because of its contents: corruption
-/// that validation missed, tables with reserved names, or rows that violate a unique index.
+/// that validation missed, or tables with reserved names.
 fn write_image(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
     edit_file(path, work).map_err(|error| InstallError::of_check(error.into(), path))
 }

@@ -16,15 +16,15 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use d3b::sql::message::Finding;
 use d3b::{BlobReference, DatabaseId, Slot, mutant};
 use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::wal::log_path;
-use d3b_sqlite::{checksum, connection, vfs};
+use d3b_sqlite::{checksum, connection, records, vfs};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 
 use crate::database::fingerprint::Fingerprint;
-use crate::database::storage::integrity::{self, Cause};
 use crate::database::storage::watermarks::Watermarks;
 use crate::database::{self, State, media};
 use crate::error::{DatabaseError, FailureKind};
@@ -122,7 +122,7 @@ impl DatabaseImage {
             // Nothing is written.
             unpaced < STEP_BYTES || pace(0).is_ok()
         };
-        digest::digest(&self.connection, &mut should_continue).ok().flatten()
+        digest::digest(&self.connection, &mut should_continue).ok()
     }
 
     /// Durably writes a verified copy to a new, standalone file in WAL mode.
@@ -196,13 +196,15 @@ fn edit_file(path: &Path, edit: impl FnOnce(&Connection) -> rusqlite::Result<()>
     connection.close().map_err(|(_, error)| error)
 }
 
-/// Checks a copy's structure, so that undetected corruption does not spread. Inconsistencies that users can cause are
-/// ignored, because they are the same on every replica.
+/// Checks a copy's pages and records, so that undetected corruption does not spread. An index that does not match its table
+/// can be rebuilt.
 fn find_corruption(copy: &Connection) -> rusqlite::Result<Option<String>> {
-    match integrity::find(copy, "PRAGMA quick_check(1)", |_| false) {
-        Ok(Some((Cause::Structure, reason))) => Ok(Some(reason.replace('\n', " "))),
-        Ok(_) => Ok(None),
+    let check = || match records::check_pages(copy)? {
+        Some(finding) if matches!(Finding::of(&finding), Finding::Structure) => Ok(Some(finding.replace('\n', " "))),
+        _ => digest::digest(copy, &mut |_| true).map(|_| None),
+    };
+    match check() {
         Err(error) if is_corruption(&error) => Ok(Some(error.to_string())),
-        Err(error) => Err(error),
+        checked => checked,
     }
 }

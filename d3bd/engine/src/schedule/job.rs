@@ -2,14 +2,17 @@
 //! from each other.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
-use d3b::entry::Applied;
-use d3b::{DatabaseId, DatabaseOperation, Operation, OperationResult, Slot, mutant};
+use d3b::entry::{Applied, WriteLimits};
+use d3b::script::BYTES_PER_SECOND_MIN;
+use d3b::{BlobReference, DatabaseId, DatabaseOperation, Operation, OperationResult, Slot, mutant};
+use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::error::sqlite_failure;
+use d3b_sqlite::limits;
 use d3b_sqlite::time_slice::TimeSlice;
-use d3b_sqlite::{context, limits};
 use rusqlite::ffi;
 
 use super::record::{Backlog, DatabaseRecord, RecordState};
@@ -120,17 +123,28 @@ impl Job {
         self.id
     }
 
+    /// Shows other threads whether the job makes progress.
+    #[must_use]
+    pub fn slice(&self) -> Arc<TimeSlice> {
+        Arc::clone(&self.slice)
+    }
+
     /// Runs the job. It may take minutes, and needs a stack of [`STACK_BYTES`](crate::STACK_BYTES).
     ///
     /// Errors and panics are recorded in the job, and only affect its database.
     pub fn run(&mut self, blobs: &dyn Blobs) {
         let timer = CpuTimer::start(true);
-        let done = catch_failures(|| self.try_run(blobs));
+        let slice = Arc::clone(&self.slice);
+        let context = OperationContext { slice: Some(&slice), ..OperationContext::default() };
+        let mut done = catch_failures(context, || self.try_run(blobs));
+        if slice.has_overrun() {
+            done = Err(ApplyError::Internal("the entry has used too much CPU time".to_owned()));
+        }
         let kind = done.as_ref().err().map(ApplyError::kind);
         self.has_failed_sync |= kind == Some(FailureKind::Sync);
         self.note_failed_sync();
         // A virtual table module may report an interrupt as any error.
-        self.is_preempted = self.slice.has_preempted();
+        self.is_preempted = slice.has_preempted() && !slice.has_overrun();
         if self.is_preempted {
             self.roll_back();
         } else if let Err(error) = done {
@@ -159,7 +173,7 @@ impl Job {
         {
             // An index may not match its table, for example because another SQLite version computes different values.
             self.roll_back();
-            match self.open().and_then(|database| Ok(database.run_own("/*d3b*/REINDEX")?)) {
+            match self.open().and_then(|database| Ok(database.reindex()?)) {
                 Ok(()) => {
                     tracing::warn!(database = %self.id, %reason, "rebuilt the database's indexes after a corruption error");
                     done = self.advance(blobs, only_repeats);
@@ -279,6 +293,8 @@ impl Job {
         let blob = queued.operation().blob().filter(|_| runs && queued.operation().needs_blob_to_apply());
         let file = blob.map(|blob| script::open(blob, blobs)).transpose()?;
         database.begin()?;
+        self.slice.limit_cpu(runs.then(|| cpu_max(entry.limits, blob)));
+        let unlimit = scopeguard::guard(&self.slice, |slice| slice.limit_cpu(None));
         let execution = if let Some(rejection) = &queued.rollback {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
         } else if let Some(rejection) = queued.void_rejection() {
@@ -292,6 +308,7 @@ impl Job {
         } else {
             apply::execute(database, entry, file)?
         };
+        drop(unlimit);
         let conclusion = match execution {
             Execution::Done(conclusion) => conclusion,
             Execution::Ended(rejection) => {
@@ -347,7 +364,8 @@ impl Job {
         let queued = &mut self.backlog.entries[0];
         let mut task = queued.task.take().expect("checked by the caller");
         let watermarks = &self.readers.watermarks;
-        let progress = catch_failures(|| Ok(task.run(watermarks, self.id, queued.entry(), blobs)?));
+        let progress =
+            catch_failures(OperationContext::default(), || Ok(task.run(watermarks, self.id, queued.entry(), blobs)?));
         let task = queued.task.insert(task);
         match progress {
             Ok(TaskProgress::Finished) => {}
@@ -451,9 +469,12 @@ impl Job {
 ///
 /// Local failures can be disguised: rusqlite panics if SQLite runs out of memory while converting a value, and SQLite
 /// reports `EIO` from a read as corruption. They are reclassified here, because a retry may succeed.
-fn catch_failures<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyError> {
+fn catch_failures<T>(
+    context: OperationContext<'_>,
+    work: impl FnOnce() -> Result<T, ApplyError>,
+) -> Result<T, ApplyError> {
     let local = |code, text: &str| sqlite_failure(code, Some(text.to_owned())).into();
-    let (result, report) = context::observe(|| catch_unwind(AssertUnwindSafe(work)));
+    let (result, report) = context.run(|| catch_unwind(AssertUnwindSafe(work)));
     match result {
         Ok(Err(error)) if error.kind() == FailureKind::Corruption && report.has_failed_read => {
             Err(local(ffi::SQLITE_IOERR_READ, "I/O error while reading a page"))
@@ -468,6 +489,14 @@ fn catch_failures<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, 
             Err(ApplyError::Internal(format!("panic: {message}")))
         }
     }
+}
+
+/// The CPU time after which an operation has evidently escaped its step limit. That is a local failure, so the entry is voided
+/// only if it fails on every replica. Tests can override the limit, in milliseconds.
+fn cpu_max(limits: Option<WriteLimits>, script: Option<BlobReference>) -> Duration {
+    static OVERRIDE_MS: LazyLock<Option<u64>> = LazyLock::new(|| d3b::test_override("D3B_TEST_CPU_MAX"));
+    let for_script = Duration::from_secs(script.map_or(0, |script| script.size / BYTES_PER_SECOND_MIN));
+    OVERRIDE_MS.map_or(limits.unwrap_or(WriteLimits::DEFAULT).time_max() + for_script, Duration::from_millis)
 }
 
 /// Approximate memory size of a result.

@@ -41,7 +41,7 @@ fn lab() -> Lab {
     lab
 }
 
-fn scrub(lab: &mut Lab, should_continue: bool) -> Vec<Scrubbed> {
+pub(super) fn scrub(lab: &mut Lab, should_continue: bool) -> Vec<Scrubbed> {
     let pace: Arc<dyn ScrubPace> = Arc::new(FixedPace(should_continue));
     let readers = lab.engine().readers();
     readers.catalogue.ids().unwrap().into_iter().map(|id| readers.scrubber.scrub(id, &pace)).collect()

@@ -5,6 +5,7 @@ use d3b::functions::{Declaration, StepFunctions};
 
 use super::transactions::{STAMP, TIME_MAX, begin, commit};
 use super::*;
+use crate::scrub::Scrubbed;
 
 #[track_caller]
 fn check_in_service(lab: &mut Lab) {
@@ -173,5 +174,66 @@ fn batch_of_short_statements_reaches_the_step_limit() {
         results(&lab.one(sql("shop", &[text; 10])));
         let rejection = rejected(&lab.one(sql("shop", &vec![text; times])));
         assert!(rejection.detail.contains("million steps"), "{text}: {rejection:?}");
+    }
+}
+
+/// Columns that cost nothing to add. Evaluating them fails, or exceeds the limit on memory or on steps.
+const COSTLY_COLUMNS: [&str; 4] = [
+    "TEXT AS (zeroblob(x * 100000))",
+    "TEXT AS (json('{' || x))",
+    "INT AS (length(hex(zeroblob(x * 30))))",
+    "INT AS (length(hex(zeroblob(x * 3))))",
+];
+
+const COSTLY_ROWS: &str = "CREATE TABLE costly AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000) \
+                           SELECT 100000 + i AS x FROM n; CREATE INDEX doubled ON costly(2 * x)";
+
+/// Scrubs, downloads, backs up and restores the database. Returns the restored cluster.
+fn maintain(lab: &mut Lab) -> Lab {
+    results(&lab.one(sql("shop", &["VACUUM"])));
+    assert!(matches!(scrub::scrub(lab, true)[1], Scrubbed::Intact { .. }));
+    let directory = directory_in_memory();
+    let token = CancelToken::until(std::time::Instant::now() + 10 * TIME_MAX);
+    lab.engine().readers().images.export(&name("shop"), &directory.path().join("download"), &token).unwrap();
+    let mut restored = Lab::new();
+    let manifest = restore::back_up(lab, &mut restored);
+    catalogue_result(&restored.one_keyed("restore", restore::restore(manifest)));
+    restored
+}
+
+#[test]
+fn no_generated_column_stops_maintenance() {
+    for column in COSTLY_COLUMNS {
+        let mut lab = shop();
+        results(&lab.one(scripts::script(&format!("{COSTLY_ROWS}; ALTER TABLE costly ADD y {column}"))));
+        assert_eq!(maintain(&mut lab).value("shop", "SELECT count(x) FROM costly"), Value::Integer(2_000));
+        assert!(lab.engine().readers().warnings.by_name().contains_key("shop"), "{column}");
+    }
+}
+
+#[test]
+fn index_that_no_operation_can_rebuild_is_restored_as_it_is() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE INDEX slow ON t(length(hex(zeroblob(300000 + x))))"])));
+    for first in (0..2_000).step_by(100) {
+        results(
+            &lab.one(sql("shop", &[&format!("INSERT INTO t(x) SELECT {first} + value FROM generate_series(1, 100)")])),
+        );
+    }
+    check_code(&lab.one(sql("shop", &["REINDEX slow"])), Code::TooLarge);
+    let lookup = "SELECT x FROM t INDEXED BY slow WHERE length(hex(zeroblob(300000 + x))) = 600014";
+    assert_eq!(maintain(&mut lab).value("shop", lookup), Value::Integer(7));
+}
+
+#[test]
+fn validation_of_an_upload_has_limits() {
+    let costly = COSTLY_COLUMNS.map(|column| format!("{COSTLY_ROWS}; ALTER TABLE costly ADD y {column}"));
+    let reserved = ["sqlite_dbpage(pgno, data)", "sqlite_stat1(tbl, idx, stat AS (1))"]
+        .map(|table| format!("PRAGMA writable_schema=ON; CREATE TABLE {table}"));
+    for schema in costly.iter().chain(&reserved) {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), database_file(schema)).unwrap();
+        let checked = check_upload(file.path(), &soon());
+        assert!(matches!(checked, Err(crate::CheckError::Rejected(_))), "{schema}: {checked:?}");
     }
 }

@@ -80,6 +80,9 @@ fn script_piece_bytes() -> u64 {
     if has_low_limits() { 1 << 20 } else { 32 << 20 }
 }
 
+/// The same for maintenance and the size of its database. That allows 60 steps per byte. Part of the execution version.
+const MAINTENANCE_PIECE_BYTES: u64 = 8 << 20;
+
 /// A temporary file may always grow to this many bytes, however little disk space is free.
 const TEMPORARY_BYTES_MIN: u64 = 1 << 20;
 
@@ -204,6 +207,8 @@ pub struct Meter {
     /// The client that a read runs for.
     client: ReadingClient,
     limits: WriteLimits,
+    /// Memory beyond [`memory_bytes_max`], in bytes.
+    extra_memory: u64,
     /// The available disk space.
     budget: WriteBudget,
     /// Interrupts the operation regardless of its work.
@@ -217,6 +222,7 @@ impl Meter {
             owner: UNOWNED,
             client: ReadingClient::default(),
             limits: default_limits(),
+            extra_memory: 0,
             budget: NO_BUDGET,
             must_stop: None,
             usage: Cell::new(UNUSED),
@@ -239,6 +245,17 @@ impl Meter {
         let owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
         let usage = Cell::new(Usage { work_max, ..UNUSED });
         Meter { owner, limits, budget: budget.unwrap_or(NO_BUDGET), must_stop, usage, ..Meter::unlimited() }
+    }
+
+    /// A meter for [maintenance](crate::metered) on a database of the given size.
+    pub(crate) fn maintenance(database_bytes: u64, must_stop: Rc<dyn Fn() -> bool>) -> Meter {
+        let scale = 1 + database_bytes / MAINTENANCE_PIECE_BYTES;
+        let work_max = (default_limits().steps * BYTES_PER_STEP).saturating_mul(scale);
+        let owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
+        let usage = Cell::new(Usage { scale, work_max, ..UNUSED });
+        // An uploaded file may have larger values than a write can store.
+        let extra_memory = database_bytes.min(READ_VALUE_BYTES_MAX.unsigned_abs().into());
+        Meter { owner, extra_memory, must_stop: Some(must_stop), usage, ..Meter::unlimited() }
     }
 
     /// A meter for a read, which ends once `is_cancelled` returns true.
@@ -406,7 +423,7 @@ fn claim(size: u64) -> Option<AllocationHeader> {
     let header = with_meter(|meter| {
         let mut usage = meter.after_work(size);
         usage.memory += size;
-        if meter.owner != UNOWNED && usage.memory > memory_bytes_max(meter.owner == READS) {
+        if meter.owner != UNOWNED && usage.memory > memory_bytes_max(meter.owner == READS) + meter.extra_memory {
             return None;
         }
         if meter.owner == READS && !READS_MEMORY.claim(meter.client, size, reads_bytes_max()) {

@@ -11,10 +11,11 @@
 //! * [`random`], [`txid`] and [`rowids`] replace the sources of nondeterminism, and [`client_functions`] supplies the
 //!   results of a client's functions.
 //! * [`limits`] and [`time_slice`] bound a statement's memory, work, time and writes. [`reservation`] bounds the rows that
-//!   reads copy out of SQLite.
+//!   reads copy out of SQLite, and [`metered`] the maintenance that has to evaluate a user's schema.
 
 pub mod client_functions;
 pub mod limits;
+pub mod metered;
 pub mod random;
 pub mod reservation;
 pub mod rowids;
@@ -29,6 +30,7 @@ use crate::client_functions::Calls;
 use crate::limits::{Failure, Meter};
 use crate::random::{EntrySource, LastAscending};
 use crate::rowids::NewRowid;
+use crate::time_slice::TimeSlice;
 use crate::txid::TxidSource;
 
 thread_local! {
@@ -41,6 +43,8 @@ thread_local! {
 pub struct OperationContext<'a> {
     /// Counts and limits memory, work and writes. Without one, nothing is limited.
     pub meter: Option<&'a Meter>,
+    /// The job's time slice, which receives its heartbeats.
+    pub slice: Option<&'a TimeSlice>,
     /// The log time and random seed. Without them, SQL sees the wall clock and system randomness.
     pub entry: Option<&'a EntrySource>,
     /// Makes `d3b_txid()` available.
@@ -57,6 +61,8 @@ pub struct OperationContext<'a> {
     pub is_dry_run: bool,
     /// Whether the preupdate hook must see every deleted row, so that `DELETE FROM t` cannot just free the table's pages.
     pub captures_rows: bool,
+    /// Whether `PRAGMA quick_check` [ends after the pages](crate::records::check_pages).
+    pub checks_only_pages: bool,
 }
 
 /// What happened in an [`OperationContext`] that SQLite's results do not show.
@@ -94,6 +100,8 @@ pub struct Report {
     pub is_overlay_full: bool,
     /// A read failed with an OS error.
     pub has_failed_read: bool,
+    /// A write failed. SQLite does not report that during a rollback.
+    pub has_failed_write: bool,
 }
 
 /// An installed context.
@@ -128,6 +136,7 @@ impl<'a> OperationContext<'a> {
     fn within(self, outer: &OperationContext<'a>) -> OperationContext<'a> {
         OperationContext {
             meter: self.meter.or(outer.meter),
+            slice: self.slice.or(outer.slice),
             entry: self.entry.or(outer.entry),
             txid: self.txid.or(outer.txid),
             rowids: self.rowids.or(outer.rowids),
@@ -136,6 +145,7 @@ impl<'a> OperationContext<'a> {
             rounds_up: self.rounds_up || outer.rounds_up,
             is_dry_run: self.is_dry_run || outer.is_dry_run,
             captures_rows: self.captures_rows || outer.captures_rows,
+            checks_only_pages: self.checks_only_pages || outer.checks_only_pages,
         }
     }
 }

@@ -3,10 +3,18 @@
 //!
 //! Preemption is local to one replica and never an entry's outcome. A preempted operation is rolled back and its error
 //! is ignored, because a virtual table module may report an interrupt as any error.
+//!
+//! A slice also tells slow work from work that will not end. Progress shows as [heartbeats](TimeSlice::beats), and a
+//! statement that escapes the step limit runs out of [CPU time](TimeSlice::limit_cpu).
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use crate::context;
+
+/// Number of heartbeats between checks of the CPU time, which take a system call.
+const BEATS_PER_CHECK: u64 = 64;
 
 /// The end of an unlimited slice.
 const NEVER: u64 = u64::MAX;
@@ -18,11 +26,25 @@ pub struct TimeSlice {
     end: AtomicU64,
     /// Whether the operation was asked to stop.
     preempted: AtomicBool,
+    /// Only the operation's thread writes this and the following fields.
+    beats: AtomicU64,
+    /// The CPU time that the operation may use, in nanoseconds.
+    cpu_max: AtomicU64,
+    /// The thread's CPU time at the operation's first check, in nanoseconds.
+    cpu_start: AtomicU64,
+    overrun: AtomicBool,
 }
 
 impl Default for TimeSlice {
     fn default() -> TimeSlice {
-        TimeSlice { end: AtomicU64::new(NEVER), preempted: AtomicBool::new(false) }
+        TimeSlice {
+            end: AtomicU64::new(NEVER),
+            preempted: AtomicBool::new(false),
+            beats: AtomicU64::new(0),
+            cpu_max: AtomicU64::new(NEVER),
+            cpu_start: AtomicU64::new(NEVER),
+            overrun: AtomicBool::new(false),
+        }
     }
 }
 
@@ -31,7 +53,41 @@ impl TimeSlice {
     pub fn begin(&self, length: Option<Duration>) {
         let end = length.map_or(NEVER, |length| now() + length.as_nanos() as u64);
         self.preempted.store(false, Ordering::Relaxed);
+        self.overrun.store(false, Ordering::Relaxed);
         self.end.store(end, Ordering::Relaxed);
+    }
+
+    /// Ends the slice once this thread has used about `limit` more CPU time. `None` removes the limit.
+    pub fn limit_cpu(&self, limit: Option<Duration>) {
+        self.cpu_max.store(limit.and_then(|it| it.as_nanos().try_into().ok()).unwrap_or(NEVER), Ordering::Relaxed);
+        self.cpu_start.store(NEVER, Ordering::Relaxed);
+    }
+
+    /// Whether the slice has ended because of its CPU time.
+    pub fn has_overrun(&self) -> bool {
+        self.overrun.load(Ordering::Relaxed)
+    }
+
+    /// A number that grows while the operation makes progress: it takes steps, or reads or writes a file. It stops at an
+    /// overrun, so an operation that ignores the interrupt looks like one that hangs.
+    pub fn beats(&self) -> u64 {
+        self.beats.load(Ordering::Relaxed)
+    }
+
+    fn beat(&self) {
+        if self.has_overrun() {
+            return;
+        }
+        let beats = self.beats() + 1;
+        self.beats.store(beats, Ordering::Relaxed);
+        let cpu_max = self.cpu_max.load(Ordering::Relaxed);
+        if beats.is_multiple_of(BEATS_PER_CHECK) && cpu_max != NEVER {
+            let used = thread_cpu_time().as_nanos() as u64;
+            if used.saturating_sub(self.cpu_start.fetch_min(used, Ordering::Relaxed)) > cpu_max {
+                self.overrun.store(true, Ordering::Relaxed);
+                self.end();
+            }
+        }
     }
 
     /// Ends the slice now.
@@ -39,8 +95,9 @@ impl TimeSlice {
         self.end.store(0, Ordering::Relaxed);
     }
 
-    /// Whether the slice has ended. If so, the caller must stop the operation.
+    /// Whether the slice has ended. If so, the caller must stop the operation. Each call is a heartbeat.
     pub fn is_over(&self) -> bool {
+        self.beat();
         let end = self.end.load(Ordering::Relaxed);
         let over = end != NEVER && now() >= end;
         if over {
@@ -53,6 +110,16 @@ impl TimeSlice {
     pub fn has_preempted(&self) -> bool {
         self.preempted.load(Ordering::Relaxed)
     }
+}
+
+/// Sends a heartbeat for this thread's job, if it has one. Call it for each piece of a file.
+pub fn heartbeat() {
+    context::get(|context| context.slice.map(TimeSlice::beat));
+}
+
+/// Whether this thread has a job whose slice [is over](TimeSlice::is_over).
+pub(crate) fn is_over() -> bool {
+    context::is_set(|context| context.slice.is_some_and(TimeSlice::is_over))
 }
 
 /// A handle to one thread's scheduling priority. Only Linux has per-thread priorities; elsewhere this does nothing.

@@ -17,6 +17,7 @@ use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::context::OperationContext;
 use crate::error::has_code;
+use crate::metered::Metered;
 use crate::missing::{self, ask};
 
 /// The condition of a suspended index.
@@ -66,7 +67,7 @@ impl IndexDefinition {
     /// # Errors
     ///
     /// Same as [`rebuild`].
-    pub fn rebuild(&self, connection: &Connection) -> rusqlite::Result<bool> {
+    pub fn rebuild(&self, connection: &Metered<'_>) -> rusqlite::Result<bool> {
         match connection.execute(&format!("REINDEX main.{}", quoted_name(&self.name)), []) {
             Err(error) if missing::of(&error).is_some() => Ok(false),
             rebuilt => rebuilt.map(|_| true),
@@ -78,11 +79,11 @@ impl IndexDefinition {
     /// # Errors
     ///
     /// Same as [`rebuild`].
-    pub fn resume(&self, connection: &Connection) -> rusqlite::Result<bool> {
+    pub fn resume(&self, connection: &Metered<'_>) -> rusqlite::Result<bool> {
         self.resumed().map_or(Ok(false), |sql| self.replace(connection, &sql).map(|()| true))
     }
 
-    fn replace(&self, connection: &Connection, sql: &str) -> rusqlite::Result<()> {
+    fn replace(&self, connection: &Metered<'_>, sql: &str) -> rusqlite::Result<()> {
         connection.execute(&format!("DROP INDEX main.{}", quoted_name(&self.name)), [])?;
         connection.execute(sql, []).map(drop)
     }
@@ -113,17 +114,22 @@ pub fn computed(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition
 /// # Errors
 ///
 /// Fails on an I/O error, or if the rows violate a unique index.
-pub fn rebuild(connection: &Connection) -> rusqlite::Result<()> {
+pub fn rebuild(connection: &Metered<'_>) -> rusqlite::Result<()> {
     computed(connection)?.iter().try_for_each(|index| index.rebuild(connection).map(drop))
 }
 
-/// Restores and rebuilds the suspended indexes.
+/// Like [`rebuild`], but also restores the suspended indexes.
 ///
 /// # Errors
 ///
 /// Same as [`rebuild`].
-pub fn resume(connection: &Connection) -> rusqlite::Result<()> {
-    computed(connection)?.iter().try_for_each(|index| index.resume(connection).map(drop))
+pub fn resume(connection: &Metered<'_>) -> rusqlite::Result<()> {
+    for index in computed(connection)? {
+        if !index.resume(connection)? {
+            index.rebuild(connection)?;
+        }
+    }
+    Ok(())
 }
 
 /// Suspends the indexes of a copy that would not match their tables under another build's arithmetic, and returns their
@@ -132,7 +138,7 @@ pub fn resume(connection: &Connection) -> rusqlite::Result<()> {
 /// # Errors
 ///
 /// Fails if the copy cannot be read or written.
-pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
+pub fn suspend(copy: &Metered<'_>) -> rusqlite::Result<Vec<String>> {
     copy.execute_batch("PRAGMA ignore_check_constraints=ON")?;
     let mut indexes = computed(copy)?;
     // d3b never wrote the entries of an index that it cannot compute.
@@ -185,7 +191,7 @@ mod tests {
 
     #[test]
     fn suspends_partial_indexes_that_would_have_missing_or_surplus_entries() {
-        let copy = Connection::open_in_memory().unwrap();
+        let mut copy = Connection::open_in_memory().unwrap();
         let sine: f64 = copy.query_row("SELECT sin(0.5)", [], |row| row.get(0)).unwrap();
         copy.execute_batch(
             "CREATE TABLE t(x, sine);
@@ -195,6 +201,6 @@ mod tests {
         )
         .unwrap();
         copy.execute("INSERT INTO t VALUES(0.5, ?)", [sine]).unwrap();
-        assert_eq!(suspend(&copy).unwrap(), ["surplus", "missing"]);
+        assert_eq!(crate::metered::run(&mut copy, || false, suspend).unwrap(), ["surplus", "missing"]);
     }
 }

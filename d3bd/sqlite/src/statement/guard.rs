@@ -20,7 +20,7 @@ use crate::text::{self, is_hidden, starts_with};
 use crate::time_slice::TimeSlice;
 
 /// Number of VDBE steps between progress handler calls.
-const STEPS_PER_CALL: i32 = 1_000;
+pub(crate) const STEPS_PER_CALL: i32 = 1_000;
 
 /// The modules whose virtual tables keep all their data in the database.
 pub const MODULES: [&CStr; 8] =
@@ -158,7 +158,7 @@ pub struct HookState {
 }
 
 /// Controls the authorizer and the step limit of one connection.
-#[derive(Debug, Clone, derive_more::Deref)]
+#[derive(Debug, Clone, Default, derive_more::Deref)]
 pub struct Guard(Arc<HookState>);
 
 impl Guard {

@@ -1,7 +1,7 @@
 //! Database files on disk.
 //!
 //! [`vfs`] is SQLite's interface to them. [`checksum`] verifies every page that it reads, [`disk_space`] keeps a reserve
-//! of free space, and [`wal`] measures and trims write-ahead logs.
+//! of free space, and [`wal`] measures and trims write-ahead logs. [`records`] reads rows as they are stored.
 
 pub mod checksum;
 pub mod disk_space;

@@ -9,9 +9,10 @@
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::ops::ControlFlow;
 
+use d3b::sql::message::Finding;
 use rusqlite::{Connection, ffi};
 
-use crate::context;
+use crate::context::{self, OperationContext};
 use crate::error::sqlite_failure;
 
 /// The size of a row in addition to its record, in bytes. It stands for the rowid and the cell header.
@@ -59,6 +60,18 @@ impl Chunk<'_> {
     pub fn size(&self) -> u64 {
         self.bytes.len() as u64 + if self.offset == 0 { ROW_OVERHEAD } else { 0 }
     }
+}
+
+/// Checks that each page belongs to one well-formed b-tree or is free, and that each full index has as many entries as its
+/// table. Returns the first finding.
+///
+/// # Errors
+///
+/// Fails if the schema or a page cannot be read.
+pub fn check_pages(connection: &Connection) -> rusqlite::Result<Option<String>> {
+    let context = OperationContext { checks_only_pages: true, ..OperationContext::default() };
+    let finding: String = context.run(|| connection.query_row("PRAGMA main.quick_check(1)", [], |row| row.get(0))).0?;
+    Ok((!matches!(Finding::of(&finding), Finding::Ok)).then_some(finding))
 }
 
 /// Calls `work` with the name and the CREATE statement of each table, in name order and within one read transaction.
@@ -164,6 +177,12 @@ extern "C" fn d3b_cleared(row_bytes: u64, work: u64) {
 #[unsafe(no_mangle)]
 extern "C" fn d3b_captures_rows() -> c_int {
     context::is_set(|context| context.captures_rows).into()
+}
+
+/// Called by SQLite while it compiles an integrity check.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_checks_only_pages() -> c_int {
+    context::is_set(|context| context.checks_only_pages).into()
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ use rusqlite::{Connection, ffi};
 use crate::checksum::{Checksums, FILE_CONTROL_STATUS, Verifier};
 use crate::error::sqlite_failure;
 use crate::wal::{FileIdentity, identity};
-use crate::{context, disk_space, has_low_limits};
+use crate::{context, disk_space, has_low_limits, time_slice};
 
 /// The name of the VFS.
 pub const VFS: &CStr = c"d3b";
@@ -189,7 +189,7 @@ unsafe extern "C" fn open(
         } else {
             (original(ptr::null(), flags), None)
         };
-        note_full(code);
+        note_write(code);
         if code == ffi::SQLITE_OK && !(*file).pMethods.is_null() {
             let original = &*(*file).pMethods;
             let wrapping = wrap(original);
@@ -203,7 +203,7 @@ unsafe extern "C" fn open(
                 Err(code) => {
                     close(file);
                     (*file).pMethods = ptr::null();
-                    return note_full(code);
+                    return note_write(code);
                 }
             }
             if flags & ffi::SQLITE_OPEN_READONLY != 0 && !out_flags.is_null() {
@@ -421,8 +421,11 @@ fn stays_above_reserve(file: &FileState, length: u64) -> bool {
     disk_space::free(unsafe { path(file.name) }) >= reserve
 }
 
-/// Records whether a write's result code indicates a full disk.
-fn note_full(code: c_int) -> c_int {
+/// Records whether a write's result code indicates an OS error or a full disk.
+fn note_write(code: c_int) -> c_int {
+    if matches!(code & 0xff, ffi::SQLITE_FULL | ffi::SQLITE_IOERR) {
+        context::note(|report| report.has_failed_write = true);
+    }
     if code & 0xff == ffi::SQLITE_FULL {
         context::note(|report| report.is_disk_full = true);
     }
@@ -438,6 +441,7 @@ fn note_read(code: c_int) -> c_int {
 }
 
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length: c_int, offset: i64) -> c_int {
+    time_slice::heartbeat();
     // SAFETY: SQLite passes a buffer of this length, and a file opened by `open`.
     unsafe {
         let Some(original) = original(file).xRead else { return ffi::SQLITE_IOERR_READ };
@@ -452,6 +456,7 @@ unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length:
 }
 
 unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, length: c_int, offset: i64) -> c_int {
+    time_slice::heartbeat();
     #[cfg(feature = "testing")]
     if crate::testing::write_fails() {
         return ffi::SQLITE_IOERR_WRITE;
@@ -459,7 +464,7 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
     // SAFETY: the file was opened by `open`.
     let state = unsafe { &*state(file) };
     if !stays_above_reserve(state, length.unsigned_abs().into()) {
-        return note_full(ffi::SQLITE_FULL);
+        return note_write(ffi::SQLITE_FULL);
     }
     // SAFETY: SQLite passes valid arguments for a file opened by `open`.
     unsafe {
@@ -472,7 +477,7 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
             Role::Wal(verifier) => verifier.wrote_wal(bytes(), offset.unsigned_abs(), code == ffi::SQLITE_OK),
             _ => {}
         }
-        note_full(code)
+        note_write(code)
     }
 }
 
@@ -484,11 +489,11 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: i64) -> c_int 
     // SAFETY: SQLite passes valid arguments for a file opened by `open`.
     unsafe {
         let truncate = || original(file).xTruncate.map_or(ffi::SQLITE_IOERR_TRUNCATE, |truncate| truncate(file, size));
-        let Role::Database(verifier) = role(file) else { return note_full(truncate()) };
+        let Role::Database(verifier) = role(file) else { return note_write(truncate()) };
         let mut old_size = 0;
         let code = original(file).xFileSize.map_or(ffi::SQLITE_IOERR_FSTAT, |get| get(file, &raw mut old_size));
         let forget = || verifier.truncated_database(size.unsigned_abs(), old_size.unsigned_abs());
-        note_full(and_then(and_then(code, truncate), forget))
+        note_write(and_then(and_then(code, truncate), forget))
     }
 }
 
@@ -527,10 +532,10 @@ unsafe extern "C" fn file_control(file: *mut ffi::sqlite3_file, operation: c_int
                 ffi::SQLITE_IOERR_FSYNC
             }
             // SQLite sends this at the end of a commit without a WAL, even if it does not sync.
-            (ffi::SQLITE_FCNTL_SYNC, Role::Database(verifier)) => note_full(verifier.flush()),
+            (ffi::SQLITE_FCNTL_SYNC, Role::Database(verifier)) => note_write(verifier.flush()),
             _ => original(file)
                 .xFileControl
-                .map_or(ffi::SQLITE_NOTFOUND, |control| note_full(control(file, operation, argument))),
+                .map_or(ffi::SQLITE_NOTFOUND, |control| note_write(control(file, operation, argument))),
         }
     }
 }

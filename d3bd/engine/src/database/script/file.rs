@@ -29,6 +29,7 @@ impl ScriptFile {
         let mut sums = Vec::new();
         let mut chunk = Vec::new();
         while (&file).take(CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
+            d3b_sqlite::time_slice::heartbeat();
             hasher.update(&chunk);
             sums.push(xxh3_64(&chunk));
             chunk.clear();

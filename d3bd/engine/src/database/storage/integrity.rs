@@ -8,6 +8,7 @@ use d3b::api::IntegrityWarning;
 use d3b::sql::message::Finding;
 use d3b::sql::quoted_name;
 use d3b_sqlite::error::{has_code, is_corruption};
+use d3b_sqlite::metered::Metered;
 use d3b_sqlite::missing;
 use rusqlite::{Connection, ErrorCode, ffi};
 
@@ -19,7 +20,7 @@ const FINDING_CHARS_MAX: usize = 300;
 pub(crate) enum Cause {
     /// Valid SQL: a full-text index is out of sync with its table, or a row violates a constraint that was added later.
     Contents,
-    /// A schema expression fails for some row, so the check stopped early.
+    /// A schema expression fails for some row or costs too much, so the check stopped early.
     Unchecked,
     /// An index does not match its table. SQL alone cannot cause this, but an indexed expression may evaluate
     /// differently in another SQLite version.
@@ -29,7 +30,7 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    fn of(finding: &str) -> Cause {
+    pub fn of(finding: &str) -> Cause {
         match Finding::of(finding) {
             Finding::Structure => Cause::Structure,
             Finding::Index => Cause::Index,
@@ -45,7 +46,7 @@ impl Cause {
 ///
 /// Fails if the database cannot be read.
 pub(crate) fn find(
-    connection: &Connection,
+    connection: &Metered<'_>,
     check: &str,
     mut is_expected: impl FnMut(&str) -> bool,
 ) -> rusqlite::Result<Option<(Cause, String)>> {

@@ -9,14 +9,15 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use d3b::sql::quoted_name;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::checksum;
 use d3b_sqlite::connection::{open_immutable, open_unfinished};
-use d3b_sqlite::error::{has_code, message, sqlite_error};
-use d3b_sqlite::{guard, indexes, missing, text};
+use d3b_sqlite::error::{OperationError, has_code, message, sqlite_error};
+use d3b_sqlite::indexes::{self, IndexDefinition};
+use d3b_sqlite::metered::{self, Metered};
+use d3b_sqlite::{missing, text};
 use rusqlite::{Connection, ErrorCode};
 
 use crate::database::fingerprint::Fingerprint;
@@ -29,10 +30,6 @@ const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
 /// Error limit for `PRAGMA integrity_check`. Effectively unlimited, because any number of findings may be harmless.
 const FINDINGS_MAX: i32 = i32::MAX;
-
-/// Time limit for rebuilding an upload's computed indexes, plus one second per 8 MiB of file size. Every replica
-/// rebuilds them while applying the entry and must finish well before the apply timeout.
-const INDEXES_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Size of the SQLite database header.
 const HEADER_BYTES: usize = 100;
@@ -50,27 +47,19 @@ const HEADER_BYTES: usize = 100;
 /// cancelled, and another variant on a local failure.
 pub fn check_upload(path: &Path, scratch: &Path, token: &CancelToken) -> Result<CheckedUpload, CheckError> {
     check_header(path)?;
-    let bytes = io::copy(&mut File::open(path)?, &mut File::create(scratch)?)?;
+    io::copy(&mut File::open(path)?, &mut File::create(scratch)?)?;
     checksum::seal_unverified(scratch)?;
     let opened = admit(scratch, FileKind::Upload(token)).and_then(|it| Ok((it, open_unfinished(scratch)?)));
     // The connection keeps the checksum file open.
     std::fs::remove_file(checksum::path(scratch))?;
-    let (findings, (mut copy, guard)) = opened?;
-    guard.set(guard::Mode::Internal);
-    let handler = token.clone();
-    let deadline = Instant::now() + INDEXES_TIME_MAX + Duration::from_secs(bytes >> 23);
-    copy.progress_handler(STEPS_PER_CALL, Some(move || handler.is_cancelled() || Instant::now() > deadline))?;
+    let (findings, (mut copy, _)) = opened?;
     let mut notices = findings.notices;
-    notices.extend(fit_indexes(&copy, &findings.differing_indexes)?);
+    notices.extend(fit_indexes(&mut copy, &findings.differing_indexes, token)?);
     database::create_tables(&copy, DatabaseId::catalogue(), Slot::ZERO, Fingerprint::default())?;
-    // This reads every value, and can find corruption that the integrity check does not.
+    // This reads every record, and can find corruption that the integrity check does not.
     let size = database::size::measure(&copy)?.total().unsigned_abs();
-    if Instant::now() > deadline {
-        return Err(CheckError::TimedOut);
-    }
-    let handler = token.clone();
-    copy.progress_handler(STEPS_PER_CALL, Some(move || handler.is_cancelled()))?;
-    notices.extend(notices::find(&copy, findings.contents, || !token.is_cancelled())?);
+    let find = |copy: &Metered<'_>| notices::find(copy, findings.contents, || !token.is_cancelled());
+    notices.extend(metered::run(&mut copy, token.probe(), find)?);
     Ok(CheckedUpload { notices: notices::limit(notices), size })
 }
 
@@ -94,35 +83,46 @@ struct Findings {
 }
 
 /// Rebuilds the computed indexes as every replica will. Returns a notice for each index that this changes.
-fn fit_indexes(copy: &Connection, differing: &BTreeSet<String>) -> Result<Vec<String>, CheckError> {
-    let mut notices = Vec::new();
-    for index in indexes::computed(copy)? {
-        let name = &index.name;
-        let explain = |error: rusqlite::Error| {
-            let cause = message(&error).unwrap_or_default().to_owned();
-            match CheckError::from(error) {
-                CheckError::Rejected(_) => {
-                    let detail = format!("index {name} cannot be rebuilt with d3b's SQL functions: {cause}");
-                    not_a_database(detail).with_hint("drop the index, or correct the rows that it rejects").into()
-                }
-                local => local,
-            }
-        };
-        // The integrity check does not detect surplus entries in a partial index.
-        let sql = "SELECT ncell FROM temp.dbstat('main', 1) WHERE name = ?";
-        let entries = || copy.query_row(sql, [name], |row| row.get::<_, i64>(0));
-        let before = entries()?;
-        if index.resume(copy).map_err(explain)? {
-            notices.push(format!("index {name} was suspended by a download, and has been restored"));
-        } else if index.rebuild(copy).map_err(explain)? && (differing.contains(name) || entries()? != before) {
-            notices.push(format!(
-                "index {name} was rebuilt and its entries changed, so lookups and UNIQUE checks may now give other \
-                 results: the file's application computes it differently, for example with ICU's lower() or another \
-                 SQLite version"
-            ));
+fn fit_indexes(
+    copy: &mut Connection,
+    differing: &BTreeSet<String>,
+    token: &CancelToken,
+) -> Result<Vec<String>, CheckError> {
+    let mut name = String::new();
+    let fitted = metered::run(copy, token.probe(), |copy| {
+        let mut notices = Vec::new();
+        for index in indexes::computed(copy)? {
+            name.clone_from(&index.name);
+            notices.extend(fit_index(copy, &index, differing.contains(&name))?);
         }
+        Ok(notices)
+    });
+    fitted.map_err(|error| match error {
+        OperationError::Rejected(Rejection { detail: cause, .. }) => {
+            let detail = format!("index {name} cannot be rebuilt with d3b's SQL functions: {cause}");
+            not_a_database(detail).with_hint("drop the index, or correct the rows that it rejects").into()
+        }
+        OperationError::Failed(error) => error.into(),
+    })
+}
+
+fn fit_index(copy: &Metered<'_>, index: &IndexDefinition, differs: bool) -> rusqlite::Result<Option<String>> {
+    let name = &index.name;
+    // The integrity check does not detect surplus entries in a partial index.
+    let sql = "SELECT ncell FROM temp.dbstat('main', 1) WHERE name = ?";
+    let entries = || copy.query_row(sql, [name], |row| row.get::<_, i64>(0));
+    let before = entries()?;
+    if index.resume(copy)? {
+        return Ok(Some(format!("index {name} was suspended by a download, and has been restored")));
     }
-    Ok(notices)
+    let has_changed = index.rebuild(copy)? && (differs || entries()? != before);
+    Ok(has_changed.then(|| {
+        format!(
+            "index {name} was rebuilt and its entries changed, so lookups and UNIQUE checks may now give other \
+             results: the file's application computes it differently, for example with ICU's lower() or another \
+             SQLite version"
+        )
+    }))
 }
 
 /// Adapts and rechecks the copy of an uploaded file at apply time. [`check_upload`] has already accepted these bytes, so only
@@ -214,6 +214,19 @@ impl From<Rejection> for CheckError {
     }
 }
 
+impl From<OperationError> for CheckError {
+    fn from(error: OperationError) -> CheckError {
+        match error {
+            OperationError::Rejected(Rejection { detail, .. }) => {
+                not_a_database(format!("the rows cannot be checked against the schema: {detail}"))
+                    .with_hint("drop the index, generated column or constraint that causes this")
+                    .into()
+            }
+            OperationError::Failed(error) => error.into(),
+        }
+    }
+}
+
 impl From<rusqlite::Error> for CheckError {
     fn from(error: rusqlite::Error) -> CheckError {
         let Some(cause) = sqlite_error(&error) else { return CheckError::Sqlite(error) };
@@ -245,9 +258,13 @@ impl From<rusqlite::Error> for CheckError {
 fn check(path: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
     check_verified_header(path)?;
     let mut connection = open_immutable(path)?;
-    let token = if let FileKind::Upload(token) = kind { Some(token.clone()) } else { None };
-    connection.progress_handler(STEPS_PER_CALL, token.map(|token| move || token.is_cancelled()))?;
-    let checked = check_content(&connection, kind);
+    let checked = if let FileKind::Upload(token) = kind {
+        // Loading the schema reads the statistics tables, whose definitions have not been checked yet.
+        connection.progress_handler(STEPS_PER_CALL, Some(token.probe()))?;
+        token.meter().context().run(|| check_content(&mut connection, kind)).0
+    } else {
+        check_content(&mut connection, kind)
+    };
     checksum::check(&connection)?;
     checked
 }
@@ -309,7 +326,7 @@ fn check_header(path: &Path) -> Result<(), CheckError> {
     Ok(())
 }
 
-fn check_content(connection: &Connection, kind: FileKind<'_>) -> Result<Findings, CheckError> {
+fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Findings, CheckError> {
     let mut findings = Findings::default();
     check_schema(connection, kind)?;
     let id = match kind {
@@ -334,17 +351,21 @@ fn check_content(connection: &Connection, kind: FileKind<'_>) -> Result<Findings
     }
     let found = match kind {
         FileKind::Admitted | FileKind::Copy(_) => None,
-        FileKind::Catalogue => integrity::find(connection, "PRAGMA quick_check(1)", |_| false)?,
-        FileKind::Upload(_) => {
+        FileKind::Catalogue => {
+            metered::run(connection, || false, |it| integrity::find(it, "PRAGMA quick_check(1)", |_| false))?
+        }
+        FileKind::Upload(token) => {
             // Computed indexes are rebuilt anyway. Indexes with an application-defined collation cannot be verified
             // here.
             let mut ignored: Vec<String> = indexes::computed(connection)?.into_iter().map(|index| index.name).collect();
             ignored.extend(missing::unordered_indexes(connection)?);
-            integrity::find(connection, &format!("PRAGMA integrity_check({FINDINGS_MAX})"), |finding| {
+            let is_expected = |finding: &str| {
                 let index = ignored.iter().find(|index| d3b::sql::message::is_about(finding, index));
                 findings.differing_indexes.extend(index.cloned());
                 index.is_some()
-            })?
+            };
+            let check = format!("PRAGMA integrity_check({FINDINGS_MAX})");
+            metered::run(connection, token.probe(), |it| integrity::find(it, &check, is_expected))?
         }
     };
     // A full-text index may lag behind its table, and rows may violate a constraint that was added later.
@@ -391,6 +412,12 @@ fn check_schema(connection: &Connection, kind: FileKind<'_>) -> Result<(), Check
                 "these tables are internal to d3b; download databases from d3b instead of copying its data files";
             let detail = format!("schema object {name} is, or refers to, a table with the reserved prefix sqlite_d3b_");
             return Err(not_a_database(detail).with_hint(hint).into());
+        }
+        // SQLite and d3b read these tables outside of any limits, and take `sqlite_dbpage` for the built-in one.
+        let is_computed = || d3b::sql::tokens(sql).any(|token| token.is_any(&["AS", "DEFAULT", "VIRTUAL"]));
+        if text::starts_with(name, "sqlite_") && (is_computed() || name.eq_ignore_ascii_case("sqlite_dbpage")) {
+            let detail = format!("schema object {name} has a name that SQLite reserves, but SQLite did not create it");
+            return Err(not_a_database(detail).with_hint("rename or remove it").into());
         }
         if text::may_join_on_rootpage(sql) {
             let detail = format!("{name} may join on sqlite_schema.rootpage, which differs between replicas");

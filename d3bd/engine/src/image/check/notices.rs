@@ -3,8 +3,9 @@
 use d3b::Reason;
 use d3b::sql::{quoted_name, tokens};
 use d3b_sqlite::error::{has_code, message, reason};
+use d3b_sqlite::metered::Metered;
 use d3b_sqlite::missing;
-use rusqlite::{Connection, ErrorCode, OptionalExtension as _};
+use rusqlite::{ErrorCode, OptionalExtension as _};
 
 use crate::database::InternalSql as _;
 use crate::database::storage::integrity::{self, Cause, shorten};
@@ -19,7 +20,7 @@ const NOTICES_MAX: usize = 100;
 ///
 /// Fails if the copy cannot be read.
 pub(super) fn find(
-    copy: &Connection,
+    copy: &Metered<'_>,
     mut contents: Option<String>,
     should_continue: impl Fn() -> bool,
 ) -> rusqlite::Result<Vec<String>> {
@@ -65,7 +66,7 @@ pub(super) fn limit(notices: Vec<String>) -> Vec<String> {
 }
 
 /// SQLite does not enforce foreign keys by default, so an application may never have noticed that they are broken.
-fn check_foreign_keys(copy: &Connection, table: &str) -> rusqlite::Result<Option<String>> {
+fn check_foreign_keys(copy: &Metered<'_>, table: &str) -> rusqlite::Result<Option<String>> {
     let sql = format!("PRAGMA main.foreign_key_check({})", quoted_name(table));
     let problem = match copy.query_row(&sql, [], |row| row.get::<_, String>(2)).optional() {
         Ok(parent) => parent.map(|parent| format!("a row has no parent in {parent}")),
@@ -77,7 +78,7 @@ fn check_foreign_keys(copy: &Connection, table: &str) -> rusqlite::Result<Option
 }
 
 /// Finds stored generated columns whose values d3b would compute differently.
-fn check_stored_columns(copy: &Connection, table: &str, definition: &str) -> rusqlite::Result<Vec<String>> {
+fn check_stored_columns(copy: &Metered<'_>, table: &str, definition: &str) -> rusqlite::Result<Vec<String>> {
     let expressions = generated_expressions(definition);
     if expressions.is_empty() {
         return Ok(Vec::new());

@@ -39,8 +39,13 @@ impl CancelToken {
 
     /// A meter that charges SQLite's memory to the read's client, and stops when the read is cancelled.
     pub(crate) fn meter(&self) -> Meter {
+        Meter::read(self.client, self.probe())
+    }
+
+    /// Returns a function that calls [`CancelToken::is_cancelled`].
+    pub(crate) fn probe(&self) -> impl Fn() -> bool + Send + use<> {
         let token = self.clone();
-        Meter::read(self.client, move || token.is_cancelled())
+        move || token.is_cancelled()
     }
 
     /// An empty reservation that is charged to the read's client.

@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use d3b::{DatabaseId, Slot};
-use d3b_sqlite::checksum;
+use d3b_sqlite::error::{OperationError, has_code};
+use d3b_sqlite::{checksum, metered, records};
+use rusqlite::ErrorCode;
 
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::integrity::{self, Cause, IntegrityWarnings};
@@ -127,15 +129,27 @@ fn verify(
     let DatabaseImage { state, mut connection } = image;
     let handler_pace = Arc::clone(pace);
     connection.progress_handler(STEPS_PER_CALL, Some(move || !handler_pace.read(0)))?;
-    *finding = integrity::find(&connection, &format!("PRAGMA quick_check({FINDINGS_MAX})"), |_| false)?;
-    if let Some((Cause::Index | Cause::Structure, reason)) = finding {
-        return Err(DatabaseError::corrupt(reason.clone()));
+    if let Some(reason) = records::check_pages(&connection)? {
+        *finding = Some((Cause::of(&reason), reason.clone()));
+        return Err(DatabaseError::corrupt(reason));
     }
-    // `quick_check` does not read free pages, but a backup does.
+    // That check does not read free pages, but a backup does.
     if connection.query_row("PRAGMA freelist_count", [], |row| row.get::<_, u32>(0))? > 0 {
         checksum::read_all_pages(&connection)?;
     }
     let digest = digest(&connection, &mut |bytes| pace.read(bytes))?;
-    let digest = digest.ok_or_else(|| std::io::Error::other("the scrub was cancelled"))?;
+    // The stored bytes are intact, so whatever else SQLite finds is only a warning.
+    let pace = Arc::clone(pace);
+    let check = format!("PRAGMA quick_check({FINDINGS_MAX})");
+    *finding = match metered::run(&mut connection, move || !pace.read(0), |it| integrity::find(it, &check, |_| false)) {
+        Ok(found) => found,
+        Err(OperationError::Rejected(rejection)) => {
+            Some((Cause::Unchecked, format!("the rows cannot be checked against the schema: {}", rejection.detail)))
+        }
+        Err(OperationError::Failed(error)) if has_code(&error, ErrorCode::DatabaseCorrupt) => {
+            Some((Cause::Contents, error.to_string()))
+        }
+        Err(OperationError::Failed(error)) => return Err(error.into()),
+    };
     Ok(Scrubbed::Intact { slot: state.slot, chain: state.fingerprint, digest })
 }

@@ -8,9 +8,8 @@ use std::path::Path;
 
 use d3b::entry::FingerprintRead;
 use d3b::{DatabaseId, SqliteVersion};
-use d3b_sqlite::connection;
-use d3b_sqlite::error::is_corruption;
-use d3b_sqlite::guard::Mode;
+use d3b_sqlite::error::{OperationError, is_corruption};
+use d3b_sqlite::{connection, indexes, metered};
 
 use crate::database;
 use crate::database::storage::files;
@@ -27,16 +26,20 @@ pub fn own() -> SqliteVersion {
 ///
 /// # Errors
 ///
-/// Fails on an I/O error, or if the values computed by this SQLite version violate a unique index.
+/// Fails on an I/O error, if the values computed by this SQLite version violate a unique index, or if the work exceeds
+/// its [limits](metered).
 pub fn reindex_file(path: &Path) -> io::Result<()> {
-    let rebuilt = connection::open_writer(path).and_then(|(connection, guard)| {
-        guard.set(Mode::Internal);
-        d3b_sqlite::indexes::rebuild(&connection)?;
-        connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
-    });
-    rebuilt.or_else(|error| if is_corruption(&error) { Ok(()) } else { Err(error) }).map_err(|error| {
-        io::Error::other(format!("SQLite {} cannot rebuild the indexes of {}: {error}", own(), path.display()))
-    })
+    let rebuild = || {
+        let (mut connection, _) = connection::open_writer(path)?;
+        metered::run(&mut connection, || false, indexes::rebuild)?;
+        Ok(connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
+    };
+    let cause = match rebuild() {
+        Err(OperationError::Rejected(rejection)) => rejection.detail,
+        Err(OperationError::Failed(error)) if !is_corruption(&error) => error.to_string(),
+        Ok(()) | Err(OperationError::Failed(_)) => return Ok(()),
+    };
+    Err(io::Error::other(format!("SQLite {} cannot rebuild the indexes of {}: {cause}", own(), path.display())))
 }
 
 /// Calls [`reindex_file`] for each database in a directory.

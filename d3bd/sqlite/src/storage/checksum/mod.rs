@@ -95,6 +95,7 @@ fn compute(source: &Path, database: &Path, inspect: &mut dyn FnMut(&[u8])) -> io
     let page_bytes = usize::from(buffer[16]) << 8 | usize::from(buffer[17]) << 16;
     let page_bytes = if is_page_size(page_bytes) { page_bytes } else { 4_096 };
     while length > 0 {
+        crate::time_slice::heartbeat();
         inspect(&buffer[..length]);
         for page in buffer[..length.next_multiple_of(page_bytes)].chunks(page_bytes) {
             sums.record(offset, page)?;
