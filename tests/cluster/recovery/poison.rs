@@ -2,11 +2,15 @@
 //! chosen by the test.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use d3b::Code;
 use d3b::api::{LogPage, RequestOutcome};
+use d3b_tests::wait::wait_until_within;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
+
+use crate::limits::slow_queries::PAUSE_VARIABLE;
 
 /// Environment variable that makes a replica abort on statements containing its value.
 const DEADLY: &str = "D3B_TEST_DEADLY";
@@ -104,6 +108,42 @@ fn nonterminating_entry_is_voided() {
     assert_eq!(send(&cluster, 1, "INSERT INTO t VALUES('endless poison')"), None, "the process should be killed");
     restart_until(&mut cluster, "the entry is voided", |cluster| outcome(cluster, 1).as_deref() == Some("voided"));
     cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
+}
+
+#[test]
+fn entry_that_escapes_the_step_limit_is_voided_without_a_crash() {
+    let cluster = Cluster::with(ClusterOptions::default().environment("D3B_TEST_CPU_MAX", "50"));
+    cluster.create_with("shop", "t(x)");
+    send(&cluster, 1, "INSERT INTO t SELECT sum(value) FROM generate_series(1, 50000000)");
+    wait_until("the entry is voided on all replicas", || {
+        cluster.ids().into_iter().all(|id| outcome(&cluster, id).as_deref() == Some("voided"))
+    });
+    cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
+    cluster.assert_same_everywhere();
+}
+
+/// Each rebuild of the index pauses 100 times, for 5 s in all. The watchdog would end a silent job after 3 s.
+#[test]
+fn watchdog_lets_a_slow_upload_and_a_slow_branch_finish() {
+    let options = ClusterOptions::replicas(1).environment("D3B_TEST_APPLY_MAX", "2000");
+    let cluster = Cluster::with(options.environment(PAUSE_VARIABLE, "50"));
+    let replica = cluster.replica(1);
+    cluster.create_with("other", "t(x)");
+    let path = cluster.directory().join("slow.sqlite");
+    let schema = "CREATE TABLE t AS WITH n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n LIMIT 10000) SELECT x FROM n;
+                  CREATE INDEX doubled ON t(x + x)";
+    rusqlite::Connection::open(&path).unwrap().execute_batch(schema).unwrap();
+    std::thread::scope(|scope| {
+        let slow = scope.spawn(|| {
+            replica.put("/v1/db/slow/file?timeout=2m", &std::fs::read(&path).unwrap()).expect(201);
+            replica.post("/v1/db/slow/branches?timeout=2m", &json!({ "name": "branch" })).expect(201);
+        });
+        wait_until_within(Duration::from_secs(240), "both copies have finished", || {
+            replica.run("other", "INSERT INTO t VALUES(1)");
+            slow.is_finished()
+        });
+    });
+    assert_eq!(replica.value("branch", "SELECT x FROM t WHERE x + x = 14"), 7);
 }
 
 #[test]

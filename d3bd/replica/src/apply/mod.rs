@@ -149,6 +149,7 @@ pub(crate) struct ApplierParts {
     pub(crate) has_catalogue: bool,
     pub(crate) data_dir: PathBuf,
     pub(crate) marks: Arc<CrashMarker>,
+    pub(crate) long_jobs: watchdog::LongJobs,
     pub(crate) log: LogReader,
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,

@@ -13,8 +13,9 @@ use std::thread::{self, Scope, Thread};
 use std::time::{Duration, Instant};
 
 use d3b::{DatabaseId, lock};
-use d3b_engine::{Job, ThreadPriority};
+use d3b_engine::{Job, ThreadPriority, TimeSlice};
 
+use super::watchdog::LongJobs;
 use super::{Applier, ApplierWaker, NextStep, Work};
 use crate::storage::blobs::BlobStore;
 use crate::tasks::process::Stop;
@@ -43,6 +44,8 @@ struct ApplyPool {
     helpers: Vec<SyncSender<Work>>,
     /// Jobs running at normal priority.
     watched: Mutex<Vec<WatchedJob>>,
+    /// The other running jobs, which the watchdog monitors.
+    long_jobs: LongJobs,
     /// The thread that monitors `watched`. It is parked while that list is empty.
     supervisor: Thread,
     is_asleep: AtomicBool,
@@ -52,6 +55,7 @@ struct ApplyPool {
 
 struct WatchedJob {
     database: DatabaseId,
+    slice: Arc<TimeSlice>,
     started_at: Instant,
     /// `None` if its thread has lost the seat.
     seat: Option<usize>,
@@ -67,6 +71,7 @@ pub(super) fn run(applier: Applier, inbox: Receiver<Work>) -> Option<Applier> {
     let (helpers, inboxes): (Vec<_>, Vec<_>) = (1..seats).map(|_| sync_channel(1)).unzip();
     let pool = ApplyPool {
         blobs: applier.parts.blobs.clone(),
+        long_jobs: Arc::clone(&applier.parts.long_jobs),
         waker: applier.waker.clone(),
         stop: Arc::clone(&applier.parts.stop),
         applier: Mutex::new(applier),
@@ -138,6 +143,7 @@ impl ApplyPool {
         let database = job.database();
         lock(&self.watched).push(WatchedJob {
             database,
+            slice: job.slice(),
             started_at: Instant::now(),
             seat: Some(seat),
             priority,
@@ -147,7 +153,11 @@ impl ApplyPool {
             self.supervisor.unpark();
         }
         job.run(&self.blobs);
-        lock(&self.watched).extract_if(.., |job| job.database == database).any(|job| job.seat.is_some())
+        let watched = lock(&self.watched).extract_if(.., |job| job.database == database).next();
+        if watched.is_none() {
+            lock(&self.long_jobs).remove(&database);
+        }
+        watched.is_some_and(|job| job.seat.is_some())
     }
 
     /// Checks the running jobs once.
@@ -158,7 +168,10 @@ impl ApplyPool {
             job.seat.take_if(|seat| self.fill(scope, *seat));
         }
         let is_long = |job: &mut WatchedJob| job.is_slow && job.started_at.elapsed() >= USUAL_PRIORITY_MAX;
-        watched.extract_if(.., is_long).for_each(|job| job.priority.lower(SLOW_NICENESS));
+        for job in watched.extract_if(.., is_long) {
+            job.priority.lower(SLOW_NICENESS);
+            lock(&self.long_jobs).insert(job.database, job.slice);
+        }
         let became_slow =
             |job: &WatchedJob| !job.is_slow && job.seat.is_none() && job.started_at.elapsed() >= QUICK_MAX;
         let is_idle = watched.is_empty();
