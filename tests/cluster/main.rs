@@ -79,6 +79,7 @@ mod recovery {
     pub mod poison;
     pub mod repair;
     pub mod stale_disk;
+    pub mod stuck_database;
 }
 
 mod replication {

@@ -69,6 +69,8 @@ pub enum Event<D> {
         count: Option<u64>,
         /// The applied slot when the last complete scan started. A learner scans repeatedly.
         scanned: Slot,
+        /// Whether every missing database has been reported as [`Event::Corrupt`].
+        is_audited: bool,
     },
     /// A new measurement of local free disk space.
     Disk(DiskReport),
@@ -161,7 +163,8 @@ pub struct LockRequest {
 #[derive(Debug)]
 pub struct ApplyRange {
     pub slots: RangeInclusive<Slot>,
-    /// The voided slots in `slots`. The engine rejects these entries without executing them.
+    /// The voided slots in `slots`, and with the first range also those of parked entries. The engine rejects these entries
+    /// without executing them.
     pub voided: Vec<Slot>,
 }
 

@@ -107,8 +107,10 @@ pub struct Start {
     pub base: Slot,
     /// The last slot in the log.
     pub last: Slot,
-    /// Every entry up to this slot is durably applied.
+    /// Every entry up to this slot is durably applied, or the engine has parked a copy of it.
     pub applied: Slot,
+    /// Every entry up to this slot is durably applied.
+    pub durable: Slot,
     /// The stored start IDs of this replica and its peers. See [`d3b_paxos::starts`].
     pub starts: Starts,
     /// How often a process renews its start ID. Without renewal, other members could not detect a disk copy that was
@@ -191,9 +193,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 peers: Peers::default(),
                 links: PeerLinks::new(start.settings.id),
                 disks: Disks::default(),
-                upgrade: SqliteUpgrade::new(start.settings.id, start.sqlite, start.upgrade_marker, start.applied),
+                upgrade: SqliteUpgrade::new(start.settings.id, start.sqlite, start.upgrade_marker, start.durable),
                 applied: start.applied,
                 failed: Vec::new(),
+                unserved: 0,
                 start,
             },
         };
@@ -325,7 +328,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::MemberRequest { ticket, request, deadline } => {
                 self.membership().begin_member_request(ticket, request, deadline)?
             }
-            Event::MissingFiles { count, scanned } => {
+            Event::MissingFiles { count, scanned, is_audited } => {
+                self.local.disks.is_audited = is_audited;
                 self.local.disks.missing_files = count;
                 self.local.disks.files_scanned = scanned;
             }

@@ -25,6 +25,8 @@ pub(crate) struct Local<S, D> {
     pub(crate) applied: Slot,
     /// The entries that the engine repeatedly fails to apply, in slot order.
     pub(crate) failed: Vec<FailedEntry>,
+    /// See [`About::unserved`].
+    pub(crate) unserved: u64,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
@@ -149,7 +151,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// Describes this replica's capabilities and disk state.
     pub(crate) fn about(&self) -> About {
         let sqlite = self.upgrade.standing();
-        About { execution: self.start.execution, missing_files: self.missing_files(), disk: self.disks.disk, sqlite }
+        About {
+            execution: self.start.execution,
+            missing_files: self.missing_files(),
+            unserved: self.disks.is_audited.then_some(self.unserved),
+            disk: self.disks.disk,
+            sqlite,
+        }
     }
 
     /// Returns a member's last known [`Local::about`].

@@ -172,6 +172,8 @@ pub struct About {
     pub execution: u32,
     /// The number of files that the member still has to fetch, or `None` if unknown.
     pub missing_files: Option<u64>,
+    /// A hash of the set of databases that are out of service on the member: 0 if it is empty, `None` if unknown.
+    pub unserved: Option<u64>,
     /// The member's disk space, or `None` before its first measurement.
     pub disk: Option<DiskReport>,
     pub sqlite: UpgradeStatus,
@@ -265,8 +267,8 @@ pub enum MemberFailure {
     /// The entry cannot be voided, because a member may still apply it and respond to its client.
     #[error("replica {0} has not reached slot {1} yet; wait until it either applies the entry or stalls")]
     NotReached(ReplicaId, Slot),
-    /// The replica being removed is the only one known to have all media files.
-    #[error("replica {0} is the only replica known to have all media files")]
+    /// The replica being removed is the only one known to have all databases and media files.
+    #[error("replica {0} is the only replica known to have all databases and media files")]
     Files(ReplicaId),
     /// The joining replica has the address of a member that is still running.
     #[error("replica {0} has the same peer address and is still running")]

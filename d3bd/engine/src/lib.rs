@@ -32,6 +32,7 @@ use std::path::PathBuf;
 use d3b::{Digest, ReplicaId};
 
 pub use catalogue::lineage::LiveDatabase;
+pub use catalogue::parked::ParkedEntry;
 pub use d3b_sqlite::disk_space::{Sizes, set_disk_reserve};
 pub use d3b_sqlite::limits::SQL_BYTES_MAX;
 pub use d3b_sqlite::patches::ensure_patched_sqlite;

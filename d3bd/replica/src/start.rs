@@ -180,7 +180,7 @@ impl OpenReplica {
             catalogue::open_engine(&settings.data_dir, options, &log, &blobs, upgrade_marker)?;
         let reached = crash_marker::reached(&settings.data_dir).map_err(directory)?;
         check_end(&settings.data_dir, &log, &mut engine, reached)?;
-        let open_marks = || CrashMarker::open(&settings.data_dir, engine.resume_after(), log.last);
+        let open_marks = || CrashMarker::open(&settings.data_dir, engine.durable(), log.last);
         // On a full disk, take space for this small file from the log's reserve.
         let marks = open_marks().or_else(|error| {
             let has_space = is_disk_full(&error) && log::Reserve::of(&settings.data_dir).release();
@@ -287,6 +287,7 @@ impl OpenReplica {
             base,
             last,
             applied: engine.resume_after(),
+            durable: engine.durable(),
             starts,
             start_lifetime: START_LIFETIME,
             repair: Repair {
@@ -607,11 +608,16 @@ fn check_end(data_dir: &Path, opened: &log::OpenLog, engine: &mut Engine, reache
 /// it before crashing.
 fn find_stall(marks: &CrashMarker, log: &log::LogReader, engine: &mut Engine) -> Result<Option<Stall>, ReplicaError> {
     let Some(stall) = marks.crash_history().stall() else { return Ok(None) };
-    let records = log.read(stall.slot, stall.slot, 0).map_err(|error| ReplicaError::Poisoned(error.to_string()))?;
+    let records = if stall.slot > engine.resume_after() {
+        log.read(stall.slot, stall.slot, 0).map_err(|error| ReplicaError::Poisoned(error.to_string()))?
+    } else {
+        let parked = engine.parked().filter(|slot| *slot == stall.slot);
+        parked.map(|slot| engine.parked_record(slot)).collect::<Result<_, _>>()?
+    };
     match records.first().map(|record| engine.has_applied(&chosen_entry(record, false))).transpose() {
         // The running replica receives the report, and restarts to recover its catalogue.
         Err(d3b_engine::Fatal::Sqlite { source, .. }) if d3b_engine::is_checksum_mismatch(&source) => Ok(Some(stall)),
-        applied => Ok((applied? != Some(true)).then_some(stall)),
+        applied => Ok((!applied?.unwrap_or(stall.slot <= engine.resume_after())).then_some(stall)),
     }
 }
 

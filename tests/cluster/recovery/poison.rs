@@ -40,7 +40,11 @@ fn send(cluster: &Cluster, id: u32, sql: &str) -> Option<u16> {
 
 /// Restarts crashed replicas, like systemd, until `done` holds. Returns the crash count per replica.
 #[track_caller]
-fn restart_until(cluster: &mut Cluster, what: &str, mut done: impl FnMut(&Cluster) -> bool) -> BTreeMap<u32, u32> {
+pub(super) fn restart_until(
+    cluster: &mut Cluster,
+    what: &str,
+    mut done: impl FnMut(&Cluster) -> bool,
+) -> BTreeMap<u32, u32> {
     let mut crashes = BTreeMap::new();
     wait_until(what, || {
         for id in cluster.ids() {

@@ -87,6 +87,7 @@ impl DriverCluster {
             base: Slot(1),
             last: Slot::ZERO,
             applied: Slot::ZERO,
+            durable: Slot::ZERO,
             starts: Starts::default(),
             start_lifetime: Ticks(10_000),
             stall: None,

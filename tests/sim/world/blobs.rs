@@ -126,7 +126,11 @@ impl<M: Machine> World<M> {
         for digest in missing {
             self.prefetch(id, BlobReference { digest, size: 8 })?;
         }
-        if changed { self.event(id, Event::MissingFiles { count: Some(count), scanned }) } else { Ok(()) }
+        if changed {
+            self.event(id, Event::MissingFiles { count: Some(count), scanned, is_audited: true })
+        } else {
+            Ok(())
+        }
     }
 
     /// Asks the driver to compact the log if it exceeds the retention limit.

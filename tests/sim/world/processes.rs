@@ -80,6 +80,7 @@ impl<M: Machine> World<M> {
             base: node.disk.log.get().base(),
             last,
             applied: machine.resume_after(),
+            durable: machine.resume_after(),
             starts: node.disk.starts.clone(),
             start_lifetime: Ticks(2_000),
             stall,

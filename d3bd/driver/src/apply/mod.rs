@@ -39,7 +39,8 @@ impl<S: Storage> Active<S> {
         if start > end {
             return;
         }
-        let voided = self.core.configuration().voided.slots().filter(|slot| (start..=end).contains(slot)).collect();
+        let first = ctx.start.before_parked(self.dispatched).next();
+        let voided = self.core.configuration().voided.slots().filter(|slot| (first..=end).contains(slot)).collect();
         debug_assert!(start > self.dispatched, "an entry was dispatched twice");
         self.dispatched = end;
         self.batching.begin(ctx.now.ticks);

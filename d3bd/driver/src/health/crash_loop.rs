@@ -51,6 +51,8 @@ pub struct CrashHistory {
     forgotten: Slot,
     /// The inclusive range of entries to apply one at a time.
     suspects: Option<(Slot, Slot)>,
+    /// The number of crashes that have added suspects.
+    crashes: u32,
     /// The most recent sole suspect, and the number of crashes attributed to it.
     alone: Option<(Slot, u32)>,
     stall: Option<Stall>,
@@ -76,6 +78,7 @@ impl CrashHistory {
     }
 
     fn blame(&mut self, first: Slot, end: Slot) {
+        self.crashes = self.suspects.map_or(1, |_| self.crashes.saturating_add(1));
         let (from, upto) = self.suspects.unwrap_or((first, end));
         self.suspects = Some((from.min(first), upto.max(end)));
         if first != end {
@@ -98,6 +101,12 @@ impl CrashHistory {
     #[must_use]
     pub fn possibly_applied(&self) -> Slot {
         self.forgotten
+    }
+
+    /// Whether more than one process has crashed on the suspects. A single crash is usually a kill or a power failure.
+    #[must_use]
+    pub fn is_repeated(&self) -> bool {
+        self.crashes > 1
     }
 
     #[must_use]

@@ -161,6 +161,8 @@ pub(crate) struct Disks {
     pub(crate) missing_files: Option<u64>,
     /// The applied slot when the last complete scan for missing files started.
     pub(crate) files_scanned: Slot,
+    /// Whether the engine has looked for missing databases.
+    pub(crate) is_audited: bool,
     /// Local disk space, or `None` before the first measurement.
     pub(crate) disk: Option<DiskReport>,
     /// Whether the local disk is full, causing writes to be rejected or blocked.

@@ -416,6 +416,7 @@ pub(crate) mod tests {
             base: Slot(1),
             last: Slot::ZERO,
             applied: Slot::ZERO,
+            durable: Slot::ZERO,
             starts: d3b_paxos::starts::Starts::default(),
             start_lifetime: Ticks(10_000),
             repair,
@@ -610,6 +611,7 @@ pub(crate) mod tests {
             start.base = Slot(10);
             start.last = Slot(12);
             start.applied = Slot(12);
+            start.durable = start.applied;
             let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
             let reference = d3b::BlobReference { digest: d3b::Digest([1; 32]), size: 1 };
             let message = PeerMessage::SnapshotReady { slot: Slot(slot), manifest: reference, vouched: None };
@@ -690,6 +692,7 @@ pub(crate) mod tests {
             start.base = Slot(10);
             start.last = Slot(12);
             start.applied = Slot(12);
+            start.durable = start.applied;
             let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
             for &(from, applied) in gossip {
                 let message = PeerMessage::Gossip { applied: Slot(applied), fingerprints: Vec::new() };

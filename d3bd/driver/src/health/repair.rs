@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{DurabilityProof, Effect, Health, RepairFailure, Stage};
 
@@ -57,6 +58,7 @@ impl Repairs {
 impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     /// Handles the engine's complete list of out-of-service databases.
     pub(crate) fn handle_corrupt(&mut self, databases: &BTreeSet<DatabaseId>) {
+        self.local.unserved = databases.iter().map(|id| xxh3_64(id.to_string().as_bytes())).fold(0, u64::wrapping_add);
         let corrupt = &mut self.repairs.corrupt;
         let before = corrupt.len();
         corrupt.retain(|database, attempts| attempts.next_at.is_none() || databases.contains(database));

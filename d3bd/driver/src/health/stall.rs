@@ -28,9 +28,16 @@ use crate::message::{MemberFailure, PeerMessage};
 use crate::{Blocked, Driver, DurabilityProof, Effect, Local, Stall, Start, Unavailable};
 
 impl Start {
+    /// Lowers a slot that has not advanced since the start, so that it excludes the parked entries. The engine only begins
+    /// with them when it gets its first range.
+    pub(crate) fn before_parked(&self, slot: Slot) -> Slot {
+        if slot > self.applied { slot } else { self.durable }
+    }
+
     /// Returns the stall found at startup, unless its entry has since been applied or voided.
     pub(crate) fn pending_stall(&self, applied: Slot, voided: Option<&Voided>) -> Option<Stall> {
-        self.stall.filter(|stall| stall.slot > applied && !voided.is_some_and(|voided| voided.contains(stall.slot)))
+        let executed = self.before_parked(applied);
+        self.stall.filter(|stall| stall.slot > executed && !voided.is_some_and(|voided| voided.contains(stall.slot)))
     }
 }
 
@@ -65,7 +72,16 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         if id == self.me() {
             return self.stalled();
         }
-        self.peers.get(id)?.stall.filter(|stall| !self.has_applied(id, stall.slot))
+        let has_passed = |slot| {
+            let is_voided = self.voided().is_some_and(|voided| voided.contains(slot));
+            self.peers.applied(id) >= Some(slot) && (is_voided || self.has_executed(id, slot))
+        };
+        self.peers.get(id)?.stall.filter(|stall| !has_passed(stall.slot))
+    }
+
+    /// Whether a peer has committed an entry, and not only deferred or parked it.
+    pub(crate) fn has_executed(&self, id: ReplicaId, slot: Slot) -> bool {
+        self.peers.applied(id) >= Some(slot) && self.peers.about(id).is_none_or(|about| about.sqlite.executed >= slot)
     }
 
     /// Handles the engine's list of failed entries.
@@ -97,8 +113,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 
     fn has_applied(&self, id: ReplicaId, slot: Slot) -> bool {
         let applied = if id == self.me() { Some(self.applied) } else { self.peers.applied(id) };
-        // A deferred entry is reported as applied, but can still fail later.
-        applied.is_some_and(|applied| applied >= slot) && self.failed_on(id).iter().all(|entry| entry.slot != slot)
+        // A deferred or parked entry is reported as applied, but can still fail later.
+        applied >= Some(slot) && self.stall_at(id, slot).is_none()
     }
 
     /// Returns a change that voids an entry automatically. Every member must be certain that it never applied the
@@ -147,7 +163,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     pub(crate) fn broadcast_stall(&mut self) {
         let Some(stall) = self.local.stalled() else { return };
         self.local.send_to_members(&PeerMessage::Stalled(stall));
-        if self.local.applied == stall.slot.previous() {
+        if self.local.applied >= stall.slot.previous() {
             self.snapshots().skip_by_snapshot(stall.slot);
         }
     }
@@ -168,7 +184,8 @@ impl<S: Storage> Active<S> {
     /// slot that it has applied.
     fn void_entries<D>(&self, ctx: &mut Context<'_, D>, chosen: &Configuration) -> Result<(), Slot> {
         let known = &self.core.configuration().voided;
-        for slot in chosen.voided.slots().filter(|slot| !known.contains(*slot) && *slot <= self.dispatched) {
+        let dispatched = ctx.start.before_parked(self.dispatched);
+        for slot in chosen.voided.slots().filter(|slot| !known.contains(*slot) && *slot <= dispatched) {
             let failed = ctx.failed.iter().find(|entry| entry.slot == slot).ok_or(slot)?;
             ctx.effects.push(Effect::Void(*failed));
         }
@@ -188,6 +205,7 @@ mod tests {
     fn stalled(voided: &[Slot]) -> Driver<Empty, Written> {
         let mut start = start(3, Repair::default());
         start.applied = SLOT.previous();
+        start.durable = start.applied;
         start.last = Slot(9);
         start.stall = Some(Stall { slot: SLOT, certain: true });
         let configuration = start.configuration.take().expect("the cluster is formed");
@@ -251,7 +269,7 @@ mod tests {
         for (executed, expected) in [(SLOT.previous(), Ok(())), (SLOT, rejected.clone())] {
             let mut driver = stalled(&[]);
             let sqlite = crate::message::UpgradeStatus { executed, ..driver.local.upgrade.standing() };
-            let about = crate::message::About { execution: 1, missing_files: None, disk: None, sqlite };
+            let about = crate::message::About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
             receive(&mut driver, 2, PeerMessage::About(about));
             receive(&mut driver, 2, PeerMessage::Gossip { applied: SLOT, fingerprints: Vec::new() });
             let configuration = driver.local.core().unwrap().configuration().clone();
@@ -290,6 +308,7 @@ mod tests {
     fn failing(is_promised: bool) -> Driver<Empty, Written> {
         let mut start = start(3, Repair::default());
         start.applied = Slot(7);
+        start.durable = start.applied;
         start.last = Slot(9);
         let mut driver = Driver::new(start, Empty, now(0)).unwrap();
         driver.handle(now(1), Event::FailedEntries(failed(is_promised))).unwrap();

@@ -197,7 +197,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             && self.local.is_present(*id)
             && !configuration.is_reader(*id)
             && self.has_all_files(*id, configuration.slot)
-            && !next.voters().any(|voter| self.has_all_files(voter, configuration.slot))
+            && !next
+                .voters()
+                .any(|voter| self.has_all_files(voter, configuration.slot) && self.has_databases_of(voter, *id))
         {
             return Err(MemberFailure::Files(*id));
         }
@@ -266,7 +268,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         if !member.votes && !member.is_reader() {
             return Some(Change::Promote { id });
         }
-        member.replaces.filter(|old| configuration.members.contains_key(old)).map(|old| Change::Remove { id: old })
+        let old = member.replaces.filter(|old| configuration.members.contains_key(old))?;
+        (!self.local.is_present(old) || self.has_databases_of(id, old)).then_some(Change::Remove { id: old })
+    }
+
+    /// Returns whether a member serves every database that `other` serves. If both lack different ones, repairs will change that.
+    fn has_databases_of(&self, id: ReplicaId, other: ReplicaId) -> bool {
+        let unserved = |id| self.local.about_member(id).and_then(|about| about.unserved);
+        unserved(id).is_some_and(|hash| hash == 0 || Some(hash) == unserved(other))
     }
 
     fn has_caught_up(&self, id: ReplicaId, configuration: &Configuration, status: &Status) -> bool {
@@ -412,9 +421,35 @@ mod tests {
         let mut driver: Driver<Empty, Written> = Driver::new(with_reader(), Empty, now(0)).unwrap();
         let space = |writes| DiskReport { writes, deletions: writes, ..DiskReport::default() };
         driver.handle(now(0), Event::Disk(space(1 << 30))).unwrap();
-        let about = About { execution: 1, missing_files: None, disk: Some(space(9)), sqlite: driver.status().sqlite };
+        let about = About {
+            execution: 1,
+            missing_files: None,
+            unserved: None,
+            disk: Some(space(9)),
+            sqlite: driver.status().sqlite,
+        };
         driver.handle(now(0), Event::Peer { from: READER, message: PeerMessage::About(about) }).unwrap();
         assert_eq!(driver.status().limiting_disk, Some((ReplicaId(1), space(1 << 30))));
+    }
+
+    #[test]
+    fn member_is_not_removed_while_the_others_lack_its_databases() {
+        let [stays, leaves] = [ReplicaId(2), ReplicaId(3)];
+        let refused = Err(MemberFailure::Files(leaves));
+        for (unserved, expected) in [
+            ([Some(0), Some(0)], Ok(())),
+            ([Some(7), Some(7)], Ok(())),
+            ([Some(7), Some(0)], refused.clone()),
+            ([None, Some(0)], refused),
+        ] {
+            let mut driver: Driver<Empty, Written> = Driver::new(start(3, Repair::default()), Empty, now(0)).unwrap();
+            for (from, unserved) in [stays, leaves].into_iter().zip(unserved) {
+                let sqlite = driver.status().sqlite;
+                let about = About { execution: 1, missing_files: Some(0), unserved, disk: None, sqlite };
+                driver.handle(now(0), Event::Peer { from, message: PeerMessage::About(about) }).unwrap();
+            }
+            assert_eq!(driver.membership().check_change(&Change::Remove { id: leaves }), expected, "{unserved:?}");
+        }
     }
 
     #[test]

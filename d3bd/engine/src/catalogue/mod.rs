@@ -11,6 +11,7 @@ pub(crate) mod access;
 pub(crate) mod change;
 pub(crate) mod file_task;
 pub(crate) mod lineage;
+pub(crate) mod parked;
 pub(crate) mod quotas;
 pub(crate) mod released;
 mod restore;
@@ -51,6 +52,7 @@ use crate::error::Corruption;
 /// * `sqlite_d3b_former_names` has a row for each rename of those databases, at `until_slot`.
 /// * `sqlite_d3b_lineage`: see [`crate::catalogue::lineage`].
 /// * `sqlite_d3b_mark`: the durable mark. Every database is durable up to `slot`.
+/// * `sqlite_d3b_parked`, and the column `parked` of the mark: see [`crate::catalogue::parked`].
 /// * `sqlite_d3b_serials`: one row with the state of [`crate::catalogue::serials`] when the durable mark was written.
 /// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are corrupt. `slot` is the
 ///   durable mark at the time they were fenced.
@@ -106,9 +108,15 @@ const TABLES: &str = "
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_mark(
         id INTEGER PRIMARY KEY CHECK(id = 1),
-        slot INTEGER NOT NULL
+        slot INTEGER NOT NULL,
+        parked INTEGER NOT NULL
     );
-    INSERT INTO sqlite_d3b_mark(id, slot) VALUES(1, 0);
+    INSERT INTO sqlite_d3b_mark(id, slot, parked) VALUES(1, 0, 0);
+    CREATE TABLE sqlite_d3b_parked(
+        slot INTEGER PRIMARY KEY,
+        blobs BLOB NOT NULL,
+        record BLOB NOT NULL
+    );
     CREATE TABLE sqlite_d3b_serials(
         id INTEGER PRIMARY KEY CHECK(id = 1),
         executed BLOB NOT NULL

@@ -20,11 +20,12 @@ use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::sql::pragma::{PRAGMAS, PragmaRule};
 use d3b::{Counters, DatabaseId, Slot, mutant};
-use d3b_sqlite::error::{OperationError, sqlite_failure};
+use d3b_sqlite::error::{OperationError, is_full, sqlite_failure};
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
@@ -802,6 +803,19 @@ impl Database {
         let checkpointed = self.own("/*d3b*/PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()));
         // A failed sync belongs to this checkpoint, not to the next commit. Callers ignore some other errors.
         self.check_syncs().and(checkpointed)
+    }
+
+    /// Checkpoints and empties the WAL. Returns false if the disk is full, or a reader still needs the WAL after `wait`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the checkpoint or an fsync fails.
+    pub fn truncate_wal(&self, wait: Duration) -> rusqlite::Result<bool> {
+        self.connection.busy_timeout(wait)?;
+        let is_busy = self.value::<bool>("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)", []);
+        self.connection.busy_timeout(connection::BUSY_MAX)?;
+        let is_busy = is_busy.or_else(|error| if is_full(&error) { Ok(true) } else { Err(error) })?;
+        self.check_syncs().map(|()| !is_busy)
     }
 
     /// Recovers from a failed fsync: checkpoints the whole WAL, syncs the main file and truncates the WAL. Retrying the

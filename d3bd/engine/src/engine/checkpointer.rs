@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use d3b::fs::sync_directory;
 use d3b::{DatabaseId, Slot, mutant};
 use d3b_sqlite::error::is_full;
 
 use super::failed;
+use crate::catalogue::parked::{self, Parked, ParkedEntry};
 use crate::database::storage::files::{self, Checkpoint};
 use crate::error::{Fatal, file_failed};
 use crate::image::install;
@@ -19,9 +21,17 @@ use crate::{catalogue, database};
 /// Maximum number of dropped databases whose files are deleted per checkpoint. Deletion blocks new entries.
 const REMOVED_PER_CHECKPOINT: usize = 100;
 
+/// One call parks about this many bytes at most, because that blocks new entries.
+const PARKED_BYTES_PER_CALL: usize = 8 << 20;
+
 pub(crate) struct Checkpointer {
     /// Every database is durable up to this slot.
     pub(super) durable: Slot,
+    pub(super) parked: Parked,
+    /// What could be parked, according to the last complete checkpoint.
+    parkable: Parked,
+    /// Whether the catalogue's WAL may still have copies of entries that are no longer parked.
+    has_parked_in_wal: bool,
     /// Databases that may not be durable yet, each with the number of the first checkpoint that covers it.
     pub(crate) dirty: BTreeMap<DatabaseId, u64>,
     /// The number of the next checkpoint.
@@ -33,8 +43,17 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(super) fn new(durable: Slot) -> Checkpointer {
-        Checkpointer { durable, dirty: BTreeMap::new(), checkpoints: 0, has_pending_cleanup: true, pin: Arc::default() }
+    pub(super) fn new(durable: Slot, parked: Parked) -> Checkpointer {
+        Checkpointer {
+            durable,
+            has_parked_in_wal: parked.upto > Slot::ZERO,
+            parked,
+            parkable: Parked::default(),
+            dirty: BTreeMap::new(),
+            checkpoints: 0,
+            has_pending_cleanup: true,
+            pin: Arc::default(),
+        }
     }
 
     pub(super) fn is_needed(&self, scheduler: &Scheduler) -> bool {
@@ -50,6 +69,10 @@ impl Checkpointer {
         let slot = scheduler.committed(scheduler.queued, |_, record| {
             if record.is_running() { !mutant!(WatermarkPassesJob) } else { !mutant!(WatermarkPassesDeferred) }
         });
+        // An entry in the catalogue's queue may be a barrier, or belong to any database.
+        let upto =
+            scheduler.committed(scheduler.committed_soon(scheduler.queued), |id, _| id == DatabaseId::catalogue());
+        let parkable = Parked { upto, slots: scheduler.uncommitted_slots(upto) };
         let is_open = |record: &DatabaseRecord| record.is_running() || record.open_since().is_some();
         let served = self.dirty.keys().filter(|id| !scheduler.fenced.contains_key(id));
         scheduler.readers.watermarks.begin_sync(served.clone().copied());
@@ -58,6 +81,7 @@ impl Checkpointer {
         Checkpoint {
             number: self.checkpoints - 1,
             slot,
+            parkable,
             directory: scheduler.directory.clone(),
             databases,
             synced: None,
@@ -78,6 +102,9 @@ impl Checkpointer {
         self.dirty.retain(|_, number| *number > checkpoint.number);
         checkpoint.unsynced.into_iter().for_each(|id| scheduler.set_unsynced(id));
         let is_synced = scheduler.failures.unsynced.is_empty();
+        if is_synced && !scheduler.load().is_changing_catalogue {
+            self.parkable = checkpoint.parkable;
+        }
         if self.store_mark(if is_synced { checkpoint.slot } else { self.durable }, router, scheduler)? {
             self.remove_dropped(router, scheduler)?;
         }
@@ -115,7 +142,15 @@ impl Checkpointer {
         let failures = &mut scheduler.failures;
         failures.voided = failures.voided.split_off(&slot.next());
         failures.poisoned = failures.poisoned.split_off(&slot.next());
+        let unparked: Vec<Slot> = self
+            .parked
+            .slots
+            .range(..=self.parkable.upto)
+            .filter(|it| !self.parkable.slots.contains(it))
+            .copied()
+            .collect();
         let store = || {
+            parked::remove(catalogue.connection(), &unparked)?;
             catalogue::set_poisoned(catalogue, failures.poisoned.iter().map(|(slot, it)| (*slot, it.database)))?;
             catalogue::set_mark(catalogue, slot, serials, revoked)?;
             scheduler.readers.watermarks.store(catalogue)?;
@@ -126,10 +161,51 @@ impl Checkpointer {
             .map_err(file_failed(slot, &scheduler.directory))?;
         scheduler.readers.watermarks.stored();
         self.durable = slot;
+        unparked.iter().for_each(|slot| _ = self.parked.slots.remove(slot));
         failures.poisoned.values_mut().for_each(|promise| promise.is_durable = true);
+        self.has_parked_in_wal |= !unparked.is_empty();
         // On a full disk, the data is still safe in the WAL.
         catalogue.checkpoint().or_else(|error| if is_full(&error) { Ok(()) } else { Err(failed(slot)(error)) })?;
+        if self.has_parked_in_wal {
+            self.has_parked_in_wal = !catalogue.truncate_wal(Duration::ZERO).map_err(failed(slot))?;
+        }
         Ok(true)
+    }
+
+    /// See [`Engine::park`](crate::Engine::park).
+    pub(super) fn park(
+        &mut self,
+        router: &Router,
+        scheduler: &Scheduler,
+        mut read: impl FnMut(Slot) -> Option<ParkedEntry>,
+    ) -> Result<(), Fatal> {
+        let before = self.durable.max(self.parked.upto);
+        // A replica starts to apply when it learns of a chosen entry after this slot, so one must exist.
+        let mut upto = self.parkable.upto.min(scheduler.queued.previous());
+        if upto <= before || scheduler.load().is_changing_catalogue {
+            return Ok(());
+        }
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for &slot in self.parkable.slots.range(before.next()..=upto) {
+            let Some(entry) = (bytes < PARKED_BYTES_PER_CALL).then(|| read(slot)).flatten() else {
+                upto = slot.previous();
+                break;
+            };
+            bytes += entry.record.len();
+            entries.push((slot, entry));
+        }
+        let catalogue = &router.catalogue;
+        match catalogue.write_locally(|| parked::add(catalogue, &entries, upto)) {
+            // The entries are still in the log.
+            Err(error) if is_full(&error) => return Ok(()),
+            stored => stored.map_err(failed(upto))?,
+        }
+        files::sync_log(&database::path(&scheduler.directory, catalogue.id))
+            .map_err(file_failed(upto, &scheduler.directory))?;
+        self.parked.upto = upto;
+        self.parked.slots.extend(entries.iter().map(|(slot, _)| slot));
+        Ok(())
     }
 
     /// Deletes the files of dropped and replaced databases. The catalogue has just been synced.

@@ -76,7 +76,7 @@ impl LocalRepair {
         // Without a watermark, no checkpoint has covered a write to the database.
         let unwritten = Watermark { slot: Slot::ZERO, fingerprint: Fingerprint([0; 16]), summary: None };
         let watermark = engine.readers.watermarks.get(id)?.unwrap_or(unwritten);
-        let after = watermark.slot.max(catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(engine.resume_after()));
+        let after = watermark.slot.max(catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(engine.durable()));
         Ok(Some(LocalRepair {
             id,
             original: database::path(&scheduler.directory, id),
@@ -127,7 +127,8 @@ impl LocalRepair {
         };
         let first = state.slot.next().max(log_base);
         source.accepts_corrupt = true;
-        source.slot = source.slot.min(first.previous());
+        source.durable = source.durable.min(first.previous());
+        source.slot = source.durable;
         let catalogue = Listed::catalogue();
         source.copy(&catalogue, source.image(&catalogue)?, &database::path(&self.scratch, catalogue.id), pace)?;
         let replay = Replay::open(&self.scratch, ReplayScope::Database(self.id), self.options)?;

@@ -45,6 +45,8 @@ impl MediaScan {
     ) -> Result<bool, Fatal> {
         assert!(!engine.scheduler.load().is_changing_catalogue, "a media scan must not run during a catalogue change");
         if self.after.is_none() {
+            let parked = catalogue::parked::blobs(engine.router.catalogue.connection());
+            parked.map_err(failed(engine.queued()))?.into_iter().for_each(&mut *visit);
             engine.router.handovers.predecessors().try_for_each(|id| self.visit(engine, id, visit))?;
         }
         loop {
@@ -93,7 +95,7 @@ impl MediaScan {
     fn visit(&mut self, engine: &Engine, id: DatabaseId, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {
         let path = engine.readers.watermarks.path(id);
         // Its media files are those of its predecessor, or those named by its entry.
-        if engine.router.handovers.is_creating(id) && !path.exists() {
+        if engine.router.handovers.creating().any(|new| new == id) && !path.exists() {
             return Ok(());
         }
         let opened = engine.readers.watermarks.open_reader(id);

@@ -24,8 +24,10 @@ use d3b::entry::{ChosenEntry, FailedEntry};
 use d3b::{DatabaseId, Slot, command, mutant};
 use d3b_sqlite::connection;
 use rusqlite::ffi;
+use serde::de::DeserializeOwned;
 
 use crate::catalogue;
+use crate::catalogue::parked::{self, ParkedEntry};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::files::{self, Checkpoint};
 use crate::database::{self, Database, FILE_MISSING};
@@ -92,8 +94,9 @@ impl Engine {
             // SAFETY: SQLite only stores the number.
             unsafe { ffi::sqlite3_soft_heap_limit64(i64::try_from(options.memory / 2).unwrap_or(i64::MAX)) };
         }
+        let checkpointer = Checkpointer::new(durable, parked::load(&catalogue).map_err(sqlite)?);
         let router = Router::new(catalogue).map_err(sqlite)?;
-        Ok(Engine { scheduler, router, checkpointer: Checkpointer::new(durable), audit, readers, result_bytes: 0 })
+        Ok(Engine { scheduler, router, checkpointer, audit, readers, result_bytes: 0 })
     }
 
     #[must_use]
@@ -113,25 +116,54 @@ impl Engine {
         self.scheduler.queued
     }
 
-    /// Every entry up to this slot is applied, or deferred until a read or a checkpoint needs it.
+    /// The slot of the entry that must be queued next. After a start, the [parked] entries come first.
+    #[must_use]
+    pub fn next_slot(&self) -> Slot {
+        let parked = &self.checkpointer.parked;
+        let next = self.queued().next();
+        if next > parked.upto { next } else { parked.slots.range(next..).next().map_or(parked.upto.next(), |it| *it) }
+    }
+
+    /// Every entry up to this slot is applied, parked, or deferred until a read or a checkpoint needs it.
     #[must_use]
     pub fn applied(&self) -> Slot {
-        self.scheduler.applied(self.queued())
+        let parked = self.checkpointer.parked.upto;
+        self.scheduler.applied(parked, self.queued().max(parked))
     }
 
     /// Every entry up to this slot is committed in its database.
     #[must_use]
     pub fn committed(&self) -> Slot {
-        self.scheduler.committed(self.applied(), |_, _| true)
+        self.scheduler.committed(self.applied().min(self.queued()), |_, _| true)
     }
 
     /// The durable mark: every database is durable up to this slot. Later entries are reapplied after a restart.
     #[must_use]
-    pub fn resume_after(&self) -> Slot {
+    pub fn durable(&self) -> Slot {
         self.checkpointer.durable
     }
 
-    /// Queues entries in slot order, starting right after [`Engine::queued`], and returns how many were accepted. Stops
+    /// Every entry up to this slot is durable or parked. A restart needs the log after it.
+    #[must_use]
+    pub fn resume_after(&self) -> Slot {
+        self.durable().max(self.checkpointer.parked.upto)
+    }
+
+    /// The slots of the parked entries, in order.
+    pub fn parked(&self) -> impl Iterator<Item = Slot> {
+        self.checkpointer.parked.slots.iter().copied()
+    }
+
+    /// Returns the [`ParkedEntry::record`] of a slot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entry is not parked, or the catalogue cannot be read.
+    pub fn parked_record<T: DeserializeOwned>(&self, slot: Slot) -> Result<T, Fatal> {
+        parked::record(&self.router.catalogue, slot).map_err(failed(slot))
+    }
+
+    /// Queues entries in slot order, starting at [`Engine::next_slot`], and returns how many were accepted. Stops
     /// when the queues are full or after a barrier entry, which may affect any database. Running jobs clears both
     /// conditions.
     ///
@@ -145,8 +177,8 @@ impl Engine {
             if self.router.barrier.is_some() || !self.scheduler.has_capacity() {
                 break;
             }
-            if slot != self.queued().next() && !(is_replay && slot > self.queued()) {
-                return Err(Fatal::Gap { expected: self.queued().next(), found: slot });
+            if slot != self.next_slot() && !(is_replay && slot > self.queued()) {
+                return Err(Fatal::Gap { expected: self.next_slot(), found: slot });
             }
             if entry.command.is_some() && execution > newest {
                 return Err(Fatal::Execution { slot, execution, newest });
@@ -263,7 +295,7 @@ impl Engine {
     /// The last slot that the catalogue has applied, or has recorded as durable. Call it before the first entry is queued.
     #[must_use]
     pub fn catalogue_slot(&self) -> Slot {
-        self.router.catalogue.state.slot.max(self.queued())
+        self.router.catalogue.state.slot.max(self.resume_after())
     }
 
     /// An applied slot that was found beyond the [end of the log](Engine::set_log_end). The replica must then stop.
@@ -285,7 +317,7 @@ impl Engine {
         Ok(newest.max(self.catalogue_slot()))
     }
 
-    /// Whether the entry's database has already applied it, for example before a crash. No job may be running.
+    /// Whether the entry's database has already applied it, for example before a crash.
     ///
     /// # Errors
     ///
@@ -356,18 +388,29 @@ impl Engine {
         self.end_checkpoint(checkpoint)
     }
 
+    /// Advances [`Engine::resume_after`] past the entries for which the last checkpoint did not wait, by [parking](parked) them.
+    /// `read` returns the entry at a slot, or `None` to stop before it.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Engine::end_checkpoint`].
+    pub fn park(&mut self, read: impl FnMut(Slot) -> Option<ParkedEntry>) -> Result<(), Fatal> {
+        self.checkpointer.park(&self.router, &self.scheduler, read)
+    }
+
     /// Durably stores the fenced databases and the poison entries, or leaves that to the next checkpoint.
     fn store_failures(&mut self) -> Result<(), Fatal> {
         self.checkpointer.store_mark(self.checkpointer.durable, &mut self.router, &mut self.scheduler).map(drop)
     }
 
-    /// Starts a snapshot at the durable mark. It can be taken on another thread while the engine continues. The files
+    /// Starts a snapshot at [`Engine::resume_after`]. It can be taken on another thread while the engine continues. The files
     /// of dropped databases are retained until the source is dropped.
     #[must_use]
     pub fn snapshot_at_mark(&self) -> SnapshotSource {
         let serials = database::rows::encode(&self.router.serials);
         SnapshotSource::new(
-            self.checkpointer.durable,
+            self.durable(),
+            self.resume_after(),
             serials,
             Arc::clone(&self.readers.pool),
             Arc::clone(&self.checkpointer.pin),
@@ -465,7 +508,8 @@ impl Engine {
             RecordState::Suspended => self.scheduler.failures.is_out_of_service(id),
             _ => false,
         };
-        if !exists || !is_repairable {
+        // Until the parked entries are queued, later slots are skipped, and a copy up to `after` would lack them.
+        if !exists || !is_repairable || after < self.resume_after() {
             return Ok(None);
         }
         let is_open = self.scheduler.record(id).and_then(DatabaseRecord::open_since).is_some();

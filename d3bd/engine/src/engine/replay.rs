@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use d3b::entry::{Applied, ChosenEntry, RecordedState};
+use d3b::entry::{Applied, ChosenEntry, FailedEntry, RecordedState};
 use d3b::{BlobReference, DatabaseId, Slot};
 
 use super::Engine;
@@ -69,14 +69,15 @@ impl Replay {
     ///
     /// # Errors
     ///
-    /// Fails if an entry cannot be applied. A mismatch is not an error, and neither is a corrupt database.
+    /// Fails if an entry cannot be applied. A mismatch is not an error, and neither is a corrupt database. In a backup, a
+    /// poison entry only stops its own database, see [`Replay::finish`].
     pub fn apply(
         &mut self,
         entries: &[ChosenEntry<'_>],
         recorded: impl Fn(Slot) -> Option<RecordedState>,
         blobs: &dyn Blobs,
     ) -> Result<(), ReplayError> {
-        while entries.last().is_some_and(|last| self.engine.applied() < last.slot) {
+        loop {
             let queued = entries.partition_point(|entry| entry.slot <= self.engine.queued());
             let progress = self.engine.apply(&entries[queued..], blobs)?;
             let load = self.engine.scheduler.load();
@@ -86,9 +87,14 @@ impl Replay {
             if let Some((slot, blob)) = progress.needs_blob {
                 return Err(ReplayError::MissingFile(slot, blob));
             }
-            if load.suspended > 0 || progress.applied.is_empty() {
+            let has_ended = progress.applied.is_empty();
+            let is_stuck = has_ended && entries.last().is_some_and(|last| self.engine.queued() < last.slot);
+            if is_stuck || load.suspended > self.poisoned().len() {
                 let failed = self.engine.scheduler.failures.entries().first().map(|entry| entry.slot);
-                return Err(ReplayError::Failed(failed.unwrap_or(self.engine.applied().next())));
+                return Err(ReplayError::Failed(failed.unwrap_or(self.engine.committed().next())));
+            }
+            if has_ended {
+                return Ok(());
             }
             for applied in &progress.applied {
                 let Some(recorded) = recorded(applied.slot) else { continue };
@@ -99,8 +105,56 @@ impl Replay {
                 }
             }
         }
-        debug_assert_eq!(self.engine.committed(), self.engine.queued(), "a replay defers nothing");
+    }
+
+    /// Applies the [parked](crate::catalogue::parked) entries of the copied catalogue, which precede the log.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Replay::apply`].
+    pub fn apply_parked(&mut self, entries: &[ChosenEntry<'_>], blobs: &dyn Blobs) -> Result<(), ReplayError> {
+        let scope = self.engine.scheduler.scope.clone();
+        // The scope was derived from the renames in the log, which does not have these.
+        if let ReplayScope::Names(names) = &mut self.engine.scheduler.scope {
+            for command in entries.iter().rev().filter_map(|entry| d3b::command::decode(entry.command?).ok()) {
+                let operation = &command.keyed.operation;
+                if operation.new_name().is_some_and(|to| names.contains(to.as_str())) {
+                    names.insert(operation.subject().to_string());
+                }
+            }
+        }
+        self.apply(entries, |_| None, blobs)?;
+        self.engine.scheduler.scope = scope;
+        self.engine.scheduler.queued = self.engine.queued().max(self.engine.resume_after());
         Ok(())
+    }
+
+    /// Ends a replay. A database that a poison entry has stopped keeps its last good state, which counts as a mismatch.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Replay::apply`].
+    pub fn finish(&mut self, blobs: &dyn Blobs) -> Result<(), ReplayError> {
+        while let Some(FailedEntry { database, slot, .. }) = self.poisoned().pop() {
+            let successors = self.engine.router.handovers.creating();
+            self.mismatches.extend(successors.chain([database]).map(|id| (id, slot)));
+            self.engine.scheduler.discard_if_failing(database);
+            self.apply(&[], |_| None, blobs)?;
+        }
+        let committed = self.engine.committed();
+        if committed < self.engine.queued() { Err(ReplayError::Failed(committed.next())) } else { Ok(()) }
+    }
+
+    /// The entries that keep their databases suspended, because they fail wherever they are applied.
+    fn poisoned(&self) -> Vec<FailedEntry> {
+        let scheduler = &self.engine.scheduler;
+        let mut entries = scheduler.failures.entries();
+        entries.retain(|entry| {
+            entry.is_promised
+                && scheduler.failures.is_out_of_service(entry.database)
+                && !matches!(scheduler.scope, ReplayScope::Database(_))
+        });
+        entries
     }
 
     /// Records a mismatch for the databases that an entry names. The fingerprint of a catalogue change belongs to the catalogue,

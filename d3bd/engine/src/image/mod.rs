@@ -24,6 +24,7 @@ use d3b_sqlite::{checksum, connection, records, vfs};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 
+use crate::catalogue::parked;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::watermarks::Watermarks;
 use crate::database::{self, State, media};
@@ -43,6 +44,7 @@ pub type Pace<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
 /// cached page hides the state of the disk. SQLite cannot restart the WAL until it is dropped.
 #[derive(Debug)]
 pub struct DatabaseImage {
+    id: DatabaseId,
     pub(crate) state: State,
     pub(crate) connection: Connection,
 }
@@ -56,17 +58,17 @@ impl DatabaseImage {
         }
         let (connection, _) = connection::open_reader(&path)?;
         connection.execute_batch("BEGIN")?;
-        DatabaseImage::new(watermarks.check(id, &connection)?, connection)
+        DatabaseImage::new(id, watermarks.check(id, &connection)?, connection)
     }
 
     /// Takes the state that a new connection to any file of database `id` sees.
     pub(crate) fn of(connection: Connection, id: DatabaseId) -> Result<DatabaseImage, DatabaseError> {
         connection.execute_batch("BEGIN")?;
-        DatabaseImage::new(database::read_state(&connection, id)?, connection)
+        DatabaseImage::new(id, database::read_state(&connection, id)?, connection)
     }
 
-    fn new(state: State, connection: Connection) -> Result<DatabaseImage, DatabaseError> {
-        let image = DatabaseImage { state, connection };
+    fn new(id: DatabaseId, state: State, connection: Connection) -> Result<DatabaseImage, DatabaseError> {
+        let image = DatabaseImage { id, state, connection };
         image.check_held().map(|()| image)
     }
 
@@ -97,13 +99,16 @@ impl DatabaseImage {
         self.state.fingerprint
     }
 
-    /// Returns the blobs of its media files, without duplicates.
+    /// Returns the blobs of its media files, without duplicates. The catalogue has those of its parked entries.
     ///
     /// # Errors
     ///
     /// Fails if they cannot be read.
     pub fn media(&self) -> Result<Vec<BlobReference>, DatabaseError> {
         let mut blobs = BTreeMap::new();
+        if self.id == DatabaseId::catalogue() {
+            blobs.extend(parked::blobs(&self.connection)?.into_iter().map(|blob| (blob.digest, blob)));
+        }
         match media::visit(&self.connection, &mut |blob| _ = blobs.insert(blob.digest, blob)) {
             Ok(()) => Ok(blobs.into_values().collect()),
             Err(error) if FailureKind::of(&error) == FailureKind::Unexpected => {

@@ -1,7 +1,7 @@
 //! Snapshots: page-level copies of all databases, for lagging replicas and for backups.
 //!
-//! A snapshot is fuzzy, like the files after a crash. Its slot is the durable mark at its start. Writes continue while
-//! it is taken, so each database is copied at its own slot, at or above the snapshot's. A replica that installs the
+//! A snapshot is fuzzy, like the files after a crash. At its start, every entry up to its slot is durable, or
+//! [parked](catalogue::parked) in the catalogue. Writes continue, so each database is copied at its own slot. A replica that installs the
 //! snapshot applies the log from the next slot, and each database skips the entries it already has.
 //!
 //! Two things make this correct. The catalogue is copied first, and databases that are created later or have no file
@@ -22,7 +22,7 @@ use rusqlite::Connection;
 use super::{DatabaseImage, Pace, edit_file, finish_file};
 use crate::catalogue;
 use crate::database::fingerprint::Fingerprint;
-use crate::error::DatabaseError;
+use crate::error::{DatabaseError, FailureKind};
 use crate::reader::catalogue::CatalogueReader;
 use crate::reader::pool::cancel_token::CancelToken;
 use crate::reader::pool::{Pool, timed_out};
@@ -39,6 +39,8 @@ pub struct SnapshotSource {
     pub accepts_corrupt: bool,
     /// The databases that differ from a peer's, and for which no majority confirms this replica's version.
     pub disputed: BTreeSet<DatabaseId>,
+    /// The durable mark. The entries between it and `slot` that a copy may lack are parked.
+    pub(crate) durable: Slot,
     pub(crate) slot: Slot,
     /// The encoded serials, which identify all duplicates after the slot.
     serials: Vec<u8>,
@@ -59,8 +61,12 @@ impl Listed {
         Listed { id: DatabaseId::catalogue(), name: DatabaseName::catalogue() }
     }
 
-    /// Adds the name to a report of corruption.
+    /// Adds the name to a report of corruption. An error that does not come from this machine counts as one, so that it fails
+    /// only this database.
     fn blame(&self, mut error: DatabaseError) -> DatabaseError {
+        if matches!(&error, DatabaseError::Failed(cause) if FailureKind::of(cause) == FailureKind::Unexpected) {
+            error = DatabaseError::corrupt(format!("it cannot be copied: {error}"));
+        }
         if let DatabaseError::Corrupt(corruption) = &mut error {
             corruption.reason = format!("database {} is corrupt on this replica: {corruption}", self.name);
         }
@@ -69,11 +75,11 @@ impl Listed {
 }
 
 impl SnapshotSource {
-    pub(crate) fn new(slot: Slot, serials: Vec<u8>, pool: Arc<Pool>, pin: Arc<()>) -> SnapshotSource {
-        SnapshotSource { accepts_corrupt: false, disputed: BTreeSet::new(), slot, serials, pool, _pin: pin }
+    pub(crate) fn new(durable: Slot, slot: Slot, serials: Vec<u8>, pool: Arc<Pool>, pin: Arc<()>) -> SnapshotSource {
+        SnapshotSource { accepts_corrupt: false, disputed: BTreeSet::new(), durable, slot, serials, pool, _pin: pin }
     }
 
-    /// The snapshot's slot. Every copy contains everything up to it.
+    /// The snapshot's slot. Its user needs the log after it.
     #[must_use]
     pub fn slot(&self) -> Slot {
         self.slot
@@ -90,8 +96,8 @@ impl SnapshotSource {
     ) -> Result<impl Iterator<Item = (Listed, Result<DatabaseImage, DatabaseError>)>, DatabaseError> {
         let catalogue = self.image(&Listed::catalogue())?;
         // A fenced database stays listed, so that the snapshot reports it.
-        let has_file = |id| self.pool.watermarks.path(id).exists() || self.pool.fenced(id).is_some();
-        let named = catalogue::in_snapshot(&catalogue.connection, self.slot, has_file)?;
+        let has_file = |id| self.pool.watermarks.path(id).exists() || self.pool.distrusted(id).is_some();
+        let named = catalogue::in_snapshot(&catalogue.connection, self.durable, has_file)?;
         let listed: Vec<Listed> = named.into_iter().map(|(id, name)| Listed { id, name }).collect();
         if !self.accepts_corrupt {
             listed.iter().try_for_each(|one| self.check_trusted(one))?;
@@ -143,19 +149,20 @@ impl SnapshotSource {
     /// Moves the durable mark in a copy of the catalogue to the snapshot's slot, and removes this replica's fences and promises.
     fn reset_local_state(&self, copy: &Connection) -> rusqlite::Result<()> {
         if !mutant!(StaleWatermarkInSnapshot) {
-            copy.execute("UPDATE sqlite_d3b_mark SET slot = ?", [self.slot.0])?;
+            copy.execute("UPDATE sqlite_d3b_mark SET slot = ?", [self.durable.0])?;
         }
+        catalogue::parked::truncate(copy, self.slot)?;
         if !mutant!(StaleSerialsInSnapshot) {
             copy.execute(catalogue::SET_SERIALS, [&self.serials])?;
         }
         copy.execute_batch("DELETE FROM sqlite_d3b_fenced; DELETE FROM sqlite_d3b_poisoned")
     }
 
-    /// A fenced database is never copied, because its file is missing the latest entries.
+    /// A corrupt database is never copied, because its latest entries were discarded.
     fn check_trusted(&self, listed: &Listed) -> Result<(), DatabaseError> {
         let dispute = (self.disputed.contains(&listed.id) && !self.accepts_corrupt).then(|| DISPUTED.to_owned());
         self.pool
-            .fenced(listed.id)
+            .distrusted(listed.id)
             .or(dispute)
             .map_or(Ok(()), |reason| Err(listed.blame(DatabaseError::corrupt(reason))))
     }
@@ -184,7 +191,7 @@ impl Images {
         let Some(listed) = self.catalogue.wait_committed(id, after).map(|name| Listed { id, name }) else {
             return Ok(None);
         };
-        let source = SnapshotSource::new(after, Vec::new(), Arc::clone(&self.pool), Arc::default());
+        let source = SnapshotSource::new(after, after, Vec::new(), Arc::clone(&self.pool), Arc::default());
         let image = source.image(&listed)?;
         let media = image.media()?;
         image.copy(to, pace).map_err(|error| listed.blame(error))?;

@@ -151,9 +151,9 @@ impl Handovers {
         self.0.values().any(|handover| handover.concerns(name))
     }
 
-    /// Whether the file of a new database may not exist yet.
-    pub fn is_creating(&self, id: DatabaseId) -> bool {
-        self.0.values().any(|handover| handover.queue == id && handover.kind == TaskKind::Create)
+    /// The new databases whose files may not exist yet.
+    pub fn creating(&self) -> impl Iterator<Item = DatabaseId> {
+        self.0.values().filter(|handover| handover.kind == TaskKind::Create).map(|handover| handover.queue)
     }
 
     /// The databases whose media an unfinished task may still copy to a successor.

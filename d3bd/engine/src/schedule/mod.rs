@@ -253,6 +253,12 @@ impl Scheduler {
         self.change(id, DatabaseRecord::set_slow);
     }
 
+    /// Whether every running job is slow.
+    #[must_use]
+    pub fn has_only_slow_jobs(&self) -> bool {
+        self.running.iter().all(|(id, _)| self.records[id].is_long_running())
+    }
+
     /// Resumes the databases whose blob has arrived or whose backoff has expired. Call it frequently while any are
     /// waiting.
     pub fn retry(&mut self, blobs: &dyn Blobs) {
@@ -481,8 +487,7 @@ impl Scheduler {
             (false, true) => {
                 tracing::error!(database = %id, reason, "database taken out of service on this replica; see d3b-recovery(7)");
                 self.readers.fence(id, &reason);
-                // The file is intact, only behind.
-                self.readers.pool.allow_degraded_reads(id);
+                self.readers.pool.set_behind(id);
             }
             (true, false) => self.readers.forget(id),
             (false, false) | (true, true) => tracing::debug!(database = %id, reason, "retry failed"),
@@ -589,9 +594,15 @@ impl Scheduler {
         self.committed(last, |id, record| !record.is_long_running() && (record.is_running() || self.may_start(id)))
     }
 
-    /// The slot up to which every entry has a result or was deferred, capped at `last`.
-    pub(crate) fn applied(&self, last: Slot) -> Slot {
-        self.awaited.first().map_or(last, |first| first.previous())
+    /// The slot up to which every entry after `after` has a result or was deferred, capped at `last`.
+    pub(crate) fn applied(&self, after: Slot, last: Slot) -> Slot {
+        self.awaited.range(after.next()..).next().map_or(last, |first| first.previous())
+    }
+
+    /// The slots of the uncommitted entries up to `last`.
+    pub(crate) fn uncommitted_slots(&self, last: Slot) -> BTreeSet<Slot> {
+        let records = self.uncommitted.range(..=last).map(|(_, id)| &self.records[id]);
+        records.flat_map(|record| record.slots().take_while(|slot| *slot <= last)).collect()
     }
 
     pub fn load(&self) -> EngineLoad {
@@ -643,7 +654,7 @@ impl Scheduler {
             self.bytes == 0 || !self.uncommitted.is_empty(),
             "queue memory is nonzero although no entries are queued"
         );
-        debug_assert!(overview.committed <= self.applied(reported), "a committed entry must have a result");
+        debug_assert!(overview.committed <= self.applied(Slot::ZERO, reported), "a committed entry must have a result");
         results
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct DatabaseRecord {
     pub state: RecordState,
     /// While a job is running, this holds only the entries that arrived since it started.
     pub backlog: Backlog,
+    /// The slots of its entries, including those lent to the job. It may still start with committed ones.
+    slots: VecDeque<Slot>,
     /// The last entry that has a result.
     pub applied: Slot,
     /// Approximate memory used by the entries, including those lent to the job, in bytes.
@@ -91,6 +93,12 @@ impl DatabaseRecord {
         lent.or_else(|| Some(self.backlog.entries.front()?.slot))
     }
 
+    /// The slots of the uncommitted entries, in order.
+    pub fn slots(&self) -> impl Iterator<Item = Slot> {
+        let first = self.first();
+        self.slots.iter().copied().filter(move |slot| first.is_some_and(|first| first <= *slot))
+    }
+
     /// [`DatabaseRecord::used`], if the record has a connection.
     pub fn open_since(&self) -> Option<u64> {
         self.backlog.database.as_ref().map(|_| self.used)
@@ -136,6 +144,9 @@ impl DatabaseRecord {
     pub fn push(&mut self, entry: Box<QueuedEntry>) {
         let last = self.backlog.entries.back().map_or(self.applied, |last| last.slot);
         assert!(last < entry.slot, "entry {} queued out of order, after {last}", entry.slot);
+        let first = self.first().unwrap_or(entry.slot);
+        while self.slots.pop_front_if(|slot| *slot < first).is_some() {}
+        self.slots.push_back(entry.slot);
         self.bytes += entry.bytes;
         self.backlog.entries.push_back(entry);
     }

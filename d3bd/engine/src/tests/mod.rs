@@ -307,12 +307,15 @@ impl Lab {
     /// Applies one batch, returning any fatal error.
     pub fn try_pull(&mut self, batch: usize) -> Result<ApplyResult, Fatal> {
         let engine = self.engine.as_mut().expect("the engine is running");
-        let from = usize::try_from(engine.queued().0).unwrap();
+        let from = engine.queued().max(engine.resume_after()).0 as usize;
         let end = self.log.len().min(from + batch);
         let mut below = |bound: usize| self.order.as_mut().map_or(0, |rng| rng.below(bound as u64) as usize);
         engine.scheduler.retry(&self.files);
         loop {
-            engine.queue(self.log[engine.queued().0 as usize..end].iter().map(Entry::borrow))?;
+            let parked = engine.parked().filter(|slot| *slot > engine.queued());
+            let parked: Vec<usize> = parked.map(|slot| engine.parked_record(slot).unwrap()).collect();
+            let indexes = parked.into_iter().chain(from.max(engine.queued().0 as usize)..end);
+            engine.queue(indexes.map(|index| self.log[index].borrow()))?;
             while let Some(job) = engine.next_job()? {
                 if Some(job.database()) == self.slow || below(20) == 1 {
                     engine.scheduler.set_slow(job.database());
@@ -459,6 +462,11 @@ pub(crate) fn copy_directory(from: &Path, to: &Path) {
             assert!(!entry.path().exists(), "{error}");
         }
     }
+}
+
+/// A lab parks an entry's index in its log.
+fn parked(slot: Slot) -> crate::ParkedEntry {
+    crate::ParkedEntry { record: postcard::to_allocvec(&(slot.0 as usize - 1)).unwrap(), blobs: Vec::new() }
 }
 
 pub(crate) fn name(text: &str) -> DatabaseName {

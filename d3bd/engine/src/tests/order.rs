@@ -49,6 +49,7 @@ fn busy(lab: &mut Lab, seed: u64) {
             4 => lab.append_bytes(None),
             5 => lab.append_bytes(Some(vec![0xff])),
             6 => lab.append_keyed(&format!("again {}", rng.below(4)), sql(database, &["INSERT INTO t DEFAULT VALUES"])),
+            7 => lab.append(rename(database, rng.one_of(&DATABASES))),
             _ => {
                 let texts: Vec<&str> = (0..=rng.below(3)).map(|_| rng.one_of(TEXTS)).collect();
                 lab.append(sql(database, &texts));
@@ -97,6 +98,53 @@ fn results_do_not_depend_on_the_order_of_jobs() {
             assert!(found == expected, "seed {seed}, {options:?}, {batch} at a time");
         }
     }
+}
+
+/// After each restart, the log is only read from [`Engine::resume_after`].
+#[test]
+fn parked_entries_replace_the_log() {
+    let mut restarts_with_parked = 0;
+    for seed in 0..3 {
+        let mut lab = Lab::in_memory(Options::default());
+        busy(&mut lab, seed);
+        let (_, fingerprints, rows) = all_of(&mut lab, 1_000);
+        let mut rng = Rng::new(seed);
+        let mut other = shuffled(&lab, seed);
+        other.options.jobs_max = 32;
+        other.restart();
+        for _ in 0..20 {
+            if other.slow.is_none() || rng.below(4) == 0 {
+                other.slow = other.engine().readers().catalogue.resolve(&name(rng.one_of(&DATABASES))).unwrap();
+            }
+            other.pull(25);
+            let queued = other.engine().queued();
+            other.engine().scheduler.request_flush_all(queued);
+            other.pull(0);
+            other.engine().checkpoint().unwrap();
+            other.engine().park(|slot| (rng.below(20) > 0).then(|| parked(slot))).unwrap();
+            let source = other.engine().snapshot_at_mark();
+            other.pull(5);
+            restarts_with_parked += usize::from(other.engine().parked().next().is_some());
+            if rng.below(2) == 0 {
+                drop(source);
+                other.restart();
+                continue;
+            }
+            other.engine().checkpoint().unwrap();
+            let copy = directory_in_memory();
+            for (listed, image) in source.images().unwrap() {
+                let to = crate::database::path(copy.path(), listed.id);
+                source.copy(&listed, image.unwrap(), &to, &mut |_| Ok(())).unwrap();
+            }
+            drop(source);
+            other.restart_from(copy.path());
+        }
+        other.slow = None;
+        let found = all_of(&mut other, 50);
+        assert_eq!((found.1, found.2), (fingerprints, rows), "seed {seed}");
+        assert_eq!(other.engine().parked().count(), 0);
+    }
+    assert!(restarts_with_parked >= 20, "{restarts_with_parked}");
 }
 
 /// A lab with three databases.

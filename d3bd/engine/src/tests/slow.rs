@@ -337,3 +337,19 @@ fn one_client_cannot_occupy_all_jobs() {
     engine.end_job(jobs.remove(0)).unwrap();
     assert_eq!(engine.next_job().unwrap().map(|job| job.database()), Some(ids[1]));
 }
+
+#[test]
+fn repair_after_a_restart_covers_the_slots_between_parked_entries() {
+    let mut lab = slow_on("busy");
+    let shop = lab.id("shop");
+    lab.engine().set_corrupt(shop, "for the test".to_owned()).unwrap();
+    ["busy", "shop", "shop"].iter().for_each(|db| lab.append(sql(db, &["INSERT INTO t VALUES(1)"])));
+    lab.pull(100);
+    lab.engine().checkpoint().unwrap();
+    lab.engine().park(|slot| Some(parked(slot))).unwrap();
+    lab.restart();
+    assert_eq!((lab.engine().durable(), lab.engine().resume_after()), (Slot(4), Slot(6)));
+    assert_eq!(lab.engine().begin_repair(shop).unwrap(), None);
+    lab.pull(100);
+    assert_eq!(lab.engine().begin_repair(shop).unwrap(), Some(Slot(7)));
+}

@@ -1,14 +1,17 @@
 //! Checkpoint scheduling. A checkpoint has three phases, and entries continue to be applied during all of them: the
 //! databases commit deferred writes, a background thread syncs their files, and the engine advances the durable
-//! watermark.
+//! watermark. If a slow or failing database keeps holding that back, its entries are parked.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use d3b::Slot;
-use d3b_engine::{Checkpoint, Engine, Fatal};
+use d3b_engine::{Checkpoint, Engine, Fatal, ParkedEntry};
+use d3b_paxos::Storage as _;
 
 use super::{ApplierParts, ApplierRequest, ApplierWaker};
+use crate::storage::entry_blobs::blobs_of;
 
 /// Minimum interval between automatic checkpoints.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
@@ -19,6 +22,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 const INTERVAL_FACTOR: u32 = 20;
 /// After this many entries, a checkpoint starts immediately, or new entries wait for the current one to finish.
 const SLOTS_MAX: u64 = 100_000;
+/// Entries are parked once the durable mark has been held back for this long, or earlier if a request waits for it.
+const PARK_AFTER: Duration = Duration::from_secs(5);
 /// Maximum number of requests waiting for the next checkpoint.
 const REQUESTS_MAX: usize = 64;
 
@@ -30,6 +35,8 @@ pub(super) struct Checkpoints {
     upto: Slot,
     /// When the next automatic checkpoint is due.
     due: Instant,
+    /// When checkpoints began to leave entries behind.
+    held_since: Option<Instant>,
 }
 
 struct CurrentCheckpoint {
@@ -42,7 +49,13 @@ struct CurrentCheckpoint {
 
 impl Checkpoints {
     pub(super) fn new(durable: Slot) -> Checkpoints {
-        Checkpoints { asked: Vec::new(), current: None, upto: durable, due: Instant::now() + INTERVAL_MIN }
+        Checkpoints {
+            asked: Vec::new(),
+            current: None,
+            upto: durable,
+            due: Instant::now() + INTERVAL_MIN,
+            held_since: None,
+        }
     }
 
     pub(super) fn takes_requests(&self) -> bool {
@@ -84,7 +97,11 @@ impl Checkpoints {
         }
         let synced = current.synced.as_ref().filter(|_| !engine.scheduler.load().is_changing_catalogue);
         let Some(Ok(checkpoint)) = synced.map(Receiver::try_recv) else { return Ok(None) };
-        engine.end_checkpoint(checkpoint)?;
+        let is_held = engine.end_checkpoint(checkpoint)? < self.upto;
+        self.held_since = is_held.then(|| self.held_since.unwrap_or(now));
+        if self.held_since.is_some_and(|since| now - since >= PARK_AFTER || !current.requests.is_empty()) {
+            park(parts)?;
+        }
         self.due = Instant::now() + (current.started_at.elapsed() * INTERVAL_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
         Ok(self.current.take().map(|ended| ended.requests))
     }
@@ -97,4 +114,29 @@ impl Checkpoints {
         }
         engine.checkpoint().map(|_| ())
     }
+}
+
+/// Copies the entries that hold back the durable mark from the log to the catalogue.
+fn park(parts: &mut ApplierParts) -> Result<(), Fatal> {
+    let ApplierParts { engine, log, blobs, prefetcher, status, .. } = parts;
+    let status = Arc::clone(&status.borrow());
+    // A backup would have the entry, but not the configuration that voids it. The entry's rejection is imminent anyway.
+    let is_voided = |slot| status.voided.contains(slot);
+    // A full disk holds up every database, and an SQLite upgrade must see what has really been applied.
+    if engine.scheduler.load().waiting_for_space > 0
+        || !status.sqlite.is_authoritative
+        || engine.parked().any(is_voided)
+    {
+        return Ok(());
+    }
+    engine.park(|slot| {
+        let record = log.read(slot, slot, 0).ok()?.pop().filter(|_| !is_voided(slot))?;
+        let needed: Vec<_> = blobs_of(&record, blobs).into_iter().map(|(_, blob)| blob).collect();
+        // Peers delete an entry's files once every member has applied or parked it.
+        let missing = needed.iter().filter(|it| !blobs.contains(&it.digest) && !blobs.is_in_bucket(&it.digest));
+        let missing: Vec<_> = missing.copied().collect();
+        missing.iter().for_each(|blob| prefetcher.want(*blob));
+        let record = postcard::to_allocvec(&record).expect("serialization cannot fail");
+        missing.is_empty().then_some(ParkedEntry { record, blobs: needed })
+    })
 }

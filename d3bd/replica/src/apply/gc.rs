@@ -103,7 +103,7 @@ impl ApplierParts {
         let started_at = Instant::now();
         // A blob may be deleted only once the operation that removed its last reference is durable. The periodic sweep
         // catches uploads that were never referenced.
-        let deletion_is_durable = sweeps.deleted_at.is_some_and(|slot| slot <= self.retention.durable());
+        let deletion_is_durable = sweeps.deleted_at.is_some_and(|slot| slot <= self.engine.durable());
         let is_due = deletion_is_durable
             || sweeps.sweep.is_some()
             || started_at - sweeps.swept >= self.grace.min(SWEEP_INTERVAL)
@@ -119,7 +119,7 @@ impl ApplierParts {
         let Some(mut sweep) = sweeps.sweep.take() else { return Ok(()) };
         // The deletions that the sweep observed must be durable. Otherwise the databases would reference the deleted
         // blobs again after a power failure.
-        let durable = self.retention.durable();
+        let durable = self.engine.durable();
         let is_durable = |sweep: &Sweep| sweep.seen.is_none_or(|seen| seen <= durable);
         let is_complete = match is_durable(&sweep).then(|| sweep.read(&self.engine)).transpose() {
             Ok(is_complete) => is_complete == Some(true),
@@ -152,7 +152,7 @@ impl ApplierParts {
         let referenced = if is_empty { Some(HashSet::new()) } else { self.files_of_entries()? };
         let Some(referenced) = referenced else { return Ok(None) };
         sweeps.swept = Instant::now();
-        sweeps.deleted_at = sweeps.deleted_at.filter(|slot| *slot > self.retention.durable());
+        sweeps.deleted_at = sweeps.deleted_at.filter(|slot| *slot > self.engine.durable());
         let began_at = self.engine.applied();
         let census = self.blobs.bucket().and_then(|bucket| {
             let reply = bucket.census().take()?;
@@ -164,7 +164,7 @@ impl ApplierParts {
 
     /// Deletes unreferenced blobs. Returns `false` if deletion is not allowed right now.
     fn delete_unused(&mut self, sweep: &mut Sweep) -> Result<bool, Failure> {
-        let is_durable = sweep.seen.is_some_and(|seen| seen <= self.retention.durable());
+        let is_durable = sweep.seen.is_some_and(|seen| seen <= self.engine.durable());
         assert!(is_durable, "blobs are deleted only after a full pass whose deletions are durable");
         let Some(files) = self.files_of_entries()? else { return Ok(false) };
         sweep.referenced.extend(&files);

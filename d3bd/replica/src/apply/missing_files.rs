@@ -41,7 +41,7 @@ pub(crate) struct MissingFiles {
     /// The applied slot when that scan started.
     scanned: Slot,
     /// The contents of the last [`Event::MissingFiles`].
-    reported: (Option<u64>, Slot),
+    reported: (Option<u64>, Slot, bool),
     /// Whether this replica was a voter or read replica at the last call to [`MissingFiles::poll`].
     had_role: bool,
 }
@@ -74,7 +74,7 @@ impl MissingFiles {
             scan: None,
             found: None,
             scanned: Slot::ZERO,
-            reported: (None, Slot::ZERO),
+            reported: (None, Slot::ZERO, false),
             had_role: false,
         }
     }
@@ -86,7 +86,7 @@ impl MissingFiles {
 
     /// Advances the scan if it is due, and passes missing files to the prefetcher. Reports the number of missing files
     /// to the driver if it has changed.
-    pub(crate) fn poll(&mut self, parts: &ApplierParts) {
+    pub(crate) fn poll(&mut self, parts: &ApplierParts, is_audited: bool) {
         let ApplierParts { engine, blobs, prefetcher, .. } = parts;
         let has_role = parts.status.borrow().has_final_role(parts.process.replica);
         // Read `waiting` before `has_forgotten`, or a file that the prefetcher drops in between would be missed by
@@ -113,8 +113,8 @@ impl MissingFiles {
         }
         debug_assert!(self.needs_scan || !self.is_scanning(), "the count is unknown until a scan has finished");
         let count = if self.needs_scan { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
-        if std::mem::replace(&mut self.reported, (count, self.scanned)) != self.reported {
-            parts.events.send(Event::MissingFiles { count, scanned: self.scanned });
+        if std::mem::replace(&mut self.reported, (count, self.scanned, is_audited)) != self.reported {
+            parts.events.send(Event::MissingFiles { count, scanned: self.scanned, is_audited });
         }
     }
 

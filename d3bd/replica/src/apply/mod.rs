@@ -187,7 +187,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
     let on_asked = waker.clone();
     parts.engine.readers().progress.set_on_flush_request(move || on_asked.wake());
     let mut applier = Applier {
-        checkpoints: Checkpoints::new(parts.engine.queued()),
+        checkpoints: Checkpoints::new(parts.engine.resume_after()),
         parts,
         waker,
         stage: ApplierStage::Running,
@@ -226,7 +226,7 @@ struct Applier {
     with_files: BTreeMap<Slot, Operation>,
     /// When the current, not yet reported round started.
     round: Option<Instant>,
-    /// Whether no job is running or ready.
+    /// Whether no job is running or ready that a suspect entry must wait for.
     is_idle: bool,
     /// A suspect entry that an earlier process has already applied. It is not marked again.
     unmarked: Option<Slot>,
@@ -336,11 +336,11 @@ impl Applier {
     /// Submits the next entries of the range to the engine. Returns whether it accepted any.
     ///
     /// An entry suspected of crashing an earlier process is applied in isolation: after all earlier work and before the
-    /// next entry.
+    /// next entry. A slow one would stop all databases, so it is only waited for if the crash has repeated.
     fn queue(&mut self) -> Result<bool, Failure> {
         let ApplierParts { engine, marks, log, snapshotter, .. } = &mut self.parts;
         let last = engine.queued();
-        let next = engine.queued().next();
+        let next = engine.next_slot();
         let crash_history = marks.crash_history();
         let Some(range) = self.range.as_ref().filter(|range| next <= *range.slots.end()) else { return Ok(false) };
         let is_alone = crash_history.suspects(last) || crash_history.suspects(next);
@@ -349,7 +349,10 @@ impl Applier {
         {
             return Ok(false);
         }
-        if self.unqueued.is_empty() {
+        let is_parked = next < *range.slots.start();
+        if self.unqueued.is_empty() && is_parked {
+            self.unqueued.push_back(engine.parked_record(next)?);
+        } else if self.unqueued.is_empty() {
             let together = crash_history.together(next, *range.slots.end());
             self.unqueued = log.read(next, together, CHUNK_BYTES).map_err(|error| error.to_string())?.into();
         }
@@ -380,7 +383,9 @@ impl Applier {
 
     fn next_job(&mut self) -> Result<Option<Job>, Failure> {
         let job = self.parts.engine.next_job()?;
-        self.is_idle = self.parts.engine.scheduler.load().running == 0;
+        let scheduler = &self.parts.engine.scheduler;
+        self.is_idle = scheduler.load().running == 0
+            || job.is_none() && !self.parts.marks.crash_history().is_repeated() && scheduler.has_only_slow_jobs();
         self.mark();
         Ok(job)
     }
@@ -422,7 +427,7 @@ impl Applier {
         metrics::DATABASES_OPEN.store(load.open as u64, Ordering::Relaxed);
         disk_pressure.database_waits.store(load.waiting_for_space > 0, Ordering::Relaxed);
         let finished = self.range.take_if(|range| *range.slots.end() <= engine.queued()).is_some();
-        let has_progress = load.has_changes || load.results > 0;
+        let has_progress = load.has_changes || load.results > 0 || *progress.borrow() < applied;
         if has_progress {
             progress.send_replace(applied);
         }
@@ -546,7 +551,7 @@ impl Applier {
         self.report_failures();
         if let Some(requests) = self.checkpoints.advance(&mut self.parts, &self.waker)? {
             self.parts.retention.synced(self.parts.engine.resume_after());
-            self.parts.events.send(Event::Checkpointed(self.parts.retention.durable()));
+            self.parts.events.send(Event::Checkpointed(self.parts.engine.durable()));
             requests.into_iter().try_for_each(|request| self.execute(request))?;
             // More requests may be waiting for the next checkpoint.
             self.waker.wake();
@@ -570,7 +575,7 @@ impl Applier {
         if parts.engine.scheduler.load().is_changing_catalogue || !parts.has_catalogue {
             return Ok(());
         }
-        self.missing_files.poll(parts);
+        self.missing_files.poll(parts, self.next_audit.is_none());
         // A sweep must see every unreadable database, because this replica may have the only copy of its blobs.
         if self.next_audit.is_some() { Ok(()) } else { parts.sweep(&mut self.sweeps) }
     }

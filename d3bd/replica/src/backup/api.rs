@@ -180,7 +180,8 @@ impl Restores {
         let read = ReadOptions::linearizable(deadline);
         target.database.iter().flat_map(|(old, new)| [old, new]).try_for_each(fence_catalogue)?;
         let only = target.database.iter().map(|(_, name)| name.clone()).collect();
-        let databases = self.databases.list(DatabasePage { only, ..DatabasePage::default() }, read).await?.databases;
+        let databases =
+            self.databases.list_at_once(DatabasePage { only, ..DatabasePage::default() }, read).await?.databases;
         if databases.is_empty() {
             return Ok(());
         }

@@ -197,7 +197,7 @@ impl BackupJob {
         }
         // No copy contains an entry above `slot`, and the log holds every entry up to there.
         let from = source.slot();
-        let slot = self.backups.reads.readers.progress.queued();
+        let slot = self.backups.reads.readers.progress.queued().max(from);
         let time_at = |slot: Slot| {
             let slot = slot.max(self.backups.log.base());
             let records = self.backups.log.records(slot, slot, 0).map_err(|error| internal(error.to_string()))?;

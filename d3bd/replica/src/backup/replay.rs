@@ -13,7 +13,7 @@ use d3b_engine::{
     Blobs as _, CheckError, DatabaseError, DatabaseImage, Fatal, Options, Replay, ReplayError, ReplayScope,
     SnapshotSource, check_restorable, checksum,
 };
-use d3b_paxos::types::Payload;
+use d3b_paxos::types::{Payload, Record};
 
 use super::records::{self, ArchivedRecord};
 use super::unpack::Unpacked;
@@ -68,11 +68,16 @@ pub(crate) fn replay(unpacked: &Unpacked, target: &RestoreTarget) -> Result<Rest
         return Err(corrupt("the catalogue's slot does not match the header"));
     }
     let voided = unpacked.voided_slots()?;
+    let parked = replay.engine.parked().map(|slot| replay.engine.parked_record(slot));
+    let parked = parked.collect::<Result<Vec<Record>, _>>().map_err(unusable)?;
+    let entries: Vec<_> = parked.iter().map(|it| chosen_entry(it, voided.contains(&it.slot))).collect();
+    replay.apply_parked(&entries, unpacked).map_err(not_replayed)?;
     unpacked.read_log(slot, |records| {
         let entries: Vec<_> = records.iter().map(|(it, _)| chosen_entry(it, voided.contains(&it.slot))).collect();
         let recorded = |slot| records[records.binary_search_by_key(&slot, |(it, _)| it.slot).ok()?].1;
         replay.apply(&entries, recorded, unpacked).map_err(not_replayed)
     })?;
+    replay.finish(unpacked).map_err(not_replayed)?;
     if replay.engine.applied() != slot {
         return Err(corrupt("the log has gaps"));
     }

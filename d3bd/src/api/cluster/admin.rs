@@ -70,7 +70,7 @@ async fn check_in_log(slot: Slot, ctx: &RequestContext) -> Result<Slot> {
     if slot > ctx.newest_slot().next() {
         // This replica may be lagging.
         let options = ReadOptions { level: Level::Linearizable, deadline: ctx.deadline(), result_bytes_max: None };
-        ctx.services().reads.wait_until_fresh(options, None).await?;
+        ctx.services().reads.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
     }
     let newest = ctx.newest_slot();
     if slot > newest.next() {

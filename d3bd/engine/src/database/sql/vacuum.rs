@@ -80,13 +80,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     drop((copy, file));
     database.forget_transaction()?;
     // This shrinks the file. It blocks later writes, so it times out quickly if an older reader still needs the pages.
-    database.connection.busy_timeout(connection::BUSY_MAX / 10)?;
-    let checkpointed = database.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |_| Ok(()));
-    database.connection.busy_timeout(connection::BUSY_MAX)?;
-    match checkpointed {
-        Err(error) if !is_full(&error) => return Err(error.into()),
-        Ok(()) | Err(_) => database.check_syncs()?,
-    }
+    database.truncate_wal(connection::BUSY_MAX / 10)?;
     if let Some(watermarks) = &database.watermarks {
         watermarks.raise(database.id, database.state, None);
     }

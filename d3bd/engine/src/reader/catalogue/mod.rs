@@ -12,9 +12,12 @@ use std::time::{Duration, Instant};
 use d3b::access::Accounts;
 use d3b::{DatabaseId, DatabaseName, Rejection, Slot, lock};
 use d3b_sqlite::error::OperationError;
+use rusqlite::OptionalExtension as _;
+use serde::de::DeserializeOwned;
 
 use super::{CommitProgress, Pool, ReadConnection, deadline};
 use crate::catalogue::access::LoadedAccounts;
+use crate::catalogue::parked;
 use crate::database::storage::files::fenced_rejection;
 use cache::Cache;
 
@@ -114,5 +117,23 @@ impl CatalogueReader {
             let value = read(connection)?;
             connection.slot_if_named(named).map(|_| value)
         })
+    }
+
+    /// Returns the slot of the first [parked] entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn first_parked(&self) -> Result<Option<Slot>, Rejection> {
+        self.read(parked::first)
+    }
+
+    /// Returns the log record of a [parked] entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn parked_record<T: DeserializeOwned>(&self, slot: Slot) -> Result<Option<T>, Rejection> {
+        self.read(|catalogue| parked::record(catalogue, slot).optional())
     }
 }

@@ -50,6 +50,8 @@ struct PoolState {
     open: usize,
     /// Fenced databases, each with the reason.
     fenced: BTreeMap<DatabaseId, String>,
+    /// Fenced databases whose files are intact, see [`Pool::set_behind`].
+    behind: HashSet<DatabaseId>,
     /// When a database was last fenced.
     fenced_at: Option<Instant>,
     /// Fenced databases whose intact parts may be read, see [`Pool::allow_degraded_reads`].
@@ -82,6 +84,7 @@ impl Pool {
         state.fenced.insert(id, reason.to_owned());
         state.fenced_at = Some(Instant::now());
         state.degraded.remove(&id);
+        state.behind.remove(&id);
         state.close_all(id);
         self.freed.notify_all();
     }
@@ -93,6 +96,18 @@ impl Pool {
         if state.fenced.contains_key(&id) {
             state.degraded.insert(id);
         }
+    }
+
+    /// Records that a fenced database is intact, and only has entries in its queue that it cannot apply yet.
+    pub(crate) fn set_behind(&self, id: DatabaseId) {
+        self.allow_degraded_reads(id);
+        self.lock().behind.insert(id);
+    }
+
+    /// Like [`Pool::fenced`], unless the database is only [behind](Pool::set_behind).
+    pub(crate) fn distrusted(&self, id: DatabaseId) -> Option<String> {
+        let state = self.lock();
+        state.fenced.get(&id).filter(|_| !state.behind.contains(&id)).cloned()
     }
 
     /// Returns the reason if this replica has fenced the database.
@@ -152,6 +167,7 @@ impl Pool {
         let mut state = self.lock();
         state.fenced.remove(&id);
         state.degraded.remove(&id);
+        state.behind.remove(&id);
         state.close_all(id);
         self.freed.notify_all();
     }

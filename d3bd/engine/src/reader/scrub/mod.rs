@@ -126,7 +126,7 @@ fn verify(
     pace: &Arc<dyn ScrubPace>,
     finding: &mut Option<(Cause, String)>,
 ) -> Result<Scrubbed, DatabaseError> {
-    let DatabaseImage { state, mut connection } = image;
+    let DatabaseImage { state, mut connection, .. } = image;
     let handler_pace = Arc::clone(pace);
     connection.progress_handler(STEPS_PER_CALL, Some(move || !handler_pace.read(0)))?;
     if let Some(reason) = records::check_pages(&connection)? {

@@ -70,9 +70,11 @@ impl Maintenance {
         let (reply, done) = oneshot::channel();
         self.log_eraser.erase(move |is_erased| _ = reply.send(is_erased));
         let is_erased = within(deadline, async { done.await.map_err(|_| stopping()) }).await?;
-        let cause = match (must_erase, base < upto, is_erased) {
+        let parked = self.reads.look_up(|readers| readers.catalogue.first_parked()).await?;
+        let kept = parked.map_or(base, |parked| base.min(parked.previous()));
+        let cause = match (must_erase, kept < upto, is_erased) {
             (false, ..) | (true, false, true) => return Ok(base),
-            (true, true, _) => format!("slot {base} is not applied yet, or a backup or a new snapshot still needs it"),
+            (true, true, _) => format!("slot {kept} is not applied yet, or a backup or a new snapshot still needs it"),
             (true, false, false) => "too many entries remain, the disk is full, or the log is being read".to_owned(),
         };
         Err(ApiError::new(Code::Precondition, format!("cannot erase the log below slot {upto}: {cause}"))

@@ -88,10 +88,13 @@ impl LogView {
     ///
     /// Returns `not-found` for a slot past the end of the log, or `slot-compacted` for one below the log base.
     pub fn entry(&self, slot: Slot) -> Result<LogEntryInfo, ApiError> {
-        if slot < self.log.base() {
-            return Err(compacted(slot, self.log.base()));
-        }
-        let Some(mut entry) = self.log.records(slot, slot, 0).map_err(read_error)?.first().map(describe_record) else {
+        let record = if slot < self.log.base() {
+            // An operator must be able to see an entry before voiding it.
+            Some(self.readers.catalogue.parked_record(slot)?.ok_or_else(|| compacted(slot, self.log.base()))?)
+        } else {
+            self.log.records(slot, slot, 0).map_err(read_error)?.pop()
+        };
+        let Some(mut entry) = record.as_ref().map(describe_record) else {
             let detail = format!("slot {slot} does not exist yet; the log ends at slot {}", self.log.last());
             return Err(ApiError::new(Code::NotFound, detail));
         };

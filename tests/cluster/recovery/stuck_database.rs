@@ -1,0 +1,157 @@
+//! A database that cannot apply its entries does not stop compaction, restarts, joins or backups for the others.
+
+use std::path::Path;
+
+use d3b::api::{Compacted, LogPage};
+use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_until};
+use serde_json::{Value, json};
+
+use super::poison::restart_until;
+use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
+
+fn start(options: ClusterOptions) -> Cluster {
+    let cluster = Cluster::with(options);
+    for db in ["stuck", "other"] {
+        cluster.create_with(db, "t(x)");
+        cluster.replica(1).run(db, "INSERT INTO t VALUES('first')");
+    }
+    cluster
+}
+
+/// Sends a write that gets no outcome, and returns its slot.
+fn log_write(replica: &TestReplica, sql: &str) -> u64 {
+    let mut slot = None;
+    assert_ne!(replica.post("/v1/db/stuck/query?timeout=2s", &json!({ "sql": sql })).status, 200);
+    wait_until("the write is in the log", || {
+        let page: LogPage = replica.get("/v1/log?limit=1000").expect(200).json();
+        slot = page.entries.iter().find(|entry| json!(entry).to_string().contains(sql)).map(|entry| entry.slot);
+        slot.is_some()
+    });
+    slot.expect("the wait has ended")
+}
+
+/// Compacts the logs of all running replicas past everything that was sent so far.
+fn compact(cluster: &Cluster) {
+    let write = |id| cluster.replica(id).try_sql("other", "UPDATE t SET x = x", json!([])).expect(200).slot();
+    let slot = write(1);
+    for id in cluster.live() {
+        wait_until("the log is compacted", || {
+            write(id);
+            cluster.replica(id).post("/v1/admin/compact", &json!({})).expect(200).json::<Compacted>().base >= slot
+        });
+    }
+}
+
+fn rows(replica: &TestReplica, db: &str) -> Value {
+    replica.value(db, "SELECT group_concat(x) FROM t")
+}
+
+/// Runs d3bctl, and returns its error output if it fails.
+fn ctl(cluster: &Cluster, words: &[&str], file: Option<&Path>) -> Result<(), String> {
+    let output = cluster.d3bctl_at(&[1]).args(words).args(file).output().expect("failed to run d3bctl");
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+}
+
+#[test]
+fn slow_database_delays_only_itself() {
+    let archive = tempfile::tempdir().unwrap();
+    let archive = archive.path().join("backup");
+    let mut cluster = start(ClusterOptions::default().environment(PAUSE_VARIABLE, PAUSE));
+    log_write(cluster.replica(1), &format!("INSERT INTO t {LASTING}"));
+    assert_eq!(cluster.replica(1).put("/v1/db/stuck/media/cat?timeout=2s", b"a cat").status, 504);
+    let last = log_write(cluster.replica(1), "INSERT INTO t VALUES('last')");
+    compact(&cluster);
+    cluster.replica(1).post(&format!("/v1/admin/compact?erase=true&to_slot={last}"), &json!({})).expect(412);
+
+    cluster.kill_all();
+    cluster.start_all();
+    let new = cluster.prepare_spare();
+    cluster.replica_mut(new).kill();
+    cluster.replica_mut(new).set_environment(PAUSE_VARIABLE, PAUSE);
+    cluster.replica_mut(new).start();
+    wait_until("the new replica is listening", || cluster.replica(new).try_get("/livez").is_some());
+    ctl(&cluster, &["cluster", "replace", "3", "4", &cluster.replica(new).url("")], None).unwrap();
+    cluster.forget(3);
+    cluster.replica(new).wait_for_log("installed a snapshot");
+    cluster.replica(new).run("other", "UPDATE t SET x = x");
+    ctl(&cluster, &["backup"], Some(&archive)).unwrap();
+
+    for id in cluster.ids() {
+        let replica = cluster.replica_mut(id);
+        let stale = replica.post("/v1/db/stuck/query?level=stale", &json!({ "sql": "SELECT x FROM t" }));
+        assert_eq!(stale.expect(200).rows(), json!([["first"]]), "the write should still be running");
+        replica.stop();
+        replica.set_environment(PAUSE_VARIABLE, "");
+        replica.start_ready();
+    }
+    let check = |replica: &TestReplica| {
+        wait_until("the writes are applied", || replica.try_sql("stuck", "SELECT 1 FROM t", json!([])).status == 200);
+        assert_eq!(rows(replica, "stuck"), "first,3000000,last");
+        assert_eq!(replica.get("/v1/db/stuck/media/cat").expect(200).body, b"a cat");
+    };
+    cluster.ids().into_iter().for_each(|id| check(cluster.replica(id)));
+    cluster.assert_same_everywhere();
+    drop(cluster);
+    let restored = Cluster::with(ClusterOptions::replicas(1));
+    ctl(&restored, &["restore"], Some(&archive)).unwrap();
+    check(restored.replica(1));
+}
+
+/// A member is down, so the entry cannot be voided automatically.
+#[test]
+fn poison_entry_stops_only_its_database() {
+    let archive = tempfile::tempdir().unwrap();
+    let archive = archive.path().join("backup");
+    let deadly = |options: ClusterOptions| options.environment("D3B_TEST_DEADLY", "poison");
+    let mut cluster = start(deadly(ClusterOptions::default()));
+    cluster.replica_mut(3).kill();
+    cluster.leader_among(&[1, 2]);
+    let slot = log_write(cluster.replica(1), "INSERT INTO t VALUES('poison that panics')");
+    compact(&cluster);
+    ctl(&cluster, &["backup"], Some(&archive)).unwrap();
+
+    cluster.replica_mut(2).kill();
+    cluster.replica_mut(2).start_ready();
+    wait_until("the operator has voided the entry", || {
+        ctl(&cluster, &["log", "void", &slot.to_string(), "--yes"], None).is_ok()
+    });
+    cluster.replica_mut(3).start_ready();
+    for id in cluster.ids() {
+        let replica = cluster.replica(id);
+        wait_until("the database is served", || {
+            replica.try_sql("stuck", "UPDATE t SET x = x", json!([])).status == 200
+        });
+        assert_eq!(rows(replica, "stuck"), "first");
+    }
+    cluster.assert_same_everywhere();
+    drop(cluster);
+
+    let restored = Cluster::with(deadly(ClusterOptions::replicas(1)));
+    let error = ctl(&restored, &["restore"], Some(&archive)).unwrap_err();
+    assert!(error.contains("database stuck was omitted"), "{error}");
+    assert_eq!(rows(restored.replica(1), "other"), "first");
+    let error = ctl(&restored, &["restore", "--db", "stuck", "--accept-mismatch"], Some(&archive)).unwrap_err();
+    assert!(error.contains("database stuck was restored"), "{error}");
+    assert_eq!(rows(restored.replica(1), "stuck"), "first");
+}
+
+#[test]
+fn parked_entry_that_crashes_the_process_is_voided() {
+    let mut cluster = start(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE));
+    log_write(cluster.replica(1), &format!("INSERT INTO t {LASTING}"));
+    let slot = log_write(cluster.replica(1), "INSERT INTO t VALUES('poison')");
+    log_write(cluster.replica(1), "INSERT INTO t VALUES('last')");
+    compact(&cluster);
+    let replica = cluster.replica_mut(1);
+    replica.stop();
+    replica.set_environment(PAUSE_VARIABLE, "");
+    replica.set_environment("D3B_TEST_DEADLY", "poison");
+    replica.start();
+    restart_until(&mut cluster, "the replica no longer executes the entry", |cluster| {
+        cluster.replica(1).output().contains("this replica is stalled")
+    });
+    // An earlier process has acknowledged later entries, so only the operator can be sure.
+    wait_until("the entry is voided", || ctl(&cluster, &["log", "void", &slot.to_string(), "--yes"], None).is_ok());
+    wait_until("the database is served", || cluster.replica(1).try_sql("stuck", "SELECT 1", json!([])).status == 200);
+    assert_eq!(rows(cluster.replica(1), "stuck"), "first,3000000,last");
+}
