@@ -86,7 +86,7 @@ pub fn open_unfinished(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
 
 fn open_for_writing(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connection, Guard)> {
     let (mut connection, guard) = open(path, vfs::VFS, OpenFlags::SQLITE_OPEN_READ_WRITE | flags)?;
-    // Deleted content is overwritten within its page, so that it does not leak into copies of the database.
+    // Deleted content is overwritten within its page. Pages that are freed as a whole keep theirs until VACUUM.
     connection.execute_batch("PRAGMA secure_delete=FAST")?;
     guard.limit_steps(&mut connection)?;
     Ok((connection, guard))

@@ -17,7 +17,7 @@ use d3b::{
     Reason, Rejection, Slot, StatementResult, Transaction, mutant,
 };
 use d3b_sqlite::context::{self, OperationContext};
-use d3b_sqlite::error::{OperationError, sqlite_error, sqlite_failure};
+use d3b_sqlite::error::{OperationError, has_code, sqlite_error, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::records;
@@ -410,6 +410,10 @@ fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -
         Ok(value)
     });
     match result {
+        // The schema and its statistics must also load within the memory limit.
+        Err(OperationError::Failed(error)) if has_code(&error, ErrorCode::OutOfMemory) => {
+            Err(database.guard.failure(error))
+        }
         Err(OperationError::Failed(error)) => Err(invalid_schema(database, error)?.into()),
         result => result,
     }

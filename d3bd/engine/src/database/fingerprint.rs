@@ -90,6 +90,9 @@ struct Effects {
 /// Rows whose rowids differ by at most this much are assumed to be in the same or the next page.
 const NEIGHBOURS_MAX: u64 = 16;
 
+/// The hook reads the table name several times for each row, and charges for that if it is longer than this.
+const SHORT_NAME_BYTES: usize = 256;
+
 /// Index count by table name. Tables without indexes are omitted.
 pub(crate) type Indexes = Arc<HashMap<Vec<u8>, u64>>;
 
@@ -258,6 +261,9 @@ unsafe extern "C" fn preupdate(
     // An uploaded row may already have the maximum rowid.
     if new_rowid == i64::MAX && (operation == ffi::SQLITE_INSERT || old_rowid != new_rowid) {
         effects.greatest_rowid.set(true);
+    }
+    if table.count_bytes() > SHORT_NAME_BYTES {
+        limits::spend(8 * table.count_bytes() as u64);
     }
     effects.rows.set(effects.rows.get() + 1);
     let mut hasher = effects.hasher.borrow_mut();

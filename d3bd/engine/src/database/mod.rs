@@ -739,7 +739,7 @@ impl Database {
             return Ok(());
         }
         records::scan(self.connection(), table.as_bytes(), |chunk| {
-            self.recorder.record(table, chunk.bytes);
+            self.recorder.record("row", chunk.bytes);
             ControlFlow::Continue(())
         })
     }
@@ -766,7 +766,7 @@ impl Database {
     pub fn charge_schema(&mut self, work: SchemaWork) -> Result<(), OperationError> {
         self.has_virtual_tables()?;
         let bytes_per_step = match work {
-            SchemaWork::Scan => 32,
+            SchemaWork::Scan => 128,
             SchemaWork::Parse => 1,
         };
         self.charge(self.schema_bytes.unsigned_abs() / bytes_per_step)

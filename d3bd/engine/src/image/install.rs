@@ -159,13 +159,15 @@ fn rebuild_indexes(
         Ok(connection.execute_batch(end)?)
     });
     match rebuilt {
-        Err(OperationError::Rejected(Rejection { code: Code::TooLarge, detail, .. })) => {
-            let hint = "if another SQLite version wrote this database, create its expression indexes again";
-            tracing::warn!(path = %path.display(), detail, hint, "indexes were not rebuilt");
-        }
+        Err(OperationError::Rejected(limit)) if limit.code == Code::TooLarge => warn_of_stale_indexes(path, &limit),
         rebuilt => rebuilt?,
     }
     if report.has_failed_write { Err(io::Error::other("a write failed during a rollback").into()) } else { Ok(()) }
+}
+
+pub(crate) fn warn_of_stale_indexes(path: &Path, limit: &Rejection) {
+    let hint = "if another SQLite version wrote this database, create its expression indexes again";
+    tracing::warn!(path = %path.display(), reason = limit.detail, hint, "indexes were not rebuilt");
 }
 
 /// Adopts a database from another log as if this log had created it. Its idempotency keys are marked as belonging to

@@ -132,7 +132,8 @@ impl Describer {
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn missing(&self, db: &DatabaseName, token: &CancelToken) -> Result<Vec<String>, Rejection> {
         self.catalogue.read_database(db, token.deadline(), |pooled| {
-            let probe = connection::open_probe(&self.pool.watermarks.path(pooled.id))?;
+            let mut probe = connection::open_probe(&self.pool.watermarks.path(pooled.id))?;
+            probe.progress_handler(super::STEPS_PER_CALL, Some(token.probe()))?;
             Ok(token.meter().context().run(|| missing::find(&probe, || !token.is_cancelled())).0?)
         })
     }

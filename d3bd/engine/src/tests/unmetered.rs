@@ -170,7 +170,7 @@ fn batch_of_short_statements_reaches_the_step_limit() {
         results(&lab.one(sql("shop", &[&format!("CREATE VIEW v{view} AS SELECT /*{}*/ 1", "x".repeat(45_000))])));
     }
     results(&lab.one(sql("shop", &["CREATE TABLE many AS SELECT value FROM generate_series(1, 100000)"])));
-    for (text, times) in [("DROP TABLE IF EXISTS missing", 1_000), ("SELECT count(*) FROM many", 500)] {
+    for (text, times) in [("DROP TABLE IF EXISTS missing", 3_000), ("SELECT count(*) FROM many", 500)] {
         results(&lab.one(sql("shop", &[text; 10])));
         let rejection = rejected(&lab.one(sql("shop", &vec![text; times])));
         assert!(rejection.detail.contains("million steps"), "{text}: {rejection:?}");
@@ -223,6 +223,8 @@ fn index_that_no_operation_can_rebuild_is_restored_as_it_is() {
     check_code(&lab.one(sql("shop", &["REINDEX slow"])), Code::TooLarge);
     let lookup = "SELECT x FROM t INDEXED BY slow WHERE length(hex(zeroblob(300000 + x))) = 600014";
     assert_eq!(maintain(&mut lab).value("shop", lookup), Value::Integer(7));
+    lab.engine = None;
+    crate::release::reindex_all(&lab.databases()).unwrap();
 }
 
 #[test]
@@ -230,10 +232,32 @@ fn validation_of_an_upload_has_limits() {
     let costly = COSTLY_COLUMNS.map(|column| format!("{COSTLY_ROWS}; ALTER TABLE costly ADD y {column}"));
     let reserved = ["sqlite_dbpage(pgno, data)", "sqlite_stat1(tbl, idx, stat AS (1))"]
         .map(|table| format!("PRAGMA writable_schema=ON; CREATE TABLE {table}"));
-    for schema in costly.iter().chain(&reserved) {
+    let edited = [
+        "UPDATE sqlite_schema SET type = 'TABLE'",
+        "UPDATE sqlite_schema SET rootpage = NULL WHERE name = 'f'",
+        "CREATE VIEW sqlite_sequence AS SELECT 1 AS rowid, 'a' AS name",
+        "INSERT INTO sqlite_schema SELECT type, name, name, rootpage, 'CREATE TABLE IF NOT EXISTS t(x)' FROM sqlite_schema LIMIT 1",
+    ]
+    .map(|edit| format!("CREATE TABLE t(x); CREATE VIRTUAL TABLE f USING fts5(x); PRAGMA writable_schema=ON; {edit}"));
+    for schema in costly.iter().chain(&reserved).chain(&edited) {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), database_file(schema)).unwrap();
         let checked = check_upload(file.path(), &soon());
         assert!(matches!(checked, Err(crate::CheckError::Rejected(_))), "{schema}: {checked:?}");
     }
+}
+
+#[test]
+fn statistics_must_load_within_the_memory_limit() {
+    let mut lab = shop();
+    let columns = (0..200).map(|column| format!("c{column}")).collect::<Vec<_>>().join(", ");
+    let indexes: String = (0..12).map(|index| format!("CREATE INDEX i{index} ON wide({columns});")).collect();
+    results(&lab.one(scripts::script(&format!("CREATE TABLE wide({columns}); {indexes} ANALYZE"))));
+    let samples = |indexes: usize| {
+        let rows = (0..1_200).map(|row| format!("('wide', 'i{}', '1', '1', '1', x'0200')", row % indexes));
+        scripts::script(&format!("INSERT INTO sqlite_stat4 VALUES{}", rows.collect::<Vec<_>>().join(", ")))
+    };
+    check_code(&lab.one(samples(12)), Code::TooLarge);
+    results(&lab.one(samples(1)));
+    check_in_service(&mut lab);
 }

@@ -80,7 +80,8 @@ fn script_piece_bytes() -> u64 {
     if has_low_limits() { 1 << 20 } else { 32 << 20 }
 }
 
-/// The same for maintenance and the size of its database. That allows 60 steps per byte. Part of the execution version.
+/// The step limit of maintenance grows by its base value for every this many bytes of the database, which is 60 steps per
+/// byte. Part of the execution version.
 const MAINTENANCE_PIECE_BYTES: u64 = 8 << 20;
 
 /// A temporary file may always grow to this many bytes, however little disk space is free.
@@ -249,13 +250,15 @@ impl Meter {
 
     /// A meter for [maintenance](crate::metered) on a database of the given size.
     pub(crate) fn maintenance(database_bytes: u64, must_stop: Rc<dyn Fn() -> bool>) -> Meter {
-        let scale = 1 + database_bytes / MAINTENANCE_PIECE_BYTES;
-        let work_max = (default_limits().steps * BYTES_PER_STEP).saturating_mul(scale);
+        let WriteLimits { steps, bytes } = default_limits();
+        let steps = steps.saturating_mul(1 + database_bytes / MAINTENANCE_PIECE_BYTES);
+        // A rebuilt index is about as large as the one in the file.
+        let limits = WriteLimits { steps, bytes: bytes + 2 * database_bytes };
         let owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
-        let usage = Cell::new(Usage { scale, work_max, ..UNUSED });
+        let usage = Cell::new(Usage { work_max: steps.saturating_mul(BYTES_PER_STEP), ..UNUSED });
         // An uploaded file may have larger values than a write can store.
         let extra_memory = database_bytes.min(READ_VALUE_BYTES_MAX.unsigned_abs().into());
-        Meter { owner, extra_memory, must_stop: Some(must_stop), usage, ..Meter::unlimited() }
+        Meter { owner, limits, extra_memory, must_stop: Some(must_stop), usage, ..Meter::unlimited() }
     }
 
     /// A meter for a read, which ends once `is_cancelled` returns true.

@@ -116,6 +116,9 @@ pub fn is_mentioned(sql: &str) -> bool {
     tokens(sql).any(|token| token.is(MARKER))
 }
 
+/// The cost of preparing the statements that check one index.
+const STEPS_PER_CHECK: u64 = 500;
+
 /// Validates all vector index definitions, and checks that their vectors match their column types.
 ///
 /// # Errors
@@ -123,6 +126,7 @@ pub fn is_mentioned(sql: &str) -> bool {
 /// Returns an SQL error for an invalid definition or a mismatched vector, or any error from reading the database.
 pub fn check(connection: &Connection) -> rusqlite::Result<()> {
     for definition in VectorIndex::definitions(connection)? {
+        limits::spend_steps(STEPS_PER_CHECK);
         let index = VectorIndex::read(connection, &definition)?;
         let VectorIndex { table, entry, condition, .. } = &index;
         let name = quoted_name(&definition.name);

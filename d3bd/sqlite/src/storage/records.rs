@@ -83,9 +83,7 @@ pub fn for_each_table(
     connection: &Connection,
     mut work: impl FnMut(&[u8], &[u8]) -> rusqlite::Result<()>,
 ) -> rusqlite::Result<()> {
-    // SQLite accepts any case and storage class here.
-    let sql = "SELECT CAST(name AS TEXT), CAST(sql AS TEXT) FROM main.sqlite_schema \
-               WHERE CAST(type AS TEXT) = 'table' COLLATE NOCASE AND sql NOT NULL ORDER BY 1";
+    let sql = "SELECT name, sql FROM main.sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY name";
     let mut tables = connection.prepare(sql)?;
     let mut rows = tables.raw_query();
     while let Some(row) = rows.next()? {

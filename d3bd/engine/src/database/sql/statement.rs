@@ -20,6 +20,9 @@ use crate::database::{Database, InternalSql as _, SchemaWork, changes, create_re
 /// which rarely have fewer digits than this.
 const RANDOM_DIGITS_MIN: usize = 5;
 
+/// Steps charged for preparing a short statement.
+const PREPARE_STEPS: u64 = 100;
+
 /// Overhead charged per result value: roughly the memory of a single-value row. This also bounds results made of many
 /// empty strings.
 pub(crate) const VALUE_OVERHEAD: u64 = 64;
@@ -57,7 +60,7 @@ pub(crate) fn run(
         shadows = shadows_of_dropped(database, info)?;
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
-        database.charge(0)?;
+        database.charge(PREPARE_STEPS * database.unordered_indexes.len() as u64)?;
         d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes)?;
         database.guard.set(mode);
         let result = step(database, statement, is_data, budget, &mut report);
@@ -128,7 +131,9 @@ pub(crate) fn run(
 fn note_cleared(database: &Database, report: &mut Report) {
     if report.clearing_work > 0 {
         limits::spend(std::mem::take(&mut report.clearing_work));
-        database.recorder.record("cleared", &report.cleared_bytes.to_le_bytes());
+    }
+    if report.cleared_bytes > 0 {
+        database.recorder.record("cleared", &std::mem::take(&mut report.cleared_bytes).to_le_bytes());
     }
 }
 
@@ -193,6 +198,7 @@ fn drop_orphans(
     if !database.own(sql)?.exists([first])? {
         return Ok(());
     }
+    database.charge_schema(SchemaWork::Parse)?;
     // SQLite still marks them as shadow tables.
     database.reload_schema()?;
     database.has_virtual_tables()?;

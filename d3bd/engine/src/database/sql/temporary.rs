@@ -20,6 +20,9 @@ const SAVED_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of saved statements. Each transaction of the stream runs all of them.
 const SAVED_STATEMENTS_MAX: usize = 200;
 
+/// The cost of handling one byte of SQL, in bytes of copying.
+const WORK_PER_BYTE: u64 = 16;
+
 /// A row of `sqlite_temp_schema`.
 struct Object {
     kind: String,
@@ -35,6 +38,11 @@ fn objects(database: &Database) -> rusqlite::Result<Vec<Object>> {
     })
 }
 
+/// Charges for reading the definitions. The next statement checks the limit.
+fn charge(objects: &[Object]) {
+    limits::spend(objects.iter().map(|object| WORK_PER_BYTE * object.sql.len() as u64).sum());
+}
+
 pub(crate) fn exists(database: &Database) -> rusqlite::Result<bool> {
     Ok(database.has_temporary && !objects(database)?.is_empty())
 }
@@ -46,6 +54,7 @@ pub(crate) fn check(database: &mut Database) -> Result<(), OperationError> {
         return Ok(());
     }
     database.has_temporary = true;
+    charge(&objects);
     database.has_virtual_tables()?;
     for Object { kind, name, table, .. } in objects {
         // Internal SQL finds table-valued functions as `temp.pragma_*`, where no user table can shadow them.
@@ -80,7 +89,10 @@ pub(crate) fn is_command(sql: &str) -> bool {
 /// Returns statements that recreate the temporary objects, with their rows and rowids.
 pub(crate) fn save(database: &Database) -> Result<Vec<String>, OperationError> {
     let mut saved = Saved::default();
-    match saved.add_objects(database) {
+    database.charge(0)?;
+    let added = saved.add_objects(database);
+    limits::spend(WORK_PER_BYTE * saved.bytes as u64);
+    match added {
         Ok(()) if saved.bytes <= SAVED_BYTES_MAX && saved.statements.len() <= SAVED_STATEMENTS_MAX => {
             Ok(saved.statements)
         }

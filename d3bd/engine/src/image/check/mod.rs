@@ -4,6 +4,7 @@
 
 mod latin1;
 mod notices;
+mod schema_table;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -145,6 +146,12 @@ fn admit(copy: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
         File::options().write(true).open(copy)?.set_len(padded)?;
     }
     drop(file);
+    let irregular = with_connection(copy, kind, |connection| Ok(schema_table::find_irregular(connection)?))?;
+    if let Some(problem) = irregular {
+        return Err(not_a_database(problem)
+            .with_hint("SQLite does not write such a schema; dump and reload the file")
+            .into());
+    }
     let converted = latin1::convert_schema(copy)?;
     let mut findings = check(copy, kind)?;
     findings.notices.extend(
@@ -257,13 +264,21 @@ impl From<rusqlite::Error> for CheckError {
 
 fn check(path: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
     check_verified_header(path)?;
+    with_connection(path, kind, |connection| check_content(connection, kind))
+}
+
+/// Opens a file for a check. The schema of an upload must load within the limits of a read.
+fn with_connection<T>(
+    path: &Path,
+    kind: FileKind<'_>,
+    check: impl FnOnce(&mut Connection) -> Result<T, CheckError>,
+) -> Result<T, CheckError> {
     let mut connection = open_immutable(path)?;
     let checked = if let FileKind::Upload(token) = kind {
-        // Loading the schema reads the statistics tables, whose definitions have not been checked yet.
         connection.progress_handler(STEPS_PER_CALL, Some(token.probe()))?;
-        token.meter().context().run(|| check_content(&mut connection, kind)).0
+        token.meter().context().run(|| check(&mut connection)).0
     } else {
-        check_content(&mut connection, kind)
+        check(&mut connection)
     };
     checksum::check(&connection)?;
     checked
@@ -412,12 +427,6 @@ fn check_schema(connection: &Connection, kind: FileKind<'_>) -> Result<(), Check
                 "these tables are internal to d3b; download databases from d3b instead of copying its data files";
             let detail = format!("schema object {name} is, or refers to, a table with the reserved prefix sqlite_d3b_");
             return Err(not_a_database(detail).with_hint(hint).into());
-        }
-        // SQLite and d3b read these tables outside of any limits, and take `sqlite_dbpage` for the built-in one.
-        let is_computed = || d3b::sql::tokens(sql).any(|token| token.is_any(&["AS", "DEFAULT", "VIRTUAL"]));
-        if text::starts_with(name, "sqlite_") && (is_computed() || name.eq_ignore_ascii_case("sqlite_dbpage")) {
-            let detail = format!("schema object {name} has a name that SQLite reserves, but SQLite did not create it");
-            return Err(not_a_database(detail).with_hint("rename or remove it").into());
         }
         if text::may_join_on_rootpage(sql) {
             let detail = format!("{name} may join on sqlite_schema.rootpage, which differs between replicas");

@@ -7,12 +7,13 @@ use std::io;
 use std::path::Path;
 
 use d3b::entry::FingerprintRead;
-use d3b::{DatabaseId, SqliteVersion};
+use d3b::{Code, DatabaseId, SqliteVersion};
 use d3b_sqlite::error::{OperationError, is_corruption};
 use d3b_sqlite::{connection, indexes, metered};
 
 use crate::database;
 use crate::database::storage::files;
+use crate::image::install::warn_of_stale_indexes;
 use crate::reader::Demand;
 
 /// The version of the bundled SQLite.
@@ -22,12 +23,11 @@ pub fn own() -> SqliteVersion {
 }
 
 /// Durably rebuilds a database's computed indexes. The database must not be open. A corrupt file is skipped and left
-/// for repair.
+/// for repair. The indexes that do not fit the [limits](metered) keep their entries.
 ///
 /// # Errors
 ///
-/// Fails on an I/O error, if the values computed by this SQLite version violate a unique index, or if the work exceeds
-/// its [limits](metered).
+/// Fails on an I/O error, or if the values computed by this SQLite version violate a unique index.
 pub fn reindex_file(path: &Path) -> io::Result<()> {
     let rebuild = || {
         let (mut connection, _) = connection::open_writer(path)?;
@@ -35,6 +35,10 @@ pub fn reindex_file(path: &Path) -> io::Result<()> {
         Ok(connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
     };
     let cause = match rebuild() {
+        Err(OperationError::Rejected(rejection)) if rejection.code == Code::TooLarge => {
+            warn_of_stale_indexes(path, &rejection);
+            return Ok(());
+        }
         Err(OperationError::Rejected(rejection)) => rejection.detail,
         Err(OperationError::Failed(error)) if !is_corruption(&error) => error.to_string(),
         Ok(()) | Err(OperationError::Failed(_)) => return Ok(()),
