@@ -33,7 +33,7 @@ pub fn use_programs_in(directory: &Path) {
 fn build() -> Programs {
     let directory = profile_directory();
     let profile = match directory.file_name().and_then(|name| name.to_str()) {
-        Some("debug") => "dev",
+        Some("debug") => "test",
         Some(other) => other,
         None => panic!("{} is not a target directory", directory.display()),
     };
@@ -53,7 +53,7 @@ fn build() -> Programs {
     ]);
     command.args(["--profile", profile]);
     command.arg("--target-dir").arg(target).current_dir(workspace());
-    if profile == "dev" {
+    if profile == "test" {
         // Selecting a test enables the same features as `cargo test`, which has already built everything.
         command.args(["--test", "tidy"]);
     }
