@@ -82,8 +82,12 @@ fn upgraded_replica_compacts_what_an_authoritative_one_has_checkpointed() {
         Some(compact("1s")).filter(|response| response.status != 200)
     });
     delayed.expect_error(Code::RequestTimeout);
-    cluster.replica(1).post("/v1/admin/snapshot", &json!({})).expect(200);
-    compact("30s").expect(200);
+    // An entry that is chosen between the two requests is not in the checkpoint, and delays the compaction again.
+    let compacted = wait_for("a compaction follows a checkpoint", || {
+        cluster.replica(1).post("/v1/admin/snapshot", &json!({})).expect(200);
+        Some(compact("5s")).filter(|response| response.status == 200 || response.error().code != Code::RequestTimeout)
+    });
+    compacted.expect(200);
 }
 
 #[test]
