@@ -441,6 +441,7 @@ fn no_todos_or_ignored_tests() {
         concat!("to", "do!"),
         concat!("unimpl", "emented!"),
         concat!("db", "g!"),
+        // Reduce a slow test with `d3b::effort` instead.
         concat!("#[ign", "ore"),
         concat!("allow(dead", "_code)"),
         concat!("FIX", "ME"),
@@ -449,9 +450,7 @@ fn no_todos_or_ignored_tests() {
     let mut violations = Vec::new();
     for source in rust("") {
         for (number, line) in source.text.lines().enumerate() {
-            // `.ci/soak` runs these.
-            let is_soak_test = line.trim() == concat!("#[ign", "ore = \"soak\"]");
-            let found = words.iter().filter(|word| line.contains(**word) && !is_soak_test);
+            let found = words.iter().filter(|word| line.contains(**word));
             violations.extend(found.map(|word| format!("{}:{}: {word}", source.path, number + 1)));
         }
     }

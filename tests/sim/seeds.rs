@@ -1,10 +1,11 @@
 //! Simulator tests: fixed seeds, regression seeds, and mutants that must be caught. `cargo run --release --bin sim`
-//! explores new seeds.
+//! explores new seeds. `D3B_EFFORT` raises the number of fixed ones.
 
 use std::ops::Range;
 use std::process::Command;
 use std::time::Instant;
 
+use d3b::effort;
 use d3b::mutants::{self, Mutant};
 use d3b_sim::scenario::Scale;
 use d3b_sim::{self as sim, MachineKind, RunFailure, RunOptions, RunReport, run};
@@ -41,31 +42,26 @@ fn check(options: RunOptions, seeds: Range<u64>) {
 }
 
 #[test]
-#[ignore = "soak"]
 fn fixed_seeds_with_fake() {
-    check(options(MachineKind::Fake), 0..150);
+    check(options(MachineKind::Fake), 0..effort::count(50, 250));
 }
 
 #[test]
-#[ignore = "soak"]
 fn fixed_seeds_with_engine() {
-    check(options(MachineKind::Real), 0..60);
+    check(options(MachineKind::Real), 0..effort::count(15, 60));
 }
 
 #[test]
-#[ignore = "soak"]
 fn fixed_seeds_with_files_and_hanging_disks() {
-    check(RunOptions { scale: Scale::Files, ..options(MachineKind::Fake) }, 0..40);
+    check(RunOptions { scale: Scale::Files, ..options(MachineKind::Fake) }, 0..effort::count(8, 40));
 }
 
 #[test]
-#[ignore = "soak"]
 fn fixed_seeds_with_read_replicas() {
-    check(RunOptions { scale: Scale::Readers, ..options(MachineKind::Fake) }, 0..30);
+    check(RunOptions { scale: Scale::Readers, ..options(MachineKind::Fake) }, 0..effort::count(10, 30));
 }
 
 #[test]
-#[ignore = "soak"]
 fn fixed_seeds_with_transactions() {
     let mut covered = Vec::new();
     for (engine, seeds) in [(MachineKind::Fake, 0..25), (MachineKind::Real, 0..3)] {
@@ -82,11 +78,10 @@ fn fixed_seeds_with_transactions() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn fixed_seeds_with_tenants() {
     let options = RunOptions { scale: Scale::Tenants, ..options(MachineKind::Real) };
     let run = |seed| run(seed, options).unwrap_or_else(|failure| panic!("{failure}"));
-    let reports: Vec<_> = (0..20).map(run).collect();
+    let reports: Vec<_> = (0..effort::count(20, 60)).map(run).collect();
     let runs: Vec<_> = reports.iter().map(|report| report.tenants).collect();
     println!("{runs:?}");
     let is_covered = |it: &sim::TenantCoverage| {
@@ -98,9 +93,8 @@ fn fixed_seeds_with_tenants() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn fixed_seeds_with_fresh_disks() {
-    for (engine, seeds) in [(MachineKind::Fake, 0..60), (MachineKind::Real, 0..2)] {
+    for (engine, seeds) in [(MachineKind::Fake, 0..effort::count(15, 60)), (MachineKind::Real, 0..2)] {
         let options = RunOptions { scale: Scale::Disks, ..options(engine) };
         let reports = seeds.map(|seed| run(seed, options).unwrap_or_else(|failure| panic!("{engine:?}: {failure}")));
         let replaced: usize = reports.map(|report| report.removed).sum();
@@ -110,9 +104,9 @@ fn fixed_seeds_with_fresh_disks() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn fixed_seeds_with_sqlite_upgrades() {
-    for (engine, seeds) in [(MachineKind::Fake, 0..60), (MachineKind::Real, 0..6)] {
+    for (engine, seeds) in [(MachineKind::Fake, 0..effort::count(15, 60)), (MachineKind::Real, 0..effort::count(2, 6))]
+    {
         let options = RunOptions { scale: Scale::Releases, ..options(engine) };
         let mut switches = 0;
         let mut copies = 0;
@@ -127,7 +121,6 @@ fn fixed_seeds_with_sqlite_upgrades() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn fixed_seeds_with_backups() {
     let run = |seed| sim::backups::run(seed, false).unwrap_or_else(|failure| panic!("{failure}"));
     let restores: usize = (0..60).map(|seed| run(seed).completed).sum();
@@ -136,7 +129,6 @@ fn fixed_seeds_with_backups() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn catches_backup_mutants() {
     for (bug, expected) in [
         (Mutant::OneUploaderAssumed, "never agreed"),
@@ -156,9 +148,8 @@ fn catches_backup_mutants() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn runs_are_deterministic() {
-    for seed in 0..10 {
+    for seed in 0..effort::count(2, 10) {
         for engine in [MachineKind::Fake, MachineKind::Real] {
             let once = run(seed, options(engine)).expect("fixed seed failed");
             let restart = run(seed, options(engine)).expect("fixed seed failed");
@@ -262,15 +253,19 @@ fn regression_seeds() {
 /// `--nocapture` prints the current ones.
 const FIRST_SEEDS: &[(&str, u64)] = &[
     ("AnyValueInPhaseOne", 184),
+    ("ApplyBeyondDurableUpto", 42),
     ("BallotReusedAfterRestart", 467),
     ("CarelessManifest", 282),
     ("CarelessQuarantine", 71),
     ("CommitRepeated", 118),
     ("NoPromiseCheck", 113),
+    ("OldDiskVotes", 24),
     ("ProposalsAfterConfiguration", 332),
-    ("QuarantinedServesSnapshots", 71),
+    ("QuarantinedServesReads", 16),
+    ("QuarantinedServesSnapshots", 230),
     ("ReadIndexWithoutQuorum", 1_121),
     ("ReadWithoutRound", 46),
+    ("VoidByMajority", 9),
 ];
 
 /// Tries seeds until the mutant is caught.
@@ -290,7 +285,6 @@ fn check_mutant(name: &str, scale: Scale, attempt: impl Fn(u64, RunOptions) -> R
 }
 
 #[test]
-#[ignore = "soak"]
 fn catches_driver_mutants() {
     for &mutant in Mutant::DRIVER {
         let scale = match mutant {
@@ -313,13 +307,12 @@ fn catches_driver_mutants() {
 
 /// Each mutant must violate the invariant that its rule protects. The seeds are only where the search starts.
 #[test]
-#[ignore = "soak"]
 fn catches_transaction_mutants() {
     let options = RunOptions { scale: Scale::Transactions, ..options(MachineKind::Fake) };
     for (mutant, first, expected) in [
         (Mutant::WriteLockGrantedTwice, 0, "while its lease held"),
         (Mutant::GrantOmitsPredecessor, 1, "while its lease held"),
-        (Mutant::SnapshotWithoutReadIndex, 7, "not strictly serializable"),
+        (Mutant::SnapshotWithoutReadIndex, 18, "not strictly serializable"),
         (Mutant::LockHolderKeepsSnapshot, 0, "while its lease held"),
         (Mutant::RollbackIgnoresCommit, 9, "(Refused) took effect 1 times"),
         (Mutant::RowidReservedTwice, 0, "reserved twice"),
@@ -341,7 +334,6 @@ fn catches_transaction_mutants() {
 
 /// Each mutant must violate the invariant that its rule protects. The seeds are only where the search starts.
 #[test]
-#[ignore = "soak"]
 fn catches_identity_mutants() {
     let cases = [
         (Mutant::JoinReusesId, 15, "given to two disks"),
@@ -374,7 +366,6 @@ fn catches_identity_mutants() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn catches_paxos_mutants() {
     for &mutant in Mutant::PAXOS {
         check_mutant(&format!("{mutant:?}"), Scale::Short, |seed, options| {
@@ -385,7 +376,6 @@ fn catches_paxos_mutants() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn catches_simulated_replica_mutants() {
     for mutant in sim::SimMutant::ALL {
         // Short runs end before a hanging disk can cause a file to be lost.
@@ -396,31 +386,44 @@ fn catches_simulated_replica_mutants() {
     }
 }
 
-/// Engine mutants are process-wide, so each one runs in a subprocess.
+/// Runs a seed on the engine with a mutant, and returns the violation. Engine mutants are process-wide, so this uses a
+/// subprocess.
+fn run_with_engine_mutant(mutant: Mutant, scale: Scale, seed: u64) -> Option<String> {
+    let output = Command::new(env!("CARGO_BIN_EXE_sim"))
+        .args(["--machine", "engine", "--scale", &format!("{scale:?}").to_lowercase(), "--seed", &seed.to_string()])
+        .env(mutants::ENV_VAR, format!("{mutant:?}"))
+        .env("RUST_BACKTRACE", "0")
+        .output()
+        .expect("failed to run the simulator");
+    if output.status.success() {
+        return None;
+    }
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    // An assertion of the engine, or of the simulator about it, may fail before a checker does.
+    let assertions = ["panicked at d3bd/engine/", "a read would block forever"];
+    let found = text.lines().find(|line| line.starts_with("seed ") || assertions.iter().any(|it| line.contains(it)));
+    Some(found.unwrap_or_else(|| panic!("{mutant:?}, seed {seed}: unexpected failure: {text}")).to_owned())
+}
+
+/// The seeds are only where the search starts.
 #[test]
-#[ignore = "soak"]
 fn catches_engine_mutants() {
-    let all = [
-        Mutant::ResultsNotCompared,
-        Mutant::ReadsNotReplayed,
-        Mutant::SerialsIgnored,
-        Mutant::WatermarkPassesDeferred,
-        Mutant::DeferredNotAwaited,
-        Mutant::OpenTransactionNotAwaited,
-    ];
-    let all = all.map(|mutant| (mutant, "fixed_seeds_with_engine"));
-    let tenants = [Mutant::NamesResolvedAsOfNow, Mutant::KeysLostOnReplace, Mutant::BoundWriteFollowsName]
-        .map(|mutant| (mutant, "fixed_seeds_with_tenants"));
-    for (mutant, test) in tenants.into_iter().chain(all) {
-        let mut process = Command::new(std::env::current_exe().expect("failed to locate test binary"));
-        process.args(["--include-ignored", "--exact", test]).env(mutants::ENV_VAR, format!("{mutant:?}"));
-        let output = process.env("RUST_BACKTRACE", "0").output().expect("failed to run test binary");
-        let stdout = String::from_utf8_lossy(&output.stdout);
-        // An assertion of the engine, or of the simulator about it, may fail before a checker does.
-        let assertions = ["panicked at d3bd/engine/", "a read would block forever"];
-        let found =
-            stdout.lines().find(|line| line.starts_with("seed ") || assertions.iter().any(|it| line.contains(it)));
-        let found = found.unwrap_or_else(|| panic!("mutant {mutant:?} was not caught: {stdout}"));
-        println!("{mutant:?}: {}", found.chars().take(120).collect::<String>());
+    for (mutant, scale, first) in [
+        (Mutant::ResultsNotCompared, Scale::Short, 0),
+        (Mutant::ReadsNotReplayed, Scale::Short, 3),
+        (Mutant::SerialsIgnored, Scale::Short, 11),
+        (Mutant::WatermarkPassesDeferred, Scale::Short, 26),
+        (Mutant::DeferredNotAwaited, Scale::Short, 0),
+        (Mutant::OpenTransactionNotAwaited, Scale::Short, 0),
+        (Mutant::NamesResolvedAsOfNow, Scale::Tenants, 4),
+        (Mutant::KeysLostOnReplace, Scale::Tenants, 2),
+        (Mutant::BoundWriteFollowsName, Scale::Tenants, 12),
+    ] {
+        let found = (first..first + 60).find_map(|seed| Some((seed, run_with_engine_mutant(mutant, scale, seed)?)));
+        let (seed, violation) = found.unwrap_or_else(|| panic!("mutant {mutant:?} was not caught"));
+        println!("{mutant:?}: seed {seed}: {violation:.120}");
+        if let Err(failure) = run(seed, RunOptions { scale, ..options(MachineKind::Real) }) {
+            panic!("the seed also fails without {mutant:?}: {failure}");
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Small helpers that know nothing about replication.
 
 pub mod backoff;
+pub mod effort;
 pub mod fair_share;
 pub mod fs;
 pub(crate) mod random;

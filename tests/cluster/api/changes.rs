@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 
 /// Streams a table's changes with `d3bctl watch` while the leader is killed.
 #[test]
-#[ignore = "soak"]
 fn feed_is_complete_across_leader_failure() {
     const ROWS: u64 = 300;
     let mut cluster = Cluster::start();

@@ -143,10 +143,10 @@ fn overrides_last_one_statement_and_never_change_the_schema() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn query_over_many_rows_takes_few_rounds() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
-    fill(&cluster, 100_000).check("SELECT sum(twice(x)) FROM t", "210000100000", 6);
+    let (rows, sum) = d3b::effort::size((10_000, "20100010000"), (100_000, "210000100000"));
+    fill(&cluster, rows).check("SELECT sum(twice(x)) FROM t", sum, 6);
 }
 
 #[test]

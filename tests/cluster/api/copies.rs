@@ -188,15 +188,9 @@ fn check_copies(encoding: &str, seed: u64, rounds: usize) {
 }
 
 #[test]
-fn copies_of_utf16_database_are_correct() {
-    check_copies("UTF-16le", 2, 20);
-}
-
-#[test]
-#[ignore = "soak"]
 fn copies_are_correct_in_every_encoding() {
-    for (encoding, seed) in ["UTF-16be", "UTF-8", "UTF-16le"].into_iter().zip(3..) {
-        check_copies(encoding, seed, 60);
+    for (encoding, seed) in [("UTF-16le", 2), ("UTF-16be", 3), ("UTF-8", 4)] {
+        check_copies(encoding, seed, d3b::effort::count(20, 60) as usize);
     }
 }
 

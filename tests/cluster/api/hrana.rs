@@ -48,11 +48,10 @@ fn transaction(texts: &[&str]) -> Value {
 }
 
 #[test]
-#[ignore = "soak"]
 fn floats_round_trip() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x REAL)");
-    let mut noise = Noise::new(3, 8_000);
+    let mut noise = Noise::new(3, 8 * d3b::effort::count(200, 1_000));
     let mut bytes = [0; 8];
     while noise.read(&mut bytes).expect("read failed") == bytes.len() {
         let number = f64::from_le_bytes(bytes);

@@ -172,7 +172,6 @@ fn request_with_aborted_body_is_not_executed() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn streams_count_toward_connection_limit_until_timeout() {
     allow_files(4 * 4_096);
     let options = ClusterOptions::replicas(1).flag("--keep-alive", "5s").flag("--connections-max", "4096");

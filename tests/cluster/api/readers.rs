@@ -78,16 +78,7 @@ fn describe(replica: &TestReplica, db: &str) -> Value {
 
 #[test]
 fn long_lived_reader_matches_fresh_one() {
-    check(WRITES.len());
-}
-
-#[test]
-#[ignore = "soak"]
-fn long_lived_reader_matches_fresh_one_in_random_order() {
-    check(100);
-}
-
-fn check(rounds: usize) {
+    let rounds = WRITES.len() + d3b::effort::count(5, 85) as usize;
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
     cluster.create("old");

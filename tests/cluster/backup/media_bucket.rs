@@ -66,7 +66,6 @@ fn tombstone(object: &Path) -> PathBuf {
 }
 
 #[test]
-#[ignore = "soak"]
 fn old_and_new_replicas_serve_evicted_file() {
     let bucket = TestBucket::new();
     let film = film(1);
@@ -100,7 +99,6 @@ fn old_and_new_replicas_serve_evicted_file() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn keeps_local_copy_until_intact_object_without_tombstone_exists() {
     let bucket = TestBucket::new();
     let mut cluster =
@@ -174,7 +172,6 @@ fn cache_keeps_most_recently_read_files() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn backups_include_bucket_files_and_wait_for_unavailable_bucket() {
     let bucket = TestBucket::new();
     let backups = TestBucket::new();

@@ -38,7 +38,6 @@ fn check(cluster: &Cluster, arguments: &[&str]) -> Value {
 }
 
 #[test]
-#[ignore = "soak"]
 fn measures_verifies_and_cleans_up_every_workload() {
     let cluster = Cluster::start();
     let report = check(&cluster, &["--work", "insert", "--clients", "8"]);

@@ -39,7 +39,6 @@ fn in_sqlite(sql: &str) -> (String, bool) {
 }
 
 #[test]
-#[ignore = "soak"]
 fn scripts_behave_as_in_sqlite() {
     let cluster = one_replica();
     for text in [
@@ -218,7 +217,6 @@ fn dump_handles_many_tables_and_preserves_types() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn long_transaction_is_one_entry() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");

@@ -39,7 +39,6 @@ fn log_times(cluster: &Cluster, id: u32) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "soak"]
 fn clock_jumps_preserve_linearizability() {
     if !are_met(&[needs::PRELOAD]) {
         return;
@@ -79,7 +78,6 @@ fn log_time_in_transaction(cluster: &Cluster, id: u32) -> u64 {
 }
 
 #[test]
-#[ignore = "soak"]
 fn log_time_ignores_one_wrong_clock() {
     if !are_met(&[needs::PRELOAD]) {
         return;

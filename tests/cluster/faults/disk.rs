@@ -69,7 +69,6 @@ fn small_disks(mebibytes: u64) -> (Cluster, Vec<Mount>) {
 }
 
 #[test]
-#[ignore = "soak"]
 fn full_disk_replica_votes_and_resumes_when_space_is_freed() {
     if !are_met(&[needs::MOUNTS]) {
         return;
@@ -107,7 +106,6 @@ fn full_disk_replica_votes_and_resumes_when_space_is_freed() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn rejects_write_that_does_not_fit_on_disk() {
     const ROWS: &str = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 30)";
     if !are_met(&[needs::MOUNTS]) {
@@ -144,7 +142,6 @@ fn rejects_write_that_does_not_fit_on_disk() {
 
 /// After a failed fsync, the kernel may discard the data and still report success for the next fsync.
 #[test]
-#[ignore = "soak"]
 fn single_fsync_failure_stops_replica() {
     under_load(|random, cluster, faults, recorder| {
         let catalogue = format!("{DATABASES}{}", d3b::DatabaseId::catalogue());
@@ -187,7 +184,6 @@ fn io_errors_affect_only_their_database() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn replacing_or_dropping_a_database_frees_a_full_disk() {
     const INSERT: &str = "INSERT INTO t VALUES(randomblob(400000)) RETURNING x";
     if !are_met(&[needs::MOUNTS]) {
@@ -253,7 +249,6 @@ fn upload_with_failed_fsync_is_not_acknowledged() {
 /// First slows down the leader's disk, then makes syncs no-ops on all replicas. Without a power failure this loses
 /// nothing, even if all processes are killed.
 #[test]
-#[ignore = "soak"]
 fn slow_and_ineffective_syncs_preserve_linearizability() {
     under_load(|_, cluster, faults, recorder| {
         let slow = FaultRule { call: SystemCall::Sync, path: LOG, skip: 0, count: 0, fault: CallFault::Delay(400_000) };
@@ -274,7 +269,6 @@ fn slow_and_ineffective_syncs_preserve_linearizability() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn recovers_from_torn_write() {
     under_load(|random, cluster, faults, recorder| {
         for path in [LOG, DATABASES, BLOBS, LOG, DATABASES] {
@@ -297,7 +291,6 @@ fn recovers_from_torn_write() {
 
 /// Injects errors into one replica at a time, for each kind of file. That replica may exit; the others must continue.
 #[test]
-#[ignore = "soak"]
 fn single_disk_errors_preserve_linearizability() {
     under_load(|random, cluster, faults, recorder| {
         let cases = [
@@ -322,7 +315,6 @@ fn single_disk_errors_preserve_linearizability() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn file_descriptor_exhaustion_preserves_linearizability() {
     with_seeds(|random| {
         HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, _, recorder| {
@@ -411,7 +403,6 @@ fn corrupt_log_record_is_never_sent() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn log_bit_flips_are_detected_or_harmless() {
     with_seeds(|random| {
         let mut cluster = Cluster::start();

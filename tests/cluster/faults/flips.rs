@@ -132,9 +132,7 @@ fn wait_for_corrupt_log(cluster: &mut Cluster, id: u32) {
     assert!(printed.contains("the log is corrupt:") && !printed.contains("panicked"), "{printed}");
 }
 
-/// Set `D3B_FAULTS_MINUTES` to repeat this test with new seeds.
 #[test]
-#[ignore = "soak"]
 fn random_flips_never_reach_clients_or_backups() {
     with_seeds(|random| {
         let archives = tempfile::tempdir().expect("failed to create temp directory");
@@ -279,7 +277,6 @@ fn single_replica_returns_error_or_correct_value() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn corrupt_catalogue_is_rebuilt_from_peer_or_log() {
     for replicas in [3, 1] {
         let mut cluster = Cluster::with(ClusterOptions { replicas, ..with_scrubber() });

@@ -18,7 +18,6 @@ fn hungry_request() -> Value {
 }
 
 #[test]
-#[ignore = "soak"]
 fn out_of_memory_preserves_linearizability() {
     with_seeds(|random| {
         HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {

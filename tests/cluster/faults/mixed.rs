@@ -114,7 +114,6 @@ impl FaultyCluster {
 }
 
 #[test]
-#[ignore = "soak"]
 fn mixed_faults_preserve_linearizability() {
     if !are_met(&[needs::NETWORK, needs::PRELOAD]) {
         return;

@@ -30,7 +30,6 @@ fn under_load(test: impl Fn(&mut Random, &Cluster, &VirtualNetwork, &HistoryReco
 }
 
 #[test]
-#[ignore = "soak"]
 fn isolated_leader_stops_serving_and_majority_continues() {
     under_load(|_, cluster, network, recorder| {
         for _ in 0..3 {
@@ -49,7 +48,6 @@ fn isolated_leader_stops_serving_and_majority_continues() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn asymmetric_partitions_do_not_stop_connected_majority() {
     under_load(|random, cluster, network, recorder| {
         for round in 0..6 {
@@ -80,7 +78,6 @@ fn asymmetric_partitions_do_not_stop_connected_majority() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn lossy_network_preserves_linearizability() {
     under_load(|random, cluster, network, recorder| {
         for _ in 0..3 {
@@ -107,7 +104,6 @@ fn lossy_network_preserves_linearizability() {
 /// TCP backs off exponentially, so after a partition heals, an old connection could stay silent for as long as the
 /// partition lasted.
 #[test]
-#[ignore = "soak"]
 fn reconnects_after_partition() {
     /// Much longer than expected, but shorter than the kernel's TCP timeouts.
     const TIMEOUT: Duration = Duration::from_secs(15);

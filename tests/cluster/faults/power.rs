@@ -30,7 +30,6 @@ fn cut(cluster: &mut Cluster, disks: &[LoopDisk], ids: &[u32]) {
 }
 
 #[test]
-#[ignore = "soak"]
 fn power_failure_loses_no_acknowledged_writes() {
     if !are_met(&[needs::LOOP]) {
         return;

@@ -10,7 +10,6 @@ use d3b_tests::{Cluster, Http, wait_until};
 use serde_json::json;
 
 #[test]
-#[ignore = "soak"]
 fn fault_free_history_is_linearizable() {
     with_seeds(|random| {
         HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |_, _, recorder| {
@@ -46,7 +45,6 @@ fn kills_preserve_linearizability() {
 
 /// A leader that is paused through an election still has pending requests, which it must not serve from stale state.
 #[test]
-#[ignore = "soak"]
 fn long_pauses_preserve_linearizability() {
     with_seeds(|random| {
         HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
@@ -75,7 +73,6 @@ fn long_pauses_preserve_linearizability() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn file_survives_death_of_receiving_replica() {
     with_seeds(|random: &mut Random| {
         let mut cluster = Cluster::start();
@@ -105,7 +102,6 @@ fn file_survives_death_of_receiving_replica() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn unresponsive_peer_does_not_exhaust_leader_memory() {
     const WRITE: usize = 1_000_000;
     const WRITES: u64 = 100;
@@ -156,7 +152,6 @@ fn unresponsive_peer_does_not_exhaust_leader_memory() {
 /// Two replicas lose their disks. Although they are a majority, they must not bootstrap a new cluster without the third
 /// one's data, regardless of start order.
 #[test]
-#[ignore = "soak"]
 fn wiped_majority_does_not_form_new_cluster() {
     for survivor_first in [true, false] {
         let mut cluster = Cluster::start();
@@ -185,7 +180,6 @@ fn wiped_majority_does_not_form_new_cluster() {
 
 /// Replica 3 starts with another cluster's data directory, as if disks had been swapped.
 #[test]
-#[ignore = "soak"]
 fn replica_with_foreign_data_stays_out_and_keeps_it() {
     let mut one = Cluster::start();
     let mut other = Cluster::start();

@@ -4,6 +4,7 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use d3b::effort;
 use d3b_tests::measure::allow_files;
 use d3b_tests::raw::{RawResponse, connect, exchange, read_to_end};
 use d3b_tests::{Cluster, ClusterOptions};
@@ -78,21 +79,21 @@ fn closes_slow_and_silent_connections() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn idle_connections_do_not_block_clients() {
-    const COUNT: u64 = 10_000;
-    allow_files(COUNT + 1_000);
-    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--connections-max", "4096"));
+    let count = effort::size(600, 10_000);
+    let connections_max = effort::size("128", "4096");
+    allow_files(count + 1_000);
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--connections-max", connections_max));
     cluster.create("shop");
     let replica = cluster.replica(1);
     let mut idle = Vec::new();
-    for n in 0..COUNT {
+    for n in 0..count {
         idle.push(TcpStream::connect(replica.address()));
-        if n % 500 == 0 {
+        if n % (count / 20) == 0 {
             assert_eq!(replica.sql("shop", "SELECT ?", json!([n])), json!([[n]]));
         }
     }
     assert_eq!(replica.sql("shop", "SELECT 7", json!([])), json!([[7]]));
     let open = std::fs::read_dir(format!("/proc/{}/fd", replica.pid())).expect("failed to list open files").count();
-    assert!(open < 5_000, "{open} files are open");
+    assert!((open as u64) < count / 2, "{open} files are open");
 }

@@ -1,6 +1,6 @@
 //! Large values, many parameters, long transactions, and the settings that limit a write.
 
-use d3b::Code;
+use d3b::{Code, effort};
 use d3b_tests::{Cluster, ClusterOptions, Http, TestReplica, wait_until};
 use serde_json::{Value, json};
 
@@ -61,9 +61,10 @@ fn value_too_large_for_log_reaches_lagging_replica() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn largest_value_works_on_every_route_without_election() {
-    let size = (64 << 20) - 100;
+    const VALUE_MAX: usize = 64 << 20;
+    // The reduced size is still too large for a log entry.
+    let size = effort::size(9 << 20, VALUE_MAX - 100);
     let cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");
     let leader = cluster.replica(cluster.leader());
@@ -88,7 +89,7 @@ fn largest_value_works_on_every_route_without_election() {
     assert_eq!(follower.value("shop", "SELECT sum(octet_length(x)) FROM t"), 6 * size);
     assert_eq!(leader.cluster_info().ballot, ballot, "leadership must not change");
     hrana(follower, &Value::Null, &[stmt("SELECT x FROM t WHERE rowid = 3")]);
-    leader.try_sql("shop", INSERT, json!(["x".repeat(size + 101)])).expect_error(Code::TooLarge);
+    leader.try_sql("shop", INSERT, json!(["x".repeat(VALUE_MAX + 1)])).expect_error(Code::TooLarge);
     cluster.assert_same_everywhere();
 }
 
@@ -108,18 +109,18 @@ fn statement_takes_250000_parameters() {
 }
 
 #[test]
-#[ignore = "soak"]
-fn transaction_takes_100000_statements() {
+fn transaction_takes_many_statements() {
+    let count = effort::size(12_000, 100_000);
     let cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");
     let insert = stmt(&format!("INSERT INTO t VALUES('{}')", "x".repeat(50)));
     let mut baton = hrana(cluster.replica(1), &Value::Null, &[stmt("BEGIN")]);
-    for _ in 0..100 {
+    for _ in 0..count / 1_000 {
         baton = hrana(cluster.replica(1), &baton, &vec![insert.clone(); 1_000]);
     }
     hrana(cluster.replica(2), &baton, &[stmt("COMMIT")]);
-    cluster.replica(3).post("/v1/db/shop/batch", &json!({ "statements": vec![insert; 100_000] })).expect(200);
-    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 200_000);
+    cluster.replica(3).post("/v1/db/shop/batch", &json!({ "statements": vec![insert; count] })).expect(200);
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 2 * count);
     cluster.assert_same_everywhere();
 }
 

@@ -98,7 +98,6 @@ const LONG: &str = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SEL
 
 /// Returning `request-timeout` would keep the client from trying other replicas, which could serve the read.
 #[test]
-#[ignore = "soak"]
 fn lagging_replica_reports_unavailable_instead_of_timeout() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");
@@ -118,7 +117,6 @@ fn lagging_replica_reports_unavailable_instead_of_timeout() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn slow_write_delays_only_its_database() {
     let cluster = Cluster::start();
     for db in ["busy", "shop"] {

@@ -108,7 +108,6 @@ fn single_replica_returns_errors_if_replay_is_impossible() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn catalogue_older_than_log_is_rebuilt() {
     let (mut cluster, _) = filled(short_log(3).flag("--repair-auto", "true"));
     let catalogue = cluster.replica(1).database_file(&DatabaseId::catalogue().to_string());

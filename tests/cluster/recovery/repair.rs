@@ -313,7 +313,6 @@ fn busy_database_is_compared_at_logged_slot() {
 
 /// One of many databases is corrupt; clients of the others are unaffected.
 #[test]
-#[ignore = "soak"]
 fn repair_does_not_disturb_other_databases() {
     let mut cluster = counter_cluster(with_fast_scrubber());
     let databases: Vec<String> = (0..20).map(|number| format!("other-{number}")).collect();

@@ -44,7 +44,6 @@ fn database_image_is_retained_for_offline_replica() {
 
 /// With this many databases, a garbage collection sweep runs in several steps, and entries are applied in between.
 #[test]
-#[ignore = "soak"]
 fn databases_changed_during_sweep_keep_their_files() {
     const DATABASES: usize = 120;
     let cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));

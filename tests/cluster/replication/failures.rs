@@ -54,7 +54,6 @@ fn leader_kill_under_load_loses_and_duplicates_nothing() {
 
 /// A client without an idempotency key cannot retry safely, so the replica that received the request must.
 #[test]
-#[ignore = "soak"]
 fn write_without_key_survives_leader_failure() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "orders(id INTEGER PRIMARY KEY)");

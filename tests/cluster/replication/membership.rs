@@ -66,7 +66,6 @@ fn joins_after_upload_image_was_collected() {
 
 /// Otherwise a single-replica cluster would stall until the second replica has caught up.
 #[test]
-#[ignore = "soak"]
 fn new_replica_votes_only_after_catching_up() {
     let options =
         ClusterOptions::replicas(1).flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
@@ -92,7 +91,6 @@ fn new_replica_votes_only_after_catching_up() {
 
 /// The removed replicas include the leader.
 #[test]
-#[ignore = "soak"]
 fn grows_to_five_and_shrinks_to_one_under_load() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     let load = WriteLoad::start(&cluster, 4);
@@ -205,7 +203,6 @@ fn snapshot_reports_progress_and_respects_rate_limit() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn disk_usage_is_bounded_when_overwriting_rows() {
     let cluster = Cluster::with(ClusterOptions::default().flag("--log-retain-bytes", "1MiB"));
     cluster.create("shop");

@@ -1,7 +1,7 @@
 //! Malicious connections to the peer port, with and without the cluster key.
 //!
-//! This file reimplements the handshake and framing, so it also fails if their encoding changes. `D3B_HOSTILE_ROUNDS`
-//! sets the number of connections and `D3B_HOSTILE_SEED` the seed.
+//! This file reimplements the handshake and framing, so it also fails if their encoding changes. `D3B_EFFORT`
+//! raises the number of connections, and `D3B_SEED` sets the seed.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use d3b::{ClusterId, ReplicaId, Slot, Ticket};
+use d3b::{ClusterId, ReplicaId, Slot, Ticket, effort};
 use d3b_driver::PeerMessage;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Epoch, LogTime};
@@ -261,10 +261,8 @@ fn attack_after_handshake(stream: &mut TcpStream, cluster: ClusterId, random: &m
 
 #[test]
 fn survives_malicious_peer_traffic() {
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seed = number("D3B_HOSTILE_SEED").unwrap_or(1);
-    let rounds = number("D3B_HOSTILE_ROUNDS").unwrap_or(300);
-    println!("D3B_HOSTILE_SEED={seed}");
+    let seed = effort::replayed_seed().unwrap_or(1);
+    let rounds = effort::count(300, 3_000);
     let mut random = Random::new(seed);
     let directory = tempfile::tempdir().expect("failed to create temp directory");
     let cluster = cluster_with_key(directory.path());

@@ -6,14 +6,13 @@
 //! replicas must still agree. *Lies* are plausible but false. They may break agreement, but the receiver must survive
 //! them.
 //!
-//! The tests print their seeds. `D3B_HOSTILE_ROUNDS` sets the number of seeds, and `D3B_HOSTILE_SEED` runs a single
-//! one.
+//! The tests print their seeds. `D3B_EFFORT` raises the number of seeds, and `D3B_SEED` replays one.
 
 mod cluster;
 mod forge;
 mod memory;
 
-use d3b::{ReplicaId, Slot, Ticket};
+use d3b::{ReplicaId, Slot, Ticket, effort};
 use d3b_driver::{PeerMessage, Phase};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Entry, LogTime, Payload, ReadId, Stamp};
@@ -22,18 +21,9 @@ use d3b_sim::paxos::CLOCK_MS;
 use cluster::{DriverCluster, INFLIGHT_BYTES_MAX};
 use forge::Sent;
 
-/// Runs a test once per seed.
-fn over_seeds(rounds: u64, test: impl Fn(u64)) {
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    if let Some(seed) = number("D3B_HOSTILE_SEED") {
-        println!("seed {seed}");
-        return test(seed);
-    }
-    for seed in 0..number("D3B_HOSTILE_ROUNDS").unwrap_or(rounds) {
-        // The last printed seed is the one that failed.
-        println!("D3B_HOSTILE_SEED={seed}");
-        test(seed);
-    }
+/// Runs a test once per seed. `count` is the number of seeds at the lowest effort.
+fn over_seeds(count: u64, test: impl Fn(u64)) {
+    effort::seeds(count, 10 * count).for_each(test);
 }
 
 /// Picks a random sender and a different receiver.
@@ -45,7 +35,6 @@ fn pair(cluster: &mut DriverCluster) -> (ReplicaId, ReplicaId) {
 }
 
 #[test]
-#[ignore = "soak"]
 fn nonsense_and_replays_have_no_effect() {
     over_seeds(40, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
@@ -67,7 +56,6 @@ fn nonsense_and_replays_have_no_effect() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn survives_lies_in_every_role() {
     over_seeds(60, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
@@ -93,7 +81,6 @@ fn survives_lies_in_every_role() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn bootstraps_despite_lies() {
     over_seeds(60, |seed| {
         let mut cluster = DriverCluster::new(seed, false);
@@ -297,7 +284,6 @@ fn request_flood_uses_bounded_memory() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn mixed_flood_uses_bounded_memory() {
     let mut cluster = DriverCluster::new(1, true);
     cluster.run_without_faults(2_000);

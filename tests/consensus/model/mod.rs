@@ -1,8 +1,8 @@
 //! Model checking of the production core: explores every interleaving of events in small scenarios ("scenes").
 //!
 //! Each scene is explored exhaustively, and must reach the states it is meant to cover so that it cannot pass
-//! vacuously. Mutants must be caught by one of the scenes. `cargo test --test consensus model -- --include-ignored --nocapture` prints
-//! state counts, and `D3B_MODELS_LONG=1` adds larger scenes.
+//! vacuously. Mutants must be caught by one of the scenes. `cargo test --test consensus model -- --nocapture` prints
+//! state counts, and `D3B_EFFORT=10` adds larger scenes.
 
 mod scene;
 mod state;
@@ -10,8 +10,8 @@ mod state;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use d3b::ReplicaId;
 use d3b::mutants::Mutant;
+use d3b::{ReplicaId, effort};
 use d3b_paxos::types::Change;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -127,10 +127,6 @@ fn check_mutant(mutant: Mutant, scene: Scene) {
     println!("{mutant:?}: {what}; {steps} steps, {states} states, {:.1?}", started.elapsed());
 }
 
-fn long() -> bool {
-    std::env::var_os("D3B_MODELS_LONG").is_some()
-}
-
 // Scenes. Most have three replicas on empty disks, two of which may campaign.
 
 /// Two leaders that both propose values.
@@ -231,44 +227,54 @@ fn from_three_to_two() -> Scene {
 }
 
 #[test]
-#[ignore = "soak"]
 fn two_campaigns_with_two_values() {
     check("two campaigns, two values", two_campaigns());
+    if effort::is_full() {
+        check("five replicas", Scene { replicas: 5, proposals: 0, nacks: false, ..two_campaigns() });
+    }
 }
 
 #[test]
-#[ignore = "soak"]
 fn three_campaigns_with_one_value() {
     check("three campaigns, one value", three_campaigns());
+    if effort::is_full() {
+        check("three campaigns, two values", Scene { proposals: 2, ..three_campaigns() });
+        check("three campaigns, with Nacks", Scene { proposals: 0, nacks: true, ..three_campaigns() });
+        check("three campaigns, slow disks", Scene { proposals: 0, fast_disks: false, ..three_campaigns() });
+        check("any replica campaigns", Scene { candidates: only(&[1, 2, 3]), ..three_campaigns() });
+    }
 }
 
 #[test]
-#[ignore = "soak"]
 fn slow_disks_with_two_campaigns() {
     check("slow disks", slow_disks());
 }
 
 #[test]
-#[ignore = "soak"]
 fn crashes() {
     check("a crash, slow disks", crash());
     check("a crash and a value", crash_and_values());
+    if effort::is_full() {
+        check("a crash and a value, slow disks", Scene { proposals: 1, ..crash() });
+        check("two crashes", Scene { crashes: 2, ..crash_and_values() });
+    }
 }
 
 #[test]
-#[ignore = "soak"]
 fn reads_during_leader_changes() {
     check("reads", reads());
+    if effort::is_full() {
+        check("reads, slow disks", Scene { proposals: 0, fast_disks: false, ..reads() });
+        check("two reads", Scene { proposals: 0, reads: 2, ..reads() });
+    }
 }
 
 #[test]
-#[ignore = "soak"]
 fn lost_disk() {
     check("a lost disk", wiped());
 }
 
 #[test]
-#[ignore = "soak"]
 fn rolled_back_disk() {
     check("an old disk", old_disk());
     check("an old disk and a crash", Scene { proposals: 0, crashes: 1, ..old_disk() });
@@ -277,6 +283,10 @@ fn rolled_back_disk() {
 #[test]
 fn all_message_types() {
     check("chatter", all_messages());
+    if effort::is_full() {
+        check("chatter, two campaigns", Scene { campaigns: 2, heartbeats: 0, fast_disks: true, ..all_messages() });
+        check("chatter, a value", Scene { proposals: 1, heartbeats: 0, ..all_messages() });
+    }
 }
 
 #[test]
@@ -285,13 +295,11 @@ fn late_messages() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn chunked_promises() {
     check("chunks", chunks());
 }
 
 #[test]
-#[ignore = "soak"]
 fn leadership_transfer() {
     check("transfer", transfer());
 }
@@ -308,7 +316,6 @@ fn one_and_two_replicas() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn membership_changes() {
     check("from one to two", from_one_to_two());
     check("from two to three", from_two_to_three());
@@ -322,10 +329,15 @@ fn membership_changes() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn membership_changes_with_crashes() {
     check("from three to two, slow disks", Scene { proposals: 0, fast_disks: false, ..from_three_to_two() });
     check("from three to two, a crash", Scene { proposals: 0, crashes: 1, ..from_three_to_two() });
+    if effort::is_full() {
+        let slow = Scene { proposals: 0, fast_disks: false, crashes: 1, ..from_three_to_two() };
+        check("from three to two, slow disks and a crash", slow.clone());
+        check("from three to two, a value and a crash", Scene { crashes: 1, ..from_three_to_two() });
+        check("from two to three, slow disks and a crash", Scene { founders: 2, changes: vec![promote(3)], ..slow });
+    }
 }
 
 /// A replica that learns a configuration out of band stores it as a new replica would, however far behind it is.
@@ -340,51 +352,20 @@ fn membership_changes_learned_out_of_band() {
         "from three to two, learned out of band",
         Scene { proposals: 0, configurations_learned: 1, ..from_three_to_two() },
     );
+    if effort::is_full() {
+        let reported = Scene { configurations_learned: 1, crashes: 1, ..from_three_to_two() };
+        check("from three to two, learned out of band, with a crash", reported);
+    }
 }
 
 /// Two leaders propose the next configuration in different slots.
 #[test]
-#[ignore = "soak"]
 fn competing_membership_changes() {
     check("rivals", Scene { proposals: 2, changes: vec![promote(3), promote(3)], ..from_two_to_three() });
 }
 
-#[test]
-fn larger_scenes() {
-    if !long() {
-        println!("larger scenes: only with D3B_MODELS_LONG=1");
-        return;
-    }
-    check("long: a crash and a value, slow disks", Scene { proposals: 1, ..crash() });
-    check("long: two crashes", Scene { crashes: 2, ..crash_and_values() });
-    check("long: three campaigns, two values", Scene { proposals: 2, ..three_campaigns() });
-    check("long: three campaigns, with Nacks", Scene { proposals: 0, nacks: true, ..three_campaigns() });
-    check("long: three campaigns, slow disks", Scene { proposals: 0, fast_disks: false, ..three_campaigns() });
-    check("long: any replica campaigns", Scene { candidates: only(&[1, 2, 3]), ..three_campaigns() });
-    check("long: chatter, two campaigns", Scene { campaigns: 2, heartbeats: 0, fast_disks: true, ..all_messages() });
-    check("long: chatter, a value", Scene { proposals: 1, heartbeats: 0, ..all_messages() });
-    check("long: reads, slow disks", Scene { proposals: 0, fast_disks: false, ..reads() });
-    check("long: two reads", Scene { proposals: 0, reads: 2, ..reads() });
-    check("long: five replicas", Scene { replicas: 5, proposals: 0, nacks: false, ..two_campaigns() });
-}
-
-#[test]
-fn larger_membership_scenes() {
-    if !long() {
-        println!("larger scenes of changes: only with D3B_MODELS_LONG=1");
-        return;
-    }
-    let slow = Scene { proposals: 0, fast_disks: false, crashes: 1, ..from_three_to_two() };
-    check("long: from three to two, slow disks and a crash", slow.clone());
-    check("long: from three to two, a value and a crash", Scene { crashes: 1, ..from_three_to_two() });
-    check("long: from two to three, slow disks and a crash", Scene { founders: 2, changes: vec![promote(3)], ..slow });
-    let reported = Scene { configurations_learned: 1, crashes: 1, ..from_three_to_two() };
-    check("long: from three to two, learned out of band, with a crash", reported);
-}
-
 /// Catching the mutants shows that the invariant checks can fail.
 #[test]
-#[ignore = "soak"]
 fn catches_mutants() {
     for &mutant in Mutant::PAXOS {
         let scene = match mutant {

@@ -27,7 +27,6 @@ fn of_three() -> impl Iterator<Item = Mutant> {
 }
 
 #[test]
-#[ignore = "soak"]
 fn catches_mutants() {
     for mutant in of_three() {
         check_found(mutant, true, 1_000);
@@ -35,7 +34,6 @@ fn catches_mutants() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn catches_mutants_by_chosen_applied_or_read_values() {
     for mutant in of_three() {
         check_found(mutant, false, 10_000);

@@ -1,7 +1,7 @@
 //! Randomized fault schedules. A seed determines the events and their order. Afterwards all faults stop, and the
 //! cluster must make progress.
 
-use d3b::ReplicaId;
+use d3b::{ReplicaId, effort};
 use d3b_paxos::Input;
 use d3b_sim::paxos::oracle::Checked;
 
@@ -142,18 +142,11 @@ pub fn run(world: &mut RandomSchedule, steps: usize, wipes: bool) -> Checked<usi
     Ok(world.cluster.oracle.commands())
 }
 
-/// `D3B_SEEDS=1000-5000` overrides the default seed range.
-fn chosen_seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
-    let Ok(text) = std::env::var("D3B_SEEDS") else { return usual };
-    let (from, upto) = text.split_once('-').expect("D3B_SEEDS must have the form FROM-TO");
-    from.parse().expect("invalid start in D3B_SEEDS")..upto.parse().expect("invalid end in D3B_SEEDS")
-}
-
 #[track_caller]
-fn check(count: u32, seeds: std::ops::Range<u64>, steps: usize) {
+fn check(count: u32, seeds: impl Iterator<Item = u64>, steps: usize) {
     let mut commands = 0;
     let mut violations = Vec::new();
-    for seed in chosen_seeds(seeds) {
+    for seed in seeds {
         let wipes = count > 2 && seed % 4 == 0;
         match run(&mut RandomSchedule::new(count, seed), steps, wipes) {
             Ok(chosen) => commands += chosen,
@@ -167,30 +160,27 @@ fn check(count: u32, seeds: std::ops::Range<u64>, steps: usize) {
 
 #[test]
 fn one_replica_under_crashes() {
-    check(1, 0..100, 400);
+    check(1, effort::seeds(100, 1_000), 400);
 }
 
 #[test]
 fn two_replicas_under_faults() {
-    check(2, 0..100, 600);
+    check(2, effort::seeds(100, 1_000), 600);
 }
 
 #[test]
-#[ignore = "soak"]
 fn three_replicas_under_faults() {
-    check(3, 0..300, 800);
+    check(3, effort::seeds(300, 3_000), 800);
 }
 
 #[test]
-#[ignore = "soak"]
 fn five_replicas_under_faults() {
-    check(5, 0..100, 1_000);
+    check(5, effort::seeds(100, 1_000), 1_000);
 }
 
 #[test]
-#[ignore = "soak"]
 fn nine_replicas_under_faults() {
-    check(9, 0..20, 1_000);
+    check(9, effort::seeds(20, 200), 1_000);
 }
 
 /// Tries every combination of one-way link failures among three replicas (failure mode 23 in

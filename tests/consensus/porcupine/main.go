@@ -1,7 +1,7 @@
 // Command porcupine checks the histories that the fault tests record, using an independent linearizability checker
 // (https://github.com/anishathalye/porcupine).
 //
-//	D3B_HISTORY_DIR=DIR cargo test --test faults -- --include-ignored
+//	D3B_HISTORY_DIR=DIR cargo test --test faults
 //	go run -C tests/consensus/porcupine . DIR
 //
 // DIR must be an absolute path. Each file in it holds the operations on one register.

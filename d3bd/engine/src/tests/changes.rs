@@ -292,7 +292,6 @@ fn read(lab: &mut Lab, db: &str) -> HashMap<String, Vec<String>> {
 
 /// Random SQL with triggers, foreign keys, conflicts, savepoints and transactions.
 #[test]
-#[ignore = "soak"]
 fn mirror_built_from_changes_matches_database() {
     let mut followed = 0;
     for seed in 0..8 {

@@ -85,7 +85,6 @@ fn refetches_upload_corrupted_on_disk() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn survives_corrupt_upload_headers() {
     let intact = rich_file();
     let files = (16..100).flat_map(|at| [0, 1, 3, 0x7f, 0xff].map(|byte| (at, byte))).map(|(at, byte)| {
@@ -93,6 +92,8 @@ fn survives_corrupt_upload_headers() {
         file[at] = byte;
         file
     });
+    // The stride is below the number of values, so every offset is still corrupted.
+    let files = files.step_by(d3b::effort::size(4, 1));
     assert!(upload_and_use(files) > 50, "some files must be accepted");
 }
 

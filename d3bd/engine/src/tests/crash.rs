@@ -117,7 +117,7 @@ fn check_outcomes(found: &[Applied], expected: &[Applied]) {
 #[test]
 fn recovers_from_restart_at_any_slot() {
     let (reference, expected) = reference();
-    for stop in 1..reference.log.len() {
+    for stop in (1..reference.log.len()).step_by(d3b::effort::size(2, 1)) {
         let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
         check_outcomes(&lab.pull(stop).applied, &expected);
         if stop % 3 == 0 {
@@ -133,11 +133,10 @@ fn recovers_from_restart_at_any_slot() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn recovers_from_crash_at_any_write() {
     let (reference, expected) = reference();
     let expected_content = content(&reference);
-    for writes in 0.. {
+    for writes in (0..).step_by(d3b::effort::size(5, 1)) {
         let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
         check_outcomes(&lab.pull(7).applied, &expected);
         d3b_sqlite::testing::fail_writes_after(Some(writes));

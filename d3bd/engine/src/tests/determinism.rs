@@ -92,7 +92,6 @@ const OPERATIONS: &[&[&str]] = &[
 ];
 
 #[test]
-#[ignore = "soak"]
 fn same_entries_produce_same_state() {
     let mut lab = Lab::in_memory(Options::default());
     for database in ["one", "two"] {
@@ -113,7 +112,7 @@ fn same_entries_produce_same_state() {
     let rejected = applied.iter().filter(|applied| matches!(applied.outcome, Some(Err(_)))).count();
     assert!(rejected > 20 && done > 100, "{rejected} rejected, {done} succeeded");
     let expected = reference(&mut lab, &applied).unwrap();
-    for seed in 0..4 {
+    for seed in 0..d3b::effort::count(1, 4) {
         for way in [Way::Restarts, Way::Crashes] {
             let files = Files(lab.files.0.clone());
             let found = apply_otherwise(&lab.log, files, &mut Rng::new(seed), way).unwrap();

@@ -1,12 +1,13 @@
 //! Mutation tests: each engine mutant must be caught by some test.
 //!
 //! A mutant is enabled for a whole process, so this test re-executes its own binary for each one. With
-//! `D3B_MUTANTS_ALL`, it also reports which other tests catch each mutant, and how quickly.
+//! `D3B_EFFORT=100`, it also reports which other tests catch each mutant, and how quickly.
 
 use std::env;
 use std::process::Command as Process;
 use std::time::Instant;
 
+use d3b::effort;
 use d3b::mutants::{ENV_VAR, Mutant};
 
 /// The fastest test that catches a mutant.
@@ -63,7 +64,9 @@ fn finder(mutant: Mutant) -> &'static str {
     }
 }
 
-/// All test modules, for `D3B_MUTANTS_ALL`.
+/// The effort from which each mutant also runs against all [`MODULES`]. That only prints a report, and takes hours.
+const REPORT_EFFORT: u64 = 100;
+
 const MODULES: &[&str] = &[
     "tests::slow",
     "tests::crash",
@@ -81,9 +84,11 @@ const MODULES: &[&str] = &[
 fn run(mutant: Mutant, tests: &str) -> Option<String> {
     let started = Instant::now();
     let output = Process::new(env::current_exe().unwrap())
-        .args([tests, "--include-ignored", "--test-threads=1"])
+        .args([tests, "--test-threads=1"])
         .env(ENV_VAR, format!("{mutant:?}"))
         .env("RUST_BACKTRACE", "0")
+        // The lowest effort must be enough.
+        .env_remove(effort::ENV_VAR)
         .output()
         .unwrap();
     if output.status.success() {
@@ -99,12 +104,11 @@ fn run(mutant: Mutant, tests: &str) -> Option<String> {
 }
 
 #[test]
-#[ignore = "soak"]
 fn every_mutant_is_caught() {
     if env::var_os(ENV_VAR).is_some() {
         return;
     }
-    let all = env::var_os("D3B_MUTANTS_ALL").is_some();
+    let all = effort::level() >= REPORT_EFFORT;
     let mut missed = Vec::new();
     for mutant in Mutant::ENGINE {
         match run(*mutant, finder(*mutant)) {

@@ -80,9 +80,8 @@ fn all_of(lab: &mut Lab, batch: usize) -> (Vec<Applied>, Vec<(DatabaseId, Slot, 
 }
 
 #[test]
-#[ignore = "soak"]
 fn results_do_not_depend_on_the_order_of_jobs() {
-    for seed in 0..4 {
+    for seed in 0..d3b::effort::count(1, 4) {
         let mut lab = Lab::in_memory(Options::default());
         busy(&mut lab, seed);
         let expected = all_of(&mut lab, 1);
@@ -254,9 +253,8 @@ fn large_results_end_a_job_early() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn readers_see_at_least_the_published_slot() {
-    for seed in 0..4 {
+    for seed in 0..d3b::effort::count(1, 4) {
         let mut reference = Lab::in_memory(Options::default());
         busy(&mut reference, seed);
         // For each slot, the last slot that changed each database.

@@ -160,11 +160,10 @@ fn replica_from_snapshot_converges() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn log_may_advance_between_any_two_steps() {
     let reference = reference();
     for begin in [17, 39] {
-        for at in 0.. {
+        for at in (0..).step_by(d3b::effort::size(5, 1)) {
             let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
             lab.pull(begin);
             let taken = take(&mut lab, &mut |boundary, lab| {

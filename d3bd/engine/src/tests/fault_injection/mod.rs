@@ -3,7 +3,7 @@
 //! After each fault the engine must keep running unless its catalogue has failed, serve another database, acknowledge nothing but
 //! the right outcomes, and end with the same contents as an engine without the fault.
 //!
-//! By default each kind of fault is injected at a sample of the calls. `D3B_FAULTS_ALL=1` injects it at every call.
+//! By default each kind of fault is injected at a sample of the calls. `D3B_EFFORT=10` injects it at every call.
 
 pub(super) mod injector;
 
@@ -212,7 +212,7 @@ impl Trial<'_> {
 
 /// Injects a fault at every `stride`-th call of every stage.
 fn inject(fault: Fault, is_persistent: bool, stride: usize) {
-    let stride = if std::env::var_os("D3B_FAULTS_ALL").is_some() { 1 } else { stride };
+    let stride = d3b::effort::size(stride, 1);
     let reference = Reference::new();
     let mut lab = Lab::in_memory(OPTIONS()).with_log_of(&reference.lab);
     let mut points = 0;

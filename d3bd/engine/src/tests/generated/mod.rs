@@ -6,7 +6,7 @@
 //! * `ways` applies the log with different settings, including in another process. `key_model` is a model of
 //!   idempotency keys. `oracle` compares logs without time and randomness against stock SQLite.
 //!
-//! `D3B_FUZZ_SEED` runs one seed, to reproduce a failure. `D3B_FUZZ_MINUTES` runs new seeds for that many minutes.
+//! `D3B_SEED` runs one seed, to reproduce a failure. `D3B_EFFORT` raises the number of seeds.
 //! `D3B_FUZZ_OTHER` names the test binary of another build, whose engine must produce the same results.
 
 mod applications;
@@ -22,9 +22,7 @@ mod shrink;
 mod statements;
 pub(crate) mod ways;
 
-use std::env;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::{Duration, Instant, SystemTime};
 
 use super::*;
 pub(crate) use log::LogBuilder;
@@ -38,9 +36,6 @@ const LENGTH: usize = 200;
 
 /// Maximum length of a failure message, in characters.
 const MESSAGE_CHARS_MAX: usize = 10_000;
-
-/// The seeds used by default.
-const SEEDS: std::ops::Range<u64> = 0..12;
 
 /// Whether a seed's log excludes time and randomness. Each application has seeds of both kinds.
 fn is_pure(seed: u64) -> bool {
@@ -152,17 +147,12 @@ fn check_or_panic(seed: u64) -> RunTally {
             .unwrap_or_default(),
     };
     let reason: String = reason.chars().take(MESSAGE_CHARS_MAX).collect();
-    panic!("seed {seed}; replay with D3B_FUZZ_SEED={seed} cargo test --lib generated -- --include-ignored\n{reason}");
-}
-
-fn number_from(variable: &str) -> Option<u64> {
-    env::var(variable).ok().map(|text| text.parse().expect("a number"))
+    panic!("seed {seed}; replay with D3B_SEED={seed} cargo test --lib generated\n{reason}");
 }
 
 #[test]
-#[ignore = "soak"]
 fn generated_logs_give_the_same_state_however_they_are_applied() {
-    if let Some(seed) = number_from("D3B_FUZZ_SEED") {
+    if let Some(seed) = d3b::effort::replayed_seed() {
         if catch_unwind(AssertUnwindSafe(|| check(seed).is_ok())).unwrap_or(false) {
             println!("{:#?}", check_or_panic(seed));
         } else {
@@ -171,17 +161,12 @@ fn generated_logs_give_the_same_state_however_they_are_applied() {
         }
         return;
     }
-    if let Some(minutes) = number_from("D3B_FUZZ_MINUTES") {
-        let until = Instant::now() + Duration::from_secs(60 * minutes);
-        let first = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_millis() as u64);
-        let seeds = (first..).take_while(|_| Instant::now() < until).map(check_or_panic).count();
-        println!("checked {seeds} seeds starting at {first}");
-        return;
-    }
     let mut done = 0;
     let mut rejected = 0;
     let mut compared = 0;
-    for tally in SEEDS.map(check_or_panic) {
+    // The first twelve seeds run each application in both kinds. The lowest effort alternates between the kinds.
+    let is_selected = |seed: &u64| d3b::effort::level() > 1 || is_pure(*seed) == seed.is_multiple_of(2);
+    for tally in d3b::effort::seeds(12, 60).filter(is_selected).map(check_or_panic) {
         done += tally.done;
         rejected += tally.rejected;
         compared += tally.compared;

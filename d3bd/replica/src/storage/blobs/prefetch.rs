@@ -160,7 +160,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "soak"]
     fn memory_is_bounded() {
         let mut waiting = PrefetchQueue::default();
         for n in 0..WAITING_MAX as u64 + 10 {

@@ -227,7 +227,6 @@ fn wal_stays_bounded_under_load() {
 }
 
 #[test]
-#[ignore = "soak"]
 fn small_batches_fit_into_the_preallocated_wal() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());

@@ -230,7 +230,6 @@ fn start(data: &Path) -> (Slot, Slot, Ballot, Option<Epoch>) {
 }
 
 #[test]
-#[ignore = "soak"]
 fn install_recovers_from_crash_at_any_step() {
     let source = replica(20, 14);
     let from = open_blobs(source.path());
