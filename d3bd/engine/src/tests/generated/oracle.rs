@@ -2,6 +2,7 @@
 //! and rows. Operations that the engine rejects by its own rules are skipped, because they change nothing.
 
 use std::collections::BTreeMap;
+use std::ffi::{c_char, c_int, c_void};
 use std::path::PathBuf;
 
 use d3b::{
@@ -10,6 +11,7 @@ use d3b::{
 };
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
+use rusqlite::ffi::sqlite3;
 use rusqlite::types::ValueRef;
 
 use super::log::LogBuilder;
@@ -146,7 +148,20 @@ fn open(path: &std::path::Path) -> Connection {
     // d3b allows full-text functions in views and triggers.
     d3b_sqlite::functions::register(&connection).unwrap();
     connection.execute_batch("PRAGMA synchronous = OFF").unwrap();
+    install_empty_preupdate_hook(&connection);
     connection
+}
+
+/// With a preupdate hook, which the engine always has, SQLite's ANALYZE makes full-text tables flush their buffers.
+/// `total_changes()` counts the flushed rows.
+fn install_empty_preupdate_hook(connection: &Connection) {
+    type Hook = unsafe extern "C" fn(*mut c_void, *mut sqlite3, c_int, *const c_char, *const c_char, i64, i64);
+    unsafe extern "C" {
+        fn sqlite3_preupdate_hook(db: *mut sqlite3, hook: Option<Hook>, context: *mut c_void) -> *mut c_void;
+    }
+    extern "C" fn hook(_: *mut c_void, _: *mut sqlite3, _: c_int, _: *const c_char, _: *const c_char, _: i64, _: i64) {}
+    // SAFETY: the connection is open, and the hook uses none of its arguments.
+    unsafe { sqlite3_preupdate_hook(connection.handle(), Some(hook), std::ptr::null_mut()) };
 }
 
 /// Whether a rejection comes from one of the engine's own rules.
