@@ -9,7 +9,22 @@ permissions:
   contents: read
 
 jobs:
-  full:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      suites: ${{ steps.list.outputs.suites }}
+    steps:
+      - uses: actions/checkout@v5
+      - id: list
+        run: echo "suites=$(.ci/run --list | jq -cRn '[inputs | split(" ")[0]]')" >>"$GITHUB_OUTPUT"
+
+  suite:
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: ${{ fromJSON(needs.list.outputs.suites) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
@@ -19,7 +34,8 @@ jobs:
           go-version: stable
       - uses: mamba-org/setup-micromamba@v2
       # The fault tests and the package tests need root for namespaces and mounts.
-      - run: sudo env "PATH=$PATH" "HOME=$HOME" D3B_CI_LONG=1 D3B_SIM_MINUTES=30 .ci/run
+      # An effort above 10 adds new seeds to the fixed ones.
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" D3B_EFFORT=12 .ci/run ${{ matrix.suite }}
 
   advisories:
     runs-on: ubuntu-24.04

@@ -17,11 +17,14 @@ from pathlib import Path
 
 from cluster import statement_count
 
+sys.path.append(str(Path(__file__).resolve().parent.parent))
+import effort
+
 HERE = Path(__file__).resolve().parent
 CACHE = Path(os.environ["PROGRAM_CACHE"])
 ENDPOINTS = os.environ["D3B_ENDPOINTS"].split(",")
 CHOSEN = os.environ.get("D3B_SUITE_TESTS", "").split()
-IS_FULL = os.environ.get("D3B_CI_LONG") == "1" and not CHOSEN
+IS_FULL = effort.IS_FULL and not CHOSEN
 TIMEOUT_SECONDS = 3600
 
 

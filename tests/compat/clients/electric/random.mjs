@@ -1,6 +1,6 @@
 // Runs generated live queries on an eager and an on-demand TanStack DB collection while rows and memberships change.
 // Both must end up with the same results, and the eager collection with the rows that SQLite selects.
-// Arguments: the path to d3bd, and optionally comma-separated seeds. D3B_CI_LONG=1 runs more seeds.
+// Arguments: the path to d3bd, and optionally comma-separated seeds. D3B_EFFORT=10 runs more seeds.
 
 import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
@@ -139,7 +139,7 @@ async function run(seed) {
 }
 
 await sql("CREATE TABLE members(project INTEGER, user TEXT)");
-const seeds = only?.split(",").map(Number) ?? Array.from({ length: process.env.D3B_CI_LONG ? 100 : 2 }, (_, at) => at + 1);
+const seeds = only?.split(",").map(Number) ?? Array.from({ length: Number(process.env.D3B_EFFORT) >= 10 ? 100 : 2 }, (_, at) => at + 1);
 let compared = 0;
 for (const seed of seeds) {
   await sql("REPLACE INTO members(rowid, project, user) VALUES(1, 0, 'ann'), (2, 1, 'ann'), (3, 2, 'ann'), (4, 3, 'bo')");
