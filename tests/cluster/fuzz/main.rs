@@ -1,318 +1,166 @@
-//! Fuzzes three real replicas that have a memory cap and small disks.
+//! The whole-system test: random scripts that mix all features and machine faults, on three real replicas.
 //!
-//! `cargo run --release --bin fuzz -- --minutes 60` fails if an outcome differs from plain SQLite's, if a replica exits or
-//! exceeds its memory cap, if a database goes out of service although no disk is full, or if another database gets no
-//! response for too long. It prints the seed, a summary of counts, and after a failure the last requests.
+//! * `script` defines the steps, `generate` chooses them, and `exclusions` lists the known faults that it avoids.
+//! * `run` executes them on the cluster (`system`) and on plain SQLite (`model`). `failure` lists the oracles.
+//! * `shrink` reduces a failing script.
+//!
+//! `cargo test` runs a few fixed seeds. `cargo run --release --bin fuzz -- --minutes 60` runs new ones, with larger data.
 
-mod compare;
-mod generator;
-mod health;
-mod http;
-mod oracle;
-mod workload;
+mod exclusions;
+mod failure;
+mod generate;
+mod model;
+mod run;
+mod script;
+mod shrink;
+mod system;
+#[cfg(test)]
+mod tests;
 
-use std::collections::{BTreeMap, HashMap};
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock};
-use std::thread::{self, ScopedJoinHandle, ThreadId};
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Parser;
-use d3b_tests::faults::mounts::{Mount, unshare_mounts};
+use clap::builder::PossibleValuesParser;
 use d3b_tests::faults::needs::{MOUNTS, are_met};
-use d3b_tests::process::last_lines;
-use d3b_tests::rng::Random;
-use d3b_tests::wait::wait_until_within;
-use d3b_tests::{Cluster, ClusterOptions, Http};
-use generator::{Generator, Schema};
-use health::Health;
-use rusqlite::{Connection, OpenFlags};
-use serde_json::{Value, json};
+use exclusions::EXCLUSIONS;
+use failure::Failure;
+use generate::{Options, Planner};
+use run::{Counts, play};
+use script::Script;
 
-/// A database that receives normal requests and must always stay responsive.
-const QUIET: &str = "quiet";
-
-/// Client timeout for a statement.
-const TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Address space for thread stacks and allocator arenas, in bytes. The kernel counts it although little of it is resident.
-const RESERVED_BYTES: u64 = 1 << 30;
-
-/// Fuzzes three real replicas.
+/// Runs random scripts on three real replicas, and shrinks those that fail.
 #[derive(Debug, Parser)]
 #[command(name = "fuzz")]
 struct FuzzCli {
-    /// How long to run, in minutes
+    /// Start new scripts for this many minutes; 0 runs one script
     #[arg(long, value_name = "N", default_value_t = 10)]
     minutes: u64,
-    /// The kind of workload
-    #[arg(long, value_enum, default_value_t = Mode::Compare)]
-    what: Mode,
-    /// Random seed [default: the current time]
+    /// Seed of the first script; each further script takes the next number [default: the current time]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Number of clients, each with its own database
-    #[arg(long, value_name = "N", default_value_t = 2)]
-    clients: u64,
-    /// Maximum time an unrelated database may be unresponsive, in seconds
-    #[arg(long = "patience", value_name = "N", default_value_t = 30)]
-    stall_max: u64,
-    /// Memory limit per replica, in MiB
-    #[arg(long, value_name = "N", default_value_t = 512)]
-    memory: u64,
-    /// Disk size per replica, in MiB (requires root); 0 uses the regular file system
-    #[arg(long, value_name = "N", default_value_t = 64)]
-    disk: u64,
-    /// Directory that contains d3bd and d3bctl [default: build them]
+    /// Number of random steps per script
+    #[arg(long, value_name = "N", default_value_t = 300)]
+    steps: usize,
+    /// Run the script in this file instead
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["minutes", "seed", "steps"])]
+    replay: Option<PathBuf>,
+    /// Maximum number of replays for shrinking a failure
+    #[arg(long, value_name = "N", default_value_t = 150)]
+    shrink: usize,
+    /// Continue after a failure, and shrink only the first one with each symptom
+    #[arg(long)]
+    keep_going: bool,
+    /// Also write failing scripts to this directory
+    #[arg(long, value_name = "DIR")]
+    save: Option<PathBuf>,
+    /// Generate the steps that this exclusion avoids; may be repeated
+    #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(EXCLUSIONS.iter().map(|it| it.name)))]
+    include: Vec<String>,
+    /// Timeout for responses, rejoins and other conditions, in seconds
+    #[arg(long, value_name = "N", default_value_t = 60)]
+    patience: u64,
+    /// Directory that contains optimized builds of d3bd and d3bctl [default: build them]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Mode {
-    /// Writes with deferred foreign keys, orphans and triggers, compared with plain SQLite, also in the change feed and shapes
-    Compare,
-    /// Valid requests with arbitrary statements
-    Sql,
-    /// Malformed requests to all API endpoints
-    Http,
+/// A script and how it fails.
+struct Finding {
+    script: Script,
+    failure: Failure,
 }
 
-/// Results collected from the clients.
-#[derive(Default)]
-struct FuzzFindings {
-    stop: AtomicBool,
-    sent: AtomicU64,
-    /// The first failure.
-    failure: OnceLock<String>,
-    /// How often each kind of outcome or check occurred.
-    counts: Mutex<BTreeMap<String, u64>>,
-    /// The last request of each client thread.
-    last: Mutex<HashMap<ThreadId, String>>,
-    /// The longest time the quiet database was unresponsive, in milliseconds.
-    longest_ms: AtomicU64,
-    /// When a replica last reported a full disk.
-    disk_full_at: Mutex<Option<Instant>>,
-}
-
-impl FuzzFindings {
-    fn count(&self, what: &str) {
-        *self.counts.lock().expect("mutex poisoned").entry(what.to_owned()).or_default() += 1;
-    }
-
-    fn note_last(&self, database: &str, request: String) {
-        self.last.lock().expect("mutex poisoned").insert(thread::current().id(), format!("{database}: {request}"));
-    }
-
-    fn note_disk_full(&self) {
-        *self.disk_full_at.lock().expect("mutex poisoned") = Some(Instant::now());
-    }
-
-    fn was_disk_full_since(&self, since: Instant) -> bool {
-        self.disk_full_at.lock().expect("mutex poisoned").is_some_and(|at| at >= since)
-    }
-
-    /// Stops all clients. The first failure is printed with the last requests.
-    fn fail(&self, failure: String) {
-        self.failure.get_or_init(|| {
-            let last: Vec<String> = self.last.lock().expect("mutex poisoned").values().cloned().collect();
-            format!("{failure}\nlast requests:\n{}", last.join("\n"))
+impl Finding {
+    fn shrink(self, replays: usize, patience: Duration) -> Finding {
+        let mut failure = self.failure;
+        let script = shrink::shrink(self.script, replays, |candidate| {
+            let similar = replay(candidate, patience).filter(|other| other.is_like(&failure));
+            similar.map(|similar| failure = similar).is_some()
         });
-        self.stop.store(true, Ordering::Relaxed);
-    }
-
-    fn has_failed(&self) -> bool {
-        self.failure.get().is_some()
+        Finding { script, failure }
     }
 }
 
-fn main() -> ExitCode {
-    let cli = FuzzCli::parse();
-    let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_micros() as u64);
-    let seed = cli.seed.unwrap_or(now);
-    println!("seed {seed}");
-    if cli.disk > 0 && !are_met(&[MOUNTS]) {
-        eprintln!("small disks need root; pass --disk 0 to run without them");
-        return ExitCode::FAILURE;
-    }
-    cli.programs.as_deref().into_iter().for_each(d3b_tests::build::use_programs_in);
-    let (mut cluster, _disks) = start(&cli);
-    let findings = FuzzFindings::default();
-    let seeds = AtomicU64::new(seed);
-    let mut health = Health::new(&cluster, cli.memory << 20);
-    let started = Instant::now();
-    let until = started + Duration::from_secs(60 * cli.minutes);
-    while Instant::now() < until && !findings.has_failed() {
-        let until = until.min(Instant::now() + Duration::from_secs(120));
-        run_round(&cli, &mut cluster, &mut health, &findings, &seeds, until);
-        println!("{} s: {} requests", started.elapsed().as_secs(), findings.sent.load(Ordering::Relaxed));
-    }
-
-    for (what, count) in &*findings.counts.lock().expect("mutex poisoned") {
-        println!("{count:>9} {what}");
-    }
-    println!(
-        "seed {seed}: peak memory {} of {} MiB; another database responded within {} ms",
-        health.memory_peak >> 20,
-        cli.memory,
-        findings.longest_ms.load(Ordering::Relaxed),
-    );
-    let Some(failure) = findings.failure.get() else {
-        println!("no failures");
-        return ExitCode::SUCCESS;
-    };
-    for id in cluster.ids() {
-        println!("---- log tail of replica {id}:\n{}", last_lines(&cluster.replica(id).log, 10));
-    }
-    println!("FAILED: {failure}");
-    ExitCode::FAILURE
-}
-
-/// Starts the replicas on their small disks, and caps their memory.
-fn start(cli: &FuzzCli) -> (Cluster, Vec<Mount>) {
-    let mut cluster = Cluster::prepare(ClusterOptions::default());
-    let mut disks = Vec::new();
-    if cli.disk > 0 {
-        unshare_mounts();
-        disks.extend(cluster.ids().into_iter().map(|id| Mount::tmpfs(&cluster.replica(id).data_dir, cli.disk)));
-    }
-    cluster.start_all();
-    for id in cluster.ids() {
-        cluster.replica(id).process().limit_memory((cli.memory << 20) + RESERVED_BYTES);
-    }
-    cluster.create_with(QUIET, "t(x)");
-    (cluster, disks)
-}
-
-/// Runs the clients until a deadline or a failure. Each database takes the next number from `seeds`.
-fn run_round(
-    cli: &FuzzCli,
-    cluster: &mut Cluster,
-    health: &mut Health,
-    findings: &FuzzFindings,
-    seeds: &AtomicU64,
-    until: Instant,
-) {
-    let endpoints = cluster.endpoints();
-    let url = |replica: usize, path: &str| format!("{}/v1/db/{path}", endpoints[replica % endpoints.len()]);
-    let addresses: Vec<SocketAddr> = cluster.ids().into_iter().map(|id| cluster.replica(id).address()).collect();
-    let directory = cluster.replica(1).data_dir.join("databases");
-    let next_seed = || seeds.fetch_add(1, Ordering::Relaxed);
-    // Differential clients create their own databases.
-    let mut databases = Vec::new();
-    if cli.what != Mode::Compare {
-        databases.extend((0..cli.clients).map(|_| format!("fuzz-{}", next_seed())));
-        databases.iter().for_each(|database| cluster.create(database));
-    }
-    let client = |client: usize| match cli.what {
-        Mode::Compare => {
-            while !findings.stop.load(Ordering::Relaxed) {
-                compare::run(next_seed(), &endpoints, findings);
-            }
-        }
-        Mode::Sql => send(Generator::new(next_seed()), &databases[client], &directory, findings, &url),
-        Mode::Http => send_malformed(Random::new(next_seed()), &databases[client], findings, &addresses),
-    };
-    findings.stop.store(false, Ordering::Relaxed);
-    findings.last.lock().expect("mutex poisoned").clear();
-    thread::scope(|scope| {
-        let clients: Vec<_> = (0..cli.clients as usize).map(|at| scope.spawn(move || client(at))).collect();
-        scope.spawn(|| probe_quiet_database(findings, &url));
-        while !findings.has_failed() && !clients.iter().all(ScopedJoinHandle::is_finished) {
-            thread::park_timeout(Duration::from_millis(500));
-            if let Err(failure) = health.check(cluster, findings) {
-                findings.fail(failure);
-            }
-            if findings.longest_ms.load(Ordering::Relaxed) > 1_000 * cli.stall_max {
-                findings.fail(format!("another database did not respond for {} s", cli.stall_max));
-            }
-            findings.stop.fetch_or(Instant::now() >= until, Ordering::Relaxed);
-        }
-        findings.stop.store(true, Ordering::Relaxed);
-    });
-    if findings.has_failed() || databases.is_empty() {
-        return;
-    }
-    // Statements may still be running after their clients timed out.
-    wait_until_within(TIMEOUT, "all statements have finished", || {
-        databases.iter().all(|database| {
-            let url = url(0, &format!("{database}/query?level=linearizable"));
-            let response = cluster.http.try_post(&url, None, &json!({ "sql": "SELECT 1" }));
-            response.is_ok_and(|response| response.status == 200)
-        })
-    });
-    cluster.assert_same_everywhere();
-    for database in &databases {
-        cluster.http.delete(&url(0, database));
+/// A file for `--replay`, with the failure as a comment.
+impl std::fmt::Display for Finding {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.failure.to_string().lines().try_for_each(|line| writeln!(f, "# {line}"))?;
+        self.script.fmt(f)
     }
 }
 
-/// Sends statements sequentially to random replicas.
-fn send(
-    mut generator: Generator,
-    database: &str,
-    directory: &std::path::Path,
-    shared: &FuzzFindings,
-    url: &(impl Fn(usize, &str) -> String + Sync),
-) {
-    let http = Http::persistent(TIMEOUT);
-    let path = format!("{database}/query");
-    let found: Value = http.get(&url(0, database)).json();
-    let file = directory.join(format!("{}.sqlite3", found["id"].as_str().expect("missing database ID")));
-    let mut next = "CREATE TABLE found(x)".to_owned();
-    while !shared.stop.load(Ordering::Relaxed) {
-        shared.note_last(database, next.clone());
-        let replica = generator.below(3) as usize;
-        let status = match http.try_post(&url(replica, &path), None, &json!({ "sql": next })) {
-            Ok(response) => format!("{} {}", response.status, compare::code(&response)),
-            Err(_) => "no response".to_owned(),
+/// Generates a script while running it, because each step depends on the schemas that the earlier ones left.
+fn explore(seed: u64, options: &Options, patience: Duration, counts: &mut Counts) -> Option<Finding> {
+    let mut planner = Planner::new(seed, options);
+    let setup = planner.setup.clone();
+    let mut steps = Vec::new();
+    let failure = play(&setup, patience, counts, |model| planner.next(model).inspect(|step| steps.push(step.clone())))?;
+    Some(Finding { script: Script { setup, steps }, failure })
+}
+
+fn replay(script: &Script, patience: Duration) -> Option<Failure> {
+    let mut steps = script.steps.iter().cloned();
+    play(&script.setup, patience, &mut Counts::new(), |_| steps.next())
+}
+
+impl FuzzCli {
+    fn patience(&self) -> Duration {
+        Duration::from_secs(self.patience)
+    }
+
+    fn report(&self, name: &str, finding: Finding, replays: usize) -> std::io::Result<()> {
+        let length = finding.script.steps.len();
+        let finding = finding.shrink(replays, self.patience());
+        println!("{name}: {} of {length} steps remain:\n{finding}", finding.script.steps.len());
+        let Some(directory) = &self.save else { return Ok(()) };
+        std::fs::create_dir_all(directory)?;
+        std::fs::write(directory.join(format!("{name}.jsonl")), finding.to_string())
+    }
+
+    /// Returns the number of failures.
+    fn run(&self) -> std::io::Result<usize> {
+        let Some(path) = &self.replay else { return self.search() };
+        let script = std::fs::read_to_string(path)?.parse()?;
+        let Some(failure) = replay(&script, self.patience()) else { return Ok(0) };
+        let name = format!("{}-shrunk", path.file_stem().unwrap_or_default().display());
+        self.report(&name, Finding { script, failure }, self.shrink).map(|()| 1)
+    }
+
+    fn search(&self) -> std::io::Result<usize> {
+        let options = Options {
+            steps: self.steps,
+            is_light: self.programs.is_none() && cfg!(debug_assertions),
+            may_mount: are_met(&[MOUNTS]),
+            included: self.include.clone(),
         };
-        shared.count(&status);
-        shared.sent.fetch_add(1, Ordering::Relaxed);
-        let schema = Connection::open_with_flags(&file, OpenFlags::SQLITE_OPEN_READ_ONLY)
-            .and_then(|connection| Schema::read(&connection));
-        if let Ok(schema) = schema {
-            next = generator.statement(&schema);
-        }
-    }
-}
-
-/// Sends malformed requests sequentially to random replicas.
-fn send_malformed(mut random: Random, database: &str, shared: &FuzzFindings, addresses: &[SocketAddr]) {
-    while !shared.stop.load(Ordering::Relaxed) {
-        let request = http::malformed(&mut random, database);
-        let text = String::from_utf8_lossy(&request).chars().take(4_000).collect();
-        shared.note_last(database, text);
-        let address = *random.pick(addresses);
-        let status = http::send(address, &request, &mut random);
-        if status == "500" {
-            shared.fail("a replica returned an internal error".to_owned());
-            return;
-        }
-        shared.count(&status);
-        shared.sent.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-/// Queries the quiet database and records its longest unresponsive period.
-fn probe_quiet_database(shared: &FuzzFindings, url: &(impl Fn(usize, &str) -> String + Sync)) {
-    let http = Http::persistent(Duration::from_secs(5));
-    let path = format!("{QUIET}/query");
-    let mut replica = 0;
-    let mut last_success = Instant::now();
-    while !shared.stop.load(Ordering::Relaxed) {
-        for sql in ["INSERT INTO t VALUES(1)", "SELECT x FROM t LIMIT 1"] {
-            replica += 1;
-            let response = http.try_post(&url(replica, &path), None, &json!({ "sql": sql }));
-            let waited = u64::try_from(last_success.elapsed().as_millis()).unwrap_or(u64::MAX);
-            shared.longest_ms.fetch_max(waited, Ordering::Relaxed);
-            if response.is_ok_and(|response| response.status == 200) {
-                last_success = Instant::now();
+        let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_micros() as u64);
+        let started = Instant::now();
+        let mut counts = Counts::new();
+        let mut failures: Vec<Failure> = Vec::new();
+        for seed in self.seed.unwrap_or(now).. {
+            let finding = explore(seed, &options, self.patience(), &mut counts);
+            let outcome = finding.as_ref().map_or("ok".to_owned(), |it| format!("FAILED: {}", it.failure));
+            println!("{} s: seed {seed}: {outcome}", started.elapsed().as_secs());
+            if let Some(finding) = finding {
+                let is_known = failures.iter().any(|known| known.is_like(&finding.failure));
+                failures.push(finding.failure.clone());
+                self.report(&format!("seed-{seed}"), finding, if is_known { 0 } else { self.shrink })?;
+            }
+            if started.elapsed().as_secs() >= 60 * self.minutes || !(failures.is_empty() || self.keep_going) {
+                break;
             }
         }
-        thread::park_timeout(Duration::from_millis(50));
+        counts.iter().for_each(|(what, count)| println!("{count:>9} {what}"));
+        Ok(failures.len())
     }
+}
+
+fn main() -> std::io::Result<ExitCode> {
+    let cli = FuzzCli::parse();
+    cli.programs.as_deref().into_iter().for_each(d3b_tests::build::use_programs_in);
+    let failures = cli.run()?;
+    println!("failures: {failures}");
+    Ok(if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use d3b_tests::rng::Random;
 
+use crate::script::Route;
+
 /// The tables with foreign keys and triggers. Each has the columns `id`, `r` and `v`.
 pub const TABLES: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -13,12 +15,9 @@ const WIDE_COLUMNS: usize = 300;
 
 const DEFER: &str = "PRAGMA defer_foreign_keys = ON";
 
-#[derive(Debug)]
-pub enum Request {
-    Query(String),
-    Batch { statements: Vec<String>, deferred_foreign_keys: bool },
-    Script(String),
-    Transaction { statements: Vec<String>, foreign_keys: bool },
+/// Whether a table belongs to this workload.
+pub fn owns(table: &str) -> bool {
+    TABLES.contains(&table) || ["wide", "ballast", "found"].contains(&table)
 }
 
 pub struct Workload {
@@ -36,14 +35,18 @@ impl Workload {
         choices[self.random.below(choices.len() as u64) as usize]
     }
 
-    /// Creates all tables. `ballast` is for filling the disk; `wide` makes the change feed use a lot of memory.
-    pub fn schema(&mut self) -> Request {
+    /// Creates all tables. `ballast` is for filling the disk; `wide` makes the change feed use a lot of memory;
+    /// `found` receives the results of hostile queries.
+    pub fn schema(&mut self, has_large_tables: bool) -> Vec<String> {
         let mut statements: Vec<String> = TABLES.iter().map(|table| self.create_table(table)).collect();
-        let columns: Vec<String> = (0..WIDE_COLUMNS).map(|at| format!("c{at} DEFAULT ''")).collect();
-        statements.push(format!("CREATE TABLE wide(id INTEGER PRIMARY KEY, v DEFAULT 0, {})", columns.join(", ")));
-        statements.push("CREATE TABLE ballast(id INTEGER PRIMARY KEY, bytes)".to_owned());
+        if has_large_tables {
+            let columns: Vec<String> = (0..WIDE_COLUMNS).map(|at| format!("c{at} DEFAULT ''")).collect();
+            statements.push(format!("CREATE TABLE wide(id INTEGER PRIMARY KEY, v DEFAULT 0, {})", columns.join(", ")));
+            statements.push("CREATE TABLE ballast(id INTEGER PRIMARY KEY, bytes)".to_owned());
+        }
+        statements.push("CREATE TABLE found(x)".to_owned());
         statements.extend((0..self.random.below(3)).map(|_| self.create_trigger()));
-        Request::Batch { statements, deferred_foreign_keys: false }
+        statements
     }
 
     fn create_table(&mut self, table: &'static str) -> String {
@@ -163,7 +166,7 @@ impl Workload {
         statements
     }
 
-    fn script(&mut self) -> String {
+    fn script(&mut self) -> Vec<String> {
         let mut statements = Vec::new();
         for _ in 0..self.random.between(1, 3) {
             if self.random.percent(40) {
@@ -178,7 +181,7 @@ impl Workload {
             statements.extend(self.statements(true));
             statements.push(self.pick(&["COMMIT", "COMMIT", "COMMIT", "ROLLBACK"]).to_owned());
         }
-        statements.join(";\n") + ";"
+        statements
     }
 
     fn schema_change(&mut self) -> Vec<String> {
@@ -192,7 +195,7 @@ impl Workload {
     }
 
     /// A statement that consumes or frees a lot of disk space or memory.
-    fn heavy_statement(&mut self) -> String {
+    pub fn heavy_statement(&mut self) -> String {
         match self.random.below(8) {
             0..=2 => format!("INSERT INTO ballast(bytes) VALUES(zeroblob({}))", 64_000 << self.random.below(9)),
             3 | 4 => "DELETE FROM ballast".to_owned(),
@@ -206,18 +209,15 @@ impl Workload {
         }
     }
 
-    pub fn request(&mut self) -> Request {
+    pub fn request(&mut self) -> (Route, Vec<String>) {
+        let batch = Route::Batch { deferred_foreign_keys: self.random.percent(25) };
         match self.random.below(100) {
-            0..=1 => Request::Query(self.heavy_statement()),
-            2..=3 => {
-                Request::Batch { statements: self.schema_change(), deferred_foreign_keys: self.random.percent(30) }
-            }
-            4..=23 => Request::Query(self.statement()),
-            24..=58 => {
-                Request::Batch { statements: self.statements(false), deferred_foreign_keys: self.random.percent(25) }
-            }
-            59..=78 => Request::Script(self.script()),
-            _ => Request::Transaction { statements: self.statements(true), foreign_keys: self.random.percent(80) },
+            0..3 => (batch, self.schema_change()),
+            3..23 => (Route::Query, vec![self.statement()]),
+            23..53 => (batch, self.statements(false)),
+            53..70 => (Route::Script, self.script()),
+            70..80 => (Route::Stream { functions: Vec::new() }, self.script()),
+            _ => (Route::Transaction { foreign_keys: self.random.percent(80) }, self.statements(true)),
         }
     }
 }

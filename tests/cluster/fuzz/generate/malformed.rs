@@ -1,13 +1,6 @@
 //! Generates malformed HTTP requests by mutating valid ones.
 
-use std::net::SocketAddr;
-use std::time::Duration;
-
-use d3b_tests::raw::{RawResponse, exchange};
 use d3b_tests::rng::Random;
-
-/// Response timeout. Most malformed requests get no response because the server is waiting for more input.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Strings that are significant to HTTP, multipart, JSON, SQL or Hrana parsers.
 const TOKENS: &[&str] = &[
@@ -155,14 +148,4 @@ pub fn malformed(random: &mut Random, db: &str) -> Vec<u8> {
         }
     }
     bytes
-}
-
-/// Sends a request. Returns the first response's status code, or a description of what happened instead.
-pub fn send(address: SocketAddr, request: &[u8], random: &mut Random) -> String {
-    let response: RawResponse = exchange(address, request, random.below(3) == 0, RESPONSE_TIMEOUT);
-    match (response.status(), response.closed) {
-        (Some(status), _) => status.to_string(),
-        (None, true) => "closed".to_owned(),
-        (None, false) => "waiting for more input".to_owned(),
-    }
 }

@@ -1,0 +1,297 @@
+//! Chooses a setup and steps from a seed.
+//!
+//! To add a setting, add a row to [`SETTINGS`]. To add an operation, add a variant to [`Step`], a row to [`ACTIONS`],
+//! and the arm that the compiler asks for.
+
+mod grammar;
+mod malformed;
+pub mod relational;
+
+use std::collections::VecDeque;
+
+use d3b_tests::rng::Random;
+use grammar::{Generator, Schema};
+use relational::{TABLES, Workload};
+
+use crate::exclusions::EXCLUSIONS;
+use crate::model::Model;
+use crate::script::{Expect, Fault, MACHINES, Request, Route, Setup, Step};
+use crate::system::SCRATCH;
+
+/// There are few names, so that they are reused. Only the last one gets unpredictable statements.
+pub const DATABASES: [&str; 4] = ["tenant-1", "tenant-2", "tenant-3", "tenant-4"];
+
+/// A disk that the databases can fill.
+pub const SMALL_DISK_MIB: u64 = 64;
+
+/// A disk that only a fault fills.
+const LARGE_DISK_MIB: u64 = 256;
+
+/// Each machine draws its own value of each setting.
+const SETTINGS: &[(&str, &[&str])] = &[
+    ("database-memory", &["1MiB", "1MiB", "8MiB", "200MiB"]),
+    ("write-max", &["1MiB", "1MiB", "4MiB", "64MiB"]),
+    ("steps-max", &["10000000", "20000000"]),
+    ("transaction-memory", &["16MiB", "128MiB"]),
+    ("log-retain-bytes", &["1MiB", "256MiB"]),
+    ("scrub-bytes-per-second", &["0", "1MiB"]),
+];
+
+const MEDIA_IDS: &[&str] = &["a", "a/b", "../a", "%2F ?#", "\u{e4}\u{1f600}"];
+
+type Action = fn(&mut Planner<'_>, &Target) -> Step;
+
+/// Actions and their weights. A script drops some and favours others (swarm testing), because features that are always
+/// present hide each other's faults.
+const ACTIONS: &[(u64, Action)] = &[
+    (200, |it, target| it.relational(target)),
+    (100, |it, target| it.session(target, |sql, schema| vec![sql.definition(schema)])),
+    (200, |it, target| it.session(target, |sql, schema| vec![sql.data(schema)])),
+    (30, |it, target| it.session(target, |sql, _| vec![sql.unusual_call()])),
+    (40, |it, target| it.session(target, Generator::computed_definition)),
+    (40, |it, target| it.session(target, Generator::index_and_uses)),
+    (50, |it, target| it.session(target, Generator::borrowed_names)),
+    (20, |it, target| it.session(target, |sql, _| vec![sql.whole_table(&target.bulk)])),
+    (15, |it, target| it.session(target, |sql, schema| vec![sql.pragma(), sql.data(schema)])),
+    (40, |it, target| it.with_functions(target)),
+    (25, |it, target| it.bulk_load(target)),
+    (25, |it, target| it.measure(target)),
+    (15, |it, target| it.read_while_locked(target)),
+    (8, |it, target| it.heavy(target)),
+    (5, |it, target| Step::Sql(it.request(target, Route::Query, vec!["VACUUM".to_owned()]))),
+    (15, |it, _| it.malformed()),
+    (3, |it, _| it.create()),
+    (4, |it, target| Step::Upload { db: it.name(), like: Some(target.db()), statements: Vec::new() }),
+    (5, |_, target| Step::Download { db: target.db() }),
+    (20, |_, target| Step::Mark { db: target.db() }),
+    (10, |it, target| Step::Branch { db: target.db(), name: it.name(), mark: None }),
+    (4, |it, target| Step::Branch { db: target.db(), name: it.name(), mark: Some(it.mark()) }),
+    (8, |it, target| Step::Rollback { db: target.db(), mark: it.mark() }),
+    (8, |it, target| Step::Rename { db: target.db(), name: it.name() }),
+    (6, |it, _| Step::Drop { db: it.name() }),
+    (10, |it, target| Step::Quota { db: Some(target.db()), size: it.quota() }),
+    (4, |it, _| Step::Quota { db: None, size: it.quota() }),
+    (12, |it, target| Step::PutMedia { db: target.db(), id: it.pick(MEDIA_IDS), size: it.size(0, 18) as usize - 1 }),
+    (6, |it, target| Step::DeleteMedia { db: target.db(), id: it.pick(MEDIA_IDS) }),
+    (6, |it, target| Step::Subscribe { db: target.db(), table: it.pick(&TABLES), below: it.random.between(5, 20) }),
+    (3, |it, _| Step::Fault { machine: it.machine(), fault: Fault::Kill }),
+    (2, |it, _| Step::Fault { machine: it.machine(), fault: Fault::Pause }),
+    (3, |it, _| Step::Fault { machine: it.machine(), fault: Fault::FullDisk }),
+    (20, |_, _| Step::Heal),
+    (1, |_, _| Step::CrashAll),
+    (1, |it, _| Step::Wipe { machine: it.machine() }),
+    (1, |_, _| Step::Join),
+    (3, |_, _| Step::TransferLeadership),
+    (5, |_, _| Step::Compact),
+    (1, |it, _| Step::Restore { continuous: it.random.percent(50) }),
+    // Checks are rare because reads force a commit. Between them, entries share a SQLite transaction.
+    (10, |_, _| Step::Check),
+];
+
+pub struct Options {
+    /// Number of random steps, including those that an exclusion drops.
+    pub steps: usize,
+    /// Suits an unoptimized server and few scripts: all actions in every script, no large tables and no cost oracle.
+    pub is_light: bool,
+    pub may_mount: bool,
+    /// The exclusions to ignore.
+    pub included: Vec<String>,
+}
+
+/// The database that a step is for.
+struct Target {
+    name: String,
+    /// Without the tables of the relational workload, whose columns the subscribers rely on.
+    schema: Schema,
+    /// The tables of bulk loads. They are not in `schema` either, because random joins of them would take too long.
+    bulk: Schema,
+}
+
+impl Target {
+    fn db(&self) -> String {
+        self.name.clone()
+    }
+}
+
+pub struct Planner<'a> {
+    pub setup: Setup,
+    options: &'a Options,
+    random: Random,
+    workload: Workload,
+    sql: Generator,
+    /// Each action, as often as its weight in this script.
+    actions: Vec<Action>,
+    has_large_tables: bool,
+    steps_left: usize,
+    /// The steps that end every script.
+    ending: VecDeque<Step>,
+}
+
+impl<'a> Planner<'a> {
+    pub fn new(seed: u64, options: &'a Options) -> Planner<'a> {
+        let mut random = Random::new(seed);
+        let mut setup = Setup { continuous_backup: random.percent(60), ..Setup::default() };
+        for (flag, values) in SETTINGS {
+            setup.settings.insert(flag.to_string(), std::array::from_fn(|_| random.pick(values).to_string()));
+        }
+        let has_large_tables = random.percent(30) && !options.is_light;
+        let disk_mib = if has_large_tables { SMALL_DISK_MIB } else { LARGE_DISK_MIB };
+        setup.disk_mib = (random.percent(30) && options.may_mount).then_some(disk_mib);
+        let mut actions = Vec::new();
+        for (weight, action) in ACTIONS {
+            let factor = if options.is_light { 1 } else { *random.pick(&[0, 1, 1, 3]) };
+            actions.extend((0..weight * factor).map(|_| *action));
+        }
+        let restore = Step::Restore { continuous: random.percent(50) };
+        let wipe = Step::Wipe { machine: random.between(1, MACHINES.into()) as u32 };
+        Planner {
+            setup,
+            options,
+            workload: Workload::new(random.fork()),
+            sql: Generator::new(random.word()),
+            random,
+            actions,
+            has_large_tables,
+            steps_left: options.steps,
+            ending: [Step::Heal, Step::Check, restore, wipe].into(),
+        }
+    }
+
+    pub fn next(&mut self, model: &Model) -> Option<Step> {
+        // Each round uses up a step.
+        loop {
+            let step = if self.steps_left == 0 { self.ending.pop_front()? } else { self.random_step(model) };
+            self.steps_left = self.steps_left.saturating_sub(1);
+            let mut active = EXCLUSIONS.iter().filter(|it| !self.options.included.iter().any(|name| name == it.name));
+            if !active.any(|exclusion| (exclusion.covers)(&self.setup, &step)) {
+                return Some(step);
+            }
+        }
+    }
+
+    fn random_step(&mut self, model: &Model) -> Step {
+        let Some((name, database)) = model.iter().nth(self.random.below(model.len() as u64) as usize) else {
+            // The default quota may be what prevents the upload.
+            return if self.random.percent(80) { self.create() } else { Step::Quota { db: None, size: None } };
+        };
+        let mut schema = Schema::read(&database.connect().connection).unwrap_or_default();
+        schema.tables.retain(|table| !relational::owns(&table.name));
+        let tables = schema.tables.extract_if(.., |table| table.name.starts_with(grammar::BULK)).collect();
+        let bulk = Schema { tables, ..Schema::default() };
+        self.sql.pure = model.len() == 1 || Some(&name.as_str()) != DATABASES.last();
+        let action = *self.random.pick(&self.actions);
+        action(self, &Target { name: name.clone(), schema, bulk })
+    }
+
+    fn pick(&mut self, choices: &[&str]) -> String {
+        self.random.pick(choices).to_string()
+    }
+
+    fn name(&mut self) -> String {
+        self.pick(&DATABASES)
+    }
+
+    fn machine(&mut self) -> u32 {
+        self.random.between(1, MACHINES.into()) as u32
+    }
+
+    fn mark(&mut self) -> usize {
+        self.random.below(12) as usize
+    }
+
+    /// A number whose binary logarithm is spread evenly over `low..high`.
+    fn size(&mut self, low: u64, high: u64) -> u64 {
+        let base = 1 << self.random.between(low, high - 1);
+        base + self.random.below(base)
+    }
+
+    fn quota(&mut self) -> Option<u64> {
+        self.random.percent(70).then(|| self.size(12, 23))
+    }
+
+    fn create(&mut self) -> Step {
+        let mut statements = vec![
+            format!("PRAGMA encoding = '{}'", self.pick(&["UTF-8", "UTF-8", "UTF-8", "UTF-16le", "UTF-16be"])),
+            format!("PRAGMA page_size = {}", self.pick(&["512", "4096", "4096", "4096", "65536"])),
+            format!("PRAGMA auto_vacuum = {}", self.pick(&["NONE", "NONE", "FULL", "INCREMENTAL"])),
+            "CREATE TABLE t0(a, b)".to_owned(),
+            "INSERT INTO t0 VALUES(1, NULL), (2, 'two')".to_owned(),
+        ];
+        statements.extend(self.workload.schema(self.has_large_tables));
+        Step::Upload { db: self.name(), like: None, statements }
+    }
+
+    fn request(&mut self, target: &Target, route: Route, statements: Vec<String>) -> Request {
+        let expect = if self.sql.pure { Expect::SameOrDenied } else { Expect::Unpredictable };
+        Request { db: target.db(), machine: self.machine(), route, expect, statements }
+    }
+
+    fn relational(&mut self, target: &Target) -> Step {
+        let (route, statements) = self.workload.request();
+        Step::Sql(Request { expect: Expect::Same, ..self.request(target, route, statements) })
+    }
+
+    fn heavy(&mut self, target: &Target) -> Step {
+        let statements = vec![self.workload.heavy_statement()];
+        Step::Sql(self.request(target, Route::Query, statements))
+    }
+
+    /// Sends statements by any route.
+    fn session(&mut self, target: &Target, generate: impl Fn(&mut Generator, &Schema) -> Vec<String>) -> Step {
+        let mut statements = generate(&mut self.sql, &target.schema);
+        if self.random.percent(25) {
+            statements.push(self.sql.data(&target.schema));
+        }
+        let route = match self.random.below(5) {
+            0 => Route::Query,
+            1 => Route::Batch { deferred_foreign_keys: self.random.percent(20) },
+            2 => Route::Script,
+            3 => Route::Transaction { foreign_keys: self.random.percent(80) },
+            _ => return self.stream(target, Vec::new(), statements),
+        };
+        Step::Sql(self.request(target, route, statements))
+    }
+
+    fn stream(&mut self, target: &Target, functions: Vec<String>, mut statements: Vec<String>) -> Step {
+        if self.random.percent(50) {
+            statements.insert(0, self.pick(&["BEGIN", "BEGIN IMMEDIATE", "SAVEPOINT s"]));
+            statements.push(self.pick(&["COMMIT", "COMMIT", "COMMIT", "ROLLBACK"]));
+        }
+        Step::Sql(self.request(target, Route::Stream { functions }, statements))
+    }
+
+    fn with_functions(&mut self, target: &Target) -> Step {
+        let mut functions: Vec<String> = (0..self.size(0, 7)).map(|_| self.sql.function_name()).collect();
+        functions.push("own".to_owned());
+        functions.sort();
+        functions.dedup();
+        let call = format!("INSERT INTO found VALUES(\"{}\"(own(1)))", self.random.pick(&functions));
+        let statements = vec![self.sql.whole_table(&target.schema), self.sql.data(&target.schema), call];
+        self.stream(target, functions, statements)
+    }
+
+    /// Loads an amount of data around the smaller limits of [`SETTINGS`], or many short rows.
+    fn bulk_load(&mut self, target: &Target) -> Step {
+        let bytes = self.size(17, if self.options.is_light { 20 } else { 22 });
+        let rows = if self.has_large_tables && self.random.percent(50) { self.size(16, 18) } else { self.size(4, 10) };
+        self.session(target, |sql, _| sql.bulk_load(rows, bytes / rows))
+    }
+
+    fn measure(&mut self, target: &Target) -> Step {
+        let sql = self.sql.whole_table(&target.bulk);
+        let statements = vec![sql; *self.random.pick(&[1, 1, 10])];
+        let request = self.request(target, Route::Batch { deferred_foreign_keys: false }, statements);
+        if self.has_large_tables && self.sql.pure { Step::Measure(request) } else { Step::Sql(request) }
+    }
+
+    fn read_while_locked(&mut self, target: &Target) -> Step {
+        let statements = (0..3).map(|_| self.sql.misleading_query(&target.schema)).collect();
+        let request = self.request(target, Route::Stream { functions: Vec::new() }, statements);
+        if self.sql.pure { Step::ReadWhileLocked(request) } else { Step::Sql(request) }
+    }
+
+    fn malformed(&mut self) -> Step {
+        let bytes = malformed::malformed(&mut self.random, SCRATCH).into_iter().map(char::from).collect();
+        Step::Malformed { machine: self.machine(), bytes, half_close: self.random.percent(33) }
+    }
+}

@@ -1,0 +1,139 @@
+//! Operations on whole databases, their quotas and their media.
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::json;
+
+use super::Run;
+use crate::failure::{Checked, Oracle, code, successful};
+use crate::model::{Database, Mark};
+
+pub fn media_path(id: &str) -> String {
+    format!("/media/{}", utf8_percent_encode(id, NON_ALPHANUMERIC))
+}
+
+/// The response that the model requires, unless a limit refuses the request.
+#[derive(Clone, Copy)]
+enum Required {
+    Success,
+    SuccessOr(&'static str),
+    Error(&'static str),
+}
+
+impl Run<'_> {
+    /// Sends a write, and returns whether it took effect.
+    fn change(&mut self, method: &str, path: &str, body: impl AsRef<[u8]>, required: Required) -> Checked<bool> {
+        let response = self.system.write(method, path, body.as_ref())?;
+        let code = code(&response);
+        if self.is_limit(&code) || matches!(required, Required::SuccessOr(it) | Required::Error(it) if it == code) {
+            self.count(format!("refusals: {code}"));
+            return Ok(false);
+        }
+        let response = successful(response)?;
+        match required {
+            Required::Error(error) => Oracle::Model.fail(format!("success instead of {error}"), response.what),
+            Required::Success | Required::SuccessOr(_) => Ok(true),
+        }
+    }
+
+    fn if_unused(&self, name: &str) -> Required {
+        if self.model.contains_key(name) { Required::Error("exists") } else { Required::Success }
+    }
+
+    fn if_exists(&self, db: &str) -> Required {
+        if self.model.contains_key(db) { Required::Success } else { Required::Error("db-not-found") }
+    }
+
+    pub(super) fn upload(&mut self, db: &str, like: Option<&str>, statements: &[String]) -> Checked {
+        let source = like.and_then(|like| self.model.get(like));
+        let mut database = source.map_or_else(|| Database::new(b""), Database::copy);
+        let session = database.connect();
+        // A statement that fails is just missing from the file.
+        statements.iter().for_each(|sql| drop(session.run(sql)));
+        let is_intact = session.run("PRAGMA integrity_check").is_ok_and(|rows| rows == [json!(["ok"])]);
+        let required = if is_intact { Required::Success } else { Required::SuccessOr("not-a-database") };
+        if self.change("PUT", &format!("/v1/db/{db}/file"), database.bytes(), required)? {
+            database.media = self.model.remove(db).map(|replaced| replaced.media).unwrap_or_default();
+            self.model.insert(db.to_owned(), database);
+        }
+        Ok(())
+    }
+
+    pub(super) fn mark(&mut self, db: &str) -> Checked {
+        if !self.model.contains_key(db) || self.system.wait_for_backup(0)?.is_none() {
+            return Ok(());
+        }
+        let slot = self.query(&self.system.any_url(&format!("/v1/db/{db}")), "SELECT 1")?.slot();
+        let state = self.database(db).copy();
+        self.database(db).marks.push(Mark { slot, state });
+        Ok(())
+    }
+
+    pub(super) fn branch(&mut self, db: &str, name: &str, mark: Option<usize>) -> Checked {
+        let Some(source) = self.model.get(db) else { return Ok(()) };
+        let mark = mark.and_then(|index| source.mark(index));
+        let copy = mark.map_or(source, |mark| &mark.state).copy();
+        let body = json!({ "name": name, "slot": mark.map(|mark| mark.slot) }).to_string();
+        if self.change("POST", &format!("/v1/db/{db}/branches"), body, self.if_unused(name))? {
+            self.model.insert(name.to_owned(), copy);
+            self.check_database(name)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn rollback(&mut self, db: &str, mark: usize) -> Checked {
+        let Some(mark) = self.model.get(db).and_then(|database| database.mark(mark)) else { return Ok(()) };
+        let mut state = mark.state.copy();
+        let body = json!({ "slot": mark.slot }).to_string();
+        if self.change("POST", &format!("/v1/db/{db}/rollback"), body, Required::Success)? {
+            state.marks = std::mem::take(&mut self.database(db).marks);
+            self.model.insert(db.to_owned(), state);
+            self.check_database(db)?;
+            self.count("checks: rollback");
+        }
+        Ok(())
+    }
+
+    pub(super) fn rename(&mut self, db: &str, name: &str) -> Checked {
+        let body = json!({ "name": name }).to_string();
+        if self.model.contains_key(db)
+            && self.change("POST", &format!("/v1/db/{db}/rename"), body, self.if_unused(name))?
+            && let Some(database) = self.model.remove(db)
+        {
+            self.model.insert(name.to_owned(), database);
+        }
+        Ok(())
+    }
+
+    pub(super) fn drop_database(&mut self, db: &str) -> Checked {
+        if self.change("DELETE", &format!("/v1/db/{db}"), "", self.if_exists(db))? {
+            self.model.remove(db);
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_quota(&mut self, db: Option<&str>, size: Option<u64>) -> Checked {
+        self.has_quotas = true;
+        let path = db.map_or("/v1/quota".to_owned(), |db| format!("/v1/db/{db}/quota"));
+        let required = db.map_or(Required::Success, |db| self.if_exists(db));
+        self.change("PUT", &path, json!({ "size": size }).to_string(), required).map(drop)
+    }
+
+    pub(super) fn put_media(&mut self, db: &str, id: &str, size: usize) -> Checked {
+        let bytes: Vec<u8> = format!("{size} {id}").bytes().cycle().take(size).collect();
+        let path = format!("/v1/db/{db}{}", media_path(id));
+        if self.model.contains_key(db) && self.change("PUT", &path, &bytes, Required::Success)? {
+            self.database(db).media.insert(id.to_owned(), bytes);
+        }
+        Ok(())
+    }
+
+    pub(super) fn delete_media(&mut self, db: &str, id: &str) -> Checked {
+        let Some(database) = self.model.get(db) else { return Ok(()) };
+        let required =
+            if database.media.contains_key(id) { Required::Success } else { Required::Error("media-not-found") };
+        if self.change("DELETE", &format!("/v1/db/{db}{}", media_path(id)), "", required)? {
+            self.database(db).media.remove(id);
+        }
+        Ok(())
+    }
+}

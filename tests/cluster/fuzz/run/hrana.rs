@@ -1,0 +1,79 @@
+//! A Hrana client with user-defined functions.
+
+use serde_json::{Value, json};
+
+use super::sql::Reply;
+use crate::failure::{body, elements};
+use crate::script::FUNCTION_RESULT;
+use crate::system::System;
+
+/// The server ends a statement after this many rounds of function calls.
+const ROUNDS_MAX: usize = 1_000;
+
+pub struct Stream {
+    url: String,
+    baton: Value,
+}
+
+impl Stream {
+    pub fn new(url: String) -> Stream {
+        Stream { url, baton: Value::Null }
+    }
+
+    pub fn execute(&mut self, system: &System, sql: &str, functions: &[String]) -> Reply {
+        let declared: Value =
+            functions.iter().map(|name| json!({ "name": name, "arity": -1, "deterministic": true })).collect();
+        let outcome = json!({ "value": { "type": "text", "value": FUNCTION_RESULT } });
+        let mut results = Vec::new();
+        let mut context = Value::Null;
+        for _ in 0..=ROUNDS_MAX {
+            let functions = json!({ "declared": declared, "results": results, "context": context });
+            let request = json!({ "type": "execute", "stmt": { "sql": sql, "functions": functions } });
+            let Some(result) = self.send(system, &request) else { break };
+            let error = &result["error"];
+            if error.is_null() {
+                let rows = elements(&result["response"]["result"]["rows"]).iter();
+                return Reply::Results(vec![rows.map(|row| elements(row).iter().map(decode).collect()).collect()]);
+            }
+            if matches!(error["problem"]["status"].as_u64(), Some(503 | 504)) {
+                break;
+            }
+            if error["code"] != "FUNCTION_RESULTS_MISSING" {
+                return Reply::Error(error.get("problem").unwrap_or(error).clone());
+            }
+            context = error["context"].clone();
+            results.extend(elements(&error["calls"]).iter().map(|it| json!({ "call": it["id"], "outcome": outcome })));
+        }
+        Reply::Lost
+    }
+
+    /// Rolls back the open transaction, if any.
+    pub fn close(mut self, system: &System) {
+        self.send(system, &json!({ "type": "close" }));
+    }
+
+    fn send(&mut self, system: &System, request: &Value) -> Option<Value> {
+        let pipeline = json!({ "baton": self.baton, "requests": [request] }).to_string();
+        let response = system.attempt("POST", &self.url, None, pipeline.as_bytes()).ok()?;
+        let mut body = body(&response);
+        if response.status != 200 || body.is_null() {
+            return Some(json!({ "error": { "message": response.text() } }));
+        }
+        self.baton = body["baton"].take();
+        Some(body["results"][0].take())
+    }
+}
+
+/// Converts a value to the encoding of the REST API.
+fn decode(value: &Value) -> Value {
+    match (value["type"].as_str(), &value["value"]) {
+        (Some("integer"), Value::String(digits)) => json!(digits.parse::<i64>().ok()),
+        (Some("float"), Value::String(infinity)) => json!({ "$real": infinity }),
+        (Some("float"), number) => json!(number.as_f64()),
+        (Some("blob"), _) => {
+            let base64 = value["base64"].as_str().unwrap_or_default();
+            json!({ "$blob": format!("{base64:=<0$}", base64.len().next_multiple_of(4)) })
+        }
+        (_, other) => other.clone(),
+    }
+}

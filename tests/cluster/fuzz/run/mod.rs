@@ -1,0 +1,159 @@
+//! Executes steps on the cluster and on the model, and compares the two.
+
+mod contents;
+mod cost;
+mod databases;
+mod hrana;
+mod sql;
+mod subscribers;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+use d3b_tests::raw::exchange;
+use subscribers::Subscriber;
+
+use crate::failure::{Checked, Failure, Oracle, Stop, code};
+use crate::model::Model;
+use crate::script::{Setup, Step};
+use crate::system::System;
+
+/// Most malformed requests get no response, because the server is waiting for more input.
+const MALFORMED_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// How often each kind of step, outcome or check occurred, and where the time went.
+pub type Counts = BTreeMap<String, u64>;
+
+pub struct Run<'a> {
+    pub system: System,
+    model: Model,
+    /// By database name. A subscriber stays when another database takes the name.
+    subscribers: BTreeMap<String, Subscriber>,
+    has_quotas: bool,
+    counts: &'a mut Counts,
+}
+
+/// Starts a cluster, executes the steps that `next` returns, and checks the final state.
+pub fn play(
+    setup: &Setup,
+    patience: Duration,
+    counts: &mut Counts,
+    mut next: impl FnMut(&Model) -> Option<Step>,
+) -> Option<Failure> {
+    let result = Run::start(setup, patience, counts).and_then(|mut run| {
+        let steps = AssertUnwindSafe(|| {
+            while let Some(step) = next(&run.model) {
+                run.execute(&step)?;
+            }
+            run.execute(&Step::Heal)?;
+            run.execute(&Step::Check)
+        });
+        match catch_unwind(steps) {
+            Ok(Err(Stop::DisksFull)) => run.free_space(),
+            Ok(result) => result,
+            Err(_) => Oracle::Harness.fail("the test panicked", "see its message above"),
+        }
+    });
+    match result {
+        Ok(()) => None,
+        Err(Stop::Failed(failure)) => Some(failure),
+        Err(Stop::DisksFull) => panic!("the disks are too small for an empty cluster"),
+    }
+}
+
+impl<'a> Run<'a> {
+    pub fn start(setup: &Setup, patience: Duration, counts: &'a mut Counts) -> Checked<Run<'a>> {
+        let system = System::start(setup, patience)?;
+        Ok(Run { system, model: Model::new(), subscribers: BTreeMap::new(), has_quotas: false, counts })
+    }
+
+    pub fn execute(&mut self, step: &Step) -> Checked {
+        self.count(format!("steps: {}", step.kind()));
+        let started = Instant::now();
+        let result = self.dispatch(step);
+        *self.counts.entry(format!("time in ms: {}", step.kind())).or_default() += started.elapsed().as_millis() as u64;
+if started.elapsed().as_millis() > 700 && std::env::var("SLOW").is_ok() { eprintln!("SLOW {:?} {:.400}", started.elapsed(), format!("{step:?}")); } // DEBUG
+        // A replica's log is closer to the cause than the response that a client got.
+        self.system.watch().and(result)
+    }
+
+    fn dispatch(&mut self, step: &Step) -> Checked {
+        if step.request().is_some_and(|it| !self.model.contains_key(&it.db) || it.statements.is_empty()) {
+            return Ok(());
+        }
+        match step {
+            Step::Sql(request) => self.sql(request),
+            Step::Measure(request) => self.measure(request),
+            Step::ReadWhileLocked(request) => self.read_while_locked(request),
+            Step::Malformed { machine, bytes, half_close } => self.malformed(*machine, bytes, *half_close),
+            Step::Upload { db, like, statements } => self.upload(db, like.as_deref(), statements),
+            Step::Download { db } => self.download(db),
+            Step::Mark { db } => self.mark(db),
+            Step::Branch { db, name, mark } => self.branch(db, name, *mark),
+            Step::Rollback { db, mark } => self.rollback(db, *mark),
+            Step::Rename { db, name } => self.rename(db, name),
+            Step::Drop { db } => self.drop_database(db),
+            Step::Quota { db, size } => self.set_quota(db.as_deref(), *size),
+            Step::PutMedia { db, id, size } => self.put_media(db, id, *size),
+            Step::DeleteMedia { db, id } => self.delete_media(db, id),
+            Step::Subscribe { db, table, below } => self.subscribe(db, table, *below),
+            Step::Fault { machine, fault } => self.system.impair(*machine, *fault),
+            Step::Heal => self.system.heal(),
+            Step::CrashAll => self.system.crash_all(),
+            Step::Wipe { machine } => self.system.wipe(*machine),
+            Step::Join => {
+                let machine = self.system.join()?;
+                self.check()?;
+                self.system.remove(machine)
+            }
+            Step::TransferLeadership => {
+                self.system.transfer_leadership();
+                Ok(())
+            }
+            Step::Compact => self.system.compact(),
+            Step::Restore { continuous } => self.restore(*continuous),
+            Step::Check => self.check(),
+        }
+    }
+
+    fn count(&mut self, what: impl Into<String>) {
+        *self.counts.entry(what.into()).or_default() += 1;
+    }
+
+    /// Whether an error code refuses a request for lack of a resource. The model does not predict that, but the
+    /// request must have no effect on any replica.
+    fn is_limit(&self, code: &str) -> bool {
+        match code {
+            "too-large" | "overloaded" | "request-timeout" => true,
+            "quota-exceeded" => self.has_quotas,
+            "disk-full" => self.system.has_own_disks(),
+            _ => false,
+        }
+    }
+
+    fn malformed(&mut self, machine: u32, text: &str, half_close: bool) -> Checked {
+        if !self.system.healthy().contains(&machine) {
+            return Ok(());
+        }
+        let bytes: Vec<u8> = text.chars().map(|it| it as u8).collect();
+        let response = exchange(self.system.cluster.replica(machine).address(), &bytes, half_close, MALFORMED_TIMEOUT);
+        if response.status() == Some(500) {
+            return Oracle::Response.fail("internal error", String::from_utf8_lossy(&response.bytes));
+        }
+        Ok(())
+    }
+
+    /// Dropping databases must succeed on full disks, and make the cluster writable again.
+    fn free_space(&mut self) -> Checked {
+        self.count("checks: drop on full disks");
+        self.system.is_freeing_space = true;
+        for db in crate::generate::DATABASES {
+            self.system.wait("a database is dropped on full disks", |system| {
+                let response = system.write("DELETE", &format!("/v1/db/{db}"), b"")?;
+                Ok(if matches!(&*code(&response), "" | "db-not-found") { Ok(()) } else { Err(response.text()) })
+            })?;
+        }
+        self.system.wait_for_bystander().map(drop)
+    }
+}

@@ -1,0 +1,230 @@
+//! Sends statements by each route. The script is the only writer of its databases, so the model can predict the results.
+//!
+//! d3b goes first, and the model skips what d3b refuses.
+
+use d3b::sql::StatementInfo;
+use d3b_tests::TestResponse;
+use serde_json::{Value, json};
+
+use super::Run;
+use super::hrana::Stream;
+use crate::failure::{Checked, Oracle, body, elements, problem_code, successful};
+use crate::model::{Database, Rows, SqlError};
+use crate::script::{Expect, Request, Route};
+
+pub enum Reply {
+    /// The rows of each statement.
+    Results(Vec<Rows>),
+    /// A problem document.
+    Error(Value),
+    /// No definite response.
+    Lost,
+}
+
+impl From<TestResponse> for Reply {
+    fn from(response: TestResponse) -> Reply {
+        let mut body = body(&response);
+        if response.status >= 400 {
+            return Reply::Error(body);
+        }
+        // A streamed result can fail after its first rows.
+        if body["error"].is_object() {
+            return Reply::Error(body["error"].take());
+        }
+        let results = body["results"].as_array().map_or(std::slice::from_ref(&body), Vec::as_slice);
+        Reply::Results(results.iter().map(|result| elements(&result["rows"]).to_vec()).collect())
+    }
+}
+
+/// Whether the model has executed the same statements as d3b.
+#[derive(PartialEq, Eq)]
+pub enum Verdict {
+    Executed,
+    /// The connection must end here, because the state of its transaction is unknown.
+    Skipped,
+}
+
+pub fn statement(sql: &str) -> Vec<u8> {
+    json!({ "sql": sql }).to_string().into_bytes()
+}
+
+impl Run<'_> {
+    pub(super) fn database(&mut self, db: &str) -> &mut Database {
+        self.model.get_mut(db).expect("steps without a database are skipped")
+    }
+
+    pub(super) fn sql(&mut self, request: &Request) -> Checked {
+        self.database(&request.db).is_exact &= request.expect != Expect::Unpredictable;
+        let statements = &request.statements;
+        match &request.route {
+            Route::Query => statements.iter().try_for_each(|sql| {
+                let reply = self.post(request, "query", &statement(sql))?;
+                self.judge(request, sql, reply, |db| Ok(vec![db.connect().run(sql)?])).map(drop)
+            }),
+            Route::Batch { deferred_foreign_keys } => {
+                let reply = self.post_batch(request, *deferred_foreign_keys)?;
+                let predict = |db: &mut Database| db.connect().batch(statements, *deferred_foreign_keys);
+                self.judge(request, "the batch", reply, predict).map(drop)
+            }
+            Route::Script => {
+                let reply = self.post(request, "script", (statements.join(";\n") + ";").as_bytes())?;
+                self.judge(request, "the script", reply, |db| db.script(statements).map(|()| Vec::new())).map(drop)
+            }
+            Route::Transaction { foreign_keys } => self.transaction(request, *foreign_keys),
+            Route::Stream { functions } => self.stream(request, functions),
+        }
+    }
+
+    fn url(&self, request: &Request, path: &str) -> String {
+        self.system.url(request.machine, &format!("/v1/db/{}/{path}", request.db))
+    }
+
+    fn post(&mut self, request: &Request, path: &str, body: &[u8]) -> Checked<Reply> {
+        // Without the parameter, a read could run for an hour.
+        self.system.write_to("POST", &self.url(request, &format!("{path}?timeout=5s")), body).map(Reply::from)
+    }
+
+    pub(super) fn post_batch(&mut self, request: &Request, deferred_foreign_keys: bool) -> Checked<Reply> {
+        let statements: Vec<Value> = request.statements.iter().map(|sql| json!({ "sql": sql })).collect();
+        let body = json!({ "statements": statements, "deferred_foreign_keys": deferred_foreign_keys });
+        self.post(request, "batch", body.to_string().as_bytes())
+    }
+
+    /// Compares a reply with the error code, or the rows of each statement, that `predict` returns.
+    pub(super) fn judge(
+        &mut self,
+        request: &Request,
+        what: &str,
+        reply: Reply,
+        predict: impl FnOnce(&mut Database) -> Result<Vec<Rows>, SqlError>,
+    ) -> Checked<Verdict> {
+        let found = match reply {
+            Reply::Results(results) => Ok(results),
+            Reply::Error(problem) if self.is_refusal(request, &problem) => {
+                self.count(format!("refusals: {}", problem_code(&problem)));
+                return Ok(Verdict::Skipped);
+            }
+            Reply::Error(problem) if matches!(problem_code(&problem), "sql-error" | "constraint") => Err(problem),
+            Reply::Error(problem) => {
+                let symptom = format!("a statement failed with {}", problem_code(&problem));
+                return Oracle::Response.fail(symptom, format!("{what}: {problem}"));
+            }
+            Reply::Lost => {
+                self.count("results: lost");
+                return Ok(Verdict::Skipped);
+            }
+        };
+        let database = self.database(&request.db);
+        let expected = predict(database);
+        if expected.as_ref().is_err_and(SqlError::is_limit) {
+            database.is_exact &= StatementInfo::of(what).is_query();
+            self.count("results: too large for the model");
+            return Ok(Verdict::Skipped);
+        }
+        match (found, expected) {
+            _ if !database.is_exact => self.count("results: not predicted"),
+            (Ok(found), Ok(expected)) if found.len() >= expected.len() => {
+                for (found, expected) in found.iter().zip(&expected) {
+                    Oracle::Model.compare("a result differs", what, found, expected)?;
+                }
+                self.count("results: same rows");
+            }
+            (Err(problem), Err(error)) if is_same_error(request, &problem, &error) => self.count("results: same error"),
+            (found, expected) => {
+                let ours = found.as_ref().map_or_else(problem_code, |_| "success");
+                let code = expected.as_ref().map_or_else(|error| error.code, |_| 0);
+                let expected = expected.map_or_else(|error| error.message, |_| "success".to_owned());
+                let detail = format!("{what}: found {:.800}, expected {expected}", json!(found).to_string());
+                return Oracle::Model.fail(format!("{ours} instead of SQLite's code {code}"), detail);
+            }
+        }
+        Ok(Verdict::Executed)
+    }
+
+    fn is_refusal(&self, request: &Request, problem: &Value) -> bool {
+        let may_deny = request.expect != Expect::Same || !self.model[&request.db].is_exact;
+        match problem_code(problem) {
+            "statement-denied" | "bad-request" => may_deny,
+            // A user-defined function may not change the meaning of the schema. This error has no reason of its own.
+            "sql-error" => may_deny && problem["detail"].as_str().is_some_and(|it| it.contains("the application's")),
+            // On a slow machine, a transaction may time out.
+            "transaction-not-found" => true,
+            code => self.is_limit(code),
+        }
+    }
+
+    fn transaction(&mut self, request: &Request, foreign_keys: bool) -> Checked {
+        let options = json!({ "foreign_keys": foreign_keys }).to_string();
+        let opened = successful(self.system.read("POST", &self.url(request, "transactions"), options.as_bytes())?)?;
+        let id = body(&opened)["transaction"].as_str().expect("missing transaction ID").to_owned();
+        let result = self.run_and_commit(request, &id, foreign_keys);
+        // This fails if the transaction has already ended.
+        let _ = self.system.attempt("DELETE", &self.url(request, &format!("transactions/{id}")), None, b"");
+        result
+    }
+
+    fn run_and_commit(&mut self, request: &Request, id: &str, foreign_keys: bool) -> Checked {
+        let session = self.database(&request.db).connect();
+        let begin = format!("PRAGMA foreign_keys = {foreign_keys}; BEGIN");
+        session.connection.execute_batch(&begin).expect("failed to begin transaction");
+        let url = self.url(request, &format!("query?transaction={id}"));
+        for sql in &request.statements {
+            let reply = self.system.attempt("POST", &url, None, &statement(sql)).map_or(Reply::Lost, Reply::from);
+            let verdict = self.judge(request, sql, reply, |_| Ok(vec![session.run(sql)?]))?;
+            if verdict == Verdict::Skipped || !session.in_transaction() {
+                return Ok(());
+            }
+        }
+        let url = self.url(request, &format!("transactions/{id}/commit"));
+        let response = self.system.wait("a commit gets a response", |it| Ok(it.attempt("POST", &url, None, b"")))?;
+        self.judge(request, "COMMIT", response.into(), |_| session.run("COMMIT").map(|_| Vec::new())).map(drop)
+    }
+
+    fn open_stream(&self, request: &Request) -> Stream {
+        Stream::new(self.url(request, "v3/pipeline"))
+    }
+
+    fn stream(&mut self, request: &Request, functions: &[String]) -> Checked {
+        let session = self.database(&request.db).connect();
+        functions.iter().for_each(|function| session.define(function));
+        let mut stream = self.open_stream(request);
+        for sql in &request.statements {
+            let reply = stream.execute(&self.system, sql, functions);
+            // A pipeline has no idempotency key, so nothing can settle the outcome.
+            self.database(&request.db).is_exact &= !matches!(reply, Reply::Lost);
+            if self.judge(request, sql, reply, |_| Ok(vec![session.run(sql)?]))? == Verdict::Skipped {
+                break;
+            }
+        }
+        stream.close(&self.system);
+        Ok(())
+    }
+
+    /// As in SQLite's WAL mode, a transaction that only reads does not need the write lock.
+    pub(super) fn read_while_locked(&mut self, request: &Request) -> Checked {
+        let mut holder = self.open_stream(request);
+        holder.execute(&self.system, "BEGIN IMMEDIATE", &[]);
+        let mut reader = self.open_stream(request);
+        reader.execute(&self.system, "PRAGMA busy_timeout = 0", &[]);
+        reader.execute(&self.system, "BEGIN", &[]);
+        for sql in &request.statements {
+            let reply = reader.execute(&self.system, sql, &[]);
+            if let Reply::Error(problem) = &reply
+                && problem["sqlite_code"] == rusqlite::ffi::SQLITE_BUSY
+            {
+                return Oracle::Model.fail("a read needs the write lock", format!("{sql}: {problem}"));
+            }
+            if self.judge(request, sql, reply, |db| Ok(vec![db.connect().run(sql)?]))? == Verdict::Skipped {
+                break;
+            }
+        }
+        reader.close(&self.system);
+        holder.close(&self.system);
+        Ok(())
+    }
+}
+
+/// d3b finds some errors in unusual statements itself. Those have no SQLite code.
+fn is_same_error(request: &Request, problem: &Value, error: &SqlError) -> bool {
+    problem["sqlite_code"] == error.code || (problem["sqlite_code"].is_null() && request.expect != Expect::Same)
+}

@@ -1,0 +1,213 @@
+//! A run as data. A script's file has one line of JSON for the setup, and one for each step.
+//!
+//! Every subsequence of a script is a valid script: a step that lacks its database or its mark does nothing.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// The machines are numbered from 1. A machine keeps its number when its replica gets a new ID.
+pub const MACHINES: u32 = 3;
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Script {
+    pub setup: Setup,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Setup {
+    /// Flags of `d3bd`, with a value for each machine.
+    pub settings: BTreeMap<String, [String; MACHINES as usize]>,
+    pub continuous_backup: bool,
+    /// The size of each machine's own disk, which needs root. Otherwise they share the temporary directory.
+    pub disk_mib: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum Step {
+    Sql(Request),
+    /// Like `Sql`, and compares the CPU time with the model's.
+    Measure(Request),
+    /// Sends reads while another client holds the write lock.
+    ReadWhileLocked(Request),
+    /// Sends bytes, one per character, to the HTTP port.
+    Malformed {
+        machine: u32,
+        bytes: String,
+        half_close: bool,
+    },
+
+    /// Creates or replaces a database with a file that plain SQLite builds, starting from the model of `like`.
+    Upload {
+        db: String,
+        like: Option<String>,
+        statements: Vec<String>,
+    },
+    Download {
+        db: String,
+    },
+    /// Remembers the current state, for branches and rollbacks.
+    Mark {
+        db: String,
+    },
+    /// `mark` is an index into the database's marks, modulo their number.
+    Branch {
+        db: String,
+        name: String,
+        mark: Option<usize>,
+    },
+    Rollback {
+        db: String,
+        mark: usize,
+    },
+    Rename {
+        db: String,
+        name: String,
+    },
+    Drop {
+        db: String,
+    },
+    /// Sets a database's quota, or the default one.
+    Quota {
+        db: Option<String>,
+        size: Option<u64>,
+    },
+    PutMedia {
+        db: String,
+        id: String,
+        size: usize,
+    },
+    DeleteMedia {
+        db: String,
+        id: String,
+    },
+    /// Follows the change feed, and the shape of the rows of `table` whose `v` is less than `below`.
+    Subscribe {
+        db: String,
+        table: String,
+        below: u64,
+    },
+
+    /// Impairs a machine until the next fault or `Heal`.
+    Fault {
+        machine: u32,
+        fault: Fault,
+    },
+    Heal,
+    /// Kills and restarts all replicas.
+    CrashAll,
+    /// Erases a machine's disk. Its replica must rejoin.
+    Wipe {
+        machine: u32,
+    },
+    /// Adds a fourth replica, checks it and removes it.
+    Join,
+    TransferLeadership,
+    /// Makes all databases durable and compacts the log.
+    Compact,
+    /// Restores a new archive, or the continuous backup, into another cluster and compares the two.
+    Restore {
+        continuous: bool,
+    },
+    /// Compares all databases and subscribers with the model, and the replicas with each other.
+    Check,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fault {
+    Kill,
+    Pause,
+    FullDisk,
+}
+
+/// Statements of one client connection.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Request {
+    pub db: String,
+    /// The next machine stands in for an impaired one.
+    pub machine: u32,
+    pub route: Route,
+    pub expect: Expect,
+    pub statements: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Route {
+    /// A request for each statement.
+    Query,
+    Batch {
+        deferred_foreign_keys: bool,
+    },
+    Script,
+    Transaction {
+        foreign_keys: bool,
+    },
+    /// A Hrana stream. Each user-defined function takes any number of arguments and returns [`FUNCTION_RESULT`].
+    Stream {
+        functions: Vec<String>,
+    },
+}
+
+pub const FUNCTION_RESULT: &str = "client";
+
+/// How closely d3b must follow the model. A quota or a limit may refuse any request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Expect {
+    Same,
+    /// d3b may refuse a statement that it does not support.
+    SameOrDenied,
+    /// The statements depend on time or randomness. From here on, the database is only compared with its copies.
+    Unpredictable,
+}
+
+impl Step {
+    pub fn kind(&self) -> &'static str {
+        self.into()
+    }
+
+    pub fn request(&self) -> Option<&Request> {
+        match self {
+            Step::Sql(request) | Step::Measure(request) | Step::ReadWhileLocked(request) => Some(request),
+            _ => None,
+        }
+    }
+
+    /// The lists from which the shrinker may remove elements.
+    pub fn lists(&mut self) -> Vec<&mut Vec<String>> {
+        match self {
+            Step::Sql(request) | Step::Measure(request) | Step::ReadWhileLocked(request) => match &mut request.route {
+                Route::Stream { functions } => vec![&mut request.statements, functions],
+                _ => vec![&mut request.statements],
+            },
+            Step::Upload { statements, .. } => vec![statements],
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl fmt::Display for Script {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", serde_json::json!(self.setup))?;
+        self.steps.iter().try_for_each(|step| writeln!(f, "{}", serde_json::json!(step)))
+    }
+}
+
+impl FromStr for Script {
+    type Err = serde_json::Error;
+
+    /// Ignores empty lines and those that start with `#`.
+    fn from_str(text: &str) -> Result<Script, serde_json::Error> {
+        let mut lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let setup = serde_json::from_str(lines.next().unwrap_or_default())?;
+        Ok(Script { setup, steps: lines.map(serde_json::from_str).collect::<Result<_, _>>()? })
+    }
+}

@@ -1,0 +1,105 @@
+//! Watches replicas for exits, excessive memory use, errors in their logs and databases that are out of service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+
+use d3b_tests::TestReplica;
+use d3b_tests::process::last_lines;
+use serde_json::Value;
+
+use crate::failure::{Checked, Oracle, elements};
+
+/// Resident memory limit of a replica, in bytes.
+pub const MEMORY_MAX: u64 = 512 << 20;
+
+/// A log line that contains any of these indicates a failure.
+const ALARMS: [&str; 6] =
+    ["panicked", "diverged", "out of service", "failed to apply entries", "closed after an error", "ERROR"];
+
+#[derive(Default)]
+pub struct Health {
+    /// Each machine's log, positioned after the last checked line.
+    logs: BTreeMap<u32, BufReader<File>>,
+    /// The machines that have reported a full disk.
+    pub full_disks: BTreeSet<u32>,
+    /// The expected epoch; `None` during a membership change.
+    pub epoch: Option<u64>,
+}
+
+impl Health {
+    pub fn forget(&mut self, machine: u32) {
+        self.logs.remove(&machine);
+    }
+
+    /// Checks the process and its log, which also shows outages that are too short for the status to catch.
+    pub fn check_process(&mut self, replica: &mut TestReplica) -> Checked {
+        let machine = replica.id;
+        if let Some(status) = replica.exit_status() {
+            let tail = last_lines(&replica.log, 5);
+            return Oracle::Health.fail("a replica exited", format!("machine {machine}: {status}\n{tail}"));
+        }
+        if let Some(peak) = peak_memory(replica.pid()).filter(|peak| *peak > MEMORY_MAX) {
+            return Oracle::Health.fail("too much memory", format!("machine {machine} used {} MiB", peak >> 20));
+        }
+        let open = || BufReader::new(File::open(&replica.log).expect("failed to open replica log"));
+        let log = self.logs.entry(machine).or_insert_with(open);
+        while let Some(line) = next_line(log) {
+            if is_about_full_disk(&line) {
+                self.full_disks.insert(machine);
+            } else if ALARMS.iter().any(|word| line.contains(word)) {
+                return Oracle::Health.fail(constant_part(&line), format!("machine {machine} logged: {line}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a response to `GET /v1/cluster`.
+    pub fn check_status(&mut self, machine: u32, status: &Value) -> Checked {
+        let members = elements(&status["replicas"]);
+        if members.iter().any(|member| member["id"] == status["replica"] && member["disk_full"] == true) {
+            self.full_disks.insert(machine);
+        }
+        if !elements(&status["divergent"]).is_empty() {
+            return Oracle::Agreement.fail("replicas diverged", status);
+        }
+        if elements(&status["damaged"]).iter().any(|database| !is_about_full_disk(&database.to_string()))
+            || members.iter().any(|member| !member["stalled"].is_null())
+            || status["state"] == "quarantined"
+        {
+            return Oracle::Health.fail("a database is out of service", status);
+        }
+        if self.epoch.is_some() && status["epoch"].as_u64() > self.epoch {
+            return Oracle::Health.fail("the epoch changed", status);
+        }
+        Ok(())
+    }
+}
+
+/// The words of a message, without those that hold IDs, numbers or paths.
+pub fn constant_part(message: &str) -> String {
+    let words = message.split_whitespace().filter(|word| !word.contains(|it: char| it.is_ascii_digit() || it == '/'));
+    words.take(30).collect::<Vec<_>>().join(" ")
+}
+
+/// Peak resident memory of a process, in bytes, or `None` if it is exiting.
+fn peak_memory(pid: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?.trim().strip_suffix(" kB")?;
+    kib.parse::<u64>().ok().map(|kib| kib << 10)
+}
+
+/// The next complete line.
+fn next_line(log: &mut BufReader<File>) -> Option<String> {
+    let mut line = Vec::new();
+    let length = log.read_until(b'\n', &mut line).ok()?;
+    if !line.ends_with(b"\n") {
+        log.seek_relative(-(length as i64)).ok()?;
+        return None;
+    }
+    Some(String::from_utf8_lossy(&line).into_owned())
+}
+
+fn is_about_full_disk(text: &str) -> bool {
+    ["disk is full", "No space left"].iter().any(|words| text.contains(words))
+}

@@ -1,0 +1,164 @@
+//! Machine faults and membership changes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::System;
+use super::health::MEMORY_MAX;
+use crate::failure::{Checked, body, elements, successful};
+use crate::script::Fault;
+
+/// Address space for thread stacks and allocator arenas, in bytes. The kernel counts it although little of it is resident.
+const RESERVED_BYTES: u64 = 1 << 30;
+
+pub(super) struct Impairment {
+    pub machine: u32,
+    remedy: Remedy,
+}
+
+enum Remedy {
+    Start,
+    Resume,
+    Delete(PathBuf),
+}
+
+impl System {
+    pub(super) fn start_replica(&mut self, machine: u32) {
+        let replica = self.cluster.replica_mut(machine);
+        replica.start();
+        replica.process().limit_memory(MEMORY_MAX + RESERVED_BYTES);
+    }
+
+    /// Waits until every replica is ready and sees exactly the running replicas as members, all of them healthy voters.
+    pub(super) fn settle(&mut self, what: &str) -> Checked {
+        let epoch = self.wait(what, |system| {
+            let mut statuses = Vec::new();
+            for machine in system.cluster.ids() {
+                if let Err(state) = system.attempt("GET", &system.url(machine, "/readyz"), None, b"") {
+                    return Ok(Err(state));
+                }
+                statuses.push(system.status(machine)?);
+            }
+            let running: BTreeSet<_> = statuses.iter().map(|status| status["replica"].as_u64()).collect();
+            let unsettled = statuses.iter().find(|status| {
+                let members = elements(&status["replicas"]);
+                members.iter().map(|member| member["id"].as_u64()).collect::<BTreeSet<_>>() != running
+                    || members.iter().any(|member| member["role"] != "voter" || member["disk_full"] == true)
+                    || !elements(&status["damaged"]).is_empty()
+                    || status["epoch"] != statuses[0]["epoch"]
+            });
+            Ok(unsettled.map_or(Ok(statuses[0]["epoch"].as_u64()), |status| Err(status.to_string())))
+        })?;
+        self.health.epoch = epoch;
+        Ok(())
+    }
+
+    pub fn impair(&mut self, machine: u32, fault: Fault) -> Checked {
+        self.heal()?;
+        let remedy = match fault {
+            Fault::Kill => {
+                self.cluster.replica_mut(machine).kill();
+                Remedy::Start
+            }
+            Fault::Pause => {
+                self.cluster.replica(machine).pause();
+                Remedy::Resume
+            }
+            Fault::FullDisk => {
+                let Some(disk) = self.disks.get(&machine) else { return Ok(()) };
+                self.filled.insert(machine);
+                Remedy::Delete(disk.fill())
+            }
+        };
+        self.impairment = Some(Impairment { machine, remedy });
+        Ok(())
+    }
+
+    pub fn heal(&mut self) -> Checked {
+        let Some(Impairment { machine, remedy }) = self.impairment.take() else { return Ok(()) };
+        match remedy {
+            Remedy::Start => self.start_replica(machine),
+            Remedy::Resume => self.cluster.replica(machine).resume(),
+            Remedy::Delete(filler) => fs::remove_file(filler).expect("failed to delete filler file"),
+        }
+        self.settle("an impaired replica recovers")
+    }
+
+    pub fn crash_all(&mut self) -> Checked {
+        self.heal()?;
+        self.cluster.kill_all();
+        self.cluster.ids().into_iter().for_each(|machine| self.start_replica(machine));
+        self.settle("the cluster restarts")
+    }
+
+    pub fn wipe(&mut self, machine: u32) -> Checked {
+        self.impair(machine, Fault::Kill)?;
+        clear(&self.cluster.replica(machine).data_dir);
+        // Without the start of the log, the replica needs a snapshot.
+        self.compact()?;
+        self.health.epoch = None;
+        self.impairment = None;
+        self.start_replica(machine);
+        self.settle("a wiped replica rejoins")
+    }
+
+    /// Adds a machine, and returns its number.
+    pub fn join(&mut self) -> Checked<u32> {
+        self.heal()?;
+        self.health.epoch = None;
+        let machine = self.cluster.join();
+        self.settle("a new replica joins")?;
+        Ok(machine)
+    }
+
+    pub fn remove(&mut self, machine: u32) -> Checked {
+        let id = self.status(machine)?["replica"].take();
+        let data_dir = self.cluster.replica(machine).data_dir.clone();
+        let log = self.cluster.replica(machine).log.clone();
+        self.cluster.forget(machine);
+        self.health.forget(machine);
+        clear(&data_dir);
+        fs::remove_file(log).expect("failed to delete log file");
+        self.health.epoch = None;
+        self.wait("a replica is removed", |system| {
+            let response = system.write("DELETE", &format!("/v1/cluster/replicas/{id}"), b"")?;
+            Ok(if response.status < 300 || response.status == 404 { Ok(()) } else { Err(response.text()) })
+        })?;
+        self.settle("the cluster shrinks")
+    }
+
+    /// A transfer may fail, for example during an election.
+    pub fn transfer_leadership(&self) {
+        let _ = self.attempt("POST", &self.any_url("/v1/cluster/transfer?timeout=2s"), None, b"{}");
+    }
+
+    /// Waits until all that the healthy replicas have applied is durable. No database may hold that back.
+    pub fn checkpoint(&mut self) -> Checked {
+        for machine in self.healthy() {
+            let applied = self.status(machine)?["applied"].as_u64();
+            self.wait("all databases are durable", |system| {
+                let response = system.read("POST", &system.url(machine, "/v1/admin/snapshot"), b"")?;
+                Ok(if body(&response)["slot"].as_u64() >= applied { Ok(()) } else { Err(response.text()) })
+            })?;
+        }
+        Ok(())
+    }
+
+    pub fn compact(&mut self) -> Checked {
+        self.checkpoint()?;
+        for machine in self.healthy() {
+            successful(self.read("POST", &self.url(machine, "/v1/admin/compact"), b"")?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Empties a directory, which may be a mount point.
+fn clear(directory: &Path) {
+    for entry in fs::read_dir(directory).expect("failed to list data directory") {
+        let path = entry.expect("failed to list data directory").path();
+        let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+        removed.expect("failed to clear data directory");
+    }
+}
