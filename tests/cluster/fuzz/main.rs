@@ -25,10 +25,11 @@ use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use d3b_tests::faults::needs::{MOUNTS, are_met};
 use exclusions::EXCLUSIONS;
-use failure::Failure;
+use failure::{Failure, Oracle};
 use generate::{Options, Planner};
 use run::{Counts, play};
-use script::Script;
+use script::{Script, Step};
+use strum::VariantNames as _;
 
 /// Runs random scripts on three real replicas, and shrinks those that fail.
 #[derive(Debug, Parser)]
@@ -58,6 +59,9 @@ struct FuzzCli {
     /// Generate the steps that this exclusion avoids; may be repeated
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(EXCLUSIONS.iter().map(|it| it.name)))]
     include: Vec<String>,
+    /// Leave out steps of this kind, to look past a frequent failure; may be repeated
+    #[arg(long, value_name = "KIND", value_parser = PossibleValuesParser::new(Step::VARIANTS))]
+    skip: Vec<String>,
     /// Timeout for responses, rejoins and other conditions, in seconds
     #[arg(long, value_name = "N", default_value_t = 60)]
     patience: u64,
@@ -97,7 +101,10 @@ fn explore(seed: u64, options: &Options, patience: Duration, counts: &mut Counts
     let setup = planner.setup.clone();
     let mut steps = Vec::new();
     let failure = play(&setup, patience, counts, |model| planner.next(model).inspect(|step| steps.push(step.clone())))?;
-    Some(Finding { script: Script { setup, steps }, failure })
+    let script = Script { setup, steps };
+    // CPU time is noisy, so an excess must occur twice.
+    let failure = if failure.oracle == Oracle::Cost { replay(&script, patience)? } else { failure };
+    Some(Finding { script, failure })
 }
 
 fn replay(script: &Script, patience: Duration) -> Option<Failure> {
@@ -134,6 +141,7 @@ impl FuzzCli {
             is_light: self.programs.is_none() && cfg!(debug_assertions),
             may_mount: are_met(&[MOUNTS]),
             included: self.include.clone(),
+            skipped: self.skip.clone(),
         };
         let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_micros() as u64);
         let started = Instant::now();

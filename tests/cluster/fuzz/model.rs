@@ -85,7 +85,7 @@ impl Database {
     }
 
     pub fn mark(&self, index: usize) -> Option<&Mark> {
-        self.marks.get(index.checked_rem(self.marks.len())?)
+        self.marks.iter().rev().cycle().nth(index)
     }
 
     pub fn connect(&self) -> Session {
@@ -137,8 +137,11 @@ impl Session {
 
     pub fn define(&self, function: &str) {
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
-        let defined = self.connection.create_scalar_function(function, -1, flags, |_| Ok(FUNCTION_RESULT));
-        defined.expect("failed to define function");
+        // SQLite would prefer a function that d3b adds if only that has the exact arity.
+        for arity in -1..=3 {
+            let defined = self.connection.create_scalar_function(function, arity, flags, |_| Ok(FUNCTION_RESULT));
+            defined.expect("failed to define function");
+        }
     }
 
     pub fn in_transaction(&self) -> bool {

@@ -27,7 +27,7 @@ pub struct Setup {
     pub disk_mib: Option<u64>,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Step {
@@ -56,7 +56,7 @@ pub enum Step {
     Mark {
         db: String,
     },
-    /// `mark` is an index into the database's marks, modulo their number.
+    /// `mark` counts back from the database's latest mark, and wraps around.
     Branch {
         db: String,
         name: String,

@@ -1,1 +1,123 @@
-//! Tests.
+//! The fixed seeds of `cargo test`, and tests of the oracles and the shrinker.
+
+use d3b_tests::wait::WAIT_TIMEOUT;
+use d3b_tests::{Cluster, ClusterOptions};
+
+use super::*;
+use crate::failure::{Checked, Stop};
+use crate::model::{Database, Model};
+use crate::run::Run;
+use crate::script::{Expect, Request, Route, Setup, Step};
+
+const DB: &str = generate::DATABASES[0];
+
+const FIRST_SEED: u64 = 1;
+
+/// Replays of unoptimized replicas are slow. `fuzz --replay` shrinks the printed script further.
+const REPLAYS: usize = 20;
+
+/// Multiplies the number of seeds.
+fn effort() -> u64 {
+    std::env::var("D3B_EFFORT").map_or(1, |text| text.parse().expect("D3B_EFFORT must be an integer"))
+}
+
+fn options() -> Options {
+    Options { steps: 150, is_light: true, may_mount: false, included: Vec::new(), skipped: Vec::new() }
+}
+
+fn query(sql: &str) -> Step {
+    let statements = vec![sql.to_owned()];
+    Step::Sql(Request { db: DB.to_owned(), machine: 1, route: Route::Query, expect: Expect::Same, statements })
+}
+
+#[test]
+fn random_scripts_pass() {
+    let mut counts = Counts::new();
+    for seed in FIRST_SEED..FIRST_SEED + effort() {
+        if let Some(finding) = explore(seed, &options(), WAIT_TIMEOUT, &mut counts) {
+            panic!("seed {seed}; save this for `fuzz --replay`:\n{}", finding.shrink(REPLAYS, WAIT_TIMEOUT));
+        }
+    }
+    println!("{counts:#?}");
+    // A cluster that refuses everything would satisfy the oracles.
+    for what in ["results: same rows", "results: same error", "checks: contents match the model", "checks: restore"] {
+        assert!(counts.contains_key(what), "no {what}");
+    }
+}
+
+#[track_caller]
+fn assert_fails(result: Checked, oracle: Oracle, symptom: &str) {
+    let Err(Stop::Failed(failure)) = result else { panic!("{oracle:?} missed the fault: {result:?}") };
+    assert!(failure.oracle == oracle && failure.symptom.contains(symptom), "{failure}");
+}
+
+#[test]
+fn oracles_notice_what_the_script_did_not_do() {
+    let mut counts = Counts::new();
+    let mut run = Run::start(&Setup::default(), WAIT_TIMEOUT, &mut counts).unwrap();
+    let tables = generate::relational::TABLES.map(|it| format!("CREATE TABLE {it}(id INTEGER PRIMARY KEY, r, v INT)"));
+    run.execute(&Step::Upload { db: DB.to_owned(), like: None, statements: tables.into() }).unwrap();
+    run.execute(&Step::Check).unwrap();
+
+    run.system.cluster.replica(1).run(DB, "INSERT INTO a VALUES(1, 1, 1)");
+    assert_fails(run.execute(&query("SELECT * FROM a")), Oracle::Model, "a result differs");
+    assert_fails(run.execute(&Step::Check), Oracle::Model, "the contents differ");
+    let subscribe = Step::Subscribe { db: DB.to_owned(), table: "a".to_owned(), below: 5 };
+    assert_fails(run.execute(&subscribe), Oracle::Subscriber, "a shape differs");
+    assert_fails(run.execute(&query("INSERT INTO a VALUES(1, 1, 1)")), Oracle::Model, "constraint instead of");
+    assert_fails(run.execute(&query("ATTACH '' AS other")), Oracle::Response, "statement-denied");
+    run.execute(&Step::Check).unwrap();
+
+    let restored = Cluster::with(ClusterOptions::replicas(1));
+    restored.create(DB);
+    assert_fails(run.check_restored(&restored.replica(1).url(""), 0), Oracle::Restore, "a restored database differs");
+    drop(restored);
+
+    let replica = run.system.cluster.replica_mut(3);
+    let id = replica.databases().into_iter().find(|database| database.name == DB).unwrap().id;
+    replica.request_stop();
+    let watch = |run: &mut Run<'_>| run.system.wait("an oracle fails", |_| Ok(Err(String::new())));
+    assert_fails(watch(&mut run), Oracle::Health, "a replica exited");
+
+    let replica = run.system.cluster.replica_mut(3);
+    assert_eq!(replica.edit_database(&id, "UPDATE a SET v = 2"), 1);
+    replica.flags.push("--scrub-bytes-per-second=0".to_owned());
+    replica.start_ready();
+    assert_fails(run.execute(&Step::Check), Oracle::Agreement, "replicas diverged");
+
+    run.system.cluster.replica(1).run(system::bystander::BYSTANDER, "DELETE FROM t");
+    assert_fails(watch(&mut run), Oracle::Bystander, "acknowledged rows are missing");
+}
+
+/// Generates a script without running it.
+fn generated(seed: u64) -> Script {
+    let options = options();
+    let mut planner = Planner::new(seed, &options);
+    let model = Model::from([(DB.to_owned(), Database::new(b""))]);
+    Script { setup: planner.setup.clone(), steps: std::iter::from_fn(|| planner.next(&model)).collect() }
+}
+
+#[test]
+fn a_printed_finding_is_the_script_of_its_seed() {
+    let failure = Failure { oracle: Oracle::Model, symptom: "wrong".to_owned(), detail: "two\nlines".to_owned() };
+    let printed = Finding { script: generated(1), failure }.to_string();
+    assert_eq!(printed.parse::<Script>().unwrap(), generated(1));
+}
+
+#[test]
+fn shrinking_keeps_only_what_the_failure_needs() {
+    let mut script = generated(1);
+    script.steps.insert(20, query("first"));
+    script.steps.insert(90, query("second"));
+    script.steps[90].lists()[0].extend(["unrelated".to_owned(), "statements".to_owned()]);
+    let fails = |script: &Script| {
+        let mut statements = script.steps.iter().filter_map(Step::request).flat_map(|request| &request.statements);
+        statements.any(|sql| sql == "first")
+            && statements.any(|sql| sql == "second")
+            && script.setup.settings.contains_key("write-max")
+    };
+    assert_eq!(shrink::shrink(script.clone(), 0, fails), script);
+    let shrunk = shrink::shrink(script, 100, fails);
+    assert_eq!(shrunk.steps, [query("first"), query("second")]);
+    assert!(shrunk.setup.settings.keys().eq(["write-max"]));
+}

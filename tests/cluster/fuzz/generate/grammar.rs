@@ -50,6 +50,10 @@ struct Function {
 const FUNCTIONS: &str = "SELECT DISTINCT name, narg, (flags & 0x800 OR type <> 's') AND name <> 'strftime' \
                          FROM pragma_function_list ORDER BY 1, 2";
 
+/// Lists the modules whose names a temporary table can have.
+const MODULES: &str =
+    "SELECT name FROM pragma_module_list WHERE substr(name, 1, 7) NOT IN ('pragma_', 'sqlite_') ORDER BY 1";
+
 /// Value sizes just beyond the limits of d3b's writes, of d3b's reads and of SQLite.
 const OVERSIZES: [u64; 3] = [VALUE_MAX + 1, 4 * VALUE_MAX + 1, 1_000_000_001];
 
@@ -108,7 +112,7 @@ impl Generator {
             pure: true,
             binds: false,
             functions: functions.collect(),
-            modules: list("SELECT name FROM pragma_module_list ORDER BY 1").map(name).collect(),
+            modules: list(MODULES).map(name).collect(),
             pragmas: list("SELECT name FROM pragma_pragma_list ORDER BY 1").map(name).collect(),
         }
     }
@@ -186,12 +190,19 @@ impl Generator {
     pub fn index_and_uses(&mut self, schema: &Schema) -> Vec<String> {
         let (table, columns) = self.table(schema);
         let scope = Scope::definition(&columns);
-        let term = self.rng.one_of(&["{c}", "{c}", "{c}", "{e}"]);
-        let term = self.fill(term, scope, 1);
+        let term = self.rng.one_of(&["{c}", "{c}", "CAST({e} AS {y})", "{e}"]);
+        let mut term = self.fill(term, scope, 1);
+        let mut statements = Vec::new();
+        // The other way to index an expression.
+        if self.rng.one_in(3) {
+            let name = format!("z{}", self.rng.below(20));
+            statements.push(format!("ALTER TABLE {table} ADD COLUMN {name} {} AS ({term})", self.rng.one_of(TYPES)));
+            term = name;
+        }
         let filter =
             self.rng.one_of(&["", " WHERE {c} IS NULL", " WHERE {c} NOTNULL", " WHERE {c} = {l}", " WHERE {e}"]);
         let filter = self.fill(filter, scope, 1);
-        let mut statements = vec![format!("CREATE INDEX j{} ON {table}({term}){filter}", self.rng.below(50))];
+        statements.push(format!("CREATE INDEX j{} ON {table}({term}){filter}", self.rng.below(50)));
         for _ in 0..2 {
             let aggregate = self.rng.one_of(&["", "count", "max", "total"]);
             let query = format!("SELECT {aggregate}({term}) FROM {table}{filter} LIMIT 5");
@@ -206,16 +217,17 @@ impl Generator {
 
     /// Creates objects, mostly temporary ones, with names that already mean something, and works next to them.
     pub fn borrowed_names(&mut self, schema: &Schema) -> Vec<String> {
+        let pool: Vec<String> = match self.rng.below(6) {
+            0 => self.pragmas.iter().map(|pragma| format!("pragma_{pragma}")).collect(),
+            1 => self.functions.iter().map(|function| function.name.clone()).collect(),
+            2 => schema.tables.iter().map(|table| table.name.clone()).collect(),
+            _ => self.modules.clone(),
+        };
+        let is_temporary = !self.rng.one_in(8);
+        let temp = if is_temporary { "TEMP " } else { "" };
+        let pool: Vec<&str> = pool.iter().map(String::as_str).collect();
         let mut statements = Vec::new();
-        for _ in 0..=self.rng.below(3) {
-            let name = match self.rng.below(8) {
-                0 => self.rng.pick(&self.pragmas).map(|pragma| format!("pragma_{pragma}")),
-                1 | 2 => self.rng.pick(&schema.tables).map(|table| table.name.clone()),
-                3 => None,
-                _ => self.rng.pick(&self.modules).cloned(),
-            };
-            let name = quoted(&name.unwrap_or_else(|| self.function_name()));
-            let temp = if self.rng.one_in(8) { "" } else { "TEMP " };
+        for name in self.rng.some(&pool, if is_temporary { 8 } else { 2 }).into_iter().map(quoted) {
             let (table, _) = self.table(schema);
             statements.push(match self.rng.below(5) {
                 0 => format!("CREATE {temp}VIEW {name} AS SELECT 1 AS x"),
@@ -226,12 +238,16 @@ impl Generator {
                 _ => format!("CREATE {temp}TABLE {name}(x)"),
             });
         }
-        statements.push(match self.rng.below(3) {
+        statements.extend([self.any(schema), self.any(schema)]);
+        statements
+    }
+
+    pub fn any(&mut self, schema: &Schema) -> String {
+        match self.rng.below(4) {
             0 => self.definition(schema),
             1 => self.data(schema),
             _ => self.whole_table(schema),
-        });
-        statements
+        }
     }
 
     /// A statement about a table as a whole. SQLite executes most of them without visiting each row.
@@ -250,13 +266,15 @@ impl Generator {
             6 => format!("CREATE TABLE IF NOT EXISTS {name} AS SELECT * FROM {table} LIMIT 3"),
             7 => format!("CREATE INDEX IF NOT EXISTS {name} ON {table}({column})"),
             8 => format!("ALTER TABLE {table} DROP COLUMN {column}"),
+            // Plain SQLite does not have this statement.
+            _ if !self.pure => format!("ALTER TABLE {table} ALTER COLUMN {column} TO {column} TEXT{default}"),
             _ => format!("INSERT INTO {table} DEFAULT VALUES"),
         }
     }
 
-    /// Replaces a table, or creates a temporary one, with rows of about `width` bytes.
-    pub fn bulk_load(&mut self, rows: u64, width: u64) -> Vec<String> {
-        let table = format!("{}.{BULK}{}", self.rng.one_of(&["main", "temp"]), self.rng.below(2));
+    /// Replaces a table in the schema `main` or `temp` with rows of about `width` bytes.
+    pub fn bulk_load(&mut self, schema: &str, rows: u64, width: u64) -> Vec<String> {
+        let table = format!("{schema}.{BULK}{}", self.rng.below(2));
         let count = 1 + self.rng.below(2);
         let columns: Vec<String> = (0..count).map(|at| format!("c{at}{}", self.rng.one_of(&["", " UNIQUE"]))).collect();
         let values = vec![format!("printf('%0{}d', x)", width / count + 1); columns.len()];

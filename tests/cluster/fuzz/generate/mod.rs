@@ -21,6 +21,9 @@ use crate::system::SCRATCH;
 /// There are few names, so that they are reused. Only the last one gets unpredictable statements.
 pub const DATABASES: [&str; 4] = ["tenant-1", "tenant-2", "tenant-3", "tenant-4"];
 
+/// A short-lived database with one large table, for the cost oracle.
+pub const MEASURED: &str = "measured";
+
 /// A disk that the databases can fill.
 pub const SMALL_DISK_MIB: u64 = 64;
 
@@ -55,7 +58,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (15, |it, target| it.session(target, |sql, schema| vec![sql.pragma(), sql.data(schema)])),
     (40, |it, target| it.with_functions(target)),
     (25, |it, target| it.bulk_load(target)),
-    (25, |it, target| it.measure(target)),
+    (5, |it, target| if it.has_large_tables { it.create_measured() } else { it.bulk_load(target) }),
     (15, |it, target| it.read_while_locked(target)),
     (8, |it, target| it.heavy(target)),
     (5, |it, target| Step::Sql(it.request(target, Route::Query, vec!["VACUUM".to_owned()]))),
@@ -96,6 +99,8 @@ pub struct Options {
     pub may_mount: bool,
     /// The exclusions to ignore.
     pub included: Vec<String>,
+    /// The kinds of steps to leave out.
+    pub skipped: Vec<String>,
 }
 
 /// The database that a step is for.
@@ -122,15 +127,30 @@ pub struct Planner<'a> {
     /// Each action, as often as its weight in this script.
     actions: Vec<Action>,
     has_large_tables: bool,
+    /// Whether all statements are predictable.
+    is_pure: bool,
     steps_left: usize,
     /// The steps that end every script.
     ending: VecDeque<Step>,
 }
 
+/// Whatever state a script has reached, it must be possible to restore it, to replay it and to send it to a new replica.
+fn ending(random: &mut Random, options: &Options) -> VecDeque<Step> {
+    let mut steps = VecDeque::from([Step::Heal, Step::Check]);
+    steps.extend(DATABASES.map(|db| Step::Mark { db: db.to_owned() }));
+    steps.push_back(Step::Restore { continuous: random.percent(50) });
+    steps.extend(DATABASES.map(|db| Step::Rollback { db: db.to_owned(), mark: 0 }));
+    // A rejoin spends seconds on timers, so most scripts of a long run leave it to `ACTIONS`.
+    if random.percent(25) || options.is_light {
+        steps.push_back(Step::Wipe { machine: random.between(1, MACHINES.into()) as u32 });
+    }
+    steps
+}
+
 impl<'a> Planner<'a> {
     pub fn new(seed: u64, options: &'a Options) -> Planner<'a> {
         let mut random = Random::new(seed);
-        let mut setup = Setup { continuous_backup: random.percent(60), ..Setup::default() };
+        let mut setup = Setup { continuous_backup: random.percent(60) || options.is_light, ..Setup::default() };
         for (flag, values) in SETTINGS {
             setup.settings.insert(flag.to_string(), std::array::from_fn(|_| random.pick(values).to_string()));
         }
@@ -142,18 +162,18 @@ impl<'a> Planner<'a> {
             let factor = if options.is_light { 1 } else { *random.pick(&[0, 1, 1, 3]) };
             actions.extend((0..weight * factor).map(|_| *action));
         }
-        let restore = Step::Restore { continuous: random.percent(50) };
-        let wipe = Step::Wipe { machine: random.between(1, MACHINES.into()) as u32 };
+        let ending = ending(&mut random, options);
         Planner {
             setup,
             options,
             workload: Workload::new(random.fork()),
             sql: Generator::new(random.word()),
+            is_pure: random.percent(70),
             random,
             actions,
             has_large_tables,
             steps_left: options.steps,
-            ending: [Step::Heal, Step::Check, restore, wipe].into(),
+            ending,
         }
     }
 
@@ -163,14 +183,16 @@ impl<'a> Planner<'a> {
             let step = if self.steps_left == 0 { self.ending.pop_front()? } else { self.random_step(model) };
             self.steps_left = self.steps_left.saturating_sub(1);
             let mut active = EXCLUSIONS.iter().filter(|it| !self.options.included.iter().any(|name| name == it.name));
-            if !active.any(|exclusion| (exclusion.covers)(&self.setup, &step)) {
+            let is_skipped = self.options.skipped.iter().any(|kind| kind == step.kind());
+            if !is_skipped && !active.any(|exclusion| (exclusion.covers)(&self.setup, &step)) {
                 return Some(step);
             }
         }
     }
 
     fn random_step(&mut self, model: &Model) -> Step {
-        let Some((name, database)) = model.iter().nth(self.random.below(model.len() as u64) as usize) else {
+        let any = model.iter().nth(self.random.below(model.len() as u64) as usize);
+        let Some((name, database)) = model.get_key_value(MEASURED).or(any) else {
             // The default quota may be what prevents the upload.
             return if self.random.percent(80) { self.create() } else { Step::Quota { db: None, size: None } };
         };
@@ -178,8 +200,9 @@ impl<'a> Planner<'a> {
         schema.tables.retain(|table| !relational::owns(&table.name));
         let tables = schema.tables.extract_if(.., |table| table.name.starts_with(grammar::BULK)).collect();
         let bulk = Schema { tables, ..Schema::default() };
-        self.sql.pure = model.len() == 1 || Some(&name.as_str()) != DATABASES.last();
-        let action = *self.random.pick(&self.actions);
+        self.sql.pure = self.is_pure || Some(&name.as_str()) != DATABASES.last();
+        let action: Action =
+            if name == MEASURED { |it, target| it.measure(target) } else { *self.random.pick(&self.actions) };
         action(self, &Target { name: name.clone(), schema, bulk })
     }
 
@@ -254,7 +277,8 @@ impl<'a> Planner<'a> {
 
     fn stream(&mut self, target: &Target, functions: Vec<String>, mut statements: Vec<String>) -> Step {
         if self.random.percent(50) {
-            statements.insert(0, self.pick(&["BEGIN", "BEGIN IMMEDIATE", "SAVEPOINT s"]));
+            let begin = if self.sql.pure { "BEGIN" } else { "BEGIN CONCURRENT" };
+            statements.insert(0, self.pick(&[begin, "BEGIN IMMEDIATE", "SAVEPOINT s"]));
             statements.push(self.pick(&["COMMIT", "COMMIT", "COMMIT", "ROLLBACK"]));
         }
         Step::Sql(self.request(target, Route::Stream { functions }, statements))
@@ -266,22 +290,29 @@ impl<'a> Planner<'a> {
         functions.sort();
         functions.dedup();
         let call = format!("INSERT INTO found VALUES(\"{}\"(own(1)))", self.random.pick(&functions));
-        let statements = vec![self.sql.whole_table(&target.schema), self.sql.data(&target.schema), call];
+        let statements = vec![call, self.sql.any(&target.schema), self.sql.any(&target.schema)];
         self.stream(target, functions, statements)
     }
 
-    /// Loads an amount of data around the smaller limits of [`SETTINGS`], or many short rows.
+    /// Loads an amount of data around the smaller limits of [`SETTINGS`].
     fn bulk_load(&mut self, target: &Target) -> Step {
         let bytes = self.size(17, if self.options.is_light { 20 } else { 22 });
-        let rows = if self.has_large_tables && self.random.percent(50) { self.size(16, 18) } else { self.size(4, 10) };
-        self.session(target, |sql, _| sql.bulk_load(rows, bytes / rows))
+        let rows = self.size(4, if self.has_large_tables { 15 } else { 10 });
+        let schema = self.pick(&["main", "temp"]);
+        self.session(target, |sql, _| sql.bulk_load(&schema, rows, bytes / rows))
+    }
+
+    fn create_measured(&mut self) -> Step {
+        let rows = self.size(18, 19);
+        Step::Upload { db: MEASURED.to_owned(), like: None, statements: self.sql.bulk_load("main", rows, 10) }
     }
 
     fn measure(&mut self, target: &Target) -> Step {
-        let sql = self.sql.whole_table(&target.bulk);
-        let statements = vec![sql; *self.random.pick(&[1, 1, 10])];
-        let request = self.request(target, Route::Batch { deferred_foreign_keys: false }, statements);
-        if self.has_large_tables && self.sql.pure { Step::Measure(request) } else { Step::Sql(request) }
+        if target.bulk.tables.is_empty() || self.random.percent(10) {
+            return Step::Drop { db: target.db() };
+        }
+        let statements = vec![self.sql.whole_table(&target.bulk); *self.random.pick(&[1, 1, 1, 5])];
+        Step::Measure(self.request(target, Route::Batch { deferred_foreign_keys: false }, statements))
     }
 
     fn read_while_locked(&mut self, target: &Target) -> Step {

@@ -10,7 +10,7 @@ use super::Run;
 use super::databases::media_path;
 use super::sql::statement;
 use crate::failure::{Checked, Oracle, body, elements, successful};
-use crate::generate::DATABASES;
+use crate::generate::{DATABASES, MEASURED};
 use crate::model::{Database, Rows};
 use crate::system::bystander::BYSTANDER;
 
@@ -73,7 +73,8 @@ impl Run<'_> {
     fn check_names(&mut self, oracle: Oracle, endpoint: &str) -> Checked {
         let list = body(&successful(self.system.get(&format!("{endpoint}/v1/db"))?)?);
         let names = elements(&list["databases"]).iter().map(|database| database["name"].clone());
-        let found: Vec<Value> = names.filter(|name| DATABASES.iter().any(|it| name == it)).collect();
+        let found: Vec<Value> =
+            names.filter(|name| name == MEASURED || DATABASES.iter().any(|it| name == it)).collect();
         let expected: Vec<Value> = self.model.keys().map(|name| json!(name)).collect();
         oracle.compare("the list of databases differs", endpoint, &found, &expected)
     }

@@ -19,12 +19,8 @@ const PER_STATEMENT: Duration = Duration::from_millis(1);
 const PER_STEP: Duration = Duration::from_micros(1);
 
 impl Run<'_> {
-    /// Sends the statements as a batch.
+    /// Sends the statements as a batch. The change feed must be off, because it has to record every row.
     pub(super) fn measure(&mut self, request: &Request) -> Checked {
-        // A change feed has to record every row.
-        if !self.subscribers.is_empty() || !self.database(&request.db).is_exact {
-            return self.sql(request);
-        }
         // Otherwise the batch could pay for the checkpoint of earlier writes.
         self.system.checkpoint()?;
         let before = self.charges(&request.db)?;

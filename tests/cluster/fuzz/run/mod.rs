@@ -15,6 +15,7 @@ use d3b_tests::raw::exchange;
 use subscribers::Subscriber;
 
 use crate::failure::{Checked, Failure, Oracle, Stop, code};
+use crate::generate::{DATABASES, MEASURED};
 use crate::model::Model;
 use crate::script::{Setup, Step};
 use crate::system::System;
@@ -73,7 +74,9 @@ impl<'a> Run<'a> {
         let started = Instant::now();
         let result = self.dispatch(step);
         *self.counts.entry(format!("time in ms: {}", step.kind())).or_default() += started.elapsed().as_millis() as u64;
-if started.elapsed().as_millis() > 700 && std::env::var("SLOW").is_ok() { eprintln!("SLOW {:?} {:.400}", started.elapsed(), format!("{step:?}")); } // DEBUG
+        if started.elapsed().as_millis() > 700 && std::env::var("SLOW").is_ok() {
+            eprintln!("SLOW {:?} {:.400}", started.elapsed(), format!("{step:?}"));
+        } // DEBUG
         // A replica's log is closer to the cause than the response that a client got.
         self.system.watch().and(result)
     }
@@ -148,7 +151,7 @@ if started.elapsed().as_millis() > 700 && std::env::var("SLOW").is_ok() { eprint
     fn free_space(&mut self) -> Checked {
         self.count("checks: drop on full disks");
         self.system.is_freeing_space = true;
-        for db in crate::generate::DATABASES {
+        for db in DATABASES.into_iter().chain([MEASURED]) {
             self.system.wait("a database is dropped on full disks", |system| {
                 let response = system.write("DELETE", &format!("/v1/db/{db}"), b"")?;
                 Ok(if matches!(&*code(&response), "" | "db-not-found") { Ok(()) } else { Err(response.text()) })

@@ -12,6 +12,9 @@ use crate::failure::{Checked, Oracle, body, elements, problem_code, successful};
 use crate::model::{Database, Rows, SqlError};
 use crate::script::{Expect, Request, Route};
 
+/// Parts of the messages of documented differences from SQLite that have no code or reason of their own.
+const DOCUMENTED_REFUSALS: &[&str] = &["the application's", "would choose the next rowid at random"];
+
 pub enum Reply {
     /// The rows of each statement.
     Results(Vec<Rows>),
@@ -124,8 +127,13 @@ impl Run<'_> {
         match (found, expected) {
             _ if !database.is_exact => self.count("results: not predicted"),
             (Ok(found), Ok(expected)) if found.len() >= expected.len() => {
-                for (found, expected) in found.iter().zip(&expected) {
-                    Oracle::Model.compare("a result differs", what, found, expected)?;
+                for (mut found, mut expected) in found.into_iter().zip(expected) {
+                    // VACUUM reorders the schema table, and the model skips it.
+                    if request.statements.iter().any(|sql| sql.contains("sqlite_schema")) {
+                        found.sort_by_cached_key(Value::to_string);
+                        expected.sort_by_cached_key(Value::to_string);
+                    }
+                    Oracle::Model.compare("a result differs", what, &found, &expected)?;
                 }
                 self.count("results: same rows");
             }
@@ -145,8 +153,10 @@ impl Run<'_> {
         let may_deny = request.expect != Expect::Same || !self.model[&request.db].is_exact;
         match problem_code(problem) {
             "statement-denied" | "bad-request" => may_deny,
-            // A user-defined function may not change the meaning of the schema. This error has no reason of its own.
-            "sql-error" => may_deny && problem["detail"].as_str().is_some_and(|it| it.contains("the application's")),
+            "sql-error" | "constraint" => {
+                let detail = problem["detail"].as_str().unwrap_or_default();
+                may_deny && DOCUMENTED_REFUSALS.iter().any(|words| detail.contains(words))
+            }
             // On a slow machine, a transaction may time out.
             "transaction-not-found" => true,
             code => self.is_limit(code),

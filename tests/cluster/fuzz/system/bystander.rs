@@ -17,10 +17,12 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// The client stops when this is dropped.
 pub struct Bystander {
     progress: Arc<Mutex<Progress>>,
-    wake: mpsc::Sender<()>,
+    wake: mpsc::SyncSender<()>,
 }
 
 struct Progress {
+    /// The endpoint of a paused replica, where a request would only time out.
+    avoided: Option<String>,
     /// Rows that were written and read back.
     rows: u64,
     last_success: Instant,
@@ -31,14 +33,18 @@ struct Progress {
 impl Bystander {
     /// Starts the client. `patience` is its timeout for one write and read, including retries.
     pub fn start(endpoints: Vec<String>, patience: Duration) -> Bystander {
-        let progress = Arc::new(Mutex::new(Progress { rows: 0, last_success: Instant::now(), problem: None }));
+        let progress =
+            Arc::new(Mutex::new(Progress { avoided: None, rows: 0, last_success: Instant::now(), problem: None }));
         let shared = Arc::clone(&progress);
-        let (wake, woken) = mpsc::channel();
+        let (wake, woken) = mpsc::sync_channel(0);
         thread::spawn(move || {
             let http = Http::persistent(Duration::from_secs(5));
             for endpoint in endpoints.iter().cycle() {
                 if woken.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Disconnected) {
                     return;
+                }
+                if shared.lock().expect("mutex poisoned").avoided.as_ref() == Some(endpoint) {
+                    continue;
                 }
                 let row = shared.lock().expect("mutex poisoned").rows + 1;
                 let count = insert_and_count(&http, endpoint, row);
@@ -59,8 +65,13 @@ impl Bystander {
 
     /// Returns the number of rows so far, and asks for another.
     pub fn prompt(&self) -> u64 {
-        self.wake.send(()).expect("the bystander has panicked");
+        // This fails if it is already busy.
+        let _ = self.wake.try_send(());
         self.progress.lock().expect("mutex poisoned").rows
+    }
+
+    pub fn avoid(&self, endpoint: Option<String>) {
+        self.progress.lock().expect("mutex poisoned").avoided = endpoint;
     }
 
     pub fn check(&self) -> Checked {

@@ -14,8 +14,7 @@ use crate::failure::{Checked, Oracle, elements};
 pub const MEMORY_MAX: u64 = 512 << 20;
 
 /// A log line that contains any of these indicates a failure.
-const ALARMS: [&str; 6] =
-    ["panicked", "diverged", "out of service", "failed to apply entries", "closed after an error", "ERROR"];
+const ALARMS: [&str; 5] = ["panicked", "out of service", "failed to apply entries", "closed after an error", "ERROR"];
 
 #[derive(Default)]
 pub struct Health {
@@ -47,6 +46,8 @@ impl Health {
         while let Some(line) = next_line(log) {
             if is_about_full_disk(&line) {
                 self.full_disks.insert(machine);
+            } else if line.contains("diverged") {
+                return Oracle::Agreement.fail("replicas diverged", format!("machine {machine} logged: {line}"));
             } else if ALARMS.iter().any(|word| line.contains(word)) {
                 return Oracle::Health.fail(constant_part(&line), format!("machine {machine} logged: {line}"));
             }

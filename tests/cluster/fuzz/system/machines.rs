@@ -62,6 +62,7 @@ impl System {
                 Remedy::Start
             }
             Fault::Pause => {
+                self.bystander.iter().for_each(|it| it.avoid(Some(self.cluster.replica(machine).url(""))));
                 self.cluster.replica(machine).pause();
                 Remedy::Resume
             }
@@ -82,6 +83,7 @@ impl System {
             Remedy::Resume => self.cluster.replica(machine).resume(),
             Remedy::Delete(filler) => fs::remove_file(filler).expect("failed to delete filler file"),
         }
+        self.bystander.iter().for_each(|it| it.avoid(None));
         self.settle("an impaired replica recovers")
     }
 
