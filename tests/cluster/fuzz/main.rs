@@ -4,7 +4,7 @@
 //! * `run` executes them on the cluster (`system`) and on plain SQLite (`model`). `failure` lists the oracles.
 //! * `shrink` reduces a failing script.
 //!
-//! `cargo test` runs a few fixed seeds. `cargo run --release --bin fuzz -- --minutes 60` runs new ones, with larger data.
+//! `cargo test` runs short scripts from fixed seeds. `cargo run --release --bin fuzz -- --minutes 60` runs new ones, with larger data.
 
 mod exclusions;
 mod failure;
@@ -44,6 +44,9 @@ struct FuzzCli {
     /// Number of random steps per script
     #[arg(long, value_name = "N", default_value_t = 300)]
     steps: usize,
+    /// Generate the short scripts of `cargo test`, which also suit unoptimized programs
+    #[arg(long)]
+    light: bool,
     /// Run the script in this file instead
     #[arg(long, value_name = "FILE", conflicts_with_all = ["minutes", "seed", "steps"])]
     replay: Option<PathBuf>,
@@ -138,8 +141,8 @@ impl FuzzCli {
     fn search(&self) -> std::io::Result<usize> {
         let options = Options {
             steps: self.steps,
-            is_light: self.programs.is_none() && cfg!(debug_assertions),
-            may_mount: are_met(&[MOUNTS]),
+            is_light: self.light || (self.programs.is_none() && cfg!(debug_assertions)),
+            may_mount: !self.light && are_met(&[MOUNTS]),
             included: self.include.clone(),
             skipped: self.skip.clone(),
         };

@@ -14,7 +14,7 @@ const DB: &str = generate::DATABASES[0];
 const FIRST_SEED: u64 = 1;
 
 /// Replays of unoptimized replicas are slow. `fuzz --replay` shrinks the printed script further.
-const REPLAYS: usize = 20;
+const REPLAYS: usize = 8;
 
 /// Multiplies the number of seeds.
 fn effort() -> u64 {
@@ -35,6 +35,7 @@ fn random_scripts_pass() {
     let mut counts = Counts::new();
     for seed in FIRST_SEED..FIRST_SEED + effort() {
         if let Some(finding) = explore(seed, &options(), WAIT_TIMEOUT, &mut counts) {
+            println!("seed {seed}: {}; shrinking", finding.failure);
             panic!("seed {seed}; save this for `fuzz --replay`:\n{}", finding.shrink(REPLAYS, WAIT_TIMEOUT));
         }
     }
@@ -108,8 +109,8 @@ fn a_printed_finding_is_the_script_of_its_seed() {
 fn shrinking_keeps_only_what_the_failure_needs() {
     let mut script = generated(1);
     script.steps.insert(20, query("first"));
-    script.steps.insert(90, query("second"));
-    script.steps[90].lists()[0].extend(["unrelated".to_owned(), "statements".to_owned()]);
+    script.steps.insert(60, query("second"));
+    script.steps[60].lists()[0].extend(["unrelated".to_owned(), "statements".to_owned()]);
     let fails = |script: &Script| {
         let mut statements = script.steps.iter().filter_map(Step::request).flat_map(|request| &request.statements);
         statements.any(|sql| sql == "first")

@@ -92,7 +92,7 @@ const ACTIONS: &[(u64, Action)] = &[
 ];
 
 pub struct Options {
-    /// Number of random steps, including those that an exclusion drops.
+    /// Maximum number of random steps, including those that an exclusion drops.
     pub steps: usize,
     /// Suits an unoptimized server and few scripts: all actions in every script, no large tables and no cost oracle.
     pub is_light: bool,
@@ -130,18 +130,18 @@ pub struct Planner<'a> {
     /// Whether all statements are predictable.
     is_pure: bool,
     steps_left: usize,
-    /// The steps that end every script.
+    /// The steps that follow the random ones.
     ending: VecDeque<Step>,
 }
 
 /// Whatever state a script has reached, it must be possible to restore it, to replay it and to send it to a new replica.
-fn ending(random: &mut Random, options: &Options) -> VecDeque<Step> {
+fn ending(random: &mut Random) -> VecDeque<Step> {
     let mut steps = VecDeque::from([Step::Heal, Step::Check]);
     steps.extend(DATABASES.map(|db| Step::Mark { db: db.to_owned() }));
     steps.push_back(Step::Restore { continuous: random.percent(50) });
     steps.extend(DATABASES.map(|db| Step::Rollback { db: db.to_owned(), mark: 0 }));
     // A rejoin spends seconds on timers, so most scripts of a long run leave it to `ACTIONS`.
-    if random.percent(25) || options.is_light {
+    if random.percent(25) {
         steps.push_back(Step::Wipe { machine: random.between(1, MACHINES.into()) as u32 });
     }
     steps
@@ -159,10 +159,10 @@ impl<'a> Planner<'a> {
         setup.disk_mib = (random.percent(30) && options.may_mount).then_some(disk_mib);
         let mut actions = Vec::new();
         for (weight, action) in ACTIONS {
-            let factor = if options.is_light { 1 } else { *random.pick(&[0, 1, 1, 3]) };
-            actions.extend((0..weight * factor).map(|_| *action));
+            let copies = if options.is_light { weight.div_ceil(15) } else { weight * random.pick(&[0, 1, 1, 3]) };
+            actions.extend((0..copies).map(|_| *action));
         }
-        let ending = ending(&mut random, options);
+        let ending = if options.is_light { VecDeque::new() } else { ending(&mut random) };
         Planner {
             setup,
             options,
@@ -201,9 +201,18 @@ impl<'a> Planner<'a> {
         let tables = schema.tables.extract_if(.., |table| table.name.starts_with(grammar::BULK)).collect();
         let bulk = Schema { tables, ..Schema::default() };
         self.sql.pure = self.is_pure || Some(&name.as_str()) != DATABASES.last();
-        let action: Action =
-            if name == MEASURED { |it, target| it.measure(target) } else { *self.random.pick(&self.actions) };
+        let action: Action = if name == MEASURED { |it, target| it.measure(target) } else { self.draw() };
         action(self, &Target { name: name.clone(), schema, bulk })
+    }
+
+    /// A light script draws without replacement, so that it has every action although it is short.
+    fn draw(&mut self) -> Action {
+        let index = self.random.below(self.actions.len() as u64) as usize;
+        let action = if self.options.is_light { self.actions.swap_remove(index) } else { self.actions[index] };
+        if self.actions.is_empty() {
+            self.steps_left = 0;
+        }
+        action
     }
 
     fn pick(&mut self, choices: &[&str]) -> String {

@@ -28,7 +28,7 @@ pub struct Workload {
 
 impl Workload {
     pub fn new(random: Random) -> Workload {
-        Workload { random, parents: BTreeMap::new() }
+        Workload { random, parents: TABLES.map(|table| (table, table)).into() }
     }
 
     fn pick(&mut self, choices: &[&'static str]) -> &'static str {

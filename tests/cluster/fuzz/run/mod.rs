@@ -74,9 +74,6 @@ impl<'a> Run<'a> {
         let started = Instant::now();
         let result = self.dispatch(step);
         *self.counts.entry(format!("time in ms: {}", step.kind())).or_default() += started.elapsed().as_millis() as u64;
-        if started.elapsed().as_millis() > 700 && std::env::var("SLOW").is_ok() {
-            eprintln!("SLOW {:?} {:.400}", started.elapsed(), format!("{step:?}"));
-        } // DEBUG
         // A replica's log is closer to the cause than the response that a client got.
         self.system.watch().and(result)
     }
