@@ -159,6 +159,12 @@ impl Cluster {
         self.start_fresh(&["--join", &member], free_address())
     }
 
+    /// Like [`Cluster::join`], but does not start the replica.
+    pub fn prepare_join(&mut self) -> u32 {
+        let member = self.replica(self.live()[0]).url("");
+        self.prepare_fresh(&["--join", &member], free_address())
+    }
+
     /// Starts a new read replica, waits until it is ready and returns its ID. Restarts omit the `--reader` flag.
     pub fn join_reader(&mut self) -> u32 {
         let member = self.replica(self.live()[0]).url("");
@@ -186,12 +192,17 @@ impl Cluster {
     }
 
     fn start_fresh(&mut self, flags: &[&str], peer: SocketAddr) -> u32 {
+        let id = self.prepare_fresh(flags, peer);
+        self.replica_mut(id).start();
+        id
+    }
+
+    fn prepare_fresh(&mut self, flags: &[&str], peer: SocketAddr) -> u32 {
         let id = self.next_id();
         let mut flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         flags.extend(["--peer-listen".to_owned(), peer.to_string()]);
         flags.extend(self.flags.iter().cloned());
-        let mut replica = TestReplica::new(id, free_address(), flags, None, self.tls.clone(), self.directory());
-        replica.start();
+        let replica = TestReplica::new(id, free_address(), flags, None, self.tls.clone(), self.directory());
         self.replicas.insert(id, replica);
         id
     }

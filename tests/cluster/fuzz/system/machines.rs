@@ -109,7 +109,10 @@ impl System {
     pub fn join(&mut self) -> Checked<u32> {
         self.heal()?;
         self.health.epoch = None;
-        let machine = self.cluster.join();
+        let machine = self.cluster.prepare_join();
+        // A wiped replica may have taken the machine's number as its ID.
+        self.cluster.replica_mut(machine).passes_id = false;
+        self.start_replica(machine);
         self.settle("a new replica joins")?;
         Ok(machine)
     }
