@@ -134,6 +134,7 @@ impl FuzzCli {
         let Some(path) = &self.replay else { return self.search() };
         let script = std::fs::read_to_string(path)?.parse()?;
         let Some(failure) = replay(&script, self.patience()) else { return Ok(0) };
+        println!("FAILED: {failure}");
         let name = format!("{}-shrunk", path.file_stem().unwrap_or_default().display());
         self.report(&name, Finding { script, failure }, self.shrink).map(|()| 1)
     }

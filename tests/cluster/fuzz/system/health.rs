@@ -16,6 +16,10 @@ pub const MEMORY_MAX: u64 = 512 << 20;
 /// A log line that contains any of these indicates a failure.
 const ALARMS: [&str; 5] = ["panicked", "out of service", "failed to apply entries", "closed after an error", "ERROR"];
 
+/// A replica with a full disk may give up the idempotency keys of a name. It then needs a peer's copy of the next
+/// database with that name.
+const KEYS_LOST: &str = "its idempotency keys were lost";
+
 #[derive(Default)]
 pub struct Health {
     /// Each machine's log, positioned after the last checked line.
@@ -44,7 +48,7 @@ impl Health {
         let open = || BufReader::new(File::open(&replica.log).expect("failed to open replica log"));
         let log = self.logs.entry(machine).or_insert_with(open);
         while let Some(line) = next_line(log) {
-            if is_about_full_disk(&line) {
+            if is_about_full_disk(&line) || (self.full_disks.contains(&machine) && line.contains(KEYS_LOST)) {
                 self.full_disks.insert(machine);
             } else if line.contains("diverged") {
                 return Oracle::Agreement.fail("replicas diverged", format!("machine {machine} logged: {line}"));
@@ -64,7 +68,9 @@ impl Health {
         if !elements(&status["divergent"]).is_empty() {
             return Oracle::Agreement.fail("replicas diverged", status);
         }
-        if elements(&status["damaged"]).iter().any(|database| !is_about_full_disk(&database.to_string()))
+        let was_full = self.full_disks.contains(&machine);
+        let is_explained = |text: String| is_about_full_disk(&text) || (was_full && text.contains(KEYS_LOST));
+        if !elements(&status["damaged"]).iter().map(Value::to_string).all(is_explained)
             || members.iter().any(|member| !member["stalled"].is_null())
             || status["state"] == "quarantined"
         {

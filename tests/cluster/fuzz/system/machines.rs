@@ -69,6 +69,7 @@ impl System {
             Fault::FullDisk => {
                 let Some(disk) = self.disks.get(&machine) else { return Ok(()) };
                 self.filled.insert(machine);
+                self.health.full_disks.insert(machine);
                 Remedy::Delete(disk.fill())
             }
         };
