@@ -72,7 +72,7 @@ impl Checkpointer {
         // An entry in the catalogue's queue may be a barrier, or belong to any database.
         let upto =
             scheduler.committed(scheduler.committed_soon(scheduler.queued), |id, _| id == DatabaseId::catalogue());
-        let parkable = Parked { upto, slots: scheduler.uncommitted_slots(upto) };
+        let waiting = scheduler.uncommitted_slots(upto);
         let is_open = |record: &DatabaseRecord| record.is_running() || record.open_since().is_some();
         let served = self.dirty.keys().filter(|id| !scheduler.fenced.contains_key(id));
         scheduler.readers.watermarks.begin_sync(served.clone().copied());
@@ -81,7 +81,8 @@ impl Checkpointer {
         Checkpoint {
             number: self.checkpoints - 1,
             slot,
-            parkable,
+            upto,
+            waiting,
             directory: scheduler.directory.clone(),
             databases,
             synced: None,
@@ -103,7 +104,7 @@ impl Checkpointer {
         checkpoint.unsynced.into_iter().for_each(|id| scheduler.set_unsynced(id));
         let is_synced = scheduler.failures.unsynced.is_empty();
         if is_synced && !scheduler.load().is_changing_catalogue {
-            self.parkable = checkpoint.parkable;
+            self.parkable = Parked { upto: checkpoint.upto, slots: checkpoint.waiting };
         }
         if self.store_mark(if is_synced { checkpoint.slot } else { self.durable }, router, scheduler)? {
             self.remove_dropped(router, scheduler)?;

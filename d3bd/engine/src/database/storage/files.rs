@@ -26,8 +26,10 @@ pub struct Checkpoint {
     pub(crate) number: u64,
     /// Every database was committed up to this slot when the checkpoint started.
     pub(crate) slot: Slot,
+    /// Every entry up to this slot was committed too, except for those in `waiting`.
+    pub(crate) upto: Slot,
     /// The entries after `slot` that were waiting for slow databases.
-    pub(crate) parkable: crate::catalogue::parked::Parked,
+    pub(crate) waiting: BTreeSet<Slot>,
     pub(crate) directory: std::sync::Arc<Path>,
     /// The databases to sync, and whether each is open for writing.
     pub(crate) databases: Vec<(DatabaseId, bool)>,
