@@ -187,9 +187,8 @@ pub struct ApplyReport {
 impl ApplyReport {
     /// Builds the report for `process`, omitting the outcomes of commands that originated elsewhere.
     #[must_use]
-    pub fn new(process: Process, applied: Slot, entries: Vec<Applied>, finished: bool) -> ApplyReport {
-        let mut report =
-            ApplyReport { applied, executed: Slot::ZERO, own: Vec::new(), fingerprints: Vec::new(), finished };
+    pub fn new(process: Process, applied: Slot, executed: Slot, entries: Vec<Applied>, finished: bool) -> ApplyReport {
+        let mut report = ApplyReport { applied, executed, own: Vec::new(), fingerprints: Vec::new(), finished };
         for entry in entries {
             if let (Some(database), Some(fingerprint)) = (entry.database, entry.fingerprint) {
                 report.fingerprints.push((database, entry.slot, fingerprint));

@@ -210,7 +210,8 @@ impl<M: Machine> World<M> {
         let repaired = process.machine.end_repair(database, after, copy.as_ref().ok()).map_err(Violation)?;
         // Collect the results of the entries that were waiting.
         let progress = process.machine.apply(&[], &node.disk.blobs).map_err(Violation)?;
-        let report = ApplyReport::new(process.identity, process.machine.settled(), progress.applied, false);
+        let executed = process.machine.committed();
+        let report = ApplyReport::new(process.identity, process.machine.settled(), executed, progress.applied, false);
         let corrupt = process.machine.corrupt();
         if repaired.is_some() {
             node.diverged = taints;

@@ -97,9 +97,9 @@ impl<M: Machine> World<M> {
         let node = self.node(id);
         let Some(process) = &mut node.process else { return Ok(()) };
         let results = process.machine.apply(&[], &node.disk.blobs)?.applied;
-        let report = ApplyReport::new(process.identity, process.machine.settled(), results, false);
         let executed = process.machine.committed();
-        self.complete(id, Event::Applied(ApplyReport { executed, ..report }))
+        let report = ApplyReport::new(process.identity, process.machine.settled(), executed, results, false);
+        self.complete(id, Event::Applied(report))
     }
 
     /// Checks a replica that is serving a client, to which any of its random values could be visible.

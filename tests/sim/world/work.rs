@@ -119,7 +119,8 @@ impl<M: Machine> World<M> {
             process.to_apply = None;
         }
         let settled = process.machine.settled();
-        let report = ApplyReport::new(process.identity, settled, progress.applied, finished);
+        let report =
+            ApplyReport::new(process.identity, settled, process.machine.committed(), progress.applied, finished);
         let diverged = node.diverged;
         for (database, slot, chain) in report.fingerprints.iter().filter(|_| !diverged && interval.is_none()) {
             self.oracle.fingerprint(id, *database, *slot, *chain)?;

@@ -458,7 +458,7 @@ mod tests {
         let mut here = SqliteUpgrade::new(ReplicaId(1), SqliteVersion::FIRST, unverified, Slot(30));
         let mut there = SqliteUpgrade::new(ReplicaId(2), SqliteVersion::FIRST, UpgradeMarker::FIRST, Slot(10));
         let process = crate::Process { replica: ReplicaId(2), incarnation: 0 };
-        there.record_applied(&crate::ApplyReport::new(process, Slot(30), Vec::new(), true));
+        there.record_applied(&crate::ApplyReport::new(process, Slot(30), Slot::ZERO, Vec::new(), true));
         for (durable, base) in [(10, 10), (20, 20), (30, 25)] {
             there.record_durable(Slot(durable));
             here.observe(ReplicaId(2), there.standing(), Ticks(0));
@@ -476,6 +476,7 @@ mod tests {
             let report = crate::ApplyReport::new(
                 crate::Process { replica: ReplicaId(1), incarnation: 0 },
                 Slot(9),
+                Slot::ZERO,
                 Vec::new(),
                 true,
             );

@@ -432,8 +432,8 @@ impl Applier {
             progress.send_replace(applied);
         }
         if has_progress || finished {
-            let report = ApplyReport::new(*process, applied, results, finished);
-            events.send(Event::Applied(ApplyReport { executed: engine.committed(), ..report }));
+            let report = ApplyReport::new(*process, applied, engine.committed(), results, finished);
+            events.send(Event::Applied(report));
         }
     }
 
