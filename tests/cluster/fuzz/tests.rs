@@ -16,11 +16,6 @@ const FIRST_SEED: u64 = 1;
 /// Replays of unoptimized replicas are slow. `fuzz --replay` shrinks the printed script further.
 const REPLAYS: usize = 8;
 
-/// Multiplies the number of seeds.
-fn effort() -> u64 {
-    std::env::var("D3B_EFFORT").map_or(1, |text| text.parse().expect("D3B_EFFORT must be an integer"))
-}
-
 fn options() -> Options {
     Options { steps: 150, is_light: true, may_mount: false, included: Vec::new(), skipped: Vec::new() }
 }
@@ -33,7 +28,7 @@ fn query(sql: &str) -> Step {
 #[test]
 fn random_scripts_pass() {
     let mut counts = Counts::new();
-    for seed in FIRST_SEED..FIRST_SEED + effort() {
+    for seed in FIRST_SEED..FIRST_SEED + d3b::effort::level() {
         if let Some(finding) = explore(seed, &options(), WAIT_TIMEOUT, &mut counts) {
             println!("seed {seed}: {}; shrinking", finding.failure);
             panic!("seed {seed}; save this for `fuzz --replay`:\n{}", finding.shrink(REPLAYS, WAIT_TIMEOUT));
