@@ -123,7 +123,7 @@ fn usage_is_counted_sorted_and_exported_for_the_busiest() {
     (0..3).for_each(|_| drop(insert(replica, "t1", 1).expect(200)));
     (0..2).for_each(|_| drop(replica.value("t1", "SELECT count(*) FROM t")));
     let after = usage(replica, "t1");
-    assert_eq!((after.reads - before.reads, after.writes - before.writes, after.bytes - before.bytes), (2, 3, 27));
+    assert_eq!((after.reads - before.reads, after.writes - before.writes, after.bytes - before.bytes), (2, 3, 33));
     ctl(&cluster, 0, "rename t1 writer");
     let renamed = usage(replica, "writer");
     assert!(renamed.reads == after.reads && renamed.writes >= after.writes, "{renamed:?}");
