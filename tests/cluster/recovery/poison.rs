@@ -122,6 +122,8 @@ fn entry_that_escapes_the_step_limit_is_voided_without_a_crash() {
     wait_until("the entry is voided on all replicas", || {
         cluster.ids().into_iter().all(|id| outcome(&cluster, id).as_deref() == Some("voided"))
     });
+    // A replica relays requests until its attempt to repair the database has ended.
+    cluster.ids().into_iter().for_each(|id| cluster.replica(id).wait_for_log("database is back in service"));
     cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
     cluster.assert_same_everywhere();
 }

@@ -465,6 +465,10 @@ impl Scheduler {
             self.clear_failures(id);
             return Ok(RecordState::Idle);
         }
+        if job.backlog.entries.iter().any(|entry| !entry.voided && self.failures.voided.contains(&entry.slot)) {
+            // The entry was voided while the job ran, so the next job can succeed.
+            return Ok(RecordState::Idle);
+        }
         let history = self.failures.record(id, &failure, self.readers.watermarks.path(id));
         let reason = match history.culprit() {
             Some(slot) => format!("slot {slot} cannot be applied: {}", failure.error),

@@ -408,6 +408,18 @@ fn poison_entry_is_not_retried_after_restart_and_can_be_voided() {
 }
 
 #[test]
+fn entry_voided_during_a_retry_needs_no_further_backoff() {
+    let mut lab = with_poison_entry(Slot::ZERO);
+    let engine = lab.engine();
+    engine.scheduler.retry_suspended(true);
+    let mut retry = engine.next_job().unwrap().unwrap();
+    engine.void(engine.scheduler.failures.entries()[0]).unwrap();
+    retry.run(&PanickingBlobs);
+    engine.end_job(retry).unwrap();
+    check_code(&apply_jobs(&mut lab, |job, files| job.run(files))[0], Code::Voided);
+}
+
+#[test]
 fn no_promise_for_possibly_acknowledged_entry() {
     let mut lab = with_poison_entry(Slot(6));
     assert!(matches!(lab.engine().scheduler.failures.entries()[..], [entry] if !entry.is_promised));
