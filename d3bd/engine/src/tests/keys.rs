@@ -68,6 +68,18 @@ fn rejects_expired_and_future_uuid_keys() {
 }
 
 #[test]
+fn reusing_the_newest_expired_key_does_not_revive_older_ones() {
+    let mut lab = shop();
+    let old = uuid(lab.clock_ms, 1);
+    results(&lab.one_keyed(&old, sql("shop", ROW)));
+    results(&lab.one_keyed("reused", sql("shop", ROW)));
+    lab.clock_ms += 2 * KEY_AGE_MAX_MS;
+    let again = lab.one_keyed("reused", sql("shop", ROW));
+    assert_eq!(lab.one_keyed("reused", sql("shop", ROW)).executed_at, again.slot);
+    check_code(&lab.one_keyed(&old, sql("shop", ROW)), Code::KeyExpired);
+}
+
+#[test]
 fn accepts_new_keys_after_clock_jumped_a_year_ahead() {
     let mut lab = shop();
     let real = lab.clock_ms;

@@ -241,7 +241,6 @@ pub(crate) fn copy_dropped_keys(
     let expired_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS);
     let arguments = |is_rejected: bool| (name.as_str(), after, entry.slot.0, expired_before_ms, MARKER, is_rejected);
     let rejected = requests::encode_result(name.clone(), &Err(requests::name_was_unused(name)));
-    let mut delete_expired = to.prepare("DELETE FROM sqlite_d3b_requests WHERE key = ? AND time_ms < ?")?;
     // An export was limited by its own budget. Its size must not affect the rejected keys, because a replica with unapplied writes
     // also exports their duplicates.
     for (is_rejected, result, bytes_max) in [(false, &dropped, None), (true, &rejected, inherited_bytes_max(entry))] {
@@ -252,7 +251,7 @@ pub(crate) fn copy_dropped_keys(
             if bytes_max.is_some_and(|bytes_max| bytes > bytes_max) {
                 break;
             }
-            delete_expired.execute((&row.key, expired_before_ms))?;
+            requests::release(to, &row.key, expired_before_ms)?;
             row.insert(&mut write, result, entry.slot)?;
         }
     }

@@ -265,13 +265,22 @@ pub(crate) fn store(
     if entry.has_serial || outcome.is_err() && mutant!(RejectionsNotStored) {
         return Ok(());
     }
-    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
+    let sql = "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
                VALUES(?, ?, ?, ?, ?, ?, ?)";
     let result = encode_result(keyed.operation.subject(), outcome);
-    database
-        .own(sql)?
-        .execute(params![slot.0, keyed.key.as_str(), keyed.request.0, time_ms, code(outcome), result, fingerprint])
-        .map(|_| ())
+    let row = params![slot.0, keyed.key.as_str(), keyed.request.0, time_ms, code(outcome), result, fingerprint];
+    if database.own(sql)?.execute(row)? == 0 {
+        release(database, keyed.key.as_str(), i64::MAX.unsigned_abs())?;
+        database.own(sql)?.execute(row)?;
+    }
+    Ok(())
+}
+
+/// Frees a key for another use, if it was used before log time `before_ms`. Its row stays, under a key that no client can
+/// send, because it may be the newest expired one.
+pub(super) fn release(database: &impl InternalSql, key: &str, before_ms: u64) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/UPDATE OR REPLACE sqlite_d3b_requests SET key = '\n' || time_ms WHERE key = ? AND time_ms < ?";
+    database.own(sql)?.execute((key, before_ms)).map(drop)
 }
 
 /// Replaces the stored outcome of an entry, in the open transaction.
