@@ -284,6 +284,18 @@ mod tests {
     }
 
     #[test]
+    fn stuck_database_on_a_peer_does_not_prevent_a_snapshot_past_a_missing_file() {
+        for (mut driver, expected) in [(failing(false), true), (stalled(&[]), false)] {
+            let sqlite = crate::message::UpgradeStatus { executed: Slot(1), ..driver.local.upgrade.standing() };
+            let about = crate::message::About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
+            receive(&mut driver, 2, PeerMessage::About(about));
+            receive(&mut driver, 2, PeerMessage::Gossip { applied: Slot(9), fingerprints: Vec::new() });
+            driver.handle(now(1), Event::FileUnavailable(SLOT)).unwrap();
+            assert_eq!(driver.snapshots().catch_up.is_some(), expected);
+        }
+    }
+
+    #[test]
     fn stall_blocks_apply_until_voided() {
         let apply = |voided: &[Slot]| {
             let mut driver = stalled(voided);

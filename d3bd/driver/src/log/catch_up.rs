@@ -73,7 +73,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         // A removed member may still be reachable, but it neither gossips nor serves snapshots.
         let can_serve =
             |id: ReplicaId| self.local.is_reachable(id) && self.local.peers.is_active(id, self.local.now.ticks);
-        let has_applied = |id: &ReplicaId| can_serve(*id) && self.local.has_executed(*id, slot);
+        // A member that has only parked the entry has its file, but its snapshot does not get past a poison entry.
+        let is_poison = self.local.stalled().is_some_and(|stall| stall.slot == slot);
+        let has_passed =
+            |id| if is_poison { self.local.has_executed(id, slot) } else { self.local.peers.applied(id) >= Some(slot) };
+        let has_applied = |id: &ReplicaId| can_serve(*id) && has_passed(*id);
         let members = self.local.core().into_iter().flat_map(|core| core.configuration().members.keys().copied());
         if let Some(snapshot_source) = members.filter(has_applied).min_by_key(|id| self.local.is_reader(*id)) {
             self.begin_catch_up(snapshot_source, false);
