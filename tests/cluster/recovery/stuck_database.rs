@@ -63,8 +63,10 @@ fn slow_database_delays_only_itself() {
     compact(&cluster);
     cluster.replica(1).post(&format!("/v1/admin/compact?erase=true&to_slot={last}"), &json!({})).expect(412);
 
-    cluster.kill_all();
-    cluster.start_all();
+    for _ in 0..2 {
+        cluster.kill_all();
+        cluster.start_all();
+    }
     let new = cluster.prepare_spare();
     cluster.replica_mut(new).kill();
     cluster.replica_mut(new).set_environment(PAUSE_VARIABLE, PAUSE);

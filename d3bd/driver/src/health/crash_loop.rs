@@ -9,12 +9,16 @@
 //!    (see `stall.rs`).
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use d3b::Slot;
 use serde::{Deserialize, Serialize};
 
 /// The number of crashes after which an entry is treated as a poison entry.
 const CRASHES_MAX: u32 = 2;
+
+/// Each crash multiplies [`CrashHistory::isolation_time`] by about this.
+const ISOLATION_FACTOR: u64 = 8;
 
 /// A poison entry at which a replica has stopped applying the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,10 +107,11 @@ impl CrashHistory {
         self.forgotten
     }
 
-    /// Whether more than one process has crashed on the suspects. A single crash is usually a kill or a power failure.
+    /// For how long after its start a process waits for slow suspects, during which no other database advances. Most crashes
+    /// are kills or power failures, so this starts at zero. It grows until a slow poison entry crashes on its own.
     #[must_use]
-    pub fn is_repeated(&self) -> bool {
-        self.crashes > 1
+    pub fn isolation_time(&self) -> Duration {
+        Duration::from_secs(ISOLATION_FACTOR.saturating_pow(self.crashes.saturating_sub(1)) - 1)
     }
 
     #[must_use]

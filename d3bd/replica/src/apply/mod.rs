@@ -195,6 +195,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         unqueued: VecDeque::new(),
         with_files: BTreeMap::new(),
         round: None,
+        started_at: now,
         is_idle: true,
         unmarked: None,
         fetching: None,
@@ -226,6 +227,7 @@ struct Applier {
     with_files: BTreeMap<Slot, Operation>,
     /// When the current, not yet reported round started.
     round: Option<Instant>,
+    started_at: Instant,
     /// Whether no job is running or ready that a suspect entry must wait for.
     is_idle: bool,
     /// A suspect entry that an earlier process has already applied. It is not marked again.
@@ -336,7 +338,7 @@ impl Applier {
     /// Submits the next entries of the range to the engine. Returns whether it accepted any.
     ///
     /// An entry suspected of crashing an earlier process is applied in isolation: after all earlier work and before the
-    /// next entry. A slow one would stop all databases, so it is only waited for if the crash has repeated.
+    /// next entry. A slow one would stop all databases, so the wait for it is limited.
     fn queue(&mut self) -> Result<bool, Failure> {
         let ApplierParts { engine, marks, log, snapshotter, .. } = &mut self.parts;
         let last = engine.queued();
@@ -385,7 +387,9 @@ impl Applier {
         let job = self.parts.engine.next_job()?;
         let scheduler = &self.parts.engine.scheduler;
         self.is_idle = scheduler.load().running == 0
-            || job.is_none() && !self.parts.marks.crash_history().is_repeated() && scheduler.has_only_slow_jobs();
+            || job.is_none()
+                && scheduler.has_only_slow_jobs()
+                && self.started_at.elapsed() >= self.parts.marks.crash_history().isolation_time();
         self.mark();
         Ok(job)
     }
