@@ -28,6 +28,11 @@ pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
+/// The payload of the I/O error that ends a copy early.
+#[derive(Debug, thiserror::Error)]
+#[error("the copy is no longer needed")]
+pub(crate) struct Abandoned;
+
 /// Converts a local I/O error to an API error.
 pub(crate) fn io_error(error: std::io::Error) -> ApiError {
     match error.kind() {
@@ -36,6 +41,9 @@ pub(crate) fn io_error(error: std::io::Error) -> ApiError {
                 .with_hint("free up disk space, or use another replica")
         }
         std::io::ErrorKind::FileTooLarge => ApiError::new(Code::TooLarge, error.to_string()),
+        _ if error.get_ref().is_some_and(|cause| cause.is::<Abandoned>()) => {
+            ApiError::new(Code::NotReady, error.to_string())
+        }
         _ => {
             // Nothing was proposed and another replica may succeed, so return `not-ready` rather than `internal`. Log
             // the error for the operator.

@@ -9,7 +9,7 @@ use d3b::{ApiError, Code};
 use d3b_engine::DatabaseError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::error::io_error;
+use crate::error::{Abandoned, io_error};
 use crate::storage::blobs::BlobStore;
 use crate::tasks::throttle::RateLimiter;
 
@@ -36,7 +36,7 @@ pub(crate) fn pace(
             std::thread::sleep(left.min(PAUSE_MAX));
             left = left.saturating_sub(PAUSE_MAX);
         }
-        Err(io::Error::other("the copy is no longer needed"))
+        Err(io::Error::other(Abandoned))
     }
 }
 
