@@ -9,12 +9,18 @@ use d3b_sqlite::text::{is_hidden, starts_with};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
+/// After the greatest possible rowid, SQLite would store new objects out of order.
+const ROWID_MAX: i64 = 1 << 48;
+
 /// Describes the first irregular row, if there is one. Text need not be valid UTF-8.
 pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option<String>> {
-    let sql = "SELECT type, name, tbl_name, CAST(coalesce(sql, '') AS TEXT), rootpage IS 0 FROM sqlite_schema";
+    let sql = "SELECT type, name, tbl_name, CAST(coalesce(sql, '') AS TEXT), rootpage IS 0, rowid, \
+               type <> 'index' OR EXISTS (SELECT 1 FROM temp.pragma_index_list(tbl_name, 'main') AS i WHERE i.name = s.name) \
+               FROM sqlite_schema AS s ORDER BY rowid";
     let mut statement = connection.prepare(sql)?;
     let mut rows = statement.raw_query();
     let mut seen = HashSet::new();
+    let mut tables = HashSet::new();
     while let Some(row) = rows.next()? {
         let [ValueRef::Text(kind), ValueRef::Text(name), ValueRef::Text(table), ValueRef::Text(sql)] =
             [row.get_ref(0)?, row.get_ref(1)?, row.get_ref(2)?, row.get_ref(3)?]
@@ -24,6 +30,12 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
         let is_new = seen.insert((kind.to_vec(), name.to_ascii_lowercase()));
         let [kind, name, table, sql] = [kind, name, table, sql].map(String::from_utf8_lossy);
         let is_virtual = significant_tokens(&sql).nth(1).is_some_and(|token| token.is("VIRTUAL"));
+        // SQLite loads names in any case, but DROP and ALTER only find the rows with the exact spelling.
+        let names_its_table = match &*kind {
+            "table" | "view" => tables.insert(row.get_ref(1)?.as_bytes()?.to_vec()) && table == name,
+            "index" => tables.contains(row.get_ref(2)?.as_bytes()?) && row.get(6)?,
+            _ => true,
+        };
         let problem = if !["table", "index", "view", "trigger"].contains(&&*kind) {
             "has an unknown type"
         } else if name.contains('\0') || table.contains('\0') {
@@ -32,6 +44,10 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "is defined twice"
         } else if kind == "table" && is_virtual != row.get::<_, bool>(4)? {
             "has an invalid root page"
+        } else if !names_its_table || kind != "index" && !defines(&sql, &name) {
+            "has another name or table than its definition"
+        } else if row.get::<_, i64>(5)? > ROWID_MAX {
+            "has too large a rowid"
         } else if starts_with(&table, "sqlite_") && !is_hidden(&table) && !is_plain(&table, &sql) {
             "changes a table that belongs to SQLite"
         } else {
@@ -42,9 +58,16 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
     Ok(None)
 }
 
+/// Whether the CREATE statement of a table, view or trigger has exactly this name.
+fn defines(sql: &str, name: &str) -> bool {
+    let after_type = significant_tokens(sql).skip_while(|token| !token.is_any(&["TABLE", "VIEW", "TRIGGER"])).skip(1);
+    let defined = after_type.take(4).find(|token| !token.is_any(&["IF", "NOT", "EXISTS"]));
+    defined.and_then(|token| token.name()).is_some_and(|defined| defined == name)
+}
+
 /// Whether a reserved table only stores values. d3b uses these tables outside of any limits, and takes `sqlite_dbpage` for
 /// the built-in one.
 fn is_plain(table: &str, sql: &str) -> bool {
-    let evaluates = tokens(sql).any(|token| token.is_any(&["AS", "CHECK", "DEFAULT", "INDEX", "TRIGGER", "VIRTUAL"]));
-    !evaluates && !table.eq_ignore_ascii_case("sqlite_dbpage")
+    let features = ["AS", "CHECK", "DEFAULT", "INDEX", "PRIMARY", "REFERENCES", "TRIGGER", "UNIQUE", "VIRTUAL"];
+    !tokens(sql).any(|token| token.is_any(&features)) && !table.eq_ignore_ascii_case("sqlite_dbpage")
 }
