@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 
 use d3b::fs::{if_exists, sync_directory};
-use d3b::{BlobReference, Code, DatabaseId, Rejection, Slot};
+use d3b::{BlobReference, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::metered::{self, Metered};
 use d3b_sqlite::{checksum, connection, context, indexes, time_slice};
@@ -145,8 +145,8 @@ pub fn check_restorable(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
 
 /// Rebuilds the computed indexes of a file that another SQLite version may have written, and ends with the statement `end`.
 ///
-/// If that exceeds the limits, the file keeps its entries. Many writes can build what one operation cannot, and their database
-/// must stay restorable.
+/// If the limits or the rows do not allow it, the file keeps its entries. Many writes can build what one operation cannot, and
+/// their database must stay restorable.
 fn rebuild_indexes(
     path: &Path,
     rebuild: fn(&Metered<'_>) -> rusqlite::Result<()>,
@@ -159,15 +159,15 @@ fn rebuild_indexes(
         Ok(connection.execute_batch(end)?)
     });
     match rebuilt {
-        Err(OperationError::Rejected(limit)) if limit.code == Code::TooLarge => warn_of_stale_indexes(path, &limit),
+        Err(OperationError::Rejected(cause)) => warn_of_stale_indexes(path, &cause),
         rebuilt => rebuilt?,
     }
     if report.has_failed_write { Err(io::Error::other("a write failed during a rollback").into()) } else { Ok(()) }
 }
 
-pub(crate) fn warn_of_stale_indexes(path: &Path, limit: &Rejection) {
+pub(crate) fn warn_of_stale_indexes(path: &Path, cause: &Rejection) {
     let hint = "if another SQLite version wrote this database, create its expression indexes again";
-    tracing::warn!(path = %path.display(), reason = limit.detail, hint, "indexes were not rebuilt");
+    tracing::warn!(path = %path.display(), reason = cause.detail, hint, "indexes were not rebuilt");
 }
 
 /// Adopts a database from another log as if this log had created it. Its idempotency keys are marked as belonging to
