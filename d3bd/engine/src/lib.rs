@@ -34,7 +34,7 @@ use d3b::{Digest, ReplicaId};
 pub use catalogue::lineage::LiveDatabase;
 pub use catalogue::parked::ParkedEntry;
 pub use d3b_sqlite::disk_space::{Sizes, set_disk_reserve};
-pub use d3b_sqlite::limits::SQL_BYTES_MAX;
+pub use d3b_sqlite::limits::{SQL_BYTES_MAX, STACK_BYTES};
 pub use d3b_sqlite::patches::ensure_patched_sqlite;
 pub use d3b_sqlite::time_slice::{ThreadPriority, TimeSlice};
 pub use d3b_sqlite::{checksum, error::is_checksum_mismatch, vfs};
@@ -68,10 +68,6 @@ pub use schedule::{EngineLoad, ReplayScope, Scheduler};
 ///
 /// Version 2 added sinks.
 pub const EXECUTION: u32 = 2;
-
-/// Stack size for threads that run SQL, in bytes. SQLite recurses over nested triggers, expressions and views. The
-/// recursion is bounded and uses up to 4 MiB.
-pub const STACK_BYTES: usize = 8 << 20;
 
 /// The settings of an [`Engine`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

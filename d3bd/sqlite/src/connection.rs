@@ -41,6 +41,19 @@ pub fn disconnect_modules(connection: &Connection) {
     unsafe { d3b_disconnect_modules(connection.handle()) };
 }
 
+/// Makes a new connection load only the `sqlite_d3b_` tables, so that the rest of the schema costs it almost nothing. It must
+/// not change the database.
+///
+/// # Errors
+///
+/// Fails if memory runs out.
+pub fn skip_user_schema(connection: &Connection) -> rusqlite::Result<()> {
+    let present = std::ptr::dangling_mut();
+    // SAFETY: the connection is open, and the patch that reads the pointer only compares it with null.
+    let code = unsafe { ffi::sqlite3_set_clientdata(connection.handle(), c"d3b-own-tables".as_ptr(), present, None) };
+    if code == ffi::SQLITE_OK { Ok(()) } else { Err(crate::error::sqlite_failure(code, None)) }
+}
+
 /// Switches a closed database to WAL mode, without syncing.
 ///
 /// # Errors

@@ -64,6 +64,10 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
             Some(Failure::System) => return None,
             Some(Failure::Reads) => Rejection::new(Code::Overloaded, READ_MEMORY)
                 .with_hint("wait for other reads to finish, or query less data"),
+            Some(Failure::Footprint) => {
+                too_large("the SQL is too complex: it needs too much memory or time".to_owned())
+                    .with_hint("simplify it, and the views, triggers and generated columns that it uses")
+            }
             None => {
                 let bound = limits::memory_bytes_max(guard.read_only.get()) >> 20;
                 too_large(format!("the operation needs more than {bound} MiB of memory for its values"))
@@ -126,6 +130,13 @@ pub fn check_written() -> Result<(), Rejection> {
         }
     };
     Err(Rejection::new(code, detail).with_hint(format!("split it into smaller operations, or {remedy}")))
+}
+
+/// The rejection for a write that gets `SQLITE_CORRUPT` from an intact file.
+pub fn inconsistent_schema() -> Rejection {
+    let rejection = Rejection::new(Code::SqlError, "an index or one of SQLite's tables does not match its definition")
+        .with_hint("drop any index whose expression or WHERE clause can give different results for the same row");
+    Rejection { sqlite_code: Some(ffi::SQLITE_CORRUPT), ..rejection }
 }
 
 /// The rejection for the maximum rowid, after which SQLite would choose rowids at random.

@@ -19,6 +19,7 @@ struct sqlite3_value;
 struct Fts5ExtensionApi;
 struct Fts5Context;
 struct Fts5Tokenizer;
+struct Vdbe;
 
 /* Returns nonzero while a log entry is being applied on this thread. */
 int d3b_is_entry(void);
@@ -74,12 +75,16 @@ int d3b_charge_search(int, struct sqlite3_value**);
 int d3b_insert(uint64_t bytes);
 /* Returns zero if a temporary b-tree or sorter may not grow to this size. */
 int d3b_permit_temporary(uint64_t bytes);
+/* Returns compile(statement), whose work is counted separately from the operation's. */
+int d3b_apart(int (*compile)(struct Vdbe*), struct Vdbe *statement);
 /* Charges one function call. */
 void d3b_call(void);
 /* Charges bytes that were copied or compared. */
 void d3b_work(uint64_t bytes);
 /* Like d3b_work(), but returns zero if the operation must stop. */
 int d3b_spend(uint64_t bytes);
+/* Charges a skipped overflow page. Returns zero if the thread must not block. */
+int d3b_walk(uint64_t bytes);
 /* The cost of passing one b-tree cell, in bytes of copying. */
 #define D3B_CELL_WORK 32
 
@@ -121,6 +126,32 @@ void *d3b_reallocate(void *old, size_t old_size, size_t size);
 void d3b_free(void *old, size_t old_size);
 void d3b_memory_failed(void);
 
+/*
+** Small allocations and the stack are limited too, but only roughly. Each thread reports them once per D3B_BATCH
+** allocations, and for every allocation on a deep stack. d3b_permit_footprint() returns zero if the allocation must fail.
+*/
+#define D3B_BATCH 128
+#define D3B_DEEP (1024 * 1024)
+int d3b_permit_footprint(int64_t heap_change, size_t stack_bytes);
+
+static _Thread_local struct {
+  int64_t allocations;  /* Since the last report */
+  int64_t heap_change;  /* Bytes allocated minus bytes freed, since the last report */
+  uintptr_t stack_top;  /* The highest frame that has allocated. The stack grows down. */
+} d3bFootprint;
+
+static inline int d3bPermitSmall(int64_t size){
+  uintptr_t frame = (uintptr_t)__builtin_frame_address(0);
+  if( frame>d3bFootprint.stack_top ) d3bFootprint.stack_top = frame;
+  if( ++d3bFootprint.allocations>=D3B_BATCH || d3bFootprint.stack_top-frame>D3B_DEEP ){
+    if( !d3b_permit_footprint(d3bFootprint.heap_change, d3bFootprint.stack_top-frame) ) return 0;
+    d3bFootprint.allocations = 0;
+    d3bFootprint.heap_change = 0;
+  }
+  d3bFootprint.heap_change += size;
+  return 1;
+}
+
 /* Without malloc_usable_size(), mem1.c stores the size of an allocation in its first 8 bytes. */
 #undef HAVE_MALLOC_USABLE_SIZE
 static inline size_t d3bSizeOf(const void *allocation){
@@ -129,18 +160,27 @@ static inline size_t d3bSizeOf(const void *allocation){
 static inline void *d3bMalloc(size_t size){
   void *new;
   if( size>D3B_LARGE ) return d3b_allocate(size);
+  if( !d3bPermitSmall(size) ) return 0;
   new = malloc(size);
   if( new==0 ) d3b_memory_failed();
   return new;
 }
 static inline void d3bFree(void *old){
   size_t old_size = d3bSizeOf(old);
-  if( old_size>D3B_LARGE ) d3b_free(old, old_size);
-  else free(old);
+  if( old_size>D3B_LARGE ){
+    d3b_free(old, old_size);
+  }else{
+    d3bFootprint.heap_change -= old_size;
+    free(old);
+  }
+}
+static inline int64_t d3bSmallPart(size_t size){
+  return size>D3B_LARGE ? 0 : size;
 }
 static inline void *d3bRealloc(void *old, size_t size){
   size_t old_size = d3bSizeOf(old);
   void *new;
+  if( !d3bPermitSmall(d3bSmallPart(size) - d3bSmallPart(old_size)) ) return 0;
   if( size>D3B_LARGE || old_size>D3B_LARGE ) return d3b_reallocate(old, old_size, size);
   new = realloc(old, size);
   if( new==0 ) d3b_memory_failed();

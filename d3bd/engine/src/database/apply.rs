@@ -19,10 +19,12 @@ use d3b::{
 use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::error::{OperationError, has_code, sqlite_error, sqlite_failure};
 use d3b_sqlite::guard::Mode;
+use d3b_sqlite::limits::SCHEMA_LOAD_MAX;
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::records;
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
 use d3b_sqlite::rowids::NewRowid;
+use d3b_sqlite::time_slice::within_cpu_time;
 use d3b_sqlite::txid::TxidSource;
 use rusqlite::ErrorCode;
 
@@ -406,7 +408,7 @@ fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -
     }
     let result = result.and_then(|value| {
         database.reload_schema()?;
-        database.has_virtual_tables()?;
+        within_cpu_time(SCHEMA_LOAD_MAX, || database.has_virtual_tables())?;
         Ok(value)
     });
     match result {

@@ -779,19 +779,27 @@ impl Database {
         self.value("/*d3b*/PRAGMA main.schema_version", [])
     }
 
-    /// Rebuilds all indexes, in a transaction of its own.
+    /// Rebuilds all indexes in a transaction of its own, unless the rows do not allow it or it costs too much.
     ///
     /// # Errors
     ///
-    /// Returns [`DatabaseError::Corrupt`] if the rows do not allow it, or it costs too much.
-    pub fn reindex(&mut self) -> Result<(), DatabaseError> {
+    /// Fails if the file cannot be read or written.
+    pub fn reindex(&mut self) -> rusqlite::Result<()> {
         self.guard.set(Mode::Internal);
         let rebuilt = metered::run(&mut self.connection, || false, |connection| connection.execute_batch("REINDEX"));
         self.guard.limit_steps(&mut self.connection)?;
-        rebuilt.map_err(|error| match error {
-            OperationError::Rejected(rejection) => DatabaseError::corrupt(rejection.detail),
-            OperationError::Failed(error) => error.into(),
-        })
+        if let Err(OperationError::Failed(error)) = rebuilt { Err(error) } else { Ok(()) }
+    }
+
+    /// Checks all b-trees and records, without evaluating the schema.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a page cannot be read, or a record is malformed.
+    pub fn is_well_formed(&self) -> rusqlite::Result<bool> {
+        self.guard.set(Mode::Internal);
+        size::measure(&self.connection)?;
+        Ok(d3b_sqlite::records::check_pages(&self.connection)?.is_none())
     }
 
     /// Runs a passive WAL checkpoint.

@@ -72,7 +72,7 @@ impl Audit {
         let ids = catalogue::live_ids_after(catalogue, after, DATABASES_PER_STEP)?;
         self.after = (ids.len() == DATABASES_PER_STEP as usize).then(|| ids.last().copied());
         for id in ids.into_iter().filter(|id| !watermarks.is_lost(*id)) {
-            if let Err(error) = watermarks.open_reader(id) {
+            if let Err(error) = watermarks.open_own_tables(id) {
                 tracing::debug!(database = %id, %error, "the audit failed to open a database");
             }
         }

@@ -98,14 +98,14 @@ impl MediaScan {
         if engine.router.handovers.creating().any(|new| new == id) && !path.exists() {
             return Ok(());
         }
-        let opened = engine.readers.watermarks.open_reader(id);
+        let opened = engine.readers.watermarks.open_own_tables(id);
         let is_unknown = |watermark: Option<Watermark>| watermark.is_none_or(|it| it.summary.is_none());
         let mut has_media = false;
         let mut visit = |reference| {
             has_media = true;
             visit(reference);
         };
-        match opened.and_then(|(connection, _guard, _)| Ok(media::visit(&connection, &mut visit)?)) {
+        match opened.and_then(|(connection, _)| Ok(media::visit(&connection, &mut visit)?)) {
             Err(DatabaseError::Failed(error)) if path.exists() => {
                 return Err(sqlite_failed(error, engine.queued(), id));
             }

@@ -333,8 +333,8 @@ impl Engine {
         if let Some(database) = self.scheduler.record(id).and_then(|record| record.backlog.database.as_ref()) {
             return Ok(entry.slot <= database.state.slot);
         }
-        match self.readers.watermarks.open_reader(id) {
-            Ok((_, _, state)) => Ok(entry.slot <= state.slot),
+        match self.readers.watermarks.open_own_tables(id) {
+            Ok((_, state)) => Ok(entry.slot <= state.slot),
             Err(DatabaseError::Failed(error)) if id == DatabaseId::catalogue() => Err(failed(entry.slot)(error)),
             // An unreadable database applies nothing.
             Err(_) => Ok(false),
@@ -474,7 +474,7 @@ impl Engine {
             }
             if self.readers.watermarks.is_lost(id) {
                 self.set_corrupt(id, FILE_MISSING.to_owned())?;
-            } else if let Err(DatabaseError::Corrupt(reason)) = self.readers.watermarks.open_reader(id) {
+            } else if let Err(DatabaseError::Corrupt(reason)) = self.readers.watermarks.open_own_tables(id) {
                 self.set_corrupt(id, reason)?;
             }
         }

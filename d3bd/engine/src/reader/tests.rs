@@ -269,6 +269,17 @@ fn only_quick_statements_run_without_blocking() {
 }
 
 #[test]
+fn quick_read_gives_up_at_large_keys_and_long_rows() {
+    let (mut lab, readers) = shop();
+    let fill = "INSERT INTO large VALUES(1, zeroblob(600000), 'last')";
+    results(&lab.one(sql("shop", &["CREATE TABLE large(id INTEGER PRIMARY KEY, x UNIQUE, y)", fill])));
+    assert!(query_non_blocking(&readers, "SELECT y FROM large", vec![]).is_some());
+    for costly in ["SELECT id FROM large WHERE x = 1", "SELECT a.y, b.y FROM large AS a, large AS b"] {
+        assert_eq!(query_non_blocking(&readers, costly, vec![]), None, "{costly}");
+    }
+}
+
+#[test]
 fn quick_read_returns_its_snapshot_slot() {
     let (mut lab, readers) = shop();
     let text = "SELECT x FROM t WHERE id = 1";

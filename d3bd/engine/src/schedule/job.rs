@@ -9,9 +9,10 @@ use std::time::Duration;
 use d3b::entry::{Applied, WriteLimits};
 use d3b::script::BYTES_PER_SECOND_MIN;
 use d3b::{BlobReference, DatabaseId, DatabaseOperation, Operation, OperationResult, Slot, mutant};
-use d3b_sqlite::context::OperationContext;
+use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::limits;
+use d3b_sqlite::rejection::inconsistent_schema;
 use d3b_sqlite::time_slice::TimeSlice;
 use rusqlite::ffi;
 
@@ -24,7 +25,7 @@ use crate::database::keys::{inheritance, requests};
 use crate::database::sql::vacuum;
 use crate::database::storage::files::fenced_rejection;
 use crate::database::{Database, script};
-use crate::error::{ApplyError, DatabaseError, FailureKind, InstallError};
+use crate::error::{ApplyError, CorruptionKind, DatabaseError, FailureKind, InstallError};
 use crate::reader::Readers;
 use crate::reader::activity::CpuTimer;
 
@@ -138,7 +139,7 @@ impl Job {
         let context = OperationContext { slice: Some(&slice), ..OperationContext::default() };
         let mut done = catch_failures(context, || self.try_run(blobs));
         if slice.has_overrun() {
-            done = Err(ApplyError::Internal("the entry has used too much CPU time".to_owned()));
+            done = Err(ApplyError::Internal("the entry has used too much CPU time or memory".to_owned()));
         }
         let kind = done.as_ref().err().map(ApplyError::kind);
         self.has_failed_sync |= kind == Some(FailureKind::Sync);
@@ -167,24 +168,33 @@ impl Job {
         // Entries that were acknowledged and then rolled back are committed on their own, so that readers see them
         // promptly.
         let only_repeats = self.backlog.next().is_some_and(|entry| entry.effect.is_some());
-        let mut done = self.advance(blobs, only_repeats);
-        if let (Err(ApplyError::Database(DatabaseError::Corrupt(reason))), None) = (&done, &self.catalogue)
-            && !self.slice.has_preempted()
-        {
-            // An index may not match its table, for example because another SQLite version computes different values.
+        let mut reindexed = None;
+        let mut rejected = None;
+        // A write can find an intact file corrupt, for example if an indexed expression has changed its value. Each turn
+        // tries the next remedy for the entry, and every replica tries them on the same rows.
+        loop {
+            let (done, report) = context::observe(|| self.advance(blobs, only_repeats));
+            let Err(ApplyError::Database(DatabaseError::Corrupt(corruption))) = &done else { return done };
+            let is_local = corruption.kind != CorruptionKind::Other
+                || report.has_failed_read
+                || report.allocation_failure.is_some()
+                || self.slice.has_preempted();
+            let Some(slot) = self.executing.filter(|_| !is_local && self.catalogue.is_none()) else { return done };
             self.roll_back();
-            match self.open().and_then(|database| Ok(database.reindex()?)) {
-                Ok(()) => {
-                    tracing::warn!(database = %self.id, %reason, "rebuilt the database's indexes after a corruption error");
-                    done = self.advance(blobs, only_repeats);
-                }
-                Err(error) if !matches!(error.kind(), FailureKind::Corruption | FailureKind::Unexpected) => {
-                    done = Err(error);
-                }
-                Err(_) => {}
+            if self.backlog.next().is_none_or(|first| first.slot > slot) {
+                return done;
+            } else if self.failures == 0 {
+                // This commits the entries before it.
+                self.failures = 1;
+            } else if reindexed.replace(slot) != Some(slot) {
+                tracing::warn!(database = %self.id, %corruption, "rebuilding the database's indexes after a corruption error");
+                self.open()?.reindex()?;
+            } else if rejected.replace(slot) != Some(slot) && self.open()?.is_well_formed()? {
+                self.backlog.entries[0].rollback = Some(Box::new(inconsistent_schema()));
+            } else {
+                return done;
             }
         }
-        done
     }
 
     fn advance(&mut self, blobs: &dyn Blobs, only_repeats: bool) -> Result<(), ApplyError> {

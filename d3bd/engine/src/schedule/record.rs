@@ -295,7 +295,8 @@ impl QueuedEntry {
     /// The outcome of a voided entry, unless its file task decides it.
     pub fn void_rejection(&self) -> Option<Rejection> {
         (self.voided && !self.is_voided_by_task()).then(|| {
-            let detail = "the operation failed on every replica with an internal error, so the cluster voided it";
+            let detail = "the operation failed on every replica, because of its complexity or an internal error, so \
+                          the cluster voided it";
             Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not retry this request")
         })
     }

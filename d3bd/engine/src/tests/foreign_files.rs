@@ -134,7 +134,7 @@ fn tables_may_shadow_table_valued_functions() {
         &mut lab,
         "INSERT INTO p VALUES(1, '[1]') && INSERT INTO c VALUES(1) && CREATE INDEX i ON p(libsql_vector_idx(e))
          SELECT id FROM vector_top_k('i', '[1]', 1) => 1
-         CREATE TABLE random AS SELECT 1 AS a, 2 AS a, 3 AS a, 4 AS a, 5 AS a, 6 AS a !> duplicate column names
+         CREATE TABLE copied AS SELECT 1 AS a, 2 AS a
          ALTER TABLE c ALTER COLUMN p TO p NOT NULL REFERENCES p ON DELETE CASCADE
          CREATE TABLE bytecode(x) && INSERT INTO bytecode VALUES(1)
          PRAGMA database_list => 0|main|

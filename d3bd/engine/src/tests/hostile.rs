@@ -45,8 +45,6 @@ fn denies_replica_dependent_results() {
         // Bytecode for virtual tables contains process memory addresses.
         "EXPLAIN SELECT * FROM f",
         "EXPLAIN INSERT INTO t(x) VALUES(1)",
-        // From the fifth duplicate on, the names are random.
-        "SELECT * FROM (SELECT 1 AS a, 2 AS a, 3 AS a, 4 AS a, 5 AS a, 6 AS a)",
         "SELECT fts5_source_id()",
         "PRAGMA integrity_check",
         "PRAGMA quick_check(t)",
@@ -72,6 +70,21 @@ fn type_mismatch_is_a_constraint_violation() {
         results(&lab.one(sql("shop", &["INSERT OR IGNORE INTO t(id) VALUES(1)"])));
         check_code(&lab.one(sql("shop", &[text])), Code::Constraint);
     }
+}
+
+#[test]
+fn expired_statement_takes_as_many_steps_as_a_new_one() {
+    let mut lab = shop();
+    let id = lab.id("shop");
+    let wide = format!("SELECT count(*) FROM t, (SELECT {})", ["1 a"; 1_990].join(","));
+    let counts = [false, false, true].map(|expires| {
+        if expires {
+            lab.open_database(id).connection().execute_batch("PRAGMA cell_size_check=ON").unwrap();
+        }
+        results(&lab.one(sql("shop", &[&wide])));
+        lab.open_database(id).guard.calls()
+    });
+    assert_eq!(counts, [counts[0]; 3]);
 }
 
 #[test]

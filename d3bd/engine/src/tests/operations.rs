@@ -285,18 +285,12 @@ fn users_cannot_use_cached_statements_of_the_engine() {
 #[test]
 fn users_cannot_use_reserved_names() {
     let mut lab = shop();
-    for text in [
-        "ALTER TABLE t RENAME TO sqlite_d3b_t",
-        "ALTER TABLE t RENAME TO SQLITE_D3B_t",
-        "CREATE TABLE sqlite_d3b_x(x)",
-        "CREATE TABLE c AS SELECT 1 AS a, 2 AS a",
-        "CREATE VIEW c AS SELECT 1 AS a, 2 AS a",
-        "CREATE TABLE c AS SELECT * FROM (SELECT 1 AS a, 2 AS a, 3 AS a, 4 AS a, 5 AS a, 6 AS a)",
-    ] {
+    for text in
+        ["ALTER TABLE t RENAME TO sqlite_d3b_t", "ALTER TABLE t RENAME TO SQLITE_D3B_t", "CREATE TABLE sqlite_d3b_x(x)"]
+    {
         let applied = lab.one(sql("shop", &[text]));
         assert_eq!(rejected(&applied).code, Code::StatementDenied, "{text}");
     }
-    assert_eq!(lab.value("shop", "SELECT count(*) FROM sqlite_schema WHERE name = 'c'"), Value::Integer(0));
     results(&lab.one(sql("shop", &["CREATE TABLE c AS SELECT 1 AS a, 2 AS b", "ALTER TABLE c RENAME TO d3b_c"])));
 }
 

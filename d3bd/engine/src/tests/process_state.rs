@@ -29,6 +29,36 @@ fn check_same(lab: &mut Lab) {
 }
 
 #[test]
+fn generated_column_names_and_cursor_ids_are_the_same_everywhere() {
+    let mut lab = Lab::with_database("shop");
+    lab.append(sql("shop", &["CREATE VIEW v AS SELECT a, a, a, a, a, a, a FROM t", "CREATE TABLE t(a)"]));
+    lab.append(sql("shop", &["CREATE TABLE u AS SELECT * FROM v", "CREATE VIRTUAL TABLE f USING fts5(a)"]));
+    lab.append(sql("shop", &["INSERT INTO f SELECT name FROM pragma_table_info('v')"]));
+    for _ in 0..3 {
+        lab.append(sql("shop", &["INSERT INTO t SELECT f.f || g.f FROM f, f AS g"]));
+    }
+    check_same(&mut lab);
+    play(&mut lab, "SELECT a FROM f => a a:1 a:2 a:3 a:4 a:5 a:6\nSELECT DISTINCT a FROM t => 12");
+}
+
+#[test]
+fn cached_view_columns_do_not_affect_results() {
+    let mut lab = shop();
+    lab.append(sql("shop", &["CREATE VIEW v AS SELECT 1, 2", "CREATE VIEW w AS SELECT * FROM missing"]));
+    for query in
+        ["SELECT * FROM v", "SELECT name, ncol FROM pragma_table_list", "SELECT ncol FROM v, pragma_table_list"]
+    {
+        (0..4).for_each(|_| lab.append(sql("shop", &[query])));
+    }
+    let views: Vec<_> = (0..60).map(|i| format!("CREATE VIEW n{i} AS SELECT 1 FROM n{}", i + 1)).collect();
+    lab.append(scripts::script(&format!("{}; CREATE TABLE n60(x)", views.join(";"))));
+    lab.append(sql("shop", &["SELECT 1 FROM n0"]));
+    let nested: String = (0..970).map(|i| format!("c{i} AS (SELECT 1 FROM c{}), ", i + 1)).collect();
+    lab.append(sql("shop", &[&format!("WITH {nested} c970 AS (SELECT 1 FROM n0) SELECT 1 FROM c0")]));
+    check_same(&mut lab);
+}
+
+#[test]
 fn in_memory_schema_order_does_not_affect_results() {
     let mut lab = Lab::with_database("shop");
     for table in 0..40 {

@@ -230,10 +230,16 @@ fn index_that_no_operation_can_rebuild_is_restored_as_it_is() {
 #[test]
 fn validation_of_an_upload_has_limits() {
     let costly = COSTLY_COLUMNS.map(|column| format!("{COSTLY_ROWS}; ALTER TABLE costly ADD y {column}"));
-    let reserved = ["sqlite_dbpage(pgno, data)", "sqlite_stat1(tbl, idx, stat AS (1))"]
-        .map(|table| format!("PRAGMA writable_schema=ON; CREATE TABLE {table}"));
+    let reserved =
+        ["sqlite_dbpage(pgno, data)", "sqlite_stat1(tbl, idx, stat AS (1))", "sqlite_stat1(tbl, idx, stat UNIQUE)"]
+            .map(|table| format!("PRAGMA writable_schema=ON; CREATE TABLE {table}"));
     let edited = [
         "UPDATE sqlite_schema SET type = 'TABLE'",
+        "UPDATE sqlite_schema SET name = 'T', tbl_name = 'T' WHERE name = 't'",
+        "CREATE INDEX i ON t(x); UPDATE sqlite_schema SET name = 'I' WHERE name = 'i'",
+        "CREATE INDEX i ON t(x); UPDATE sqlite_schema SET tbl_name = 'T' WHERE name = 'i'",
+        "CREATE TABLE u(x UNIQUE); UPDATE sqlite_schema SET tbl_name = 't' WHERE sql IS NULL",
+        "UPDATE sqlite_schema SET rowid = 1 << 62 WHERE name = 't'",
         "UPDATE sqlite_schema SET rootpage = NULL WHERE name = 'f'",
         "CREATE VIEW sqlite_sequence AS SELECT 1 AS rowid, 'a' AS name",
         "INSERT INTO sqlite_schema SELECT type, name, name, rootpage, 'CREATE TABLE IF NOT EXISTS t(x)' FROM sqlite_schema LIMIT 1",
@@ -260,4 +266,86 @@ fn statistics_must_load_within_the_memory_limit() {
     check_code(&lab.one(samples(12)), Code::TooLarge);
     results(&lab.one(samples(1)));
     check_in_service(&mut lab);
+}
+
+/// A double-quoted word is a string until a column has that name, so adding the column changes what the index should contain.
+#[test]
+fn index_that_changes_its_meaning_leaves_the_database_in_service() {
+    let mut lab = shop();
+    let alter = "ALTER TABLE t ADD b DEFAULT 1";
+    let delete = "DELETE FROM t WHERE x = 1";
+    let scan = r#"INSERT INTO seen SELECT count(*) FROM t INDEXED BY i WHERE "b" = 1"#;
+    play(
+        &mut lab,
+        &format!(
+            r#"INSERT INTO t(x) VALUES(1), (2), (3) && CREATE TABLE seen(n) && CREATE INDEX i ON t(x) WHERE "b" = 1
+               {alter} && {delete} !> does not match its definition
+               {alter}
+               {scan}
+               {delete}
+               {scan}
+               SELECT n FROM seen => 0 2
+               CREATE UNIQUE INDEX j ON t(b) WHERE "c" = 1 && ALTER TABLE t ADD c DEFAULT 1
+               DELETE FROM t WHERE x = 2 !> does not match its definition"#
+        ),
+    );
+    let mut restored = Lab::new();
+    let manifest = restore::back_up(&mut lab, &mut restored);
+    catalogue_result(&restored.one_keyed("restore", restore::restore(manifest)));
+    assert_eq!(count(&mut restored), Value::Integer(2));
+    lab.engine = None;
+    crate::release::reindex_all(&lab.databases()).unwrap();
+    check_in_service(&mut lab);
+}
+
+/// Plain SQLite runs these queries in a moment. They only exceed what this test leaves them.
+#[test]
+fn footprint_limit_rejects_a_read_and_is_never_an_outcome() {
+    let mut lab = shop();
+    let subquery = |i: i32| format!("(SELECT printf('%*d', 60000, {i}))");
+    let column = |i: i32| format!("{} = {}", subquery(i), subquery(-i));
+    let wide = format!("SELECT {}", (1..1_900).map(column).collect::<Vec<_>>().join(", "));
+    let deep = ["SELECT 1"; 490].join(" UNION ALL ");
+    for query in [wide, deep] {
+        let (plain, _) = d3b_sqlite::connection::open_scratch_table("CREATE TABLE t(x)", "UTF-8").unwrap();
+        plain.query_row(&query, [], |_| Ok(())).unwrap();
+        with_deep_stack(|| {
+            play(&mut shop(), &format!("{query} !> too complex"));
+            lab.append(sql("shop", &["DELETE FROM t", &query]));
+            assert_eq!(lab.pull(1).applied, []);
+        });
+        let [failed] = lab.engine().scheduler.failures.entries()[..] else { panic!("the entry should fail") };
+        assert!(failed.is_promised);
+        lab.engine().void(failed).unwrap();
+        check_code(&lab.finish()[0], Code::Voided);
+    }
+}
+
+/// Leaves `work` little of the stack that SQLite may use.
+#[inline(never)]
+fn with_deep_stack(work: impl FnOnce()) {
+    let used = [0_u8; d3b_sqlite::limits::STACK_BYTES_MAX - (124 << 10)];
+    std::hint::black_box(&used);
+    work();
+}
+
+#[test]
+fn loading_a_schema_can_run_out_of_time() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let schema: String = (0..100).map(|table| format!("CREATE TABLE t{table}(x);")).collect();
+    fs::write(file.path(), database_file(&schema)).unwrap();
+    for (limit, loads) in [(std::time::Duration::ZERO, false), (d3b_sqlite::limits::SCHEMA_LOAD_MAX, true)] {
+        let connection = rusqlite::Connection::open(file.path()).unwrap();
+        let load = || connection.prepare("SELECT x FROM t0").is_ok();
+        assert_eq!(d3b_sqlite::time_slice::within_cpu_time(limit, load), loads);
+    }
+}
+
+#[test]
+fn own_tables_open_without_the_users_schema() {
+    let mut lab = shop();
+    let id = lab.id("shop");
+    let (connection, _) = lab.engine().readers().watermarks.open_own_tables(id).unwrap();
+    assert!(connection.prepare("SELECT 1 FROM sqlite_d3b_media").is_ok());
+    assert!(connection.prepare("SELECT 1 FROM t").is_err());
 }

@@ -8,6 +8,9 @@
 //! An allocation over the limit fails, and SQLite reports SQLITE_NOMEM. The context's report says whether the system
 //! was really out of memory, which is a local failure and never an outcome.
 //!
+//! Small allocations and the stack, together the *footprint*, differ between replicas and builds. Their limits therefore
+//! reject a read or an upload, but make a log entry [fail locally](time_slice::overrun).
+//!
 //! The tests of this crate and of the engine lower the limits so that ordinary statements reach them.
 
 use std::cell::Cell;
@@ -16,6 +19,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use d3b::Client;
 use d3b::entry::{WriteBudget, WriteLimits};
@@ -24,7 +28,7 @@ use rusqlite::Connection;
 
 use crate::context::{self, OperationContext};
 use crate::guard::Guard;
-use crate::has_low_limits;
+use crate::{has_low_limits, time_slice};
 
 /// Maximum size of a string, blob or row in a write, in bytes. Part of the execution version: every replica rejects the
 /// same values.
@@ -62,6 +66,22 @@ pub fn memory_bytes_max(is_read: bool) -> u64 {
         (false, false) => 384 << 20,
     }
 }
+
+/// Maximum memory that an operation holds in small allocations, in bytes, beyond the size of its
+/// changed rows. A `DELETE` may list its rows first, in 24 bytes each.
+fn small_bytes_max() -> u64 {
+    if has_low_limits() { 160 << 20 } else { 512 << 20 }
+}
+
+/// Stack size for threads that run SQL, in bytes.
+pub const STACK_BYTES: usize = 32 << 20;
+
+/// The stack depth at which SQLite's allocations fail, in bytes. The rest of the stack is for the recursive functions that do
+/// not allocate. They walk trees that were built within this limit, but may have larger frames.
+pub const STACK_BYTES_MAX: usize = STACK_BYTES / 8;
+
+/// The CPU time within which a new schema must load. Every connection loads it, also those of backups and snapshots.
+pub const SCHEMA_LOAD_MAX: Duration = Duration::from_secs(5);
 
 /// The limit for all concurrent reads together. One client may use half, which is enough for any single read.
 fn reads_bytes_max() -> u64 {
@@ -117,6 +137,15 @@ const UNOWNED: u64 = 0;
 
 /// Owner ID shared by all reads.
 const READS: u64 = 1;
+
+/// Owner ID of [quick reads](Meter::quick), which make no large allocations.
+const QUICK: u64 = u64::MAX;
+
+/// The work of a quick read, in bytes.
+const QUICK_WORK_MAX: u64 = 1 << 20;
+
+/// What a quick read is charged for each batch of small allocations, in bytes.
+const QUICK_BATCH_WORK: u64 = 32 << 10;
 
 /// Number of [`ReadingClient`] buckets.
 const CLIENTS: usize = 1024;
@@ -174,6 +203,8 @@ pub enum Failure {
     System,
     /// Concurrent reads have exhausted the shared read memory.
     Reads,
+    /// The stack is too deep, there are too many small allocations, or the CPU time is used up.
+    Footprint,
 }
 
 /// What an operation has used so far.
@@ -183,6 +214,8 @@ struct Usage {
     scale: u64,
     /// Bytes held in large allocations.
     memory: u64,
+    /// Approximate bytes held in small allocations.
+    small: u64,
     /// Bytes allocated, copied, compared or searched.
     work: u64,
     /// The operation is interrupted when `work` reaches this.
@@ -198,12 +231,12 @@ struct Usage {
 }
 
 const UNUSED: Usage =
-    Usage { scale: 1, memory: 0, work: 0, work_max: u64::MAX, check_at: 0, written: 0, added: 0, changed: 0 };
+    Usage { scale: 1, memory: 0, small: 0, work: 0, work_max: u64::MAX, check_at: 0, written: 0, added: 0, changed: 0 };
 
 /// Counts SQLite's work for one operation or read, and enforces its limits. See [`OperationContext::meter`].
 #[derive(Clone)]
 pub struct Meter {
-    /// [`UNOWNED`], [`READS`], or a write's owner ID.
+    /// [`UNOWNED`], [`READS`], [`QUICK`], or a write's owner ID.
     owner: u64,
     /// The client that a read runs for.
     client: ReadingClient,
@@ -266,6 +299,12 @@ impl Meter {
         Meter { owner: READS, client, must_stop: Some(Rc::new(is_cancelled)), ..Meter::unlimited() }
     }
 
+    /// A meter for a read on a thread that must not block. The read fails at a large index key, a long row or a large schema,
+    /// each of which takes any time within one step.
+    pub fn quick() -> Meter {
+        Meter { owner: QUICK, usage: Cell::new(Usage { work_max: QUICK_WORK_MAX, ..UNUSED }), ..Meter::unlimited() }
+    }
+
     /// A context that uses this meter and inherits everything else.
     pub fn context(&self) -> OperationContext<'_> {
         OperationContext { meter: Some(self), ..OperationContext::default() }
@@ -305,6 +344,20 @@ impl Meter {
         usage
     }
 
+    /// Counts a change in the bytes of small allocations. Returns false instead if that exceeds their limit.
+    fn claim_small(&self, change: i64) -> bool {
+        if self.owner == QUICK {
+            return spend(QUICK_BATCH_WORK);
+        }
+        let usage = self.usage.get();
+        let small = usage.small.saturating_add_signed(change);
+        let fits = small <= small_bytes_max().saturating_add(usage.written);
+        if fits {
+            self.usage.set(Usage { small, ..usage });
+        }
+        fits
+    }
+
     fn excess(&self) -> Option<Excess> {
         if self.owner != UNOWNED && self.usage.get().written > self.written_bytes_max() {
             return Some(Excess::Limit);
@@ -322,7 +375,7 @@ fn with_meter<T>(work: impl FnOnce(&Meter) -> T) -> Option<T> {
 /// preparing a statement.
 pub fn apart<T>(work: impl FnOnce() -> T) -> T {
     let mut meter = with_meter(Meter::clone).unwrap_or_else(Meter::unlimited);
-    if meter.owner > READS {
+    if !matches!(meter.owner, UNOWNED | READS | QUICK) {
         meter.owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
     }
     meter.usage.update(|usage| Usage { memory: 0, work: 0, check_at: 0, ..usage });
@@ -424,6 +477,9 @@ pub fn pause_in_tests() {
 /// Charges a large allocation and returns its header, or `None` if it must fail.
 fn claim(size: u64) -> Option<AllocationHeader> {
     let header = with_meter(|meter| {
+        if meter.owner == QUICK {
+            return None;
+        }
         let mut usage = meter.after_work(size);
         usage.memory += size;
         if meter.owner != UNOWNED && usage.memory > memory_bytes_max(meter.owner == READS) + meter.extra_memory {
@@ -530,16 +586,43 @@ extern "C" fn d3b_permit_temporary(bytes: u64) -> c_int {
     c_int::from(fits)
 }
 
+/// Called by SQLite before some of its small allocations, with their change since the last permitted call and the depth of the
+/// stack, in bytes. Returns 0 if the allocation must fail. That also ends work which never calls the progress handler, such as
+/// parsing.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_permit_footprint(heap_change: i64, stack_bytes: usize) -> c_int {
+    let fits = stack_bytes <= STACK_BYTES_MAX
+        && time_slice::has_cpu_time()
+        && with_meter(|meter| meter.claim_small(heap_change)).unwrap_or(true);
+    if !fits {
+        context::note(|report| report.allocation_failure = Some(Failure::Footprint));
+        time_slice::overrun();
+    }
+    c_int::from(fits)
+}
+
 /// Called by SQLite when malloc fails.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_memory_failed() {
     context::note(|report| report.allocation_failure = Some(Failure::System));
 }
 
+/// Called by SQLite to compile an expired statement [`apart`].
+#[unsafe(no_mangle)]
+extern "C" fn d3b_apart(compile: extern "C" fn(*mut c_void) -> c_int, statement: *mut c_void) -> c_int {
+    apart(|| compile(statement))
+}
+
 /// Called by SQLite for each call of a built-in function.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_call() {
     count_call();
+}
+
+/// Called by SQLite for each overflow page that it skips. Returns 0 if the statement cannot wait for its progress handler.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_walk(bytes: u64) -> c_int {
+    c_int::from(spend(bytes) || with_meter(|meter| meter.owner) != Some(QUICK))
 }
 
 /// Called by SQLite for large copies and comparisons.

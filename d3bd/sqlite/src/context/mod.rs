@@ -25,6 +25,7 @@ pub mod txid;
 use std::cell::{Cell, RefCell};
 use std::ffi::c_int;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::client_functions::Calls;
 use crate::limits::{Failure, Meter};
@@ -45,6 +46,8 @@ pub struct OperationContext<'a> {
     pub meter: Option<&'a Meter>,
     /// The job's time slice, which receives its heartbeats.
     pub slice: Option<&'a TimeSlice>,
+    /// The [CPU time of the thread](time_slice::thread_cpu_time) at which SQLite's allocations begin to fail.
+    pub cpu_deadline: Option<&'a Duration>,
     /// The log time and random seed. Without them, SQL sees the wall clock and system randomness.
     pub entry: Option<&'a EntrySource>,
     /// Makes `d3b_txid()` available.
@@ -137,6 +140,7 @@ impl<'a> OperationContext<'a> {
         OperationContext {
             meter: self.meter.or(outer.meter),
             slice: self.slice.or(outer.slice),
+            cpu_deadline: self.cpu_deadline.or(outer.cpu_deadline),
             entry: self.entry.or(outer.entry),
             txid: self.txid.or(outer.txid),
             rowids: self.rowids.or(outer.rowids),

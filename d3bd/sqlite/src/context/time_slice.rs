@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::context;
+use crate::context::{self, OperationContext};
 
 /// Number of heartbeats between checks of the CPU time, which take a system call.
 const BEATS_PER_CHECK: u64 = 64;
@@ -63,12 +63,12 @@ impl TimeSlice {
         self.cpu_start.store(NEVER, Ordering::Relaxed);
     }
 
-    /// Whether the slice has ended because of its CPU time.
+    /// Whether the slice has ended because of its CPU time, or by [`overrun`].
     pub fn has_overrun(&self) -> bool {
         self.overrun.load(Ordering::Relaxed)
     }
 
-    /// A number that grows while the operation makes progress: it takes steps, or reads or writes a file. It stops at an
+    /// A number that grows while the operation makes progress: it takes steps, allocates, or reads or writes a file. It stops at an
     /// overrun, so an operation that ignores the interrupt looks like one that hangs.
     pub fn beats(&self) -> u64 {
         self.beats.load(Ordering::Relaxed)
@@ -115,6 +115,32 @@ impl TimeSlice {
 /// Sends a heartbeat for this thread's job, if it has one. Call it for each piece of a file.
 pub fn heartbeat() {
     context::get(|context| context.slice.map(TimeSlice::beat));
+}
+
+/// Runs `work`, and treats more than `limit` of CPU time like too large a [footprint](crate::limits).
+pub fn within_cpu_time<T>(limit: Duration, work: impl FnOnce() -> T) -> T {
+    let deadline = thread_cpu_time() + limit;
+    OperationContext { cpu_deadline: Some(&deadline), ..OperationContext::default() }.run(work).0
+}
+
+/// Sends a heartbeat, and returns whether this thread's work is within its CPU time.
+pub(crate) fn has_cpu_time() -> bool {
+    heartbeat();
+    !context::is_set(|context| {
+        context.slice.is_some_and(TimeSlice::has_overrun)
+            || context.cpu_deadline.is_some_and(|deadline| thread_cpu_time() > *deadline)
+    })
+}
+
+/// Reports that a limit was exceeded which another replica may not reach. If this thread is executing an entry, which is when
+/// its CPU time is limited, the entry fails locally.
+pub(crate) fn overrun() {
+    context::get(|context| {
+        let slice = context.slice.filter(|slice| slice.cpu_max.load(Ordering::Relaxed) != NEVER)?;
+        slice.overrun.store(true, Ordering::Relaxed);
+        slice.end();
+        Some(slice.is_over())
+    });
 }
 
 /// Whether this thread has a job whose slice [is over](TimeSlice::is_over).

@@ -75,15 +75,6 @@ pub struct Restriction {
     pub denial_message: &'static str,
 }
 
-/// A table or view that a statement creates.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Created {
-    Table(String),
-    View(String),
-    /// A temporary table or view.
-    Temporary(String),
-}
-
 /// A setting or an observation of a connection's hooks.
 #[derive(Debug, Default)]
 pub struct Flag(AtomicBool);
@@ -142,8 +133,8 @@ pub struct HookState {
     calls_of_preparation: AtomicU64,
     /// The first denial since [`Guard::take_denial`].
     denial: Mutex<Option<Rejection>>,
-    /// The tables and views that the last statement creates.
-    created: Mutex<Vec<Created>>,
+    /// The permanent tables that the last statement creates.
+    created: Mutex<Vec<String>>,
     /// The names of the database's virtual tables, in lower case.
     virtual_tables: Mutex<HashSet<String>>,
     /// Whether a statement that uses a virtual table was prepared since this was last taken. That includes uses
@@ -260,9 +251,9 @@ impl Guard {
         lock(&self.denial).take()
     }
 
-    /// Takes the tables and views that the last statement creates.
+    /// Takes the permanent tables that the last statement creates.
     #[must_use]
-    pub fn take_created(&self) -> Vec<Created> {
+    pub fn take_created(&self) -> Vec<String> {
         std::mem::take(&mut *lock(&self.created))
     }
 
@@ -419,7 +410,7 @@ impl HookState {
             A::CreateTable { table_name: name }
             | A::CreateTempTable { table_name: name }
             | A::CreateView { view_name: name }
-            | A::CreateTempView { view_name: name } => self.create(mode, Created::Temporary(name.to_owned())),
+            | A::CreateTempView { view_name: name } => ddl(mode, &[name]),
             A::CreateVtable { .. } => {
                 Ruling::Deny("virtual tables cannot be temporary", Some("create it in main, and drop it afterwards"))
             }
@@ -441,8 +432,8 @@ impl HookState {
             A::Pragma { pragma_name, pragma_value } => self.pragma(mode, pragma_name, pragma_value),
             A::Insert { table_name } | A::Delete { table_name } => self.change(mode, table_name, true),
             A::Update { table_name, .. } => self.change(mode, table_name, false),
-            A::CreateTable { table_name } => self.create(mode, Created::Table(table_name.to_owned())),
-            A::CreateView { view_name } => self.create(mode, Created::View(view_name.to_owned())),
+            A::CreateTable { table_name } => self.create_table(mode, table_name),
+            A::CreateView { view_name } => ddl(mode, &[view_name]),
             A::CreateVtable { table_name, module_name } if is_replicable(module_name.as_bytes()) => {
                 ddl(mode, &[table_name])
             }
@@ -487,12 +478,11 @@ impl HookState {
         }
     }
 
-    /// Authorizes the creation of a table or view, and records it if allowed.
-    fn create(&self, mode: Mode, created: Created) -> Ruling {
-        let (Created::Table(name) | Created::View(name) | Created::Temporary(name)) = &created;
+    /// Authorizes the creation of a table, and records it if allowed.
+    fn create_table(&self, mode: Mode, name: &str) -> Ruling {
         let ruling = ddl(mode, &[name]);
         if matches!(ruling, Ruling::Allow) {
-            lock(&self.created).push(created);
+            lock(&self.created).push(name.to_owned());
         }
         ruling
     }

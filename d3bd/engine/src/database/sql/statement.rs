@@ -5,7 +5,7 @@ use d3b::{Code, Expectation, Reason, Rejection, Statement, StatementResult, Valu
 use d3b_sqlite::context::{self, Report};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::functions::vector_index;
-use d3b_sqlite::guard::{Created, Guard, Mode};
+use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::limits::{self, result_bytes_max};
 use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
@@ -15,10 +15,6 @@ use rusqlite::{Connection, StatementStatus};
 
 use crate::database::sql::{alter_column, shadow_tables, temporary};
 use crate::database::{Database, InternalSql as _, SchemaWork, changes, create_reserved};
-
-/// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
-/// which rarely have fewer digits than this.
-const RANDOM_DIGITS_MIN: usize = 5;
 
 /// Steps charged for preparing a short statement.
 const PREPARE_STEPS: u64 = 100;
@@ -107,13 +103,12 @@ pub(crate) fn run(
         return Err(greatest_rowid().into());
     }
     if let Some((version, definitions)) = before {
-        let (temporary, main) =
-            database.guard.take_created().into_iter().partition(|it| matches!(it, Created::Temporary(_)));
-        check_created(database, temporary, &statement.sql)?;
+        let created = database.guard.take_created();
         // With IF NOT EXISTS it may have created nothing.
         if database.schema_version()? != version {
             definitions.note_change(database, matches!(info, StatementInfo::Create { has_query: true, .. }))?;
-            check_created(database, main, &statement.sql)?;
+            // The preupdate hook does not report the rows of CREATE TABLE AS.
+            created.iter().try_for_each(|table| database.record_rows(table))?;
             check_full_text(database)?;
         } else if *info == StatementInfo::Analyze {
             publish_statistics(database)?;
@@ -226,7 +221,7 @@ fn step(
         Some(_) => Prepared::Once(prepare_single(connection, guard, &statement.sql)?),
         None => admission.prepare(connection, guard, &statement.sql)?,
     };
-    check_deterministic_result(&prepared, &statement.sql)?;
+    check_deterministic_result(&prepared)?;
     // A statement that was routed as a read has no lock, and its changes might never be committed.
     let writes = !prepared.readonly() && prepared.is_explain() == 0;
     if writes && !statement.sql.info().may_write() {
@@ -322,65 +317,14 @@ pub(crate) fn check_full_text(database: &mut Database) -> Result<(), OperationEr
     Err(Rejection::new(Code::StatementDenied, reason).with_hint("this table is managed by its full-text module").into())
 }
 
-/// Rejects tables and views with column names that SQLite generated for duplicate names: from the fifth duplicate on,
-/// they are random. Also adds the rows of CREATE TABLE AS to the fingerprint, because the preupdate hook does not
-/// report them.
-fn check_created(database: &Database, objects: Vec<Created>, sql: &str) -> Result<(), OperationError> {
-    for created in objects {
-        let (schema, name) = match &created {
-            Created::Table(name) | Created::View(name) => ("main", name),
-            Created::Temporary(name) => ("temp", name),
-        };
-        let columns = match columns_of(database, schema, name) {
-            Ok(columns) => columns,
-            // A view may be invalid or reference objects that do not exist yet. SQLite reports that when the view is
-            // used.
-            Err(error) => {
-                rejection(error, &database.guard)?;
-                continue;
-            }
-        };
-        if let Some(column) = columns.iter().find(|column| is_generated_name(column, sql, 1)) {
-            let detail = format!("{name} would have duplicate column names, one of them renamed to {column:?}");
-            return Err(Rejection::new(Code::StatementDenied, detail)
-                .with_hint("give every column a unique name with AS")
-                .into());
-        }
-        match &created {
-            Created::Table(name) => database.record_rows(name)?,
-            Created::View(_) | Created::Temporary(_) => {}
-        }
-    }
-    Ok(())
-}
-
-fn columns_of(database: &Database, schema: &str, table: &str) -> rusqlite::Result<Vec<String>> {
-    database.list("/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?, ?)", [table, schema], |row| row.get(0))
-}
-
-/// Whether SQLite generated a column name: it ends with a colon and at least `digits_min` digits, and does not appear
-/// in the statement.
-fn is_generated_name(column: &str, sql: &str, digits_min: usize) -> bool {
-    column.rsplit_once(':').is_some_and(|(_, digits)| {
-        digits.len() >= digits_min && digits.bytes().all(|digit| digit.is_ascii_digit()) && !sql.contains(column)
-    })
-}
-
 /// Rejects statements whose result would differ between replicas.
-fn check_deterministic_result(prepared: &Prepared<'_>, sql: &str) -> Result<(), Rejection> {
+fn check_deterministic_result(prepared: &Prepared<'_>) -> Result<(), Rejection> {
     if prepared.is_explain() == 1 {
         return Err(Rejection::new(
             Code::StatementDenied,
             "EXPLAIN is not allowed in a write: its output differs between replicas",
         )
         .with_hint("send EXPLAIN as a separate query, or use EXPLAIN QUERY PLAN"));
-    }
-    if prepared.columns().any(|column| is_generated_name(column.name(), sql, RANDOM_DIGITS_MIN)) {
-        return Err(Rejection::new(
-            Code::StatementDenied,
-            "too many duplicate column names: SQLite would rename them randomly",
-        )
-        .with_hint("give every column a unique name with AS"));
     }
     Ok(())
 }

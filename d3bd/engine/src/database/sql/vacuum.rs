@@ -16,7 +16,7 @@ use d3b::{Batch, Code, DatabaseId, Operation, OperationResult, Rejection, Statem
 use d3b_sqlite::error::{OperationError, is_full};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::{checksum, connection};
+use d3b_sqlite::{checksum, connection, limits};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
@@ -137,7 +137,8 @@ fn check_size(database: &Database, entry: Entry<'_>) -> Result<(), OperationErro
 fn write_copy(database: &Database, to: &Path) -> Result<(), OperationError> {
     let mut vacuum = database.own("/*d3b*/VACUUM INTO ?")?;
     database.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
-    let written = vacuum.execute([to.to_string_lossy()]);
+    // It compiles the schema, so its footprint must be limited.
+    let written = limits::apart(|| vacuum.execute([to.to_string_lossy()]));
     database.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
     written.map(drop).map_err(|error| classify_error(error, database))
 }

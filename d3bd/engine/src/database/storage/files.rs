@@ -127,8 +127,8 @@ pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Resu
     let ids = list(directory, ".sqlite3-wal")?.into_iter();
     let mut written: Vec<_> = ids.filter_map(|id| Some((wal::written_at(&watermarks.path(id))?, id))).collect();
     written.sort_unstable_by(|one, other| other.cmp(one));
-    let opened = written.iter().take(NEWEST_READ_MAX).filter_map(|(_, id)| watermarks.open_reader(*id).ok());
-    Ok(opened.map(|(_, _, state)| state.slot).max().unwrap_or(Slot::ZERO))
+    let opened = written.iter().take(NEWEST_READ_MAX).filter_map(|(_, id)| watermarks.open_own_tables(*id).ok());
+    Ok(opened.map(|(_, state)| state.slot).max().unwrap_or(Slot::ZERO))
 }
 
 /// Checkpoints a database's WAL on a separate connection. A busy, corrupt or deleted database is skipped; its next use
@@ -154,6 +154,7 @@ pub(crate) fn checkpoint_wal(path: &Path, is_open: bool) -> rusqlite::Result<boo
     let checkpointed = rusqlite::Connection::open_with_flags_and_vfs(path, flags, vfs::VFS).and_then(|connection| {
         // The database may have been dropped concurrently, and closing the connection must not recreate its file.
         connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        connection::skip_user_schema(&connection)?;
         let checkpointed = checkpoint(&connection);
         vfs::check_syncs(&connection).and(checkpointed)
     });

@@ -146,6 +146,20 @@ impl Watermarks {
         Ok((connection, guard, state))
     }
 
+    /// Like [`Watermarks::open_reader`], for a thread that other databases wait for. The connection has only d3b's own tables,
+    /// and is in a read transaction.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Watermarks::check`].
+    pub fn open_own_tables(&self, id: DatabaseId) -> Result<(Connection, State), DatabaseError> {
+        let (connection, _) = connection::open_reader(&self.path(id))?;
+        connection::skip_user_schema(&connection)?;
+        connection.execute_batch("BEGIN")?;
+        let state = self.check(id, &connection)?;
+        Ok((connection, state))
+    }
+
     /// Reads the state of a database on a connection that has no snapshot yet, and checks that it has not regressed.
     ///
     /// # Errors
@@ -276,9 +290,7 @@ impl Watermarks {
     ///
     /// Same as [`Watermarks::check`].
     pub fn summarize(&self, id: DatabaseId) -> Result<Watermark, DatabaseError> {
-        let (connection, _) = connection::open_reader(&self.path(id))?;
-        connection.execute_batch("BEGIN")?;
-        let state = self.check(id, &connection)?;
+        let (connection, state) = self.open_own_tables(id)?;
         let read = Watermark { summary: Some(Summary::read(&connection)?), ..state.into() };
         checksum::check(&connection)?;
         let Table { unsaved, cached, syncing, synced, .. } = &mut *self.lock();

@@ -15,9 +15,11 @@ use d3b::sql::quoted_name;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::checksum;
 use d3b_sqlite::connection::{open_immutable, open_unfinished};
-use d3b_sqlite::error::{OperationError, has_code, message, sqlite_error};
+use d3b_sqlite::error::{OperationError, has_code, is_full, message, sqlite_error};
 use d3b_sqlite::indexes::{self, IndexDefinition};
+use d3b_sqlite::limits::{Failure, SCHEMA_LOAD_MAX};
 use d3b_sqlite::metered::{self, Metered};
+use d3b_sqlite::time_slice::within_cpu_time;
 use d3b_sqlite::{missing, text};
 use rusqlite::{Connection, ErrorCode};
 
@@ -206,7 +208,13 @@ impl CheckError {
     /// Converts the error into the response for the uploading client.
     #[must_use]
     pub fn into_rejection(self) -> Rejection {
+        let disk_full = || {
+            Rejection::new(Code::DiskFull, "not enough disk space to validate the file")
+                .with_hint("nothing was changed; free some disk space")
+        };
         match self {
+            CheckError::Io(error) if d3b::fs::is_disk_full(&error) => disk_full(),
+            CheckError::Sqlite(error) if is_full(&error) => disk_full(),
             CheckError::Rejected(rejection) => rejection,
             CheckError::TimedOut => Rejection::new(Code::RequestTimeout, self.to_string())
                 .with_hint("nothing was changed; a file with fewer or smaller indexes validates faster"),
@@ -276,7 +284,17 @@ fn with_connection<T>(
     let mut connection = open_immutable(path)?;
     let checked = if let FileKind::Upload(token) = kind {
         connection.progress_handler(STEPS_PER_CALL, Some(token.probe()))?;
-        token.meter().context().run(|| check(&mut connection)).0
+        let load_and_check = || {
+            within_cpu_time(SCHEMA_LOAD_MAX, || connection.prepare("SELECT 1 FROM sqlite_schema").map(drop))?;
+            check(&mut connection)
+        };
+        match token.meter().context().run(load_and_check) {
+            (Err(_), report) if report.allocation_failure == Some(Failure::Footprint) => {
+                let rejection = not_a_database("the schema is too complex: it needs too much memory or time");
+                Err(rejection.with_hint("simplify its views, triggers and generated columns").into())
+            }
+            (checked, _) => checked,
+        }
     } else {
         check(&mut connection)
     };
@@ -428,7 +446,7 @@ fn check_schema(connection: &Connection, kind: FileKind<'_>) -> Result<(), Check
             let detail = format!("schema object {name} is, or refers to, a table with the reserved prefix sqlite_d3b_");
             return Err(not_a_database(detail).with_hint(hint).into());
         }
-        if text::may_join_on_rootpage(sql) {
+        if text::may_join_on_rootpage(sql) && !matches!(kind, FileKind::Copy(_)) {
             let detail = format!("{name} may join on sqlite_schema.rootpage, which differs between replicas");
             return Err(not_a_database(detail).with_hint("rewrite its USING or NATURAL join with ON").into());
         }
@@ -472,6 +490,13 @@ mod tests {
 
     fn of(code: std::ffi::c_int) -> CheckError {
         rusqlite::Error::SqliteFailure(ffi::Error::new(code), None).into()
+    }
+
+    #[test]
+    fn reports_a_full_disk() {
+        for error in [of(ffi::SQLITE_FULL), io::Error::from(io::ErrorKind::StorageFull).into()] {
+            assert_eq!(error.into_rejection().code, Code::DiskFull);
+        }
     }
 
     #[test]

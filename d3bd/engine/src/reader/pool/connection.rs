@@ -147,7 +147,7 @@ impl ReadConnection {
         };
         self.connection.progress_handler(QUICK_STEPS, Some(exhausted)).ok()?;
         self.guard.frozen.set(true);
-        let result = read(self);
+        let (result, _) = limits::Meter::quick().context().run(|| read(self));
         self.guard.frozen.set(false);
         self.connection.progress_handler(0, None::<fn() -> bool>).ok()?;
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, before).ok()?;

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use d3b::entry::FingerprintRead;
-use d3b::{Code, DatabaseId, SqliteVersion};
+use d3b::{DatabaseId, SqliteVersion};
 use d3b_sqlite::error::{OperationError, is_corruption};
 use d3b_sqlite::{connection, indexes, metered};
 
@@ -23,27 +23,25 @@ pub fn own() -> SqliteVersion {
 }
 
 /// Durably rebuilds a database's computed indexes. The database must not be open. A corrupt file is skipped and left
-/// for repair. The indexes that do not fit the [limits](metered) keep their entries.
+/// for repair. If the [limits](metered) or the rows do not allow it, the indexes keep their entries.
 ///
 /// # Errors
 ///
-/// Fails on an I/O error, or if the values computed by this SQLite version violate a unique index.
+/// Fails on an I/O error.
 pub fn reindex_file(path: &Path) -> io::Result<()> {
     let rebuild = || {
         let (mut connection, _) = connection::open_writer(path)?;
         metered::run(&mut connection, || false, indexes::rebuild)?;
         Ok(connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
     };
-    let cause = match rebuild() {
-        Err(OperationError::Rejected(rejection)) if rejection.code == Code::TooLarge => {
-            warn_of_stale_indexes(path, &rejection);
-            return Ok(());
+    match rebuild() {
+        Err(OperationError::Rejected(cause)) => warn_of_stale_indexes(path, &cause),
+        Err(OperationError::Failed(error)) if !is_corruption(&error) => {
+            return Err(io::Error::other(format!("cannot rebuild the indexes of {}: {error}", path.display())));
         }
-        Err(OperationError::Rejected(rejection)) => rejection.detail,
-        Err(OperationError::Failed(error)) if !is_corruption(&error) => error.to_string(),
-        Ok(()) | Err(OperationError::Failed(_)) => return Ok(()),
-    };
-    Err(io::Error::other(format!("SQLite {} cannot rebuild the indexes of {}: {cause}", own(), path.display())))
+        Ok(()) | Err(OperationError::Failed(_)) => {}
+    }
+    Ok(())
 }
 
 /// Calls [`reindex_file`] for each database in a directory.
@@ -72,7 +70,7 @@ impl super::Scrubber {
                 return Some(FingerprintRead::Gone);
             }
             self.catalogue.wait_committed(id, slot)?;
-            let (_, _, state) = self.pool.watermarks.open_reader(id).ok()?;
+            let (_, state) = self.pool.watermarks.open_own_tables(id).ok()?;
             Some(FingerprintRead::After(state.slot, state.fingerprint.0))
         };
         let all = || files::list(&self.pool.watermarks.directory, ".sqlite3").ok().map(Vec::from_iter);
