@@ -46,7 +46,7 @@ impl fmt::Display for Failure {
 }
 
 /// Why a run ends early.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum Stop {
     Failed(Failure),
     /// The databases have filled the disks, and only dropping them can help.

@@ -59,6 +59,8 @@ pub struct Database {
     pub media: BTreeMap<String, Vec<u8>>,
     /// False after a write whose effect the model cannot know. The file then only guides the generator.
     pub is_exact: bool,
+    /// Whether it has had a quota of its own, or comes from a database that had one.
+    pub may_have_quota: bool,
     pub marks: Vec<Mark>,
 }
 
@@ -72,16 +74,25 @@ impl Database {
     pub fn new(bytes: &[u8]) -> Database {
         let file = NamedTempFile::with_prefix("d3b-model-").expect("failed to create model file");
         std::fs::write(&file, bytes).expect("failed to write model file");
-        Database { file, media: BTreeMap::new(), is_exact: true, marks: Vec::new() }
+        Database { file, media: BTreeMap::new(), is_exact: true, may_have_quota: false, marks: Vec::new() }
     }
 
     pub fn bytes(&self) -> Vec<u8> {
         std::fs::read(&self.file).expect("failed to read model file")
     }
 
+    pub fn size(&self) -> u64 {
+        self.file.as_file().metadata().expect("failed to read model file").len()
+    }
+
     /// Copies everything but the marks.
     pub fn copy(&self) -> Database {
-        Database { media: self.media.clone(), is_exact: self.is_exact, ..Database::new(&self.bytes()) }
+        Database {
+            media: self.media.clone(),
+            is_exact: self.is_exact,
+            may_have_quota: self.may_have_quota,
+            ..Database::new(&self.bytes())
+        }
     }
 
     pub fn mark(&self, index: usize) -> Option<&Mark> {

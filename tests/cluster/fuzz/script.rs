@@ -158,12 +158,12 @@ pub enum Route {
 
 pub const FUNCTION_RESULT: &str = "client";
 
-/// How closely d3b must follow the model. A quota or a limit may refuse any request.
+/// How closely d3b must follow the model. A quota or a full disk may refuse any request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Expect {
     Same,
-    /// d3b may refuse a statement that it does not support.
+    /// d3b may refuse a statement that it does not support, or that exceeds a limit.
     SameOrDenied,
     /// The statements depend on time or randomness. From here on, the database is only compared with its copies.
     Unpredictable,

@@ -54,7 +54,11 @@ fn media_row(id: &str, bytes: &[u8]) -> Value {
 impl Run<'_> {
     /// Runs a linearizable read that must succeed. `url` is that of a database.
     pub(super) fn query(&mut self, url: &str, sql: &str) -> Checked<TestResponse> {
-        successful(self.system.read("POST", &format!("{url}/query"), &statement(sql))?)
+        let response = successful(self.system.read("POST", &format!("{url}/query"), &statement(sql))?)?;
+        match body(&response).get("error") {
+            Some(error) => Oracle::Response.fail("a read failed after its first rows", error),
+            None => Ok(response),
+        }
     }
 
     fn tables(&mut self, url: &str) -> Checked<Rows> {
@@ -92,7 +96,18 @@ impl Run<'_> {
             self.check_names(Oracle::Model, &self.system.url(machine, ""))?;
             self.system.status(machine)?;
         }
-        self.system.wait_for_bystander().map(drop)
+        // The bystander's own client is content if any replica serves it.
+        let rows = self.system.wait_for_bystander()?;
+        for machine in self.system.healthy() {
+            self.check_bystander(Oracle::Bystander, &self.system.url(machine, ""), rows)?;
+        }
+        Ok(())
+    }
+
+    fn check_bystander(&mut self, oracle: Oracle, endpoint: &str, rows: u64) -> Checked {
+        let sql = format!("SELECT count(*) FROM t WHERE x <= {rows}");
+        let found = self.query(&format!("{endpoint}/v1/db/{BYSTANDER}"), &sql)?.rows();
+        oracle.compare("acknowledged rows are missing", endpoint, elements(&found), &[json!([rows])])
     }
 
     pub(super) fn check_database(&mut self, db: &str) -> Checked {
@@ -162,9 +177,7 @@ impl Run<'_> {
             let expected = self.contents(&self.system.any_url(&format!("/v1/db/{db}")))?;
             Oracle::Restore.compare("a restored database differs", &db, &found, &expected)?;
         }
-        let sql = format!("SELECT count(*) FROM t WHERE x <= {bystander_rows}");
-        let found = self.query(&format!("{endpoint}/v1/db/{BYSTANDER}"), &sql)?.rows();
         self.count("checks: restore");
-        Oracle::Restore.compare("a restored database differs", BYSTANDER, elements(&found), &[json!([bystander_rows])])
+        self.check_bystander(Oracle::Restore, endpoint, bystander_rows)
     }
 }

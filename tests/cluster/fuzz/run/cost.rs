@@ -39,6 +39,9 @@ impl Run<'_> {
         })?;
         let (Some(used), Some(steps)) = (used, steps) else { return Ok(()) };
         self.count("checks: cost");
+        if used.is_zero() {
+            return Oracle::Cost.fail("a write is not charged", &request.statements[0]);
+        }
         if used > FACTOR * plain + PER_REQUEST + PER_STATEMENT * request.statements.len() as u32 + PER_STEP * steps {
             let verb: Vec<&str> = request.statements[0].split(' ').take(2).collect();
             let detail = format!("{used:?} of CPU time, but {plain:?} and {steps} steps in SQLite");

@@ -20,11 +20,20 @@ enum Required {
 }
 
 impl Run<'_> {
-    /// Sends a write, and returns whether it took effect.
-    fn change(&mut self, method: &str, path: &str, body: impl AsRef<[u8]>, required: Required) -> Checked<bool> {
-        let response = self.system.write(method, path, body.as_ref())?;
+    /// Sends a write to a path below a database, and returns whether it took effect.
+    fn change(
+        &mut self,
+        method: &str,
+        db: &str,
+        path: &str,
+        body: impl AsRef<[u8]>,
+        required: Required,
+    ) -> Checked<bool> {
+        let response = self.system.write(method, &format!("/v1/db/{db}{path}"), body.as_ref())?;
         let code = code(&response);
-        if self.is_limit(&code) || matches!(required, Required::SuccessOr(it) | Required::Error(it) if it == code) {
+        let may_grow = method != "DELETE" && !matches!(path, "/rename" | "/quota");
+        let is_limit = self.lacks_space(db, &code) && (may_grow || code == "disk-full");
+        if is_limit || matches!(required, Required::SuccessOr(it) | Required::Error(it) if it == code) {
             self.count(format!("refusals: {code}"));
             return Ok(false);
         }
@@ -51,7 +60,8 @@ impl Run<'_> {
         statements.iter().for_each(|sql| drop(session.run(sql)));
         let is_intact = session.run("PRAGMA integrity_check").is_ok_and(|rows| rows == [json!(["ok"])]);
         let required = if is_intact { Required::Success } else { Required::SuccessOr("not-a-database") };
-        if self.change("PUT", &format!("/v1/db/{db}/file"), database.bytes(), required)? {
+        if self.change("PUT", db, "/file", database.bytes(), required)? {
+            database.may_have_quota = self.model.get(db).is_some_and(|replaced| replaced.may_have_quota);
             database.media = self.model.remove(db).map(|replaced| replaced.media).unwrap_or_default();
             self.model.insert(db.to_owned(), database);
         }
@@ -71,9 +81,10 @@ impl Run<'_> {
     pub(super) fn branch(&mut self, db: &str, name: &str, mark: Option<usize>) -> Checked {
         let Some(source) = self.model.get(db) else { return Ok(()) };
         let mark = mark.and_then(|index| source.mark(index));
-        let copy = mark.map_or(source, |mark| &mark.state).copy();
+        let mut copy = mark.map_or(source, |mark| &mark.state).copy();
+        copy.may_have_quota = source.may_have_quota;
         let body = json!({ "name": name, "slot": mark.map(|mark| mark.slot) }).to_string();
-        if self.change("POST", &format!("/v1/db/{db}/branches"), body, self.if_unused(name))? {
+        if self.change("POST", db, "/branches", body, self.if_unused(name))? {
             self.model.insert(name.to_owned(), copy);
             self.check_database(name)?;
         }
@@ -84,7 +95,8 @@ impl Run<'_> {
         let Some(mark) = self.model.get(db).and_then(|database| database.mark(mark)) else { return Ok(()) };
         let mut state = mark.state.copy();
         let body = json!({ "slot": mark.slot }).to_string();
-        if self.change("POST", &format!("/v1/db/{db}/rollback"), body, Required::Success)? {
+        if self.change("POST", db, "/rollback", body, Required::Success)? {
+            state.may_have_quota = self.database(db).may_have_quota;
             state.marks = std::mem::take(&mut self.database(db).marks);
             self.model.insert(db.to_owned(), state);
             self.check_database(db)?;
@@ -96,7 +108,7 @@ impl Run<'_> {
     pub(super) fn rename(&mut self, db: &str, name: &str) -> Checked {
         let body = json!({ "name": name }).to_string();
         if self.model.contains_key(db)
-            && self.change("POST", &format!("/v1/db/{db}/rename"), body, self.if_unused(name))?
+            && self.change("POST", db, "/rename", body, self.if_unused(name))?
             && let Some(database) = self.model.remove(db)
         {
             self.model.insert(name.to_owned(), database);
@@ -105,23 +117,31 @@ impl Run<'_> {
     }
 
     pub(super) fn drop_database(&mut self, db: &str) -> Checked {
-        if self.change("DELETE", &format!("/v1/db/{db}"), "", self.if_exists(db))? {
+        if self.change("DELETE", db, "", "", self.if_exists(db))? {
             self.model.remove(db);
         }
         Ok(())
     }
 
     pub(super) fn set_quota(&mut self, db: Option<&str>, size: Option<u64>) -> Checked {
-        self.has_quotas = true;
-        let path = db.map_or("/v1/quota".to_owned(), |db| format!("/v1/db/{db}/quota"));
-        let required = db.map_or(Required::Success, |db| self.if_exists(db));
-        self.change("PUT", &path, json!({ "size": size }).to_string(), required).map(drop)
+        let body = json!({ "size": size }).to_string();
+        if let Some(db) = db {
+            if self.change("PUT", db, "/quota", body, self.if_exists(db))? {
+                self.database(db).may_have_quota |= size.is_some();
+            }
+            return Ok(());
+        }
+        let response = self.system.write("PUT", "/v1/quota", body.as_bytes())?;
+        if !(code(&response) == "disk-full" && self.system.has_own_disks()) {
+            successful(response)?;
+            self.has_default_quota = size.is_some();
+        }
+        Ok(())
     }
 
     pub(super) fn put_media(&mut self, db: &str, id: &str, size: usize) -> Checked {
         let bytes: Vec<u8> = format!("{size} {id}").bytes().cycle().take(size).collect();
-        let path = format!("/v1/db/{db}{}", media_path(id));
-        if self.model.contains_key(db) && self.change("PUT", &path, &bytes, Required::Success)? {
+        if self.model.contains_key(db) && self.change("PUT", db, &media_path(id), &bytes, Required::Success)? {
             self.database(db).media.insert(id.to_owned(), bytes);
         }
         Ok(())
@@ -131,7 +151,7 @@ impl Run<'_> {
         let Some(database) = self.model.get(db) else { return Ok(()) };
         let required =
             if database.media.contains_key(id) { Required::Success } else { Required::Error("media-not-found") };
-        if self.change("DELETE", &format!("/v1/db/{db}{}", media_path(id)), "", required)? {
+        if self.change("DELETE", db, &media_path(id), "", required)? {
             self.database(db).media.remove(id);
         }
         Ok(())

@@ -29,14 +29,17 @@ impl Stream {
         for _ in 0..=ROUNDS_MAX {
             let functions = json!({ "declared": declared, "results": results, "context": context });
             let request = json!({ "type": "execute", "stmt": { "sql": sql, "functions": functions } });
-            let Some(result) = self.send(system, &request) else { break };
+            let result = match self.send(system, &request) {
+                Ok(result) => result,
+                Err(cause) => return Reply::Lost(cause),
+            };
             let error = &result["error"];
             if error.is_null() {
                 let rows = elements(&result["response"]["result"]["rows"]).iter();
                 return Reply::Results(vec![rows.map(|row| elements(row).iter().map(decode).collect()).collect()]);
             }
             if matches!(error["problem"]["status"].as_u64(), Some(503 | 504)) {
-                break;
+                return Reply::Lost(error.to_string());
             }
             if error["code"] != "FUNCTION_RESULTS_MISSING" {
                 return Reply::Error(error.get("problem").unwrap_or(error).clone());
@@ -44,23 +47,24 @@ impl Stream {
             context = error["context"].clone();
             results.extend(elements(&error["calls"]).iter().map(|it| json!({ "call": it["id"], "outcome": outcome })));
         }
-        Reply::Lost
+        Reply::Error(json!({ "message": "the function calls never ended" }))
     }
 
     /// Rolls back the open transaction, if any.
     pub fn close(mut self, system: &System) {
-        self.send(system, &json!({ "type": "close" }));
+        // If this fails, the transaction expires.
+        let _ = self.send(system, &json!({ "type": "close" }));
     }
 
-    fn send(&mut self, system: &System, request: &Value) -> Option<Value> {
+    fn send(&mut self, system: &System, request: &Value) -> Result<Value, String> {
         let pipeline = json!({ "baton": self.baton, "requests": [request] }).to_string();
-        let response = system.attempt("POST", &self.url, None, pipeline.as_bytes()).ok()?;
+        let response = system.attempt("POST", &self.url, None, pipeline.as_bytes())?;
         let mut body = body(&response);
         if response.status != 200 || body.is_null() {
-            return Some(json!({ "error": { "message": response.text() } }));
+            return Ok(json!({ "error": { "message": response.text() } }));
         }
         self.baton = body["baton"].take();
-        Some(body["results"][0].take())
+        Ok(body["results"][0].take())
     }
 }
 

@@ -23,6 +23,11 @@ use crate::system::System;
 /// Most malformed requests get no response, because the server is waiting for more input.
 const MALFORMED_TIMEOUT: Duration = Duration::from_millis(150);
 
+/// No timer of the server ends a request or a transaction sooner.
+const SHORTEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+const LARGE_DATABASE_BYTES: u64 = 2 << 20;
+
 /// How often each kind of step, outcome or check occurred, and where the time went.
 pub type Counts = BTreeMap<String, u64>;
 
@@ -31,7 +36,10 @@ pub struct Run<'a> {
     model: Model,
     /// By database name. A subscriber stays when another database takes the name.
     subscribers: BTreeMap<String, Subscriber>,
-    has_quotas: bool,
+    has_default_quota: bool,
+    /// Whether a database has been so large that its changes could exceed what a change feed retains.
+    may_trim_feeds: bool,
+    step_started: Instant,
     counts: &'a mut Counts,
 }
 
@@ -66,13 +74,23 @@ pub fn play(
 impl<'a> Run<'a> {
     pub fn start(setup: &Setup, patience: Duration, counts: &'a mut Counts) -> Checked<Run<'a>> {
         let system = System::start(setup, patience)?;
-        Ok(Run { system, model: Model::new(), subscribers: BTreeMap::new(), has_quotas: false, counts })
+        Ok(Run {
+            system,
+            model: Model::new(),
+            subscribers: BTreeMap::new(),
+            has_default_quota: false,
+            may_trim_feeds: false,
+            step_started: Instant::now(),
+            counts,
+        })
     }
 
     pub fn execute(&mut self, step: &Step) -> Checked {
         self.count(format!("steps: {}", step.kind()));
         let started = Instant::now();
+        self.step_started = started;
         let result = self.dispatch(step);
+        self.may_trim_feeds |= self.model.values().any(|database| database.size() > LARGE_DATABASE_BYTES);
         *self.counts.entry(format!("time in ms: {}", step.kind())).or_default() += started.elapsed().as_millis() as u64;
         // A replica's log is closer to the cause than the response that a client got.
         self.system.watch().and(result)
@@ -121,15 +139,19 @@ impl<'a> Run<'a> {
         *self.counts.entry(what.into()).or_default() += 1;
     }
 
-    /// Whether an error code refuses a request for lack of a resource. The model does not predict that, but the
+    /// Whether an error code refuses a write to `db` for lack of space. The model does not predict sizes, but the
     /// request must have no effect on any replica.
-    fn is_limit(&self, code: &str) -> bool {
+    fn lacks_space(&self, db: &str, code: &str) -> bool {
         match code {
-            "too-large" | "overloaded" | "request-timeout" => true,
-            "quota-exceeded" => self.has_quotas,
+            "quota-exceeded" => self.has_default_quota || self.model.get(db).is_some_and(|it| it.may_have_quota),
             "disk-full" => self.system.has_own_disks(),
             _ => false,
         }
+    }
+
+    /// Whether a timeout or a fault can explain that a request of this step got no result.
+    fn may_be_unavailable(&self) -> bool {
+        self.step_started.elapsed() >= SHORTEST_TIMEOUT || self.system.is_impaired()
     }
 
     fn malformed(&mut self, machine: u32, text: &str, half_close: bool) -> Checked {

@@ -15,19 +15,20 @@ use crate::script::{Expect, Request, Route};
 /// Parts of the messages of documented differences from SQLite that have no code or reason of their own.
 const DOCUMENTED_REFUSALS: &[&str] = &["the application's", "would choose the next rowid at random"];
 
+#[derive(Debug, Clone)]
 pub enum Reply {
     /// The rows of each statement.
     Results(Vec<Rows>),
     /// A problem document.
     Error(Value),
-    /// No definite response.
-    Lost,
+    /// Why there was no definite response.
+    Lost(String),
 }
 
 impl From<TestResponse> for Reply {
     fn from(response: TestResponse) -> Reply {
         let mut body = body(&response);
-        if response.status >= 400 {
+        if response.status >= 400 || !body.is_object() {
             return Reply::Error(body);
         }
         // A streamed result can fail after its first rows.
@@ -112,7 +113,10 @@ impl Run<'_> {
                 let symptom = format!("a statement failed with {}", problem_code(&problem));
                 return Oracle::Response.fail(symptom, format!("{what}: {problem}"));
             }
-            Reply::Lost => {
+            Reply::Lost(cause) if !self.may_be_unavailable() => {
+                return Oracle::Liveness.fail("a healthy cluster dropped a statement", format!("{what}: {cause}"));
+            }
+            Reply::Lost(_) => {
                 self.count("results: lost");
                 return Ok(Verdict::Skipped);
             }
@@ -152,14 +156,13 @@ impl Run<'_> {
     fn is_refusal(&self, request: &Request, problem: &Value) -> bool {
         let may_deny = request.expect != Expect::Same || !self.model[&request.db].is_exact;
         match problem_code(problem) {
-            "statement-denied" | "bad-request" => may_deny,
+            "statement-denied" | "bad-request" | "too-large" | "overloaded" => may_deny,
             "sql-error" | "constraint" => {
                 let detail = problem["detail"].as_str().unwrap_or_default();
                 may_deny && DOCUMENTED_REFUSALS.iter().any(|words| detail.contains(words))
             }
-            // On a slow machine, a transaction may time out.
-            "transaction-not-found" => true,
-            code => self.is_limit(code),
+            "transaction-not-found" | "request-timeout" | "busy" => self.may_be_unavailable(),
+            code => self.lacks_space(&request.db, code),
         }
     }
 
@@ -179,7 +182,7 @@ impl Run<'_> {
         session.connection.execute_batch(&begin).expect("failed to begin transaction");
         let url = self.url(request, &format!("query?transaction={id}"));
         for sql in &request.statements {
-            let reply = self.system.attempt("POST", &url, None, &statement(sql)).map_or(Reply::Lost, Reply::from);
+            let reply = self.system.attempt("POST", &url, None, &statement(sql)).map_or_else(Reply::Lost, Reply::from);
             let verdict = self.judge(request, sql, reply, |_| Ok(vec![session.run(sql)?]))?;
             if verdict == Verdict::Skipped || !session.in_transaction() {
                 return Ok(());
@@ -201,7 +204,7 @@ impl Run<'_> {
         for sql in &request.statements {
             let reply = stream.execute(&self.system, sql, functions);
             // A pipeline has no idempotency key, so nothing can settle the outcome.
-            self.database(&request.db).is_exact &= !matches!(reply, Reply::Lost);
+            self.database(&request.db).is_exact &= !matches!(reply, Reply::Lost(_));
             if self.judge(request, sql, reply, |_| Ok(vec![session.run(sql)?]))? == Verdict::Skipped {
                 break;
             }
@@ -213,10 +216,13 @@ impl Run<'_> {
     /// As in SQLite's WAL mode, a transaction that only reads does not need the write lock.
     pub(super) fn read_while_locked(&mut self, request: &Request) -> Checked {
         let mut holder = self.open_stream(request);
-        holder.execute(&self.system, "BEGIN IMMEDIATE", &[]);
+        let locked = holder.execute(&self.system, "BEGIN IMMEDIATE", &[]);
+        self.judge(request, "BEGIN IMMEDIATE", locked, |_| Ok(Vec::new()))?;
         let mut reader = self.open_stream(request);
-        reader.execute(&self.system, "PRAGMA busy_timeout = 0", &[]);
-        reader.execute(&self.system, "BEGIN", &[]);
+        for sql in ["PRAGMA busy_timeout = 0", "BEGIN"] {
+            let reply = reader.execute(&self.system, sql, &[]);
+            self.judge(request, sql, reply, |_| Ok(Vec::new()))?;
+        }
         for sql in &request.statements {
             let reply = reader.execute(&self.system, sql, &[]);
             if let Reply::Error(problem) = &reply

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use d3b_tests::TestResponse;
 use serde_json::{Value, json};
 
 use super::Run;
@@ -55,7 +56,7 @@ impl Run<'_> {
 
         let now = self.query(&url, "SELECT 1")?;
         if let Some(feed) = feed {
-            self.check_feed(&url, feed, now.slot(), &tables)?;
+            self.check_feed(&url, feed, &now, &tables)?;
         }
         // This also enables the change feed.
         let expected = select(&format!("{} WHERE v < {}", shape.table, shape.below)).unwrap_or_default();
@@ -68,21 +69,28 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn check_feed(&mut self, url: &str, mut feed: FeedCopy, slot: u64, expected: &Tables) -> Checked {
+    fn check_feed(&mut self, url: &str, mut feed: FeedCopy, now: &TestResponse, expected: &Tables) -> Checked {
+        let slot = now.slot();
         if feed.slot >= slot {
             return Ok(());
         }
         let url = format!("{url}/changes?from={}&to={slot}&history={}", feed.slot + 1, feed.history);
         let response = self.system.get(&url)?;
         // The database that now has the name has another history, or no feed.
-        if matches!(&*code(&response), "slot-compacted" | "precondition") {
+        let is_replaced = now.header("d3b-history") != Some(&feed.history);
+        let must_resync = match &*code(&response) {
+            "slot-compacted" => is_replaced || self.may_trim_feeds,
+            "precondition" => is_replaced,
+            _ => false,
+        };
+        if must_resync {
             self.count("resyncs: change feed");
             return Ok(());
         }
-        let mut has_ended = false;
+        let mut last = Value::Null;
         for line in String::from_utf8_lossy(&successful(response)?.body).lines() {
             let line: Value = serde_json::from_str(line).unwrap_or_default();
-            has_ended = line["end"] == true;
+            last.clone_from(&line);
             if line["op"] == "left-out" {
                 feed.tables.retain(|table, _| line["table"].as_str().is_some_and(|it| it != *table));
             }
@@ -95,12 +103,13 @@ impl Run<'_> {
             }
             rows.extend(line.get("new").map(as_array));
         }
-        if has_ended {
-            for (table, rows) in feed.tables {
-                Oracle::Subscriber.compare("the change feed differs", table, &sorted(rows), &expected[table])?;
-            }
+        if last["end"] != true {
+            return Oracle::Subscriber.fail("the change feed ends early", last);
         }
-        self.count(if has_ended { "checks: change feed" } else { "resyncs: change feed" });
+        for (table, rows) in feed.tables {
+            Oracle::Subscriber.compare("the change feed differs", table, &sorted(rows), &expected[table])?;
+        }
+        self.count("checks: change feed");
         Ok(())
     }
 

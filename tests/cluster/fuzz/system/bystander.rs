@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use d3b_tests::Http;
 use serde_json::json;
 
-use crate::failure::{Checked, Oracle, body};
+use crate::failure::{Checked, Oracle, Stop, body, code};
 
 pub const BYSTANDER: &str = "bystander";
 
@@ -27,7 +27,7 @@ struct Progress {
     rows: u64,
     last_success: Instant,
     /// The first wrong result or outage.
-    problem: Option<&'static str>,
+    problem: Option<Stop>,
 }
 
 impl Bystander {
@@ -49,14 +49,9 @@ impl Bystander {
                 let row = shared.lock().expect("mutex poisoned").rows + 1;
                 let count = insert_and_count(&http, endpoint, row);
                 let mut progress = shared.lock().expect("mutex poisoned");
-                match count {
-                    Some(count) if count == row => {
-                        progress.rows = row;
-                        progress.last_success = Instant::now();
-                    }
-                    Some(_) => progress.problem = Some("acknowledged rows are missing"),
-                    None if progress.last_success.elapsed() > patience => progress.problem = Some("no response"),
-                    None => {}
+                if let Err(problem) = count.and_then(|count| progress.record(count, patience)) {
+                    progress.problem = Some(problem);
+                    return;
                 }
             }
         });
@@ -75,14 +70,38 @@ impl Bystander {
     }
 
     pub fn check(&self) -> Checked {
-        let progress = self.progress.lock().expect("mutex poisoned");
-        progress.problem.map_or(Ok(()), |it| Oracle::Bystander.fail(it, format!("after {} rows", progress.rows)))
+        self.progress.lock().expect("mutex poisoned").problem.clone().map_or(Ok(()), Err)
     }
 }
 
-fn insert_and_count(http: &Http, endpoint: &str, row: u64) -> Option<u64> {
+impl Progress {
+    fn record(&mut self, count: Option<u64>, patience: Duration) -> Checked {
+        let detail = format!("after {} rows", self.rows);
+        match count {
+            Some(count) if count == self.rows + 1 => {
+                self.rows = count;
+                self.last_success = Instant::now();
+                Ok(())
+            }
+            Some(_) => Oracle::Bystander.fail("acknowledged rows are missing", detail),
+            None if self.last_success.elapsed() > patience => Oracle::Bystander.fail("no response", detail),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns `None` if the replica is unavailable.
+fn insert_and_count(http: &Http, endpoint: &str, row: u64) -> Checked<Option<u64>> {
     let url = format!("{endpoint}/v1/db/{BYSTANDER}/query");
-    let run = |sql: &str| http.try_post(&url, None, &json!({ "sql": sql })).ok().filter(|it| it.status == 200);
-    run(&format!("INSERT OR IGNORE INTO t VALUES({row})"))?;
-    body(&run("SELECT count(*) FROM t")?)["rows"][0][0].as_u64()
+    let run = |sql: &str| match http.try_post(&url, None, &json!({ "sql": sql })) {
+        Ok(response) if response.status == 200 => Ok(Some(body(&response))),
+        Ok(response) if !matches!(response.status, 408 | 429 | 503 | 504 | 507) => {
+            Oracle::Bystander.fail(format!("a request failed with {}", code(&response)), response.text())
+        }
+        _ => Ok(None),
+    };
+    if run(&format!("INSERT OR IGNORE INTO t VALUES({row})"))?.is_none() {
+        return Ok(None);
+    }
+    Ok(run("SELECT count(*) FROM t")?.and_then(|result| result["rows"][0][0].as_u64()))
 }

@@ -24,6 +24,8 @@ const KEYS_LOST: &str = "its idempotency keys were lost";
 pub struct Health {
     /// Each machine's log, positioned after the last checked line.
     logs: BTreeMap<u32, BufReader<File>>,
+    /// Otherwise no disk can fill up.
+    has_own_disks: bool,
     /// The machines that have reported a full disk.
     pub full_disks: BTreeSet<u32>,
     /// The expected epoch; `None` during a membership change.
@@ -31,6 +33,16 @@ pub struct Health {
 }
 
 impl Health {
+    pub fn new(has_own_disks: bool) -> Health {
+        Health { has_own_disks, ..Health::default() }
+    }
+
+    fn is_due_to_full_disk(&self, machine: u32, text: &str) -> bool {
+        let says_so = ["disk is full", "No space left"].iter().any(|words| text.contains(words));
+        let follows = self.full_disks.contains(&machine) && text.contains(KEYS_LOST);
+        self.has_own_disks && (says_so || follows) && !text.contains("panicked")
+    }
+
     pub fn forget(&mut self, machine: u32) {
         self.logs.remove(&machine);
     }
@@ -46,9 +58,8 @@ impl Health {
             return Oracle::Health.fail("too much memory", format!("machine {machine} used {} MiB", peak >> 20));
         }
         let open = || BufReader::new(File::open(&replica.log).expect("failed to open replica log"));
-        let log = self.logs.entry(machine).or_insert_with(open);
-        while let Some(line) = next_line(log) {
-            if is_about_full_disk(&line) || (self.full_disks.contains(&machine) && line.contains(KEYS_LOST)) {
+        while let Some(line) = next_line(self.logs.entry(machine).or_insert_with(open)) {
+            if self.is_due_to_full_disk(machine, &line) {
                 self.full_disks.insert(machine);
             } else if line.contains("diverged") {
                 return Oracle::Agreement.fail("replicas diverged", format!("machine {machine} logged: {line}"));
@@ -63,13 +74,15 @@ impl Health {
     pub fn check_status(&mut self, machine: u32, status: &Value) -> Checked {
         let members = elements(&status["replicas"]);
         if members.iter().any(|member| member["id"] == status["replica"] && member["disk_full"] == true) {
+            if !self.has_own_disks {
+                return Oracle::Health.fail("a disk is reported as full", status);
+            }
             self.full_disks.insert(machine);
         }
         if !elements(&status["divergent"]).is_empty() {
             return Oracle::Agreement.fail("replicas diverged", status);
         }
-        let was_full = self.full_disks.contains(&machine);
-        let is_explained = |text: String| is_about_full_disk(&text) || (was_full && text.contains(KEYS_LOST));
+        let is_explained = |text: String| self.is_due_to_full_disk(machine, &text);
         if !elements(&status["damaged"]).iter().map(Value::to_string).all(is_explained)
             || members.iter().any(|member| !member["stalled"].is_null())
             || status["state"] == "quarantined"
@@ -105,8 +118,4 @@ fn next_line(log: &mut BufReader<File>) -> Option<String> {
         return None;
     }
     Some(String::from_utf8_lossy(&line).into_owned())
-}
-
-fn is_about_full_disk(text: &str) -> bool {
-    ["disk is full", "No space left"].iter().any(|words| text.contains(words))
 }

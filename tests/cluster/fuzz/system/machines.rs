@@ -151,10 +151,16 @@ impl System {
         Ok(())
     }
 
+    /// Compacts the logs past all that the healthy replicas have applied.
     pub fn compact(&mut self) -> Checked {
-        self.checkpoint()?;
+        let applied = self.status(self.healthy()[0])?["applied"].as_u64().expect("missing applied slot");
         for machine in self.healthy() {
-            successful(self.read("POST", &self.url(machine, "/v1/admin/compact"), b"")?)?;
+            self.wait("the log is compacted", |system| {
+                successful(system.read("POST", &system.url(machine, "/v1/admin/snapshot"), b"")?)?;
+                let response = successful(system.read("POST", &system.url(machine, "/v1/admin/compact"), b"")?)?;
+                let is_compacted = body(&response)["base"].as_u64() >= Some(applied);
+                Ok(if is_compacted { Ok(()) } else { Err(format!("{} is before {applied}", response.text())) })
+            })?;
         }
         Ok(())
     }

@@ -58,7 +58,7 @@ impl System {
             disks: BTreeMap::new(),
             cluster: Cluster::prepare(options),
             backups,
-            health: Health::default(),
+            health: Health::new(setup.disk_mib.is_some()),
             impairment: None,
             filled: BTreeSet::new(),
             http: Http::persistent(patience),
@@ -103,6 +103,10 @@ impl System {
     pub fn any_url(&self, path: &str) -> String {
         let healthy = self.healthy();
         self.url(healthy[self.keys as usize % healthy.len()], path)
+    }
+
+    pub fn is_impaired(&self) -> bool {
+        self.impairment.is_some()
     }
 
     pub fn has_own_disks(&self) -> bool {
@@ -203,7 +207,11 @@ impl System {
         self.wait("a write gets a response", |system| {
             attempts += 1;
             // The refusal of a retry says nothing about the earlier attempts.
-            let is_open = |it: &TestResponse| attempts > 1 && matches!(&*code(it), "disk-full" | "overloaded");
+            let is_open = |it: &TestResponse| match &*code(it) {
+                "busy" | "overloaded" => true,
+                "disk-full" | "request-timeout" => attempts > 1,
+                _ => false,
+            };
             let response = system.attempt(method, url, Some(&key), body);
             Ok(response.and_then(|it| if is_open(&it) { Err(it.text()) } else { Ok(it) }))
         })
