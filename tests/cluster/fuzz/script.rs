@@ -36,6 +36,14 @@ pub enum Step {
     Measure(Request),
     /// Sends reads while another client holds the write lock.
     ReadWhileLocked(Request),
+    /// Starts an interactive transaction, which stays open during the following steps.
+    Begin(Request),
+    /// Runs more statements in the oldest open transaction, and commits it.
+    Commit {
+        machine: u32,
+        statements: Vec<String>,
+    },
+    Race(Race),
     /// Sends bytes, one per character, to the HTTP port.
     Malformed {
         machine: u32,
@@ -119,12 +127,42 @@ pub enum Step {
     Check,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
     Kill,
     Pause,
     FullDisk,
+}
+
+/// Concurrent clients of one database.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Race {
+    pub db: String,
+    /// Batches and interactive transactions, which are dealt out to several writers.
+    pub requests: Vec<Request>,
+    pub rival: Option<Rival>,
+    /// Steps for the cluster as a whole, which start while requests are in flight.
+    pub meanwhile: Vec<Step>,
+}
+
+/// An operation on a database that competes with its writers.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Rival {
+    Branch { name: String },
+    Rename { name: String },
+    PutMedia { id: String, size: usize },
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Mode {
+    #[default]
+    Deferred,
+    Immediate,
+    /// The model cannot predict the rowids of this mode.
+    Concurrent,
 }
 
 /// Statements of one client connection.
@@ -149,6 +187,8 @@ pub enum Route {
     Script,
     Transaction {
         foreign_keys: bool,
+        #[serde(default)]
+        mode: Mode,
     },
     /// A Hrana stream. Each user-defined function takes any number of arguments and returns [`FUNCTION_RESULT`].
     Stream {
@@ -174,9 +214,16 @@ impl Step {
         self.into()
     }
 
+    /// Whether it can stop a replica or change the leader.
+    pub fn is_disruptive(&self) -> bool {
+        matches!(self, Step::Fault { .. } | Step::CrashAll | Step::Wipe { .. } | Step::Join | Step::TransferLeadership)
+    }
+
     pub fn request(&self) -> Option<&Request> {
         match self {
-            Step::Sql(request) | Step::Measure(request) | Step::ReadWhileLocked(request) => Some(request),
+            Step::Sql(request) | Step::Measure(request) | Step::ReadWhileLocked(request) | Step::Begin(request) => {
+                Some(request)
+            }
             _ => None,
         }
     }
@@ -184,11 +231,14 @@ impl Step {
     /// The lists from which the shrinker may remove elements.
     pub fn lists(&mut self) -> Vec<&mut Vec<String>> {
         match self {
-            Step::Sql(request) | Step::Measure(request) | Step::ReadWhileLocked(request) => match &mut request.route {
-                Route::Stream { functions } => vec![&mut request.statements, functions],
-                _ => vec![&mut request.statements],
-            },
-            Step::Upload { statements, .. } => vec![statements],
+            Step::Sql(request) | Step::Measure(request) | Step::ReadWhileLocked(request) | Step::Begin(request) => {
+                match &mut request.route {
+                    Route::Stream { functions } => vec![&mut request.statements, functions],
+                    _ => vec![&mut request.statements],
+                }
+            }
+            Step::Upload { statements, .. } | Step::Commit { statements, .. } => vec![statements],
+            Step::Race(race) => race.requests.iter_mut().map(|request| &mut request.statements).collect(),
             _ => Vec::new(),
         }
     }

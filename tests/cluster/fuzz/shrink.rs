@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::script::{Script, Step};
+use crate::script::{Race, Script, Step};
 
 /// Returns a part of `script` for which `fails` still holds, after at most `replays` calls of it.
 pub fn shrink(script: Script, replays: usize, fails: impl FnMut(&Script) -> bool) -> Script {
@@ -13,6 +13,7 @@ pub fn shrink(script: Script, replays: usize, fails: impl FnMut(&Script) -> bool
         shrinker.remove_groups();
         shrinker.remove_chunks(|script| &mut script.steps);
         for step in (0..shrinker.script.steps.len()).rev() {
+            shrinker.simplify_race(step);
             for list in 0..shrinker.script.steps[step].lists().len() {
                 shrinker.remove_chunks(|script| script.steps[step].lists().swap_remove(list));
             }
@@ -71,6 +72,18 @@ impl<F: FnMut(&Script) -> bool> Shrinker<F> {
                 });
             }
             size /= 2;
+        }
+    }
+
+    fn simplify_race(&mut self, step: usize) {
+        fn race(step: &mut Step) -> &mut Race {
+            let Step::Race(race) = step else { unreachable!("the step is a race") };
+            race
+        }
+        if matches!(self.script.steps[step], Step::Race(_)) {
+            self.attempt(|script| race(&mut script.steps[step]).rival = None);
+            self.remove_chunks(|script| &mut race(&mut script.steps[step]).meanwhile);
+            self.remove_chunks(|script| &mut race(&mut script.steps[step]).requests);
         }
     }
 

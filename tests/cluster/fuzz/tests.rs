@@ -42,7 +42,7 @@ fn random_scripts_pass() {
 }
 
 #[track_caller]
-fn assert_fails(result: Checked, oracle: Oracle, symptom: &str) {
+pub fn assert_fails(result: Checked, oracle: Oracle, symptom: &str) {
     let Err(Stop::Failed(failure)) = result else { panic!("{oracle:?} missed the fault: {result:?}") };
     assert!(failure.oracle == oracle && failure.symptom.contains(symptom), "{failure}");
 }

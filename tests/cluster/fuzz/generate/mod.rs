@@ -12,10 +12,11 @@ use std::collections::VecDeque;
 use d3b_tests::rng::Random;
 use grammar::{Generator, Schema};
 use relational::{TABLES, Workload};
+use strum::VariantArray as _;
 
 use crate::exclusions::EXCLUSIONS;
 use crate::model::Model;
-use crate::script::{Expect, Fault, MACHINES, Request, Route, Setup, Step};
+use crate::script::{Expect, Fault, MACHINES, Mode, Race, Request, Rival, Route, Setup, Step};
 use crate::system::SCRATCH;
 
 /// There are few names, so that they are reused. Only the last one gets unpredictable statements.
@@ -36,6 +37,8 @@ const SETTINGS: &[(&str, &[&str])] = &[
     ("write-max", &["1MiB", "1MiB", "4MiB", "64MiB"]),
     ("steps-max", &["10000000", "20000000"]),
     ("transaction-memory", &["16MiB", "128MiB"]),
+    // Other writers wait this long for a transaction that stays open.
+    ("lock-idle-timeout", &["300ms", "1s"]),
     ("log-retain-bytes", &["1MiB", "256MiB"]),
     ("scrub-bytes-per-second", &["0", "1MiB"]),
 ];
@@ -60,6 +63,11 @@ const ACTIONS: &[(u64, Action)] = &[
     (25, |it, target| it.bulk_load(target)),
     (5, |it, target| if it.has_large_tables { it.create_measured() } else { it.bulk_load(target) }),
     (15, |it, target| it.read_while_locked(target)),
+    (12, |it, target| it.begin(target)),
+    (4, |it, target| it.interrupted_transaction(target)),
+    (25, |it, _| it.commit()),
+    (10, |it, target| Step::Race(it.race(target))),
+    (5, |it, target| Step::Race(Race { meanwhile: vec![it.disruption()], ..it.race(target) })),
     (8, |it, target| it.heavy(target)),
     (5, |it, target| Step::Sql(it.request(target, Route::Query, vec!["VACUUM".to_owned()]))),
     (15, |it, _| it.malformed()),
@@ -130,6 +138,8 @@ pub struct Planner<'a> {
     /// Whether all statements are predictable.
     is_pure: bool,
     steps_left: usize,
+    /// The remaining steps of an action that has several.
+    queued: VecDeque<Step>,
     /// The steps that follow the random ones.
     ending: VecDeque<Step>,
 }
@@ -173,6 +183,7 @@ impl<'a> Planner<'a> {
             actions,
             has_large_tables,
             steps_left: options.steps,
+            queued: VecDeque::new(),
             ending,
         }
     }
@@ -180,14 +191,25 @@ impl<'a> Planner<'a> {
     pub fn next(&mut self, model: &Model) -> Option<Step> {
         // Each round uses up a step.
         loop {
-            let step = if self.steps_left == 0 { self.ending.pop_front()? } else { self.random_step(model) };
+            let mut step = match self.queued.pop_front() {
+                Some(step) => step,
+                None if self.steps_left == 0 => self.ending.pop_front()?,
+                None => self.random_step(model),
+            };
             self.steps_left = self.steps_left.saturating_sub(1);
-            let mut active = EXCLUSIONS.iter().filter(|it| !self.options.included.iter().any(|name| name == it.name));
-            let is_skipped = self.options.skipped.iter().any(|kind| kind == step.kind());
-            if !is_skipped && !active.any(|exclusion| (exclusion.covers)(&self.setup, &step)) {
+            if let Step::Race(race) = &mut step {
+                race.meanwhile.retain(|step| self.allows(step));
+            }
+            if self.allows(&step) {
                 return Some(step);
             }
         }
+    }
+
+    fn allows(&self, step: &Step) -> bool {
+        let mut active = EXCLUSIONS.iter().filter(|it| !self.options.included.iter().any(|name| name == it.name));
+        let is_skipped = self.options.skipped.iter().any(|kind| kind == step.kind());
+        !is_skipped && !active.any(|exclusion| (exclusion.covers)(&self.setup, step))
     }
 
     fn random_step(&mut self, model: &Model) -> Step {
@@ -263,6 +285,81 @@ impl<'a> Planner<'a> {
         Step::Sql(Request { expect: Expect::Same, ..self.request(target, route, statements) })
     }
 
+    /// Relational statements in an interactive transaction.
+    fn transaction(&mut self, target: &Target) -> Request {
+        let mode = *self.random.pick(&[
+            Mode::Deferred,
+            Mode::Immediate,
+            if self.sql.pure { Mode::Deferred } else { Mode::Concurrent },
+        ]);
+        let expect = if mode == Mode::Concurrent { Expect::Unpredictable } else { Expect::Same };
+        let route = Route::Transaction { foreign_keys: self.random.percent(60), mode };
+        let mut statements = self.workload.statements(true);
+        statements.insert(0, format!("SELECT * FROM {} ORDER BY id", self.pick(&TABLES)));
+        Request { expect, ..self.request(target, route, statements) }
+    }
+
+    fn begin(&mut self, target: &Target) -> Step {
+        let mut request = self.transaction(target);
+        if self.random.percent(40) {
+            request.statements.truncate(1);
+        }
+        Step::Begin(request)
+    }
+
+    fn commit(&mut self) -> Step {
+        let statements = if self.random.percent(50) { self.workload.statements(false) } else { Vec::new() };
+        Step::Commit { machine: self.machine(), statements }
+    }
+
+    /// Takes the database from an open transaction, and puts one with the same contents in its place.
+    fn interrupted_transaction(&mut self, target: &Target) -> Step {
+        let db = || target.db();
+        let name = self.name();
+        let back = Step::Rename { db: name.clone(), name: db() };
+        self.queued.extend(match self.random.below(4) {
+            0 => vec![Step::Rename { db: db(), name }, back],
+            1 => vec![Step::Branch { db: db(), name, mark: None }, Step::Drop { db: db() }, back],
+            2 => vec![Step::Mark { db: db() }, Step::Rollback { db: db(), mark: 0 }],
+            _ => vec![Step::Upload { db: db(), like: Some(db()), statements: Vec::new() }],
+        });
+        let commit = self.commit();
+        self.queued.push_back(commit);
+        self.begin(target)
+    }
+
+    fn race(&mut self, target: &Target) -> Race {
+        let count = if self.options.is_light { 12 } else { self.size(3, 6) };
+        let requests = (0..count).map(|_| self.concurrent_request(target)).collect();
+        let rival = match self.random.below(6) {
+            0 | 1 => Some(Rival::Branch { name: self.name() }),
+            2 => Some(Rival::Rename { name: self.name() }),
+            3 => Some(Rival::PutMedia { id: self.pick(MEDIA_IDS), size: self.size(0, 18) as usize }),
+            _ => None,
+        };
+        Race { db: target.db(), requests, rival, meanwhile: Vec::new() }
+    }
+
+    fn concurrent_request(&mut self, target: &Target) -> Request {
+        if self.random.percent(40) {
+            return self.transaction(target);
+        }
+        let route = Route::Batch { deferred_foreign_keys: self.random.percent(25) };
+        let mut statements = self.workload.statements(false);
+        // Most longer batches violate a constraint.
+        statements.truncate(2);
+        Request { expect: Expect::Same, ..self.request(target, route, statements) }
+    }
+
+    fn disruption(&mut self) -> Step {
+        match self.random.below(10) {
+            0 => Step::CrashAll,
+            1 | 2 => Step::TransferLeadership,
+            3 => Step::Restore { continuous: self.random.percent(50) },
+            _ => Step::Fault { machine: self.machine(), fault: *self.random.pick(Fault::VARIANTS) },
+        }
+    }
+
     fn heavy(&mut self, target: &Target) -> Step {
         let statements = vec![self.workload.heavy_statement()];
         Step::Sql(self.request(target, Route::Query, statements))
@@ -278,7 +375,7 @@ impl<'a> Planner<'a> {
             0 => Route::Query,
             1 => Route::Batch { deferred_foreign_keys: self.random.percent(20) },
             2 => Route::Script,
-            3 => Route::Transaction { foreign_keys: self.random.percent(80) },
+            3 => Route::Transaction { foreign_keys: self.random.percent(80), mode: Mode::Deferred },
             _ => return self.stream(target, Vec::new(), statements),
         };
         Step::Sql(self.request(target, route, statements))

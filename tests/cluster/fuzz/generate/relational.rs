@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use d3b_tests::rng::Random;
 
-use crate::script::Route;
+use crate::script::{Mode, Route};
 
 /// The tables with foreign keys and triggers. Each has the columns `id`, `r` and `v`.
 pub const TABLES: [&str; 4] = ["a", "b", "c", "d"];
@@ -17,7 +17,7 @@ const DEFER: &str = "PRAGMA defer_foreign_keys = ON";
 
 /// Whether a table belongs to this workload.
 pub fn owns(table: &str) -> bool {
-    TABLES.contains(&table) || ["wide", "ballast", "found"].contains(&table)
+    TABLES.contains(&table) || ["wide", "ballast", "found", "turns"].contains(&table)
 }
 
 pub struct Workload {
@@ -36,7 +36,7 @@ impl Workload {
     }
 
     /// Creates all tables. `ballast` is for filling the disk; `wide` makes the change feed use a lot of memory;
-    /// `found` receives the results of hostile queries.
+    /// `found` receives the results of hostile queries; `turns` records the order of concurrent writes.
     pub fn schema(&mut self, has_large_tables: bool) -> Vec<String> {
         let mut statements: Vec<String> = TABLES.iter().map(|table| self.create_table(table)).collect();
         if has_large_tables {
@@ -45,6 +45,7 @@ impl Workload {
             statements.push("CREATE TABLE ballast(id INTEGER PRIMARY KEY, bytes)".to_owned());
         }
         statements.push("CREATE TABLE found(x)".to_owned());
+        statements.push("CREATE TABLE turns AS SELECT '' AS taken".to_owned());
         statements.extend((0..self.random.below(3)).map(|_| self.create_trigger()));
         statements
     }
@@ -139,7 +140,7 @@ impl Workload {
     }
 
     /// The statements of one transaction.
-    fn statements(&mut self, with_savepoints: bool) -> Vec<String> {
+    pub fn statements(&mut self, with_savepoints: bool) -> Vec<String> {
         let mut statements = Vec::new();
         let mut depth = 0;
         for _ in 0..self.random.between(1, 5) {
@@ -217,7 +218,10 @@ impl Workload {
             23..53 => (batch, self.statements(false)),
             53..70 => (Route::Script, self.script()),
             70..80 => (Route::Stream { functions: Vec::new() }, self.script()),
-            _ => (Route::Transaction { foreign_keys: self.random.percent(80) }, self.statements(true)),
+            _ => (
+                Route::Transaction { foreign_keys: self.random.percent(80), mode: Mode::Deferred },
+                self.statements(true),
+            ),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher as _};
+use std::time::Instant;
 
 use d3b_tests::{Cluster, ClusterOptions, TestResponse};
 use serde_json::{Value, json};
@@ -40,7 +41,7 @@ fn tables(mut query: impl FnMut(&str) -> Checked<Rows>) -> Checked<Rows> {
     query(&parts.join(" UNION ALL "))
 }
 
-fn local_tables(database: &Database) -> Checked<Rows> {
+pub fn local_tables(database: &Database) -> Checked<Rows> {
     let session = database.connect();
     tables(|sql| session.run(sql).or_else(|error| Oracle::Model.fail("SQLite cannot read a file", error.message)))
 }
@@ -61,7 +62,7 @@ impl Run<'_> {
         }
     }
 
-    fn tables(&mut self, url: &str) -> Checked<Rows> {
+    pub(super) fn tables(&mut self, url: &str) -> Checked<Rows> {
         tables(|sql| Ok(elements(&self.query(url, sql)?.rows()).to_vec()))
     }
 
@@ -75,6 +76,10 @@ impl Run<'_> {
     }
 
     fn check_names(&mut self, oracle: Oracle, endpoint: &str) -> Checked {
+        // A race may be changing the list.
+        if self.contended.is_some() {
+            return Ok(());
+        }
         let list = body(&successful(self.system.get(&format!("{endpoint}/v1/db"))?)?);
         let names = elements(&list["databases"]).iter().map(|database| database["name"].clone());
         let found: Vec<Value> =
@@ -83,8 +88,9 @@ impl Run<'_> {
         oracle.compare("the list of databases differs", endpoint, &found, &expected)
     }
 
+    /// The databases that are at rest.
     fn names(&self) -> Vec<String> {
-        self.model.keys().cloned().collect()
+        self.model.keys().filter(|name| self.contended.as_ref().is_none_or(|it| it.db != **name)).cloned().collect()
     }
 
     pub(super) fn check(&mut self) -> Checked {
@@ -152,6 +158,7 @@ impl Run<'_> {
     }
 
     pub(super) fn restore(&mut self, continuous: bool) -> Checked {
+        let requested = Instant::now();
         let bystander_rows = self.system.wait_for_bystander()?;
         let mut source = None;
         if continuous {
@@ -166,6 +173,7 @@ impl Run<'_> {
         }
         target.start_all();
         self.system.d3bctl(Oracle::Restore, target.d3bctl(), &["restore", &source.unwrap_or(archive)])?;
+        self.record_restored(&target.replica(1).url(""), requested)?;
         self.check_restored(&target.replica(1).url(""), bystander_rows)
     }
 

@@ -1,5 +1,6 @@
 //! Operations on whole databases, their quotas and their media.
 
+use d3b_tests::TestResponse;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
@@ -11,9 +12,13 @@ pub fn media_path(id: &str) -> String {
     format!("/media/{}", utf8_percent_encode(id, NON_ALPHANUMERIC))
 }
 
+pub fn media_bytes(id: &str, size: usize) -> Vec<u8> {
+    format!("{size} {id}").bytes().cycle().take(size).collect()
+}
+
 /// The response that the model requires, unless a limit refuses the request.
 #[derive(Clone, Copy)]
-enum Required {
+pub enum Required {
     Success,
     SuccessOr(&'static str),
     Error(&'static str),
@@ -30,8 +35,18 @@ impl Run<'_> {
         required: Required,
     ) -> Checked<bool> {
         let response = self.system.write(method, &format!("/v1/db/{db}{path}"), body.as_ref())?;
-        let code = code(&response);
         let may_grow = method != "DELETE" && !matches!(path, "/rename" | "/quota");
+        self.took_effect(db, response, may_grow, required)
+    }
+
+    pub(super) fn took_effect(
+        &mut self,
+        db: &str,
+        response: TestResponse,
+        may_grow: bool,
+        required: Required,
+    ) -> Checked<bool> {
+        let code = code(&response);
         let is_limit = self.lacks_space(db, &code) && (may_grow || code == "disk-full");
         if is_limit || matches!(required, Required::SuccessOr(it) | Required::Error(it) if it == code) {
             self.count(format!("refusals: {code}"));
@@ -44,7 +59,7 @@ impl Run<'_> {
         }
     }
 
-    fn if_unused(&self, name: &str) -> Required {
+    pub(super) fn if_unused(&self, name: &str) -> Required {
         if self.model.contains_key(name) { Required::Error("exists") } else { Required::Success }
     }
 
@@ -64,6 +79,7 @@ impl Run<'_> {
             database.may_have_quota = self.model.get(db).is_some_and(|replaced| replaced.may_have_quota);
             database.media = self.model.remove(db).map(|replaced| replaced.media).unwrap_or_default();
             self.model.insert(db.to_owned(), database);
+            self.orphan_transactions(db);
         }
         Ok(())
     }
@@ -99,6 +115,7 @@ impl Run<'_> {
             state.may_have_quota = self.database(db).may_have_quota;
             state.marks = std::mem::take(&mut self.database(db).marks);
             self.model.insert(db.to_owned(), state);
+            self.orphan_transactions(db);
             self.check_database(db)?;
             self.count("checks: rollback");
         }
@@ -107,18 +124,22 @@ impl Run<'_> {
 
     pub(super) fn rename(&mut self, db: &str, name: &str) -> Checked {
         let body = json!({ "name": name }).to_string();
-        if self.model.contains_key(db)
-            && self.change("POST", db, "/rename", body, self.if_unused(name))?
-            && let Some(database) = self.model.remove(db)
-        {
-            self.model.insert(name.to_owned(), database);
+        if self.model.contains_key(db) && self.change("POST", db, "/rename", body, self.if_unused(name))? {
+            self.rename_in_model(db, name);
         }
         Ok(())
+    }
+
+    pub(super) fn rename_in_model(&mut self, db: &str, name: &str) {
+        let database = self.model.remove(db).expect("the database exists");
+        self.model.insert(name.to_owned(), database);
+        self.orphan_transactions(db);
     }
 
     pub(super) fn drop_database(&mut self, db: &str) -> Checked {
         if self.change("DELETE", db, "", "", self.if_exists(db))? {
             self.model.remove(db);
+            self.orphan_transactions(db);
         }
         Ok(())
     }
@@ -140,7 +161,7 @@ impl Run<'_> {
     }
 
     pub(super) fn put_media(&mut self, db: &str, id: &str, size: usize) -> Checked {
-        let bytes: Vec<u8> = format!("{size} {id}").bytes().cycle().take(size).collect();
+        let bytes = media_bytes(id, size);
         if self.model.contains_key(db) && self.change("PUT", db, &media_path(id), &bytes, Required::Success)? {
             self.database(db).media.insert(id.to_owned(), bytes);
         }

@@ -58,7 +58,7 @@ impl Stream {
 
     fn send(&mut self, system: &System, request: &Value) -> Result<Value, String> {
         let pipeline = json!({ "baton": self.baton, "requests": [request] }).to_string();
-        let response = system.attempt("POST", &self.url, None, pipeline.as_bytes())?;
+        let response = system.client.attempt("POST", &self.url, None, pipeline.as_bytes())?;
         let mut body = body(&response);
         if response.status != 200 || body.is_null() {
             return Ok(json!({ "error": { "message": response.text() } }));

@@ -4,15 +4,20 @@ mod contents;
 mod cost;
 mod databases;
 mod hrana;
+mod race;
 mod sql;
 mod subscribers;
+mod transactions;
+mod writer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use d3b_tests::raw::exchange;
+use race::Contended;
 use subscribers::Subscriber;
+use transactions::OpenTransaction;
 
 use crate::failure::{Checked, Failure, Oracle, Stop, code};
 use crate::generate::{DATABASES, MEASURED};
@@ -36,6 +41,10 @@ pub struct Run<'a> {
     model: Model,
     /// By database name. A subscriber stays when another database takes the name.
     subscribers: BTreeMap<String, Subscriber>,
+    open_transactions: VecDeque<OpenTransaction>,
+    contended: Option<Contended>,
+    /// Number of turns given out so far.
+    turns: u64,
     has_default_quota: bool,
     /// Whether a database has been so large that its changes could exceed what a change feed retains.
     may_trim_feeds: bool,
@@ -78,6 +87,9 @@ impl<'a> Run<'a> {
             system,
             model: Model::new(),
             subscribers: BTreeMap::new(),
+            open_transactions: VecDeque::new(),
+            contended: None,
+            turns: 0,
             has_default_quota: false,
             may_trim_feeds: false,
             step_started: Instant::now(),
@@ -100,10 +112,16 @@ impl<'a> Run<'a> {
         if step.request().is_some_and(|it| !self.model.contains_key(&it.db) || it.statements.is_empty()) {
             return Ok(());
         }
+        if step.is_disruptive() {
+            self.open_transactions.iter_mut().for_each(|open| open.may_be_lost = true);
+        }
         match step {
             Step::Sql(request) => self.sql(request),
             Step::Measure(request) => self.measure(request),
             Step::ReadWhileLocked(request) => self.read_while_locked(request),
+            Step::Begin(request) => self.begin(request),
+            Step::Commit { machine, statements } => self.commit(*machine, statements),
+            Step::Race(race) => self.race(race),
             Step::Malformed { machine, bytes, half_close } => self.malformed(*machine, bytes, *half_close),
             Step::Upload { db, like, statements } => self.upload(db, like.as_deref(), statements),
             Step::Download { db } => self.download(db),

@@ -1,4 +1,4 @@
-//! Sends statements by each route. The script is the only writer of its databases, so the model can predict the results.
+//! Sends statements by each route. These steps have one writer at a time, so the model can predict the results.
 //!
 //! d3b goes first, and the model skips what d3b refuses.
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::Run;
 use super::hrana::Stream;
-use crate::failure::{Checked, Oracle, body, elements, problem_code, successful};
+use crate::failure::{Checked, Oracle, body, elements, problem_code};
 use crate::model::{Database, Rows, SqlError};
 use crate::script::{Expect, Request, Route};
 
@@ -23,6 +23,21 @@ pub enum Reply {
     Error(Value),
     /// Why there was no definite response.
     Lost(String),
+}
+
+impl Reply {
+    /// The error code; empty if there is none.
+    pub fn code(&self) -> &str {
+        if let Reply::Error(problem) = self { problem_code(problem) } else { "" }
+    }
+
+    pub fn is_success(&self) -> bool {
+        matches!(self, Reply::Results(_))
+    }
+
+    pub fn is_sql_error(&self) -> bool {
+        matches!(self.code(), "sql-error" | "constraint")
+    }
 }
 
 impl From<TestResponse> for Reply {
@@ -52,6 +67,11 @@ pub fn statement(sql: &str) -> Vec<u8> {
     json!({ "sql": sql }).to_string().into_bytes()
 }
 
+pub fn batch(statements: &[String], deferred_foreign_keys: bool) -> Vec<u8> {
+    let statements: Vec<Value> = statements.iter().map(|sql| json!({ "sql": sql })).collect();
+    json!({ "statements": statements, "deferred_foreign_keys": deferred_foreign_keys }).to_string().into_bytes()
+}
+
 impl Run<'_> {
     pub(super) fn database(&mut self, db: &str) -> &mut Database {
         self.model.get_mut(db).expect("steps without a database are skipped")
@@ -74,7 +94,7 @@ impl Run<'_> {
                 let reply = self.post(request, "script", (statements.join(";\n") + ";").as_bytes())?;
                 self.judge(request, "the script", reply, |db| db.script(statements).map(|()| Vec::new())).map(drop)
             }
-            Route::Transaction { foreign_keys } => self.transaction(request, *foreign_keys),
+            Route::Transaction { .. } => self.transaction(request),
             Route::Stream { functions } => self.stream(request, functions),
         }
     }
@@ -89,9 +109,7 @@ impl Run<'_> {
     }
 
     pub(super) fn post_batch(&mut self, request: &Request, deferred_foreign_keys: bool) -> Checked<Reply> {
-        let statements: Vec<Value> = request.statements.iter().map(|sql| json!({ "sql": sql })).collect();
-        let body = json!({ "statements": statements, "deferred_foreign_keys": deferred_foreign_keys });
-        self.post(request, "batch", body.to_string().as_bytes())
+        self.post(request, "batch", &batch(&request.statements, deferred_foreign_keys))
     }
 
     /// Compares a reply with the error code, or the rows of each statement, that `predict` returns.
@@ -153,7 +171,7 @@ impl Run<'_> {
         Ok(Verdict::Executed)
     }
 
-    fn is_refusal(&self, request: &Request, problem: &Value) -> bool {
+    pub(super) fn is_refusal(&self, request: &Request, problem: &Value) -> bool {
         let may_deny = request.expect != Expect::Same || !self.model[&request.db].is_exact;
         match problem_code(problem) {
             "statement-denied" | "bad-request" | "too-large" | "overloaded" => may_deny,
@@ -164,33 +182,6 @@ impl Run<'_> {
             "transaction-not-found" | "request-timeout" | "busy" => self.may_be_unavailable(),
             code => self.lacks_space(&request.db, code),
         }
-    }
-
-    fn transaction(&mut self, request: &Request, foreign_keys: bool) -> Checked {
-        let options = json!({ "foreign_keys": foreign_keys }).to_string();
-        let opened = successful(self.system.read("POST", &self.url(request, "transactions"), options.as_bytes())?)?;
-        let id = body(&opened)["transaction"].as_str().expect("missing transaction ID").to_owned();
-        let result = self.run_and_commit(request, &id, foreign_keys);
-        // This fails if the transaction has already ended.
-        let _ = self.system.attempt("DELETE", &self.url(request, &format!("transactions/{id}")), None, b"");
-        result
-    }
-
-    fn run_and_commit(&mut self, request: &Request, id: &str, foreign_keys: bool) -> Checked {
-        let session = self.database(&request.db).connect();
-        let begin = format!("PRAGMA foreign_keys = {foreign_keys}; BEGIN");
-        session.connection.execute_batch(&begin).expect("failed to begin transaction");
-        let url = self.url(request, &format!("query?transaction={id}"));
-        for sql in &request.statements {
-            let reply = self.system.attempt("POST", &url, None, &statement(sql)).map_or_else(Reply::Lost, Reply::from);
-            let verdict = self.judge(request, sql, reply, |_| Ok(vec![session.run(sql)?]))?;
-            if verdict == Verdict::Skipped || !session.in_transaction() {
-                return Ok(());
-            }
-        }
-        let url = self.url(request, &format!("transactions/{id}/commit"));
-        let response = self.system.wait("a commit gets a response", |it| Ok(it.attempt("POST", &url, None, b"")))?;
-        self.judge(request, "COMMIT", response.into(), |_| session.run("COMMIT").map(|_| Vec::new())).map(drop)
     }
 
     fn open_stream(&self, request: &Request) -> Stream {
@@ -241,6 +232,6 @@ impl Run<'_> {
 }
 
 /// d3b finds some errors in unusual statements itself. Those have no SQLite code.
-fn is_same_error(request: &Request, problem: &Value, error: &SqlError) -> bool {
+pub fn is_same_error(request: &Request, problem: &Value, error: &SqlError) -> bool {
     problem["sqlite_code"] == error.code || (problem["sqlite_code"].is_null() && request.expect != Expect::Same)
 }

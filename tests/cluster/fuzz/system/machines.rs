@@ -35,7 +35,7 @@ impl System {
         let epoch = self.wait(what, |system| {
             let mut statuses = Vec::new();
             for machine in system.cluster.ids() {
-                if let Err(state) = system.attempt("GET", &system.url(machine, "/readyz"), None, b"") {
+                if let Err(state) = system.client.attempt("GET", &system.url(machine, "/readyz"), None, b"") {
                     return Ok(Err(state));
                 }
                 statuses.push(system.status(machine)?);
@@ -136,7 +136,7 @@ impl System {
 
     /// A transfer may fail, for example during an election.
     pub fn transfer_leadership(&self) {
-        let _ = self.attempt("POST", &self.any_url("/v1/cluster/transfer?timeout=2s"), None, b"{}");
+        let _ = self.client.attempt("POST", &self.any_url("/v1/cluster/transfer?timeout=2s"), None, b"{}");
     }
 
     /// Waits until all that the healthy replicas have applied is durable. No database may hold that back.

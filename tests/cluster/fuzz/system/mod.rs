@@ -1,6 +1,7 @@
 //! The cluster under test: its machines, their faults, and a client that retries while it watches their health.
 
 pub mod bystander;
+pub mod client;
 mod health;
 mod machines;
 
@@ -10,16 +11,17 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bystander::{BYSTANDER, Bystander};
+use client::{Client, conclusive};
 use d3b_tests::faults::mounts::{Mount, unshare_mounts};
 use d3b_tests::process::{ChildProcess, last_lines};
 use d3b_tests::wait::back_off;
-use d3b_tests::{Cluster, ClusterOptions, Http, TestResponse};
+use d3b_tests::{Cluster, ClusterOptions, TestResponse};
 use health::{Health, constant_part};
 use machines::Impairment;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::failure::{Checked, Oracle, Stop, body, code, successful};
+use crate::failure::{Checked, Oracle, Stop, body, successful};
 use crate::script::Setup;
 
 /// The database that malformed requests name.
@@ -36,9 +38,9 @@ pub struct System {
     impairment: Option<Impairment>,
     /// The machines whose disks a fault has filled at some time.
     filled: BTreeSet<u32>,
-    pub http: Http,
+    pub client: Client,
     /// The timeout of every wait.
-    patience: Duration,
+    pub patience: Duration,
     /// Number of idempotency keys used so far.
     keys: u64,
     /// Whether waits go on although the databases have filled the disks.
@@ -61,7 +63,7 @@ impl System {
             health: Health::new(setup.disk_mib.is_some()),
             impairment: None,
             filled: BTreeSet::new(),
-            http: Http::persistent(patience),
+            client: Client::new(patience),
             patience,
             keys: 0,
             is_freeing_space: false,
@@ -170,27 +172,10 @@ impl System {
         })
     }
 
-    /// Sends a request once. Fails if the response only says that the cluster is slow or unavailable.
-    pub fn attempt(&self, method: &str, url: &str, key: Option<&str>, body: &[u8]) -> Result<TestResponse, String> {
-        let content_type = if body.starts_with(b"{") { "application/json" } else { "application/octet-stream" };
-        // With the extension, Hrana errors include those of the REST API.
-        let mut headers = vec![("content-type", content_type), ("d3b-extensions", "library")];
-        headers.extend(key.map(|key| ("idempotency-key", key)));
-        let response = match method {
-            "GET" | "DELETE" => self.http.try_send(method, url, &headers, ()),
-            _ => self.http.try_send(method, url, &headers, body),
-        };
-        match response {
-            Ok(response) if !matches!(response.status, 503 | 504) => Ok(response),
-            Ok(response) => Err(format!("{method} {url}: {}", response.text())),
-            Err(error) => Err(format!("{method} {url}: {error}")),
-        }
-    }
-
     /// Repeats a request without side effects until it gets a definite response.
     pub fn read(&mut self, method: &str, url: &str, body: &[u8]) -> Checked<TestResponse> {
         self.wait("a read gets a response", |system| {
-            let response = system.attempt(method, url, None, body);
+            let response = system.client.attempt(method, url, None, body);
             Ok(response.and_then(|it| if matches!(it.status, 408 | 429 | 507) { Err(it.text()) } else { Ok(it) }))
         })
     }
@@ -203,17 +188,22 @@ impl System {
     pub fn write_to(&mut self, method: &str, url: &str, body: &[u8]) -> Checked<TestResponse> {
         self.keys += 1;
         let key = format!("key-{}", self.keys);
+        self.repeat("a write gets a response", method, url, Some(&key), body)
+    }
+
+    /// Repeats an idempotent write until it gets a definite response.
+    pub fn repeat(
+        &mut self,
+        what: &str,
+        method: &str,
+        url: &str,
+        key: Option<&str>,
+        body: &[u8],
+    ) -> Checked<TestResponse> {
         let mut attempts = 0;
-        self.wait("a write gets a response", |system| {
+        self.wait(what, |system| {
             attempts += 1;
-            // The refusal of a retry says nothing about the earlier attempts.
-            let is_open = |it: &TestResponse| match &*code(it) {
-                "busy" | "overloaded" => true,
-                "disk-full" | "request-timeout" => attempts > 1,
-                _ => false,
-            };
-            let response = system.attempt(method, url, Some(&key), body);
-            Ok(response.and_then(|it| if is_open(&it) { Err(it.text()) } else { Ok(it) }))
+            Ok(system.client.attempt(method, url, key, body).and_then(|it| conclusive(it, attempts > 1)))
         })
     }
 

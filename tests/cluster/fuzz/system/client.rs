@@ -1,0 +1,48 @@
+//! An HTTP client that tells definite responses from the rest.
+
+use std::time::Duration;
+
+use d3b_tests::{Http, TestResponse};
+
+use crate::failure::code;
+
+#[derive(Clone)]
+pub struct Client {
+    http: Http,
+}
+
+impl Client {
+    pub fn new(timeout: Duration) -> Client {
+        Client { http: Http::persistent(timeout) }
+    }
+
+    pub fn with_timeout(&self, timeout: Duration) -> Client {
+        Client::new(timeout)
+    }
+
+    /// Sends a request once. Fails if the response only says that the cluster is slow or unavailable.
+    pub fn attempt(&self, method: &str, url: &str, key: Option<&str>, body: &[u8]) -> Result<TestResponse, String> {
+        let content_type = if body.starts_with(b"{") { "application/json" } else { "application/octet-stream" };
+        // With the extension, Hrana errors include those of the REST API.
+        let mut headers = vec![("content-type", content_type), ("d3b-extensions", "library")];
+        headers.extend(key.map(|key| ("idempotency-key", key)));
+        let response = match method {
+            "GET" | "DELETE" => self.http.try_send(method, url, &headers, ()),
+            _ => self.http.try_send(method, url, &headers, body),
+        };
+        match response {
+            Ok(response) if !matches!(response.status, 503 | 504) => Ok(response),
+            Ok(response) => Err(format!("{method} {url}: {}", response.text())),
+            Err(error) => Err(format!("{method} {url}: {error}")),
+        }
+    }
+}
+
+/// Fails if a write should be sent again. The refusal of a retry says nothing about the earlier attempts.
+pub fn conclusive(response: TestResponse, is_retry: bool) -> Result<TestResponse, String> {
+    match &*code(&response) {
+        "busy" | "overloaded" => Err(response.text()),
+        "disk-full" | "request-timeout" if is_retry => Err(response.text()),
+        _ => Ok(response),
+    }
+}
