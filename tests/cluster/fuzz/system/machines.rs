@@ -158,8 +158,13 @@ impl System {
             self.wait("the log is compacted", |system| {
                 successful(system.read("POST", &system.url(machine, "/v1/admin/snapshot"), b"")?)?;
                 let response = successful(system.read("POST", &system.url(machine, "/v1/admin/compact"), b"")?)?;
-                let is_compacted = body(&response)["base"].as_u64() >= Some(applied);
-                Ok(if is_compacted { Ok(()) } else { Err(format!("{} is before {applied}", response.text())) })
+                // A continuous backup retains the last few minutes of the log.
+                if body(&response)["base"].as_u64() >= Some(applied) || system.backups.is_some() {
+                    return Ok(Ok(()));
+                }
+                // So does the snapshot of an earlier join, until this withdraws it.
+                system.read("POST", &system.url(machine, "/v1/admin/compact?erase=true&to_slot=1"), b"")?;
+                Ok(Err(format!("{} is before {applied}", response.text())))
             })?;
         }
         Ok(())
