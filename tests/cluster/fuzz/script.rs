@@ -44,6 +44,11 @@ pub enum Step {
         statements: Vec<String>,
     },
     Race(Race),
+    /// A race for a database that cannot apply its entries until the steps in `meanwhile` have ended.
+    Stuck {
+        stall: Stall,
+        race: Race,
+    },
     /// Sends bytes, one per character, to the HTTP port.
     Malformed {
         machine: u32,
@@ -146,6 +151,21 @@ pub struct Race {
     pub meanwhile: Vec<Step>,
 }
 
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Stall {
+    pub cause: Cause,
+    pub machines: Vec<u32>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// A statement takes minutes. This needs the test hooks of a build with debug assertions.
+    SlowStatement,
+    /// Writes to the database's files fail.
+    WriteErrors,
+}
+
 /// An operation on a database that competes with its writers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -216,7 +236,15 @@ impl Step {
 
     /// Whether it can stop a replica or change the leader.
     pub fn is_disruptive(&self) -> bool {
-        matches!(self, Step::Fault { .. } | Step::CrashAll | Step::Wipe { .. } | Step::Join | Step::TransferLeadership)
+        matches!(
+            self,
+            Step::Fault { .. }
+                | Step::CrashAll
+                | Step::Wipe { .. }
+                | Step::Join
+                | Step::Stuck { .. }
+                | Step::TransferLeadership
+        )
     }
 
     pub fn request(&self) -> Option<&Request> {
@@ -224,6 +252,13 @@ impl Step {
             Step::Sql(request) | Step::Measure(request) | Step::ReadWhileLocked(request) | Step::Begin(request) => {
                 Some(request)
             }
+            _ => None,
+        }
+    }
+
+    pub fn race_mut(&mut self) -> Option<&mut Race> {
+        match self {
+            Step::Race(race) | Step::Stuck { race, .. } => Some(race),
             _ => None,
         }
     }
@@ -238,7 +273,9 @@ impl Step {
                 }
             }
             Step::Upload { statements, .. } | Step::Commit { statements, .. } => vec![statements],
-            Step::Race(race) => race.requests.iter_mut().map(|request| &mut request.statements).collect(),
+            Step::Race(race) | Step::Stuck { race, .. } => {
+                race.requests.iter_mut().map(|request| &mut request.statements).collect()
+            }
             _ => Vec::new(),
         }
     }

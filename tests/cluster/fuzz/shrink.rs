@@ -77,10 +77,9 @@ impl<F: FnMut(&Script) -> bool> Shrinker<F> {
 
     fn simplify_race(&mut self, step: usize) {
         fn race(step: &mut Step) -> &mut Race {
-            let Step::Race(race) = step else { unreachable!("the step is a race") };
-            race
+            step.race_mut().expect("the step is a race")
         }
-        if matches!(self.script.steps[step], Step::Race(_)) {
+        if self.script.steps[step].race_mut().is_some() {
             self.attempt(|script| race(&mut script.steps[step]).rival = None);
             self.remove_chunks(|script| &mut race(&mut script.steps[step]).meanwhile);
             self.remove_chunks(|script| &mut race(&mut script.steps[step]).requests);

@@ -16,7 +16,7 @@ use strum::VariantArray as _;
 
 use crate::exclusions::EXCLUSIONS;
 use crate::model::Model;
-use crate::script::{Expect, Fault, MACHINES, Mode, Race, Request, Rival, Route, Setup, Step};
+use crate::script::{Cause, Expect, Fault, MACHINES, Mode, Race, Request, Rival, Route, Setup, Stall, Step};
 use crate::system::SCRATCH;
 
 /// There are few names, so that they are reused. Only the last one gets unpredictable statements.
@@ -68,6 +68,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (25, |it, _| it.commit()),
     (10, |it, target| Step::Race(it.race(target))),
     (5, |it, target| Step::Race(Race { meanwhile: vec![it.disruption()], ..it.race(target) })),
+    (2, |it, target| it.stuck(target)),
     (8, |it, target| it.heavy(target)),
     (5, |it, target| Step::Sql(it.request(target, Route::Query, vec!["VACUUM".to_owned()]))),
     (15, |it, _| it.malformed()),
@@ -160,7 +161,11 @@ fn ending(random: &mut Random) -> VecDeque<Step> {
 impl<'a> Planner<'a> {
     pub fn new(seed: u64, options: &'a Options) -> Planner<'a> {
         let mut random = Random::new(seed);
-        let mut setup = Setup { continuous_backup: random.percent(60) || options.is_light, ..Setup::default() };
+        // Rollbacks need a continuous backup, but it prevents compaction for longer than a script runs.
+        let mut setup = Setup {
+            continuous_backup: if options.is_light { seed % 2 == 1 } else { random.percent(60) },
+            ..Setup::default()
+        };
         for (flag, values) in SETTINGS {
             setup.settings.insert(flag.to_string(), std::array::from_fn(|_| random.pick(values).to_string()));
         }
@@ -197,7 +202,7 @@ impl<'a> Planner<'a> {
                 None => self.random_step(model),
             };
             self.steps_left = self.steps_left.saturating_sub(1);
-            if let Step::Race(race) = &mut step {
+            if let Some(race) = step.race_mut() {
                 race.meanwhile.retain(|step| self.allows(step));
             }
             if self.allows(&step) {
@@ -338,6 +343,23 @@ impl<'a> Planner<'a> {
             _ => None,
         };
         Race { db: target.db(), requests, rival, meanwhile: Vec::new() }
+    }
+
+    fn stuck(&mut self, target: &Target) -> Step {
+        let cause =
+            if self.options.is_light && self.random.percent(70) { Cause::SlowStatement } else { Cause::WriteErrors };
+        let spared = self.random.percent(40).then(|| self.machine());
+        let machines = (1..=MACHINES).filter(|machine| Some(*machine) != spared).collect();
+        let mut meanwhile = vec![Step::Check, Step::Compact];
+        for _ in 0..self.random.between(1, 2) {
+            meanwhile.push(match self.random.below(5) {
+                0 => Step::Join,
+                1 => Step::Wipe { machine: self.machine() },
+                2 => Step::Restore { continuous: self.random.percent(50) },
+                _ => self.disruption(),
+            });
+        }
+        Step::Stuck { stall: Stall { cause, machines }, race: Race { meanwhile, ..self.race(target) } }
     }
 
     fn concurrent_request(&mut self, target: &Target) -> Request {

@@ -18,7 +18,7 @@ use super::sql::{Reply, is_same_error};
 use super::writer::{Call, Turn, Writer};
 use crate::failure::{Checked, Oracle};
 use crate::model::Rows;
-use crate::script::{Expect, Race, Rival, Route};
+use crate::script::{Expect, Race, Rival, Route, Stall};
 
 const WRITERS: usize = 4;
 
@@ -57,7 +57,7 @@ impl Run<'_> {
         self.contended.as_mut().expect("a race is running")
     }
 
-    pub(super) fn race(&mut self, race: &Race) -> Checked {
+    pub(super) fn race(&mut self, race: &Race, stall: Option<&Stall>) -> Checked {
         let Some(database) = self.model.get_mut(&race.db) else { return Ok(()) };
         if !database.connect().run(TURNS).is_ok_and(|rows| rows.len() == 1) {
             return Ok(());
@@ -67,7 +67,10 @@ impl Run<'_> {
         let first_turn = self.next_turn();
         self.contended = Some(Contended { db: race.db.clone(), new_name, first_turn, copies: Vec::new() });
 
-        let (calls, rival) = self.run_clients(race)?;
+        let (calls, rival) = self.run_clients(race, stall)?;
+        if stall.is_some() {
+            self.system.wait_for_recovery()?;
+        }
         let name = match rival {
             Some(call) => self.judge_rival(race, call)?,
             None => race.db.clone(),
@@ -83,9 +86,12 @@ impl Run<'_> {
         self.check_database(&name)
     }
 
-    fn run_clients(&mut self, race: &Race) -> Checked<(Vec<Call>, Option<RivalCall>)> {
+    fn run_clients(&mut self, race: &Race, stall: Option<&Stall>) -> Checked<(Vec<Call>, Option<RivalCall>)> {
         // Otherwise a fault would first wait for that, and miss the requests.
         self.system.heal()?;
+        if let Some(stall) = stall {
+            self.system.stall(&race.db, stall)?;
+        }
         let running = Arc::new(());
         let writer = Writer::new(&self.system.client, self.system.cluster.endpoints(), Arc::downgrade(&running));
         let (sender, receiver) = mpsc::channel();
@@ -98,11 +104,17 @@ impl Run<'_> {
                 share.into_iter().try_for_each(|(turn, it)| sender.send(writer.call(turn, it)?).ok())
             });
         }
-        let head_start = race.requests.len() / 4;
+        let head_start = if stall.is_some() { 0 } else { race.requests.len() / 4 };
         let mut calls: Vec<Call> =
             (0..head_start).map_while(|_| receiver.recv_timeout(self.system.patience).ok()).collect();
         let rival = race.rival.as_ref().map(|rival| start_rival(writer, &race.db, rival, self.next_turn()));
         race.meanwhile.iter().try_for_each(|step| self.execute(step))?;
+        if let Some(stall) = stall {
+            if self.system.is_stuck(&race.db, stall) {
+                self.count(format!("checks: stuck by {:?}", stall.cause));
+            }
+            self.system.release(stall)?;
+        }
         while calls.len() < race.requests.len() {
             let receive = |_: &mut _| Ok(receiver.try_recv().map_err(|error| error.to_string()));
             calls.push(self.system.wait("a concurrent write gets a response", receive)?);

@@ -22,6 +22,15 @@ impl Client {
 
     /// Sends a request once. Fails if the response only says that the cluster is slow or unavailable.
     pub fn attempt(&self, method: &str, url: &str, key: Option<&str>, body: &[u8]) -> Result<TestResponse, String> {
+        let response = self.send(method, url, key, body)?;
+        if matches!(response.status, 503 | 504) {
+            Err(format!("{method} {url}: {}", response.text()))
+        } else {
+            Ok(response)
+        }
+    }
+
+    pub fn send(&self, method: &str, url: &str, key: Option<&str>, body: &[u8]) -> Result<TestResponse, String> {
         let content_type = if body.starts_with(b"{") { "application/json" } else { "application/octet-stream" };
         // With the extension, Hrana errors include those of the REST API.
         let mut headers = vec![("content-type", content_type), ("d3b-extensions", "library")];
@@ -30,11 +39,7 @@ impl Client {
             "GET" | "DELETE" => self.http.try_send(method, url, &headers, ()),
             _ => self.http.try_send(method, url, &headers, body),
         };
-        match response {
-            Ok(response) if !matches!(response.status, 503 | 504) => Ok(response),
-            Ok(response) => Err(format!("{method} {url}: {}", response.text())),
-            Err(error) => Err(format!("{method} {url}: {error}")),
-        }
+        response.map_err(|error| format!("{method} {url}: {error}"))
     }
 }
 

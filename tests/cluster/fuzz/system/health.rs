@@ -28,6 +28,8 @@ pub struct Health {
     has_own_disks: bool,
     /// The machines that have reported a full disk.
     pub full_disks: BTreeSet<u32>,
+    /// The ID of the database whose writes a fault makes fail.
+    pub failing: Option<String>,
     /// The expected epoch; `None` during a membership change.
     pub epoch: Option<u64>,
 }
@@ -41,6 +43,10 @@ impl Health {
         let says_so = ["disk is full", "No space left"].iter().any(|words| text.contains(words));
         let follows = self.full_disks.contains(&machine) && text.contains(KEYS_LOST);
         self.has_own_disks && (says_so || follows) && !text.contains("panicked")
+    }
+
+    pub fn is_due_to_write_errors(&self, text: &str) -> bool {
+        self.failing.as_ref().is_some_and(|id| text.contains(id)) && !text.contains("panicked")
     }
 
     pub fn forget(&mut self, machine: u32) {
@@ -63,7 +69,7 @@ impl Health {
                 self.full_disks.insert(machine);
             } else if line.contains("diverged") {
                 return Oracle::Agreement.fail("replicas diverged", format!("machine {machine} logged: {line}"));
-            } else if ALARMS.iter().any(|word| line.contains(word)) {
+            } else if ALARMS.iter().any(|word| line.contains(word)) && !self.is_due_to_write_errors(&line) {
                 return Oracle::Health.fail(constant_part(&line), format!("machine {machine} logged: {line}"));
             }
         }
@@ -82,7 +88,8 @@ impl Health {
         if !elements(&status["divergent"]).is_empty() {
             return Oracle::Agreement.fail("replicas diverged", status);
         }
-        let is_explained = |text: String| self.is_due_to_full_disk(machine, &text);
+        let is_explained =
+            |text: String| self.is_due_to_full_disk(machine, &text) || self.is_due_to_write_errors(&text);
         if !elements(&status["damaged"]).iter().map(Value::to_string).all(is_explained)
             || members.iter().any(|member| !member["stalled"].is_null())
             || status["state"] == "quarantined"

@@ -45,7 +45,9 @@ impl System {
                 let members = elements(&status["replicas"]);
                 members.iter().map(|member| member["id"].as_u64()).collect::<BTreeSet<_>>() != running
                     || members.iter().any(|member| member["role"] != "voter" || member["disk_full"] == true)
-                    || !elements(&status["damaged"]).is_empty()
+                    || !elements(&status["damaged"])
+                        .iter()
+                        .all(|it| system.health.is_due_to_write_errors(&it.to_string()))
                     || status["epoch"] != statuses[0]["epoch"]
             });
             Ok(unsettled.map_or(Ok(statuses[0]["epoch"].as_u64()), |status| Err(status.to_string())))
@@ -98,6 +100,7 @@ impl System {
     pub fn wipe(&mut self, machine: u32) -> Checked {
         self.impair(machine, Fault::Kill)?;
         clear(&self.cluster.replica(machine).data_dir);
+        self.faults[&machine].clear();
         // Without the start of the log, the replica needs a snapshot.
         self.compact()?;
         self.health.epoch = None;

@@ -4,6 +4,7 @@ pub mod bystander;
 pub mod client;
 mod health;
 mod machines;
+mod stall;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 use bystander::{BYSTANDER, Bystander};
 use client::{Client, conclusive};
 use d3b_tests::faults::mounts::{Mount, unshare_mounts};
+use d3b_tests::faults::preload::Faults;
 use d3b_tests::process::{ChildProcess, last_lines};
 use d3b_tests::wait::back_off;
 use d3b_tests::{Cluster, ClusterOptions, TestResponse};
@@ -33,6 +35,7 @@ pub struct System {
     disks: BTreeMap<u32, Mount>,
     pub cluster: Cluster,
     backups: Option<TempDir>,
+    faults: BTreeMap<u32, Faults>,
     health: Health,
     /// At most one machine is impaired, so there is always a quorum.
     impairment: Option<Impairment>,
@@ -60,6 +63,7 @@ impl System {
             disks: BTreeMap::new(),
             cluster: Cluster::prepare(options),
             backups,
+            faults: BTreeMap::new(),
             health: Health::new(setup.disk_mib.is_some()),
             impairment: None,
             filled: BTreeSet::new(),
@@ -76,6 +80,7 @@ impl System {
             for (flag, values) in &setup.settings {
                 replica.flags.push(format!("--{flag}={}", values[machine as usize - 1]));
             }
+            system.faults.insert(machine, Faults::of(replica));
             system.disks.extend(setup.disk_mib.map(|size| (machine, Mount::tmpfs(&replica.data_dir, size))));
             system.start_replica(machine);
         }

@@ -1,0 +1,94 @@
+//! Keeps one database from applying its entries, so that the replicas have to park them.
+
+use d3b_tests::faults::preload::{CallFault, FaultRule, SystemCall};
+use rustix::io::Errno;
+use serde_json::json;
+
+use super::System;
+use crate::failure::{Checked, body, successful};
+use crate::script::{Cause, Stall};
+
+/// The test hook's pause after every thousand steps of a write, in milliseconds.
+const PAUSE: &str = "20";
+
+/// Changes nothing, in several million steps.
+const LASTING: &str = "DELETE FROM turns WHERE 0 = \
+    (WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500000) SELECT count(*) FROM n)";
+
+impl System {
+    pub fn stall(&mut self, db: &str, stall: &Stall) -> Checked {
+        match stall.cause {
+            Cause::SlowStatement => {
+                self.restart_with_pause(&stall.machines, PAUSE)?;
+                let url = self.any_url(&format!("/v1/db/{db}/query?timeout=500ms"));
+                let lasting = json!({ "sql": LASTING }).to_string();
+                self.wait("a slow write is proposed", |system| {
+                    let response = system.client.send("POST", &url, None, lasting.as_bytes());
+                    let is_refused = |status| matches!(status, 408 | 409 | 429 | 503);
+                    Ok(response.and_then(|it| if is_refused(it.status) { Err(it.text()) } else { Ok(()) }))
+                })
+            }
+            Cause::WriteErrors => {
+                let info = body(&successful(self.get(&self.any_url(&format!("/v1/db/{db}?level=linearizable")))?)?);
+                let id = info["id"].as_str().expect("missing database ID");
+                self.health.failing = Some(id.to_owned());
+                let fault = CallFault::Fail(Errno::IO.raw_os_error());
+                for machine in &stall.machines {
+                    let path = &self.cluster.replica(*machine).database_file(id).display().to_string();
+                    self.faults[machine].set(FaultRule { call: SystemCall::Write, path, skip: 0, count: 0, fault });
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether the stall has had an effect.
+    pub fn is_stuck(&self, db: &str, stall: &Stall) -> bool {
+        stall.machines.iter().any(|machine| match stall.cause {
+            Cause::SlowStatement => {
+                let url = self.url(*machine, &format!("/v1/db/{db}/query?timeout=200ms"));
+                self.client
+                    .send("POST", &url, None, br#"{"sql":"SELECT * FROM turns"}"#)
+                    .is_ok_and(|it| it.status != 200)
+            }
+            Cause::WriteErrors => self.faults[machine].hits() > 0,
+        })
+    }
+
+    /// The database must recover without an operator.
+    pub fn release(&mut self, stall: &Stall) -> Checked {
+        self.heal()?;
+        match stall.cause {
+            Cause::SlowStatement => self.restart_with_pause(&stall.machines, ""),
+            Cause::WriteErrors => {
+                stall.machines.iter().for_each(|machine| self.faults[machine].clear());
+                Ok(())
+            }
+        }
+    }
+
+    /// Waits until the database of a released stall is in service everywhere. Errors about it then count again.
+    pub fn wait_for_recovery(&mut self) -> Checked {
+        for machine in self.healthy() {
+            self.wait("a stuck database recovers", |system| {
+                let damaged = system.status(machine)?["damaged"].take();
+                Ok(if damaged[0].is_null() { Ok(()) } else { Err(damaged.to_string()) })
+            })?;
+        }
+        self.checkpoint()?;
+        self.watch()?;
+        self.health.failing = None;
+        Ok(())
+    }
+
+    fn restart_with_pause(&mut self, machines: &[u32], pause: &str) -> Checked {
+        // Repeated kills during one entry would make it look like a poison entry.
+        machines.iter().for_each(|machine| self.cluster.replica(*machine).request_stop());
+        for &machine in machines {
+            self.cluster.replica_mut(machine).wait_for_exit();
+            self.cluster.replica_mut(machine).set_environment("D3B_TEST_PAUSE", pause);
+            self.start_replica(machine);
+        }
+        self.settle("replicas restart")
+    }
+}
