@@ -28,6 +28,7 @@ pub struct Cluster {
     pub http: Http,
     /// Command-line flags passed to every replica.
     flags: Vec<String>,
+    hosts: Vec<NetworkHost>,
     tls: Option<TlsConfig>,
     _permit: Permit,
 }
@@ -85,7 +86,7 @@ impl ClusterOptions {
     /// Returns a replica's client and peer addresses.
     fn addresses(&self, id: u32) -> (SocketAddr, SocketAddr) {
         match self.host(id) {
-            Some(host) => ((host.address, HTTP_PORT).into(), (host.address, PEER_PORT).into()),
+            Some(host) => addresses_on(host),
             None => (free_address(), self.peers.get(id as usize - 1).copied().unwrap_or_else(free_address)),
         }
     }
@@ -99,6 +100,11 @@ impl ClusterOptions {
 const HTTP_PORT: u16 = 8055;
 /// Peer port of a replica that has its own virtual host.
 pub(crate) const PEER_PORT: u16 = 8124;
+
+/// The client and peer addresses of the replica on a virtual host.
+fn addresses_on(host: &NetworkHost) -> (SocketAddr, SocketAddr) {
+    ((host.address, HTTP_PORT).into(), (host.address, PEER_PORT).into())
+}
 
 impl Cluster {
     /// Starts three replicas and waits until they are ready.
@@ -114,7 +120,7 @@ impl Cluster {
     }
 
     /// Sets up a cluster without starting its replicas.
-    pub fn prepare(options: ClusterOptions) -> Cluster {
+    pub fn prepare(mut options: ClusterOptions) -> Cluster {
         programs();
         let permit = Permit::wait();
         let directory =
@@ -122,13 +128,13 @@ impl Cluster {
         let addresses: BTreeMap<u32, (SocketAddr, SocketAddr)> =
             (1..=options.replicas).map(|id| (id, options.addresses(id))).collect();
         let all: Vec<String> = addresses.iter().map(|(id, (_, peer))| format!("{id}={peer}")).collect();
-        let mut common = vec!["--replicas".to_owned(), all.join(",")];
+        let common = vec!["--replicas".to_owned(), all.join(",")];
         if !options.hosts.is_empty() {
             let key = directory.path().join("cluster.key");
             std::fs::write(&key, "the secret of this test, long enough for a key").expect("failed to write key file");
             std::fs::set_permissions(&key, Permissions::from_mode(0o600)).expect("failed to delete file");
             let path = key.to_string_lossy().into_owned();
-            common.extend(["--insecure".to_owned(), "--cluster-key-file".to_owned(), path]);
+            options.flags.extend(["--insecure".to_owned(), "--cluster-key-file".to_owned(), path]);
         }
         let replicas = addresses.iter().map(|(id, (http, peer))| {
             let mut flags = common.clone();
@@ -146,6 +152,7 @@ impl Cluster {
             directory: Some(directory),
             http: Http::new(),
             flags: options.flags,
+            hosts: options.hosts,
             tls: options.tls,
             _permit: permit,
         }
@@ -199,10 +206,12 @@ impl Cluster {
 
     fn prepare_fresh(&mut self, flags: &[&str], peer: SocketAddr) -> u32 {
         let id = self.next_id();
+        let host = self.hosts.get(id as usize - 1).cloned();
+        let (http, peer) = host.as_ref().map_or_else(|| (free_address(), peer), addresses_on);
         let mut flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         flags.extend(["--peer-listen".to_owned(), peer.to_string()]);
         flags.extend(self.flags.iter().cloned());
-        let replica = TestReplica::new(id, free_address(), flags, None, self.tls.clone(), self.directory());
+        let replica = TestReplica::new(id, http, flags, host, self.tls.clone(), self.directory());
         self.replicas.insert(id, replica);
         id
     }

@@ -17,6 +17,8 @@ pub enum Oracle {
     Liveness,
     /// A valid request succeeds, or is refused for a documented reason.
     Response,
+    /// A tenant token reaches only the database that it was created for.
+    Access,
     Restore,
     Subscriber,
     Bystander,

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
-use d3b_tests::faults::needs::{MOUNTS, are_met};
+use d3b_tests::faults::needs::{MOUNTS, NETWORK, are_met};
 use exclusions::EXCLUSIONS;
 use failure::{Failure, Oracle};
 use generate::{Options, Planner};
@@ -144,6 +144,7 @@ impl FuzzCli {
             steps: self.steps,
             is_light: self.light || (self.programs.is_none() && cfg!(debug_assertions)),
             may_mount: !self.light && are_met(&[MOUNTS]),
+            may_partition: !self.light && are_met(&[NETWORK]),
             included: self.include.clone(),
             skipped: self.skip.clone(),
         };

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 /// The machines are numbered from 1. A machine keeps its number when its replica gets a new ID.
 pub const MACHINES: u32 = 3;
 
+/// The machine of the read replica, if there is one.
+pub const READER: u32 = MACHINES + 1;
+
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Script {
     pub setup: Setup,
@@ -25,6 +28,13 @@ pub struct Setup {
     pub continuous_backup: bool,
     /// The size of each machine's own disk, which needs root. Otherwise they share the temporary directory.
     pub disk_mib: Option<u64>,
+    /// Gives each machine a private network namespace, which needs root. Otherwise there are no partitions.
+    pub virtual_network: bool,
+    pub read_replica: bool,
+    /// Requires authentication. `Sql` steps then use a tenant token, and all others an admin's.
+    pub accounts: bool,
+    /// Sends the bystander's changes to a webhook.
+    pub sink: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
@@ -113,13 +123,18 @@ pub enum Step {
         fault: Fault,
     },
     Heal,
+    /// Offsets one machine's wall clock, and corrects the others.
+    Clock {
+        machine: u32,
+        seconds: i64,
+    },
     /// Kills and restarts all replicas.
     CrashAll,
     /// Erases a machine's disk. Its replica must rejoin.
     Wipe {
         machine: u32,
     },
-    /// Adds a fourth replica, checks it and removes it.
+    /// Adds a replica, checks it and removes it.
     Join,
     TransferLeadership,
     /// Makes all databases durable and compacts the log.
@@ -132,12 +147,16 @@ pub enum Step {
     Check,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
     Kill,
     Pause,
     FullDisk,
+    /// The machine is cut off from its peers, but not from clients.
+    Partition,
+    /// Only its outgoing packets are lost.
+    OneWayPartition,
 }
 
 /// Concurrent clients of one database.

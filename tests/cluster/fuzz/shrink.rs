@@ -90,6 +90,10 @@ impl<F: FnMut(&Script) -> bool> Shrinker<F> {
         self.attempt(|script| script.setup = Default::default());
         self.attempt(|script| script.setup.disk_mib = None);
         self.attempt(|script| script.setup.continuous_backup = false);
+        self.attempt(|script| script.setup.virtual_network = false);
+        self.attempt(|script| script.setup.read_replica = false);
+        self.attempt(|script| script.setup.accounts = false);
+        self.attempt(|script| script.setup.sink = false);
         for flag in self.script.setup.settings.clone().keys() {
             self.attempt(|script| drop(script.setup.settings.remove(flag)));
         }

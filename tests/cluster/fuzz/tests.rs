@@ -17,7 +17,14 @@ const FIRST_SEED: u64 = 1;
 const REPLAYS: usize = 8;
 
 fn options() -> Options {
-    Options { steps: 150, is_light: true, may_mount: false, included: Vec::new(), skipped: Vec::new() }
+    Options {
+        steps: 150,
+        is_light: true,
+        may_mount: false,
+        may_partition: false,
+        included: Vec::new(),
+        skipped: Vec::new(),
+    }
 }
 
 fn query(sql: &str) -> Step {

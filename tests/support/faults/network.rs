@@ -106,6 +106,11 @@ impl VirtualNetwork {
         VirtualNetwork { hosts, links, stop: Some(stop), switch: Some(switch) }
     }
 
+    /// The address at which replicas reach the test.
+    pub fn test_address(&self) -> Ipv4Addr {
+        self.hosts[TEST].address
+    }
+
     /// The replicas' hosts, in replica ID order.
     pub fn replicas(&self) -> Vec<NetworkHost> {
         self.hosts[TEST + 1..].to_vec()

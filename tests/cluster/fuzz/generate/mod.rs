@@ -12,11 +12,10 @@ use std::collections::VecDeque;
 use d3b_tests::rng::Random;
 use grammar::{Generator, Schema};
 use relational::{TABLES, Workload};
-use strum::VariantArray as _;
 
 use crate::exclusions::EXCLUSIONS;
 use crate::model::Model;
-use crate::script::{Cause, Expect, Fault, MACHINES, Mode, Race, Request, Rival, Route, Setup, Stall, Step};
+use crate::script::{Cause, Expect, Fault, MACHINES, Mode, READER, Race, Request, Rival, Route, Setup, Stall, Step};
 use crate::system::SCRATCH;
 
 /// There are few names, so that they are reused. Only the last one gets unpredictable statements.
@@ -67,7 +66,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (4, |it, target| it.interrupted_transaction(target)),
     (25, |it, _| it.commit()),
     (10, |it, target| Step::Race(it.race(target))),
-    (5, |it, target| Step::Race(Race { meanwhile: vec![it.disruption()], ..it.race(target) })),
+    (8, |it, target| Step::Race(Race { meanwhile: vec![it.disruption()], ..it.race(target) })),
     (2, |it, target| it.stuck(target)),
     (8, |it, target| it.heavy(target)),
     (5, |it, target| Step::Sql(it.request(target, Route::Query, vec!["VACUUM".to_owned()]))),
@@ -89,9 +88,12 @@ const ACTIONS: &[(u64, Action)] = &[
     (3, |it, _| Step::Fault { machine: it.machine(), fault: Fault::Kill }),
     (2, |it, _| Step::Fault { machine: it.machine(), fault: Fault::Pause }),
     (3, |it, _| Step::Fault { machine: it.machine(), fault: Fault::FullDisk }),
+    (3, |it, _| Step::Fault { machine: it.machine(), fault: Fault::Partition }),
+    (2, |it, _| Step::Fault { machine: it.machine(), fault: Fault::OneWayPartition }),
+    (3, |it, _| Step::Clock { machine: it.voter(), seconds: *it.random.pick(&[-18_000, -30, 0, 30, 18_000]) }),
     (20, |_, _| Step::Heal),
     (1, |_, _| Step::CrashAll),
-    (1, |it, _| Step::Wipe { machine: it.machine() }),
+    (1, |it, _| Step::Wipe { machine: it.voter() }),
     (1, |_, _| Step::Join),
     (3, |_, _| Step::TransferLeadership),
     (5, |_, _| Step::Compact),
@@ -106,6 +108,7 @@ pub struct Options {
     /// Suits an unoptimized server and few scripts: all actions in every script, no large tables and no cost oracle.
     pub is_light: bool,
     pub may_mount: bool,
+    pub may_partition: bool,
     /// The exclusions to ignore.
     pub included: Vec<String>,
     /// The kinds of steps to leave out.
@@ -172,6 +175,10 @@ impl<'a> Planner<'a> {
         let has_large_tables = random.percent(30) && !options.is_light;
         let disk_mib = if has_large_tables { SMALL_DISK_MIB } else { LARGE_DISK_MIB };
         setup.disk_mib = (random.percent(30) && options.may_mount).then_some(disk_mib);
+        setup.virtual_network = random.percent(30) && options.may_partition;
+        setup.read_replica = random.percent(25);
+        setup.accounts = random.percent(30);
+        setup.sink = random.percent(40);
         let mut actions = Vec::new();
         for (weight, action) in ACTIONS {
             let copies = if options.is_light { weight.div_ceil(15) } else { weight * random.pick(&[0, 1, 1, 3]) };
@@ -251,6 +258,10 @@ impl<'a> Planner<'a> {
     }
 
     fn machine(&mut self) -> u32 {
+        if self.setup.read_replica && self.random.percent(25) { READER } else { self.voter() }
+    }
+
+    fn voter(&mut self) -> u32 {
         self.random.between(1, MACHINES.into()) as u32
     }
 
@@ -348,13 +359,13 @@ impl<'a> Planner<'a> {
     fn stuck(&mut self, target: &Target) -> Step {
         let cause =
             if self.options.is_light && self.random.percent(70) { Cause::SlowStatement } else { Cause::WriteErrors };
-        let spared = self.random.percent(40).then(|| self.machine());
+        let spared = self.random.percent(40).then(|| self.voter());
         let machines = (1..=MACHINES).filter(|machine| Some(*machine) != spared).collect();
         let mut meanwhile = vec![Step::Check, Step::Compact];
         for _ in 0..self.random.between(1, 2) {
             meanwhile.push(match self.random.below(5) {
                 0 => Step::Join,
-                1 => Step::Wipe { machine: self.machine() },
+                1 => Step::Wipe { machine: self.voter() },
                 2 => Step::Restore { continuous: self.random.percent(50) },
                 _ => self.disruption(),
             });
@@ -374,11 +385,16 @@ impl<'a> Planner<'a> {
     }
 
     fn disruption(&mut self) -> Step {
+        let mut faults = vec![Fault::Kill, Fault::Kill, Fault::Pause];
+        faults.extend(self.setup.disk_mib.map(|_| Fault::FullDisk));
+        if self.setup.virtual_network {
+            faults.extend([Fault::Partition, Fault::OneWayPartition]);
+        }
         match self.random.below(10) {
             0 => Step::CrashAll,
             1 | 2 => Step::TransferLeadership,
             3 => Step::Restore { continuous: self.random.percent(50) },
-            _ => Step::Fault { machine: self.machine(), fault: *self.random.pick(Fault::VARIANTS) },
+            _ => Step::Fault { machine: self.machine(), fault: *self.random.pick(&faults) },
         }
     }
 

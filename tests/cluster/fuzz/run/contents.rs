@@ -107,7 +107,7 @@ impl Run<'_> {
         for machine in self.system.healthy() {
             self.check_bystander(Oracle::Bystander, &self.system.url(machine, ""), rows)?;
         }
-        Ok(())
+        self.system.wait_for_sink(rows)
     }
 
     fn check_bystander(&mut self, oracle: Oracle, endpoint: &str, rows: u64) -> Checked {
@@ -168,7 +168,8 @@ impl Run<'_> {
         let mut target = Cluster::prepare(ClusterOptions::replicas(1));
         let archive = target.directory().join("backup.d3b").display().to_string();
         if source.is_none() {
-            let command = self.system.cluster.d3bctl_at(&self.system.healthy());
+            let mut command = self.system.cluster.d3bctl_at(&self.system.healthy());
+            command.envs(self.system.client.token.iter().map(|token| ("D3B_TOKEN", token)));
             self.system.d3bctl(Oracle::Restore, command, &["backup", &archive])?;
         }
         target.start_all();

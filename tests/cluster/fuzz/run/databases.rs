@@ -133,12 +133,14 @@ impl Run<'_> {
     pub(super) fn rename_in_model(&mut self, db: &str, name: &str) {
         let database = self.model.remove(db).expect("the database exists");
         self.model.insert(name.to_owned(), database);
+        self.revoke_tenant(db);
         self.orphan_transactions(db);
     }
 
     pub(super) fn drop_database(&mut self, db: &str) -> Checked {
         if self.change("DELETE", db, "", "", self.if_exists(db))? {
             self.model.remove(db);
+            self.revoke_tenant(db);
             self.orphan_transactions(db);
         }
         Ok(())

@@ -7,6 +7,7 @@ mod hrana;
 mod race;
 mod sql;
 mod subscribers;
+mod tenants;
 mod transactions;
 mod writer;
 
@@ -17,6 +18,7 @@ use std::time::{Duration, Instant};
 use d3b_tests::raw::exchange;
 use race::Contended;
 use subscribers::Subscriber;
+use tenants::Tenant;
 use transactions::OpenTransaction;
 
 use crate::failure::{Checked, Failure, Oracle, Stop, code};
@@ -41,6 +43,7 @@ pub struct Run<'a> {
     model: Model,
     /// By database name. A subscriber stays when another database takes the name.
     subscribers: BTreeMap<String, Subscriber>,
+    tenants: BTreeMap<String, Tenant>,
     open_transactions: VecDeque<OpenTransaction>,
     contended: Option<Contended>,
     /// Number of turns given out so far.
@@ -87,6 +90,7 @@ impl<'a> Run<'a> {
             system,
             model: Model::new(),
             subscribers: BTreeMap::new(),
+            tenants: BTreeMap::new(),
             open_transactions: VecDeque::new(),
             contended: None,
             turns: 0,
@@ -116,7 +120,7 @@ impl<'a> Run<'a> {
             self.open_transactions.iter_mut().for_each(|open| open.may_be_lost = true);
         }
         match step {
-            Step::Sql(request) => self.sql(request),
+            Step::Sql(request) => self.sql_as_tenant(request),
             Step::Measure(request) => self.measure(request),
             Step::ReadWhileLocked(request) => self.read_while_locked(request),
             Step::Begin(request) => self.begin(request),
@@ -137,6 +141,10 @@ impl<'a> Run<'a> {
             Step::Subscribe { db, table, below } => self.subscribe(db, table, *below),
             Step::Fault { machine, fault } => self.system.impair(*machine, *fault),
             Step::Heal => self.system.heal(),
+            Step::Clock { machine, seconds } => {
+                self.system.skew_clock(*machine, *seconds);
+                Ok(())
+            }
             Step::CrashAll => self.system.crash_all(),
             Step::Wipe { machine } => self.system.wipe(*machine),
             Step::Join => {

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use d3b_tests::Http;
 use serde_json::json;
 
+use super::client::Client;
 use crate::failure::{Checked, Oracle, Stop, body, code};
 
 pub const BYSTANDER: &str = "bystander";
@@ -21,7 +21,7 @@ pub struct Bystander {
 }
 
 struct Progress {
-    /// The endpoint of a paused replica, where a request would only time out.
+    /// The endpoint of an impaired replica, where a request would only time out.
     avoided: Option<String>,
     /// Rows that were written and read back.
     rows: u64,
@@ -32,13 +32,13 @@ struct Progress {
 
 impl Bystander {
     /// Starts the client. `patience` is its timeout for one write and read, including retries.
-    pub fn start(endpoints: Vec<String>, patience: Duration) -> Bystander {
+    pub fn start(client: &Client, endpoints: Vec<String>, patience: Duration) -> Bystander {
         let progress =
             Arc::new(Mutex::new(Progress { avoided: None, rows: 0, last_success: Instant::now(), problem: None }));
         let shared = Arc::clone(&progress);
         let (wake, woken) = mpsc::sync_channel(0);
+        let client = client.with_timeout(Duration::from_secs(5));
         thread::spawn(move || {
-            let http = Http::persistent(Duration::from_secs(5));
             for endpoint in endpoints.iter().cycle() {
                 if woken.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Disconnected) {
                     return;
@@ -47,7 +47,7 @@ impl Bystander {
                     continue;
                 }
                 let row = shared.lock().expect("mutex poisoned").rows + 1;
-                let count = insert_and_count(&http, endpoint, row);
+                let count = insert_and_count(&client, endpoint, row);
                 let mut progress = shared.lock().expect("mutex poisoned");
                 if let Err(problem) = count.and_then(|count| progress.record(count, patience)) {
                     progress.problem = Some(problem);
@@ -91,9 +91,9 @@ impl Progress {
 }
 
 /// Returns `None` if the replica is unavailable.
-fn insert_and_count(http: &Http, endpoint: &str, row: u64) -> Checked<Option<u64>> {
+fn insert_and_count(client: &Client, endpoint: &str, row: u64) -> Checked<Option<u64>> {
     let url = format!("{endpoint}/v1/db/{BYSTANDER}/query");
-    let run = |sql: &str| match http.try_post(&url, None, &json!({ "sql": sql })) {
+    let run = |sql: &str| match client.send("POST", &url, None, json!({ "sql": sql }).to_string().as_bytes()) {
         Ok(response) if response.status == 200 => Ok(Some(body(&response))),
         Ok(response) if !matches!(response.status, 408 | 429 | 503 | 504 | 507) => {
             Oracle::Bystander.fail(format!("a request failed with {}", code(&response)), response.text())

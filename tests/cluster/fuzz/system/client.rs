@@ -9,15 +9,16 @@ use crate::failure::code;
 #[derive(Clone)]
 pub struct Client {
     http: Http,
+    pub token: Option<String>,
 }
 
 impl Client {
     pub fn new(timeout: Duration) -> Client {
-        Client { http: Http::persistent(timeout) }
+        Client { http: Http::persistent(timeout), token: None }
     }
 
     pub fn with_timeout(&self, timeout: Duration) -> Client {
-        Client::new(timeout)
+        Client { token: self.token.clone(), ..Client::new(timeout) }
     }
 
     /// Sends a request once. Fails if the response only says that the cluster is slow or unavailable.
@@ -35,6 +36,8 @@ impl Client {
         // With the extension, Hrana errors include those of the REST API.
         let mut headers = vec![("content-type", content_type), ("d3b-extensions", "library")];
         headers.extend(key.map(|key| ("idempotency-key", key)));
+        let authorization = self.token.as_ref().map(|token| format!("Bearer {token}"));
+        headers.extend(authorization.as_deref().map(|value| ("authorization", value)));
         let response = match method {
             "GET" | "DELETE" => self.http.try_send(method, url, &headers, ()),
             _ => self.http.try_send(method, url, &headers, body),

@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use d3b_tests::faults::network::{CUT, VirtualNetwork};
+use serde_json::Value;
+
 use super::System;
 use super::health::MEMORY_MAX;
 use crate::failure::{Checked, body, elements, successful};
-use crate::script::Fault;
+use crate::script::{Fault, READER};
 
 /// Address space for thread stacks and allocator arenas, in bytes. The kernel counts it although little of it is resident.
 const RESERVED_BYTES: u64 = 1 << 30;
@@ -20,6 +23,7 @@ pub(super) struct Impairment {
 enum Remedy {
     Start,
     Resume,
+    Reconnect,
     Delete(PathBuf),
 }
 
@@ -30,7 +34,7 @@ impl System {
         replica.process().limit_memory(MEMORY_MAX + RESERVED_BYTES);
     }
 
-    /// Waits until every replica is ready and sees exactly the running replicas as members, all of them healthy voters.
+    /// Waits until every replica is ready and sees exactly the running replicas as members, all of them healthy and in their roles.
     pub(super) fn settle(&mut self, what: &str) -> Checked {
         let epoch = self.wait(what, |system| {
             let mut statuses = Vec::new();
@@ -41,10 +45,13 @@ impl System {
                 statuses.push(system.status(machine)?);
             }
             let running: BTreeSet<_> = statuses.iter().map(|status| status["replica"].as_u64()).collect();
+            let reader =
+                statuses.get(READER as usize - 1).filter(|_| system.has_reader).map(|status| &status["replica"]);
+            let role = |member: &Value| if Some(&member["id"]) == reader { "reader" } else { "voter" };
             let unsettled = statuses.iter().find(|status| {
                 let members = elements(&status["replicas"]);
                 members.iter().map(|member| member["id"].as_u64()).collect::<BTreeSet<_>>() != running
-                    || members.iter().any(|member| member["role"] != "voter" || member["disk_full"] == true)
+                    || members.iter().any(|member| member["role"] != role(member) || member["disk_full"] == true)
                     || !elements(&status["damaged"])
                         .iter()
                         .all(|it| system.health.is_due_to_write_errors(&it.to_string()))
@@ -58,13 +65,15 @@ impl System {
 
     pub fn impair(&mut self, machine: u32, fault: Fault) -> Checked {
         self.heal()?;
+        if !self.cluster.ids().contains(&machine) {
+            return Ok(());
+        }
         let remedy = match fault {
             Fault::Kill => {
                 self.cluster.replica_mut(machine).kill();
                 Remedy::Start
             }
             Fault::Pause => {
-                self.bystander.iter().for_each(|it| it.avoid(Some(self.cluster.replica(machine).url(""))));
                 self.cluster.replica(machine).pause();
                 Remedy::Resume
             }
@@ -74,7 +83,20 @@ impl System {
                 self.health.full_disks.insert(machine);
                 Remedy::Delete(disk.fill())
             }
+            Fault::Partition | Fault::OneWayPartition => {
+                let Some(network) = &self.network else { return Ok(()) };
+                for peer in self.cluster.ids_except(machine) {
+                    network.set(machine, peer, CUT);
+                    if fault == Fault::Partition {
+                        network.set(peer, machine, CUT);
+                    }
+                }
+                Remedy::Reconnect
+            }
         };
+        if matches!(remedy, Remedy::Resume | Remedy::Reconnect) {
+            self.bystander.iter().for_each(|it| it.avoid(Some(self.cluster.replica(machine).url(""))));
+        }
         self.impairment = Some(Impairment { machine, remedy });
         Ok(())
     }
@@ -84,10 +106,17 @@ impl System {
         match remedy {
             Remedy::Start => self.start_replica(machine),
             Remedy::Resume => self.cluster.replica(machine).resume(),
+            Remedy::Reconnect => self.network.iter().for_each(VirtualNetwork::heal),
             Remedy::Delete(filler) => fs::remove_file(filler).expect("failed to delete filler file"),
         }
         self.bystander.iter().for_each(|it| it.avoid(None));
         self.settle("an impaired replica recovers")
+    }
+
+    pub fn skew_clock(&self, machine: u32, seconds: i64) {
+        self.faults
+            .iter()
+            .for_each(|(other, faults)| faults.set_clock(if *other == machine { 1000 * seconds } else { 0 }));
     }
 
     pub fn crash_all(&mut self) -> Checked {
@@ -116,6 +145,9 @@ impl System {
         let machine = self.cluster.prepare_join();
         // A wiped replica may have taken the machine's number as its ID.
         self.cluster.replica_mut(machine).passes_id = false;
+        if machine == READER && self.has_reader {
+            self.cluster.replica_mut(machine).flags.push("--reader".to_owned());
+        }
         self.start_replica(machine);
         self.settle("a new replica joins")?;
         Ok(machine)

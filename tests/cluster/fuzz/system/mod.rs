@@ -1,30 +1,35 @@
 //! The cluster under test: its machines, their faults, and a client that retries while it watches their health.
 
+mod accounts;
 pub mod bystander;
 pub mod client;
 mod health;
 mod machines;
 mod stall;
+mod webhook;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bystander::{BYSTANDER, Bystander};
 use client::{Client, conclusive};
 use d3b_tests::faults::mounts::{Mount, unshare_mounts};
+use d3b_tests::faults::network::VirtualNetwork;
 use d3b_tests::faults::preload::Faults;
 use d3b_tests::process::{ChildProcess, last_lines};
 use d3b_tests::wait::back_off;
 use d3b_tests::{Cluster, ClusterOptions, TestResponse};
 use health::{Health, constant_part};
 use machines::Impairment;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
+use webhook::Webhook;
 
 use crate::failure::{Checked, Oracle, Stop, body, successful};
-use crate::script::Setup;
+use crate::script::{READER, Setup};
 
 /// The database that malformed requests name.
 pub const SCRATCH: &str = "scratch";
@@ -34,6 +39,9 @@ pub struct System {
     /// Unmounted before the cluster removes its directory.
     disks: BTreeMap<u32, Mount>,
     pub cluster: Cluster,
+    network: Option<VirtualNetwork>,
+    webhook: Option<Webhook>,
+    has_reader: bool,
     backups: Option<TempDir>,
     faults: BTreeMap<u32, Faults>,
     health: Health,
@@ -58,10 +66,16 @@ impl System {
         if let Some(directory) = &backups {
             options = options.flag("--backup-url", &file_url(directory));
         }
+        // The last host is for the replica that joins.
+        let network = setup.virtual_network.then(|| VirtualNetwork::new(READER as usize + 1, 0));
+        options.hosts = network.as_ref().map(VirtualNetwork::replicas).unwrap_or_default();
         let mut system = System {
             bystander: None,
             disks: BTreeMap::new(),
             cluster: Cluster::prepare(options),
+            network,
+            webhook: None,
+            has_reader: setup.read_replica,
             backups,
             faults: BTreeMap::new(),
             health: Health::new(setup.disk_mib.is_some()),
@@ -85,14 +99,38 @@ impl System {
             system.start_replica(machine);
         }
         system.settle("the cluster forms")?;
+        if setup.read_replica {
+            system.join()?;
+        }
+        if setup.accounts {
+            system.create_admin()?;
+        }
         for (db, table) in [(BYSTANDER, "t(x INTEGER PRIMARY KEY)"), (SCRATCH, "found(x)")] {
             let create = format!("CREATE TABLE {table}");
             successful(system.write("PUT", &format!("/v1/db/{db}/file"), b"")?)?;
             successful(system.write("POST", &format!("/v1/db/{db}/script"), create.as_bytes())?)?;
         }
         successful(system.write("PUT", &format!("/v1/db/{BYSTANDER}/quota"), br#"{"size":null}"#)?)?;
-        system.bystander = Some(Bystander::start(system.cluster.endpoints(), patience));
+        if setup.sink {
+            system.add_sink()?;
+        }
+        system.bystander = Some(Bystander::start(&system.client, system.cluster.endpoints(), patience));
         Ok(system)
+    }
+
+    fn add_sink(&mut self) -> Checked {
+        let webhook = Webhook::start(self.network.as_ref().map_or(Ipv4Addr::LOCALHOST, VirtualNetwork::test_address));
+        let sink = json!({ "url": format!("http://{}/", webhook.address) }).to_string();
+        self.webhook = Some(webhook);
+        successful(self.write("POST", &format!("/v1/db/{BYSTANDER}/sinks"), sink.as_bytes())?).map(drop)
+    }
+
+    /// Waits until the sink, if there is one, has delivered the bystander's first `rows` rows.
+    pub fn wait_for_sink(&mut self, rows: u64) -> Checked {
+        self.wait("the sink delivers", |system| {
+            let received = system.webhook.as_ref().map_or(Ok(rows), Webhook::received)?;
+            Ok(if received >= rows { Ok(()) } else { Err(format!("{received} of {rows} rows")) })
+        })
     }
 
     /// The machines that are not impaired.
