@@ -1,15 +1,19 @@
 //! The fixed seeds of `cargo test`, and tests of the oracles and the shrinker.
 
 use d3b_tests::wait::WAIT_TIMEOUT;
-use d3b_tests::{Cluster, ClusterOptions};
+use d3b_tests::{Cluster, ClusterOptions, wait_for};
 
 use super::*;
 use crate::failure::{Checked, Stop};
 use crate::model::{Database, Model};
 use crate::run::Run;
-use crate::script::{Expect, Request, Route, Setup, Step};
+use crate::script::{Cause, Expect, Race, Request, Rival, Route, Setup, Stall, Step};
+use crate::system::bystander::{BYSTANDER, Bystander};
+use crate::system::client::Client;
 
 const DB: &str = generate::DATABASES[0];
+
+const BATCH: Route = Route::Batch { deferred_foreign_keys: false };
 
 const FIRST_SEED: u64 = 1;
 
@@ -27,31 +31,72 @@ fn options() -> Options {
     }
 }
 
+fn request(route: Route, sql: &str) -> Request {
+    Request { db: DB.to_owned(), machine: 1, route, expect: Expect::Same, statements: vec![sql.to_owned()] }
+}
+
 fn query(sql: &str) -> Step {
-    let statements = vec![sql.to_owned()];
-    Step::Sql(Request { db: DB.to_owned(), machine: 1, route: Route::Query, expect: Expect::Same, statements })
+    Step::Sql(request(Route::Query, sql))
 }
 
 #[test]
 fn random_scripts_pass() {
     let mut counts = Counts::new();
     for seed in FIRST_SEED..FIRST_SEED + d3b::effort::level() {
-        if let Some(finding) = explore(seed, &options(), WAIT_TIMEOUT, &mut counts) {
+        // The next test covers these slow steps.
+        let skipped = if seed == FIRST_SEED { vec!["stuck".to_owned(), "wipe".to_owned()] } else { Vec::new() };
+        if let Some(finding) = explore(seed, &Options { skipped, ..options() }, WAIT_TIMEOUT, &mut counts) {
             println!("seed {seed}: {}; shrinking", finding.failure);
             panic!("seed {seed}; save this for `fuzz --replay`:\n{}", finding.shrink(REPLAYS, WAIT_TIMEOUT));
         }
     }
     println!("{counts:#?}");
     // A cluster that refuses everything would satisfy the oracles.
-    for what in ["results: same rows", "results: same error", "checks: contents match the model", "checks: restore"] {
+    for what in [
+        "results: same rows",
+        "results: same error",
+        "checks: contents match the model",
+        "checks: restore",
+        "checks: rollback",
+        "races: committed",
+    ] {
         assert!(counts.contains_key(what), "no {what}");
     }
+}
+
+#[test]
+fn stuck_database_survives_a_backup_and_a_wipe() {
+    let tables = ["CREATE TABLE turns AS SELECT '' AS taken", "CREATE TABLE t(id INTEGER PRIMARY KEY)"];
+    let race = Race {
+        db: DB.to_owned(),
+        requests: vec![request(BATCH, "INSERT INTO t DEFAULT VALUES RETURNING id"); 12],
+        rival: Some(Rival::Branch { name: generate::DATABASES[1].to_owned() }),
+        meanwhile: vec![Step::Compact, Step::Restore { continuous: false }, Step::Wipe { machine: 2 }],
+    };
+    let mut steps = [
+        Step::Upload { db: DB.to_owned(), like: None, statements: tables.map(str::to_owned).into() },
+        Step::Stuck { stall: Stall { cause: Cause::WriteErrors, machines: vec![1, 2, 3] }, race },
+    ]
+    .into_iter();
+    let mut counts = Counts::new();
+    let setup = Setup { sink: true, ..Setup::default() };
+    if let Some(failure) = play(&setup, WAIT_TIMEOUT, &mut counts, |_| steps.next()) {
+        panic!("{failure}");
+    }
+    assert_eq!(counts.get("checks: stuck by WriteErrors"), Some(&1));
+    assert_eq!(counts.get("checks: concurrent copy"), Some(&2));
 }
 
 #[track_caller]
 pub fn assert_fails(result: Checked, oracle: Oracle, symptom: &str) {
     let Err(Stop::Failed(failure)) = result else { panic!("{oracle:?} missed the fault: {result:?}") };
     assert!(failure.oracle == oracle && failure.symptom.contains(symptom), "{failure}");
+}
+
+/// Runs another bystander until it fails.
+fn first_complaint(endpoint: &str, patience: Duration) -> Checked {
+    let bystander = Bystander::start(&Client::new(WAIT_TIMEOUT), vec![endpoint.to_owned()], patience);
+    Err(wait_for("the bystander fails", || bystander.check().err()))
 }
 
 #[test]
@@ -71,9 +116,24 @@ fn oracles_notice_what_the_script_did_not_do() {
     assert_fails(run.execute(&query("ATTACH '' AS other")), Oracle::Response, "statement-denied");
     run.execute(&Step::Check).unwrap();
 
-    let restored = Cluster::with(ClusterOptions::replicas(1));
+    // The trigger stands for bookkeeping that plain SQLite does not have.
+    let scan = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000) SELECT count(*) FROM n";
+    run.system.cluster.replica(1).run(DB, &format!("CREATE TRIGGER costly AFTER INSERT ON b BEGIN {scan}; END"));
+    let measure = Step::Measure(request(BATCH, "INSERT INTO b VALUES(1, 1, 1)"));
+    assert_fails(run.execute(&measure), Oracle::Cost, "INSERT INTO is too expensive");
+    run.system.cluster.replica(1).run(DB, "DROP TRIGGER costly");
+
+    // Without accounts, every client reaches every database.
+    let client = run.system.client.clone();
+    assert_fails(run.system.check_denied(&client, DB), Oracle::Access, "reaches another database");
+
+    let mut restored = Cluster::with(ClusterOptions::replicas(1));
     restored.create(DB);
     assert_fails(run.check_restored(&restored.replica(1).url(""), 0), Oracle::Restore, "a restored database differs");
+    let endpoint = restored.replica(1).url("");
+    assert_fails(first_complaint(&endpoint, WAIT_TIMEOUT), Oracle::Bystander, "db-not-found");
+    restored.kill_all();
+    assert_fails(first_complaint(&endpoint, Duration::ZERO), Oracle::Bystander, "no response");
     drop(restored);
 
     let replica = run.system.cluster.replica_mut(3);
@@ -88,7 +148,7 @@ fn oracles_notice_what_the_script_did_not_do() {
     replica.start_ready();
     assert_fails(run.execute(&Step::Check), Oracle::Agreement, "replicas diverged");
 
-    run.system.cluster.replica(1).run(system::bystander::BYSTANDER, "DELETE FROM t");
+    run.system.cluster.replica(1).run(BYSTANDER, "DELETE FROM t");
     assert_fails(watch(&mut run), Oracle::Bystander, "acknowledged rows are missing");
 }
 

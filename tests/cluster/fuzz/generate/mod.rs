@@ -77,7 +77,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (20, |_, target| Step::Mark { db: target.db() }),
     (10, |it, target| Step::Branch { db: target.db(), name: it.name(), mark: None }),
     (4, |it, target| Step::Branch { db: target.db(), name: it.name(), mark: Some(it.mark()) }),
-    (8, |it, target| Step::Rollback { db: target.db(), mark: it.mark() }),
+    (8, |it, target| it.rollback(target)),
     (8, |it, target| Step::Rename { db: target.db(), name: it.name() }),
     (6, |it, _| Step::Drop { db: it.name() }),
     (10, |it, target| Step::Quota { db: Some(target.db()), size: it.quota() }),
@@ -122,6 +122,7 @@ struct Target {
     schema: Schema,
     /// The tables of bulk loads. They are not in `schema` either, because random joins of them would take too long.
     bulk: Schema,
+    has_marks: bool,
 }
 
 impl Target {
@@ -236,7 +237,7 @@ impl<'a> Planner<'a> {
         let bulk = Schema { tables, ..Schema::default() };
         self.sql.pure = self.is_pure || Some(&name.as_str()) != DATABASES.last();
         let action: Action = if name == MEASURED { |it, target| it.measure(target) } else { self.draw() };
-        action(self, &Target { name: name.clone(), schema, bulk })
+        action(self, &Target { name: name.clone(), schema, bulk, has_marks: !database.marks.is_empty() })
     }
 
     /// A light script draws without replacement, so that it has every action although it is short.
@@ -396,6 +397,16 @@ impl<'a> Planner<'a> {
             3 => Step::Restore { continuous: self.random.percent(50) },
             _ => Step::Fault { machine: self.machine(), fault: *self.random.pick(&faults) },
         }
+    }
+
+    fn rollback(&mut self, target: &Target) -> Step {
+        let rollback = Step::Rollback { db: target.db(), mark: self.mark() };
+        if target.has_marks {
+            return rollback;
+        }
+        let write = self.relational(target);
+        self.queued.extend([write, rollback]);
+        Step::Mark { db: target.db() }
     }
 
     fn heavy(&mut self, target: &Target) -> Step {
