@@ -30,6 +30,8 @@ pub struct Health {
     pub full_disks: BTreeSet<u32>,
     /// The ID of the database whose writes a fault makes fail.
     pub failing: Option<String>,
+    /// The machine that a partition keeps from having a leader.
+    pub isolated: Option<u32>,
     /// The expected epoch; `None` during a membership change.
     pub epoch: Option<u64>,
 }
@@ -67,6 +69,8 @@ impl Health {
         while let Some(line) = next_line(self.logs.entry(machine).or_insert_with(open)) {
             if self.is_due_to_full_disk(machine, &line) {
                 self.full_disks.insert(machine);
+            } else if self.isolated == Some(machine) && line.contains("ERROR no leader") {
+                continue;
             } else if line.contains("diverged") {
                 return Oracle::Agreement.fail("replicas diverged", format!("machine {machine} logged: {line}"));
             } else if ALARMS.iter().any(|word| line.contains(word)) && !self.is_due_to_write_errors(&line) {

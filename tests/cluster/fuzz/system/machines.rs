@@ -91,6 +91,7 @@ impl System {
                         network.set(peer, machine, CUT);
                     }
                 }
+                self.health.isolated = Some(machine);
                 Remedy::Reconnect
             }
         };
@@ -110,7 +111,10 @@ impl System {
             Remedy::Delete(filler) => fs::remove_file(filler).expect("failed to delete filler file"),
         }
         self.bystander.iter().for_each(|it| it.avoid(None));
-        self.settle("an impaired replica recovers")
+        self.settle("an impaired replica recovers")?;
+        self.watch()?;
+        self.health.isolated = None;
+        Ok(())
     }
 
     pub fn skew_clock(&self, machine: u32, seconds: i64) {
