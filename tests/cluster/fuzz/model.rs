@@ -169,6 +169,15 @@ impl Session {
         if sql.starts_with("VACUUM") && !self.in_transaction() {
             return Ok(Rows::new());
         }
+        let result = self.query(sql);
+        // After a CREATE TABLE that fails late, SQLite's cached schema can still have the table's foreign keys.
+        if result.is_err() && sql.starts_with("CREATE") {
+            self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
+        }
+        result
+    }
+
+    fn query(&self, sql: &str) -> Result<Rows, SqlError> {
         let mut statement = self.connection.prepare(sql)?;
         let width = statement.column_count();
         let row = |row: &rusqlite::Row<'_>| (0..width).map(|at| row.get_ref(at).map(encode)).collect();
