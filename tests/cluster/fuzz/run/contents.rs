@@ -38,7 +38,10 @@ const SCHEMA: &str =
 fn tables(mut query: impl FnMut(&str) -> Checked<Rows>) -> Checked<Rows> {
     let queries = query(TABLE_QUERIES)?;
     let parts: Vec<&str> = [SCHEMA].into_iter().chain(queries.iter().filter_map(|row| row[0].as_str())).collect();
-    query(&parts.join(" UNION ALL "))
+    let mut rows = query(&parts.join(" UNION ALL "))?;
+    // VACUUM removes this table if nothing uses it, and the model skips VACUUM.
+    rows.retain(|row| row[0] != "sqlite_sequence" || row[1] != 0);
+    Ok(rows)
 }
 
 pub fn local_tables(database: &Database) -> Checked<Rows> {
