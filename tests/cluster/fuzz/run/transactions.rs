@@ -169,11 +169,12 @@ impl Run<'_> {
         let is_explained = match reply.code() {
             "conflict" => !database.is_exact || database.bytes() != open.snapshot,
             "transaction-not-found" => open.may_be_lost || open.started.elapsed() >= IDLE_TIMEOUT,
+            _ if matches!(reply, Reply::Lost(_)) => open.may_be_lost,
             // The model does not know which snapshot the last statements saw.
             _ => reply.is_sql_error(),
         };
         if is_explained {
-            self.count(format!("refusals: {} at a late commit", reply.code()));
+            self.count("refusals: late commit");
             return Ok(());
         }
         self.judge(&open.request, "a late commit", reply, |_| Ok(Vec::new())).map(drop)
