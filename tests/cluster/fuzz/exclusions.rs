@@ -18,11 +18,6 @@ pub const EXCLUSIONS: &[Exclusion] = &[
                 && matches!(step, Step::Wipe { .. } | Step::Join | Step::Restore { .. } | Step::Fault { .. })
         },
     },
-    // A tenant token from a fast clock reaches the next database with its name.
-    Exclusion {
-        name: "token-from-a-fast-clock",
-        covers: |setup, step| setup.accounts && matches!(step, Step::Clock { seconds: 1.., .. }),
-    },
     // `last_insert_rowid()`, `changes()` and `total_changes()` can differ from SQLite's.
     Exclusion { name: "counters-differ", covers: |_, step| predicts(step, &["last_insert_rowid()", "changes()"]) },
     // A pooled connection can report corruption in an intact full-text index.
