@@ -15,6 +15,9 @@ use crate::script::{Expect, Request, Route};
 /// Parts of the messages of documented differences from SQLite that have no code or reason of their own.
 const DOCUMENTED_REFUSALS: &[&str] = &["the application's", "would choose the next rowid at random"];
 
+/// The R*Tree module's own SQL calls these. Plain SQLite lets a client's function replace them there, and d3b does not.
+const RTREE_FUNCTIONS: &[&str] = &["coalesce", "length", "zeroblob"];
+
 #[derive(Debug, Clone)]
 pub enum Reply {
     /// The rows of each statement.
@@ -190,6 +193,11 @@ impl Run<'_> {
 
     fn stream(&mut self, request: &Request, functions: &[String]) -> Checked {
         let session = self.database(&request.db).connect();
+        if functions.iter().any(|function| RTREE_FUNCTIONS.contains(&function.as_str())) {
+            let rtrees = session.run("SELECT 1 FROM sqlite_schema WHERE instr(sql, 'USING rtree')").unwrap_or_default();
+            let creates_one = request.statements.iter().any(|sql| sql.contains("USING rtree"));
+            self.database(&request.db).is_exact &= rtrees.is_empty() && !creates_one;
+        }
         functions.iter().for_each(|function| session.define(function));
         let mut stream = self.open_stream(request);
         for sql in &request.statements {
