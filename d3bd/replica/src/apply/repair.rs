@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
+use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot, SqliteVersion};
 use d3b_driver::{Event, RepairFailure};
-use d3b_engine::release::reindex_file;
+use d3b_engine::release;
 use d3b_engine::{DatabaseError, Fingerprint, Readers, checksum};
 use http_body_util::{BodyExt as _, Empty, StreamBody};
 use hyper::body::Frame;
@@ -36,8 +36,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size: a few hours of keepalives plus an error message.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// The response to a copy request: the blob that holds the copy.
-type CopyResponse = Result<BlobReference, RepairFailure>;
+/// The response to a copy request: the blob that holds the copy, and the SQLite version that computed its indexes.
+type CopyResponse = Result<(BlobReference, SqliteVersion), RepairFailure>;
 
 fn failed(cause: impl ToString) -> RepairFailure {
     RepairFailure::Other(cause.to_string())
@@ -91,7 +91,7 @@ impl Copier {
         };
         match self.readers.images.copy_database(id, after, &to.0, &mut pace) {
             Ok(None) => Err(failed(format!("database {id} is not available for copying"))),
-            Ok(Some(_)) => Ok(self.blobs.import_database(&to.0, &mut pace).map_err(failed)?.0),
+            Ok(Some(_)) => Ok((self.blobs.import_database(&to.0, &mut pace).map_err(failed)?.0, release::own())),
             Err(DatabaseError::Corrupt(corrupt)) => Err(RepairFailure::Corrupt(corrupt.to_string())),
             Err(error) => Err(failed(with_causes(&error))),
         }
@@ -138,12 +138,11 @@ impl Repairer {
 
     /// Fetches a copy into the database directory.
     async fn fetch(&self, database: DatabaseId, after: Slot, from: ReplicaId) -> Result<PathBuf, RepairFailure> {
-        let reference = self.ask_for_copy(database, after, from).await?;
+        let (reference, version) = self.ask_for_copy(database, after, from).await?;
         let _pin = self.blobs.pin(&reference.digest);
         self.fetcher.fetch(reference, &[from]).await.map_err(failed)?;
         let blobs = self.blobs.clone();
         let copy = self.directory.join(format!("{database}.copy.tmp"));
-        // Reindex, because the peer may run a different SQLite version.
         let take = move || {
             // SQLite would apply the WAL of an earlier attempt to the new copy.
             d3b::fs::if_exists(std::fs::remove_file(copy.with_extension("tmp-wal")))?;
@@ -151,7 +150,11 @@ impl Repairer {
                 return Err(io::ErrorKind::NotFound.into());
             }
             checksum::seal(&copy, &copy, &reference.digest)?;
-            reindex_file(&copy).map(|()| copy)
+            // With the same version, the indexes must stay exactly like those of the peers.
+            if version != release::own() {
+                release::reindex_file(&copy)?;
+            }
+            io::Result::Ok(copy)
         };
         blocking(take).await.map_err(failed)?.map_err(|error| failed(format!("cannot use the copy: {error}")))
     }
