@@ -152,6 +152,15 @@ mod tests {
     }
 
     #[test]
+    fn isolation_time_grows_past_the_watchdog_limit() {
+        let mut history = fresh();
+        for seconds in [0, 7, 63, 511, 4_095] {
+            history = crashed(history, 5, 9);
+            assert_eq!(history.isolation_time().as_secs(), seconds);
+        }
+    }
+
+    #[test]
     fn stalls_after_two_crashes_on_same_entry() {
         let once = crashed(fresh(), 5, 5);
         assert_eq!(once.stall(), None);

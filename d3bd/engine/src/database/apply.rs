@@ -408,7 +408,8 @@ fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -
     }
     let result = result.and_then(|value| {
         database.reload_schema()?;
-        within_cpu_time(SCHEMA_LOAD_MAX, || database.has_virtual_tables())?;
+        let limit = if database.is_reapplying { 10 * SCHEMA_LOAD_MAX } else { SCHEMA_LOAD_MAX };
+        within_cpu_time(limit, || database.has_virtual_tables())?;
         Ok(value)
     });
     match result {

@@ -170,6 +170,8 @@ pub(crate) struct Database {
     pub growth: Growth,
     /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
     pub has_long_tail: bool,
+    /// Whether the running entry may have been acknowledged before, so that it should not fail on a slower machine.
+    pub is_reapplying: bool,
     /// No idempotency key expires before this log time, in milliseconds; `None` if unknown.
     pub keys_expire_at: Option<u64>,
 }
@@ -307,6 +309,7 @@ impl Database {
             size: Size::default(),
             growth: Growth::default(),
             has_long_tail: false,
+            is_reapplying: false,
             keys_expire_at: None,
         };
         database.keeps_changes = database.read_change_feed_enabled()?;
@@ -779,15 +782,19 @@ impl Database {
         self.value("/*d3b*/PRAGMA main.schema_version", [])
     }
 
-    /// Rebuilds all indexes in a transaction of its own, unless the rows do not allow it or it costs too much.
+    /// Rebuilds all indexes that the rows allow, in a transaction of its own, unless that costs too much.
     ///
     /// # Errors
     ///
     /// Fails if the file cannot be read or written.
     pub fn reindex(&mut self) -> rusqlite::Result<()> {
         self.guard.set(Mode::Internal);
-        let rebuilt = metered::run(&mut self.connection, || false, |connection| connection.execute_batch("REINDEX"));
+        self.connection.execute_batch("BEGIN IMMEDIATE")?;
+        let rebuilt = metered::run(&mut self.connection, || false, d3b_sqlite::indexes::rebuild_all);
         self.guard.limit_steps(&mut self.connection)?;
+        if !self.connection.is_autocommit() {
+            self.connection.execute_batch(if rebuilt.is_ok() { "COMMIT" } else { "ROLLBACK" })?;
+        }
         if let Err(OperationError::Failed(error)) = rebuilt { Err(error) } else { Ok(()) }
     }
 

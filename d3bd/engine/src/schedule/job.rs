@@ -60,6 +60,8 @@ pub struct Job {
     pub(super) next_state: RecordState,
     /// Whether the job replays a backup. No peer can repair its databases, and recorded fingerprints verify them.
     pub(super) replays_backup: bool,
+    /// The entries up to this slot may have been applied and acknowledged by another process.
+    pub(super) possibly_applied: Slot,
     /// Number of consecutive failed jobs on this database. After a failure, a job commits each entry separately.
     pub(super) failures: u32,
     /// Whether the job must recover from a failed fsync, see [`Database::flush`].
@@ -110,6 +112,7 @@ impl Job {
             is_dirty: false,
             next_state: RecordState::Idle,
             replays_backup: false,
+            possibly_applied: Slot::ZERO,
             failures: 0,
             must_flush: false,
             has_failed_sync: false,
@@ -188,6 +191,8 @@ impl Job {
                 self.failures = 1;
             } else if reindexed.replace(slot) != Some(slot) {
                 tracing::warn!(database = %self.id, %corruption, "rebuilding the database's indexes after a corruption error");
+                self.slice.limit_cpu(Some(cpu_max(None, None)));
+                let _unlimit = scopeguard::guard(self.slice(), |slice| slice.limit_cpu(None));
                 self.open()?.reindex()?;
             } else if rejected.replace(slot) != Some(slot) && self.open()?.is_well_formed()? {
                 self.backlog.entries[0].rollback = Some(Box::new(inconsistent_schema()));
@@ -303,6 +308,7 @@ impl Job {
         let blob = queued.operation().blob().filter(|_| runs && queued.operation().needs_blob_to_apply());
         let file = blob.map(|blob| script::open(blob, blobs)).transpose()?;
         database.begin()?;
+        database.is_reapplying = entry.slot <= self.possibly_applied || queued.effect.is_some();
         self.slice.limit_cpu(runs.then(|| cpu_max(entry.limits, blob)));
         let unlimit = scopeguard::guard(&self.slice, |slice| slice.limit_cpu(None));
         let execution = if let Some(rejection) = &queued.rollback {

@@ -371,6 +371,7 @@ impl Scheduler {
         let readers = self.readers.clone();
         let mut job = self.change(id, |record| Job::new(id, readers, record, ending));
         job.replays_backup = self.options.is_replay && !matches!(self.scope, ReplayScope::Database(_));
+        job.possibly_applied = if self.options.is_replay { self.queued } else { self.failures.possibly_applied };
         self.failures.prepare(&mut job);
         job
     }

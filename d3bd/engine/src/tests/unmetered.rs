@@ -302,18 +302,23 @@ fn index_that_changes_its_meaning_leaves_the_database_in_service() {
 #[test]
 fn footprint_limit_rejects_a_read_and_is_never_an_outcome() {
     let mut lab = shop();
-    let subquery = |i: i32| format!("(SELECT printf('%*d', 60000, {i}))");
+    let subquery = |i: i32| format!("(SELECT hex(zeroblob(30000 + {i})))");
     let column = |i: i32| format!("{} = {}", subquery(i), subquery(-i));
     let wide = format!("SELECT {}", (1..1_900).map(column).collect::<Vec<_>>().join(", "));
     let deep = ["SELECT 1"; 490].join(" UNION ALL ");
-    for query in [wide, deep] {
+    for (query, is_deep) in [(wide, false), (deep, true)] {
         let (plain, _) = d3b_sqlite::connection::open_scratch_table("CREATE TABLE t(x)", "UTF-8").unwrap();
         plain.query_row(&query, [], |_| Ok(())).unwrap();
-        with_deep_stack(|| {
+        let mut run = || {
             play(&mut shop(), &format!("{query} !> too complex"));
             lab.append(sql("shop", &["DELETE FROM t", &query]));
             assert_eq!(lab.pull(1).applied, []);
-        });
+        };
+        if is_deep {
+            with_deep_stack(run)
+        } else {
+            run()
+        }
         let [failed] = lab.engine().scheduler.failures.entries()[..] else { panic!("the entry should fail") };
         assert!(failed.is_promised);
         lab.engine().void(failed).unwrap();

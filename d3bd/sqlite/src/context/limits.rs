@@ -243,6 +243,8 @@ pub struct Meter {
     limits: WriteLimits,
     /// Memory beyond [`memory_bytes_max`], in bytes.
     extra_memory: u64,
+    /// Small allocations beyond [`small_bytes_max`], in bytes.
+    extra_small: u64,
     /// The available disk space.
     budget: WriteBudget,
     /// Interrupts the operation regardless of its work.
@@ -257,6 +259,7 @@ impl Meter {
             client: ReadingClient::default(),
             limits: default_limits(),
             extra_memory: 0,
+            extra_small: 0,
             budget: NO_BUDGET,
             must_stop: None,
             usage: Cell::new(UNUSED),
@@ -291,7 +294,9 @@ impl Meter {
         let usage = Cell::new(Usage { work_max: steps.saturating_mul(BYTES_PER_STEP), ..UNUSED });
         // An uploaded file may have larger values than a write can store.
         let extra_memory = database_bytes.min(READ_VALUE_BYTES_MAX.unsigned_abs().into());
-        Meter { owner, limits, extra_memory, must_stop: Some(must_stop), usage, ..Meter::unlimited() }
+        // The journal of an unfinished file is in memory.
+        let extra_small = 2 * database_bytes;
+        Meter { owner, limits, extra_memory, extra_small, must_stop: Some(must_stop), usage, ..Meter::unlimited() }
     }
 
     /// A meter for a read, which ends once `is_cancelled` returns true.
@@ -351,7 +356,7 @@ impl Meter {
         }
         let usage = self.usage.get();
         let small = usage.small.saturating_add_signed(change);
-        let fits = small <= small_bytes_max().saturating_add(usage.written);
+        let fits = small <= usage.written.saturating_add(small_bytes_max() + self.extra_small);
         if fits {
             self.usage.set(Usage { small, ..usage });
         }
@@ -610,7 +615,8 @@ extern "C" fn d3b_memory_failed() {
 /// Called by SQLite to compile an expired statement [`apart`].
 #[unsafe(no_mangle)]
 extern "C" fn d3b_apart(compile: extern "C" fn(*mut c_void) -> c_int, statement: *mut c_void) -> c_int {
-    apart(|| compile(statement))
+    let context = OperationContext { is_recompiling: true, ..OperationContext::default() };
+    apart(|| context.run(|| compile(statement)).0)
 }
 
 /// Called by SQLite for each call of a built-in function.

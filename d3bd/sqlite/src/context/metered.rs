@@ -17,7 +17,7 @@ use crate::{checksum, time_slice};
 pub struct Metered<'c>(#[deref(forward)] &'c Connection);
 
 /// Runs `work` under the default write limits, which grow with the size of the database. The same file therefore gets the
-/// same result on every replica. Replaces the connection's progress handler.
+/// same result on every replica, unless it is at the limit of its [footprint](limits). Replaces the connection's progress handler.
 ///
 /// # Errors
 ///

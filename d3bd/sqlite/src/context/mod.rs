@@ -66,6 +66,8 @@ pub struct OperationContext<'a> {
     pub captures_rows: bool,
     /// Whether `PRAGMA quick_check` [ends after the pages](crate::records::check_pages).
     pub checks_only_pages: bool,
+    /// Whether SQLite is compiling an expired statement again. Those steps go to the meter, not to the statement.
+    pub is_recompiling: bool,
 }
 
 /// What happened in an [`OperationContext`] that SQLite's results do not show.
@@ -149,6 +151,7 @@ impl<'a> OperationContext<'a> {
             rounds_up: self.rounds_up || outer.rounds_up,
             is_dry_run: self.is_dry_run || outer.is_dry_run,
             captures_rows: self.captures_rows || outer.captures_rows,
+            is_recompiling: self.is_recompiling || outer.is_recompiling,
             checks_only_pages: self.checks_only_pages || outer.checks_only_pages,
         }
     }

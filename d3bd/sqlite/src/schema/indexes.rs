@@ -66,7 +66,7 @@ impl IndexDefinition {
     ///
     /// # Errors
     ///
-    /// Same as [`rebuild`].
+    /// Fails on an I/O error, or if the rows violate a unique index.
     pub fn rebuild(&self, connection: &Metered<'_>) -> rusqlite::Result<bool> {
         match connection.execute(&format!("REINDEX main.{}", quoted_name(&self.name)), []) {
             Err(error) if missing::of(&error).is_some() => Ok(false),
@@ -78,7 +78,7 @@ impl IndexDefinition {
     ///
     /// # Errors
     ///
-    /// Same as [`rebuild`].
+    /// Fails on an I/O error, or if the rows violate a unique index.
     pub fn resume(&self, connection: &Metered<'_>) -> rusqlite::Result<bool> {
         self.resumed().map_or(Ok(false), |sql| self.replace(connection, &sql).map(|()| true))
     }
@@ -109,20 +109,40 @@ pub fn computed(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition
 }
 
 /// Rebuilds the computed indexes. An index that needs a missing function or collation is left alone, because nothing
-/// here can modify it.
+/// here can modify it. One that the rows do not allow keeps its entries, with a warning.
 ///
 /// # Errors
 ///
-/// Fails on an I/O error, or if the rows violate a unique index.
+/// Fails on an I/O error, or at a limit.
 pub fn rebuild(connection: &Metered<'_>) -> rusqlite::Result<()> {
-    computed(connection)?.iter().try_for_each(|index| index.rebuild(connection).map(drop))
+    rebuild_each(connection, &computed(connection)?)
+}
+
+/// Like [`rebuild`], for all indexes.
+///
+/// # Errors
+///
+/// Same as [`rebuild`].
+pub fn rebuild_all(connection: &Metered<'_>) -> rusqlite::Result<()> {
+    rebuild_each(connection, &IndexDefinition::all(connection, "1")?)
+}
+
+fn rebuild_each(connection: &Metered<'_>, indexes: &[IndexDefinition]) -> rusqlite::Result<()> {
+    for index in indexes {
+        let Err(error) = index.rebuild(connection) else { continue };
+        if !has_code(&error, ErrorCode::ConstraintViolation) && !has_code(&error, ErrorCode::Unknown) {
+            return Err(error);
+        }
+        tracing::warn!(path = connection.path(), index = index.name, %error, "an index was not rebuilt");
+    }
+    Ok(())
 }
 
 /// Like [`rebuild`], but also restores the suspended indexes.
 ///
 /// # Errors
 ///
-/// Same as [`rebuild`].
+/// Fails on an I/O error, or if the rows violate a unique index.
 pub fn resume(connection: &Metered<'_>) -> rusqlite::Result<()> {
     for index in computed(connection)? {
         if !index.resume(connection)? {

@@ -190,6 +190,10 @@ impl Guard {
         let per_call = u64::from(STEPS_PER_CALL.unsigned_abs());
         let within = limits::steps() / per_call;
         let is_limited = self.running.get() || !self.is_internal();
+        if crate::context::is_set(|context| context.is_recompiling) {
+            limits::spend_steps(per_call);
+            return is_limited && within >= self.steps_max() / per_call;
+        }
         is_limited && calls.fetch_add(1, Ordering::Relaxed) + within >= self.steps_max() / per_call
     }
 
