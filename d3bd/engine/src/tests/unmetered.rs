@@ -302,9 +302,8 @@ fn index_that_changes_its_meaning_leaves_the_database_in_service() {
 #[test]
 fn footprint_limit_rejects_a_read_and_is_never_an_outcome() {
     let mut lab = shop();
-    let subquery = |i: i32| format!("(SELECT hex(zeroblob(30000 + {i})))");
-    let column = |i: i32| format!("{} = {}", subquery(i), subquery(-i));
-    let wide = format!("SELECT {}", (1..1_900).map(column).collect::<Vec<_>>().join(", "));
+    let values = ["hex(zeroblob(value))"; 990].join(", ");
+    let wide = format!("SELECT max({values}, max({values}, max({values}))) FROM generate_series(33000, 33000)");
     let deep = ["SELECT 1"; 490].join(" UNION ALL ");
     for (query, is_deep) in [(wide, false), (deep, true)] {
         let (plain, _) = d3b_sqlite::connection::open_scratch_table("CREATE TABLE t(x)", "UTF-8").unwrap();
