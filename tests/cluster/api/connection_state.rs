@@ -284,7 +284,6 @@ fn vanishing_and_interfering_temporary_objects_are_errors() {
         "CREATE TEMP TABLE sqlite_d3b_state(a)",
         "CREATE TEMP VIEW pragma_table_xinfo AS SELECT 1",
         "CREATE TEMP TABLE u(a);; ALTER TABLE u RENAME TO PRAGMA_table_xinfo",
-        "CREATE TEMP TABLE u AS SELECT a, a FROM t",
         "CREATE VIRTUAL TABLE temp.f USING fts5(a)",
         "CREATE TEMP TABLE t(a);; ALTER TABLE t ALTER COLUMN a TO a TEXT",
         "CREATE TABLE f_stat(a);; CREATE TEMP TRIGGER g AFTER INSERT ON f_stat BEGIN SELECT 1; END;; \

@@ -192,19 +192,14 @@ fn simultaneous_upgrade_keeps_results_of_last_serving_replica() {
 }
 
 #[test]
-fn version_that_violates_unique_index_fails_to_start() {
+fn version_that_violates_a_unique_index_starts_and_rebuilds_the_others() {
     let (mut cluster, mut acknowledged) = set_up(1);
     cluster.replica(1).run("shop", "CREATE UNIQUE INDEX rare ON t(zero) WHERE cosh(zero) = 2");
     check(&cluster, &mut acknowledged, OLD);
-    cluster.replica_mut(1).stop();
-    start(&mut cluster, 1, NEW);
-    assert!(!cluster.replica_mut(1).wait_for_exit().success());
-    assert!(
-        cluster.replica(1).output().contains("UNIQUE constraint failed: t.zero"),
-        "{}",
-        cluster.replica(1).output()
-    );
-    start(&mut cluster, 1, OLD);
-    cluster.wait_ready();
-    check(&cluster, &mut acknowledged, OLD);
+    cluster.replica(1).run("shop", "DROP INDEX generated");
+    cluster.replica(1).run("shop", "CREATE INDEX generated ON t(w)");
+    update(&mut cluster, 1, NEW);
+    cluster.replica(1).wait_for_log("UNIQUE constraint failed: t.zero");
+    cluster.replica(1).run("shop", "DROP INDEX rare");
+    check(&cluster, &mut acknowledged, NEW);
 }

@@ -129,6 +129,23 @@ fn divergent_database_is_repaired() {
     }
 }
 
+/// Adding the column turns the string in the index's condition into a name, so a rebuilt index would have an entry.
+#[test]
+fn repair_keeps_a_stale_index_as_the_peers_have_it() {
+    let mut cluster = counter_cluster(without_scrubber());
+    let id = cluster.follower();
+    cluster.replica(id).run("shop", r#"CREATE INDEX stale ON counter(word) WHERE "b" = 1"#);
+    cluster.replica(id).run("shop", "ALTER TABLE counter ADD b DEFAULT 1");
+    cluster.replica_mut(id).stop();
+    set_counter(&cluster, id, 99);
+    cluster.replica_mut(id).start_ready();
+    increment(&cluster, cluster.ids_except(id)[0]);
+    wait_repaired(&cluster, id);
+    for id in cluster.ids() {
+        assert_eq!(cluster.replica(id).value("shop", "SELECT count(*) FROM counter INDEXED BY stale WHERE b = 1"), 0);
+    }
+}
+
 #[test]
 fn corruption_found_by_read_is_repaired_immediately() {
     // At this rate, the scrubber pauses for minutes after each database.

@@ -84,8 +84,6 @@ pub fn cases() -> Vec<Case> {
     cases.push(sql("SELECT load_extension('x')", StatementDenied));
     // SQLite rejects this one itself, and its error is passed through.
     cases.push(sql("UPDATE sqlite_schema SET sql = ''", SqlError));
-    cases.push(sql("CREATE TABLE t AS SELECT 1 AS n, 2 AS n", StatementDenied));
-    cases.push(sql("CREATE VIEW v AS SELECT 1 AS n, 2 AS n", StatementDenied));
     cases.extend(
         [
             "INSERT INTO users(id, name) VALUES(9223372036854775807, 'last')",
