@@ -2,12 +2,13 @@
 //! with the most connections, so clients that connect and send nothing cannot lock others out.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use d3b::Client;
-use tokio::sync::Notify;
+use futures_util::FutureExt as _;
+use tokio_util::sync::CancellationToken;
 
 /// A connection's activity, shared with the eviction logic.
 #[derive(Debug)]
@@ -16,7 +17,8 @@ pub(crate) struct Connection {
     opened: Instant,
     /// When the server last sent data, in milliseconds since `opened`, or `BUSY` while a request is being handled.
     last_sent: AtomicU64,
-    evicted: Notify,
+    evicted: CancellationToken,
+    is_closed: AtomicBool,
 }
 
 const BUSY: u64 = u64::MAX;
@@ -27,6 +29,9 @@ pub(crate) const LINGER: Duration = Duration::from_secs(2);
 
 /// How long a client may go without reading any of its response.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(30);
+
+/// How long an evicted connection may take to close gracefully.
+const EVICTION_GRACE: Duration = Duration::from_millis(100);
 
 /// How long shutdown waits for a client's handshake or next request.
 pub(crate) const REQUEST_GRACE: Duration = Duration::from_secs(1);
@@ -51,7 +56,17 @@ impl Connection {
 
     /// Waits until this connection is evicted.
     pub(crate) async fn evicted(&self) {
-        self.evicted.notified().await;
+        self.evicted.cancelled().await;
+    }
+
+    /// Runs the future that owns the socket, until it ends or shortly after an eviction.
+    pub(crate) async fn run(self: Arc<Self>, serve: impl Future<Output = ()>) {
+        scopeguard::defer!(self.is_closed.store(true, Ordering::Release));
+        tokio::select! {
+            biased;
+            () = serve => {}
+            () = self.evicted().then(|()| tokio::time::sleep(EVICTION_GRACE)) => {}
+        }
     }
 
     /// Waits before closing this connection at shutdown if it was just opened or used, because a request may be on its
@@ -79,6 +94,7 @@ impl Connection {
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
     open: Vec<Weak<Connection>>,
+    evicted: Vec<Arc<Connection>>,
 }
 
 impl Connections {
@@ -89,21 +105,28 @@ impl Connections {
         }
         let opened = Instant::now();
         let last_sent = AtomicU64::new(0);
-        let evicted = Notify::new();
-        let connection = Arc::new(Connection { client, opened, last_sent, evicted });
+        let evicted = CancellationToken::new();
+        let connection = Arc::new(Connection { client, opened, last_sent, evicted, is_closed: AtomicBool::new(false) });
         self.open.push(Arc::downgrade(&connection));
         connection
     }
 
-    /// Evicts one idle connection, if there is any.
+    /// The number of evicted connections that have not closed yet.
+    pub(crate) fn closing(&mut self) -> u64 {
+        self.evicted.retain(|connection| !connection.is_closed.load(Ordering::Acquire));
+        self.evicted.len() as u64
+    }
+
+    /// Evicts one idle connection, if there is any. Among equals, it is the oldest.
     pub(crate) fn evict(&mut self) {
         let open: Vec<Arc<Connection>> = self.open.iter().filter_map(Weak::upgrade).collect();
         let mut counts: HashMap<&Client, usize> = HashMap::new();
         open.iter().for_each(|connection| *counts.entry(&connection.client).or_default() += 1);
         let idle =
             open.iter().filter_map(|connection| Some(((counts[&connection.client], connection.idle()?), connection)));
-        if let Some((_, connection)) = idle.max_by_key(|(rank, _)| *rank) {
-            connection.evicted.notify_one();
+        if let Some((_, connection)) = idle.rev().max_by_key(|(rank, _)| *rank) {
+            connection.evicted.cancel();
+            self.evicted.push(Arc::clone(connection));
             self.open.retain(|other| other.as_ptr() != Arc::as_ptr(connection));
         }
     }

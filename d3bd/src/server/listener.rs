@@ -91,18 +91,20 @@ pub(crate) async fn serve(
         tasks: JoinSet::new(),
     };
     loop {
+        // Evicted connections hold their permits until they have closed, so a burst could use up the spare ones.
+        let accepts = server.connections.closing() <= server.spare / 2;
         tokio::select! {
             () = drain.cancelled() => break,
-            accepted = listener.accept() => match accepted {
+            accepted = listener.accept(), if accepts => match accepted {
                 Ok((stream, address)) => server.accept_tcp(stream, address),
                 Err(error) => pause_after(&error).await,
             },
-            Some(accepted) = async { Some(unix.as_ref()?.accept().await) } => match accepted {
+            Some(accepted) = async { Some(unix.as_ref()?.accept().await) }, if accepts => match accepted {
                 Ok((stream, _)) => server.connect_unix(stream),
                 Err(error) => pause_after(&error).await,
             },
-            Some(client) = server.acceptor.next() => server.connect_negotiated(client),
-            Some(stream) = relayed.recv() => server.connect_tcp(stream, true),
+            Some(client) = server.acceptor.next(), if accepts => server.connect_negotiated(client),
+            Some(stream) = relayed.recv(), if accepts => server.connect_tcp(stream, true),
             // Reap finished tasks.
             Some(_) = server.tasks.join_next() => {}
         }
@@ -228,8 +230,8 @@ impl HttpServer {
         let activity = Arc::clone(&connection);
         let mut stream = Box::pin(TimeoutWriter::new(InspectWriter::new(stream, move |_| activity.sent())));
         stream.as_mut().set_timeout_pinned(Some(STALL_MAX));
-        let client = Arc::new(AcceptedClient { service, sender, socket, connection });
-        self.tasks.spawn(async move {
+        let client = Arc::new(AcceptedClient { service, sender, socket, connection: Arc::clone(&connection) });
+        self.tasks.spawn(connection.run(Box::pin(async move {
             if is_http2 && !is_replica {
                 if Box::pin(http2::serve(&mut stream, Arc::clone(&client))).await {
                     linger(stream, &client.service.shared.drain).await;
@@ -238,7 +240,7 @@ impl HttpServer {
                 serve_http1(stream, &client, is_replica).await;
             }
             drop(permit);
-        });
+        })));
     }
 
     fn reject(&mut self, stream: ClientStream, error: ApiError) {

@@ -1,6 +1,6 @@
 //! Idle and slow connections.
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -96,4 +96,18 @@ fn idle_connections_do_not_block_clients() {
     assert_eq!(replica.sql("shop", "SELECT 7", json!([])), json!([[7]]));
     let open = std::fs::read_dir(format!("/proc/{}/fd", replica.pid())).expect("failed to list open files").count();
     assert!((open as u64) < count / 2, "{open} files are open");
+}
+
+#[test]
+fn burst_of_idle_connections_is_evicted_and_never_rejected() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--connections-max", "32"));
+    let replica = cluster.replica_mut(1);
+    replica.pause();
+    let burst: Vec<_> = (0..100).map(|_| TcpStream::connect(replica.address()).unwrap()).collect();
+    replica.resume();
+    replica.get("/v1/db").expect(200);
+    replica.kill();
+    for mut stream in burst {
+        assert_eq!(stream.read(&mut [0]).unwrap_or(0), 0, "an idle connection got an error response");
+    }
 }
