@@ -208,7 +208,7 @@ impl Generator {
         let document = self.rng.one_of(&[
             "json_array({e}, {e}, json_object('a', {e}))",
             "'{\"a\":[1,2,{\"b\":null}],\"c\":1.5}'",
-            "(SELECT json_group_array(name) FROM sqlite_schema WHERE name LIKE 't%' ORDER BY 1)",
+            "(SELECT json_group_array(name ORDER BY name) FROM sqlite_schema WHERE name LIKE 't%')",
             "jsonb('[[1],[2,[3]]]')",
         ]);
         let document = self.fill(document, scope, 1);
