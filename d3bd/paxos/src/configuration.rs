@@ -273,11 +273,12 @@ impl Configuration {
                 next.sqlite = ActiveSqlite { release, since: slot, source, exact };
             }
             Change::Void { slot: voided } => {
-                if !next.voided.slots.insert(*voided) {
+                if self.voided.contains(*voided) {
                     return Err(ChangeError::Voided(*voided));
                 }
+                next.voided.slots.push(*voided);
                 if next.voided.slots.len() > VOIDED_MAX {
-                    next.voided.slots.pop_first();
+                    next.voided.slots.remove(0);
                 }
             }
         }
@@ -373,11 +374,13 @@ mod tests {
     }
 
     #[test]
-    fn voided_list_rejects_duplicates_and_drops_lowest_slot() {
+    fn voided_list_rejects_duplicates_and_drops_oldest_void() {
         let error = void(&cluster(3), 7, 9).changed(&Change::Void { slot: Slot(7) }, Slot(10)).unwrap_err();
         assert_eq!(error, ChangeError::Voided(Slot(7)));
         let count = VOIDED_MAX as u64 + 1;
         let full = (1..=count).fold(cluster(3), |configuration, slot| void(&configuration, slot, slot + count));
         assert!(full.is_valid() && !full.voided.contains(Slot(1)) && full.voided.contains(Slot(2)));
+        let late = void(&full, 1, 3 * count);
+        assert!(late.voided.contains(Slot(1)), "the leader would propose a forgotten void again and again");
     }
 }

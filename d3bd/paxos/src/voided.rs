@@ -4,20 +4,18 @@
 //! configuration is on disk at startup, is the first thing that a joining replica receives, and is included in every
 //! snapshot.
 
-use std::collections::BTreeSet;
-
 use d3b::Slot;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of voided slots in a configuration. The lowest slot is dropped first: every replica has either
-/// long since passed it, or is so far behind that it will install a snapshot.
+/// The maximum number of voided slots in a configuration. The oldest void is dropped first: every member has handled it
+/// by then, and the engine remembers it for as long as the entry is parked.
 pub(crate) const VOIDED_MAX: usize = 256;
 
 /// The set of voided slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Voided {
-    /// At most [`VOIDED_MAX`] slots.
-    pub(crate) slots: BTreeSet<Slot>,
+    /// At most [`VOIDED_MAX`] slots, in the order in which they were voided.
+    pub(crate) slots: Vec<Slot>,
     /// The slot of the most recent member removal, or zero if there has been none.
     pub(crate) left_at: Slot,
 }
@@ -28,7 +26,7 @@ impl Voided {
         self.slots.contains(&slot)
     }
 
-    /// Returns the slots in ascending order.
+    /// Returns the slots in the order in which they were voided.
     pub fn slots(&self) -> impl DoubleEndedIterator<Item = Slot> + '_ {
         self.slots.iter().copied()
     }
