@@ -165,7 +165,7 @@ pub(crate) enum FailureKind {
 }
 
 /// Number of consecutive failures that are retried without backoff.
-const IMMEDIATE_RETRIES: u32 = 2;
+pub(crate) const IMMEDIATE_RETRIES: u32 = 2;
 
 impl FailureKind {
     /// Whether the given attempt, counted from 1, is retried without backoff.

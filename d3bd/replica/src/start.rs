@@ -524,15 +524,20 @@ impl RunningReplica {
         stop.ask();
         driver.thread().unpark();
         // Drop everything else now: that wakes the tasks that watch the status, and closes the log's readers before the log.
-        let effects = driver.join().ok().flatten().map(|event_loop| event_loop.effects);
-        let EffectRunner { replies, log, applier, .. } =
-            effects.ok_or_else(|| ReplicaError::Poisoned("the driver panicked".to_owned()))?;
+        let parts = driver.join().ok().flatten().map(|event_loop| (event_loop.effects, event_loop.watchdog));
+        let (EffectRunner { replies, log, applier, .. }, watchdog) =
+            parts.ok_or_else(|| ReplicaError::Poisoned("the driver panicked".to_owned()))?;
         // Wake the clients that are still waiting on the driver, so that they fail now instead of timing out.
         replies.close();
         for _ in scrubber.into_iter().filter_map(|thread| thread.join().err()) {
             tracing::error!("the scrubber panicked");
         }
         drop(applier);
+        if !watchdog.wait_for(&applier_thread) {
+            return Err(ReplicaError::Poisoned(
+                "a write hangs, so the process exits without a final checkpoint".to_owned(),
+            ));
+        }
         applier_thread.join().map_err(|_| ReplicaError::Poisoned("the applier panicked".to_owned()))?;
         if stop.cause().is_none() && !stop.restart_requested() {
             d3b_engine::checkpoint_all(&data_dir.join("databases"), Instant::now() + FINAL_CHECKPOINT_MAX);

@@ -8,7 +8,7 @@ use d3b::Code;
 use d3b::api::{LogPage, RequestOutcome};
 use d3b_tests::wait::wait_until_within;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::limits::slow_queries::PAUSE_VARIABLE;
 
@@ -104,14 +104,14 @@ fn entry_crashing_every_replica_is_voided() {
 }
 
 #[test]
-fn nonterminating_entry_is_voided() {
-    let mut cluster = start(1, &[1]);
-    cluster.replica_mut(1).kill();
-    cluster.replica_mut(1).set_environment("D3B_TEST_APPLY_MAX", "5000");
-    cluster.replica_mut(1).start_ready();
-    assert_eq!(send(&cluster, 1, "INSERT INTO t VALUES('endless poison')"), None, "the process should be killed");
-    restart_until(&mut cluster, "the entry is voided", |cluster| outcome(cluster, 1).as_deref() == Some("voided"));
-    cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
+fn entry_that_hangs_for_a_while_is_voided_without_a_restart() {
+    let options = ClusterOptions::replicas(1).environment("D3B_TEST_APPLY_MAX", "4000");
+    let cluster = Cluster::with(options.environment(PAUSE_VARIABLE, "12000"));
+    cluster.create_with("shop", "t(x)");
+    send(&cluster, 1, "INSERT INTO t SELECT value FROM generate_series(1, 10000)");
+    cluster.replica(1).wait_for_log("database is back in service");
+    wait_until("the entry is voided", || outcome(&cluster, 1).as_deref() == Some("voided"));
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 0);
 }
 
 #[test]
@@ -126,6 +126,23 @@ fn entry_that_escapes_the_step_limit_is_voided_without_a_crash() {
     cluster.ids().into_iter().for_each(|id| cluster.replica(id).wait_for_log("database is back in service"));
     cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
     cluster.assert_same_everywhere();
+}
+
+#[test]
+fn schema_that_loads_too_slowly_is_neither_created_nor_uploaded() {
+    let mut cluster = start(1, &[]);
+    cluster.replica_mut(1).stop();
+    cluster.replica_mut(1).set_environment("D3B_TEST_SCHEMA_LOAD_MAX", "0");
+    cluster.replica_mut(1).start_ready();
+    let view = format!("CREATE VIEW v AS SELECT 1 IN ({})", ["1 + 1"; 2_000].join(", "));
+    send(&cluster, 1, &view);
+    cluster.replica(1).wait_for_log("database is back in service");
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM sqlite_schema WHERE name = 'v'"), 0);
+
+    let path = cluster.directory().join("slow.sqlite");
+    rusqlite::Connection::open(&path).unwrap().execute_batch(&view).unwrap();
+    let refusal: Value = cluster.replica(1).put("/v1/db/slow/file", &std::fs::read(&path).unwrap()).json();
+    assert!(refusal["detail"].as_str().unwrap().contains("too complex"), "{refusal}");
 }
 
 /// Each rebuild of the index pauses 100 times, for 5 s in all. The watchdog would end a silent job after 3 s.

@@ -138,6 +138,38 @@ fn poison_entry_stops_only_its_database() {
 }
 
 #[test]
+fn nonterminating_entry_is_voided_and_stops_only_its_database() {
+    let archive = tempfile::tempdir().unwrap();
+    let archive = archive.path().join("backup");
+    let deadly = |options: ClusterOptions| options.environment("D3B_TEST_DEADLY", "poison");
+    let mut cluster = start(deadly(ClusterOptions::default()).environment("D3B_TEST_APPLY_MAX", "5000"));
+    let slot = log_write(cluster.replica(1), "INSERT INTO t VALUES('endless poison')");
+    wait_until("the entry is voided", || {
+        let page: Value = cluster.replica(1).get("/v1/log?limit=1000").expect(200).json();
+        page.to_string().contains(&format!("voided slots {slot}"))
+    });
+    compact(&cluster);
+    ctl(&cluster, &["backup"], Some(&archive)).unwrap();
+    for id in cluster.ids() {
+        let replica = cluster.replica_mut(id);
+        replica.run("other", "UPDATE t SET x = x");
+        replica.request_stop();
+        replica.wait_for_log("a write hangs");
+        replica.wait_for_exit();
+        replica.start_ready();
+        wait_until("the database is served", || {
+            replica.try_sql("stuck", "UPDATE t SET x = x", json!([])).status == 200
+        });
+    }
+    cluster.assert_same_everywhere();
+    drop(cluster);
+
+    let restored = Cluster::with(deadly(ClusterOptions::replicas(1)));
+    ctl(&restored, &["restore"], Some(&archive)).unwrap();
+    assert_eq!(rows(restored.replica(1), "stuck"), "first");
+}
+
+#[test]
 fn parked_entry_that_crashes_the_process_is_voided() {
     let mut cluster = start(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE));
     log_write(cluster.replica(1), &format!("INSERT INTO t {LASTING}"));

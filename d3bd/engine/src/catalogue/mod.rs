@@ -52,7 +52,7 @@ use crate::error::Corruption;
 /// * `sqlite_d3b_former_names` has a row for each rename of those databases, at `until_slot`.
 /// * `sqlite_d3b_lineage`: see [`crate::catalogue::lineage`].
 /// * `sqlite_d3b_mark`: the durable mark. Every database is durable up to `slot`.
-/// * `sqlite_d3b_parked`, and the column `parked` of the mark: see [`crate::catalogue::parked`].
+/// * `sqlite_d3b_parked`, `sqlite_d3b_voided`, and the column `parked` of the mark: see [`crate::catalogue::parked`].
 /// * `sqlite_d3b_serials`: one row with the state of [`crate::catalogue::serials`] when the durable mark was written.
 /// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are corrupt. `slot` is the
 ///   durable mark at the time they were fenced.
@@ -117,6 +117,7 @@ const TABLES: &str = "
         blobs BLOB NOT NULL,
         record BLOB NOT NULL
     );
+    CREATE TABLE sqlite_d3b_voided(slot INTEGER PRIMARY KEY);
     CREATE TABLE sqlite_d3b_serials(
         id INTEGER PRIMARY KEY CHECK(id = 1),
         executed BLOB NOT NULL

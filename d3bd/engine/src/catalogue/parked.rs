@@ -39,6 +39,18 @@ pub(crate) fn load(catalogue: &Database) -> rusqlite::Result<Parked> {
     Ok(Parked { upto, slots: slots.into_iter().collect() })
 }
 
+/// Returns the parked entries that the cluster has voided. A backup may lack the configurations that did so.
+pub(crate) fn voided(catalogue: &Database) -> rusqlite::Result<BTreeSet<Slot>> {
+    let slots = catalogue.list("/*d3b*/SELECT slot FROM sqlite_d3b_voided", [], |row| row.get(0).map(Slot))?;
+    Ok(slots.into_iter().collect())
+}
+
+/// Marks parked entries as voided, in the open transaction.
+pub(crate) fn set_voided(catalogue: &Database, slots: &[Slot]) -> rusqlite::Result<()> {
+    let mut insert = catalogue.own("/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_voided(slot) VALUES(?)")?;
+    slots.iter().try_for_each(|slot| insert.execute([slot.0]).map(drop))
+}
+
 pub(crate) fn first(catalogue: &impl InternalSql) -> rusqlite::Result<Option<Slot>> {
     catalogue.find("/*d3b*/SELECT slot FROM sqlite_d3b_parked ORDER BY slot", [], |row| row.get(0).map(Slot))
 }
@@ -67,7 +79,9 @@ pub(crate) fn remove(catalogue: &Connection, slots: &[Slot]) -> rusqlite::Result
     let mut delete = catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_parked WHERE slot = ?")?;
     catalogue.execute_batch("PRAGMA secure_delete=ON")?;
     let removed = slots.iter().try_for_each(|slot| delete.execute([slot.0]).map(drop));
-    removed.and(catalogue.execute_batch("PRAGMA secure_delete=FAST"))
+    removed.and(catalogue.execute_batch("PRAGMA secure_delete=FAST"))?;
+    let sql = "/*d3b*/DELETE FROM sqlite_d3b_voided WHERE slot NOT IN (SELECT slot FROM sqlite_d3b_parked)";
+    catalogue.own(sql)?.execute([]).map(drop)
 }
 
 /// Lowers [`Parked::upto`] in a copy of the catalogue. Its user has the log after that slot.

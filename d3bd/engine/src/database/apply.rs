@@ -19,8 +19,8 @@ use d3b::{
 use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::error::{OperationError, has_code, sqlite_error, sqlite_failure};
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::limits::SCHEMA_LOAD_MAX;
 use d3b_sqlite::limits::result_bytes_max;
+use d3b_sqlite::limits::schema_load_max;
 use d3b_sqlite::records;
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
 use d3b_sqlite::rowids::NewRowid;
@@ -408,7 +408,7 @@ fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -
     }
     let result = result.and_then(|value| {
         database.reload_schema()?;
-        let limit = if database.is_reapplying { 10 * SCHEMA_LOAD_MAX } else { SCHEMA_LOAD_MAX };
+        let limit = if database.is_reapplying { 10 * schema_load_max() } else { schema_load_max() };
         within_cpu_time(limit, || database.has_virtual_tables())?;
         Ok(value)
     });

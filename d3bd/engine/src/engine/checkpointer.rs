@@ -178,6 +178,7 @@ impl Checkpointer {
         &mut self,
         router: &Router,
         scheduler: &Scheduler,
+        is_voided: impl Fn(Slot) -> bool,
         mut read: impl FnMut(Slot) -> Option<ParkedEntry>,
     ) -> Result<(), Fatal> {
         let before = self.durable.max(self.parked.upto);
@@ -197,7 +198,10 @@ impl Checkpointer {
             entries.push((slot, entry));
         }
         let catalogue = &router.catalogue;
-        match catalogue.write_locally(|| parked::add(catalogue, &entries, upto)) {
+        let slots = self.parked.slots.iter().chain(entries.iter().map(|(slot, _)| slot)).copied();
+        let voided: Vec<_> = slots.filter(|it| is_voided(*it) || scheduler.failures.voided.contains(it)).collect();
+        let store = || parked::add(catalogue, &entries, upto).and_then(|()| parked::set_voided(catalogue, &voided));
+        match catalogue.write_locally(store) {
             // The entries are still in the log.
             Err(error) if is_full(&error) => return Ok(()),
             stored => stored.map_err(failed(upto))?,

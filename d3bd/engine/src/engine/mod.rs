@@ -83,6 +83,7 @@ impl Engine {
         let readers = ReadServices::new(directory, options.readers_max);
         let mut scheduler = Scheduler::new(directory, options, readers.clone());
         catalogue::fenced(&catalogue).map_err(sqlite)?.into_iter().for_each(|(id, reason)| scheduler.fence(id, reason));
+        scheduler.failures.parked_voids = parked::voided(&catalogue).map_err(sqlite)?;
         let promises = catalogue::poisoned(&catalogue).map_err(sqlite)?.into_iter();
         scheduler.failures.poisoned =
             promises.map(|(slot, database)| (slot, Promise { database, is_durable: true })).collect();
@@ -183,7 +184,8 @@ impl Engine {
             if entry.command.is_some() && execution > newest {
                 return Err(Fatal::Execution { slot, execution, newest });
             }
-            self.router.route(&entry, &mut self.scheduler).map_err(failed(slot))?;
+            let voided = self.scheduler.failures.parked_voids.remove(&slot) || entry.voided;
+            self.router.route(&ChosenEntry { voided, ..entry }, &mut self.scheduler).map_err(failed(slot))?;
             self.scheduler.queued = slot;
             count += 1;
         }
@@ -231,9 +233,7 @@ impl Engine {
             }
             self.scheduler.end(job)?;
         }
-        if self.scheduler.failures.poisoned.values().any(|promise| !promise.is_durable) {
-            self.store_failures()?;
-        }
+        self.store_promises()?;
         self.router.handovers.advance(&self.router.catalogue, &mut self.scheduler).map_err(failed(self.queued()))
     }
 
@@ -394,8 +394,27 @@ impl Engine {
     /// # Errors
     ///
     /// Same as [`Engine::end_checkpoint`].
-    pub fn park(&mut self, read: impl FnMut(Slot) -> Option<ParkedEntry>) -> Result<(), Fatal> {
-        self.checkpointer.park(&self.router, &self.scheduler, read)
+    pub fn park(
+        &mut self,
+        is_voided: impl Fn(Slot) -> bool,
+        read: impl FnMut(Slot) -> Option<ParkedEntry>,
+    ) -> Result<(), Fatal> {
+        self.checkpointer.park(&self.router, &self.scheduler, is_voided, read)
+    }
+
+    /// Takes the databases whose jobs [hang](crate::TimeSlice::set_hung) out of service.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Engine::end_checkpoint`].
+    pub fn abandon_hung_jobs(&mut self) -> Result<(), Fatal> {
+        self.scheduler.abandon_hung_jobs();
+        self.store_promises()
+    }
+
+    fn store_promises(&mut self) -> Result<(), Fatal> {
+        let is_stored = self.scheduler.failures.poisoned.values().all(|promise| promise.is_durable);
+        if is_stored { Ok(()) } else { self.store_failures() }
     }
 
     /// Durably stores the fenced databases and the poison entries, or leaves that to the next checkpoint.

@@ -7,6 +7,9 @@
 //!    may repair it from a peer in the meantime.
 //! 3. An entry that repeatedly fails with an unexpected error or a panic is a *poison entry*. If this replica has never applied
 //!    it, it durably promises not to try again, which allows the cluster to void the entry.
+//!
+//! A job that hangs cannot be retried, so it goes straight to the last step. Its database stays out of service until the job
+//! returns or the process restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -16,7 +19,7 @@ use d3b::{DatabaseId, Slot};
 use d3b_sqlite::disk_space::SpaceBackoff;
 
 use super::job::{Job, JobFailure};
-use crate::error::FailureKind;
+use crate::error::{FailureKind, IMMEDIATE_RETRIES};
 
 /// The consecutive failures of one database.
 #[derive(Debug)]
@@ -69,6 +72,8 @@ pub struct Failures {
     pub(crate) poisoned: BTreeMap<Slot, Promise>,
     /// Entries that the cluster voided after they were queued.
     pub(crate) voided: BTreeSet<Slot>,
+    /// Voided entries that were parked when the engine opened, and have not been queued since.
+    pub(crate) parked_voids: BTreeSet<Slot>,
     /// An earlier process may have applied and acknowledged the entries up to this slot.
     pub possibly_applied: Slot,
 }
@@ -84,6 +89,19 @@ impl Failures {
         let backoff = is_persistent.then(|| SpaceBackoff::after(last.and_then(|last| last.backoff), path));
         let history = FailureHistory { kind, attempts, entry: failure.entry, is_repeated, backoff };
         self.by_database.entry(id).or_insert(history)
+    }
+
+    /// Records that the job of the database stored at `path` hangs.
+    pub(super) fn record_hang(&mut self, id: DatabaseId, entry: Option<Slot>, path: PathBuf) {
+        let backoff = Some(SpaceBackoff::after(None, path));
+        let history = FailureHistory {
+            kind: FailureKind::Unexpected,
+            attempts: IMMEDIATE_RETRIES,
+            entry,
+            is_repeated: true,
+            backoff,
+        };
+        self.by_database.insert(id, history);
     }
 
     /// Passes a database's failure state to its new job.

@@ -142,7 +142,7 @@ impl Job {
         let context = OperationContext { slice: Some(&slice), ..OperationContext::default() };
         let mut done = catch_failures(context, || self.try_run(blobs));
         if slice.has_overrun() {
-            done = Err(ApplyError::Internal("the entry has used too much CPU time or memory".to_owned()));
+            done = Err(overrun());
         }
         let kind = done.as_ref().err().map(ApplyError::kind);
         self.has_failed_sync |= kind == Some(FailureKind::Sync);
@@ -310,7 +310,12 @@ impl Job {
         database.begin()?;
         database.is_reapplying = entry.slot <= self.possibly_applied || queued.effect.is_some();
         self.slice.limit_cpu(runs.then(|| cpu_max(entry.limits, blob)));
-        let unlimit = scopeguard::guard(&self.slice, |slice| slice.limit_cpu(None));
+        // VACUUM commits by itself, so it cannot be abandoned.
+        self.slice.set_entry((runs && !is_vacuum).then_some(entry.slot));
+        let unlimit = scopeguard::guard(&self.slice, |slice| {
+            slice.limit_cpu(None);
+            slice.set_entry(None);
+        });
         let execution = if let Some(rejection) = &queued.rollback {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
         } else if let Some(rejection) = queued.void_rejection() {
@@ -325,6 +330,9 @@ impl Job {
             apply::execute(database, entry, file)?
         };
         drop(unlimit);
+        if self.slice.has_overrun() {
+            return Err(overrun());
+        }
         let conclusion = match execution {
             Execution::Done(conclusion) => conclusion,
             Execution::Ended(rejection) => {
@@ -478,6 +486,10 @@ impl Job {
             }
         }
     }
+}
+
+fn overrun() -> ApplyError {
+    ApplyError::Internal("the entry has used too much CPU time or memory".to_owned())
 }
 
 /// Runs part of a job, converting a panic into an error. After an error, the caller must discard the connections that

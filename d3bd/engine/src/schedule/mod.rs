@@ -489,15 +489,34 @@ impl Scheduler {
             self.failures.poisoned.entry(slot).or_insert(Promise { database: id, is_durable: false });
         }
         match (was_out_of_service, self.failures.is_out_of_service(id)) {
-            (false, true) => {
-                tracing::error!(database = %id, reason, "database taken out of service on this replica; see d3b-recovery(7)");
-                self.readers.fence(id, &reason);
-                self.readers.pool.set_behind(id);
-            }
+            (false, true) => self.take_out_of_service(id, &reason),
             (true, false) => self.readers.forget(id),
             (false, false) | (true, true) => tracing::debug!(database = %id, reason, "retry failed"),
         }
         Ok(RecordState::Suspended)
+    }
+
+    fn take_out_of_service(&self, id: DatabaseId, reason: &str) {
+        tracing::error!(database = %id, reason, "database taken out of service on this replica; see d3b-recovery(7)");
+        self.readers.fence(id, reason);
+        self.readers.pool.set_behind(id);
+    }
+
+    /// See [`Engine::abandon_hung_jobs`](crate::Engine::abandon_hung_jobs).
+    pub(crate) fn abandon_hung_jobs(&mut self) {
+        for &(id, _) in &self.running {
+            let record = &self.records[&id];
+            if !record.slice.take_hung() || self.fenced.contains_key(&id) {
+                continue;
+            }
+            let entry = record.slice.abandon_entry();
+            self.failures.record_hang(id, entry, self.readers.watermarks.path(id));
+            if let Some(slot) = entry.filter(|slot| *slot > self.failures.possibly_applied.max(record.applied)) {
+                self.failures.poisoned.entry(slot).or_insert(Promise { database: id, is_durable: false });
+            }
+            let work = entry.map_or("a write".to_owned(), |slot| format!("slot {slot}"));
+            self.take_out_of_service(id, &format!("{work} makes no progress, and only a restart can interrupt it"));
+        }
     }
 
     /// Clears a database's failure history, and returns it to service unless it is fenced.

@@ -120,7 +120,7 @@ fn parked_entries_replace_the_log() {
             other.engine().scheduler.request_flush_all(queued);
             other.pull(0);
             other.engine().checkpoint().unwrap();
-            other.engine().park(|slot| (rng.below(20) > 0).then(|| parked(slot))).unwrap();
+            other.engine().park(|_| false, |slot| (rng.below(20) > 0).then(|| parked(slot))).unwrap();
             let source = other.engine().snapshot_at_mark();
             other.pull(5);
             restarts_with_parked += usize::from(other.engine().parked().next().is_some());

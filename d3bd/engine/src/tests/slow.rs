@@ -346,7 +346,7 @@ fn repair_after_a_restart_covers_the_slots_between_parked_entries() {
     ["busy", "shop", "shop"].iter().for_each(|db| lab.append(sql(db, &["INSERT INTO t VALUES(1)"])));
     lab.pull(100);
     lab.engine().checkpoint().unwrap();
-    lab.engine().park(|slot| Some(parked(slot))).unwrap();
+    lab.engine().park(|_| false, |slot| Some(parked(slot))).unwrap();
     lab.restart();
     assert_eq!((lab.engine().durable(), lab.engine().resume_after()), (Slot(4), Slot(6)));
     assert_eq!(lab.engine().begin_repair(shop).unwrap(), None);

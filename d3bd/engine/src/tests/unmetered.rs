@@ -48,6 +48,15 @@ fn steps_that_visit_many_pages_are_charged() {
     );
 }
 
+#[test]
+fn looking_up_column_names_is_charged() {
+    let columns = (0..1_000).map(|column| format!("c{column}")).collect::<Vec<_>>().join(", ");
+    let insert = |names| format!("INSERT INTO t(x) SELECT 1 IN ({}) FROM wide", vec!["c0"; names].join(", "));
+    let script =
+        format!("CREATE TABLE wide({columns})\n{}\nSELECT 1 && {} !> million steps", insert(2_000), insert(100_000));
+    play(&mut shop(), &script);
+}
+
 /// SQLite 3.55.0 fails to compile the insert, with `SQLITE_INTERNAL`.
 #[test]
 fn planner_error_is_an_outcome() {
@@ -338,7 +347,7 @@ fn loading_a_schema_can_run_out_of_time() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let schema: String = (0..100).map(|table| format!("CREATE TABLE t{table}(x);")).collect();
     fs::write(file.path(), database_file(&schema)).unwrap();
-    for (limit, loads) in [(std::time::Duration::ZERO, false), (d3b_sqlite::limits::SCHEMA_LOAD_MAX, true)] {
+    for (limit, loads) in [(std::time::Duration::ZERO, false), (d3b_sqlite::limits::schema_load_max(), true)] {
         let connection = rusqlite::Connection::open(file.path()).unwrap();
         let load = || connection.prepare("SELECT x FROM t0").is_ok();
         assert_eq!(d3b_sqlite::time_slice::within_cpu_time(limit, load), loads);

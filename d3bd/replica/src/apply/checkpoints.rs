@@ -120,17 +120,13 @@ impl Checkpoints {
 fn park(parts: &mut ApplierParts) -> Result<(), Fatal> {
     let ApplierParts { engine, log, blobs, prefetcher, status, .. } = parts;
     let status = Arc::clone(&status.borrow());
-    // A backup would have the entry, but not the configuration that voids it. The entry's rejection is imminent anyway.
-    let is_voided = |slot| status.voided.contains(slot);
     // A full disk holds up every database, and an SQLite upgrade must see what has really been applied.
-    if engine.scheduler.load().waiting_for_space > 0
-        || !status.sqlite.is_authoritative
-        || engine.parked().any(is_voided)
-    {
+    if engine.scheduler.load().waiting_for_space > 0 || !status.sqlite.is_authoritative {
         return Ok(());
     }
-    engine.park(|slot| {
-        let record = log.read(slot, slot, 0).ok()?.pop().filter(|_| !is_voided(slot))?;
+    let is_voided = |slot| status.voided.contains(slot);
+    engine.park(is_voided, |slot| {
+        let record = log.read(slot, slot, 0).ok()?.pop()?;
         let needed: Vec<_> = blobs_of(&record, blobs).into_iter().map(|(_, blob)| blob).collect();
         // Peers delete an entry's files once every member has applied or parked it.
         let missing = needed.iter().filter(|it| !blobs.contains(&it.digest) && !blobs.is_in_bucket(&it.digest));

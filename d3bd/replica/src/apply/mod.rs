@@ -524,6 +524,7 @@ impl Applier {
 
     fn maintain(&mut self) -> Result<(), Failure> {
         self.parts.engine.scheduler.retry(&self.parts.blobs);
+        self.parts.engine.abandon_hung_jobs()?;
         corruption::check_reports(&self.parts.data_dir)
             .and_then(|()| corruption::check_truncation(&self.parts.data_dir, self.parts.engine.beyond_log()))
             .map_err(|error| error.to_string())?;

@@ -1,11 +1,13 @@
-//! A watchdog that aborts the process when an entry stops making progress. The next process finds the crash marker (see
-//! [`CrashMarker`]), so the cluster handles an entry that hangs the same way as one that crashes.
+//! A watchdog for entries that stop making progress.
 //!
-//! It is the last resort, for code that cannot be interrupted. A job that sends heartbeats may take any time, and delays only
-//! its own database.
+//! It is the last resort, for code that cannot be interrupted. A job that sends heartbeats may take any time. One that hangs
+//! is reported to the engine, which takes its database out of service. If the catalogue or the applier itself hangs, no database
+//! can advance, so the watchdog aborts the process. The next one finds the [`CrashMarker`], as after any crash.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
 
 use d3b::entry::WriteLimits;
 use d3b::{DatabaseId, lock};
@@ -49,21 +51,43 @@ impl Watchdog {
         Watchdog { marks, jobs, checks_max: limit / INTERVAL.0, checked_at: Ticks(0), seen: HashMap::new() }
     }
 
-    /// Aborts the process if a job or the applier has stopped making progress.
+    /// Whether the last check found a job that hangs.
+    fn has_hung_job(&self) -> bool {
+        self.seen.values().any(|checks| *checks > self.checks_max)
+    }
+
+    /// Checks whether a job or the applier has stopped making progress.
     pub(crate) fn check(&mut self, now: Ticks) {
         if now.0 < self.checked_at.0 + INTERVAL.0 {
             return;
         }
         self.checked_at = now;
+        let jobs = lock(&self.jobs);
         let mut current: Vec<_> =
-            lock(&self.jobs).iter().map(|(id, slice)| Progress::Job { database: *id, beats: slice.beats() }).collect();
+            jobs.iter().map(|(id, slice)| Progress::Job { database: *id, beats: slice.beats() }).collect();
         if current.is_empty() {
             current.extend(self.marks.get().map(|mark| Progress::Applier { slot: mark.start().0 }));
         }
         self.seen = current.into_iter().map(|it| (it, self.seen.get(&it).map_or(1, |checks| checks + 1))).collect();
-        if let Some((stuck, _)) = self.seen.iter().find(|(_, checks)| **checks > self.checks_max) {
-            tracing::error!(?stuck, slots = ?self.marks.get(), "applying entries makes no progress; aborting the process");
-            std::process::abort();
+        for (stuck, _) in self.seen.iter().filter(|(_, checks)| **checks == self.checks_max + 1) {
+            match stuck {
+                Progress::Job { database, .. } if *database != DatabaseId::catalogue() => jobs[database].set_hung(),
+                Progress::Job { .. } | Progress::Applier { .. } => {
+                    tracing::error!(?stuck, slots = ?self.marks.get(), "applying entries makes no progress; aborting the process");
+                    std::process::abort();
+                }
+            }
         }
+    }
+
+    /// Waits for the applier to stop, once the driver no longer calls [`Watchdog::check`]. Returns false if a job hangs.
+    pub(crate) fn wait_for(mut self, applier: &JoinHandle<()>) -> bool {
+        let mut now = self.checked_at;
+        while !applier.is_finished() && !self.has_hung_job() {
+            std::thread::sleep(Duration::from_millis(1));
+            now.0 += 1;
+            self.check(now);
+        }
+        applier.is_finished()
     }
 }

@@ -81,7 +81,9 @@ pub const STACK_BYTES: usize = 32 << 20;
 pub const STACK_BYTES_MAX: usize = STACK_BYTES / 8;
 
 /// The CPU time within which a new schema must load. Every connection loads it, also those of backups and snapshots.
-pub const SCHEMA_LOAD_MAX: Duration = Duration::from_secs(5);
+pub fn schema_load_max() -> Duration {
+    Duration::from_millis(d3b::test_override("D3B_TEST_SCHEMA_LOAD_MAX").unwrap_or(5_000))
+}
 
 /// The limit for all concurrent reads together. One client may use half, which is enough for any single read.
 fn reads_bytes_max() -> u64 {

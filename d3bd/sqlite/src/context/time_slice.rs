@@ -7,9 +7,11 @@
 //! A slice also tells slow work from work that will not end. Progress shows as [heartbeats](TimeSlice::beats), and a
 //! statement that escapes the step limit runs out of [CPU time](TimeSlice::limit_cpu).
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
+
+use d3b::{Slot, lock};
 
 use crate::context::{self, OperationContext};
 
@@ -26,13 +28,16 @@ pub struct TimeSlice {
     end: AtomicU64,
     /// Whether the operation was asked to stop.
     preempted: AtomicBool,
+    overrun: AtomicBool,
+    is_hung: AtomicBool,
+    /// The log entry that is being executed, if it can still be rolled back.
+    entry: Mutex<Option<Slot>>,
     /// Only the operation's thread writes this and the following fields.
     beats: AtomicU64,
     /// The CPU time that the operation may use, in nanoseconds.
     cpu_max: AtomicU64,
     /// The thread's CPU time at the operation's first check, in nanoseconds.
     cpu_start: AtomicU64,
-    overrun: AtomicBool,
 }
 
 impl Default for TimeSlice {
@@ -44,6 +49,8 @@ impl Default for TimeSlice {
             cpu_max: AtomicU64::new(NEVER),
             cpu_start: AtomicU64::new(NEVER),
             overrun: AtomicBool::new(false),
+            is_hung: AtomicBool::new(false),
+            entry: Mutex::new(None),
         }
     }
 }
@@ -54,6 +61,7 @@ impl TimeSlice {
         let end = length.map_or(NEVER, |length| now() + length.as_nanos() as u64);
         self.preempted.store(false, Ordering::Relaxed);
         self.overrun.store(false, Ordering::Relaxed);
+        self.is_hung.store(false, Ordering::Relaxed);
         self.end.store(end, Ordering::Relaxed);
     }
 
@@ -66,6 +74,32 @@ impl TimeSlice {
     /// Whether the slice has ended because of its CPU time, or by [`overrun`].
     pub fn has_overrun(&self) -> bool {
         self.overrun.load(Ordering::Relaxed)
+    }
+
+    /// Reports that the operation has sent no heartbeat for too long.
+    pub fn set_hung(&self) {
+        self.is_hung.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`TimeSlice::set_hung`] was called since the last call.
+    pub fn take_hung(&self) -> bool {
+        self.is_hung.swap(false, Ordering::Relaxed)
+    }
+
+    /// Sets the log entry that is being executed. Before committing it, clear it and check [`TimeSlice::has_overrun`].
+    pub fn set_entry(&self, slot: Option<Slot>) {
+        *lock(&self.entry) = slot;
+    }
+
+    /// Makes sure that the entry which is being executed, if any, will be rolled back. Returns its slot.
+    pub fn abandon_entry(&self) -> Option<Slot> {
+        let entry = lock(&self.entry);
+        entry.inspect(|_| self.set_overrun())
+    }
+
+    fn set_overrun(&self) {
+        self.overrun.store(true, Ordering::Relaxed);
+        self.end();
     }
 
     /// A number that grows while the operation makes progress: it takes steps, allocates, or reads or writes a file. It stops at an
@@ -84,8 +118,7 @@ impl TimeSlice {
         if beats.is_multiple_of(BEATS_PER_CHECK) && cpu_max != NEVER {
             let used = thread_cpu_time().as_nanos() as u64;
             if used.saturating_sub(self.cpu_start.fetch_min(used, Ordering::Relaxed)) > cpu_max {
-                self.overrun.store(true, Ordering::Relaxed);
-                self.end();
+                self.set_overrun();
             }
         }
     }
@@ -137,8 +170,7 @@ pub(crate) fn has_cpu_time() -> bool {
 pub(crate) fn overrun() {
     context::get(|context| {
         let slice = context.slice.filter(|slice| slice.cpu_max.load(Ordering::Relaxed) != NEVER)?;
-        slice.overrun.store(true, Ordering::Relaxed);
-        slice.end();
+        slice.set_overrun();
         Some(slice.is_over())
     });
 }

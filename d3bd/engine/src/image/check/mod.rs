@@ -17,7 +17,7 @@ use d3b_sqlite::checksum;
 use d3b_sqlite::connection::{open_immutable, open_unfinished};
 use d3b_sqlite::error::{OperationError, has_code, is_full, message, sqlite_error};
 use d3b_sqlite::indexes::{self, IndexDefinition};
-use d3b_sqlite::limits::{Failure, SCHEMA_LOAD_MAX};
+use d3b_sqlite::limits::{Failure, schema_load_max};
 use d3b_sqlite::metered::{self, Metered};
 use d3b_sqlite::time_slice::within_cpu_time;
 use d3b_sqlite::{missing, text};
@@ -285,7 +285,7 @@ fn with_connection<T>(
     let checked = if let FileKind::Upload(token) = kind {
         connection.progress_handler(STEPS_PER_CALL, Some(token.probe()))?;
         let load_and_check = || {
-            within_cpu_time(SCHEMA_LOAD_MAX, || connection.prepare("SELECT 1 FROM sqlite_schema").map(drop))?;
+            within_cpu_time(schema_load_max(), || connection.prepare("SELECT 1 FROM sqlite_schema").map(drop))?;
             check(&mut connection)
         };
         match token.meter().context().run(load_and_check) {
