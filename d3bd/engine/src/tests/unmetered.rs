@@ -51,9 +51,10 @@ fn steps_that_visit_many_pages_are_charged() {
 #[test]
 fn looking_up_column_names_is_charged() {
     let columns = (0..1_000).map(|column| format!("c{column}")).collect::<Vec<_>>().join(", ");
-    let insert = |names| format!("INSERT INTO t(x) SELECT 1 IN ({}) FROM wide", vec!["c0"; names].join(", "));
+    let tables = ", wide".repeat(20);
+    let insert = |names| format!("INSERT INTO t(x) SELECT 1 IN ({}) FROM t{tables}", vec!["x"; names].join(", "));
     let script =
-        format!("CREATE TABLE wide({columns})\n{}\nSELECT 1 && {} !> million steps", insert(2_000), insert(100_000));
+        format!("CREATE TABLE wide({columns})\n{}\nSELECT 1 && {} !> million steps", insert(1_000), insert(10_000));
     play(&mut shop(), &script);
 }
 
