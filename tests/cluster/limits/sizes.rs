@@ -141,6 +141,12 @@ fn receiving_replica_decides_limits_for_all() {
         cluster.replica(2).run("shop", sql);
         cluster.replica(3).run("shop", sql);
     }
+    // A cached statement is subject to the limit on compiling, too.
+    let columns = (0..1_000).map(|column| format!("c{column}")).collect::<Vec<_>>().join(", ");
+    cluster.replica(2).run("shop", &format!("CREATE TABLE wide({columns})"));
+    let lookups = format!("INSERT INTO t SELECT 1 IN (x{}) FROM t{}", ", x".repeat(1_000), ", wide".repeat(20));
+    (0..3).for_each(|_| drop(cluster.replica(2).run("shop", &lookups)));
+    cluster.replica(1).try_sql("shop", &lookups, json!([])).expect_error(Code::TooLarge);
     for (id, sql, args) in [
         (1, counting, json!([])),
         (3, "SELECT length(?)", json!(["x".repeat(4 << 20)])),

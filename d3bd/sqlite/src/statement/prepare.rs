@@ -6,7 +6,7 @@ use std::sync::Arc;
 use d3b::sql::pragma::{NO_OPERATION, Pragma};
 use d3b::sql::{Sql, StatementInfo, Vacuum};
 use d3b::{Code, Reason, Rejection};
-use foldhash::HashSet;
+use foldhash::HashMap;
 use rusqlite::{CachedStatement, Connection, Statement};
 
 use crate::error::OperationError;
@@ -34,7 +34,8 @@ const NAMED_PARAMETERS_MAX: usize = 32_766;
 /// Statements with inlined values usually occur once, and would evict the others.
 #[derive(Debug, Default)]
 pub struct Admission {
-    seen: HashSet<Arc<str>>,
+    /// The step limit within which each statement has compiled. Under a lower one, a replica without the cache may fail.
+    seen: HashMap<Arc<str>, u64>,
 }
 
 impl Admission {
@@ -55,7 +56,7 @@ impl Admission {
         sql: &Sql,
     ) -> Result<Prepared<'c>, OperationError> {
         let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && !sql.trim().starts_with(OWN);
-        if cacheable && self.seen.contains(sql.as_str()) {
+        if cacheable && self.seen.get(sql.as_str()).is_some_and(|steps| *steps <= guard.steps_max()) {
             guard.announce(sql.info());
             let prepare = || connection.prepare_cached(sql).map_err(|error| guard.failure(error));
             return limits::apart(prepare).map(Prepared::Cached);
@@ -68,7 +69,7 @@ impl Admission {
             if self.seen.len() == SEEN_MAX {
                 self.seen.clear();
             }
-            self.seen.insert(sql.as_str().into());
+            self.seen.insert(sql.as_str().into(), guard.steps_max());
         }
         Ok(Prepared::Once(statement))
     }
