@@ -534,9 +534,8 @@ impl RunningReplica {
         }
         drop(applier);
         if !watchdog.wait_for(&applier_thread) {
-            return Err(ReplicaError::Poisoned(
-                "a write hangs, so the process exits without a final checkpoint".to_owned(),
-            ));
+            let hang = "a write hangs, so the process exits without a final checkpoint";
+            return Err(ReplicaError::Poisoned(stop.cause().unwrap_or_else(|| hang.to_owned())));
         }
         applier_thread.join().map_err(|_| ReplicaError::Poisoned("the applier panicked".to_owned()))?;
         if stop.cause().is_none() && !stop.restart_requested() {
