@@ -39,7 +39,7 @@ pub(crate) fn load(catalogue: &Database) -> rusqlite::Result<Parked> {
     Ok(Parked { upto, slots: slots.into_iter().collect() })
 }
 
-/// Returns the parked entries that the cluster has voided. A backup may lack the configurations that did so.
+/// Returns the parked entries that the cluster has voided. Their configurations may be missing from a backup.
 pub(crate) fn voided(catalogue: &Database) -> rusqlite::Result<BTreeSet<Slot>> {
     let slots = catalogue.list("/*d3b*/SELECT slot FROM sqlite_d3b_voided", [], |row| row.get(0).map(Slot))?;
     Ok(slots.into_iter().collect())

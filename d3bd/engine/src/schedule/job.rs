@@ -310,7 +310,7 @@ impl Job {
         database.begin()?;
         database.is_reapplying = entry.slot <= self.possibly_applied || queued.effect.is_some();
         self.slice.limit_cpu(runs.then(|| cpu_max(entry.limits, blob)));
-        // VACUUM commits by itself, so it cannot be abandoned.
+        // VACUUM commits automatically, so it cannot be abandoned.
         self.slice.set_entry((runs && !is_vacuum).then_some(entry.slot));
         let unlimit = scopeguard::guard(&self.slice, |slice| {
             slice.limit_cpu(None);
