@@ -26,21 +26,6 @@ pub fn mentions_hidden(sql: &str) -> bool {
     sql::significant_tokens(sql).flat_map(|token| token.text.split(is_separator)).any(is_hidden)
 }
 
-/// Whether SQL may contain a USING or NATURAL join.
-pub fn joins_by_name(sql: &str) -> bool {
-    // Most statements contain neither word, and a substring search is faster than tokenizing.
-    let contains =
-        |word: &str| sql.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
-    (contains("USING") || contains("NATURAL")) && sql::tokens(sql).any(|token| token.is("USING") || token.is("NATURAL"))
-}
-
-/// Whether a USING or NATURAL join in the SQL may compare `sqlite_schema.rootpage`.
-pub fn may_join_on_rootpage(sql: &str) -> bool {
-    joins_by_name(sql)
-        && sql::tokens(sql).any(|token| token.names("sqlite_master") || token.names("sqlite_schema"))
-        && sql::tokens(sql).any(|token| token.is("NATURAL") || token.names("rootpage"))
-}
-
 /// ASCII case-insensitive prefix test.
 pub fn starts_with(name: &str, prefix: &str) -> bool {
     name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))

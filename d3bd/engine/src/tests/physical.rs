@@ -49,18 +49,33 @@ fn no_replicated_statement_sees_a_page_number() {
          CREATE TRIGGER note AFTER INSERT ON made BEGIN INSERT INTO t(x) SELECT rootpage FROM sqlite_master; END
          INSERT INTO made DEFAULT VALUES
          SELECT count(*) > 0, count(x), (SELECT count(rootpage) FROM copy), (SELECT count(rootpage) FROM made) FROM t => 1|0|0|0
-         INSERT INTO t(x) SELECT 1 AS sqlite_master FROM copy NATURAL JOIN made !> rootpage differs
-         INSERT INTO t(x) SELECT 1 AS dbstat FROM copy JOIN made USING(name) !> replica-local storage
          SELECT 1 && SELECT count(*) > 0 FROM copy JOIN made USING(name) => 1",
     );
 }
 
+/// This authorizer lets names resolve, and only objects when it is asked again.
 #[test]
-fn upload_check_covers_joins_in_views() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let schema = "CREATE TABLE t(x); CREATE VIEW v AS SELECT 1 AS sqlite_master FROM t NATURAL JOIN t AS u";
-    fs::write(file.path(), database_file(schema)).unwrap();
-    assert!(format!("{:?}", check_upload(file.path(), &soon()).unwrap_err()).contains("rootpage"));
+fn reads_of_local_state_are_also_authorized_when_their_code_is_generated() {
+    use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+    let query = |sql, verdict| {
+        let mut connection = rusqlite::Connection::open_in_memory().unwrap();
+        connection.execute_batch("PRAGMA writable_schema=ON; CREATE TABLE t(x); CREATE TABLE sqlite_d3b_t(x)").unwrap();
+        connection.prepare(sql).unwrap();
+        let mut is_resolved = false;
+        let authorizer = move |context: AuthContext<'_>| match context.action {
+            AuthAction::Pragma { .. } => Authorization::Ignore,
+            AuthAction::Read { .. } if std::mem::replace(&mut is_resolved, true) => verdict,
+            _ => Authorization::Allow,
+        };
+        connection.authorizer(Some(authorizer)).unwrap();
+        connection.query_row(sql, [], |row| row.get::<_, Option<i64>>(0)).map_err(|error| error.to_string())
+    };
+    assert_eq!(query("SELECT rootpage FROM sqlite_schema", Authorization::Allow), Ok(Some(2)));
+    assert_eq!(query("SELECT rootpage FROM sqlite_schema", Authorization::Ignore), Ok(None));
+    assert_eq!(query("SELECT max(x) FROM t", Authorization::Deny), Ok(None));
+    for sql in ["SELECT page_count FROM pragma_page_count", "SELECT max(x) FROM sqlite_d3b_t"] {
+        assert!(query(sql, Authorization::Deny).unwrap_err().contains("not authorized"), "{sql}");
+    }
 }
 
 /// With auto_vacuum, SQLite itself must read `rootpage` to move the last root page into the gap.

@@ -16,7 +16,7 @@ use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
 use crate::limits::{self, steps_max};
-use crate::text::{self, is_hidden, starts_with};
+use crate::text::{is_hidden, starts_with};
 use crate::time_slice::TimeSlice;
 
 /// Number of VDBE steps between progress handler calls.
@@ -283,24 +283,11 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// Fails if the statement reads a table or column that the current mode forbids.
+    /// Fails if the statement names a column that the current mode masks.
     pub fn check_prepared(&self, sql: &str) -> Result<(), Rejection> {
-        let mode = self.mode();
-        if mode == Mode::Internal {
-            return Ok(());
-        }
         // `SELECT *` gets NULL. A statement that names the column depends on its value, and NULL would mislead it.
-        let names_rootpage = self.masked_rootpage.get() && d3b::sql::tokens(sql).any(|token| token.names("rootpage"));
-        if names_rootpage || mode != Mode::Read && text::may_join_on_rootpage(sql) {
+        if self.masked_rootpage.get() && d3b::sql::tokens(sql).any(|token| token.names("rootpage")) {
             return Err(denial(ROOTPAGE, Some("omit this column, or read it outside a batch or transaction")));
-        }
-        // The check is conservative: it treats every name as a table.
-        if text::joins_by_name(sql) {
-            for name in d3b::sql::tokens(sql).filter_map(|token| token.name()) {
-                if let Ruling::Deny(detail, hint) = read(mode, &name) {
-                    return Err(denial(detail, hint));
-                }
-            }
         }
         Ok(())
     }

@@ -446,10 +446,6 @@ fn check_schema(connection: &Connection, kind: FileKind<'_>) -> Result<(), Check
             let detail = format!("schema object {name} is, or refers to, a table with the reserved prefix sqlite_d3b_");
             return Err(not_a_database(detail).with_hint(hint).into());
         }
-        if text::may_join_on_rootpage(sql) && !matches!(kind, FileKind::Copy(_)) {
-            let detail = format!("{name} may join on sqlite_schema.rootpage, which differs between replicas");
-            return Err(not_a_database(detail).with_hint("rewrite its USING or NATURAL join with ON").into());
-        }
     }
     if matches!(kind, FileKind::Catalogue) && !catalogue::has_all_tables(connection)? {
         return Err(not_a_database("a table of the catalogue is missing").into());
