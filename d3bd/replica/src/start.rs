@@ -26,7 +26,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::apply::crash_marker::{self, CrashMarker};
 use crate::apply::repair::{Copier, Repairer};
-use crate::apply::watchdog::{LongJobs, Watchdog};
+use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
 use crate::backup::continuous;
 use crate::event_loop::effects::EffectRunner;
@@ -311,9 +311,8 @@ impl OpenReplica {
         let sources = sources(settings.id, &status_watch);
         let (ask_applier, requests) = sync_channel(APPLIER_REQUESTS_MAX);
         let (orders, engine_orders) = channel();
-        let marks = Arc::new(self.marks);
-        let long_jobs = LongJobs::default();
-        let watchdog = Watchdog::new(Arc::clone(&marks), Arc::clone(&long_jobs));
+        let heartbeats = Arc::default();
+        let watchdog = Watchdog::new(Arc::clone(&heartbeats));
         let retained = settings.log_retain_bytes;
         let retained = DiskSpace::of(&settings.data_dir).map_or(retained, |disk| disk.for_log(retained));
         let disk_pressure = Arc::new(DiskPressure::new(log.waits()));
@@ -321,8 +320,8 @@ impl OpenReplica {
             engine,
             has_catalogue: lost_catalogue.is_none(),
             data_dir: settings.data_dir.clone(),
-            long_jobs,
-            marks,
+            heartbeats,
+            marks: self.marks,
             log: reader.clone(),
             blobs: blobs.clone(),
             fetcher: fetcher.clone(),

@@ -112,12 +112,6 @@ impl CrashMarker {
         &self.crash_history
     }
 
-    /// Returns the range of entries being applied.
-    pub(crate) fn get(&self) -> Option<RangeInclusive<Slot>> {
-        let [first, end] = self.cells().map(|cell| unseal(cell.load(Ordering::Acquire)).unwrap_or_default());
-        (end > Slot::ZERO).then_some(first..=end)
-    }
-
     /// Records that the engine is about to apply these entries.
     pub(crate) fn set(&self, range: &RangeInclusive<Slot>) {
         let [first, end] = self.cells();

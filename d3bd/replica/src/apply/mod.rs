@@ -148,8 +148,8 @@ pub(crate) struct ApplierParts {
     /// False if the engine is an empty placeholder. See [`crate::start::catalogue`].
     pub(crate) has_catalogue: bool,
     pub(crate) data_dir: PathBuf,
-    pub(crate) marks: Arc<CrashMarker>,
-    pub(crate) long_jobs: watchdog::LongJobs,
+    pub(crate) marks: CrashMarker,
+    pub(crate) heartbeats: Arc<watchdog::Heartbeats>,
     pub(crate) log: LogReader,
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use d3b::{DatabaseId, lock};
 use d3b_engine::{Job, ThreadPriority, TimeSlice};
 
-use super::watchdog::LongJobs;
+use super::watchdog::Heartbeats;
 use super::{Applier, ApplierWaker, NextStep, Work};
 use crate::storage::blobs::BlobStore;
 use crate::tasks::process::Stop;
@@ -44,8 +44,8 @@ struct ApplyPool {
     helpers: Vec<SyncSender<Work>>,
     /// Jobs running at normal priority.
     watched: Mutex<Vec<WatchedJob>>,
-    /// The other running jobs, which the watchdog monitors.
-    long_jobs: LongJobs,
+    /// Has the other running jobs.
+    heartbeats: Arc<Heartbeats>,
     /// The thread that monitors `watched`. It is parked while that list is empty.
     supervisor: Thread,
     is_asleep: AtomicBool,
@@ -71,7 +71,7 @@ pub(super) fn run(applier: Applier, inbox: Receiver<Work>) -> Option<Applier> {
     let (helpers, inboxes): (Vec<_>, Vec<_>) = (1..seats).map(|_| sync_channel(1)).unzip();
     let pool = ApplyPool {
         blobs: applier.parts.blobs.clone(),
-        long_jobs: Arc::clone(&applier.parts.long_jobs),
+        heartbeats: Arc::clone(&applier.parts.heartbeats),
         waker: applier.waker.clone(),
         stop: Arc::clone(&applier.parts.stop),
         applier: Mutex::new(applier),
@@ -110,12 +110,12 @@ impl ApplyPool {
         loop {
             let received = lock(&self.inboxes[seat]).recv_timeout(timeout);
             let Ok(mut applier) = self.applier.lock() else { return };
-            done.take().into_iter().for_each(|job| applier.end_job(job));
+            done.take().into_iter().for_each(|job| self.heartbeats.applier_step(|| applier.end_job(job)));
             let is_closed = matches!(received, Err(RecvTimeoutError::Disconnected));
             if is_closed || self.is_stopped.load(Ordering::Acquire) {
                 applier.start_shutdown();
             }
-            let next = applier.next_step(received.ok());
+            let next = self.heartbeats.applier_step(|| applier.next_step(received.ok()));
             let ready = applier.parts.engine.scheduler.load().ready;
             drop(applier);
             timeout = match next {
@@ -128,7 +128,10 @@ impl ApplyPool {
                 NextStep::Run(mut job) => {
                     self.wake_helpers(if seat == 0 { ready / JOBS_PER_SEAT } else { 0 });
                     if !self.run_watched(&mut job, seat, priority) {
-                        let _ = self.applier.lock().map(|mut applier| applier.end_job(job));
+                        let _ = self
+                            .applier
+                            .lock()
+                            .map(|mut applier| self.heartbeats.applier_step(|| applier.end_job(job)));
                         return self.waker.wake();
                     }
                     done = Some(job);
@@ -155,7 +158,7 @@ impl ApplyPool {
         job.run(&self.blobs);
         let watched = lock(&self.watched).extract_if(.., |job| job.database == database).next();
         if watched.is_none() {
-            lock(&self.long_jobs).remove(&database);
+            lock(&self.heartbeats.long_jobs).remove(&database);
         }
         watched.is_some_and(|job| job.seat.is_some())
     }
@@ -170,7 +173,7 @@ impl ApplyPool {
         let is_long = |job: &mut WatchedJob| job.is_slow && job.started_at.elapsed() >= USUAL_PRIORITY_MAX;
         for job in watched.extract_if(.., is_long) {
             job.priority.lower(SLOW_NICENESS);
-            lock(&self.long_jobs).insert(job.database, job.slice);
+            lock(&self.heartbeats.long_jobs).insert(job.database, job.slice);
         }
         let became_slow =
             |job: &WatchedJob| !job.is_slow && job.seat.is_none() && job.started_at.elapsed() >= QUICK_MAX;
