@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Reason, Rejection, lock};
-use d3b_sqlite::error::{OperationError, describe, is_corruption, sqlite_error};
+use d3b_sqlite::error::{OperationError, describe, is_checksum_mismatch, is_corruption, sqlite_error};
 use foldhash::HashMap;
 use rusqlite::ErrorCode;
 
@@ -330,7 +330,14 @@ impl From<DatabaseError> for Rejection {
 /// Converts a local read failure into the error for the client.
 pub(crate) fn failed(error: &rusqlite::Error) -> Rejection {
     let code = match sqlite_error(error).map(|error| error.code) {
-        _ if is_corruption(error) => return fenced_rejection(describe(error)),
+        _ if is_checksum_mismatch(error) => return fenced_rejection(describe(error)),
+        // The file may be intact. The scrubber decides whether the database is taken out of service.
+        _ if is_corruption(error) => {
+            let detail = format!("the statement found inconsistent data on this replica: {}", describe(error));
+            return Rejection::new(Code::DatabaseFenced, detail).with_hint(
+                "try another replica; if all fail, an index may not match its definition, so run REINDEX or drop it",
+            );
+        }
         Some(ErrorCode::DiskFull) => Code::DiskFull,
         Some(ErrorCode::DatabaseBusy) => Code::Overloaded,
         Some(ErrorCode::OperationInterrupted) => return timed_out(),
