@@ -67,6 +67,10 @@ pub fn make_snapshot(
     for (listed, image) in source.images()? {
         let id = listed.id;
         let copied = image.and_then(|image| {
+            if id == DatabaseId::catalogue() {
+                // The receiver needs the files of the parked entries, even if every member has applied them by then.
+                pins.extend(image.media()?.iter().map(|file| blobs.pin(&file.digest)));
+            }
             let slot = image.slot();
             let fingerprint = image.fingerprint().0;
             let earlier = known.get(&(id, slot)).map(|file| (*file, blobs.pin(&file.digest)));

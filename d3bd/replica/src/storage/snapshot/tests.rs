@@ -557,3 +557,27 @@ fn corrupt_manifest_never_decodes_to_original() {
     check(&|manifest| manifest.databases.push(manifest.databases[0].clone()));
     check(&|manifest| manifest.databases[1].slot = Slot(u64::MAX));
 }
+
+#[test]
+fn snapshot_pins_the_files_of_parked_entries() {
+    let data = replica(6, 4);
+    let blobs = open_blobs(data.path());
+    let (file, _) = blobs.put(b"a script").unwrap();
+    let record = records().remove(4);
+    let mut engine = open_engine(data.path());
+    engine.queue([chosen_entry(&record, false)]).unwrap();
+    let slow = engine.next_job().unwrap().unwrap();
+    engine.scheduler.set_slow(slow.database());
+    engine.apply(&[chosen_entry(&records()[5], false)], &blobs).unwrap();
+    engine.checkpoint().unwrap();
+    engine.park(|_| false, |_| Some(d3b_engine::ParkedEntry { record: Vec::new(), blobs: vec![file] })).unwrap();
+    let source = engine.snapshot_at_mark();
+    let taken = make_snapshot(&source, record, configuration(2), &blobs, None, &mut |_| Ok(())).unwrap();
+    let survives_collection = |hours| {
+        blobs.collect(&|_| false, Duration::ZERO, SystemTime::now() + Duration::from_hours(hours)).unwrap();
+        blobs.contains(&file.digest)
+    };
+    assert!(survives_collection(1));
+    drop(taken);
+    assert!(!survives_collection(2));
+}
