@@ -5,7 +5,7 @@ use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::{Value, json};
 
 /// A stream that sends each request to the next replica. `twice`, `abs` and `sha256` double a number, and fail for 13.
-/// `add_up` sums, and `next` counts its calls.
+/// `add_up` sums, `next` counts its calls, and `padding` returns text of the given length.
 struct Client<'c> {
     cluster: &'c Cluster,
     baton: Value,
@@ -22,6 +22,7 @@ impl Client<'_> {
             {"name": "add_up", "arity": 1, "aggregate": true, "deterministic": true},
             {"name": "next", "arity": 0},
             {"name": "sha256", "arity": 1, "deterministic": true},
+            {"name": "padding", "arity": 1, "deterministic": true},
         ]);
         let mut results = Vec::new();
         let mut context = None;
@@ -49,6 +50,7 @@ impl Client<'_> {
                 let outcome = match call.function {
                     2 => value(sum),
                     3 => value(self.counter),
+                    5 => CallOutcome::Value(CallValue(d3b::Value::Text(" ".repeat(sum as usize)))),
                     _ if sum == 13 => CallOutcome::Error { message: "unlucky".to_owned(), code: 11 },
                     _ => value(2 * sum),
                 };
@@ -161,4 +163,15 @@ fn functions_are_not_called_for_a_replacement() {
     assert_eq!(client.counter, 0);
     client.check("ROLLBACK", "", 1);
     client.check("SELECT twice(x) FROM t", "2", 2);
+}
+
+#[test]
+fn function_results_may_exceed_the_size_of_a_log_entry() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let mut client = fill(&cluster, 1);
+    client.check("CREATE TABLE sizes(x)", "", 1);
+    client.check("BEGIN", "", 1);
+    (0..7).for_each(|_| client.check("INSERT INTO sizes VALUES(length(padding(5000000)))", "", 2));
+    client.check("COMMIT", "", 1);
+    client.check("SELECT sum(x) FROM sizes", "35000000", 1);
 }

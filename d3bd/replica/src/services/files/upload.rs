@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use d3b::{ApiError, Batch, BlobReference, DatabaseOperation, MediaChange, Operation, Statement};
+use d3b::{ApiError, Batch, BlobReference, DatabaseOperation, MediaChange, Operation};
 
 use crate::error::io_error;
 use crate::services::driver::DriverClient;
@@ -41,18 +41,13 @@ impl Uploads {
         Ok(BlobUpload { writer: AsyncBlobWriter::new(writer), _permit: permit })
     }
 
-    /// Moves an operation into the blob store if it is too large for the log. Returns the operation to propose.
+    /// Moves a [large](is_large) operation into the blob store. Returns the operation to propose.
     pub(crate) async fn store_large(&self, operation: Operation) -> Result<Operation, ApiError> {
         let db = operation.database();
         let earliest_ms = operation.earliest_ms();
-        let encoded = blocking(move || {
-            let bytes = postcard::to_io(&operation, Vec::new()).expect("every operation is serializable");
-            (bytes.len() > Operation::INLINE_BYTES_MAX).then_some(bytes).ok_or_else(|| Box::new(operation))
-        });
-        let mut bytes = match encoded.await? {
-            Ok(bytes) => Bytes::from(bytes),
-            Err(operation) => return Ok(*operation),
-        };
+        let encoded =
+            blocking(move || postcard::to_io(&operation, Vec::new()).expect("every operation is serializable"));
+        let mut bytes = Bytes::from(encoded.await?);
         let mut upload = self.begin(Operation::LARGE_BYTES_MAX).await?;
         while !bytes.is_empty() {
             upload.write(bytes.split_to(bytes.len().min(CHUNK_BYTES))).await?;
@@ -88,10 +83,11 @@ impl Uploads {
     }
 }
 
-/// Whether an operation has so much SQL that encoding it is slow.
+/// Whether a batch or transaction is too large for the log.
 pub(crate) fn is_large(operation: &Operation) -> bool {
-    let size = operation.only_statements().map_or(0, |all| all.map(Statement::memory_size).sum());
-    size > Operation::INLINE_BYTES_MAX
+    let size = || postcard::serialize_with_flavor(operation, postcard::ser_flavors::Size::default());
+    operation.only_statements().is_some()
+        && size().expect("every operation is serializable") > Operation::INLINE_BYTES_MAX
 }
 
 /// An upload in progress. Dropping it before [`BlobUpload::finish`] deletes the partial file.
