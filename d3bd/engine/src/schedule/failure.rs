@@ -19,6 +19,7 @@ use d3b::{DatabaseId, Slot};
 use d3b_sqlite::disk_space::SpaceBackoff;
 
 use super::job::{Job, JobFailure};
+use super::record::void_rejection;
 use crate::error::{FailureKind, IMMEDIATE_RETRIES};
 
 /// The consecutive failures of one database.
@@ -106,7 +107,20 @@ impl Failures {
 
     /// Passes a database's failure state to its new job.
     pub(crate) fn prepare(&mut self, job: &mut Job) {
-        job.failures = self.by_database.get(&job.id).map_or(0, |history| history.attempts);
+        let history = self.by_database.get(&job.id);
+        job.failures = history.map_or(0, |history| history.attempts);
+        // The catalogue executes a voided change, in case it was the file task that failed. If the change itself keeps failing,
+        // no replica has committed it.
+        if let Some(FailureHistory { kind: FailureKind::Unexpected, is_repeated: true, entry: Some(slot), .. }) =
+            history
+            && job.id == DatabaseId::catalogue()
+            && let Some(first) = job.backlog.entries.front_mut()
+            && first.slot == *slot
+            && first.is_voided_by_task()
+            && (first.voided || self.voided.contains(slot))
+        {
+            first.rollback = Some(Box::new(void_rejection()));
+        }
         if let Some(is_flushing) = self.unsynced.get_mut(&job.id) {
             *is_flushing = true;
             job.must_flush = true;

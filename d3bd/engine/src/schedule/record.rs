@@ -244,6 +244,12 @@ pub(crate) struct QueuedEntry {
     pub effect: Option<Fingerprint>,
 }
 
+/// The outcome of a voided entry that changes nothing.
+pub(super) fn void_rejection() -> Rejection {
+    let detail = "the operation failed on every replica, because of its complexity or an internal error, so the cluster voided it";
+    Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not retry this request")
+}
+
 impl QueuedEntry {
     pub fn new(chosen: &ChosenEntry<'_>, command: Command) -> Box<QueuedEntry> {
         let ChosenEntry { slot, time_ms, seed, execution, budget, voided, .. } = *chosen;
@@ -294,11 +300,7 @@ impl QueuedEntry {
 
     /// The outcome of a voided entry, unless its file task decides it.
     pub fn void_rejection(&self) -> Option<Rejection> {
-        (self.voided && !self.is_voided_by_task()).then(|| {
-            let detail = "the operation failed on every replica, because of its complexity or an internal error, so \
-                          the cluster voided it";
-            Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not retry this request")
-        })
+        (self.voided && !self.is_voided_by_task()).then(void_rejection)
     }
 
     /// The name that its database has after it.

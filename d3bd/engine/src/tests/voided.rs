@@ -78,3 +78,31 @@ fn replacement_voided_after_catalogue_commit_keeps_old_rows() {
     assert_eq!(lab.value("shop", "SELECT x FROM t"), Value::Text("precious".to_owned()));
     assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
 }
+
+#[test]
+fn catalogue_change_that_always_fails_is_rejected_once_voided() {
+    // A restarted replica knows of the void before it executes the entry.
+    let apply = |restarts| {
+        let mut lab = lab();
+        let path = crate::database::path(&lab.databases(), DatabaseId::catalogue());
+        let (catalogue, _guard) = d3b_sqlite::connection::open_writer(&path).unwrap();
+        catalogue.execute_batch("INSERT INTO tables(name, fileid) VALUES('broken', '')").unwrap();
+        drop(catalogue);
+        lab.append(create("broken"));
+        assert_eq!(lab.pull(1).applied, []);
+        let [failed] = lab.engine().scheduler.failures.entries()[..] else { panic!("the entry should fail") };
+        let applied = if restarts {
+            void_last(&mut lab);
+            lab.restart();
+            lab.catch_up(10)
+        } else {
+            lab.engine().void(failed).unwrap();
+            lab.finish()
+        };
+        check_code(applied.last().unwrap(), Code::Voided);
+        let next = lab.one(create("other"));
+        catalogue_result(&next);
+        next.fingerprint
+    };
+    assert_eq!(apply(false), apply(true));
+}
