@@ -234,6 +234,12 @@ impl Guard {
         self.mode() == Mode::Internal
     }
 
+    /// Whether the mode is the one in which a connection runs ordinary user statements. A cached statement is not authorized again,
+    /// so the other modes must not use the cache.
+    pub(crate) fn has_usual_mode(&self) -> bool {
+        self.mode() == if self.read_only.get() { Mode::Read } else { Mode::Write }
+    }
+
     /// Resets the step count for a new operation.
     pub fn begin_operation(&self) {
         self.calls.store(0, Ordering::Relaxed);

@@ -55,7 +55,7 @@ impl Admission {
         guard: &Guard,
         sql: &Sql,
     ) -> Result<Prepared<'c>, OperationError> {
-        let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && !sql.trim().starts_with(OWN);
+        let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && guard.has_usual_mode();
         if cacheable && self.seen.get(sql.as_str()).is_some_and(|steps| *steps <= guard.steps_max()) {
             guard.announce(sql.info());
             let prepare = || connection.prepare_cached(sql).map_err(|error| guard.failure(error));
@@ -65,7 +65,11 @@ impl Admission {
         let statement = statement?;
         // SQLite evaluates `datetime('now')` to choose an index. A process that reused an earlier entry's plan could
         // visit rows in a different order than one that did not.
-        if cacheable && !report.has_read_clock && statement.parameter_count() <= CACHED_PARAMETERS_MAX {
+        if cacheable
+            && is_exact_key(sql)
+            && !report.has_read_clock
+            && statement.parameter_count() <= CACHED_PARAMETERS_MAX
+        {
             if self.seen.len() == SEEN_MAX {
                 self.seen.clear();
             }
@@ -73,6 +77,13 @@ impl Admission {
         }
         Ok(Prepared::Once(statement))
     }
+}
+
+/// Whether the cache returns exactly this statement for its text. rusqlite trims Unicode whitespace first, but SQLite takes all
+/// non-ASCII characters for letters, and `/*` only for a comment if something follows it.
+fn is_exact_key(sql: &str) -> bool {
+    let key = sql.trim();
+    key.len() == sql.trim_ascii().len() && !key.ends_with("/*") && !key.starts_with(OWN)
 }
 
 /// A prepared user statement.
