@@ -240,15 +240,21 @@ fn index_that_no_operation_can_rebuild_is_restored_as_it_is() {
 #[test]
 fn validation_of_an_upload_has_limits() {
     let costly = COSTLY_COLUMNS.map(|column| format!("{COSTLY_ROWS}; ALTER TABLE costly ADD y {column}"));
-    let reserved =
-        ["sqlite_dbpage(pgno, data)", "sqlite_stat1(tbl, idx, stat AS (1))", "sqlite_stat1(tbl, idx, stat UNIQUE)"]
-            .map(|table| format!("PRAGMA writable_schema=ON; CREATE TABLE {table}"));
+    let reserved = [
+        "sqlite_dbpage(pgno, data)",
+        "sqlite_temp_schema(x)",
+        "sqlite_stat1(tbl, idx, stat AS (1))",
+        "sqlite_stat1(tbl, idx, stat UNIQUE)",
+    ]
+    .map(|table| format!("PRAGMA writable_schema=ON; CREATE TABLE {table}"));
     let edited = [
         "UPDATE sqlite_schema SET type = 'TABLE'",
         "UPDATE sqlite_schema SET name = 'T', tbl_name = 'T' WHERE name = 't'",
         "CREATE INDEX i ON t(x); UPDATE sqlite_schema SET name = 'I' WHERE name = 'i'",
         "CREATE INDEX i ON t(x); UPDATE sqlite_schema SET tbl_name = 'T' WHERE name = 'i'",
         "CREATE TABLE u(x UNIQUE); UPDATE sqlite_schema SET tbl_name = 't' WHERE sql IS NULL",
+        "INSERT INTO t VALUES(1); CREATE INDEX i ON t(x) WHERE 0; \
+         UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON t(x COLLATE missing)' WHERE name = 'i'",
         "UPDATE sqlite_schema SET rowid = 1 << 62 WHERE name = 't'",
         "UPDATE sqlite_schema SET rootpage = NULL WHERE name = 'f'",
         "CREATE VIEW sqlite_sequence AS SELECT 1 AS rowid, 'a' AS name",
@@ -362,4 +368,16 @@ fn own_tables_open_without_the_users_schema() {
     let (connection, _) = lab.engine().readers().watermarks.open_own_tables(id).unwrap();
     assert!(connection.prepare("SELECT 1 FROM sqlite_d3b_media").is_ok());
     assert!(connection.prepare("SELECT 1 FROM t").is_err());
+}
+
+#[test]
+fn statement_means_the_same_once_it_is_cached() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE TABLE u AS SELECT 0 AS x, 1 AS \"x\u{a0}\""])));
+    for query in ["SELECT 7 FROM u WHERE x\u{a0}", "SELECT 7 FROM u /* ", "\n SELECT 7 FROM u\n"] {
+        for _ in 0..3 {
+            assert_eq!(results(&lab.one(sql("shop", &[query])))[0].rows, [[Value::Integer(7)]], "{query:?}");
+            assert_eq!(lab.value("shop", query), Value::Integer(7), "{query:?}");
+        }
+    }
 }

@@ -28,6 +28,7 @@ fn index_finds_nearest_rows_and_rejects_mismatched_vectors() {
     play(
         &mut Lab::with_database("shop"),
         "CREATE TABLE m(t, e F32_BLOB(2))
+         CREATE TABLE n(libsql_vector_idx, e F32_BLOB(1)) && CREATE INDEX nx ON n(libsql_vector_idx || e DESC) !> write CREATE INDEX
          CREATE INDEX mx ON m(libsql_vector_idx(t)) !> column
          CREATE INDEX mx ON m(libsql_vector_idx(e, 'metric=x')) !> metric
          INSERT INTO m VALUES('a', vector('[2,0.1]')), ('b', vector('[0,1]')), ('n', NULL), ('c', vector('[10,9]'))

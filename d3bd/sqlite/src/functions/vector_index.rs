@@ -62,7 +62,9 @@ impl VectorIndex {
         let words: Vec<_> = significant_tokens(head).collect();
         let open = words.iter().position(|token| token.text == "(").unwrap_or(0);
         let (column, settings) = match &words[open..] {
-            [_, marker, _, column, settings @ .., _, _] if marker.is(MARKER) && !words[1].is("UNIQUE") => {
+            [_, marker, left, column, settings @ .., right, _]
+                if marker.is(MARKER) && [left.text, right.text] == ["(", ")"] && !words[1].is("UNIQUE") =>
+            {
                 (column.name().unwrap_or_default(), settings)
             }
             _ => return Err(invalid("write CREATE INDEX name ON table(libsql_vector_idx(column))")),
@@ -135,7 +137,8 @@ pub fn check(connection: &Connection) -> rusqlite::Result<()> {
                 "SELECT {entry} FROM main.{table} INDEXED BY {name} WHERE {entry} > '' AND ({condition}) \
                  ORDER BY 1 {order} LIMIT 1"
             );
-            let found: Option<String> = connection.query_row(&sql, [], |row| row.get(0)).optional()?;
+            let text = |row: &rusqlite::Row<'_>| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned());
+            let found = connection.query_row(&sql, [], text).optional()?;
             found.map_or(Ok(()), |found| index.check_type(&found))?;
         }
     }

@@ -58,6 +58,13 @@ pub fn check_upload(path: &Path, scratch: &Path, token: &CancelToken) -> Result<
     let (findings, (mut copy, _)) = opened?;
     let mut notices = findings.notices;
     notices.extend(fit_indexes(&mut copy, &findings.differing_indexes, token)?);
+    // The integrity check excuses indexes that it cannot verify. Scrubs and snapshots do not, so the file must pass their check too.
+    if !findings.differing_indexes.is_empty()
+        && let Some(message) = d3b_sqlite::records::check_pages(&copy)?
+    {
+        let rejection = not_a_database(format!("an index is corrupt: {message}"));
+        return Err(rejection.with_hint("run REINDEX in the file's application, then upload it again").into());
+    }
     database::create_tables(&copy, DatabaseId::catalogue(), Slot::ZERO, Fingerprint::default())?;
     // This reads every record, and can find corruption that the integrity check does not.
     let size = database::size::measure(&copy)?.total().unsigned_abs();

@@ -65,9 +65,10 @@ fn defines(sql: &str, name: &str) -> bool {
     defined.and_then(|token| token.name()).is_some_and(|defined| defined == name)
 }
 
-/// Whether a reserved table only stores values. d3b uses these tables outside of any limits, and takes `sqlite_dbpage` for
-/// the built-in one.
+/// Whether a reserved table only stores values. d3b uses these tables outside of any limits, and relies on the names of
+/// the built-in ones.
 fn is_plain(table: &str, sql: &str) -> bool {
     let features = ["AS", "CHECK", "DEFAULT", "INDEX", "PRIMARY", "REFERENCES", "TRIGGER", "UNIQUE", "VIRTUAL"];
-    !tokens(sql).any(|token| token.is_any(&features)) && !table.eq_ignore_ascii_case("sqlite_dbpage")
+    let built_in = ["sqlite_dbpage", "sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema"];
+    !tokens(sql).any(|token| token.is_any(&features)) && !built_in.iter().any(|name| table.eq_ignore_ascii_case(name))
 }
