@@ -117,6 +117,15 @@ pub enum CatalogueChange {
 }
 
 impl CatalogueChange {
+    /// Maximum length of a [label](CatalogueChange::is_label), in characters.
+    pub const LABEL_MAX: usize = 255;
+
+    /// Whether a text may be stored in a database's catalogue row, for example as its owner.
+    #[must_use]
+    pub fn is_label(text: &str) -> bool {
+        text.chars().count() <= Self::LABEL_MAX && !text.contains('\0')
+    }
+
     /// Returns the database name, or `None` for a raw change, which has it only in its SQL.
     #[must_use]
     pub fn name(&self) -> Option<&DatabaseName> {

@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 
 use d3b::lineage::RestoreOrigin;
 use d3b::position::PositionOffset;
+use d3b::sql::StatementInfo;
 use d3b::{
     CatalogueChange, CatalogueOperation, Code, DatabaseId, DatabaseName, FileId, InsertMode, Operation, Rejection,
     Slot, Statement, StatementResult,
@@ -492,6 +493,23 @@ fn raw_rule(what: &str, file_id: &FileId, reason: &str) -> OperationError {
     .into()
 }
 
+/// Runs a raw client's statement, which must be of the given kind and change one row.
+fn run_raw(
+    catalogue: &mut Database,
+    statement: &Statement,
+    kind: &StatementInfo,
+    broken: impl Fn(&str) -> OperationError,
+) -> Result<StatementResult, OperationError> {
+    let result = statement::run(catalogue, statement, Mode::WholeRows, &mut result_bytes_max())?;
+    if statement.sql.info() != kind {
+        return Err(broken("it is another kind of statement"));
+    }
+    if result.rows_affected != 1 {
+        return Err(broken(&format!("it changed {} rows", result.rows_affected)));
+    }
+    Ok(result)
+}
+
 fn raw_upload(
     catalogue: &mut Database,
     statement: &Statement,
@@ -501,15 +519,21 @@ fn raw_upload(
     let slot = entry.slot;
     let broken = |reason: &str| raw_rule("insert", file_id, reason);
     let last_rowid: i64 = catalogue.value("/*d3b*/SELECT coalesce(max(rowid), 0) FROM tables", [])?;
-    let result = statement::run(catalogue, statement, Mode::WholeRows, &mut result_bytes_max())?;
-    if result.rows_affected != 1 {
-        return Err(broken(&format!("it changed {} rows", result.rows_affected)));
-    }
+    let result = run_raw(catalogue, statement, &StatementInfo::Insert, broken)?;
+    // REPLACE removes rows without counting them. With a new rowid, it can only remove the row with the same name.
     let rowid = result.counters.last_insert_rowid;
-    let sql =
-        "/*d3b*/SELECT name, fileid FROM tables WHERE rowid = ? AND typeof(name) = 'text' AND typeof(fileid) = 'text'";
-    let Some((name, found)) = catalogue.find(sql, [rowid], |row| <(String, String)>::try_from(row))? else {
-        return Err(broken("the inserted name or fileid is not text"));
+    if rowid != last_rowid + 1 {
+        return Err(broken("it must not set the rowid"));
+    }
+    // The row must be one that any other upload could have produced.
+    let sql = "/*d3b*/SELECT name, fileid, coalesce(owner, ''), created FROM tables WHERE rowid = ?";
+    let labels = catalogue.own(sql)?.query_row([rowid], |row| {
+        let label = |column| row.get_ref(column).ok()?.as_str().ok().filter(|text| CatalogueChange::is_label(text));
+        Ok([0, 1, 2, 3].map(|column: usize| label(column).map(str::to_owned)))
+    })?;
+    let [Some(name), Some(found), Some(_), Some(_)] = labels else {
+        let limit = CatalogueChange::LABEL_MAX;
+        return Err(broken(&format!("its values must be UTF-8 text of at most {limit} characters, without NUL")));
     };
     if found != file_id.as_str() {
         return Err(broken(&format!("it inserted fileid {found:?}")));
@@ -520,12 +544,6 @@ fn raw_upload(
     if replaced.is_some() {
         // The statement has overwritten the previous owner.
         access::check_may_replace(catalogue, entry.author, &name, None)?;
-    }
-    // REPLACE removes rows without counting them. Only the row with the same name may be removed. Any other conflict
-    // needs an explicit rowid, so the usual statement does not pay for counting.
-    let added = "/*d3b*/SELECT (SELECT count(*) FROM tables) - (SELECT count(*) FROM sqlite_d3b_history WHERE until_slot IS NULL)";
-    if rowid <= last_rowid && catalogue.value::<i64>(added, [])? != i64::from(replaced.is_none()) {
-        return Err(broken("it removed another row"));
     }
     let id = new_id(&name, file_id.as_str(), slot).with_offset(inherited_offset(replaced));
     catalogue.own("/*d3b*/UPDATE tables SET id = ? WHERE rowid = ?")?.execute(params![id.to_string(), rowid])?;
@@ -543,10 +561,7 @@ fn raw_delete(
     let sql = "/*d3b*/SELECT name, owner FROM tables WHERE fileid = ? ORDER BY name";
     let names = |catalogue: &Database| catalogue.list(sql, [file_id.as_str()], |row| row.try_into());
     let before: Vec<(String, Option<String>)> = names(catalogue)?;
-    let result = statement::run(catalogue, statement, Mode::WholeRows, &mut result_bytes_max())?;
-    if result.rows_affected != 1 {
-        return Err(broken(&format!("it changed {} rows", result.rows_affected)));
-    }
+    let result = run_raw(catalogue, statement, &StatementInfo::Delete, broken)?;
     let after = names(catalogue)?;
     let Some((name, owner)) = before.into_iter().find(|row| !after.contains(row)) else {
         return Err(broken("it deleted a different row"));

@@ -214,6 +214,12 @@ fn raw_change_must_affect_exactly_the_named_row() {
         ("INSERT INTO users (name) VALUES ('f1')", Code::StatementDenied),
         ("UPDATE tables SET fileid = 'f1'", Code::StatementDenied),
         ("SELECT 1", Code::BadRequest),
+        ("DELETE FROM tables", Code::BadRequest),
+        ("INSERT INTO tables (rowid, name, fileid) VALUES (1 << 62, 'a', 'f1')", Code::BadRequest),
+        ("INSERT INTO tables (name, fileid) VALUES (CAST(x'ff' AS TEXT), 'f1')", Code::BadRequest),
+        ("INSERT INTO tables (owner, name, fileid) VALUES (CAST(x'ff' AS TEXT), 'a', 'f1')", Code::BadRequest),
+        ("INSERT INTO tables (owner, name, fileid) VALUES (hex(zeroblob(128)), 'a', 'f1')", Code::BadRequest),
+        ("INSERT INTO tables (created, name, fileid) VALUES (x'01', 'a', 'f1')", Code::BadRequest),
     ] {
         let applied = lab.one(raw_upload(text, "f1", blob));
         assert_eq!(rejected(&applied).code, code, "{text}: {applied:?}");
@@ -224,6 +230,20 @@ fn raw_change_must_affect_exactly_the_named_row() {
     assert_eq!(lab.value("schemas", "SELECT group_concat(name) FROM tables"), text("other"));
     assert_eq!(lab.file_names().len(), 2);
     results(&lab.one(sql("other", &["SELECT 1"])));
+}
+
+#[test]
+fn raw_statement_cannot_separate_a_database_from_its_row() {
+    let mut lab = Lab::new();
+    let blob = lab.blob(&database_file("CREATE TABLE t(x)"));
+    results(&lab.one(raw_upload("INSERT INTO tables (name, fileid) VALUES ('shop', 'f1')", "f1", blob)));
+    let replace = "REPLACE INTO tables (owner, name, fileid) VALUES ('ann', 'shop', 'f1')";
+    check_code(&lab.one(raw_delete(replace, "f1")), Code::BadRequest);
+    // A cached statement would keep the permissions of the raw operation.
+    for _ in 0..3 {
+        check_code(&lab.one(raw_delete("DELETE FROM tables", "f2")), Code::BadRequest);
+    }
+    check_code(&lab.one(sql("schemas", &["DELETE FROM tables"])), Code::StatementDenied);
 }
 
 #[test]

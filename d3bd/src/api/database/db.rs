@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, RequestOutcome, Schema};
 use d3b::position::History;
-use d3b::{ApiError, Code, DatabaseName, IdempotencyKey, InsertMode, OperationResult};
+use d3b::{ApiError, CatalogueChange, Code, DatabaseName, IdempotencyKey, InsertMode, OperationResult};
 use hyper::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
 use schemars::JsonSchema;
@@ -28,8 +28,6 @@ use d3b_replica::{DatabasePage, Level, ReadOptions, StoredRequest, WriteResponse
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Maximum page size of the database list.
 const PAGE_MAX: u32 = 1_000;
-/// Maximum length of an owner name, in characters.
-const OWNER_MAX: usize = 255;
 
 pub(crate) fn list_routes(api: &mut Router) {
     api.get(path!("db"), AccountOrTenant, list, "List databases").read_options().returns::<DatabaseList>();
@@ -200,8 +198,9 @@ struct UploadQuery {
 
 async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) -> Result<Response> {
     let owner = query.owner.unwrap_or_default();
-    if owner.chars().count() > OWNER_MAX || owner.contains('\0') {
-        return Err(bad_request(format!("owner must be at most {OWNER_MAX} characters long and must not contain NUL")));
+    if !CatalogueChange::is_label(&owner) {
+        let limit = CatalogueChange::LABEL_MAX;
+        return Err(bad_request(format!("owner must be at most {limit} characters long and must not contain NUL")));
     }
     ctx.caller.check_owner(&owner)?;
     multipart::reject_form(ctx, "the database file", "with curl, use --data-binary @FILE or -T FILE instead of -F")?;
