@@ -51,17 +51,45 @@ const TOKENS: &[&str] = &[
     "HEAD",
 ];
 
+const JSON: &str = "Content-Type: application/json\r\n";
+const FORM: &str = "Content-Type: multipart/form-data; boundary=form\r\n";
+
+fn request(line: &str, headers: &str, body: &str) -> String {
+    let length = body.len();
+    format!(
+        "{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
+    )
+}
+
+fn part(name: &str, rest: &str) -> String {
+    format!("--form\r\nContent-Disposition: form-data; name=\"{name}\"{rest}\r\n")
+}
+
+/// A well-formed request that runs SQL on the catalogue. The statement may not fit the operation, and its values may not fit
+/// their columns. It only names the given database.
+pub fn on_catalogue(random: &mut Random, db: &str) -> String {
+    let column = random.pick(&["owner", "owner", "created", "id", "rowid"]);
+    let value =
+        random.pick(&["'ann'", "'bob'", "NULL", "1 << 62", "x'00'", "CAST(x'ff' AS TEXT)", "hex(zeroblob(9999))"]);
+    let query = match random.below(5) {
+        0 => format!("DELETE FROM tables WHERE name = '{db}'"),
+        1 => format!("UPDATE tables SET {column} = {value} WHERE name = '{db}'"),
+        _ => format!("REPLACE INTO tables({column}, name, fileid) VALUES({value}, '{db}', 'f')"),
+    };
+    let operation = |media: &str| format!(r#"{{"table":"schemas","query":"{query}","args":[]{media}}}"#);
+    match random.below(6) {
+        0 => request(&format!("PUT /v1/db/{db}/file"), "", ""),
+        1 => request("POST /", JSON, &operation("")),
+        2 | 3 => request("POST /", JSON, &operation(r#","media_op":"delete","file_id":"f""#)),
+        _ => {
+            let json = part("json", "\r\n") + &operation(r#","media_op":"upload","file_id":"f""#);
+            request("POST /", FORM, &format!("{json}\r\n{}\r\n--form--\r\n", part("file", "\r\n")))
+        }
+    }
+}
+
 /// Valid requests for a database.
 fn valid(db: &str) -> Vec<String> {
-    let request = |line: &str, headers: &str, body: &str| {
-        format!(
-            "{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}Content-Length: {}\r\n\r\n{body}",
-            body.len()
-        )
-    };
-    let json = "Content-Type: application/json\r\n";
-    let form = "Content-Type: multipart/form-data; boundary=form\r\n";
-    let part = |name: &str, rest: &str| format!("--form\r\nContent-Disposition: form-data; name=\"{name}\"{rest}\r\n");
     let file = part("file", "; filename=\"f\"\r\nContent-Type: image/png\r\n") + "bytes\r\n--form--\r\n";
     let stored =
         part("json", "\r\n") + r#"{"file_id":"f","sql":"INSERT INTO found VALUES(?)","args":[1]}"# + "\r\n" + &file;
@@ -76,7 +104,7 @@ fn valid(db: &str) -> Vec<String> {
     vec![
         request(
             &format!("POST {path}/query?timeout=5s&format=objects"),
-            json,
+            JSON,
             r#"{"sql":"SELECT x FROM found WHERE x=?1","args":[1.5]}"#,
         ),
         request(
@@ -86,19 +114,19 @@ fn valid(db: &str) -> Vec<String> {
         ),
         request(
             &format!("POST {path}/batch"),
-            json,
+            JSON,
             r#"{"statements":[{"sql":"INSERT INTO found VALUES(:a)","args":{":a":{"$blob":"AAEC"}},"expect":{"rows_affected":1}}]}"#,
         ),
         request(
             &format!("POST {path}/v3/pipeline"),
-            json,
+            JSON,
             &format!(
                 r#"{{"baton":null,"requests":[{execute},{{"type":"batch","batch":{batch}}},{{"type":"describe","sql":"SELECT 1"}},{{"type":"sequence","sql":"SELECT 1;SELECT 2"}},{{"type":"store_sql","sql_id":1,"sql":"SELECT 3"}},{{"type":"close"}}]}}"#
             ),
         ),
-        request(&format!("POST {path}/v3/cursor"), json, &format!(r#"{{"baton":null,"batch":{batch}}}"#)),
-        request(&format!("POST {path}/transactions"), json, r#"{"mode":"immediate"}"#),
-        request(&format!("POST {path}/media"), form, &stored),
+        request(&format!("POST {path}/v3/cursor"), JSON, &format!(r#"{{"baton":null,"batch":{batch}}}"#)),
+        request(&format!("POST {path}/transactions"), JSON, r#"{"mode":"immediate"}"#),
+        request(&format!("POST {path}/media"), FORM, &stored),
         request(
             &format!("PUT {path}/media/a%2Fb"),
             "Content-Type: text/plain\r\nRepr-Digest: sha-256=:AAAA:\r\n",
@@ -113,9 +141,9 @@ fn valid(db: &str) -> Vec<String> {
         request(&format!("GET {path}/requests/k"), "", ""),
         request("GET /v1/log?from=1&limit=5", "", ""),
         request("GET /v1/db?find=f&limit=3", "Cookie: d3b_session=x; a=b\r\n", ""),
-        request("POST /", json, &format!(r#"{{"table":"{db}","query":"SELECT 1","args":[]}}"#)),
-        request("POST /", form, &raw),
-        request("POST /v1/session", json, r#"{"account":"ann","password":"x"}"#),
+        request("POST /", JSON, &format!(r#"{{"table":"{db}","query":"SELECT 1","args":[]}}"#)),
+        request("POST /", FORM, &raw),
+        request("POST /v1/session", JSON, r#"{"account":"ann","password":"x"}"#),
         request("GET /v1/cluster", "Authorization: Basic YTpi\r\n", ""),
         request("OPTIONS /v1/backup", "Origin: http://localhost\r\nSec-Fetch-Site: cross-site\r\n", ""),
     ]

@@ -71,6 +71,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (8, |it, target| it.heavy(target)),
     (5, |it, target| Step::Sql(it.request(target, Route::Query, vec!["VACUUM".to_owned()]))),
     (15, |it, _| it.malformed()),
+    (15, |it, _| it.catalogue_sql()),
     (3, |it, _| it.create()),
     (4, |it, target| Step::Upload { db: it.name(), like: Some(target.db()), statements: Vec::new() }),
     (5, |_, target| Step::Download { db: target.db() }),
@@ -474,6 +475,11 @@ impl<'a> Planner<'a> {
         let statements = (0..3).map(|_| self.sql.misleading_query(&target.schema)).collect();
         let request = self.request(target, Route::Stream { functions: Vec::new() }, statements);
         if self.sql.pure { Step::ReadWhileLocked(request) } else { Step::Sql(request) }
+    }
+
+    fn catalogue_sql(&mut self) -> Step {
+        let bytes = malformed::on_catalogue(&mut self.random, &format!("{SCRATCH}-2"));
+        Step::Malformed { machine: self.machine(), bytes, half_close: false }
     }
 
     fn malformed(&mut self) -> Step {
