@@ -194,7 +194,7 @@ impl Inventory {
         let index = repository.files()?;
         let segments: Vec<_> =
             self.segments.iter().filter(|it| it.last > name.from && it.first <= slot).cloned().collect();
-        let selection = Selection(db.map(|db| related_names(repository, &segments, db)).transpose()?);
+        let selection = Selection(db.map(|db| related_names(repository, &snapshot, &segments, db)).transpose()?);
         snapshot.files.retain(|file| selection.needs_file(file));
         snapshot.header.databases.retain(|it| it.name == d3b::DatabaseName::CATALOGUE || selection.has(&it.name));
         snapshot.files.iter().try_for_each(|file| repository.parts(&index, file).map(drop))?;
@@ -273,15 +273,24 @@ fn check_gaps(segments: &[SegmentName], after: u64, upto: u64) -> Result<(), Api
 
 /// Returns `db` and every name that is connected to it by renames. The database may have had one of these names, and
 /// whether a rename succeeded depends on both of its names.
-fn related_names(repository: &Repository, segments: &[SegmentName], db: &str) -> Result<BTreeSet<String>, ApiError> {
-    let mut partners = BTreeMap::<String, Vec<String>>::new();
+fn related_names(
+    repository: &Repository,
+    snapshot: &SnapshotList,
+    segments: &[SegmentName],
+    db: &str,
+) -> Result<BTreeSet<String>, ApiError> {
+    let mut renames = snapshot.header.renames.clone();
     for name in segments.iter().filter(|name| name.scopes & EntryScope::RENAME_BIT != 0) {
         for entry in repository.read_segment(name)?.entries {
-            if let EntryScope::Rename([old, new]) = entry.scope {
-                partners.entry(old.clone()).or_default().push(new.clone());
-                partners.entry(new).or_default().push(old);
+            if let EntryScope::Rename(names) = entry.scope {
+                renames.push(names);
             }
         }
+    }
+    let mut partners = BTreeMap::<String, Vec<String>>::new();
+    for [old, new] in renames {
+        partners.entry(old.clone()).or_default().push(new.clone());
+        partners.entry(new).or_default().push(old);
     }
     let mut names = BTreeSet::new();
     let mut pending = vec![db.to_owned()];

@@ -7,6 +7,7 @@ use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_until};
 use serde_json::{Value, json};
 
 use super::poison::restart_until;
+use crate::backup::continuous::{TestBucket, wait_for_backup};
 use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
 
 fn start(options: ClusterOptions) -> Cluster {
@@ -188,4 +189,75 @@ fn parked_entry_that_crashes_the_process_is_voided() {
     wait_until("the entry is voided", || ctl(&cluster, &["log", "void", &slot.to_string(), "--yes"], None).is_ok());
     wait_until("the database is served", || cluster.replica(1).try_sql("stuck", "SELECT 1", json!([])).status == 200);
     assert_eq!(rows(cluster.replica(1), "stuck"), "first,3000000,last");
+}
+
+#[test]
+fn one_database_is_restored_across_a_parked_replacement_and_rename() {
+    let bucket = TestBucket::new();
+    let options = ClusterOptions::default().flag("--backup-url", &bucket.url()).flag("--backup-keep", "2s");
+    let mut cluster = start(options.environment(PAUSE_VARIABLE, PAUSE));
+    // The leader takes the backup, and stays behind the follower that serves these requests.
+    let fast = cluster.others(cluster.leader())[0];
+    cluster.replica_mut(fast).stop();
+    cluster.replica_mut(fast).set_environment(PAUSE_VARIABLE, "");
+    cluster.replica_mut(fast).start_ready();
+    let replica = cluster.replica(fast);
+    replica.put("/v1/db/stuck/media/cat", b"a cat").expect(201);
+    replica.run("stuck", &format!("INSERT INTO t {LASTING}"));
+    replica.put("/v1/db/stuck/file", b"").expect(200);
+    replica.post("/v1/db/stuck/rename", &json!({ "name": "renamed" })).expect(200);
+    let write = || replica.try_sql("other", "UPDATE t SET x = x", json!([])).expect(200).slot();
+    let slot = write();
+    wait_for_backup(&cluster, |backup| backup.slot >= Some(slot));
+    let segments = bucket.objects("/log/");
+    wait_until("the backup's log no longer has the rename", || {
+        write();
+        !segments.iter().any(|path| path.exists())
+    });
+    let slot = write();
+    wait_for_backup(&cluster, |backup| backup.slot >= Some(slot));
+    drop(cluster);
+
+    let restored = Cluster::with(ClusterOptions::replicas(1));
+    ctl(&restored, &["restore", &bucket.url(), "--db", "renamed"], None).unwrap();
+    assert_eq!(restored.replica(1).get("/v1/db/renamed/media/cat").expect(200).body, b"a cat");
+}
+
+/// The others have acknowledged the entry, so it must not be voided.
+#[test]
+fn entry_that_hangs_on_one_replica_is_kept() {
+    let mut cluster = start(ClusterOptions::default().environment("D3B_TEST_APPLY_MAX", "5000"));
+    let replica = cluster.replica_mut(3);
+    replica.stop();
+    replica.set_environment("D3B_TEST_DEADLY", "poison");
+    replica.start_ready();
+    cluster.replica(1).run("stuck", "INSERT INTO t VALUES('endless poison')");
+    let replica = cluster.replica_mut(3);
+    replica.wait_for_log("only a restart can interrupt it");
+    replica.run("other", "UPDATE t SET x = x");
+    cluster.replica(1).run("stuck", "INSERT INTO t VALUES('last')");
+    compact(&cluster);
+
+    let replica = cluster.replica_mut(3);
+    replica.kill();
+    replica.start_ready();
+    replica.wait_for_log("repaired");
+    assert_eq!(rows(replica, "stuck"), "first,endless poison,last");
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn hanging_database_can_be_dropped() {
+    let options = ClusterOptions::replicas(1).environment("D3B_TEST_DEADLY", "poison");
+    let mut cluster = start(options.environment("D3B_TEST_APPLY_MAX", "5000"));
+    log_write(cluster.replica(1), "INSERT INTO t VALUES('endless poison')");
+    cluster.replica(1).wait_for_log("only a restart can interrupt it");
+    cluster.replica(1).delete("/v1/db/stuck").expect(200);
+    cluster.create_with("new", "t(x)");
+    compact(&cluster);
+
+    cluster.kill_all();
+    cluster.start_all();
+    wait_until("the database is dropped", || cluster.replica(1).get("/v1/db/stuck").status == 404);
+    cluster.create_with("stuck", "t(x)");
 }

@@ -677,6 +677,13 @@ pub(crate) fn in_snapshot(
     Ok(listed.into_iter().filter(|((id, _), is_required)| *is_required || has_file(*id)).map(|(it, _)| it).collect())
 }
 
+/// Returns the database's former and latest name for each rename after `slot`.
+pub(crate) fn renames_after(connection: &Connection, slot: Slot) -> rusqlite::Result<Vec<[String; 2]>> {
+    let sql = "/*d3b*/SELECT f.name, h.name FROM sqlite_d3b_former_names AS f JOIN sqlite_d3b_history AS h ON h.id = f.id \
+               WHERE f.until_slot > ?";
+    connection.list(sql, [slot.0], |row| Ok([row.get(0)?, row.get(1)?]))
+}
+
 /// Removes a database from a copy of the catalogue.
 pub(crate) fn leave_out(copy: &Connection, id: DatabaseId) -> rusqlite::Result<()> {
     copy.execute("DELETE FROM tables WHERE id = ?", [id.to_string()])?;

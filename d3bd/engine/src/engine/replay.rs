@@ -113,18 +113,7 @@ impl Replay {
     ///
     /// Same as [`Replay::apply`].
     pub fn apply_parked(&mut self, entries: &[ChosenEntry<'_>], blobs: &dyn Blobs) -> Result<(), ReplayError> {
-        let scope = self.engine.scheduler.scope.clone();
-        // The scope was derived from the renames in the log, which does not have these.
-        if let ReplayScope::Names(names) = &mut self.engine.scheduler.scope {
-            for command in entries.iter().rev().filter_map(|entry| d3b::command::decode(entry.command?).ok()) {
-                let operation = &command.keyed.operation;
-                if operation.new_name().is_some_and(|to| names.contains(to.as_str())) {
-                    names.insert(operation.subject().to_string());
-                }
-            }
-        }
         self.apply(entries, |_| None, blobs)?;
-        self.engine.scheduler.scope = scope;
         self.engine.scheduler.queued = self.engine.queued().max(self.engine.resume_after());
         Ok(())
     }

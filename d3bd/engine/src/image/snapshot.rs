@@ -111,6 +111,15 @@ impl SnapshotSource {
         DatabaseImage::open(&self.pool.watermarks, listed.id).map_err(|error| listed.blame(error))
     }
 
+    /// Returns a former and the latest name for each rename that the images taken so far may be missing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn renames(&self) -> Result<Vec<[String; 2]>, DatabaseError> {
+        Ok(catalogue::renames_after(&self.image(&Listed::catalogue())?.connection, self.durable)?)
+    }
+
     /// Whether an earlier copy at the same slot may stand in for a database. The catalogue's copy holds the snapshot's slot.
     #[must_use]
     pub fn may_reuse(&self, id: DatabaseId) -> bool {

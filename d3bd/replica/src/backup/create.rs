@@ -217,6 +217,7 @@ impl BackupJob {
             members: members.map(|it| ArchivedMember { id: it.id, peer: it.peer, role: it.role }).collect(),
             databases,
             left_out,
+            renames: source.renames().map_err(not_copied)?,
             blobs: Vec::new(),
             log: LogRange { first: from.0 + 1, last: slot.0 },
         })

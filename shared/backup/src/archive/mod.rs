@@ -64,6 +64,10 @@ pub struct Header {
     pub databases: Vec<ArchivedDatabase>,
     /// Databases listed in the catalogue that could not be copied.
     pub left_out: Vec<CorruptDatabase>,
+    /// A former and the latest name of each database whose rename the copies may be missing. The rename precedes the archived
+    /// log if it was waiting for a slow database.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub renames: Vec<[String; 2]>,
     /// Media files, and database files uploaded by log entries.
     pub blobs: Vec<File>,
     /// The slots covered by the archived log.

@@ -586,6 +586,7 @@ impl DatabaseSource for StoreUser {
             members: Vec::new(),
             databases,
             left_out: Vec::new(),
+            renames: Vec::new(),
             blobs: Vec::new(),
             log: LogRange { first: from + 1, last: slot },
         })
