@@ -381,3 +381,18 @@ fn statement_means_the_same_once_it_is_cached() {
         }
     }
 }
+
+#[test]
+fn statement_that_was_cached_with_other_settings_is_compiled_again() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE TABLE child(x REFERENCES nowhere)"])));
+    let id = lab.id("shop");
+    let mut database = crate::database::Database::open(&crate::database::path(&lab.databases(), id), id).unwrap();
+    database.guard.set(d3b_sqlite::guard::Mode::Write);
+    let compiles = [false, false, true].map(|foreign_keys| {
+        database.set_foreign_keys(foreign_keys).unwrap();
+        let (connection, guard, admission) = database.parts();
+        admission.prepare(connection, guard, &"INSERT INTO child VALUES(1)".into()).is_ok()
+    });
+    assert_eq!(compiles, [true, true, false]);
+}

@@ -7,7 +7,7 @@ use d3b::sql::pragma::{NO_OPERATION, Pragma};
 use d3b::sql::{Sql, StatementInfo, Vacuum};
 use d3b::{Code, Reason, Rejection};
 use foldhash::HashMap;
-use rusqlite::{CachedStatement, Connection, Statement};
+use rusqlite::{CachedStatement, Connection, Statement, ffi};
 
 use crate::error::OperationError;
 use crate::guard::{Guard, HIDDEN};
@@ -30,12 +30,19 @@ const CACHED_PARAMETERS_MAX: usize = CACHED_SQL_BYTES_MAX / 2;
 /// times the number of parameters is therefore limited to the square of this.
 const NAMED_PARAMETERS_MAX: usize = 32_766;
 
+// Defined by a patch.
+unsafe extern "C" {
+    fn d3b_expirations(db: *mut ffi::sqlite3) -> u64;
+}
+
 /// Admission policy for a connection's prepared statement cache: a statement is cached the second time it is seen.
 /// Statements with inlined values usually occur once, and would evict the others.
 #[derive(Debug, Default)]
 pub struct Admission {
     /// The step limit within which each statement has compiled. Under a lower one, a replica without the cache may fail.
     seen: HashMap<Arc<str>, u64>,
+    /// How often SQLite had expired its statements when these were seen. Any setting that affects compiling expires them.
+    expirations: u64,
 }
 
 impl Admission {
@@ -55,6 +62,12 @@ impl Admission {
         guard: &Guard,
         sql: &Sql,
     ) -> Result<Prepared<'c>, OperationError> {
+        // SAFETY: the handle belongs to an open connection that only this thread uses.
+        let expirations = unsafe { d3b_expirations(connection.handle()) };
+        if std::mem::replace(&mut self.expirations, expirations) != expirations {
+            self.clear();
+            connection.flush_prepared_statement_cache();
+        }
         let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && guard.has_usual_mode();
         if cacheable && self.seen.get(sql.as_str()).is_some_and(|steps| *steps <= guard.steps_max()) {
             guard.announce(sql.info());
