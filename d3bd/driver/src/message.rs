@@ -215,6 +215,8 @@ pub enum MemberRequest {
     Transfer(Option<ReplicaId>),
     /// Make the next change toward adding a disk. Repeat the request until the configuration lists the disk.
     Join(JoinRequest),
+    /// Void a poison entry. The leader knows which members have promised not to apply it.
+    Void(Slot),
 }
 
 /// A request to add an empty disk to the cluster.

@@ -9,7 +9,7 @@ use d3b::{ClusterId, DiskId, ReplicaId, Slot, SqliteVersion, mutant};
 use serde::{Deserialize, Serialize};
 
 use crate::voided::VOIDED_MAX;
-pub use crate::voided::Voided;
+pub use crate::voided::{Void, Voided};
 
 /// The maximum number of voters.
 pub const REPLICAS_MAX: usize = 9;
@@ -117,7 +117,7 @@ pub enum Change {
     /// Raises the execution version. Every voter and learner must support the new version.
     Execution { version: u32 },
     /// Voids a chosen poison entry, so that replicas reject it. The list of voided slots is opaque to the core.
-    Void { slot: Slot },
+    Void(Void),
     /// Activates a SQLite version. See [`ActiveSqlite`].
     Sqlite { release: SqliteVersion, source: ReplicaId, exact: Slot },
 }
@@ -209,7 +209,8 @@ impl Configuration {
             && self.members.len() - without_readers <= READERS_MAX
             && self.members.keys().all(|id| *id < self.next_id)
             && self.members.values().all(|member| member.peer.len() <= PEER_ADDRESS_MAX)
-            && self.voided.slots.len() <= VOIDED_MAX
+            && self.voided.voids.len() <= VOIDED_MAX
+            && self.voided.voids.iter().all(|void| void.unpromised.len() <= MEMBERS_MAX + READERS_MAX)
     }
 
     /// Returns the slot of the most recent member removal. A former member may have applied earlier slots.
@@ -272,13 +273,13 @@ impl Configuration {
             &Change::Sqlite { release, source, exact } => {
                 next.sqlite = ActiveSqlite { release, since: slot, source, exact };
             }
-            Change::Void { slot: voided } => {
-                if self.voided.contains(*voided) {
-                    return Err(ChangeError::Voided(*voided));
+            Change::Void(void) => {
+                if self.voided.contains(void.slot) {
+                    return Err(ChangeError::Voided(void.slot));
                 }
-                next.voided.slots.push(*voided);
-                if next.voided.slots.len() > VOIDED_MAX {
-                    next.voided.slots.remove(0);
+                next.voided.voids.push(void.clone());
+                if next.voided.voids.len() > VOIDED_MAX {
+                    next.voided.voids.remove(0);
                 }
             }
         }
@@ -360,7 +361,7 @@ mod tests {
     }
 
     fn void(configuration: &Configuration, voided: u64, slot: u64) -> Configuration {
-        configuration.changed(&Change::Void { slot: Slot(voided) }, Slot(slot)).unwrap()
+        configuration.changed(&Change::Void(Void { slot: Slot(voided), unpromised: Vec::new() }), Slot(slot)).unwrap()
     }
 
     #[test]
@@ -375,7 +376,9 @@ mod tests {
 
     #[test]
     fn voided_list_rejects_duplicates_and_drops_oldest_void() {
-        let error = void(&cluster(3), 7, 9).changed(&Change::Void { slot: Slot(7) }, Slot(10)).unwrap_err();
+        let error = void(&cluster(3), 7, 9)
+            .changed(&Change::Void(Void { slot: Slot(7), unpromised: Vec::new() }), Slot(10))
+            .unwrap_err();
         assert_eq!(error, ChangeError::Voided(Slot(7)));
         let count = VOIDED_MAX as u64 + 1;
         let full = (1..=count).fold(cluster(3), |configuration, slot| void(&configuration, slot, slot + count));

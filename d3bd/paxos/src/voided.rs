@@ -4,18 +4,26 @@
 //! configuration is on disk at startup, is the first thing that a joining replica receives, and is included in every
 //! snapshot.
 
-use d3b::Slot;
+use d3b::{ReplicaId, Slot};
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of voided slots in a configuration. The oldest void is dropped first: every member has handled it
 /// by then, and the engine remembers it for as long as the entry is parked.
 pub(crate) const VOIDED_MAX: usize = 256;
 
+/// The decision to reject one entry.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Void {
+    pub slot: Slot,
+    /// The members that had not durably promised never to apply the entry. Only these can have applied it.
+    pub unpromised: Vec<ReplicaId>,
+}
+
 /// The set of voided slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Voided {
-    /// At most [`VOIDED_MAX`] slots, in the order in which they were voided.
-    pub(crate) slots: Vec<Slot>,
+    /// At most [`VOIDED_MAX`] of them, oldest first.
+    pub(crate) voids: Vec<Void>,
     /// The slot of the most recent member removal, or zero if there has been none.
     pub(crate) left_at: Slot,
 }
@@ -23,11 +31,16 @@ pub struct Voided {
 impl Voided {
     #[must_use]
     pub fn contains(&self, slot: Slot) -> bool {
-        self.slots.contains(&slot)
+        self.slots().any(|voided| voided == slot)
     }
 
     /// Returns the slots in the order in which they were voided.
     pub fn slots(&self) -> impl DoubleEndedIterator<Item = Slot> + '_ {
-        self.slots.iter().copied()
+        self.voids.iter().map(|void| void.slot)
+    }
+
+    /// Returns the voids that an earlier list does not have.
+    pub fn since(&self, earlier: &Voided) -> impl Iterator<Item = &Void> {
+        self.voids.iter().filter(|void| !earlier.contains(void.slot))
     }
 }

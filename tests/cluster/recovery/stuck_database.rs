@@ -261,3 +261,43 @@ fn hanging_database_can_be_dropped() {
     wait_until("the database is dropped", || cluster.replica(1).get("/v1/db/stuck").status == 404);
     cluster.create_with("stuck", "t(x)");
 }
+
+#[test]
+fn void_may_race_with_a_drop_replacement_or_rename() {
+    let archive = tempfile::tempdir().unwrap();
+    let archive = archive.path().join("backup");
+    let deadly = |options: ClusterOptions| options.environment("D3B_TEST_DEADLY", "poison");
+    let cluster = start(deadly(ClusterOptions::default()));
+    let race = |id: u32, round: u32| {
+        let replica = cluster.replica(id);
+        let db = format!("tenant-{id}-{round}");
+        cluster.create_with(&db, "t(x)");
+        // The timeout sets the delay before the second request. Any of them may fail.
+        let poison = json!({ "sql": "INSERT INTO t VALUES('poison that panics')" });
+        replica.post(&format!("/v1/db/{db}/query?timeout={}ms", 2 << (round % 7)), &poison);
+        match (id + round) % 3 {
+            0 => replica.delete(&format!("/v1/db/{db}")),
+            1 => replica.put(&format!("/v1/db/{db}/file"), b""),
+            _ => replica.post(&format!("/v1/db/{db}/rename"), &json!({ "name": format!("{db}-renamed") })),
+        };
+    };
+    std::thread::scope(|scope| {
+        for id in cluster.ids() {
+            scope.spawn(move || (0..d3b::effort::size(14, 140)).for_each(|round| race(id, round)));
+        }
+    });
+    for replica in cluster.ids().into_iter().map(|id| cluster.replica(id)) {
+        wait_until("all databases are in service", || {
+            let is_served = |db: &str| replica.try_sql(db, "SELECT 1 FROM sqlite_schema", json!([])).status == 200;
+            replica.databases().iter().all(|database| is_served(&database.name))
+        });
+    }
+    cluster.assert_same_everywhere();
+    for id in cluster.ids() {
+        let log = cluster.replica(id).output();
+        assert_eq!(log.lines().find(|line| line.contains("quarantined") || line.contains("database is corrupt")), None);
+    }
+    ctl(&cluster, &["backup"], Some(&archive)).unwrap();
+    drop(cluster);
+    ctl(&Cluster::with(deadly(ClusterOptions::replicas(1))), &["restore"], Some(&archive)).unwrap();
+}

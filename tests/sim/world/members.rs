@@ -63,7 +63,7 @@ impl Operator {
                 | Change::Promote { .. }
                 | Change::Execution { .. }
                 | Change::Sqlite { .. }
-                | Change::Void { .. },
+                | Change::Void(_),
             )
             | None => None,
         });

@@ -12,7 +12,7 @@ use d3b_driver::MemberRequest;
 use d3b_driver::entries::chosen_entry;
 use d3b_driver::{CrashEvidence, CrashHistory, Event, Phase, Stall, WriteRequest};
 use d3b_paxos::Storage;
-use d3b_paxos::types::{Change, Ticks};
+use d3b_paxos::types::Ticks;
 
 use super::machine::Machine;
 use super::node::Node;
@@ -125,7 +125,7 @@ impl<M: Machine> World<M> {
             return Ok(());
         }
         self.note(1_800 + u64::from(id.0), |_| format!("*** the operator voids slot {slot}"));
-        let request = MemberRequest::Change(Change::Void { slot });
+        let request = MemberRequest::Void(slot);
         let deadline = Ticks(now.ticks.0 + 5_000);
         self.operator.ticket += 1;
         self.event(id, Event::MemberRequest { ticket: Ticket(self.operator.ticket), request, deadline })

@@ -20,7 +20,7 @@
 
 use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot, mutant};
-use d3b_paxos::types::{Change, Configuration, Voided};
+use d3b_paxos::types::{Change, Configuration, Void, Voided};
 use d3b_paxos::{Replica, Storage};
 
 use crate::active::{Active, Context};
@@ -123,7 +123,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         let configuration = replica.configuration();
         let own = self.stalled().map(|stall| stall.slot).into_iter().chain(self.failed.iter().map(|entry| entry.slot));
         let mut candidates = own.filter(|slot| !configuration.voided.contains(*slot));
-        candidates.find(|slot| self.is_unapplied_everywhere(configuration, *slot)).map(|slot| Change::Void { slot })
+        candidates.find(|slot| self.is_unapplied_everywhere(configuration, *slot)).map(|slot| self.void_change(slot))
+    }
+
+    /// Returns the change that voids the entry in `slot`.
+    pub(crate) fn void_change(&self, slot: Slot) -> Change {
+        let has_promised = |id| self.failed_on(id).iter().any(|entry| entry.slot == slot && entry.is_promised);
+        let members = self.core().into_iter().flat_map(|core| core.configuration().members.keys().copied());
+        Change::Void(Void { slot, unpromised: members.filter(|id| !has_promised(*id)).collect() })
     }
 
     fn is_unapplied_everywhere(&self, configuration: &Configuration, slot: Slot) -> bool {
@@ -171,8 +178,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// Quarantines this replica if a newly chosen configuration voids an entry that it has executed, since its data has
     /// then diverged. This happens only if an operator voided the entry while this replica was unreachable.
     pub(crate) fn check_voided(&mut self, chosen: &Configuration) {
+        let me = self.local.me();
         if let Some((active, mut ctx)) = self.local.active()
-            && let Err(slot) = active.void_entries(&mut ctx, chosen)
+            && let Err(slot) = active.void_entries(&mut ctx, me, chosen)
         {
             self.snapshots().quarantine(format!("the replica applied slot {slot}, which the cluster has voided"));
         }
@@ -182,12 +190,16 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 impl<S: Storage> Active<S> {
     /// Tells the engine to reject newly voided entries that were already dispatched to it. Fails with the first such
     /// slot that it has applied.
-    fn void_entries<D>(&self, ctx: &mut Context<'_, D>, chosen: &Configuration) -> Result<(), Slot> {
+    fn void_entries<D>(&self, ctx: &mut Context<'_, D>, me: ReplicaId, chosen: &Configuration) -> Result<(), Slot> {
         let known = &self.core.configuration().voided;
         let dispatched = ctx.start.before_parked(self.dispatched);
-        for slot in chosen.voided.slots().filter(|slot| !known.contains(*slot) && *slot <= dispatched) {
-            let failed = ctx.failed.iter().find(|entry| entry.slot == slot).ok_or(slot)?;
-            ctx.effects.push(Effect::Void(*failed));
+        for void in chosen.voided.since(known).filter(|void| void.slot <= dispatched) {
+            match ctx.failed.iter().find(|entry| entry.slot == void.slot) {
+                Some(failed) => ctx.effects.push(Effect::Void(*failed)),
+                None if void.unpromised.contains(&me) => return Err(void.slot),
+                // The engine has kept its promise, but discarded the entry, for example with its dropped database.
+                None => {}
+            }
         }
         Ok(())
     }
@@ -214,7 +226,8 @@ mod tests {
     }
 
     fn void(configuration: Configuration, slot: &Slot) -> Configuration {
-        configuration.changed(&Change::Void { slot: *slot }, Slot(8)).unwrap()
+        let unpromised = configuration.members.keys().copied().collect();
+        configuration.changed(&Change::Void(Void { slot: *slot, unpromised }), Slot(8)).unwrap()
     }
 
     fn receive(driver: &mut Driver<Empty, Written>, from: u32, message: PeerMessage) {
@@ -222,7 +235,7 @@ mod tests {
     }
 
     fn is_voided_automatically(driver: &Driver<Empty, Written>) -> bool {
-        driver.local.next_void(driver.local.core().unwrap()) == Some(Change::Void { slot: SLOT })
+        matches!(driver.local.next_void(driver.local.core().unwrap()), Some(Change::Void(Void { slot: SLOT, .. })))
     }
 
     #[test]
@@ -352,6 +365,18 @@ mod tests {
         driver.check_voided(&void(configuration, &SLOT));
         assert!(driver.local.effects.iter().any(|effect| matches!(effect, Effect::Void(entry) if entry.slot == SLOT)));
         assert!(!matches!(driver.status().phase, Phase::Quarantined { .. }));
+    }
+
+    #[test]
+    fn promise_prevents_quarantine_after_the_entry_has_left_its_queue() {
+        for is_promised in [true, false] {
+            let mut driver = failing(is_promised);
+            let change = driver.local.void_change(SLOT);
+            let chosen = driver.local.core().unwrap().configuration().changed(&change, Slot(8)).unwrap();
+            driver.handle(now(1), Event::FailedEntries(Vec::new())).unwrap();
+            driver.check_voided(&chosen);
+            assert_eq!(matches!(driver.status().phase, Phase::Quarantined { .. }), !is_promised);
+        }
     }
 
     #[test]

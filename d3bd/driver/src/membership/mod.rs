@@ -121,6 +121,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
                 return Ok(());
             }
             MemberRequest::Change(change) => change,
+            MemberRequest::Void(slot) => self.local.void_change(slot),
             MemberRequest::Join(request) => {
                 let configuration = self.local.core().map(Replica::configuration).ok_or(MemberFailure::NoLeader);
                 match configuration.and_then(|it| Ok((self.next_join_change(it, request)?, it.slot))) {
@@ -173,8 +174,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let Some(replica) = self.local.core() else { return Err(MemberFailure::NoLeader) };
         let configuration = replica.configuration();
         let next = configuration.changed(change, Slot::ZERO).map_err(MemberFailure::Rejected)?;
-        if let Change::Void { slot } = change {
-            return self.local.check_void(configuration, *slot);
+        if let Change::Void(void) = change {
+            return self.local.check_void(configuration, void.slot);
         }
         let reachable = next.voters().filter(|id| self.local.is_present(*id)).count();
         let voters = next.voters().count();

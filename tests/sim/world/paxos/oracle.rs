@@ -215,7 +215,7 @@ fn is_step(before: &Configuration, after: &Configuration) -> bool {
     let promoted = members.iter().filter(|(id, member)| !member.votes && after.votes(**id));
     let promoted = promoted.map(|(id, _)| Change::Promote { id: *id });
     let risen = (before.execution != after.execution).then_some(Change::Execution { version: after.execution });
-    let voided = after.voided.slots().filter(|slot| !before.voided.contains(*slot)).map(|slot| Change::Void { slot });
+    let voided = after.voided.since(&before.voided).cloned().map(Change::Void);
     let d3b_paxos::types::ActiveSqlite { release, source, exact, .. } = after.sqlite;
     let updated = (before.sqlite != after.sqlite).then_some(Change::Sqlite { release, source, exact });
     let changes: Vec<Change> = added.chain(removed).chain(promoted).chain(risen).chain(updated).chain(voided).collect();

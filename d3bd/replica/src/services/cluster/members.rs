@@ -82,7 +82,7 @@ impl Members {
     /// cluster is unavailable.
     pub async fn void(&self, slot: Slot, deadline: Instant) -> Result<MembersChanged, ApiError> {
         let done = move |status: &DriverStatus| status.voided.contains(slot);
-        self.change_members(MemberRequest::Change(Change::Void { slot }), deadline, done).await
+        self.change_members(MemberRequest::Void(slot), deadline, done).await
     }
 
     /// Transfers leadership to the replica `to`, or to one chosen by the leader.
