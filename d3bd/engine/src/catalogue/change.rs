@@ -129,6 +129,7 @@ fn execute_as_database(
         let hint = "send statements separately; d3bctl log shows which databases were created and dropped";
         return Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint).into());
     };
+    super::check_length(&batch.statements)?;
     let mode = if access::has_accounts(catalogue)? { Mode::ReplicatedRead } else { Mode::OneTable };
     apply::execute_batch(catalogue, entry, batch, mode).map_err(|error| match error {
         OperationError::Rejected(rejection) if rejection.code == Code::StatementDenied => {

@@ -493,6 +493,19 @@ fn raw_rule(what: &str, file_id: &FileId, reason: &str) -> OperationError {
     .into()
 }
 
+/// Maximum length of the SQL of one operation on the catalogue, in bytes, without its arguments.
+const SQL_BYTES_MAX: usize = 16 << 10;
+
+/// Rejects long SQL. The step limit does not cover all of compiling, and every database may have to wait for the catalogue.
+fn check_length(statements: &[Statement]) -> Result<(), Rejection> {
+    let length: usize = statements.iter().map(|statement| statement.sql.len()).sum();
+    if length <= SQL_BYTES_MAX {
+        return Ok(());
+    }
+    let detail = format!("the SQL has {length} bytes, but the limit for the catalogue is {SQL_BYTES_MAX}");
+    Err(Rejection::new(Code::TooLarge, detail).with_hint("pass values as arguments, or send several requests"))
+}
+
 /// Runs a raw client's statement, which must be of the given kind and change one row.
 fn run_raw(
     catalogue: &mut Database,
@@ -500,6 +513,7 @@ fn run_raw(
     kind: &StatementInfo,
     broken: impl Fn(&str) -> OperationError,
 ) -> Result<StatementResult, OperationError> {
+    check_length(std::slice::from_ref(statement))?;
     let result = statement::run(catalogue, statement, Mode::WholeRows, &mut result_bytes_max())?;
     if statement.sql.info() != kind {
         return Err(broken("it is another kind of statement"));

@@ -247,6 +247,15 @@ fn raw_statement_cannot_separate_a_database_from_its_row() {
 }
 
 #[test]
+fn sql_for_the_catalogue_must_be_short() {
+    let mut lab = Lab::new();
+    let query = format!("SELECT '{}'", "x".repeat(9_000));
+    results(&lab.one(sql("schemas", &[&query])));
+    check_code(&lab.one(sql("schemas", &[&query, &query])), Code::TooLarge);
+    check_code(&lab.one(raw_delete(&format!("DELETE FROM tables WHERE ({query}) = ({query})"), "f1")), Code::TooLarge);
+}
+
+#[test]
 fn raw_client_can_replace_with_insert_or_replace() {
     let mut lab = Lab::with_database("shop");
     let blob = lab.blob(&database_file("CREATE TABLE t(x)"));
