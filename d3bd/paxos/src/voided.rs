@@ -15,7 +15,8 @@ pub(crate) const VOIDED_MAX: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Void {
     pub slot: Slot,
-    /// The members that had not durably promised never to apply the entry. Only these can have applied it.
+    /// The members that had not durably promised never to apply the entry. Only these can have executed it. Another member
+    /// that has since been repaired from one of them is found by comparing fingerprints.
     pub unpromised: Vec<ReplicaId>,
 }
 
