@@ -92,8 +92,11 @@ pub fn open_writer(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
 /// Fails if the file cannot be opened or created, or is not a database.
 pub fn open_unfinished(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open_for_writing(path, OpenFlags::SQLITE_OPEN_CREATE)?;
-    // The page size only affects new files. SQLite's default depends on the disk.
-    connection.execute_batch("PRAGMA page_size=4096; PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF")?;
+    // SQLite's default depends on the disk. For an existing file, the setting would apply to the result of VACUUM.
+    if path.metadata().is_ok_and(|file| file.len() == 0) {
+        connection.execute_batch("PRAGMA page_size=4096")?;
+    }
+    connection.execute_batch("PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF")?;
     Ok((connection, guard))
 }
 

@@ -44,6 +44,8 @@ pub enum Step {
     Sql(Request),
     /// Like `Sql`, and compares the CPU time with the model's.
     Measure(Request),
+    /// Like `Sql`, for `VACUUM ERASE`, which needs the admin and restarts the change feed.
+    Erase(Request),
     /// Sends reads while another client holds the write lock.
     ReadWhileLocked(Request),
     /// Starts an interactive transaction, which stays open during the following steps.
@@ -268,9 +270,11 @@ impl Step {
 
     pub fn request(&self) -> Option<&Request> {
         match self {
-            Step::Sql(request) | Step::Measure(request) | Step::ReadWhileLocked(request) | Step::Begin(request) => {
-                Some(request)
-            }
+            Step::Sql(request)
+            | Step::Measure(request)
+            | Step::Erase(request)
+            | Step::ReadWhileLocked(request)
+            | Step::Begin(request) => Some(request),
             _ => None,
         }
     }
@@ -285,12 +289,14 @@ impl Step {
     /// The lists from which the shrinker may remove elements.
     pub fn lists(&mut self) -> Vec<&mut Vec<String>> {
         match self {
-            Step::Sql(request) | Step::Measure(request) | Step::ReadWhileLocked(request) | Step::Begin(request) => {
-                match &mut request.route {
-                    Route::Stream { functions } => vec![&mut request.statements, functions],
-                    _ => vec![&mut request.statements],
-                }
-            }
+            Step::Sql(request)
+            | Step::Measure(request)
+            | Step::Erase(request)
+            | Step::ReadWhileLocked(request)
+            | Step::Begin(request) => match &mut request.route {
+                Route::Stream { functions } => vec![&mut request.statements, functions],
+                _ => vec![&mut request.statements],
+            },
             Step::Upload { statements, .. } | Step::Commit { statements, .. } => vec![statements],
             Step::Race(race) | Step::Stuck { race, .. } => {
                 race.requests.iter_mut().map(|request| &mut request.statements).collect()

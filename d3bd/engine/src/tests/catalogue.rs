@@ -285,6 +285,8 @@ fn serves_uploads_with_any_file_settings() {
         lab.append(sql("shop", &["INSERT INTO f SELECT \"ü\" FROM \"tää\" LIMIT 2", "SELECT x FROM f('Wort OR ñ*')"]));
         lab.append(sql("shop", &["DELETE FROM \"tää\" WHERE n = 3", "CREATE TABLE \"日本\" AS SELECT * FROM \"tää\""]));
         lab.append(sql("shop", &["SELECT * FROM \"日本\"", "PRAGMA user_version", "PRAGMA encoding"]));
+        lab.append(sql("shop", &["VACUUM"]));
+        lab.append(sql("shop", &["VACUUM ERASE"]));
         let applied = lab.catch_up(100);
         for applied in &applied {
             results(applied);

@@ -70,6 +70,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (2, |it, target| it.stuck(target)),
     (8, |it, target| it.heavy(target)),
     (5, |it, target| Step::Sql(it.request(target, Route::Query, vec!["VACUUM".to_owned()]))),
+    (2, |it, target| Step::Erase(it.request(target, Route::Query, vec!["VACUUM ERASE".to_owned()]))),
     (15, |it, _| it.malformed()),
     (15, |it, _| it.catalogue_sql()),
     (3, |it, _| it.create()),

@@ -49,7 +49,7 @@ pub struct Run<'a> {
     /// Number of turns given out so far.
     turns: u64,
     has_default_quota: bool,
-    /// Whether a database has been so large that its changes could exceed what a change feed retains.
+    /// Whether a database has been erased, or so large that its changes could exceed what a change feed retains.
     may_trim_feeds: bool,
     step_started: Instant,
     counts: &'a mut Counts,
@@ -121,6 +121,10 @@ impl<'a> Run<'a> {
         }
         match step {
             Step::Sql(request) => self.sql_as_tenant(request),
+            Step::Erase(request) => {
+                self.may_trim_feeds = true;
+                self.sql(request)
+            }
             Step::Measure(request) => self.measure(request),
             Step::ReadWhileLocked(request) => self.read_while_locked(request),
             Step::Begin(request) => self.begin(request),
