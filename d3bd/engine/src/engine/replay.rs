@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use d3b::entry::{Applied, ChosenEntry, FailedEntry, RecordedState};
+use d3b::entry::{Applied, ChosenEntry, RecordedState};
 use d3b::{BlobReference, DatabaseId, Slot};
 
 use super::Engine;
@@ -70,7 +70,7 @@ impl Replay {
     /// # Errors
     ///
     /// Fails if an entry cannot be applied. A mismatch is not an error, and neither is a corrupt database. In a backup, a
-    /// poison entry only stops its own database, see [`Replay::finish`].
+    /// failing entry only stops its own database, see [`Replay::finish`].
     pub fn apply(
         &mut self,
         entries: &[ChosenEntry<'_>],
@@ -89,7 +89,7 @@ impl Replay {
             }
             let has_ended = progress.applied.is_empty();
             let is_stuck = has_ended && entries.last().is_some_and(|last| self.engine.queued() < last.slot);
-            if is_stuck || load.suspended > self.poisoned().len() {
+            if is_stuck || load.suspended > self.stopped().len() {
                 let failed = self.engine.scheduler.failures.entries().first().map(|entry| entry.slot);
                 return Err(ReplayError::Failed(failed.unwrap_or(self.engine.committed().next())));
             }
@@ -118,13 +118,13 @@ impl Replay {
         Ok(())
     }
 
-    /// Ends a replay. A database that a poison entry has stopped keeps its last good state, which counts as a mismatch.
+    /// Ends a replay. A database that a failing entry has stopped keeps its last good state, which counts as a mismatch.
     ///
     /// # Errors
     ///
     /// Same as [`Replay::apply`].
     pub fn finish(&mut self, blobs: &dyn Blobs) -> Result<(), ReplayError> {
-        while let Some(FailedEntry { database, slot, .. }) = self.poisoned().pop() {
+        while let Some((database, slot)) = self.stopped().pop() {
             let successors = self.engine.router.handovers.creating();
             self.mismatches.extend(successors.chain([database]).map(|id| (id, slot)));
             self.engine.scheduler.discard_if_failing(database);
@@ -134,16 +134,14 @@ impl Replay {
         if committed < self.engine.queued() { Err(ReplayError::Failed(committed.next())) } else { Ok(()) }
     }
 
-    /// The entries that keep their databases suspended, because they fail wherever they are applied.
-    fn poisoned(&self) -> Vec<FailedEntry> {
+    /// The databases of a backup that are suspended, each with the entry that keeps failing. The kind of error does not matter: one
+    /// that seems to come from this machine may occur on every machine.
+    fn stopped(&self) -> Vec<(DatabaseId, Slot)> {
         let scheduler = &self.engine.scheduler;
-        let mut entries = scheduler.failures.entries();
-        entries.retain(|entry| {
-            entry.is_promised
-                && scheduler.failures.is_out_of_service(entry.database)
-                && !matches!(scheduler.scope, ReplayScope::Database(_))
-        });
-        entries
+        if let ReplayScope::Database(_) = scheduler.scope {
+            return Vec::new();
+        }
+        scheduler.failures.out_of_service().filter_map(|id| Some((id, scheduler.record(id)?.first()?))).collect()
     }
 
     /// Records a mismatch for the databases that an entry names. The fingerprint of a catalogue change belongs to the catalogue,

@@ -265,3 +265,18 @@ fn replay_distrusts_a_database_that_only_it_has_replaced() {
     let mismatch = |db| replay.mismatches.get(&readers.catalogue.resolve(&name(db)).unwrap().unwrap()).copied();
     assert_eq!([mismatch("shop"), mismatch("other")], [Some(Slot(4)), None]);
 }
+
+#[test]
+fn replay_continues_without_a_database_that_has_io_errors() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let vacuum = lab.one(sql("shop", &["VACUUM"])).slot;
+    let last = lab.one(sql("other", &["INSERT INTO t VALUES(1)"])).slot;
+    let shop = lab.id("shop");
+    let entries: Vec<_> = lab.log.iter().map(|entry| entry.borrow()).collect();
+    let directory = directory_in_memory();
+    let mut replay = crate::Replay::open(directory.path(), crate::ReplayScope::All, Options::default()).unwrap();
+    fs::create_dir(crate::database::path(directory.path(), shop).with_extension("vacuum.tmp")).unwrap();
+    replay.apply(&entries, |_| None, &lab.files).unwrap();
+    replay.finish(&lab.files).unwrap();
+    assert_eq!((replay.mismatches, replay.engine.committed()), ([(shop, vacuum)].into(), last));
+}
