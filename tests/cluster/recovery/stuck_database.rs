@@ -289,7 +289,9 @@ fn void_may_race_with_a_drop_replacement_or_rename() {
     for replica in cluster.ids().into_iter().map(|id| cluster.replica(id)) {
         wait_until("all databases are in service", || {
             let is_served = |db: &str| replica.try_sql(db, "SELECT 1 FROM sqlite_schema", json!([])).status == 200;
+            // A replica relays the reads of a database that it does not serve.
             replica.databases().iter().all(|database| is_served(&database.name))
+                && replica.cluster_info().corrupt.is_empty()
         });
     }
     cluster.assert_same_everywhere();
