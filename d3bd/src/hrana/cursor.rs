@@ -35,7 +35,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let (body, dialect) = decode::body(ctx, decode::cursor).await?;
     let mut stream = Stream::open(ctx, db, body.baton.as_deref())?;
-    let steps = steps::from_batch(&mut stream, body.batch)?;
+    let steps = steps::from_batch(&mut stream, body.batch).await?;
     if dialect == Dialect::Extended
         && let Some(key) = ctx.idempotency_key()?
     {
@@ -125,6 +125,7 @@ struct CursorReads {
 impl CursorReads {
     /// Returns the next chunk of the response, or `None` at the end.
     async fn next(&mut self) -> Option<Bytes> {
+        self.stream.cooperate().await;
         while !self.steps.get(self.outcomes.len())?.should_run(&self.outcomes, &self.stream) {
             self.outcomes.push(HranaOutcome::Skipped);
         }

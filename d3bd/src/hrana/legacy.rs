@@ -26,7 +26,7 @@ use crate::server::streams;
 pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let ExecuteBody { stmt } = decode::json(&utf8(&ctx.sql_body().await?)?)?;
     let mut stream = Stream::open(ctx, db, None)?;
-    let steps = [steps::from_stmt(&mut stream, None, stmt)];
+    let steps = [steps::from_stmt(&mut stream, None, stmt).await];
     let mut outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&ctx.headers))).await;
     match outcomes.remove(0) {
         HranaOutcome::Done(result) => Ok(respond(&HranaResponse::Statement(result), stream)),
@@ -40,7 +40,7 @@ pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Resul
 pub(crate) async fn batch(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let CursorBody { batch, .. } = decode::json(&utf8(&ctx.sql_body().await?)?)?;
     let mut stream = Stream::open(ctx, db, None)?;
-    let steps = steps::from_batch(&mut stream, batch)?;
+    let steps = steps::from_batch(&mut stream, batch).await?;
     let outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&ctx.headers))).await;
     Ok(respond(&HranaResponse::Batch(outcomes), stream))
 }
@@ -97,7 +97,7 @@ pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext
     let mut stream = Stream::open(ctx, db, None)?;
     let mut steps = Vec::new();
     for (at, statement) in statements.into_iter().enumerate() {
-        steps.push(steps::from_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?));
+        steps.push(steps::from_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?).await);
     }
     let mut nesting = Nesting::default();
     steps.iter().filter_map(Step::control).for_each(|control| nesting.follow(control));

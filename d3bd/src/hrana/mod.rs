@@ -49,10 +49,11 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
     let is_close = |request: &HranaRequest| request.r#type == "close";
     let mut requests = body.requests.into_iter().peekable();
     while let Some(request) = requests.next() {
+        stream.cooperate().await;
         if closed {
             response.push(&request.r#type, Err(Error::new(&bad_request("the stream is closed"), dialect)));
         } else if request.r#type == "execute" {
-            let steps = executes(&mut stream, request, &mut requests);
+            let steps = executes(&mut stream, request, &mut requests).await;
             stream.is_ending = requests.peek().is_some_and(is_close);
             for outcome in steps::run(&mut stream, &steps, encoding).await {
                 response.push("execute", outcome.into_result(dialect).map(HranaResponse::Statement));
@@ -73,17 +74,21 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
 }
 
 /// Collects consecutive `execute` requests, because together they may form a transaction.
-fn executes(
+async fn executes(
     stream: &mut Stream,
     first: HranaRequest,
     requests: &mut Peekable<impl Iterator<Item = HranaRequest>>,
 ) -> Vec<Step> {
-    let rest = std::iter::from_fn(|| requests.next_if(|request| request.r#type == "execute"));
-    let steps = std::iter::once(first).chain(rest).map(|request| match request.stmt {
-        Some(stmt) => steps::from_stmt(stream, None, stmt),
-        None => Step::new(None, Err(missing("execute", "stmt")), ResultParts::NOTHING),
-    });
-    steps.collect()
+    let mut steps = Vec::new();
+    let mut next = Some(first);
+    while let Some(request) = next {
+        steps.push(match request.stmt {
+            Some(stmt) => steps::from_stmt(stream, None, stmt).await,
+            None => Step::new(None, Err(missing("execute", "stmt")), ResultParts::NOTHING),
+        });
+        next = requests.next_if(|request| request.r#type == "execute");
+    }
+    steps
 }
 
 /// Handles any request other than `execute` and `close`.
@@ -92,7 +97,7 @@ async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding)
     let id = || sql_id.ok_or_else(|| missing(&name, "sql_id"));
     match name.as_str() {
         "batch" => {
-            let steps = steps::from_batch(stream, batch.ok_or_else(|| missing("a batch request", "batch"))?)?;
+            let steps = steps::from_batch(stream, batch.ok_or_else(|| missing("a batch request", "batch"))?).await?;
             return Ok(HranaResponse::Batch(steps::run(stream, &steps, encoding).await));
         }
         "describe" => {

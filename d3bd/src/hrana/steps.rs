@@ -64,12 +64,17 @@ impl Step {
     }
 }
 
-pub(super) fn from_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>> {
+pub(super) async fn from_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>> {
     check_count("steps", batch.steps.len())?;
-    Ok(batch.steps.into_iter().map(|step| from_stmt(stream, step.condition, step.stmt)).collect())
+    let mut steps = Vec::with_capacity(batch.steps.len());
+    for step in batch.steps {
+        steps.push(from_stmt(stream, step.condition, step.stmt).await);
+    }
+    Ok(steps)
 }
 
-pub(super) fn from_stmt(stream: &mut Stream, condition: Option<Condition>, mut stmt: Stmt) -> Step {
+pub(super) async fn from_stmt(stream: &mut Stream, condition: Option<Condition>, mut stmt: Stmt) -> Step {
+    stream.cooperate().await;
     let shown = ResultParts { rows: stmt.want_rows.unwrap_or(true), summary: true };
     let functions = stmt.functions.take().filter(|functions| !functions.declared.is_empty());
     let statement = functions.as_ref().map_or(Ok(()), check_functions).and_then(|()| stream.statement(stmt));
@@ -171,6 +176,7 @@ pub(super) async fn resume(
     mut outcomes: Vec<HranaOutcome>,
 ) -> Vec<HranaOutcome> {
     while let Some(step) = steps.get(outcomes.len()) {
+        stream.cooperate().await;
         if !step.should_run(&outcomes, stream) {
             outcomes.push(HranaOutcome::Skipped);
             continue;

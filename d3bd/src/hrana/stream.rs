@@ -33,6 +33,12 @@ use crate::server::memory::Memory;
 /// Maximum size of a request's encoded results. The largest BLOB must fit as base64.
 const ENCODED_BYTES_MAX: usize = 96 << 20;
 
+/// How long a request may keep an async thread. These threads also carry the traffic between replicas.
+const TIME_SLICE: Duration = Duration::from_millis(2);
+
+/// Approximate size of a described parameter or column without its name, in bytes.
+const DESCRIPTION_OVERHEAD: usize = 32;
+
 /// The result encoding.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Encoding {
@@ -72,6 +78,7 @@ pub(super) struct Stream {
     memory: Memory,
     /// Covers the copies of stored SQL.
     copies: Memory,
+    slice_started_at: Instant,
 }
 
 impl Stream {
@@ -95,7 +102,17 @@ impl Stream {
             request: None,
             memory: ctx.result_memory(),
             copies: Memory::new(&ctx.shared.body_memory, ctx.caller.client()),
+            slice_started_at: Instant::now(),
         })
+    }
+
+    /// Lets other tasks run if the request has used its time slice. Every loop over a request's items must call this: an item may
+    /// take far longer than its size suggests, without ever waiting.
+    pub async fn cooperate(&mut self) {
+        if self.slice_started_at.elapsed() >= TIME_SLICE {
+            tokio::task::yield_now().await;
+            self.slice_started_at = Instant::now();
+        }
     }
 
     fn services(&self) -> &Arc<Services> {
@@ -331,8 +348,18 @@ impl Stream {
     ///
     /// # Errors
     ///
-    /// Fails if the statement cannot be prepared, or if the database or transaction is unavailable.
+    /// Fails if the statement cannot be prepared, or if the database or transaction is unavailable. Descriptions count toward
+    /// the memory limit of results.
     pub async fn describe(&mut self, sql: Sql) -> Result<Inspection> {
+        self.check_results()?;
+        let inspection = self.inspect(sql).await?;
+        let length = |text: &Option<String>| DESCRIPTION_OVERHEAD + text.as_ref().map_or(0, String::len);
+        let columns = inspection.columns.iter().map(|(name, kind)| name.len() + length(kind));
+        self.memory.add(inspection.parameters.iter().map(length).chain(columns).sum())?;
+        Ok(inspection)
+    }
+
+    async fn inspect(&mut self, sql: Sql) -> Result<Inspection> {
         let is_setting = matches!(Setting::of(sql.info()), Some(Setting::Flag(_) | Setting::BusyTimeout));
         // The session handles these.
         if is_setting || sql.info().control().is_some() {

@@ -1,5 +1,8 @@
 //! Failures and slow work in one database do not affect the process or other databases.
 
+use std::io::Write as _;
+use std::net::TcpStream;
+
 use d3b::api::LogPage;
 use d3b::{Code, Digest};
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
@@ -129,4 +132,36 @@ fn drop_behind_long_write_blocks_no_other_work() {
     let send = |method, path: &str, body: &str| cluster.http.send(method, &replica.url(path), &login, body.as_bytes());
     send("POST", "/v1/db/other/query", r#"{"sql": "INSERT INTO t VALUES(1)"}"#).expect(200);
     send("GET", "/v1/db/busy?timeout=200ms", "").expect_error(Code::RequestTimeout);
+}
+
+/// Each statement fails without waiting for anything, and all of them together take many minutes.
+#[test]
+fn costly_pipeline_shares_its_async_thread() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment("TOKIO_WORKER_THREADS", "1"));
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    let stmt = json!({ "sql": "SELECT ?250000", "named_args": [{ "name": "a", "value": { "type": "null" } }] });
+    let create = json!({ "type": "sequence", "sql": "CREATE TABLE started(x)" });
+    let batch = json!({ "type": "batch", "batch": { "steps": vec![json!({ "stmt": stmt }); 50_000] } });
+    let last = json!({ "type": "sequence", "sql": "DROP TABLE started" });
+    let body = json!({ "requests": [create, batch, last] }).to_string();
+    let mut socket = TcpStream::connect(replica.address()).unwrap();
+    let headers = format!("Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+    write!(socket, "POST /v1/db/shop/v3/pipeline HTTP/1.1\r\n{headers}\r\n\r\n{body}").unwrap();
+    wait_until("the pipeline has started", || {
+        replica.try_sql("shop", "SELECT x FROM started", json!([])).status == 200
+    });
+    for _ in 0..3 {
+        replica.run("shop", "INSERT INTO started VALUES(1)");
+    }
+}
+
+#[test]
+fn descriptions_count_toward_the_size_of_results() {
+    let cluster = start(1, &[]);
+    let replica = cluster.replica(1);
+    replica.run("shop", &format!("CREATE TABLE wide({})", "x".repeat(1 << 20)));
+    let requests = vec![json!({ "type": "describe", "sql": "SELECT * FROM wide" }); 100];
+    let response = replica.post("/v1/db/shop/v3/pipeline", &json!({ "requests": requests })).expect(200);
+    assert!(String::from_utf8_lossy(&response.body).contains("the results of this request exceed"));
 }
