@@ -255,6 +255,8 @@ fn validation_of_an_upload_has_limits() {
         "CREATE TABLE u(x UNIQUE); UPDATE sqlite_schema SET tbl_name = 't' WHERE sql IS NULL",
         "INSERT INTO t VALUES(1); CREATE INDEX i ON t(x) WHERE 0; \
          UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON t(x COLLATE missing)' WHERE name = 'i'",
+        "UPDATE sqlite_schema SET sql = 'create table t(x)' WHERE name = 't'",
+        "UPDATE sqlite_schema SET sql = 'CREATE TEMP TABLE t(x)' WHERE name = 't'",
         "UPDATE sqlite_schema SET rowid = 1 << 62 WHERE name = 't'",
         "UPDATE sqlite_schema SET rootpage = NULL WHERE name = 'f'",
         "CREATE VIEW sqlite_sequence AS SELECT 1 AS rowid, 'a' AS name",

@@ -46,6 +46,8 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "has an invalid root page"
         } else if !names_its_table || kind != "index" && !defines(&sql, &name) {
             "has another name or table than its definition"
+        } else if !sql.is_empty() && !survives_vacuum(&sql) {
+            "is temporary, or does not start with CREATE in upper case"
         } else if row.get::<_, i64>(5)? > ROWID_MAX {
             "has too large a rowid"
         } else if starts_with(&table, "sqlite_") && !is_hidden(&table) && !is_plain(&table, &sql) {
@@ -63,6 +65,12 @@ fn defines(sql: &str, name: &str) -> bool {
     let after_type = significant_tokens(sql).skip_while(|token| !token.is_any(&["TABLE", "VIEW", "TRIGGER"])).skip(1);
     let defined = after_type.take(4).find(|token| !token.is_any(&["IF", "NOT", "EXISTS"]));
     defined.and_then(|token| token.name()).is_some_and(|defined| defined == name)
+}
+
+/// Whether VACUUM, which executes the definitions of tables and indexes, would create the object in its copy.
+fn survives_vacuum(sql: &str) -> bool {
+    let second = |words: &[&str]| significant_tokens(sql).nth(1).is_some_and(|token| token.is_any(words));
+    second(&["VIEW", "TRIGGER", "VIRTUAL"]) || sql.starts_with("CREATE") && second(&["TABLE", "INDEX", "UNIQUE"])
 }
 
 /// Whether a reserved table only stores values. d3b uses these tables outside of any limits, and relies on the names of
