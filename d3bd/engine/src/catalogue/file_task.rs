@@ -18,7 +18,7 @@ use d3b_sqlite::context::OperationContext;
 use rusqlite::Connection;
 
 use crate::Blobs;
-use crate::database::keys::inheritance::{self, KeyExport, UnappliedWrite};
+use crate::database::keys::inheritance::{self, KeyExport, KeyRow};
 use crate::database::storage::watermarks::Watermarks;
 use crate::database::{changes, media};
 use crate::entry::Entry;
@@ -56,7 +56,8 @@ pub(crate) enum TaskStage {
 #[derive(Debug, Clone)]
 pub(crate) struct Inheritance {
     pub source: InheritanceSource,
-    pub unapplied: Vec<UnappliedWrite>,
+    /// The keys of writes that the source failed to apply on this replica. Other replicas may have applied them.
+    pub unapplied: Vec<KeyRow>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,7 +180,7 @@ impl FileTask {
                 media::inherit(from, to)?;
             }
         }
-        inheritance::add_unapplied(&self.inheritance.unapplied, to, entry.slot, inherits_media)
+        inheritance::add_unapplied(&self.inheritance.unapplied, to, entry.slot)
     }
 }
 

@@ -19,15 +19,7 @@ pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> ru
     let sql = "/*d3b*/SELECT size FROM sqlite_d3b_media WHERE file_id = ?";
     let old = database.find(sql, [file_id.as_str()], |row| row.get(0))?;
     database.growth.note_media(old, new);
-    apply_to(database.connection(), change, slot)
-}
-
-/// Like [`apply`], for a connection that may write d3b's internal tables.
-pub(crate) fn apply_to(
-    connection: &Connection,
-    change: &MediaChange,
-    slot: Slot,
-) -> rusqlite::Result<Option<Rejection>> {
+    let connection = database.connection();
     match change {
         MediaChange::Upload { file_id, blob, media_type } => {
             // SQLite cannot store a larger size. No real file is that large, and a forged size must not crash the

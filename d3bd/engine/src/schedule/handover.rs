@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::entry::Applied;
-use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, DatabaseOperation, Operation, Rejection, Slot, mutant};
+use d3b::{
+    Batch, CatalogueChange, Code, DatabaseId, DatabaseName, DatabaseOperation, Operation, Rejection, Slot, mutant,
+};
 use d3b_sqlite::error::is_full;
 
 use super::Scheduler;
@@ -12,7 +14,7 @@ use super::record::{DatabaseRecord, QueuedEntry, RecordState};
 use crate::catalogue;
 use crate::catalogue::file_task::{FileTask, Inheritance, InheritanceSource, TaskKind, TaskStage};
 use crate::database::Database;
-use crate::database::keys::inheritance::{self, UnappliedWrite};
+use crate::database::keys::inheritance::{self, KeyRow};
 use crate::database::keys::requests;
 
 /// The unfinished file tasks, by the slot of their catalogue change.
@@ -248,13 +250,17 @@ impl Handover {
                 // The predecessor was never built.
                 inheritance = task.inheritance.clone();
                 is_predictable &= !matches!(queued.operation().change(), Some(CatalogueChange::RestoreDatabase { .. }));
-            } else if !entry.has_serial
-                && queued.auth_failure.is_none()
-                && !matches!(queued.operation(), Operation::Database(_, DatabaseOperation::Compare))
-            {
-                let write = UnappliedWrite::new(entry, queued.voided);
-                is_predictable &= write.is_predictable();
-                inheritance.unapplied.push(write);
+            } else if queued.auth_failure.is_none() {
+                match queued.operation() {
+                    Operation::Database(_, DatabaseOperation::Compare) => continue,
+                    // A replacement inherits these changes, unless they are rejected, for example by a quota.
+                    Operation::Database(
+                        _,
+                        DatabaseOperation::KeepChanges { .. } | DatabaseOperation::Sql(Batch { media: Some(_), .. }),
+                    ) => is_predictable &= queued.voided,
+                    _ => {}
+                }
+                inheritance.unapplied.extend((!entry.has_serial).then(|| KeyRow::of(entry)));
             }
         }
         (is_predictable || is_dropped_later).then_some(inheritance)

@@ -139,13 +139,8 @@ pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) ->
 /// Copies the change feed setting from a database to its replacement.
 pub(crate) fn inherit(from: &Connection, to: &Connection, created: Slot) -> rusqlite::Result<()> {
     let keeps_changes = from.prepare("SELECT 1 FROM sqlite_d3b_changes")?.exists([])?;
-    set_enabled_in_new(to, keeps_changes, created)
-}
-
-/// Enables or disables the change feed in a database that is being created.
-pub(crate) fn set_enabled_in_new(database: &Connection, keep: bool, created: Slot) -> rusqlite::Result<()> {
-    database.execute("DELETE FROM sqlite_d3b_changes", [])?;
-    if keep { database.execute(ADD_FIRST, [created.0]).map(drop) } else { Ok(()) }
+    to.execute("DELETE FROM sqlite_d3b_changes", [])?;
+    if keeps_changes { to.execute(ADD_FIRST, [created.0]).map(drop) } else { Ok(()) }
 }
 
 /// Deletes the changes in a restored database, because their slots belong to another log. The feed stays enabled if it

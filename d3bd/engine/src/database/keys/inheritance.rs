@@ -11,12 +11,12 @@
 //! Each drop or rename has a marker row that says whether this replica has all keys, see [`INCOMPLETE`].
 
 use d3b::command::GENERATED_KEY_PREFIX;
-use d3b::{Batch, Code, DatabaseId, DatabaseName, DatabaseOperation, MediaChange, Operation, Slot, mutant};
+use d3b::{Code, DatabaseId, DatabaseName, Slot, mutant};
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, KEY_RETENTION_MS};
-use crate::database::{Database, InternalSql as _, changes, media};
+use crate::database::{Database, InternalSql as _};
 use crate::entry::Entry;
 
 /// Number of slots for which a replica-generated key stays relevant. A replica retries a write within seconds, if at
@@ -57,7 +57,7 @@ impl KeyRow {
     const COLUMNS: &str = "slot, key, request, time_ms, code, fingerprint";
 
     /// The row for an entry whose outcome is unknown on this replica.
-    fn of(entry: Entry<'_>) -> KeyRow {
+    pub fn of(entry: Entry<'_>) -> KeyRow {
         KeyRow {
             slot: entry.slot.0.cast_signed(),
             key: entry.keyed.key.as_str().to_owned(),
@@ -83,43 +83,6 @@ impl KeyRow {
         statement
             .execute(params![slot, key, request, time_ms, code, result, fingerprint, imported.0])
             .map(|rows| rows > 0)
-    }
-}
-
-/// A keyed write that a database failed to apply on this replica before it was replaced or dropped. Other replicas may have
-/// applied it.
-#[derive(Debug, Clone)]
-pub(crate) struct UnappliedWrite {
-    key: KeyRow,
-    effect: InheritedEffect,
-}
-
-/// How a write changes the state that a replacement inherits.
-#[derive(Debug, Clone)]
-enum InheritedEffect {
-    None,
-    Media(MediaChange),
-    KeepChanges(bool),
-    /// A media change that depends on the success of SQL statements.
-    Unknown,
-}
-
-impl UnappliedWrite {
-    pub fn new(entry: Entry<'_>, is_voided: bool) -> UnappliedWrite {
-        let operation = &entry.keyed.operation;
-        let effect = match (operation, operation.batch()) {
-            _ if is_voided => InheritedEffect::None,
-            (_, Some(Batch { media: Some(_), statements, .. })) if !statements.is_empty() => InheritedEffect::Unknown,
-            (_, Some(Batch { media: Some(change), .. })) => InheritedEffect::Media(change.clone()),
-            (Operation::Database(_, DatabaseOperation::KeepChanges { keep }), _) => InheritedEffect::KeepChanges(*keep),
-            _ => InheritedEffect::None,
-        };
-        UnappliedWrite { key: KeyRow::of(entry), effect }
-    }
-
-    /// Whether a replacement can be built without applying the write.
-    pub fn is_predictable(&self) -> bool {
-        !matches!(self.effect, InheritedEffect::Unknown)
     }
 }
 
@@ -258,28 +221,10 @@ pub(crate) fn copy_dropped_keys(
     Ok(())
 }
 
-/// Adds the keys and inherited effects of unapplied writes to the database created at slot `created`.
-pub(crate) fn add_unapplied(
-    writes: &[UnappliedWrite],
-    to: &Connection,
-    created: Slot,
-    with_media: bool,
-) -> rusqlite::Result<()> {
+/// Adds the keys of unapplied writes to the database created at slot `created`. If a key already exists, its write was a duplicate.
+pub(crate) fn add_unapplied(keys: &[KeyRow], to: &Connection, created: Slot) -> rusqlite::Result<()> {
     let mut insert = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
-    for UnappliedWrite { key, effect } in writes {
-        // If the key already exists, the write was a duplicate.
-        if !key.insert(&mut insert, &requests::dropped_result(), created)? {
-            continue;
-        }
-        match effect {
-            InheritedEffect::Media(change) if with_media => {
-                _ = media::apply_to(to, change, requests::slot_of(key.slot, created))?
-            }
-            InheritedEffect::KeepChanges(keep) => changes::set_enabled_in_new(to, *keep, created)?,
-            InheritedEffect::None | InheritedEffect::Media(_) | InheritedEffect::Unknown => {}
-        }
-    }
-    Ok(())
+    keys.iter().try_for_each(|key| key.insert(&mut insert, &requests::dropped_result(), created).map(drop))
 }
 
 /// Marks the keys of a released name as incomplete, in the transaction of the catalogue change. If anything keeps their
@@ -305,16 +250,12 @@ impl KeyExport {
     /// # Errors
     ///
     /// Fails if the keys cannot be read from the dropped database.
-    pub fn new(
-        source: Option<Connection>,
-        unapplied: &[UnappliedWrite],
-        drop: Entry<'_>,
-    ) -> rusqlite::Result<KeyExport> {
+    pub fn new(source: Option<Connection>, unapplied: &[KeyRow], drop: Entry<'_>) -> rusqlite::Result<KeyExport> {
         let after = match &source {
             Some(source) => Cutoffs::find(source, drop)?.keys_after,
             None => i64::MIN,
         };
-        let unapplied = unapplied.iter().map(|write| write.key.clone()).collect();
+        let unapplied = unapplied.to_vec();
         let marker = KeyRow::marker(COMPLETE, drop);
         Ok(KeyExport { source, after, unapplied, marker, is_finished: false, batch: None })
     }

@@ -315,7 +315,7 @@ fn upload_media(id: &str, statements: &[&str]) -> Operation {
 }
 
 #[test]
-fn replacement_inherits_unapplied_media_changes() {
+fn replacement_waits_for_the_changes_that_it_inherits() {
     let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
     let busy = lab.id("busy");
     lab.one(upload_media("old", &[]));
@@ -323,7 +323,9 @@ fn replacement_inherits_unapplied_media_changes() {
     lab.append(upload_media("new", &[]));
     lab.append(DatabaseOperation::KeepChanges { keep: true }.on(name("busy")));
     lab.append(upload("busy", None, InsertMode::Replace));
-    catalogue_result(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
+    assert_eq!(apply_with_fault(&mut lab, busy, Fault::DiskFull), [], "a quota could still reject the upload");
+    lab.engine().scheduler.retry_suspended(true);
+    catalogue_result(lab.catch_up(100).last().unwrap());
     let inherited = |lab: &mut Lab| {
         let mut rows = settled_content(lab);
         rows.retain(|row| row.contains(" sqlite_d3b_media ") || row.contains(" sqlite_d3b_changes "));
@@ -335,7 +337,7 @@ fn replacement_inherits_unapplied_media_changes() {
 }
 
 #[test]
-fn sql_dependent_media_change_blocks_replacement_but_not_drop() {
+fn unapplied_media_change_blocks_replacement_but_not_drop() {
     let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
     let busy = lab.id("busy");
     lab.append(upload_media("new", &["INSERT INTO t VALUES(1)"]));
