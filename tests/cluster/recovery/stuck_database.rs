@@ -295,7 +295,8 @@ fn void_may_race_with_a_drop_replacement_or_rename() {
         });
     }
     cluster.assert_same_everywhere();
-    assert!(cluster.replica(1).get("/v1/log?limit=1000").expect(200).text().contains("voided slots"));
+    let page: Value = cluster.replica(1).get("/v1/log?limit=1000").expect(200).json();
+    assert!(page.to_string().contains("voided slots"));
     for id in cluster.ids() {
         let log = cluster.replica(id).output();
         assert_eq!(log.lines().find(|line| line.contains("quarantined") || line.contains("database is corrupt")), None);
