@@ -36,6 +36,9 @@ const ENCODED_BYTES_MAX: usize = 96 << 20;
 /// How long a request may keep an async thread. These threads also carry the traffic between replicas.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
+/// A request's time slice starts after this many items, so that one with a single statement never reads the clock or yields.
+const UNTIMED_ITEMS: u8 = 4;
+
 /// Approximate size of a described parameter or column without its name, in bytes.
 const DESCRIPTION_OVERHEAD: usize = 32;
 
@@ -78,7 +81,8 @@ pub(super) struct Stream {
     memory: Memory,
     /// Covers the copies of stored SQL.
     copies: Memory,
-    slice_started_at: Instant,
+    untimed_items: u8,
+    slice_started_at: Option<Instant>,
 }
 
 impl Stream {
@@ -102,16 +106,19 @@ impl Stream {
             request: None,
             memory: ctx.result_memory(),
             copies: Memory::new(&ctx.shared.body_memory, ctx.caller.client()),
-            slice_started_at: Instant::now(),
+            untimed_items: UNTIMED_ITEMS,
+            slice_started_at: None,
         })
     }
 
     /// Lets other tasks run if the request has used its time slice. Every loop over a request's items must call this: an item may
     /// take far longer than its size suggests, without ever waiting.
     pub async fn cooperate(&mut self) {
-        if self.slice_started_at.elapsed() >= TIME_SLICE {
+        if self.untimed_items > 0 {
+            self.untimed_items -= 1;
+        } else if self.slice_started_at.get_or_insert_with(Instant::now).elapsed() >= TIME_SLICE {
             tokio::task::yield_now().await;
-            self.slice_started_at = Instant::now();
+            self.slice_started_at = Some(Instant::now());
         }
     }
 
