@@ -31,6 +31,13 @@ fn log_write(replica: &TestReplica, sql: &str) -> u64 {
     slot.expect("the wait has ended")
 }
 
+fn wait_for_void(replica: &TestReplica, slot: u64) {
+    wait_until("the entry is voided", || {
+        let page: Value = replica.get("/v1/log?limit=1000").expect(200).json();
+        page.to_string().contains(&format!("voided slots {slot}"))
+    });
+}
+
 /// Compacts the logs of all running replicas past everything that was sent so far.
 fn compact(cluster: &Cluster) {
     let write = |id| cluster.replica(id).try_sql("other", "UPDATE t SET x = x", json!([])).expect(200).slot();
@@ -145,10 +152,7 @@ fn nonterminating_entry_is_voided_and_stops_only_its_database() {
     let deadly = |options: ClusterOptions| options.environment("D3B_TEST_DEADLY", "poison");
     let mut cluster = start(deadly(ClusterOptions::default()).environment("D3B_TEST_APPLY_MAX", "5000"));
     let slot = log_write(cluster.replica(1), "INSERT INTO t VALUES('endless poison')");
-    wait_until("the entry is voided", || {
-        let page: Value = cluster.replica(1).get("/v1/log?limit=1000").expect(200).json();
-        page.to_string().contains(&format!("voided slots {slot}"))
-    });
+    wait_for_void(cluster.replica(1), slot);
     compact(&cluster);
     ctl(&cluster, &["backup"], Some(&archive)).unwrap();
     for id in cluster.ids() {
@@ -246,13 +250,16 @@ fn entry_that_hangs_on_one_replica_is_kept() {
     cluster.assert_same_everywhere();
 }
 
+/// The job holds entries whose idempotency keys the drop must save.
 #[test]
-fn hanging_database_can_be_dropped() {
+fn drop_of_a_hanging_database_finishes_after_a_restart() {
     let options = ClusterOptions::replicas(1).environment("D3B_TEST_DEADLY", "poison");
     let mut cluster = start(options.environment("D3B_TEST_APPLY_MAX", "5000"));
-    log_write(cluster.replica(1), "INSERT INTO t VALUES('endless poison')");
-    cluster.replica(1).wait_for_log("only a restart can interrupt it");
-    cluster.replica(1).delete("/v1/db/stuck").expect(200);
+    let slot = log_write(cluster.replica(1), "INSERT INTO t VALUES('endless poison')");
+    wait_for_void(cluster.replica(1), slot);
+    // The void ends an epoch. A drop that is proposed in both would get its response from the duplicate.
+    cluster.replica(1).run("other", "UPDATE t SET x = x");
+    cluster.replica(1).delete("/v1/db/stuck?timeout=2s").expect(504);
     cluster.create_with("new", "t(x)");
     compact(&cluster);
 
