@@ -234,10 +234,11 @@ impl Guard {
         self.mode() == Mode::Internal
     }
 
-    /// Whether the mode is the one in which a connection runs ordinary user statements. A cached statement is not authorized again,
-    /// so the other modes must not use the cache.
-    pub(crate) fn has_usual_mode(&self) -> bool {
-        self.mode() == if self.read_only.get() { Mode::Read } else { Mode::Write }
+    /// Whether the connection has the permissions of an ordinary user statement. A cached statement is not authorized again, so the
+    /// cache must not be used with any others.
+    pub(crate) fn has_usual_permissions(&self) -> bool {
+        let usual = if self.read_only.get() { Mode::Read } else { Mode::Write };
+        self.mode() == usual && !self.loads_statistics.get() && !self.temporary_only.get()
     }
 
     /// Resets the step count for a new operation.

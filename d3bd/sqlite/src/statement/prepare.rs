@@ -68,7 +68,7 @@ impl Admission {
             self.clear();
             connection.flush_prepared_statement_cache();
         }
-        let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && guard.has_usual_mode();
+        let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && guard.has_usual_permissions();
         if cacheable && self.seen.get(sql.as_str()).is_some_and(|steps| *steps <= guard.steps_max()) {
             guard.announce(sql.info());
             let prepare = || connection.prepare_cached(sql).map_err(|error| guard.failure(error));

@@ -49,8 +49,6 @@ pub(super) fn run(
             database.guard.loads_statistics.set(true);
             let result = run(database);
             database.guard.loads_statistics.set(false);
-            // No cached statement may retain this permission.
-            database.schema_changed();
             result.and_then(|()| statement::publish_statistics(database))
         }
         ReservedWrite::NoOp => Ok(()),

@@ -209,7 +209,6 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
     database.set_foreign_keys(false)?;
     // The restore counts as a read, so it must not change the main schema or its tables.
     let version = database.schema_version()?;
-    database.schema_changed();
     database.guard.temporary_only.set(true);
     let mut budget = result_bytes_max();
     let restored = statements.iter().try_for_each(|value| {
