@@ -245,6 +245,7 @@ fn validation_of_an_upload_has_limits() {
         "sqlite_temp_schema(x)",
         "sqlite_stat1(tbl, idx, stat AS (1))",
         "sqlite_stat1(tbl, idx, stat UNIQUE)",
+        "sqlite_stat4(x)",
     ]
     .map(|table| format!("PRAGMA writable_schema=ON; CREATE TABLE {table}"));
     let edited = [

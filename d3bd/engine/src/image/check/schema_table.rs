@@ -29,7 +29,7 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
         };
         let is_new = seen.insert((kind.to_vec(), name.to_ascii_lowercase()));
         let [kind, name, table, sql] = [kind, name, table, sql].map(String::from_utf8_lossy);
-        let is_virtual = significant_tokens(&sql).nth(1).is_some_and(|token| token.is("VIRTUAL"));
+        let is_virtual = creates(&sql, &["VIRTUAL"]);
         // SQLite loads names in any case, but DROP and ALTER only find the rows with the exact spelling.
         let names_its_table = match &*kind {
             "table" | "view" => tables.insert(row.get_ref(1)?.as_bytes()?.to_vec()) && table == name,
@@ -52,6 +52,8 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "has too large a rowid"
         } else if starts_with(&table, "sqlite_") && !is_hidden(&table) && !is_plain(&table, &sql) {
             "changes a table that belongs to SQLite"
+        } else if starts_with(&table, "sqlite_stat") && !connection.column_exists(Some("main"), &*table, "tbl")? {
+            "has no column \"tbl\", so no table could be dropped"
         } else {
             continue;
         };
@@ -69,8 +71,13 @@ fn defines(sql: &str, name: &str) -> bool {
 
 /// Whether VACUUM, which executes the definitions of tables and indexes, would create the object in its copy.
 fn survives_vacuum(sql: &str) -> bool {
-    let second = |words: &[&str]| significant_tokens(sql).nth(1).is_some_and(|token| token.is_any(words));
-    second(&["VIEW", "TRIGGER", "VIRTUAL"]) || sql.starts_with("CREATE") && second(&["TABLE", "INDEX", "UNIQUE"])
+    creates(sql, &["VIEW", "TRIGGER", "VIRTUAL"])
+        || sql.starts_with("CREATE") && creates(sql, &["TABLE", "INDEX", "UNIQUE"])
+}
+
+/// Whether one of `words` follows the CREATE of a definition.
+fn creates(sql: &str, words: &[&str]) -> bool {
+    significant_tokens(sql).nth(1).is_some_and(|token| token.is_any(words))
 }
 
 /// Whether a reserved table only stores values. d3b uses these tables outside of any limits, and relies on the names of
