@@ -660,10 +660,10 @@ pub(crate) fn set_poisoned(
     all.try_for_each(|(slot, id)| insert.execute(params![slot.0, id.to_string()]).map(drop))
 }
 
-/// Returns the databases that were dropped or replaced in the slot range `(after, upto]`.
-pub(crate) fn ended_between(catalogue: &Database, after: Slot, upto: Slot) -> rusqlite::Result<Vec<Named>> {
-    let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE until_slot > ? AND until_slot <= ?";
-    catalogue.list(sql, [after.0, upto.0], id_and_name)
+/// Returns the databases that were dropped or replaced in the slot range `(after, upto]`, each with that slot.
+pub(crate) fn ended_between(catalogue: &Database, after: Slot, upto: Slot) -> rusqlite::Result<Vec<(Named, Slot)>> {
+    let sql = "/*d3b*/SELECT id, name, until_slot FROM sqlite_d3b_history WHERE until_slot > ? AND until_slot <= ?";
+    catalogue.list(sql, [after.0, upto.0], |row| Ok((id_and_name(row)?, Slot(row.get(2)?))))
 }
 
 /// The name of a database that was neither dropped nor replaced.

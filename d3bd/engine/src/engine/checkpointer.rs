@@ -223,12 +223,8 @@ impl Checkpointer {
             self.has_pending_cleanup = count > 0;
             return Ok(());
         }
-        // A suspended database holds back the durable mark, and may be waiting for the space of a database that was
-        // dropped later. If recovery replays that database's entries, they are rejected, and nothing depends on them.
-        if scheduler.load().suspended > 0 {
-            for id in router.retired_after(slot, scheduler.queued, scheduler).map_err(failed(slot))? {
-                self.remove_files(scheduler, id);
-            }
+        for id in self.retired(router, scheduler).map_err(failed(slot))? {
+            self.remove_files(scheduler, id);
         }
         dropped.retain(|id| self.remove_files(scheduler, *id));
         self.has_pending_cleanup = count == REMOVED_PER_CHECKPOINT || dropped.len() < count;
@@ -246,6 +242,18 @@ impl Checkpointer {
         let catalogue = &router.catalogue;
         let forget = || dropped.iter().try_for_each(|id| catalogue::forget(catalogue, *id));
         catalogue.write_locally(forget).map_err(failed(slot))
+    }
+
+    /// Returns the databases that ended after the durable mark, and whose files need not wait while a suspended one holds it back.
+    fn retired(&self, router: &Router, scheduler: &Scheduler) -> rusqlite::Result<Vec<DatabaseId>> {
+        let load = scheduler.load();
+        if load.suspended == 0 {
+            return Ok(Vec::new());
+        }
+        // Recovery fences a deleted database whose entries it replays. That is only worth it if another needs the space.
+        let is_replayed = |ended| ended > self.parked.upto || self.parked.slots.contains(&ended);
+        let retired = router.retired_after(self.durable, scheduler)?.into_iter();
+        Ok(retired.filter(|(_, ended)| load.waiting_for_space > 0 || !is_replayed(*ended)).map(|(id, _)| id).collect())
     }
 
     /// Deletes the files of a database that no longer exists. Returns false if that must be retried later.

@@ -86,7 +86,7 @@ impl Engine {
         scheduler.failures.parked_voids = parked::voided(&catalogue).map_err(sqlite)?;
         let promises = catalogue::poisoned(&catalogue).map_err(sqlite)?.into_iter();
         scheduler.failures.poisoned =
-            promises.map(|(slot, database)| (slot, Promise { database, is_durable: true })).collect();
+            promises.map(|(slot, database)| (slot, Promise { is_durable: true, ..Promise::new(database) })).collect();
         readers.progress.set_queued(durable);
         scheduler.queued = durable;
         scheduler.publish(durable);

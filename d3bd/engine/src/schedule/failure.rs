@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use d3b::entry::FailedEntry;
 use d3b::{DatabaseId, Slot};
@@ -21,6 +22,9 @@ use d3b_sqlite::disk_space::SpaceBackoff;
 use super::job::{Job, JobFailure};
 use super::record::void_rejection;
 use crate::error::{FailureKind, IMMEDIATE_RETRIES};
+
+/// How long after a promise its void is expected. None comes if another member is down, or has applied the entry.
+pub(crate) const VOID_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The consecutive failures of one database.
 #[derive(Debug)]
@@ -61,6 +65,14 @@ pub(crate) struct Promise {
     pub database: DatabaseId,
     /// Only a durable promise may be reported to peers.
     pub is_durable: bool,
+    /// When this process made or loaded it.
+    pub since: Instant,
+}
+
+impl Promise {
+    pub fn new(database: DatabaseId) -> Promise {
+        Promise { database, is_durable: false, since: Instant::now() }
+    }
 }
 
 /// The failure state of all databases.
@@ -138,6 +150,11 @@ impl Failures {
             // An operator may void an acknowledged entry, which changes the effects of all later ones.
             entry.effect.take_if(|_| follows_void);
         }
+    }
+
+    /// Whether the cluster is likely to void the entry that stops a database.
+    pub(super) fn expects_void(&self, id: DatabaseId) -> bool {
+        self.poisoned.values().any(|promise| promise.database == id && promise.since.elapsed() < VOID_TIMEOUT)
     }
 
     /// The databases that are out of service until a retry or a repair succeeds.

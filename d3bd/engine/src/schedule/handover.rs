@@ -53,7 +53,8 @@ impl Handovers {
         mut entry: Box<QueuedEntry>,
         result: &Applied,
     ) -> rusqlite::Result<Option<NewTask>> {
-        let ended = catalogue::ended_between(catalogue, entry.slot.previous(), entry.slot)?.pop();
+        let ended =
+            catalogue::ended_between(catalogue, entry.slot.previous(), entry.slot)?.pop().map(|(named, _)| named);
         let created = catalogue::created_by(catalogue, entry.slot, entry.operation())?;
         let renamed = catalogue::renamed_at(catalogue, entry.slot)?.zip(entry.operation().new_name().cloned());
         let (kind, queue, name, released) = match (created, renamed, ended.clone()) {
@@ -201,7 +202,10 @@ impl Handover {
             }
             match scheduler.record(predecessor).filter(|record| record.first().is_some()) {
                 // The replacement or drop may be the operator's way to fix the failure, so it cannot wait for a retry.
-                Some(record) if record.state == RecordState::Suspended => {
+                // It waits for a void, because otherwise no replica would know the outcomes of the queue.
+                Some(record)
+                    if record.state == RecordState::Suspended && !scheduler.failures.expects_void(predecessor) =>
+                {
                     inheritance = self.inherit_unapplied(predecessor, record, is_dropped_later, scheduler);
                     if inheritance.is_none() {
                         return;

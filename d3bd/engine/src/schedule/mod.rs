@@ -486,7 +486,7 @@ impl Scheduler {
                 && job.backlog.entries.iter().any(|entry| entry.slot == *slot && entry.effect.is_none())
         };
         if let Some(slot) = poison.filter(is_unacknowledged) {
-            self.failures.poisoned.entry(slot).or_insert(Promise { database: id, is_durable: false });
+            self.failures.poisoned.entry(slot).or_insert_with(|| Promise::new(id));
         }
         match (was_out_of_service, self.failures.is_out_of_service(id)) {
             (false, true) => self.take_out_of_service(id, &reason),
@@ -512,7 +512,7 @@ impl Scheduler {
             let entry = record.slice.abandon_entry();
             self.failures.record_hang(id, entry, self.readers.watermarks.path(id));
             if let Some(slot) = entry.filter(|slot| *slot > self.failures.possibly_applied.max(record.applied)) {
-                self.failures.poisoned.entry(slot).or_insert(Promise { database: id, is_durable: false });
+                self.failures.poisoned.entry(slot).or_insert_with(|| Promise::new(id));
             }
             let work = entry.map_or("a write".to_owned(), |slot| format!("slot {slot}"));
             self.take_out_of_service(id, &format!("{work} makes no progress, and only a restart can interrupt it"));

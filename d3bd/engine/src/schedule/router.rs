@@ -170,16 +170,19 @@ impl Router {
         task.into_iter().for_each(|task| self.handovers.queue(task, scheduler));
     }
 
-    /// Returns the databases replaced or dropped after `slot` whose files still exist but are not needed by any task.
+    /// Returns the databases replaced or dropped after `slot` whose files still exist but are not needed by any task, each with
+    /// the slot that ended it.
     ///
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub fn retired_after(&self, slot: Slot, queued: Slot, scheduler: &Scheduler) -> rusqlite::Result<Vec<DatabaseId>> {
+    pub fn retired_after(&self, slot: Slot, scheduler: &Scheduler) -> rusqlite::Result<Vec<(DatabaseId, Slot)>> {
         let first_change = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
-        let ended = catalogue::ended_between(&self.catalogue, slot, first_change.map_or(queued, Slot::previous))?;
-        let retired = ended.into_iter().filter(|(_, name)| !self.handovers.concern(name)).map(|(id, _)| id);
-        Ok(retired.filter(|id| database::path(&scheduler.directory, *id).exists()).collect())
+        let ended =
+            catalogue::ended_between(&self.catalogue, slot, first_change.map_or(scheduler.queued, Slot::previous))?;
+        let retired =
+            ended.into_iter().filter(|((_, name), _)| !self.handovers.concern(name)).map(|((id, _), at)| (id, at));
+        Ok(retired.filter(|(id, _)| database::path(&scheduler.directory, *id).exists()).collect())
     }
 
     /// Resolves a name to the database that had it at slot `at`.

@@ -34,6 +34,25 @@ fn write_rebuilds_mismatched_indexes() {
     assert!(lab.engine().scheduler.corrupt().is_empty());
 }
 
+#[test]
+fn read_reports_an_index_entry_without_a_row() {
+    let mut lab = Lab::with_database("shop");
+    play(&mut lab, "CREATE TABLE t(x, y) && CREATE INDEX i ON t(x) WHERE x > 0 && INSERT INTO t VALUES(1, 1)");
+    lab.engine().checkpoint().unwrap();
+    let (_, path) = shop_path(&mut lab);
+    lab.engine = None;
+    let edit = |from, to| {
+        format!(
+            "PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = replace(sql, '{from}', '{to}') WHERE name = 'i';
+             PRAGMA writable_schema = RESET;"
+        )
+    };
+    open_file(&path).execute_batch(&(edit('>', '<') + "DELETE FROM t WHERE y;" + &edit('<', '>'))).unwrap();
+    lab.restart();
+    play(&mut lab, "SELECT y FROM t INDEXED BY i WHERE x > 0 !> found inconsistent data");
+    assert!(lab.engine().scheduler.corrupt().is_empty());
+}
+
 /// Returns a lab with a corrupt, fenced database, a second lab with an intact copy, and the database's ID.
 fn corrupt() -> (Lab, Lab, DatabaseId) {
     let mut lab = shop();

@@ -10,12 +10,14 @@
 //!
 //! Each drop or rename has a marker row that says whether this replica has all keys, see [`INCOMPLETE`].
 
+use std::collections::HashSet;
+
 use d3b::command::GENERATED_KEY_PREFIX;
-use d3b::{Code, DatabaseId, DatabaseName, Slot, mutant};
+use d3b::{Code, DatabaseId, DatabaseName, Digest, Slot, mutant};
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
-use crate::database::keys::requests::{self, KEY_RETENTION_MS};
+use crate::database::keys::requests::{self, KEY_RETENTION_MS, Verdict};
 use crate::database::{Database, InternalSql as _};
 use crate::entry::Entry;
 
@@ -204,8 +206,8 @@ pub(crate) fn copy_dropped_keys(
     let expired_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS);
     let arguments = |is_rejected: bool| (name.as_str(), after, entry.slot.0, expired_before_ms, MARKER, is_rejected);
     let rejected = requests::encode_result(name.clone(), &Err(requests::name_was_unused(name)));
-    // An export was limited by its own budget. Its size must not affect the rejected keys, because a replica with unapplied writes
-    // also exports their duplicates.
+    // An export was limited by its own budget. Its size must not affect the rejected keys, because a replica exports its
+    // unapplied writes beyond that budget.
     for (is_rejected, result, bytes_max) in [(false, &dropped, None), (true, &rejected, inherited_bytes_max(entry))] {
         let mut bytes = 0;
         for row in read.query_map(arguments(is_rejected), KeyRow::read)? {
@@ -221,10 +223,28 @@ pub(crate) fn copy_dropped_keys(
     Ok(())
 }
 
-/// Adds the keys of unapplied writes to the database created at slot `created`. If a key already exists, its write was a duplicate.
+/// Selects the unapplied writes whose keys `database` would have stored. The others are duplicates, or have a key that it rejects.
+fn fresh_keys(unapplied: &[KeyRow], database: &Connection) -> rusqlite::Result<Vec<KeyRow>> {
+    let mut seen = HashSet::new();
+    let mut fresh = Vec::new();
+    for row in unapplied {
+        let key = row.key.parse().expect("the key comes from a decoded command");
+        let verdict = requests::check_key(database, Slot::ZERO, &key, Digest(row.request), row.time_ms)?;
+        if verdict == Verdict::Fresh && seen.insert(&row.key) {
+            fresh.push(row.clone());
+        }
+    }
+    Ok(fresh)
+}
+
+/// Adds the keys of unapplied writes to the database created at slot `created`, which has inherited all earlier keys.
 pub(crate) fn add_unapplied(keys: &[KeyRow], to: &Connection, created: Slot) -> rusqlite::Result<()> {
     let mut insert = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
-    keys.iter().try_for_each(|key| key.insert(&mut insert, &requests::dropped_result(), created).map(drop))
+    for row in fresh_keys(keys, to)? {
+        requests::release(to, &row.key, row.time_ms)?;
+        row.insert(&mut insert, &requests::dropped_result(), created)?;
+    }
+    Ok(())
 }
 
 /// Marks the keys of a released name as incomplete, in the transaction of the catalogue change. If anything keeps their
@@ -251,11 +271,10 @@ impl KeyExport {
     ///
     /// Fails if the keys cannot be read from the dropped database.
     pub fn new(source: Option<Connection>, unapplied: &[KeyRow], drop: Entry<'_>) -> rusqlite::Result<KeyExport> {
-        let after = match &source {
-            Some(source) => Cutoffs::find(source, drop)?.keys_after,
-            None => i64::MIN,
+        let (after, unapplied) = match &source {
+            Some(source) => (Cutoffs::find(source, drop)?.keys_after, fresh_keys(unapplied, source)?),
+            None => (i64::MIN, unapplied.to_vec()),
         };
-        let unapplied = unapplied.to_vec();
         let marker = KeyRow::marker(COMPLETE, drop);
         Ok(KeyExport { source, after, unapplied, marker, is_finished: false, batch: None })
     }

@@ -158,12 +158,22 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
     if entry.has_serial {
         return Ok(Verdict::Fresh);
     }
-    let keyed = entry.keyed;
     let time_ms = mutants::wall_clock_if(mutant!(KeysExpireByWallClock), entry.time_ms);
-    let found = find(database, database.state.created, &keyed.key)?;
+    check_key(database, database.state.created, &entry.keyed.key, entry.keyed.request, time_ms)
+}
+
+/// Decides on a request at log time `time_ms`, in the database that was created at slot `created`.
+pub(super) fn check_key(
+    database: &impl InternalSql,
+    created: Slot,
+    key: &IdempotencyKey,
+    request: Digest,
+    time_ms: u64,
+) -> rusqlite::Result<Verdict> {
+    let found = find(database, created, key)?;
     let has_expired = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
     if let Some(found) = found.filter(|_| !has_expired) {
-        if found.request != keyed.request {
+        if found.request != request {
             return Ok(Verdict::Rejected(
                 Rejection::new(
                     Code::KeyReused,
@@ -174,7 +184,7 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
         }
         return Ok(Verdict::Repeat { slot: found.slot, outcome: found.outcome });
     }
-    Ok(match keyed.key.uuid_v7_time_ms() {
+    Ok(match key.uuid_v7_time_ms() {
         Some(key_ms)
             if key_ms.saturating_add(KEY_AGE_MAX_MS) < time_ms
                 && (has_expired || may_have_expired(database, key_ms, time_ms)?) =>
@@ -208,14 +218,14 @@ fn is_expired(used_ms: u64, time_ms: u64) -> bool {
 }
 
 /// Whether a key's row may have been removed by expiry. `key_ms` is the key's embedded timestamp.
-fn may_have_expired(database: &Database, key_ms: u64, time_ms: u64) -> rusqlite::Result<bool> {
+fn may_have_expired(database: &impl InternalSql, key_ms: u64, time_ms: u64) -> rusqlite::Result<bool> {
     // The newest expired row is never removed, so all removed rows are older than the first remaining one.
     let oldest = oldest(database, 1)?.first().map(|(_, used_ms)| *used_ms);
     Ok(oldest.is_some_and(|used_ms| is_expired(used_ms, time_ms) && key_ms <= used_ms.saturating_add(KEY_AHEAD_MAX_MS)))
 }
 
 /// Returns the slot and log time of the `count` oldest rows.
-fn oldest(database: &Database, count: usize) -> rusqlite::Result<Vec<(i64, u64)>> {
+fn oldest(database: &impl InternalSql, count: usize) -> rusqlite::Result<Vec<(i64, u64)>> {
     let mut statement = database.own("/*d3b*/SELECT slot, time_ms FROM sqlite_d3b_requests ORDER BY slot LIMIT ?")?;
     statement.query_map([count], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
 }

@@ -14,6 +14,7 @@ use d3b::{AccessChange, AccountName, Counters, Identity, ResultParts, Rights};
 use super::crash::content;
 use super::*;
 use crate::overlay::StepStamp;
+use crate::schedule::failure::VOID_TIMEOUT;
 use injector::Fault;
 
 const OPTIONS: fn() -> Options = || Options { open_entries_max: 16, ..Options::default() };
@@ -309,6 +310,27 @@ fn replacing_or_dropping_failing_database_preserves_its_keys() {
     }
 }
 
+#[test]
+fn unapplied_write_passes_on_its_key_only_if_it_would_have_been_stored() {
+    let write = |value: u8| sql("busy", &[&format!("INSERT INTO t VALUES({value})")]);
+    let future = "7fffffff-ffff-7000-8000-000000000000";
+    for key in ["expired", "applied", "queued", future] {
+        for removal in [vec![upload("busy", None, InsertMode::Replace)], vec![delete("busy"), create("busy")]] {
+            let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+            let busy = lab.id("busy");
+            lab.one_keyed("expired", write(1));
+            lab.clock_ms += 2 * crate::database::keys::requests::KEY_RETENTION_MS;
+            lab.one_keyed("applied", write(1));
+            lab.append_keyed("queued", write(1));
+            lab.append_keyed(key, write(2));
+            removal.into_iter().for_each(|operation| lab.append(operation));
+            lab.append_keyed(key, write(2));
+            check_code(&apply_with_fault(&mut lab, busy, Fault::DiskFull)[0], Code::DatabaseFenced);
+            assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints(), "{key}");
+        }
+    }
+}
+
 fn upload_media(id: &str, statements: &[&str]) -> Operation {
     let blob = BlobReference { digest: Digest::of(id.as_bytes()), size: 1 };
     with_media(sql("busy", statements), MediaChange::Upload { file_id: file_id(id), blob, media_type: String::new() })
@@ -407,6 +429,48 @@ fn poison_entry_is_not_retried_after_restart_and_can_be_voided() {
     assert_eq!(lab.value("busy", "SELECT group_concat(x) FROM t"), Value::Text("before,after".to_owned()));
     lab.log[5].voided = true;
     assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
+}
+
+#[test]
+fn drop_waits_for_a_void_and_keeps_the_keys_of_a_queued_rename() {
+    let mut lab = with_poison_entry(Slot::ZERO);
+    let failed = lab.engine().scheduler.failures.entries()[0];
+    [rename("busy", "renamed"), delete("renamed"), create("busy")].into_iter().for_each(|it| lab.append(it));
+    // However slowly this test runs.
+    lab.engine().scheduler.failures.poisoned.values_mut().for_each(|promise| promise.since += 100 * VOID_TIMEOUT);
+    assert_eq!(apply_jobs(&mut lab, |job, files| job.run(files)), []);
+    lab.engine().void(failed).unwrap();
+    lab.finish();
+    results(&lab.one(sql("busy", &["CREATE TABLE t(x)"])));
+    lab.log[5].voided = true;
+    assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
+}
+
+#[test]
+fn drop_proceeds_if_no_void_comes() {
+    let mut lab = with_poison_entry(Slot::ZERO);
+    lab.append(delete("busy"));
+    lab.engine().scheduler.failures.poisoned.values_mut().for_each(|promise| promise.since -= VOID_TIMEOUT);
+    catalogue_result(apply_jobs(&mut lab, |job, files| job.run(files)).last().unwrap());
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(9));
+}
+
+#[test]
+fn replaced_file_is_kept_for_as_long_as_recovery_needs_it() {
+    let mut lab = with_poison_entry(Slot::ZERO);
+    let replaced = crate::database::path(&lab.databases(), lab.id("shop"));
+    lab.append(upload("shop", None, InsertMode::Replace));
+    lab.append(sql("shop", &["CREATE TABLE t(x)"]));
+    for is_parked in [false, true] {
+        lab.pull(100);
+        lab.engine().checkpoint().unwrap();
+        lab.engine().park(|_| false, |slot| is_parked.then(|| parked(slot))).unwrap();
+        lab.engine().checkpoint().unwrap();
+        assert_eq!(replaced.exists(), !is_parked);
+        lab.restart();
+        lab.pull(100);
+        assert!(lab.engine().scheduler.corrupt().is_empty());
+    }
 }
 
 #[test]
