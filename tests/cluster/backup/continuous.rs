@@ -77,6 +77,28 @@ fn rows(cluster: &Cluster, db: &str) -> String {
     rows.as_str().expect("expected a string").to_owned()
 }
 
+/// Otherwise a restore at that moment, or after a crash at that moment, would report a gap.
+#[test]
+fn snapshot_is_stored_after_the_log_before_it() {
+    let bucket = TestBucket::new();
+    let cluster = Cluster::with(bucket.options(1).flag("--backup-keep", "2s"));
+    cluster.create_with("db", "t(x)");
+    write(&cluster, "INSERT INTO t VALUES(1)");
+    let highest = |folder: &str, position: usize| {
+        let number = |path: &PathBuf| path.file_name()?.to_str()?.split('-').nth(position)?.parse::<u64>().ok();
+        bucket.objects(folder).iter().filter_map(number).max()
+    };
+    let mut snapshots = std::collections::BTreeSet::new();
+    wait_until("several snapshots were taken", || {
+        cluster.replica(1).run("db", "UPDATE t SET x = x + 1");
+        let from = highest("/snapshots/", 0);
+        let shipped = highest("/log/", 1);
+        assert!(shipped.is_none() || from <= shipped, "a snapshot starts at {from:?}, after {shipped:?}");
+        snapshots.insert(from);
+        snapshots.len() > 3
+    });
+}
+
 #[test]
 fn point_in_time_recovery_survives_uploader_failure() {
     let bucket = TestBucket::new();

@@ -447,6 +447,14 @@ impl DatabaseSource for Term {
         });
         let is_corrupt = header.as_ref().is_err_and(|error| error.code == Code::DatabaseFenced);
         self.found_corruption.store(is_corrupt, Ordering::Relaxed);
-        header.inspect(|_| self.incidents.store(incidents, Ordering::Relaxed))
+        let header = header?;
+        // A restore takes a snapshot that starts after the stored log for evidence of lost segments.
+        let is_shipped = || self.state().shipped >= Some(header.from);
+        self.wait(ROUND, || is_shipped() || self.state().errors[SHIPPER].is_some());
+        if self.has_ended() {
+            return Err(stopping());
+        }
+        self.incidents.store(incidents, Ordering::Relaxed);
+        Ok(header)
     }
 }
