@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
+use std::thread::ThreadId;
 
 use d3b::api::DatabaseInfo;
 use ureq::tls::TlsConfig;
@@ -401,27 +402,29 @@ impl Drop for Cluster {
 /// Maximum number of concurrent clusters per test process.
 const CLUSTERS_MAX: usize = 4;
 
-static RUNNING: Mutex<usize> = Mutex::new(0);
+/// The thread that started each running cluster.
+static RUNNING: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
 static ENDED: Condvar = Condvar::new();
 
 /// A permit to run one cluster, released on drop.
 #[derive(Debug)]
-pub struct Permit(());
+pub struct Permit(ThreadId);
 
 impl Permit {
-    /// Blocks until fewer than [`CLUSTERS_MAX`] clusters are running.
+    /// Blocks until fewer than [`CLUSTERS_MAX`] clusters are running. A test's second cluster does not wait, which could deadlock.
     pub fn wait() -> Permit {
-        let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut running =
-            ENDED.wait_while(running, |running| *running >= CLUSTERS_MAX).unwrap_or_else(PoisonError::into_inner);
-        *running += 1;
-        Permit(())
+        let thread = std::thread::current().id();
+        let must_wait = |running: &mut Vec<_>| running.len() >= CLUSTERS_MAX && !running.contains(&thread);
+        ENDED.wait_while(d3b::lock(&RUNNING), must_wait).unwrap_or_else(PoisonError::into_inner).push(thread);
+        Permit(thread)
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        *RUNNING.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+        let mut running = d3b::lock(&RUNNING);
+        let position = running.iter().position(|thread| *thread == self.0).expect("every permit is listed");
+        running.swap_remove(position);
         ENDED.notify_one();
     }
 }
