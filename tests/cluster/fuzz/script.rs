@@ -61,6 +61,13 @@ pub enum Step {
         stall: Stall,
         race: Race,
     },
+    /// A write that fails on every replica, so that the cluster must void it. `meanwhile` starts `delay_ms` after it. This needs the
+    /// test hooks of a build with debug assertions.
+    Poison {
+        db: String,
+        delay_ms: u64,
+        meanwhile: Vec<Step>,
+    },
     /// Sends bytes, one per character, to the HTTP port.
     Malformed {
         machine: u32,
@@ -264,6 +271,7 @@ impl Step {
                 | Step::Wipe { .. }
                 | Step::Join
                 | Step::Stuck { .. }
+                | Step::Poison { .. }
                 | Step::TransferLeadership
         )
     }

@@ -87,6 +87,26 @@ fn stuck_database_survives_a_backup_and_a_wipe() {
     assert_eq!(counts.get("checks: concurrent copy"), Some(&2));
 }
 
+#[test]
+fn voided_entry_stays_void_in_restores_and_rollbacks() {
+    let db = || DB.to_owned();
+    let mut steps = [
+        Step::Upload { db: db(), like: None, statements: vec!["CREATE TABLE t(x)".to_owned()] },
+        Step::Poison { db: db(), delay_ms: 20, meanwhile: vec![query("INSERT INTO t VALUES(1)")] },
+        Step::Mark { db: db() },
+        Step::Restore { continuous: true },
+        Step::Rollback { db: db(), mark: 0 },
+    ]
+    .into_iter();
+    let mut counts = Counts::new();
+    let setup = Setup { continuous_backup: true, ..Setup::default() };
+    if let Some(failure) = play(&setup, WAIT_TIMEOUT, &mut counts, |_| steps.next()) {
+        panic!("{failure}");
+    }
+    assert_eq!(counts.get("poison entries: voided"), Some(&1), "{counts:#?}");
+    assert_eq!(counts.get("checks: rollback"), Some(&1));
+}
+
 #[track_caller]
 pub fn assert_fails(result: Checked, oracle: Oracle, symptom: &str) {
     let Err(Stop::Failed(failure)) = result else { panic!("{oracle:?} missed the fault: {result:?}") };

@@ -68,6 +68,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (10, |it, target| Step::Race(it.race(target))),
     (8, |it, target| Step::Race(Race { meanwhile: vec![it.disruption()], ..it.race(target) })),
     (2, |it, target| it.stuck(target)),
+    (2, |it, target| if it.options.is_light { it.poison(target) } else { it.stuck(target) }),
     (8, |it, target| it.heavy(target)),
     (5, |it, target| Step::Sql(it.request(target, Route::Query, vec!["VACUUM".to_owned()]))),
     (2, |it, target| Step::Erase(it.request(target, Route::Query, vec!["VACUUM ERASE".to_owned()]))),
@@ -374,6 +375,21 @@ impl<'a> Planner<'a> {
             });
         }
         Step::Stuck { stall: Stall { cause, machines }, race: Race { meanwhile, ..self.race(target) } }
+    }
+
+    fn poison(&mut self, target: &Target) -> Step {
+        let rivals = [
+            Step::Rename { db: target.db(), name: self.name() },
+            Step::Drop { db: target.db() },
+            Step::Upload { db: target.db(), like: Some(target.db()), statements: Vec::new() },
+            Step::Branch { db: target.db(), name: self.name(), mark: None },
+            Step::PutMedia { db: target.db(), id: self.pick(MEDIA_IDS), size: 100 },
+            Step::TransferLeadership,
+            Step::Compact,
+        ];
+        let mut meanwhile = vec![self.random.pick(&rivals).clone()];
+        meanwhile.retain(|step| self.allows(step));
+        Step::Poison { db: target.db(), delay_ms: self.size(0, 7), meanwhile }
     }
 
     fn concurrent_request(&mut self, target: &Target) -> Request {

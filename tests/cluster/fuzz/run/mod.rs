@@ -131,6 +131,7 @@ impl<'a> Run<'a> {
             Step::Commit { machine, statements } => self.commit(*machine, statements),
             Step::Race(race) => self.race(race, None),
             Step::Stuck { stall, race } => self.race(race, Some(stall)),
+            Step::Poison { db, delay_ms, meanwhile } => self.poison(db, Duration::from_millis(*delay_ms), meanwhile),
             Step::Malformed { machine, bytes, half_close } => self.malformed(*machine, bytes, *half_close),
             Step::Upload { db, like, statements } => self.upload(db, like.as_deref(), statements),
             Step::Download { db } => self.download(db),
@@ -183,6 +184,18 @@ impl<'a> Run<'a> {
     /// Whether a timeout or a fault can explain that a request of this step got no result.
     fn may_be_unavailable(&self) -> bool {
         self.step_started.elapsed() >= SHORTEST_TIMEOUT || self.system.is_impaired()
+    }
+
+    fn poison(&mut self, db: &str, delay: Duration, meanwhile: &[Step]) -> Checked {
+        let request = self.system.send_poison(db)?;
+        let sent = Instant::now();
+        while sent.elapsed() < delay && !request.is_finished() {
+            d3b_tests::wait::back_off();
+        }
+        meanwhile.iter().try_for_each(|step| self.execute(step))?;
+        let code = self.system.wait_for_void(request)?;
+        self.count(format!("poison entries: {code}"));
+        Ok(())
     }
 
     fn malformed(&mut self, machine: u32, text: &str, half_close: bool) -> Checked {

@@ -20,6 +20,13 @@ const ALARMS: [&str; 5] = ["panicked", "out of service", "failed to apply entrie
 /// database with that name.
 const KEYS_LOST: &str = "its idempotency keys were lost";
 
+/// What replicas report about the test's poison entries. Any other panic in that file also fails a job, with its own message.
+const POISON_REPORTS: [&str; 3] = [
+    "panicked at d3bd/engine/src/database/apply.rs",
+    "panic requested by a test",
+    "failed repeatedly and is not retried",
+];
+
 #[derive(Default)]
 pub struct Health {
     /// Each machine's log, positioned after the last checked line.
@@ -42,13 +49,14 @@ impl Health {
     }
 
     fn is_due_to_full_disk(&self, machine: u32, text: &str) -> bool {
-        let says_so = ["disk is full", "No space left"].iter().any(|words| text.contains(words));
+        let says_so = ["disk is full", "No space left", "no storage space"].iter().any(|words| text.contains(words));
         let follows = self.full_disks.contains(&machine) && text.contains(KEYS_LOST);
         self.has_own_disks && (says_so || follows) && !text.contains("panicked")
     }
 
-    pub fn is_due_to_write_errors(&self, text: &str) -> bool {
-        self.failing.as_ref().is_some_and(|id| text.contains(id)) && !text.contains("panicked")
+    pub fn is_injected(&self, text: &str) -> bool {
+        POISON_REPORTS.iter().any(|words| text.contains(words))
+            || self.failing.as_ref().is_some_and(|id| text.contains(id)) && !text.contains("panicked")
     }
 
     pub fn forget(&mut self, machine: u32) {
@@ -73,7 +81,7 @@ impl Health {
                 continue;
             } else if line.contains("diverged") {
                 return Oracle::Agreement.fail("replicas diverged", format!("machine {machine} logged: {line}"));
-            } else if ALARMS.iter().any(|word| line.contains(word)) && !self.is_due_to_write_errors(&line) {
+            } else if ALARMS.iter().any(|word| line.contains(word)) && !self.is_injected(&line) {
                 return Oracle::Health.fail(constant_part(&line), format!("machine {machine} logged: {line}"));
             }
         }
@@ -92,8 +100,7 @@ impl Health {
         if !elements(&status["divergent"]).is_empty() {
             return Oracle::Agreement.fail("replicas diverged", status);
         }
-        let is_explained =
-            |text: String| self.is_due_to_full_disk(machine, &text) || self.is_due_to_write_errors(&text);
+        let is_explained = |text: String| self.is_due_to_full_disk(machine, &text) || self.is_injected(&text);
         if !elements(&status["damaged"]).iter().map(Value::to_string).all(is_explained)
             || members.iter().any(|member| !member["stalled"].is_null())
             || status["state"] == "quarantined"

@@ -62,7 +62,8 @@ impl System {
     pub fn start(setup: &Setup, patience: Duration) -> Checked<System> {
         let backups = setup.continuous_backup.then(|| TempDir::with_prefix("d3b-backup-").expect("no temp directory"));
         // The slow query log would quote statements, which may contain any word.
-        let mut options = ClusterOptions::default().flag("--log-slow", "0");
+        let mut options =
+            ClusterOptions::default().flag("--log-slow", "0").environment("D3B_TEST_DEADLY", stall::POISON);
         if let Some(directory) = &backups {
             options = options.flag("--backup-url", &file_url(directory));
         }

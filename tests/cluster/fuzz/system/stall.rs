@@ -1,11 +1,14 @@
-//! Keeps one database from applying its entries, so that the replicas have to park them.
+//! Keeps one database from applying its entries, so that the replicas have to park or void them.
 
+use std::thread::{self, JoinHandle};
+
+use d3b_tests::TestResponse;
 use d3b_tests::faults::preload::{CallFault, FaultRule, SystemCall};
 use rustix::io::Errno;
 use serde_json::json;
 
 use super::System;
-use crate::failure::{Checked, body, successful};
+use crate::failure::{Checked, Oracle, body, code, successful};
 use crate::script::{Cause, Stall};
 
 /// The test hook's pause after every thousand steps of a write, in milliseconds.
@@ -15,7 +18,37 @@ const PAUSE: &str = "20";
 const LASTING: &str = "DELETE FROM turns WHERE 0 = \
     (WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500000) SELECT count(*) FROM n)";
 
+/// The test hook panics in a statement with this text.
+pub(super) const POISON: &str = "poison_that_panics";
+
+type PendingRequest = JoinHandle<Result<TestResponse, String>>;
+
 impl System {
+    pub fn send_poison(&mut self, db: &str) -> Checked<PendingRequest> {
+        // A void needs every member, and starts a new epoch.
+        self.heal()?;
+        self.health.epoch = None;
+        let url = self.any_url(&format!("/v1/db/{db}/query?timeout={}s", self.patience.as_secs()));
+        // A replay without the hook would create the table, unless it knows of the void.
+        let write = json!({ "sql": format!("CREATE TABLE {POISON}(x)") }).to_string();
+        let client = self.client.clone();
+        Ok(thread::spawn(move || client.send("POST", &url, None, write.as_bytes())))
+    }
+
+    /// Returns the error code of a poison write, which may also have been refused.
+    pub fn wait_for_void(&mut self, request: PendingRequest) -> Checked<String> {
+        let response = match request.join().expect("the client panicked") {
+            Ok(response) if response.status == 200 => {
+                return Oracle::Model.fail("a poison write succeeded", response.text());
+            }
+            Ok(response) => response,
+            Err(error) => return Oracle::Liveness.fail("a poison write got no response", error),
+        };
+        self.wait_for_recovery()?;
+        self.settle("a void takes effect")?;
+        Ok(code(&response))
+    }
+
     pub fn stall(&mut self, db: &str, stall: &Stall) -> Checked {
         match stall.cause {
             Cause::SlowStatement => {
