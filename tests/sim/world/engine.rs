@@ -423,7 +423,7 @@ impl Machine for Real {
 struct ReservedRowids(Range<i64>);
 
 impl RowidSource for ReservedRowids {
-    fn take(&mut self, _: DatabaseId, _: &str, _: Option<Instant>) -> Option<i64> {
+    fn take(&mut self, _: DatabaseId, _: &str, _: Instant) -> Option<i64> {
         self.0.next()
     }
 }

@@ -8,7 +8,7 @@ mod pages;
 mod pool;
 mod vfs;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ use d3b_sqlite::wal::log_path;
 
 use crate::database::sql::rowids::RowidRecorder;
 pub use crate::database::sql::transaction::name_lost;
-use crate::database::sql::{statement, temporary, transaction};
+use crate::database::sql::{statement, transaction};
 use crate::database::storage::files::{self, fenced_rejection};
 use crate::database::{Database, apply};
 use crate::entry::{self, Entry};
@@ -46,13 +46,7 @@ use crate::reader::query::inspect::Inspection;
 pub use pages::set_page_memory;
 use pool::{OverlayPool, Pooled};
 
-/// How long a statement may occupy a thread that must not block.
-pub const INLINE_TIME_MAX: Duration = Duration::from_millis(1);
-
-/// Maximum size of such a statement, in bytes.
-const INLINE_BYTES_MAX: usize = 4 << 10;
-
-/// A transaction that has run for longer uses only threads that may block. This bounds the cost of a restart.
+/// A transaction that has run for longer may take a while to roll back and free.
 const SHORT_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// An interactive transaction and its private view of the database.
@@ -73,14 +67,14 @@ pub struct Overlay {
     rowids: Option<Box<dyn RowidSource>>,
     /// Total execution time.
     took: Duration,
-    /// Whether [`Overlay::run_now`] was interrupted, so that the transaction must be restarted.
+    /// Whether a probe of [`Overlay::run_round`] has rolled back the transaction, so that it must be restarted.
     is_interrupted: bool,
 }
 
 /// Supplies reserved rowids to a concurrent transaction.
 pub trait RowidSource: Send {
-    /// Takes a reserved rowid. If none is at hand, waits for a reservation until `deadline`, if there is one.
-    fn take(&mut self, database: DatabaseId, table: &str, deadline: Option<Instant>) -> Option<i64>;
+    /// Takes a reserved rowid. If none is at hand, waits for a reservation until `deadline`.
+    fn take(&mut self, database: DatabaseId, table: &str, deadline: Instant) -> Option<i64>;
 }
 
 /// The result of running a statement on an overlay.
@@ -90,22 +84,6 @@ pub struct StepResult {
     pub result: Result<StatementResult, Rejection>,
     /// Whether the transaction is still open. If not, it was rolled back entirely.
     pub open: bool,
-}
-
-/// Why a transaction cannot continue on its overlay.
-enum Stop {
-    /// Its time slice has ended.
-    Preempted,
-    Rejected(Rejection),
-}
-
-impl From<Stop> for Rejection {
-    fn from(stop: Stop) -> Rejection {
-        match stop {
-            Stop::Preempted => timed_out(),
-            Stop::Rejected(rejection) => rejection,
-        }
-    }
 }
 
 /// Starts overlays, and manages the WALs that their snapshots hold back.
@@ -307,21 +285,10 @@ impl Overlay {
         self.took <= SHORT_TIME_MAX && self.database.is_clean() && !self.is_interrupted
     }
 
-    /// Like [`Overlay::run`], for a thread that must not block. Returns `None`, with no effect, if the statement needs more
-    /// than [`INLINE_TIME_MAX`] or a rowid reservation.
-    pub fn run_now(&mut self, statement: &Statement, shown: ResultParts, stamp: StepStamp) -> Option<StepResult> {
-        let is_data = keeps_schema(statement.sql.info());
-        if !self.is_short() || !is_data || temporary::is_command(&statement.sql) || statement.size() > INLINE_BYTES_MAX
-        {
-            return None;
-        }
-        self.catalogue.known_origin(&self.db).filter(|origin| *origin == self.origin())?;
-        let step = self.execute(statement.clone(), shown, stamp, INLINE_TIME_MAX, false);
-        (!self.is_interrupted).then_some(step)
-    }
-
     /// Runs a statement for at most `time_max`. `shown` says which parts of the result the client will see. The
     /// statement sees the stamp's random seed, and its log time unless an earlier statement saw a later one.
+    ///
+    /// It must not run on an async thread: compiling, or a single step, can overrun `time_max` by any amount.
     pub fn run(
         &mut self,
         statement: Statement,
@@ -333,7 +300,7 @@ impl Overlay {
             return StepResult { result: Err(rejection), open: false };
         }
         match statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
-            None => self.execute(statement, shown, stamp, time_max, true),
+            None => self.execute(statement, shown, stamp, time_max),
             // As in a read outside a transaction.
             Some(pragma) if pragma.name == "data_version" => {
                 let sql = format!("SELECT {} AS data_version", self.began().0);
@@ -353,7 +320,7 @@ impl Overlay {
         self.database.guard.unreplicated.set(false);
         match result {
             Ok(result) => StepResult { result, open: !self.database.has_ended() },
-            Err(stop) => StepResult { result: Err(stop.into()), open: false },
+            Err(rejection) => StepResult { result: Err(rejection), open: false },
         }
     }
 
@@ -363,17 +330,17 @@ impl Overlay {
         context: OperationContext<'_>,
         time_max: Duration,
         work: impl FnOnce(&mut Database) -> rusqlite::Result<T>,
-    ) -> Result<T, Stop> {
+    ) -> Result<T, Rejection> {
         let meter = self.database.meter(self.limits, None);
         self.slice.begin(Some(time_max));
         let (result, report) = OperationContext { meter: Some(&meter), ..context }.run(|| work(&mut self.database));
         let is_preempted = self.slice.has_preempted();
         self.slice.begin(None);
         match d3b_sqlite::checksum::check(self.database.parts().0).and(result) {
-            _ if report.is_overlay_full => Err(Stop::Rejected(too_large())),
-            _ if is_preempted => Err(Stop::Preempted),
+            _ if report.is_overlay_full => Err(too_large()),
+            _ if is_preempted => Err(timed_out()),
             Ok(value) => Ok(value),
-            Err(error) => Err(Stop::Rejected(self.fail(&error))),
+            Err(error) => Err(self.fail(&error)),
         }
     }
 
@@ -400,7 +367,7 @@ impl Overlay {
         let calls = RefCell::new(Calls::new(functions, true));
         loop {
             let context = OperationContext { calls: Some(&calls), ..OperationContext::default() };
-            let (step, _) = context.run(|| self.execute(statement.clone(), shown, stamp, time_max, true));
+            let (step, _) = context.run(|| self.execute(statement.clone(), shown, stamp, time_max));
             if calls.borrow().is_complete() {
                 if let Some(last) = self.transaction.steps.last_mut().filter(|_| step.open) {
                     last.functions = Some(Box::new(calls.into_inner().into_used()));
@@ -470,7 +437,6 @@ impl Overlay {
         shown: ResultParts,
         stamp: StepStamp,
         time_max: Duration,
-        may_block: bool,
     ) -> StepResult {
         let info = statement.sql.info();
         debug_assert!(!self.is_interrupted, "an interrupted transaction must be restarted first");
@@ -496,17 +462,15 @@ impl Overlay {
             step.shown = ResultParts::NOTHING;
         }
         let started_at = Instant::now();
-        let timer = CpuTimer::start(may_block);
+        let timer = CpuTimer::start(true);
         let id = self.database.id;
         let reservations = Arc::clone(&self.database.reservations);
         let recorder =
             RefCell::new(RowidRecorder { reservations: &reservations, rules: Vec::new(), last: HashMap::new() });
         let reserved_rowids = self.rowids.take().map(RefCell::new);
-        let needs_reservation = Cell::new(false);
         let choose = |new: NewRowid<'_>| {
             let Some(source) = &reserved_rowids else { return recorder.borrow_mut().next(new) };
-            let reserved = source.borrow_mut().take(id, new.table, may_block.then(|| started_at + time_max));
-            needs_reservation.update(|needs| needs || reserved.is_none());
+            let reserved = source.borrow_mut().take(id, new.table, started_at + time_max);
             recorder.borrow_mut().pin(new, reserved)
         };
         let source = entry::source(step.time_ms, step.seed, self.execution);
@@ -521,10 +485,8 @@ impl Overlay {
         });
         self.rowids = reserved_rowids.map(RefCell::into_inner);
         self.took += started_at.elapsed();
-        self.is_interrupted = !may_block && (matches!(outcome, Err(Stop::Preempted)) || needs_reservation.get());
-        self.activity.add(id, u64::from(step.reads && !self.is_interrupted), 0, timer);
+        self.activity.add(id, u64::from(step.reads), 0, timer);
         match outcome {
-            _ if self.is_interrupted => StepResult { result: Err(timed_out()), open: false },
             Ok(result) if self.database.has_ended() => StepResult { result, open: false },
             Ok(result) => {
                 step.failed = result.is_err();
@@ -533,7 +495,7 @@ impl Overlay {
                 self.transaction.steps.push(step);
                 StepResult { result, open: true }
             }
-            Err(stop) => StepResult { result: Err(stop.into()), open: false },
+            Err(rejection) => StepResult { result: Err(rejection), open: false },
         }
     }
 

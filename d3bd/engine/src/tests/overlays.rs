@@ -1,4 +1,4 @@
-//! Tests of pooled overlays, inline execution and predecessors.
+//! Tests of pooled overlays and predecessors.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::transactions::{STAMP, TIME_MAX, begin, check_committed, commit, rows,
 use super::*;
 use crate::overlay::Overlay;
 
-/// Counts for much longer than a statement may run inline.
+/// Counts for many milliseconds.
 const SLOW: &str =
     "(WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s WHERE i < 50000) SELECT max(i) FROM s)";
 
@@ -101,34 +101,6 @@ fn pooled_connection_is_not_reused_with_a_stale_schema() {
         assert!(pooled(&mut lab).is_some());
         lab.one(change.clone()).outcome.unwrap().unwrap();
         assert!(pooled(&mut lab).is_none(), "{change:?}");
-    }
-}
-
-#[test]
-fn interrupted_statement_restarts_the_transaction() {
-    for table in ["t", "f"] {
-        let mut lab = shop();
-        results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)"])));
-        let earlier = predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES('a')"]);
-        let insert = statement(&format!("INSERT INTO {table}(x) VALUES('c'), ({SLOW})"), vec![]);
-        let start = || {
-            let mut overlay = begin(&mut lab).after(std::slice::from_ref(&earlier), TIME_MAX).unwrap();
-            rows(&mut overlay, "SAVEPOINT mine");
-            rows(&mut overlay, "INSERT INTO t(x) VALUES('b')");
-            overlay
-        };
-        // On a busy machine, a transaction may already be too slow to run inline.
-        let mut overlay = std::iter::repeat_with(start).take(1_000).find(Overlay::is_short).unwrap();
-        apply(&mut lab, &earlier);
-        assert_eq!(overlay.run_now(&insert, ResultParts::ALL, STAMP), None);
-        assert_eq!(overlay.run(insert, ResultParts::ALL, STAMP, TIME_MAX).result.unwrap().rows_affected, 2);
-        rows(&mut overlay, "RELEASE mine");
-        let all = "SELECT group_concat(x) FROM (SELECT x FROM (SELECT x FROM t ORDER BY id) UNION ALL SELECT x FROM f)";
-        let seen = rows(&mut overlay, all);
-        assert_eq!(overlay.transaction().steps.len(), 5);
-        check_committed(&commit(&mut lab, overlay));
-        assert_eq!(lab.rows("shop", all), seen);
-        assert_eq!(lab.value("shop", "SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM f)"), Value::Integer(4));
     }
 }
 

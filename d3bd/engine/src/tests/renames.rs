@@ -310,7 +310,6 @@ fn transaction_ends_when_its_database_loses_its_name() {
         assert!(overlay.run(statement("INSERT INTO t VALUES(1)", vec![]), ResultParts::NOTHING, stamp, time_max).open);
         change.into_iter().for_each(|operation| _ = catalogue_result(&lab.one(operation)));
         let is_named = readers.catalogue.resolve(&name("shop")).unwrap().is_some();
-        assert_eq!(overlay.run_now(&read, ResultParts::ALL, stamp), None);
         let step = overlay.run(read, ResultParts::ALL, stamp, time_max);
         assert_eq!((step.result.unwrap_err().code, step.open), (Code::Conflict, false));
         let commit = lab.one(commit_of(overlay));

@@ -12,7 +12,7 @@ use crate::overlay::{Overlay, RowidSource};
 struct Reserved(Range<i64>);
 
 impl RowidSource for Reserved {
-    fn take(&mut self, _: DatabaseId, _: &str, _: Option<Instant>) -> Option<i64> {
+    fn take(&mut self, _: DatabaseId, _: &str, _: Instant) -> Option<i64> {
         self.0.next()
     }
 }

@@ -4,7 +4,7 @@
 //! therefore as deterministic as the operation, and no other client can see them. A Hrana stream keeps them for longer: it
 //! [saves](save) them as SQL before each commit, and runs that SQL at the start of its next transaction.
 
-use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, quoted_name, tokens};
+use d3b::sql::{quoted_name, tokens};
 use d3b::{Code, Rejection};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
@@ -79,11 +79,6 @@ pub(crate) fn discard(database: &mut Database) -> rusqlite::Result<()> {
     database.guard.set(Mode::Internal);
     // SQLite closes the temp database whenever this setting changes.
     database.connection.execute_batch("PRAGMA temp_store=FILE; PRAGMA temp_store=DEFAULT")
-}
-
-/// Whether a statement saves or restores the temporary objects.
-pub(crate) fn is_command(sql: &str) -> bool {
-    sql == SAVE_TEMPORARY || sql == RESTORE_TEMPORARY
 }
 
 /// Returns statements that recreate the temporary objects, with their rows and rowids.

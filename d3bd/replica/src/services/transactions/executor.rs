@@ -17,7 +17,7 @@ use d3b_driver::transactions::{
     Timeouts, TransactionId, Turn, not_found,
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
-use d3b_engine::overlay::{INLINE_TIME_MAX, Overlay, StepResult, name_lost};
+use d3b_engine::overlay::{Overlay, StepResult, name_lost};
 use d3b_engine::reader::{Demand, Inspection, timed_out};
 use d3b_paxos::types::Ticks;
 use tokio::sync::{Notify, OwnedMutexGuard};
@@ -473,8 +473,9 @@ impl Request {
         executor.driver.check_release()?;
         let execution = executor.driver.status.borrow().execution;
         let BeginOptions { foreign_keys, counters, .. } = *options;
-        let quick = executor.reads.readers.overlays.reuse(db, foreign_keys, counters, execution);
-        if let Some(overlay) = quick.and_then(|overlay| overlay.after(&predecessors, INLINE_TIME_MAX)) {
+        if predecessors.is_empty()
+            && let Some(overlay) = executor.reads.readers.overlays.reuse(db, foreign_keys, counters, execution)
+        {
             return Ok(Some(overlay));
         }
         let readers = executor.reads.readers.clone();
@@ -534,12 +535,6 @@ impl Request {
         let execution = self.executor.decide(|host, _| host.admit(&self.turn, size, context.as_deref(), fresh))?;
         let Execution { stamp, round, bytes } = execution;
         self.workspace.charge(&self.executor.statement_memory, bytes)?;
-        // Most statements finish faster than another thread could be woken.
-        if functions.is_none()
-            && let Some(result) = self.workspace.overlay()?.run_now(&statement, shown, stamp)
-        {
-            return self.reply(execution, Ok(result));
-        }
         let stop = self.workspace.ended.child_token();
         let interrupter = spawn_interrupter(stop.clone(), self.workspace.overlay()?.canceller());
         // If the client disconnects, the statement still finishes and leaves the overlay consistent.

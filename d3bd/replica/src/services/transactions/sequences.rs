@@ -74,18 +74,18 @@ impl TransactionRowids {
 }
 
 impl RowidSource for TransactionRowids {
-    fn take(&mut self, database: DatabaseId, table: &str, deadline: Option<Instant>) -> Option<i64> {
+    fn take(&mut self, database: DatabaseId, table: &str, deadline: Instant) -> Option<i64> {
         if self.unavailable.contains(table) {
             return None;
         }
         let writes = self.writes.upgrade()?;
         let now = || writes.driver.clock.ticks(Instant::now());
         let block = Arc::clone(lock(&self.sequences.0).entry((database, table.to_owned())).or_default());
-        let mut block = if deadline.is_some() { lock(&block) } else { block.try_lock().ok()? };
+        let mut block = lock(&block);
         if let Some(rowid) = block.take(now()) {
             return Some(rowid);
         }
-        let deadline = deadline?.min(Instant::now() + RESERVE_TIMEOUT);
+        let deadline = deadline.min(Instant::now() + RESERVE_TIMEOUT);
         let size = block.next_size(now());
         let Some(first) = self.reserve(Arc::clone(&writes), table, size, deadline) else {
             self.unavailable.insert(table.to_owned());
