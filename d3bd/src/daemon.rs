@@ -102,22 +102,29 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     let listener = d3b_replica::listen("http.listen", settings.listen)?;
     // Keep an OS-assigned port across in-process restarts.
     settings.listen = listener.local_addr().unwrap_or(settings.listen);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("d3bd-io")
-        .build()
-        .map_err(system_error("threads"))?;
+    let runtime = multi_threaded_runtime("d3bd-io")?;
+    // Consensus messages must not wait behind the work of clients.
+    let peer_runtime = multi_threaded_runtime("d3bd-peer")?;
     let alive = || {
         systemd::notify(&[NotifyState::Watchdog]);
     };
-    let host = Host { runtime: runtime.handle(), http: settings.listen, tls: settings.http.tls.clone(), alive };
+    let host = Host { runtime: peer_runtime.handle(), http: settings.listen, tls: settings.http.tls.clone(), alive };
     let replica = opened.start(&host)?;
     let served = runtime.block_on(serve(settings, &replica, listener, signals));
     let ended = replica.stop(&mut settings.replica);
     runtime.shutdown_timeout(Duration::from_secs(1));
+    peer_runtime.shutdown_timeout(Duration::from_secs(1));
     let cause = served?;
     let ended = ended?;
     Ok(if cause == StopCause::Signal { ReplicaEnd::Stopped } else { ended })
+}
+
+fn multi_threaded_runtime(thread_name: &str) -> Result<tokio::runtime::Runtime, DaemonError> {
+    tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name(thread_name)
+        .build()
+        .map_err(system_error("threads"))
 }
 
 pub(crate) fn single_threaded_runtime() -> Result<tokio::runtime::Runtime, DaemonError> {

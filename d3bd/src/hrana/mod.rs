@@ -120,11 +120,12 @@ async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding)
 async fn sequence(stream: &mut Stream, text: &str, encoding: Encoding) -> Result<()> {
     let texts: Vec<&str> = sql::statements(text).take(STEPS_MAX + 1).collect();
     check_count("statements", texts.len())?;
-    let steps = texts.into_iter().enumerate().map(|(at, text)| {
+    let mut steps = Vec::new();
+    for (at, text) in texts.into_iter().enumerate() {
+        stream.cooperate().await;
         let condition = at.checked_sub(1).map(Condition::Ok);
-        Step::new(condition, crate::api::statement::statement(text.to_owned(), None), ResultParts::NOTHING)
-    });
-    let steps: Vec<Step> = steps.collect();
+        steps.push(Step::new(condition, crate::api::statement::statement(text.to_owned(), None), ResultParts::NOTHING));
+    }
     let outcomes = steps::run(stream, &steps, encoding).await;
     outcomes
         .into_iter()

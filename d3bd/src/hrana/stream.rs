@@ -33,7 +33,7 @@ use crate::server::memory::Memory;
 /// Maximum size of a request's encoded results. The largest BLOB must fit as base64.
 const ENCODED_BYTES_MAX: usize = 96 << 20;
 
-/// How long a request may keep an async thread. These threads also carry the traffic between replicas.
+/// How long a request may keep an async thread, which all clients share.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
 /// A request's time slice starts after this many items, so that one with a single statement never reads the clock or yields.
