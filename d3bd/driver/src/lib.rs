@@ -168,6 +168,8 @@ pub struct Driver<S, D> {
     repairs: Repairs,
     /// The snapshot that this replica has requested or is downloading.
     catch_up: Option<CatchUp>,
+    /// See [`DriverStatus::term`].
+    term: Option<Ballot>,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
@@ -186,6 +188,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             fingerprints: FingerprintStore::default(),
             repairs: Repairs::default(),
             catch_up: None,
+            term: None,
             local: Local {
                 stage: Stage::Adopting,
                 now,
@@ -395,6 +398,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             // The engine stops before a poison entry, and can resume if the cluster has since voided it.
             active.apply_next(ctx);
         });
+        self.term = self.current_term();
         Ok(std::mem::take(&mut self.local.effects))
     }
 
