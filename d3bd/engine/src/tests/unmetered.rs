@@ -250,6 +250,7 @@ fn validation_of_an_upload_has_limits() {
     .map(|table| format!("PRAGMA writable_schema=ON; CREATE TABLE {table}"));
     let edited = [
         "UPDATE sqlite_schema SET type = 'TABLE'",
+        "UPDATE sqlite_schema SET sql = CAST(sql AS BLOB) WHERE name = 't'",
         "UPDATE sqlite_schema SET name = 'T', tbl_name = 'T' WHERE name = 't'",
         "CREATE INDEX i ON t(x); UPDATE sqlite_schema SET name = 'I' WHERE name = 'i'",
         "CREATE INDEX i ON t(x); UPDATE sqlite_schema SET tbl_name = 'T' WHERE name = 'i'",

@@ -14,7 +14,7 @@ const ROWID_MAX: i64 = 1 << 48;
 
 /// Describes the first irregular row, if there is one. Text need not be valid UTF-8.
 pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option<String>> {
-    let sql = "SELECT type, name, tbl_name, CAST(coalesce(sql, '') AS TEXT), rootpage IS 0, rowid, \
+    let sql = "SELECT type, name, tbl_name, coalesce(sql, ''), rootpage IS 0, rowid, \
                type <> 'index' OR EXISTS (SELECT 1 FROM temp.pragma_index_list(tbl_name, 'main') AS i WHERE i.name = s.name) \
                FROM sqlite_schema AS s ORDER BY rowid";
     let mut statement = connection.prepare(sql)?;
@@ -25,7 +25,7 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
         let [ValueRef::Text(kind), ValueRef::Text(name), ValueRef::Text(table), ValueRef::Text(sql)] =
             [row.get_ref(0)?, row.get_ref(1)?, row.get_ref(2)?, row.get_ref(3)?]
         else {
-            return Ok(Some("the type or name of a schema object is not text".to_owned()));
+            return Ok(Some("the type, name or definition of a schema object is not text".to_owned()));
         };
         let is_new = seen.insert((kind.to_vec(), name.to_ascii_lowercase()));
         let [kind, name, table, sql] = [kind, name, table, sql].map(String::from_utf8_lossy);
