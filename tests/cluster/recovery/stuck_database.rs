@@ -250,6 +250,46 @@ fn entry_that_hangs_on_one_replica_is_kept() {
     cluster.assert_same_everywhere();
 }
 
+/// The replacement inherits a media file that is queued behind the failing entry.
+#[test]
+fn replacement_of_a_database_that_fails_on_one_replica_comes_from_a_peer() {
+    let mut cluster = start(ClusterOptions::default());
+    cluster.replica_mut(3).stop();
+    let leader = cluster.replica(cluster.leader_among(&[1, 2]));
+    leader.run("stuck", "INSERT INTO t VALUES('poison that panics')");
+    leader.put("/v1/db/stuck/media/cat", b"a cat").expect(201);
+    leader.put("/v1/db/stuck/file", b"").expect(200);
+    leader.post("/v1/db/stuck/rename", &json!({ "name": "renamed" })).expect(200);
+    leader.put("/v1/db/renamed/file", b"").expect(200);
+    leader.run("renamed", "CREATE TABLE t AS SELECT 'new' AS x");
+
+    let replica = cluster.replica_mut(3);
+    replica.set_environment("D3B_TEST_DEADLY", "poison");
+    replica.start();
+    replica.wait_for_log("repaired");
+    wait_until("all databases are in service", || replica.cluster_info().corrupt.is_empty());
+    assert_eq!(rows(replica, "renamed"), "new");
+    assert_eq!(replica.get("/v1/db/renamed/media/cat").expect(200).body, b"a cat");
+    cluster.assert_same_everywhere();
+}
+
+/// A restarted shipper would begin its segment again, so frequent voids could starve it. It would also begin a new run.
+#[test]
+fn void_does_not_restart_the_backup() {
+    let bucket = TestBucket::new();
+    let options = ClusterOptions::replicas(1).flag("--backup-url", &bucket.url());
+    let cluster = start(options.environment("D3B_TEST_DEADLY", "poison"));
+    let replica = cluster.replica(1);
+    let current_run = || {
+        let slot = replica.try_sql("other", "UPDATE t SET x = x", json!([])).expect(200).slot();
+        wait_for_backup(&cluster, |backup| backup.slot >= Some(slot));
+        bucket.objects("/log/").pop().unwrap().parent().unwrap().to_owned()
+    };
+    let before = current_run();
+    wait_for_void(replica, log_write(replica, "INSERT INTO t VALUES('poison that panics')"));
+    assert_eq!(current_run(), before);
+}
+
 /// The job holds entries whose idempotency keys the drop must save.
 #[test]
 fn drop_of_a_hanging_database_finishes_after_a_restart() {

@@ -17,6 +17,7 @@ pub(crate) mod local_repair;
 pub(crate) mod media_scan;
 pub(crate) mod replay;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -447,6 +448,17 @@ impl Engine {
 
     // Repair.
 
+    /// The databases to repair from a peer: those that are [out of service](Scheduler::out_of_service), and the replacements that
+    /// wait for one.
+    #[must_use]
+    pub fn in_need_of_repair(&self) -> BTreeSet<DatabaseId> {
+        let mut databases = self.scheduler.out_of_service();
+        if !databases.is_empty() {
+            databases.extend(self.router.handovers.blocked(&self.scheduler));
+        }
+        databases
+    }
+
     /// Rejects one of [`Failures::entries`](crate::Failures::entries) instead of executing it, because the cluster has voided it. If a retry
     /// has applied it in the meantime, its database needs a repair.
     ///
@@ -525,6 +537,7 @@ impl Engine {
         let is_repairable = match state {
             RecordState::Idle => self.scheduler.fenced.contains_key(&id),
             RecordState::Suspended => self.scheduler.failures.is_out_of_service(id),
+            RecordState::Waiting => self.router.handovers.blocked(&self.scheduler).contains(&id),
             _ => false,
         };
         // Until the parked entries are queued, later slots are skipped, and a copy up to `after` would lack them.
@@ -569,6 +582,7 @@ impl Engine {
             self.scheduler.clear_failures(id);
             self.readers.watermarks.reset(id, state);
             self.scheduler.fenced.remove(&id);
+            self.router.handovers.set_repaired(id);
             self.store_failures()?;
             self.readers.forget(id);
         }

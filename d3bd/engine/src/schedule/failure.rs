@@ -73,6 +73,10 @@ impl Promise {
     pub fn new(database: DatabaseId) -> Promise {
         Promise { database, is_durable: false, since: Instant::now() }
     }
+
+    pub(super) fn is_recent(&self) -> bool {
+        self.since.elapsed() < VOID_TIMEOUT
+    }
 }
 
 /// The failure state of all databases.
@@ -150,11 +154,6 @@ impl Failures {
             // An operator may void an acknowledged entry, which changes the effects of all later ones.
             entry.effect.take_if(|_| follows_void);
         }
-    }
-
-    /// Whether the cluster is likely to void the entry that stops a database.
-    pub(super) fn expects_void(&self, id: DatabaseId) -> bool {
-        self.poisoned.values().any(|promise| promise.database == id && promise.since.elapsed() < VOID_TIMEOUT)
     }
 
     /// The databases that are out of service until a retry or a repair succeeds.

@@ -33,6 +33,18 @@ pub(crate) struct Handover {
     /// The queue that must be drained first.
     predecessor: Option<DatabaseId>,
     kind: TaskKind,
+    /// Whether a peer's copy has made it unnecessary to build the new database.
+    is_repaired: bool,
+}
+
+/// What a task must inherit from its predecessor, given the later tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Need {
+    Everything,
+    /// The database is dropped.
+    Keys,
+    /// The database, or a later replacement, came from a peer.
+    Nothing,
 }
 
 /// A file task that is not queued yet.
@@ -75,6 +87,7 @@ impl Handovers {
             queue,
             predecessor: ended.or(earlier.filter(|(_, earlier)| precedes(earlier)).map(|(_, earlier)| earlier.queue)),
             kind,
+            is_repaired: false,
         };
         let source = if is_rename { Some(queue) } else { ended };
         let source = source.map_or(InheritanceSource::DroppedKeys, InheritanceSource::Database);
@@ -126,27 +139,50 @@ impl Handovers {
         // In reverse order, because finishing a task may discard an earlier one.
         let finished: Vec<Slot> = self.0.iter().rev().filter_map(|(slot, it)| it.finish(*slot, scheduler)).collect();
         finished.iter().for_each(|slot| drop(self.0.remove(slot)));
-        // Nothing depends on the media of a database that a later task drops.
-        let mut dropped_later = BTreeSet::new();
+        let mut needs = BTreeMap::new();
         for (slot, handover) in self.0.iter_mut().rev() {
-            if handover.kind == TaskKind::Drop {
-                dropped_later.insert(handover.name.clone());
-            }
-            let is_dropped_later = dropped_later.contains(&handover.name);
-            if let Some(released) = &handover.released {
-                dropped_later.remove(released);
-            }
+            let need = match handover.kind {
+                TaskKind::Drop => Need::Keys,
+                _ if handover.is_repaired => Need::Nothing,
+                _ => needs.get(&handover.queue).copied().unwrap_or(Need::Everything),
+            };
+            needs.extend(handover.predecessor.map(|predecessor| (predecessor, need)));
             handover.after.take_if(|after| finished.contains(after));
             let Some(task) = handover.waiting_task(*slot, scheduler).filter(|_| handover.after.is_none()) else {
                 continue;
             };
             if let TaskStage::Blocked = task.stage {
-                handover.start(is_dropped_later, scheduler);
+                handover.start(need, scheduler);
             } else if !scheduler.load().is_changing_catalogue {
                 handover.store_keys(catalogue, scheduler)?;
             }
         }
         Ok(())
+    }
+
+    /// The new databases that wait for a predecessor which is out of service. Peers no longer have that one, so only a repair
+    /// of its successor can help.
+    pub fn blocked(&self, scheduler: &Scheduler) -> BTreeSet<DatabaseId> {
+        let is_stuck = |id| {
+            scheduler.failures.is_out_of_service(id)
+                && !expects_void(scheduler, id)
+                && !scheduler.has_state(id, RecordState::Abandoned)
+        };
+        let mut blocked = BTreeSet::new();
+        for handover in self.0.values().filter(|it| it.kind == TaskKind::Create && !it.is_repaired) {
+            if handover.predecessor.is_some_and(|id| is_stuck(id) || blocked.contains(&id)) {
+                blocked.insert(handover.queue);
+            }
+        }
+        blocked
+    }
+
+    /// Records that a peer's copy of a database was installed.
+    pub fn set_repaired(&mut self, id: DatabaseId) {
+        self.0
+            .values_mut()
+            .filter(|it| it.kind == TaskKind::Create && it.queue == id)
+            .for_each(|it| it.is_repaired = true);
     }
 
     /// Whether an unfinished task affects `name`.
@@ -193,7 +229,7 @@ impl Handover {
     }
 
     /// Lets the task run once its predecessor has applied its entries, or cannot apply them.
-    fn start(&self, is_dropped_later: bool, scheduler: &mut Scheduler) {
+    fn start(&self, need: Need, scheduler: &mut Scheduler) {
         let mut inheritance = None;
         if let Some(predecessor) = self.predecessor.filter(|_| !mutant!(ReplacedBeforeItsEntries)) {
             let state = scheduler.record(predecessor).map(|record| record.state);
@@ -203,10 +239,8 @@ impl Handover {
             match scheduler.record(predecessor).filter(|record| record.first().is_some()) {
                 // The replacement or drop may be the operator's way to fix the failure, so it cannot wait for a retry.
                 // It waits for a void, because otherwise no replica would know the outcomes of the queue.
-                Some(record)
-                    if record.state == RecordState::Suspended && !scheduler.failures.expects_void(predecessor) =>
-                {
-                    inheritance = self.inherit_unapplied(predecessor, record, is_dropped_later, scheduler);
+                Some(record) if record.state == RecordState::Suspended && !expects_void(scheduler, predecessor) => {
+                    inheritance = self.inherit_unapplied(predecessor, record, need, scheduler);
                     if inheritance.is_none() {
                         return;
                     }
@@ -238,7 +272,7 @@ impl Handover {
         &self,
         id: DatabaseId,
         record: &DatabaseRecord,
-        is_dropped_later: bool,
+        need: Need,
         scheduler: &Scheduler,
     ) -> Option<Inheritance> {
         let own_task = scheduler.record(self.queue).and_then(|own| own.backlog.next()?.task.as_deref());
@@ -267,7 +301,15 @@ impl Handover {
                 inheritance.unapplied.extend((!entry.has_serial).then(|| KeyRow::of(entry)));
             }
         }
-        (is_predictable || is_dropped_later).then_some(inheritance)
+        match need {
+            _ if is_predictable => Some(inheritance),
+            Need::Everything => None,
+            Need::Keys => Some(inheritance),
+            Need::Nothing => {
+                let reason = "its predecessor failed, and a peer has provided its replacement".to_owned();
+                Some(Inheritance { source: InheritanceSource::Lost(reason), unapplied: Vec::new() })
+            }
+        }
     }
 
     fn store_keys(&self, catalogue: &Database, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
@@ -305,4 +347,9 @@ impl Handover {
             update(task.expect("a waiting queue starts with its task"))
         })
     }
+}
+
+/// Whether the cluster is likely to void the entry that stops a database. A replay has no cluster.
+fn expects_void(scheduler: &Scheduler, id: DatabaseId) -> bool {
+    !scheduler.options.is_replay && scheduler.failures.poisoned.values().any(|it| it.database == id && it.is_recent())
 }

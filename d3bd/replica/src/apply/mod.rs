@@ -610,7 +610,7 @@ impl Applier {
 
     /// Reports changes in out-of-service databases and failed entries to the driver.
     fn report_failures(&mut self) {
-        let corrupt = self.parts.engine.scheduler.out_of_service();
+        let corrupt = self.parts.engine.in_need_of_repair();
         if corrupt != self.reported_corrupt {
             self.parts.published.withdraw_if_contains(|id| self.parts.engine.scheduler.corrupt().contains_key(id));
             self.reported_corrupt = corrupt.clone();

@@ -456,6 +456,18 @@ fn drop_proceeds_if_no_void_comes() {
 }
 
 #[test]
+fn replay_does_not_wait_for_a_void() {
+    let mut lab = with_poison_entry(Slot::ZERO);
+    lab.append(upload("busy", None, InsertMode::Replace));
+    let entries: Vec<_> = lab.log.iter().map(Entry::borrow).collect();
+    let directory = directory_in_memory();
+    let mut replay = crate::Replay::open(directory.path(), crate::ReplayScope::All, Options::default()).unwrap();
+    replay.apply(&entries, |_| None, &PanickingBlobs).unwrap();
+    replay.finish(&PanickingBlobs).unwrap();
+    assert_eq!(replay.mismatches, [].into());
+}
+
+#[test]
 fn replaced_file_is_kept_for_as_long_as_recovery_needs_it() {
     let mut lab = with_poison_entry(Slot::ZERO);
     let replaced = crate::database::path(&lab.databases(), lab.id("shop"));
