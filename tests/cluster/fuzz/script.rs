@@ -61,7 +61,7 @@ pub enum Step {
         stall: Stall,
         race: Race,
     },
-    /// A write that fails on every replica, so that the cluster must void it. `meanwhile` starts `delay_ms` after it. This needs the
+    /// A write that fails on every replica, so that the cluster must void it. Its steps start `delay_ms` after it. This needs the
     /// test hooks of a build with debug assertions.
     Poison {
         db: String,

@@ -273,7 +273,7 @@ fn replacement_of_a_database_that_fails_on_one_replica_comes_from_a_peer() {
     cluster.assert_same_everywhere();
 }
 
-/// A restarted shipper would begin its segment again, so frequent voids could starve it. It would also begin a new run.
+/// A restarted shipper would start its segment again, so frequent voids could starve it. It would also start a new run.
 #[test]
 fn void_does_not_restart_the_backup() {
     let bucket = TestBucket::new();
