@@ -104,6 +104,8 @@ define_mutants! {
         ConfigurationAdoptedUnchosen,
         /// A leader proposes entries after a configuration that is not yet chosen.
         ProposalsAfterConfiguration,
+        /// A leader that found a configuration in phase 1 keeps its ballot, although it has ignored the later slots.
+        BallotKeptWithoutBarrier,
     }
 
     /// Mutants of the driver.

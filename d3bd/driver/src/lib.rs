@@ -168,8 +168,6 @@ pub struct Driver<S, D> {
     repairs: Repairs,
     /// The snapshot that this replica has requested or is downloading.
     catch_up: Option<CatchUp>,
-    /// See [`DriverStatus::term`].
-    term: Option<Ballot>,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
@@ -188,7 +186,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             fingerprints: FingerprintStore::default(),
             repairs: Repairs::default(),
             catch_up: None,
-            term: None,
             local: Local {
                 stage: Stage::Adopting,
                 now,
@@ -398,7 +395,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             // The engine stops before a poison entry, and can resume if the cluster has since voided it.
             active.apply_next(ctx);
         });
-        self.term = self.current_term();
         Ok(std::mem::take(&mut self.local.effects))
     }
 

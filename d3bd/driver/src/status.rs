@@ -125,9 +125,6 @@ pub struct DriverStatus {
     pub leader: Option<ReplicaId>,
     /// The highest promised ballot.
     pub ballot: Ballot,
-    /// The ballot with which this replica became the leader, if it still is. The term continues while it wins the new ballot that
-    /// a configuration change requires, so that voids cannot keep restarting the leader's background work.
-    pub term: Option<Ballot>,
     /// The local commit index.
     pub commit: Slot,
     /// The last applied slot.
@@ -296,16 +293,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         }
     }
 
-    pub(crate) fn current_term(&self) -> Option<Ballot> {
-        let core = &self.local.stage.as_active().filter(|active| active.removed.is_none())?.core;
-        match core.role() {
-            Role::Leader => self.term.or(Some(core.promised())),
-            // Only a configuration change turns a leader directly into a candidate.
-            Role::Candidate => self.term,
-            Role::Follower | Role::PreCandidate => None,
-        }
-    }
-
     fn phase(&self) -> Phase {
         match &self.local.stage {
             Stage::Active(active) => match (&active.removed, active.core.role()) {
@@ -351,7 +338,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             catch_up: self.catch_up.as_ref().map(|catch_up| catch_up.progress),
             leader,
             ballot,
-            term: self.current_term(),
             commit,
             applied,
             last: core.as_ref().map_or(start.last, |core| core.last),

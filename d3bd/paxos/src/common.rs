@@ -275,10 +275,13 @@ impl<S: Storage> Common<S> {
         let accepted = match kind {
             // A response identifies its request, so it is valid even if the sender has not adopted this configuration
             // yet.
-            (MessageKind::Response, order) => match &envelope.message {
-                Message::Superseded { .. } => known && order == Ordering::Greater,
-                _ => known,
-            },
+            (MessageKind::Response, _) => known,
+            // A read index depends only on the leader's configuration, and the follower learns that from the log.
+            (MessageKind::Request, Ordering::Less)
+                if known && matches!(envelope.message, Message::ReadIndex { .. }) =>
+            {
+                true
+            }
             (MessageKind::Request, Ordering::Less) => return MessageAction::Superseded,
             (MessageKind::Request, Ordering::Equal) => known && self.may_respond(&envelope.message),
             // The sender has a newer configuration, which this replica will learn later. Leadership is never

@@ -314,6 +314,11 @@ impl Leader {
         self.advance(common);
     }
 
+    /// Repeats the current heartbeat round. Followers that adopted a configuration before this replica have rejected it.
+    pub(crate) fn poll_all(&mut self) {
+        self.send_to_all = true;
+    }
+
     /// Handles a lost connection to a follower.
     pub(crate) fn on_follower_reset(&mut self, id: ReplicaId) {
         let Some(peer) = self.peers.get_mut(&id) else { return };

@@ -174,11 +174,12 @@
 //! 2. Once the configuration is chosen, each replica that holds it **adopts** it: the replica persists it, and switches
 //!    to it when it is durable. Until then, the replica's commit index does not pass that slot, and the replica does
 //!    not campaign.
-//! 3. After adopting a configuration, the leader picks a **new ballot** and runs phase 1 with the new quorum.
+//! 3. After adopting a configuration, the leader picks a **new ballot** and runs phase 1 with the new quorum. It keeps
+//!    its ballot only if it proposed the configuration itself and the members are the same, as in a void (scene 23).
 //!
-//! Every message carries the sender's epoch. A replica rejects requests from an older epoch and responds with its own
-//! configuration ([`Message::Superseded`](message::Message::Superseded)). It serves requests from a newer epoch.
-//! Responses are valid regardless of the sender's epoch.
+//! Every message carries the sender's epoch. A replica rejects requests from an older epoch, except a member's request
+//! for a read index, and responds with its own configuration ([`Message::Superseded`](message::Message::Superseded)). It
+//! serves requests from a newer epoch. Responses are valid regardless of the sender's epoch.
 //!
 //! *Safety argument.* The claim is the same as above, with "quorum" now meaning a quorum of the configuration that
 //! governs the slot: if a value is chosen in a slot, every later ballot proposes either that value or nothing there. A
@@ -207,6 +208,11 @@
 //!    configuration with epoch e + 1 on a minority, in a later slot. The next leader may find and re-propose it, but it
 //!    has no effect because its epoch is not above the adopted one. A replica that receives both in one run discards
 //!    the second when it adopts the first.
+//!
+//! *Why a leader may keep its ballot.* The ballot then also belongs to epoch e + 1, and needs a phase 1 for the slots
+//! above t. It already has one: its promises cover all later slots, and come from a quorum of the same members. They
+//! reported nothing there that could be chosen, because the leader proposed slot t after its barrier. This does not hold
+//! for a leader that found the configuration in phase 1 and ignored the rest.
 //!
 //! *Why responses from any epoch are valid.* A response identifies the ballot, nonce or read that it belongs to. A
 //! promise binds an acceptor, not a configuration: the acceptor reports its records truthfully, and rejects lower

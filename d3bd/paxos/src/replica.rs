@@ -279,7 +279,12 @@ impl<S: Storage> Replica<S> {
                     follower.on_behind(&mut self.common, from, ballot, base);
                 }
             }
-            Message::Superseded { configuration } => self.common.reply(Reply::Superseded { configuration }),
+            Message::Superseded { configuration } => {
+                // This replica may have adopted the configuration since it sent the request.
+                if envelope.epoch > self.common.configuration.epoch {
+                    self.common.reply(Reply::Superseded { configuration });
+                }
+            }
         }
         Ok(())
     }
@@ -310,11 +315,19 @@ impl<S: Storage> Replica<S> {
         Ok(())
     }
 
-    /// Switches to a configuration that is chosen and locally durable. A ballot belongs to a single configuration, so a
-    /// leader must win a new ballot with a quorum of the new one.
+    /// Switches to a configuration that is chosen and locally durable. A ballot belongs to a single membership, so a
+    /// leader must win a new one if the members change. It must also do so if it only found the configuration in phase 1,
+    /// because it has then ignored the later slots.
     fn adopt(&mut self, configuration: Configuration) -> Result<(), StorageError> {
+        let keeps_members = configuration.members == self.common.configuration.members;
         self.common.configuration = configuration;
-        match &self.state {
+        match &mut self.state {
+            RoleState::Leader(leader)
+                if keeps_members && (leader.barrier_chosen() || mutant!(BallotKeptWithoutBarrier)) =>
+            {
+                leader.poll_all();
+                Ok(())
+            }
             RoleState::Leader(_) => self.start_campaign(),
             RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 self.follow(None);

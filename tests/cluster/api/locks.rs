@@ -107,6 +107,22 @@ fn lock_blocks_only_writers_of_its_database() {
 }
 
 #[test]
+fn void_in_another_database_keeps_the_leader_and_the_lock() {
+    let options = ClusterOptions::default().flag("--lock-idle-timeout", "50s");
+    let cluster = Cluster::with(options.environment("D3B_TEST_DEADLY", "poison"));
+    ["shop", "other"].iter().for_each(|db| cluster.create_with(db, "t(n)"));
+    let [mut holder, mut writer] = [0, 1].map(|index| Connection::to(&cluster, index));
+    holder.run("BEGIN IMMEDIATE; SELECT count(*) FROM t");
+    let ballot = cluster.replica(1).cluster_info().ballot;
+    let poison = json!({ "sql": "INSERT INTO t VALUES('poison that panics')" });
+    cluster.replica(1).post("/v1/db/other/query?timeout=40s", &poison).expect_error(Code::Voided);
+    writer.run("PRAGMA busy_timeout = 0");
+    writer.fails("INSERT INTO t VALUES(2)", LOCKED);
+    holder.run("INSERT INTO t VALUES(1); COMMIT");
+    assert_eq!(cluster.replica(1).cluster_info().ballot, ballot);
+}
+
+#[test]
 fn idle_holder_is_evicted_and_then_validated() {
     let (_cluster, [mut holder, mut writer, _]) = shop("300ms");
     holder.run("BEGIN IMMEDIATE; UPDATE t SET n = n + 1");

@@ -277,7 +277,7 @@ fn replacement_of_a_database_that_fails_on_one_replica_comes_from_a_peer() {
 #[test]
 fn void_does_not_restart_the_backup() {
     let bucket = TestBucket::new();
-    let options = ClusterOptions::replicas(1).flag("--backup-url", &bucket.url());
+    let options = ClusterOptions::default().flag("--backup-url", &bucket.url());
     let cluster = start(options.environment("D3B_TEST_DEADLY", "poison"));
     let replica = cluster.replica(1);
     let current_run = || {

@@ -88,6 +88,7 @@ scenes! {
     removed_replica: "20-a-removed-replica",
     candidate_of_an_old_configuration: "21-a-candidate-of-an-old-configuration",
     behind_a_cut_log: "22-behind-a-cut-log",
+    void: "23-a-void",
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The commands of a scene.
 
 use d3b::{ReplicaId, Slot};
-use d3b_paxos::types::Change;
+use d3b_paxos::types::{Change, Void};
 use d3b_sim::network::Link;
 use d3b_sim::paxos::disk_of;
 
@@ -50,8 +50,8 @@ pub enum SceneCommand {
     Reset(ReplicaId),
     /// `transfer 1 2`: asks replica 1 to transfer leadership to replica 2.
     Transfer(ReplicaId, ReplicaId),
-    /// `add 1 4`, `promote 1 4`, `remove 1 3`: requests a membership change from replica 1. The string labels it in the
-    /// trace.
+    /// `add 1 4`, `promote 1 4`, `remove 1 3`: requests a membership change from replica 1. `void 1 2` asks it to void
+    /// slot 2. The string labels the change in the trace.
     Change(ReplicaId, Change, String),
     /// `join 4 1`: starts a new replica with the configuration of replica 1.
     Join(ReplicaId, ReplicaId),
@@ -109,6 +109,10 @@ pub fn parse(line: &str) -> Result<SceneCommand, String> {
         [verb @ ("add" | "promote" | "remove"), at, member] => {
             let id = replica(member)?;
             SceneCommand::Change(replica(at)?, change(verb, id), format!("{verb} {id}"))
+        }
+        ["void", at, voided] => {
+            let void = Void { slot: slot(voided)?, unpromised: Vec::new() };
+            SceneCommand::Change(replica(at)?, Change::Void(void), format!("void {voided}"))
         }
         ["join", at, member] => SceneCommand::Join(replica(at)?, replica(member)?),
         ["cut", at, base] => SceneCommand::Cut(replica(at)?, slot(base)?),

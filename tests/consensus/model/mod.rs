@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use d3b::mutants::Mutant;
-use d3b::{ReplicaId, effort};
-use d3b_paxos::types::Change;
+use d3b::{ReplicaId, Slot, effort};
+use d3b_paxos::types::{Change, Void};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use scene::Scene;
@@ -226,6 +226,12 @@ fn from_three_to_two() -> Scene {
     Scene { founders: 3, changes: vec![remove(3)], ..from_two_to_three() }
 }
 
+/// A change that keeps the members, and therefore the ballot of the leader that proposes it.
+fn void() -> Scene {
+    let changes = vec![Change::Void(Void { slot: Slot(1), unpromised: Vec::new() })];
+    Scene { changes, nacks: false, ..two_campaigns() }
+}
+
 #[test]
 fn two_campaigns_with_two_values() {
     check("two campaigns, two values", two_campaigns());
@@ -358,6 +364,20 @@ fn membership_changes_learned_out_of_band() {
     }
 }
 
+#[test]
+fn voids() {
+    check("a void", Scene { proposals: 1, ..void() });
+    if effort::is_full() {
+        check("a void, two values", void());
+        check("a void and a read", Scene { proposals: 1, reads: 1, ..void() });
+        check("a void, slow disks", Scene { proposals: 1, fast_disks: false, ..void() });
+        check("a void and a crash", Scene { proposals: 1, crashes: 1, ..void() });
+        check("a void, learned out of band", Scene { proposals: 1, configurations_learned: 1, ..void() });
+        let changes = void().changes.into_iter().chain([remove(3)]).collect();
+        check("a void and a removal", Scene { proposals: 1, changes, ..void() });
+    }
+}
+
 /// Two leaders propose the next configuration in different slots.
 #[test]
 fn competing_membership_changes() {
@@ -383,6 +403,8 @@ fn catches_mutants() {
             Mutant::WipedDiskVotes => wiped(),
             Mutant::OldDiskVotes => old_disk(),
             Mutant::ConfigurationAdoptedUnchosen | Mutant::ProposalsAfterConfiguration => from_two_to_three(),
+            // Needs two values and slow disks, which is too many states. The random schedules catch it.
+            Mutant::BallotKeptWithoutBarrier => continue,
             _ => panic!("no scene for {mutant:?}"),
         };
         check_mutant(mutant, scene);

@@ -3,7 +3,7 @@
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{
-    Ballot, Change, ChangeError, Configuration, Entry, Epoch, LogTime, Payload, ProposalId, ReadId, Stamp,
+    Ballot, Change, ChangeError, Configuration, Entry, Epoch, LogTime, Payload, ProposalId, ReadId, Stamp, Void,
 };
 use d3b_paxos::{Input, Reply, Role};
 use d3b_sim::paxos::{CLOCK_MS, MemoryLog, disk_of, founding};
@@ -17,6 +17,10 @@ fn add(id: u32) -> Change {
 
 fn remove(id: u32) -> Change {
     Change::Remove { id: ReplicaId(id) }
+}
+
+fn void(slot: u64) -> Change {
+    Change::Void(Void { slot: Slot(slot), unpromised: Vec::new() })
 }
 
 /// A configuration entry whose log time matches its slot.
@@ -123,6 +127,22 @@ fn candidate_stops_at_newer_configuration() {
     assert!(status.changing && !status.barrier_chosen);
 }
 
+/// Its predecessor has kept its ballot, and may have chosen the entry in slot 2.
+#[test]
+fn leader_that_finds_a_void_needs_a_new_ballot() {
+    let voided = founding(3).changed(&void(1), Slot(1)).unwrap();
+    let mut core = SingleCore::new(3);
+    let own = core.campaign();
+    core.settle();
+    let mut found = vec![record(1, ballot(0, 3), ""), record(2, ballot(0, 3), "after the void")];
+    found[0].entry = entry_of(&voided);
+    core.receive(2, promise(own, 0, 1, found));
+    core.settle();
+    core.receive(2, accepted(own, 1, 1));
+    core.settle();
+    assert_eq!((core.role(), core.replica.configuration()), (Role::Candidate, &voided));
+}
+
 #[test]
 fn commit_after_restart_covers_adopted_configuration() {
     let added = founding(3).changed(&add(4), Slot(2)).unwrap();
@@ -210,6 +230,14 @@ fn removed_leader_is_rejected() {
     assert_eq!((core.replica.promised(), core.replica.status().last), (Ballot::ZERO, Slot(4)));
     core.receive(3, Message::Prepare { ballot: theirs, from: Slot(5) });
     assert_eq!(core.outgoing(), [], "the sender is not a member of this configuration");
+}
+
+#[test]
+fn late_announcement_is_not_invalid() {
+    let adopted = founding(3).changed(&void(1), Slot(4)).unwrap();
+    let mut core = SingleCore::on(3, log_after(&adopted), 0, |_| {});
+    core.receive_in_epoch(1, 2, Message::Superseded { configuration: Box::new(adopted) });
+    assert_eq!((core.ready().replies, core.replica.dropped()), (vec![], 0));
 }
 
 #[test]

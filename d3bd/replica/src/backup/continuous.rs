@@ -20,6 +20,7 @@ use d3b_backup::archive::{Header, LOG_BYTES_MAX};
 use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry, Repository};
 use d3b_backup::retention::{BaseSnapshot, DatabaseSource, RetentionTask, SnapshotUpload};
 use d3b_backup::shipper::{LogSource, Shipper, last_unavailable};
+use d3b_driver::Phase;
 use d3b_driver::entries::{Needed, operation_on_files};
 use d3b_engine::reader::Demand;
 use d3b_paxos::types::{Ballot, Payload, Record};
@@ -65,14 +66,14 @@ pub(crate) async fn watch(backups: Arc<Backups>, published: PublishedSnapshot, m
             }
             drop(std::mem::replace(&mut held, published.reserve(first_needed(&backups, settings))));
         }
-        if let (Some(ballot), Some(cluster)) = (status.term, status.cluster)
-            && led != Some(ballot)
+        if let (Phase::Leader, Some(cluster)) = (&status.phase, status.cluster)
+            && led != Some(status.ballot)
         {
             let term = Arc::new(Term {
                 backups: Arc::clone(&backups),
                 repository: settings.repository(cluster.to_string()),
                 settings: settings.clone(),
-                ballot,
+                ballot: status.ballot,
                 stop: Arc::clone(&stop),
                 runtime: tokio::runtime::Handle::current(),
                 state: Mutex::default(),
@@ -81,7 +82,7 @@ pub(crate) async fn watch(backups: Arc<Backups>, published: PublishedSnapshot, m
             });
             let thread = std::thread::Builder::new().name("d3bd-backup".to_owned());
             thread.spawn(move || term.run()).map_err(|error| format!("cannot spawn a thread: {error}"))?;
-            led = Some(ballot);
+            led = Some(status.ballot);
         }
         Ok(Next::After(POLL_INTERVAL))
     };
@@ -197,7 +198,7 @@ impl Term {
 
     fn has_ended(&self) -> bool {
         let status = self.backups.driver.status.borrow();
-        self.stop.asked() || status.term != Some(self.ballot)
+        self.stop.asked() || status.ballot != self.ballot || status.phase != Phase::Leader
     }
 
     /// Waits for `pause`, or until `is_due`. Returns false once the term has ended.
@@ -450,8 +451,7 @@ impl DatabaseSource for Term {
         // A restore takes a snapshot that starts after the stored log for evidence of lost segments. If the shipper
         // is failing, the snapshot is still better than none.
         let is_shipped = || self.state().shipped >= Some(header.from);
-        self.wait(ROUND, || is_shipped() || self.state().errors[SHIPPER].is_some());
-        if self.has_ended() {
+        if !self.wait(ROUND, || is_shipped() || self.state().errors[SHIPPER].is_some()) {
             return Err(stopping());
         }
         self.incidents.store(incidents, Ordering::Relaxed);

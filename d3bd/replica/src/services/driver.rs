@@ -110,13 +110,13 @@ impl DriverClient {
     /// Returns whether this replica believes it is the leader. Use a read index to confirm that this is current.
     #[must_use]
     pub fn leads(&self) -> bool {
-        self.status().term.is_some()
+        self.status().phase == Phase::Leader
     }
 
     /// Waits until [`Self::leads`] differs from `leads`.
     pub async fn leadership_changed(&self, leads: bool) {
         let mut status = self.status.clone();
-        if status.wait_for(|status| status.term.is_some() != leads).await.is_err() {
+        if status.wait_for(|status| (status.phase == Phase::Leader) != leads).await.is_err() {
             std::future::pending().await
         }
     }

@@ -130,10 +130,12 @@ impl LogOracle {
         self.configurations.range(..slot).next_back().expect("slot 0 holds no record").1
     }
 
-    /// Whether a quorum has accepted `slot` at `ballot`. Ballots from an earlier configuration cannot choose a value.
+    /// Whether a quorum has accepted `slot` at `ballot`. Ballots from an earlier membership cannot choose a value.
     fn has_quorum(&self, slot: Slot, ballot: Ballot) -> bool {
         let (governing, (_, acceptors)) = (self.governing(slot), &self.accepted[&(slot, ballot)]);
-        self.epoch_of(ballot).is_none_or(|epoch| epoch >= governing.epoch)
+        let earlier = self.configurations.range(..slot).rev().map(|(_, configuration)| configuration);
+        let mut same_members = earlier.take_while(|configuration| configuration.members == governing.members);
+        self.epoch_of(ballot).is_none_or(|epoch| same_members.any(|configuration| epoch >= configuration.epoch))
             && acceptors.iter().filter(|id| governing.votes(**id)).count() >= governing.majority()
     }
 
