@@ -448,11 +448,12 @@ impl Engine {
 
     // Repair.
 
-    /// The databases to repair from a peer: those that are [out of service](Scheduler::out_of_service), and the replacements that
-    /// wait for one.
+    /// The databases to repair from a peer: the corrupt ones, those whose jobs keep failing, and the replacements that wait
+    /// for one.
     #[must_use]
     pub fn in_need_of_repair(&self) -> BTreeSet<DatabaseId> {
-        let mut databases = self.scheduler.out_of_service();
+        let corrupt = self.scheduler.corrupt().keys().copied();
+        let mut databases: BTreeSet<DatabaseId> = corrupt.chain(self.scheduler.failures.out_of_service()).collect();
         if !databases.is_empty() {
             databases.extend(self.router.handovers.blocked(&self.scheduler));
         }

@@ -43,7 +43,7 @@ pub use describe::{DatabasePage, Describer};
 pub use outcomes::LastOutcomes;
 pub use pool::cancel_token::CancelToken;
 pub use pool::connection::{ReadConnection, STEPS_PER_CALL};
-pub use pool::{Pool, filter_functions, timed_out};
+pub use pool::{Fence, Pool, filter_functions, timed_out};
 pub use progress::{CommitProgress, Demand};
 pub use query::Queries;
 pub use query::cache::Kind;
@@ -125,9 +125,9 @@ impl ReadServices {
         })
     }
 
-    /// Stops serving reads from a corrupt database. For the catalogue, every read that needs it then fails.
-    pub fn fence(&self, id: DatabaseId, reason: &str) {
-        self.pool.fence(id, reason);
+    /// Takes a database out of service. For the catalogue, every read that needs it then fails.
+    pub fn fence(&self, id: DatabaseId, fence: Fence, reason: &str) {
+        self.pool.fence(id, fence, reason);
         self.evict(id);
     }
 

@@ -34,8 +34,8 @@ use foldhash::HashMap;
 use crate::catalogue::file_task::TaskKind;
 use crate::database::storage::files::fenced_rejection;
 use crate::error::{ApplyError, Corruption, CorruptionKind, DatabaseError, FailureKind, Fatal};
-use crate::reader::Readers;
 use crate::reader::progress::Overview;
+use crate::reader::{Fence, Readers};
 use crate::{Blobs, Options};
 use failure::{Failures, Promise};
 use job::{Ending, Job, JobFailure};
@@ -275,12 +275,6 @@ impl Scheduler {
         &self.fenced
     }
 
-    /// The databases that a copy from a peer could return to service: the corrupt ones, and those whose jobs keep failing.
-    #[must_use]
-    pub fn out_of_service(&self) -> BTreeSet<DatabaseId> {
-        self.corrupt().keys().copied().chain(self.failures.out_of_service()).collect()
-    }
-
     /// Returns the in-service databases in which a checksum mismatch was detected since the last call, each with a
     /// description. A report about the catalogue is kept for [`crate::is_corruption_reported`].
     #[must_use]
@@ -498,8 +492,7 @@ impl Scheduler {
 
     fn take_out_of_service(&self, id: DatabaseId, reason: &str) {
         tracing::error!(database = %id, reason, "database taken out of service on this replica; see d3b-recovery(7)");
-        self.readers.fence(id, reason);
-        self.readers.pool.set_behind(id);
+        self.readers.fence(id, Fence::Behind, reason);
     }
 
     /// See [`Engine::abandon_hung_jobs`](crate::Engine::abandon_hung_jobs).
@@ -567,7 +560,7 @@ impl Scheduler {
     /// Stops serving a corrupt database. Its entries are rejected until a repair starts.
     pub(crate) fn fence(&mut self, id: DatabaseId, corruption: Corruption) {
         tracing::error!(database = %id, reason = corruption.reason, "database is corrupt; taking it out of service on this replica");
-        self.readers.fence(id, &corruption.reason);
+        self.readers.fence(id, Fence::Corrupt, &corruption.reason);
         self.fenced.entry(id).or_insert(corruption);
         self.failures.unsynced.remove(&id);
         self.clear_failures(id);

@@ -136,11 +136,11 @@ fn retries_unreadable_upload() {
     lab.files.0.insert(blob.digest, path.with_extension("lost"));
     lab.append(upload("shop", Some(blob), InsertMode::CreateOnly));
     results(&lab.one(sql("other", &["SELECT 1"])));
-    assert_eq!(lab.engine().scheduler.out_of_service().len(), 1);
+    assert_eq!(lab.engine().in_need_of_repair().len(), 1);
     lab.files.0.insert(blob.digest, path);
     lab.engine().scheduler.retry_suspended(true);
     catalogue_result(&lab.finish()[0]);
-    assert!(lab.engine().scheduler.out_of_service().is_empty());
+    assert!(lab.engine().in_need_of_repair().is_empty());
 }
 
 #[test]

@@ -211,7 +211,7 @@ fn old_name_of_a_fenced_database_needs_a_repair() {
     catalogue_result(&lab.one(rename("shop", "store")));
     // Without its keys, this replica could execute a retry that its peers recognize.
     let (next, _) = catalogue_result(&lab.one(create("shop")));
-    assert_eq!(lab.engine().scheduler.out_of_service(), [id, next].into());
+    assert_eq!(lab.engine().in_need_of_repair(), [id, next].into());
 }
 
 #[test]

@@ -50,7 +50,7 @@ pub(crate) fn open_engine(
         let reason = format!("its catalogue is corrupt: {reason}");
         let engine = Engine::open(&data_dir.join(PLACEHOLDER), options)?;
         // An empty catalogue has no accounts, which would let every client in.
-        engine.readers().fence(d3b::DatabaseId::catalogue(), &reason);
+        engine.readers().fence(d3b::DatabaseId::catalogue(), d3b_engine::reader::Fence::Corrupt, &reason);
         return Ok((engine, Some(reason)));
     }
     // A different SQLite version could compute values other than those that clients have seen.

@@ -5,7 +5,7 @@ pub(crate) mod connection;
 pub mod filter_functions;
 pub(crate) mod quick;
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -49,17 +49,24 @@ struct PoolState {
     /// Number of open connections, in use or idle.
     open: usize,
     /// Fenced databases, each with the reason.
-    fenced: BTreeMap<DatabaseId, String>,
-    /// Fenced databases whose files are intact, see [`Pool::set_behind`].
-    behind: HashSet<DatabaseId>,
+    fenced: BTreeMap<DatabaseId, (Fence, String)>,
     /// When a database was last fenced.
     fenced_at: Option<Instant>,
-    /// Fenced databases whose intact parts may be read, see [`Pool::allow_degraded_reads`].
-    degraded: HashSet<DatabaseId>,
     /// Incremented when a database's file may be replaced or deleted. Connections that were in use then are not reused.
     epoch: u64,
     /// Time of the last sweep for expired idle connections.
     closed_at: Option<Instant>,
+}
+
+/// What may still be done with a database that is out of service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fence {
+    /// Its file may be neither read nor copied.
+    Corrupt,
+    /// Its intact parts may be read. See [`Pool::allow_degraded_reads`].
+    Degraded,
+    /// Its file is intact, and may be read and copied. Its queue has entries that it cannot apply yet.
+    Behind,
 }
 
 struct Idle {
@@ -78,13 +85,11 @@ impl Pool {
         }
     }
 
-    /// Stops serving a corrupt database.
-    pub(crate) fn fence(&self, id: DatabaseId, reason: &str) {
+    /// Takes a database out of service.
+    pub(crate) fn fence(&self, id: DatabaseId, fence: Fence, reason: &str) {
         let mut state = self.lock();
-        state.fenced.insert(id, reason.to_owned());
+        state.fenced.insert(id, (fence, reason.to_owned()));
         state.fenced_at = Some(Instant::now());
-        state.degraded.remove(&id);
-        state.behind.remove(&id);
         state.close_all(id);
         self.freed.notify_all();
     }
@@ -92,27 +97,19 @@ impl Pool {
     /// Allows reads of the intact parts of a fenced database, for when it is corrupt on every replica. The caller must
     /// ensure that clients accept stale data.
     pub fn allow_degraded_reads(&self, id: DatabaseId) {
-        let mut state = self.lock();
-        if state.fenced.contains_key(&id) {
-            state.degraded.insert(id);
+        if let Some((fence @ Fence::Corrupt, _)) = self.lock().fenced.get_mut(&id) {
+            *fence = Fence::Degraded;
         }
     }
 
-    /// Records that a fenced database is intact, and only has entries in its queue that it cannot apply yet.
-    pub(crate) fn set_behind(&self, id: DatabaseId) {
-        self.allow_degraded_reads(id);
-        self.lock().behind.insert(id);
-    }
-
-    /// Like [`Pool::fenced`], unless the database is only [behind](Pool::set_behind).
+    /// Like [`Pool::fenced`], unless the database is only [behind](Fence::Behind).
     pub(crate) fn distrusted(&self, id: DatabaseId) -> Option<String> {
-        let state = self.lock();
-        state.fenced.get(&id).filter(|_| !state.behind.contains(&id)).cloned()
+        self.lock().fenced.get(&id).filter(|(fence, _)| *fence != Fence::Behind).map(|(_, reason)| reason.clone())
     }
 
     /// Returns the reason if this replica has fenced the database.
     pub fn fenced(&self, id: DatabaseId) -> Option<String> {
-        self.lock().fenced.get(&id).cloned()
+        self.lock().fenced.get(&id).map(|(_, reason)| reason.clone())
     }
 
     /// When corruption was last detected in any database.
@@ -159,15 +156,13 @@ impl Pool {
 
     /// The databases that this replica has fenced, each with the reason.
     pub fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
-        self.lock().fenced.clone()
+        self.lock().fenced.iter().map(|(id, (_, reason))| (*id, reason.clone())).collect()
     }
 
     /// Forgets a dropped database.
     pub(crate) fn forget(&self, id: DatabaseId) {
         let mut state = self.lock();
         state.fenced.remove(&id);
-        state.degraded.remove(&id);
-        state.behind.remove(&id);
         state.close_all(id);
         self.freed.notify_all();
     }
@@ -189,7 +184,7 @@ impl Pool {
     pub(crate) fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
         let mut state = self.lock();
         loop {
-            if let Some(reason) = state.fenced.get(&id).filter(|_| !state.degraded.contains(&id)) {
+            if let Some((Fence::Corrupt, reason)) = state.fenced.get(&id) {
                 return Err(fenced_rejection(reason));
             }
             if let Some(idle) = state.idle.get_mut(&id).and_then(Vec::pop) {

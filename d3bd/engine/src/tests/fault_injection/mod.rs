@@ -197,7 +197,7 @@ impl Trial<'_> {
             self.apply(false).unwrap();
         }
         assert!(
-            self.lab.engine().scheduler.out_of_service().is_empty(),
+            self.lab.engine().in_need_of_repair().is_empty(),
             "{context}: {:?}",
             self.lab.engine().scheduler.corrupt()
         );
@@ -302,7 +302,7 @@ fn replacing_or_dropping_failing_database_preserves_its_keys() {
             let applied = apply_with_fault(&mut lab, busy, fault);
             check_code(&applied[0], Code::DatabaseFenced);
             assert_eq!(applied.last().unwrap().executed_at, Slot(5), "other replicas may have executed it");
-            assert!(lab.engine().scheduler.out_of_service().is_empty());
+            assert!(lab.engine().in_need_of_repair().is_empty());
             assert_eq!(lab.engine().checkpoint().unwrap().0, lab.log.len() as u64);
             assert!(!crate::database::path(&lab.databases(), busy).exists());
             assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
@@ -384,7 +384,7 @@ fn drop_frees_space_for_waiting_database() {
     lab.restart();
     lab.catch_up(100);
     lab.engine().checkpoint().unwrap();
-    assert!(lab.engine().scheduler.out_of_service().is_empty());
+    assert!(lab.engine().in_need_of_repair().is_empty());
     assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
 }
 
@@ -425,10 +425,33 @@ fn poison_entry_is_not_retried_after_restart_and_can_be_voided() {
     assert!(lab.catch_up(100).iter().all(|applied| ![6, 7].contains(&applied.slot.0)));
     lab.engine().void(failed).unwrap();
     check_code(&lab.finish()[0], Code::Voided);
-    assert!(lab.engine().scheduler.failures.entries().is_empty() && lab.engine().scheduler.out_of_service().is_empty());
+    assert!(lab.engine().scheduler.failures.entries().is_empty() && lab.engine().in_need_of_repair().is_empty());
     assert_eq!(lab.value("busy", "SELECT group_concat(x) FROM t"), Value::Text("before,after".to_owned()));
     lab.log[5].voided = true;
     assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
+}
+
+/// A snapshot would otherwise fail, or a backup omit the database, depending on when it looks.
+#[test]
+fn failing_database_is_never_taken_for_corrupt() {
+    let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+    let id = lab.id("busy");
+    let pool = lab.engine().readers().pool.clone();
+    let blob = lab.blob(b"INSERT INTO t VALUES('poison')");
+    for _ in 0..20 {
+        lab.append(DatabaseOperation::Script(ScriptText::Blob(blob)).on(name("busy")));
+        let mut is_distrusted = false;
+        std::thread::scope(|scope| {
+            let failing = scope.spawn(|| apply_jobs(&mut lab, |job, _| job.run(&PanickingBlobs)));
+            while !failing.is_finished() {
+                is_distrusted |= pool.distrusted(id).is_some();
+            }
+        });
+        assert!(pool.fenced(id).is_some() && !is_distrusted);
+        let failed = lab.engine().scheduler.failures.entries()[0];
+        lab.engine().void(failed).unwrap();
+        check_code(&lab.finish()[0], Code::Voided);
+    }
 }
 
 #[test]
@@ -503,7 +526,7 @@ fn no_promise_for_possibly_acknowledged_entry() {
     assert!(matches!(lab.engine().scheduler.failures.entries()[..], [entry] if !entry.is_promised));
     lab.engine().scheduler.retry_suspended(true);
     results(&lab.finish()[0]);
-    assert!(lab.engine().scheduler.out_of_service().is_empty());
+    assert!(lab.engine().in_need_of_repair().is_empty());
 }
 
 #[test]
@@ -527,6 +550,6 @@ fn peer_copy_repairs_persistently_failing_database() {
     peer.engine().readers().images.copy_database(busy, after, &copy, &mut |_| Ok(())).unwrap().unwrap();
     assert!(lab.engine().end_repair(busy, after, Some(&copy)).unwrap().is_some());
     results(&lab.finish()[0]);
-    assert!(lab.engine().scheduler.failures.entries().is_empty() && lab.engine().scheduler.out_of_service().is_empty());
+    assert!(lab.engine().scheduler.failures.entries().is_empty() && lab.engine().in_need_of_repair().is_empty());
     assert_eq!(lab.fingerprints(), peer.fingerprints());
 }
