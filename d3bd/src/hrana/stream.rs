@@ -81,8 +81,14 @@ pub(super) struct Stream {
     memory: Memory,
     /// Covers the copies of stored SQL.
     copies: Memory,
-    untimed_items: u8,
-    slice_started_at: Option<Instant>,
+    slice: TimeSlice,
+}
+
+/// A request's turn on an async thread.
+enum TimeSlice {
+    /// It starts after this many more items.
+    Pending(u8),
+    Started(Instant),
 }
 
 impl Stream {
@@ -106,20 +112,22 @@ impl Stream {
             request: None,
             memory: ctx.result_memory(),
             copies: Memory::new(&ctx.shared.body_memory, ctx.caller.client()),
-            untimed_items: UNTIMED_ITEMS,
-            slice_started_at: None,
+            slice: TimeSlice::Pending(UNTIMED_ITEMS),
         })
     }
 
     /// Lets other tasks run if the request has used its time slice. Every loop over a request's items must call this: an item may
     /// take far longer than its size suggests, without ever waiting.
     pub async fn cooperate(&mut self) {
-        if self.untimed_items > 0 {
-            self.untimed_items -= 1;
-        } else if self.slice_started_at.get_or_insert_with(Instant::now).elapsed() >= TIME_SLICE {
-            tokio::task::yield_now().await;
-            self.slice_started_at = Some(Instant::now());
-        }
+        self.slice = match self.slice {
+            TimeSlice::Pending(0) => TimeSlice::Started(Instant::now()),
+            TimeSlice::Pending(items) => TimeSlice::Pending(items - 1),
+            TimeSlice::Started(at) if at.elapsed() < TIME_SLICE => return,
+            TimeSlice::Started(_) => {
+                tokio::task::yield_now().await;
+                TimeSlice::Started(Instant::now())
+            }
+        };
     }
 
     fn services(&self) -> &Arc<Services> {
