@@ -200,9 +200,8 @@ define_mutants! {
         CreatedRowsOutsideChain,
         /// Virtual table modules keep in-memory state between operations.
         ModulesKeptInMemory,
-        /// Virtual tables flush their buffers at the next savepoint or `COMMIT`, instead of at the end of the
-        /// operation.
-        VirtualTablesFlushLate,
+        /// Virtual tables do not flush their buffers at the end of an operation.
+        VirtualTablesNotFlushed,
         /// Operations are not re-executed after a later operation aborts their shared transaction.
         RolledBackBatchNotReplayed,
         /// Deferred foreign keys are not checked at the end of an operation.

@@ -28,19 +28,6 @@ pub const BUSY_MAX: Duration = Duration::from_secs(5);
 /// Offsets of the file format version bytes in the header: 2 in WAL mode, otherwise 1.
 pub const WAL_MARKS: Range<usize> = 18..20;
 
-// Defined by a patch.
-unsafe extern "C" {
-    fn d3b_disconnect_modules(db: *mut ffi::sqlite3);
-}
-
-/// Discards the state of all virtual table modules, and the cached statements that refer to them. The schema stays loaded.
-pub fn disconnect_modules(connection: &Connection) {
-    debug_assert!(connection.is_autocommit(), "SQLite retains a module until the end of the transaction that used it");
-    connection.flush_prepared_statement_cache();
-    // SAFETY: the handle belongs to an open connection that only this thread uses. Modules are reference-counted.
-    unsafe { d3b_disconnect_modules(connection.handle()) };
-}
-
 /// Makes a new connection load only the `sqlite_d3b_` tables, so that the rest of the schema costs it almost nothing. It must
 /// not change the database.
 ///

@@ -25,7 +25,7 @@ pub mod text;
 
 pub use context::{client_functions, limits, metered, random, reservation, rowids, time_slice, txid};
 pub use schema::{full_text, indexes, missing};
-pub use statement::{arguments, commit_check, guard, prepare};
+pub use statement::{arguments, commit_check, guard, modules, prepare};
 pub use storage::{checksum, disk_space, records, vfs, wal};
 
 /// Whether the limits are lowered so that ordinary test statements reach them.

@@ -16,6 +16,7 @@
 
 struct sqlite3_context;
 struct sqlite3_value;
+struct sqlite3_vtab;
 struct Fts5ExtensionApi;
 struct Fts5Context;
 struct Fts5Tokenizer;
@@ -43,6 +44,8 @@ int64_t d3b_new_rowid(const char *table, int64_t next, int is_retry);
 int64_t d3b_random_rowid(void);
 /* Returns nonzero if the virtual tables of a module can be replicated. */
 int d3b_permit_module(const char *module);
+/* Returns method(table, savepoint), whose SQL has a user's permissions and limits. */
+int d3b_call_module(int (*method)(struct sqlite3_vtab*, int), struct sqlite3_vtab *table, int savepoint);
 
 /* Replacements for built-in SQL functions. */
 typedef void D3bFunction(struct sqlite3_context*, int, struct sqlite3_value**);

@@ -17,15 +17,15 @@ use d3b::{
     Reason, Rejection, Slot, StatementResult, Transaction, mutant,
 };
 use d3b_sqlite::context::{self, OperationContext};
-use d3b_sqlite::error::{OperationError, has_code, sqlite_error, sqlite_failure};
+use d3b_sqlite::error::{OperationError, has_code, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::limits::schema_load_max;
-use d3b_sqlite::records;
-use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
+use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid};
 use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::time_slice::within_cpu_time;
 use d3b_sqlite::txid::TxidSource;
+use d3b_sqlite::{modules, records};
 use rusqlite::ErrorCode;
 
 use crate::database::Database;
@@ -64,24 +64,9 @@ pub(crate) fn execute(
     entry: Entry<'_>,
     file: Option<script::ScriptFile>,
 ) -> rusqlite::Result<Execution> {
-    let execution = match conclude_by_key(database, entry)? {
-        Some(conclusion) => Execution::Done(conclusion),
-        None => execute_fresh(database, entry, &entry.keyed.operation, file)?,
-    };
-    if !database.guard.used_virtual.get() || matches!(execution, Execution::Ended(_)) {
-        return Ok(execution);
-    }
-    // FTS3 and FTS4 merge segments during COMMIT, which a dry run cannot predict. An operation that used a virtual
-    // table therefore commits before it is acknowledged, and a data-dependent failure becomes its outcome.
-    let Err(error) = database.commit() else { return Ok(execution) };
-    let is_data_error = sqlite_error(&error).is_some_and(|error| {
-        use ErrorCode as E;
-        matches!(error.code, E::ConstraintViolation | E::TypeMismatch | E::TooBig | E::Unknown | E::DatabaseCorrupt)
-    });
-    if is_data_error && database.has_ended() {
-        rejection(error, &database.guard).map(Execution::Ended)
-    } else {
-        Err(error)
+    match conclude_by_key(database, entry)? {
+        Some(conclusion) => Ok(Execution::Done(conclusion)),
+        None => execute_fresh(database, entry, &entry.keyed.operation, file),
     }
 }
 
@@ -362,6 +347,7 @@ pub(crate) fn atomically<T>(
     let total_before = records::running_total(&database.connection);
     let (result, report) = context.run(|| {
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
+        modules::release(&database.connection);
         let value = check_schema(database, result)?;
         let added = records::running_total(&database.connection) - total_before;
         Ok((value, check_quota(database, entry, added)?))
@@ -463,7 +449,11 @@ fn check_quota(database: &Database, entry: Entry<'_>, added: i64) -> Result<Size
 
 /// Flushes and validates an operation's effects while it can still be rejected.
 fn flush_and_validate(database: &mut Database) -> Result<(), OperationError> {
-    database.flush_virtual_tables().map_err(|error| database.guard.failure(error))?;
+    database.has_virtual_tables().map_err(|error| database.guard.failure(error))?;
+    if !mutant!(VirtualTablesNotFlushed) {
+        modules::sync(&database.connection).map_err(|error| database.guard.failure(error))?;
+    }
+    changes::note_columns(database)?;
     if database.recorder.saw_greatest_rowid() {
         return Err(greatest_rowid().into());
     }

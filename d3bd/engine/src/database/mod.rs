@@ -31,7 +31,7 @@ use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::Admission;
 use d3b_sqlite::text;
-use d3b_sqlite::{commit_check, connection, metered, records, vfs, wal};
+use d3b_sqlite::{commit_check, connection, metered, modules, records, vfs, wal};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
@@ -630,14 +630,13 @@ impl Database {
         self.connection().execute_batch("PRAGMA writable_schema=RESET")
     }
 
-    /// Makes virtual tables flush their buffers. Otherwise they would flush at the next savepoint or COMMIT, whose
-    /// position depends on how the log was batched.
+    /// Makes virtual tables flush their buffers, before a reload of the schema disconnects them.
     ///
     /// # Errors
     ///
     /// Fails if the schema cannot be read or a virtual table fails to flush.
     pub fn flush_virtual_tables(&mut self) -> rusqlite::Result<()> {
-        if self.has_virtual_tables()? && !mutant!(VirtualTablesFlushLate) {
+        if self.has_virtual_tables()? {
             self.run_own("/*d3b*/SAVEPOINT sqlite_d3b_flush")?;
             self.run_own("/*d3b*/RELEASE sqlite_d3b_flush")?;
         }
@@ -648,8 +647,8 @@ impl Database {
     /// whether it did.
     ///
     /// Module state affects rows that are written later. FTS5 caches its settings and the values last bound to its
-    /// statements, and those statements count steps since they were prepared. FTS3 and FTS4 merge segments at COMMIT.
-    /// Each operation must therefore start with fresh modules and commit on its own.
+    /// statements, and those statements count steps since they were prepared. Each operation must therefore start
+    /// with fresh modules.
     ///
     /// # Errors
     ///
@@ -668,7 +667,7 @@ impl Database {
     /// Also forgets cached statements, because the guard only notices a virtual table while a statement is prepared.
     fn disconnect_modules(&mut self) {
         self.admission.clear();
-        connection::disconnect_modules(&self.connection);
+        modules::disconnect(&self.connection);
     }
 
     /// Whether the database has virtual tables. Also passes their names to the guard, which needs them before user SQL

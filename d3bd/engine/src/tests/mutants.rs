@@ -25,7 +25,7 @@ fn finder(mutant: Mutant) -> &'static str {
         Mutant::BoundWriteFollowsName => "tests::renames::bound_batch_never_reaches_a_later_database_with_its_name",
         Mutant::CreatedRowsOutsideChain => "tests::process_state::fingerprint_covers_create_table_as_rows",
         Mutant::ModulesKeptInMemory => "tests::process_state::stale_fts_bindings_do_not_affect_results",
-        Mutant::VirtualTablesFlushLate => "tests::process_state::fingerprint_covers_fts_buffers",
+        Mutant::VirtualTablesNotFlushed => "tests::process_state::fingerprint_covers_fts_buffers",
         Mutant::RolledBackBatchNotReplayed => "tests::operations::transaction_rollback_fails_only_its_operation",
         Mutant::DeferredKeysUnchecked => {
             "tests::operations::deferred_foreign_keys_are_checked_at_the_end_of_each_operation"

@@ -1,6 +1,7 @@
 //! In-memory process state must not affect results: a restarted replica produces the same results as one that kept
 //! running.
 
+use super::scripts::script;
 use super::*;
 
 /// Applies a log in one batch, in small batches, and with a restart after every batch, and compares the results.
@@ -185,6 +186,55 @@ fn full_text_search_merges_after_each_operation() {
         lab.append(sql("shop", &["SELECT level, idx, start_block, leaves_end_block, end_block FROM f_segdir"]));
     }
     check_same(&mut lab);
+    assert_eq!(super::quotas::check_sizes(&mut lab), Ok(()));
+}
+
+/// Statements that leave an FTS4 module with enough new segments for a merge, which updates `f_stat`.
+const MERGE_DUE: [&str; 4] = [
+    "CREATE VIRTUAL TABLE f USING fts4(x)",
+    "INSERT INTO f(f) VALUES('automerge=2')",
+    "INSERT INTO f SELECT group_concat('w' || value, ' ') FROM generate_series(1, 20000)",
+    "INSERT INTO f(f) VALUES('flush')",
+];
+
+/// Ordinary tables with the names of that module's shadow tables, and a trigger that runs `body`.
+fn lookalikes(body: &str) -> String {
+    format!(
+        "CREATE TABLE f_segdir AS SELECT 9 AS level; CREATE TABLE f_stat(id INTEGER PRIMARY KEY, value); \
+         INSERT INTO f_stat VALUES(1, x'0000'); CREATE TRIGGER g AFTER INSERT ON f_stat BEGIN {body}; END;"
+    )
+}
+
+/// A rollback reloads the schema, but the old module stays in the transaction even after its table is dropped.
+#[test]
+fn sql_of_a_module_belongs_to_its_operation() {
+    for (body, expected) in [
+        ("INSERT INTO t(x) VALUES(random())", None),
+        ("UPDATE sqlite_d3b_state SET concurrent = 1", Some(Code::StatementDenied)),
+        (
+            "SELECT (WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 3000000) SELECT max(i) FROM n)",
+            Some(Code::TooLarge),
+        ),
+        ("SELECT RAISE(ROLLBACK, 'no')", Some(Code::Constraint)),
+    ] {
+        let mut lab = shop();
+        let due = MERGE_DUE.join("; ");
+        let detach = "SAVEPOINT s; CREATE TABLE u(x); ROLLBACK TO s; RELEASE s; DROP TABLE f";
+        let applied = lab.one(script(&format!("{due}; {detach}; {}", lookalikes(body))));
+        assert_eq!(applied.outcome.unwrap().err().map(|it| it.code), expected, "{body}");
+        assert_eq!(count(&mut lab), Value::Integer(expected.is_none().into()), "{body}");
+        lab.append(sql("shop", &["SELECT x FROM t"]));
+        check_same(&mut lab);
+    }
+}
+
+#[test]
+fn module_of_a_rejected_operation_runs_no_sql() {
+    let mut lab = shop();
+    results(&lab.one(script(&lookalikes("INSERT INTO t(x) VALUES(1)"))));
+    let statements = [&["DROP TABLE f_segdir", "DROP TABLE f_stat"][..], &MERGE_DUE, &["SELECT missing"]].concat();
+    check_code(&lab.one(sql("shop", &statements)), Code::SqlError);
+    assert_eq!(count(&mut lab), Value::Integer(0));
 }
 
 #[test]

@@ -68,6 +68,8 @@ pub struct OperationContext<'a> {
     pub checks_only_pages: bool,
     /// Whether SQLite is compiling an expired statement again. Those steps go to the meter, not to the statement.
     pub is_recompiling: bool,
+    /// Whether a [virtual table](crate::modules) is writing its buffers. Its SQL counts as a running user statement.
+    pub is_in_module: bool,
 }
 
 /// What happened in an [`OperationContext`] that SQLite's results do not show.
@@ -152,6 +154,7 @@ impl<'a> OperationContext<'a> {
             is_dry_run: self.is_dry_run || outer.is_dry_run,
             captures_rows: self.captures_rows || outer.captures_rows,
             is_recompiling: self.is_recompiling || outer.is_recompiling,
+            is_in_module: self.is_in_module || outer.is_in_module,
             checks_only_pages: self.checks_only_pages || outer.checks_only_pages,
         }
     }

@@ -15,6 +15,7 @@ use d3b::{Code, Rejection, lock};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
+use crate::context;
 use crate::limits::{self, steps_max};
 use crate::text::{is_hidden, starts_with};
 use crate::time_slice::TimeSlice;
@@ -186,11 +187,12 @@ impl Guard {
         if self.running.get() && crate::client_functions::has_stalled() {
             return true;
         }
-        let calls = if self.running.get() { &self.calls } else { &self.calls_of_preparation };
+        let is_running = self.running.get() || context::is_set(|context| context.is_in_module);
+        let calls = if is_running { &self.calls } else { &self.calls_of_preparation };
         let per_call = u64::from(STEPS_PER_CALL.unsigned_abs());
         let within = limits::steps() / per_call;
-        let is_limited = self.running.get() || !self.is_internal();
-        if crate::context::is_set(|context| context.is_recompiling) {
+        let is_limited = is_running || !self.is_internal();
+        if context::is_set(|context| context.is_recompiling) {
             limits::spend_steps(per_call);
             return is_limited && within >= self.steps_max() / per_call;
         }
@@ -335,10 +337,11 @@ impl HookState {
         if self.frozen.get() {
             return Authorization::Deny;
         }
-        let mode = self.mode();
-        if mode == Mode::Internal {
-            return Authorization::Allow;
-        }
+        let mode = match self.mode() {
+            Mode::Internal if context::is_set(|context| context.is_in_module) => Mode::Write,
+            Mode::Internal => return Authorization::Allow,
+            mode => mode,
+        };
         self.note_virtual(&context.action);
         if self.masks_rootpage(mode, &context.action) {
             return Authorization::Ignore;

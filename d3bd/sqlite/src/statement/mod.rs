@@ -1,9 +1,11 @@
 //! The steps of a user statement.
 //!
 //! [`prepare`] prepares it, [`guard`] authorizes it and counts its steps, and [`arguments`] binds its parameters.
-//! [`commit_check`] checks whether COMMIT would then succeed, without committing.
+//! [`commit_check`] checks whether COMMIT would then succeed, without committing. [`modules`] handles the SQL
+//! that virtual tables run afterwards.
 
 pub mod arguments;
 pub mod commit_check;
 pub mod guard;
+pub mod modules;
 pub mod prepare;
