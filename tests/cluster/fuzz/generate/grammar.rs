@@ -242,6 +242,34 @@ impl Generator {
         statements
     }
 
+    /// Gives a full-text table buffered work, and changes the schema around it. Ordinary tables may take its shadow tables' names.
+    pub fn module_with_pending_work(&mut self, schema: &Schema) -> Vec<String> {
+        let (module, setting, shadows) = match self.rng.below(2) {
+            0 => ("fts4", "(m) VALUES('automerge=2')", ["m_segdir", "m_stat"]),
+            _ => ("fts5", "(m, rank) VALUES('secure-delete', 1)", ["m_idx", "m_config"]),
+        };
+        let words = series(20_000 >> self.rng.below(3));
+        let mut parts = vec![
+            shadows.map(|name| format!("DROP TABLE IF EXISTS {name}")).into(),
+            vec![format!("CREATE VIRTUAL TABLE m USING {module}(x)"), format!("INSERT INTO m{setting}")],
+            vec![format!("INSERT INTO m(x) SELECT group_concat('w' || x, ' ') FROM {words}")],
+            vec![self.rng.one_of(&["DELETE FROM m WHERE rowid = 1", "SELECT count(*) FROM m('w7')"]).to_owned()],
+            vec!["SAVEPOINT t".to_owned(), self.definition(schema), "ROLLBACK TO t".to_owned(), "RELEASE t".to_owned()],
+            vec!["DROP TABLE m".to_owned()],
+        ];
+        // Plain SQLite would run the trigger at another point.
+        if !self.pure {
+            let [levels, settings] = shadows;
+            parts.push(vec![
+                format!("CREATE TABLE {levels} AS SELECT 9 AS level"),
+                format!("CREATE TABLE {settings}(id INTEGER PRIMARY KEY, value)"),
+                format!("INSERT INTO {settings} VALUES(1, x'0000')"),
+                format!("CREATE TRIGGER n AFTER INSERT ON {settings} BEGIN INSERT INTO found VALUES(random()); END"),
+            ]);
+        }
+        parts.into_iter().filter(|_| !self.rng.one_in(8)).flatten().collect()
+    }
+
     pub fn any(&mut self, schema: &Schema) -> String {
         match self.rng.below(4) {
             0 => self.definition(schema),

@@ -56,6 +56,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (40, |it, target| it.session(target, Generator::computed_definition)),
     (40, |it, target| it.session(target, Generator::index_and_uses)),
     (50, |it, target| it.session(target, Generator::borrowed_names)),
+    (20, |it, target| it.session(target, Generator::module_with_pending_work)),
     (20, |it, target| it.session(target, |sql, _| vec![sql.whole_table(&target.bulk)])),
     (15, |it, target| it.session(target, |sql, schema| vec![sql.pragma(), sql.data(schema)])),
     (40, |it, target| it.with_functions(target)),

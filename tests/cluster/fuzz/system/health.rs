@@ -37,6 +37,8 @@ pub struct Health {
     pub full_disks: BTreeSet<u32>,
     /// The ID of the database whose writes a fault makes fail.
     pub failing: Option<String>,
+    /// Whether the script has sent a poison entry.
+    pub is_poisoned: bool,
     /// The machine that a partition keeps from having a leader.
     pub isolated: Option<u32>,
     /// The expected epoch; `None` during a membership change.
@@ -55,7 +57,7 @@ impl Health {
     }
 
     pub fn is_injected(&self, text: &str) -> bool {
-        POISON_REPORTS.iter().any(|words| text.contains(words))
+        self.is_poisoned && POISON_REPORTS.iter().any(|words| text.contains(words))
             || self.failing.as_ref().is_some_and(|id| text.contains(id)) && !text.contains("panicked")
     }
 

@@ -28,6 +28,7 @@ impl System {
         // A void needs every member, and starts a new epoch.
         self.heal()?;
         self.health.epoch = None;
+        self.health.is_poisoned = true;
         let url = self.any_url(&format!("/v1/db/{db}/query?timeout={}s", self.patience.as_secs()));
         // A replay without the hook would create the table, unless it knows of the void.
         let write = json!({ "sql": format!("CREATE TABLE {POISON}(x)") }).to_string();
