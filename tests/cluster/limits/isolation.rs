@@ -5,8 +5,8 @@ use std::net::TcpStream;
 
 use d3b::api::LogPage;
 use d3b::{Code, Digest};
-use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
-use serde_json::json;
+use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_for, wait_until};
+use serde_json::{Value, json};
 
 use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
 
@@ -134,6 +134,49 @@ fn drop_behind_long_write_blocks_no_other_work() {
     send("GET", "/v1/db/busy?timeout=200ms", "").expect_error(Code::RequestTimeout);
 }
 
+/// Sends a Hrana pipeline to `shop`, without waiting for the response.
+fn start_pipeline(replica: &TestReplica, requests: &[Value]) -> TcpStream {
+    let body = json!({ "requests": requests }).to_string();
+    let mut socket = TcpStream::connect(replica.address()).unwrap();
+    let headers = format!("Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+    write!(socket, "POST /v1/db/shop/v3/pipeline HTTP/1.1\r\n{headers}\r\n\r\n{body}").unwrap();
+    socket
+}
+
+/// The pause stands for a step that nothing can interrupt.
+#[test]
+fn statement_in_a_transaction_leaves_the_async_thread_free() {
+    let options = ClusterOptions::replicas(1).environment("TOKIO_WORKER_THREADS", "1");
+    let cluster = Cluster::with(options.environment(PAUSE_VARIABLE, "600000"));
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    let execute = |sql| json!({ "type": "execute", "stmt": { "sql": sql } });
+    let _socket = start_pipeline(replica, &["BEGIN", "SELECT x FROM t", LASTING].map(execute));
+    wait_until("the statement is running", || replica.get("/v1/requests").expect(200).text().contains("RECURSIVE"));
+    for _ in 0..3 {
+        replica.run("shop", "INSERT INTO t VALUES(1)");
+    }
+}
+
+#[test]
+fn replication_has_its_own_threads() {
+    const WRITES: u64 = 50;
+    let cluster = start(3, &[]);
+    let leader = cluster.leader();
+    let pid = cluster.replica(cluster.others(leader)[0]).pid();
+    let wake_ups = || -> u64 {
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+        let statuses = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("status")).ok());
+        let count = |status: String| -> Option<u64> {
+            status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?.trim().parse().ok()
+        };
+        statuses.filter(|status| status.starts_with("Name:\td3bd-peer")).filter_map(count).sum()
+    };
+    let before = wake_ups();
+    (0..WRITES).for_each(|_| _ = cluster.replica(leader).run("shop", "INSERT INTO t VALUES(1)"));
+    wait_until("the follower's peer threads have handled the messages", || wake_ups() >= before + WRITES);
+}
+
 /// Each statement fails without waiting for anything, and all of them together take many minutes.
 #[test]
 fn costly_pipeline_shares_its_async_thread() {
@@ -144,10 +187,7 @@ fn costly_pipeline_shares_its_async_thread() {
     let create = json!({ "type": "sequence", "sql": "CREATE TABLE started(x)" });
     let batch = json!({ "type": "batch", "batch": { "steps": vec![json!({ "stmt": stmt }); 50_000] } });
     let last = json!({ "type": "sequence", "sql": "DROP TABLE started" });
-    let body = json!({ "requests": [create, batch, last] }).to_string();
-    let mut socket = TcpStream::connect(replica.address()).unwrap();
-    let headers = format!("Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
-    write!(socket, "POST /v1/db/shop/v3/pipeline HTTP/1.1\r\n{headers}\r\n\r\n{body}").unwrap();
+    let _socket = start_pipeline(replica, &[create, batch, last]);
     wait_until("the pipeline has started", || {
         replica.try_sql("shop", "SELECT x FROM started", json!([])).status == 200
     });

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use d3b::functions::{CallOutcome, CallResult, CallValue, Declaration, StepFunctions};
 use d3b::{Counters, ResultParts};
 
 use super::transactions::{STAMP, TIME_MAX, begin, check_committed, commit, rows, run};
@@ -102,6 +103,31 @@ fn pooled_connection_is_not_reused_with_a_stale_schema() {
         lab.one(change.clone()).outcome.unwrap().unwrap();
         assert!(pooled(&mut lab).is_none(), "{change:?}");
     }
+}
+
+/// The placeholder for the missing result violates the constraint, which rolls back SQLite's transaction.
+#[test]
+fn restart_after_a_placeholder_keeps_predecessors_and_steps() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE TABLE checked(x NOT NULL CHECK(x = 77))"])));
+    let earlier = predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES('theirs')"]);
+    let mut overlay = begin(&mut lab).after(std::slice::from_ref(&earlier), TIME_MAX).unwrap();
+    rows(&mut overlay, "INSERT INTO t(x) VALUES('mine')");
+    apply(&mut lab, &earlier);
+
+    let insert = statement("INSERT OR ROLLBACK INTO checked VALUES(f())", vec![]);
+    let declared = vec![Declaration { name: "f".to_owned(), arity: 0, aggregate: false, deterministic: true }];
+    let mut functions = StepFunctions { declared, ..StepFunctions::default() };
+    let calls = overlay.run_round(&insert, functions.clone(), 0, ResultParts::ALL, STAMP, TIME_MAX).unwrap_err();
+    let outcome = CallOutcome::Value(CallValue(Value::Integer(77)));
+    functions.results.push(CallResult { call: calls[0].id, outcome });
+    overlay.run_round(&insert, functions, 1, ResultParts::ALL, STAMP, TIME_MAX).unwrap().result.unwrap();
+
+    let all = "SELECT (SELECT group_concat(x ORDER BY id) FROM t) || ',' || x FROM checked";
+    let expected = [[Value::Text("theirs,mine,77".to_owned())]];
+    assert_eq!(rows(&mut overlay, all), expected);
+    check_committed(&commit(&mut lab, overlay));
+    assert_eq!(lab.rows("shop", all), expected);
 }
 
 #[test]

@@ -345,6 +345,18 @@ fn footprint_limit_rejects_a_read_and_is_never_an_outcome() {
     }
 }
 
+/// The journal consists of small allocations, and this one exceeds their usual limit.
+#[test]
+fn maintenance_may_keep_a_whole_file_in_its_journal() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut connection, _guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
+    let fill = "CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200) \
+                SELECT zeroblob(900000) AS x FROM n";
+    connection.execute_batch(fill).unwrap();
+    let rewrite = "BEGIN; UPDATE t SET x = printf('%.*c', 900000, 'a'); ROLLBACK";
+    d3b_sqlite::metered::run(&mut connection, || false, |it| it.execute_batch(rewrite)).unwrap();
+}
+
 /// Leaves `work` little of the stack that SQLite may use.
 #[inline(never)]
 fn with_deep_stack(work: impl FnOnce()) {
