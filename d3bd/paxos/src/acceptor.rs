@@ -116,6 +116,8 @@ pub(crate) struct Acceptor<S> {
     unwritten: BTreeMap<Slot, Record>,
     /// The total size of `unwritten`.
     unwritten_bytes: usize,
+    /// The total size of the batches since the last one that had a commit index.
+    bytes_since_commit: Uncompared<usize>,
     /// The batch in progress.
     writing: Option<PendingBatch>,
     persist_id: Uncompared<PersistId>,
@@ -130,8 +132,8 @@ pub(crate) struct Acceptor<S> {
 
 impl<S: Storage> Acceptor<S> {
     pub(crate) fn new(restored: &Restored, storage: S) -> Acceptor<S> {
-        // The log stores the ballot of each record, but not whether the record is chosen. Only applied slots are known
-        // to be chosen, so the next run starts there.
+        // The log stores the ballot of each record, but not whether the record is chosen. The next run starts after
+        // the slots that are known to be.
         let commit = restored.applied.max(restored.commit_durable);
         Acceptor {
             storage,
@@ -149,6 +151,7 @@ impl<S: Storage> Acceptor<S> {
             commit,
             unwritten: BTreeMap::new(),
             unwritten_bytes: 0,
+            bytes_since_commit: Uncompared(0),
             writing: None,
             persist_id: Uncompared(PersistId(0)),
             pending_promise: None,
@@ -372,7 +375,10 @@ impl<S: Storage> Acceptor<S> {
     // Persistence.
 
     /// Starts the next batch. Returns `None` if there is nothing to write or a batch is in progress.
-    pub(crate) fn begin_batch(&mut self) -> Option<PersistBatch> {
+    ///
+    /// The commit index is included once per `commit_interval` bytes. The applied slot can be far behind it, and after a restart of
+    /// all replicas, phase 1 must collect and re-propose everything that none of them knows to be chosen.
+    pub(crate) fn begin_batch(&mut self, commit_interval: usize) -> Option<PersistBatch> {
         let promise_raised = self.promised > self.promised_durable;
         let configuration = self.adoptable().cloned();
         if self.writing.is_some() || (!promise_raised && self.unwritten.is_empty() && configuration.is_none()) {
@@ -387,12 +393,17 @@ impl<S: Storage> Acceptor<S> {
                     .all(|record| record.ballot == self.run_ballot),
             "records in the run must have the run's ballot"
         );
-        self.unwritten_bytes = 0;
+        self.bytes_since_commit.0 += std::mem::take(&mut self.unwritten_bytes);
+        let commit = (self.bytes_since_commit.0 >= commit_interval).then(|| {
+            self.bytes_since_commit.0 = 0;
+            self.applicable()
+        });
         let batch = PersistBatch {
             id: self.persist_id.0,
             promised: promise_raised.then_some(self.promised),
             records: records.values().cloned().collect(),
             configuration: configuration.clone(),
+            commit,
         };
         let Acceptor { promised, run_ballot, upto, .. } = *self;
         self.writing = Some(PendingBatch { id: self.persist_id, promised, records, run_ballot, upto, configuration });

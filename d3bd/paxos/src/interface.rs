@@ -80,6 +80,8 @@ pub struct PersistBatch {
     pub records: Vec<Record>,
     /// The configuration to adopt. It is chosen, and this replica holds every slot up to it at the leader's ballot.
     pub configuration: Option<Configuration>,
+    /// A new value for [`Restored::commit_durable`]. Only some batches have one, because it costs another page write.
+    pub commit: Option<Slot>,
 }
 
 /// A read that may be served when every slot up to `index` is applied.
@@ -146,7 +148,7 @@ pub struct CoreSettings {
     /// to each peer. Proposals beyond the limit fail with [`Reply::Overloaded`].
     pub inflight_bytes_max: usize,
     /// Limits the size of the entries in one Accept, and of the records in one Promise chunk. A larger entry is sent on
-    /// its own.
+    /// its own. The commit index is persisted once per this many bytes of records.
     pub message_bytes_max: usize,
     /// How far log time may run ahead of the quorum's clocks, in milliseconds.
     pub clock_ahead_ms_max: u64,
@@ -158,8 +160,8 @@ pub struct Restored {
     /// The most recently adopted configuration.
     pub configuration: Configuration,
     /// Every slot up to this one is chosen, and was durable locally at the ballot of the leader that announced the
-    /// commit. This is the configuration's slot if the replica adopted it from the log, and zero if the replica
-    /// received it when joining.
+    /// commit. This is the last [`PersistBatch::commit`], or the configuration's slot if that is higher and the replica
+    /// adopted it from the log.
     pub commit_durable: Slot,
     /// The highest durable promise, or [`Ballot::ZERO`].
     pub promised: Ballot,

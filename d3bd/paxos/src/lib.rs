@@ -111,8 +111,8 @@
 //! 3. **The commit index alone does not permit a replica to apply an entry.** If slot 7 is chosen, the *local* record
 //!    in slot 7 may still be left over from an older ballot. Only a record at or above the ballot of the leader that
 //!    announced the commit is known to be the chosen one. A replica's commit index is therefore the highest value that
-//!    `min(leader_commit, upto_durable)` has ever reached. After a restart it starts at the applied slot, and the
-//!    leader resends the rest (scenes 10 and 11).
+//!    `min(leader_commit, upto_durable)` has ever reached. After a restart it starts at the applied slot, or at its
+//!    last [persisted value](PersistBatch::commit) if that is higher, and the leader resends the rest (scenes 10 and 11).
 //! 4. **A leader counts only entries that are durable at its own ballot** (scene 16). An entry that a quorum holds at
 //!    older ballots is not necessarily chosen ([Raft] §5.4.2). It becomes chosen when a quorum accepts it again.
 //! 5. **A leader confirms no reads until its barrier is chosen** (scene 09). A new leader has every acknowledged write

@@ -190,7 +190,7 @@ impl<S: Storage> Replica<S> {
     /// Adds the next batch to `ready`, along with the messages that depend on it or on an earlier batch.
     fn ready_to_persist(&mut self, ready: &mut Ready) -> Result<(), StorageError> {
         let common = &mut self.common;
-        ready.persist = common.acceptor.begin_batch();
+        ready.persist = common.acceptor.begin_batch(common.settings.message_bytes_max);
         let started = ready.persist.is_some();
         // Responses are deferred until voting is enabled.
         if !common.voting_disabled {

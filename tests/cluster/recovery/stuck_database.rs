@@ -107,6 +107,22 @@ fn slow_database_delays_only_itself() {
     check(restored.replica(1));
 }
 
+/// A new leader re-proposes every entry that it does not know to be chosen, and no election survives hundreds of megabytes of them.
+#[test]
+fn restart_behind_a_slow_database_remembers_what_was_chosen() {
+    let mut cluster = start(ClusterOptions::default().environment(PAUSE_VARIABLE, PAUSE));
+    log_write(cluster.replica(1), &format!("INSERT INTO t {LASTING}"));
+    let large = json!(["x".repeat(5 << 20)]);
+    let write = || cluster.replica(1).try_sql("other", "DELETE FROM t WHERE x = ?", large.clone()).expect(200).slot();
+    let slot = write();
+    write();
+    cluster.kill_all();
+    // It has no leader to tell it.
+    let replica = cluster.replica_mut(1);
+    replica.start();
+    wait_until("the replica knows the slot", || replica.try_cluster_info().is_some_and(|info| info.commit >= slot));
+}
+
 /// A member is down, so the entry cannot be voided automatically.
 #[test]
 fn poison_entry_stops_only_its_database() {

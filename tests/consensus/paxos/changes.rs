@@ -157,6 +157,17 @@ fn commit_after_restart_covers_adopted_configuration() {
     assert_eq!(joiner.replica.status().commit, Slot(0), "a configuration learned out of band implies no log contents");
 }
 
+#[test]
+fn commit_after_restart_does_not_wait_for_the_state_machine() {
+    let mut core = SingleCore::on(3, empty_log(), 0, |settings| settings.message_bytes_max = 1);
+    for slot in 1..=5 {
+        core.receive(2, accept(ballot(1, 2), slot, &["a"], slot - 1, 1));
+        core.settle();
+    }
+    let mut core = core.restart(0);
+    assert_eq!(core.ready().apply, Some(Slot(1)..=Slot(4)));
+}
+
 // Reads.
 
 #[test]

@@ -66,7 +66,7 @@ pub fn empty_log() -> MemoryLog {
 pub fn log_after(configuration: &Configuration) -> MemoryLog {
     let mut log = empty_log();
     let configuration = Some(configuration.clone());
-    log.write(&PersistBatch { id: PersistId(0), promised: None, records: Vec::new(), configuration });
+    log.write(&PersistBatch { id: PersistId(0), promised: None, records: Vec::new(), configuration, commit: None });
     log
 }
 

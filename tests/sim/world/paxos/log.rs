@@ -23,11 +23,18 @@ pub struct MemoryLog {
     configuration: Option<(Arc<Configuration>, bool)>,
     records: BTreeMap<Slot, Stored>,
     base: Slot,
+    commit: Slot,
 }
 
 impl Default for MemoryLog {
     fn default() -> MemoryLog {
-        MemoryLog { promised: Ballot::ZERO, configuration: None, records: BTreeMap::new(), base: Slot(1) }
+        MemoryLog {
+            promised: Ballot::ZERO,
+            configuration: None,
+            records: BTreeMap::new(),
+            base: Slot(1),
+            commit: Slot::ZERO,
+        }
     }
 }
 
@@ -48,7 +55,7 @@ impl MemoryLog {
     #[must_use]
     pub fn held(&self) -> Slot {
         let held = self.configuration.as_ref().filter(|(_, held)| *held);
-        held.map_or(Slot::ZERO, |(configuration, _)| configuration.slot)
+        held.map_or(Slot::ZERO, |(configuration, _)| configuration.slot).max(self.commit)
     }
 
     /// Stores a configuration that was learned out of band rather than from the log.
@@ -114,6 +121,7 @@ impl MemoryLog {
         if let Some(configuration) = &batch.configuration {
             self.configuration = Some((Arc::new(configuration.clone()), true));
         }
+        self.commit = batch.commit.unwrap_or(self.commit);
         for record in &batch.records {
             self.records.insert(record.slot, Stored { record: record.clone(), corrupt: false });
         }

@@ -101,6 +101,8 @@ impl Survivor {
         let mut store = Store::open(&self.path, self.meta.replica, self.meta.disk, false)?;
         let mut starts = store.meta()?.starts;
         starts.outdated = None;
+        // It could be past the end of a salvaged log.
+        store.set_commit(Slot::ZERO)?;
         store.persist_configuration(configuration)?;
         store.persist_starts(&starts)
     }

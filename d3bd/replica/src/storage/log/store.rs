@@ -1,8 +1,8 @@
 //! The schema of `log.sqlite3`.
 //!
 //! `meta` stores the identity (format version, replica ID and disk ID) and the state: configuration, promise, starts,
-//! base, and the highest slot applied by snapshot databases. Each state value has a checksum, because a corrupt promise
-//! is as dangerous as a corrupt record. After compaction, `base` is the first valid slot and rows below it are pending
+//! base, a recent commit index, and the highest slot applied by snapshot databases. Each state value has a checksum, because a
+//! corrupt promise is as dangerous as a corrupt record. After compaction, `base` is the first valid slot and rows below it are pending
 //! deletion.
 //!
 //! `records` has one row per slot: the ballot at which the entry was accepted, the encoded entry (a version byte, then
@@ -237,7 +237,13 @@ impl Store {
             let adopted = Adopted { configuration: configuration.clone(), covered_by_log: true };
             put_sealed(connection, *disk, "configuration", &adopted).map_err(sqlite("writing the configuration"))?;
         }
+        batch.commit.into_iter().try_for_each(|commit| self.set_commit(commit))?;
         insert(connection, *disk, &batch.records).map_err(sqlite("writing log records"))
+    }
+
+    /// Records that the log holds the chosen value of every slot up to `commit`.
+    pub(super) fn set_commit(&self, commit: Slot) -> Result<(), LogError> {
+        put_sealed(&self.connection, self.disk, "commit", &commit).map_err(sqlite("writing the commit index"))
     }
 
     /// Durably writes the known replica starts.
@@ -378,10 +384,11 @@ fn read_meta(connection: &Connection) -> Result<LogMeta, LogError> {
     let disk: DiskId = text("disk")?.and_then(|text| text.parse().ok()).ok_or_else(|| corrupt_value("disk ID"))?;
     let replica = text("replica")?.and_then(|text| text.parse().ok()).ok_or_else(|| corrupt_value("replica ID"))?;
     let adopted: Option<Adopted> = get_sealed(connection, disk, "configuration")?;
+    let covered = adopted.as_ref().filter(|it| it.covered_by_log).map(|it| it.configuration.slot);
     Ok(LogMeta {
         replica: ReplicaId(replica),
         disk,
-        commit_durable: adopted.as_ref().filter(|it| it.covered_by_log).map_or(Slot::ZERO, |it| it.configuration.slot),
+        commit_durable: covered.max(get_sealed(connection, disk, "commit")?).unwrap_or(Slot::ZERO),
         configuration: adopted.map(|adopted| adopted.configuration),
         promised: get_sealed(connection, disk, "promised")?.ok_or_else(|| corrupt_value("promised"))?,
         starts: get_sealed(connection, disk, "starts")?.unwrap_or_default(),

@@ -39,7 +39,7 @@ fn record(slot: u64, round: u64, size: usize) -> Record {
 }
 
 fn batch(id: u64, promised: Option<u64>, records: Vec<Record>) -> PersistBatch {
-    PersistBatch { id: PersistId(id), promised: promised.map(ballot), records, configuration: None }
+    PersistBatch { id: PersistId(id), promised: promised.map(ballot), records, configuration: None, commit: None }
 }
 
 fn write(opened: &OpenLog, durable: &Receiver<Result<Durable, LogError>>, batch: PersistBatch) {
@@ -354,6 +354,19 @@ fn detects_missing_first_record_after_compaction() {
     assert!(fails(directory.path(), 1).contains("corrupt at slot 10: the record is missing"));
     connection.execute("UPDATE meta SET value = substr(value, 2) WHERE key = 'base'", []).unwrap();
     assert!(fails(directory.path(), 1).contains("corrupt in its base"));
+}
+
+#[test]
+fn commit_index_is_kept_until_a_batch_has_another() {
+    let directory = tempfile::tempdir().unwrap();
+    let (opened, durable) = open_at(directory.path());
+    write(&opened, &durable, batch(1, Some(2), vec![record(1, 2, 10), record(2, 2, 10)]));
+    write(&opened, &durable, PersistBatch { commit: Some(Slot(2)), ..batch(2, None, vec![record(3, 2, 10)]) });
+    write(&opened, &durable, batch(3, None, vec![record(4, 2, 10)]));
+    opened.log.close();
+    let (opened, _) = open_at(directory.path());
+    assert_eq!(opened.meta.commit_durable, Slot(2));
+    opened.log.close();
 }
 
 #[test]

@@ -93,6 +93,7 @@ fn replica(last: usize, applied: usize) -> TempDir {
         promised: Some(Ballot { round: 7, replica: ReplicaId(2) }),
         records: records[..last].to_vec(),
         configuration: None,
+        commit: None,
     };
     opened.log.persist(batch);
     durable.recv().unwrap().unwrap();
@@ -218,7 +219,13 @@ fn start(data: &Path) -> (Slot, Slot, Ballot, Option<Epoch>) {
     assert_eq!(held.first().map(|record| record.slot), Some(opened.meta.base));
     // A leader sends the rest of the log.
     let missing = records.iter().filter(|record| record.slot > opened.last).cloned().collect();
-    let batch = d3b_paxos::PersistBatch { id: PersistId(1), promised: None, records: missing, configuration: None };
+    let batch = d3b_paxos::PersistBatch {
+        id: PersistId(1),
+        promised: None,
+        records: missing,
+        configuration: None,
+        commit: None,
+    };
     opened.log.persist(batch);
     durable.recv().unwrap().unwrap();
     apply(&mut engine, &records, &open_blobs(data));
