@@ -41,7 +41,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// SQL that is larger than this many bytes when encoded becomes a [`DatabaseOperation::Large`].
+    /// SQL that is larger than this many bytes, when encoded or in memory, becomes a [`DatabaseOperation::Large`].
     pub const INLINE_BYTES_MAX: usize = 8 << 20;
 
     /// Maximum size of the blob of a [`DatabaseOperation::Large`], in bytes.
@@ -149,6 +149,21 @@ impl Operation {
             _ => return None,
         };
         Some(statements.iter().chain(steps.iter().map(|step| &step.statement)))
+    }
+
+    /// Returns the approximate memory size of a batch's or transaction's statements, in bytes. It can be many times their encoded size.
+    #[must_use]
+    pub fn statement_bytes(&self) -> usize {
+        match self {
+            Operation::Database(_, DatabaseOperation::Sql(batch)) => {
+                batch.statements.iter().map(Statement::memory_size).sum()
+            }
+            Operation::Database(_, DatabaseOperation::Transaction(transaction)) => {
+                let functions = |step: &TransactionStep| step.functions.as_ref().map_or(0, |it| it.memory_size());
+                transaction.steps.iter().map(|step| step.statement.memory_size() + functions(step)).sum()
+            }
+            _ => 0,
+        }
     }
 
     /// Returns true if the operation is a lone `VACUUM ERASE`.

@@ -108,6 +108,17 @@ fn statement_takes_250000_parameters() {
     Http::new().send("POST", &replica.url("/v1/db/shop/query"), &[], values.as_str()).expect_error(Code::TooLarge);
 }
 
+/// It is small when encoded, but the thread that routes all entries would need long to decode it.
+#[test]
+fn batch_with_very_many_arguments_is_replicated_as_a_file() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(x)");
+    let insert = json!({ "sql": "INSERT INTO t VALUES(?100000)", "args": vec![0; 100_000] });
+    cluster.replica(1).post("/v1/db/shop/batch", &json!({ "statements": vec![insert; 3] })).expect(200);
+    let log = cluster.replica(1).get("/v1/log?db=shop").expect(200).text();
+    assert!(log.contains("CREATE TABLE") && !log.contains("INSERT"), "{log:.1000}");
+}
+
 #[test]
 fn transaction_takes_many_statements() {
     let count = effort::size(12_000, 100_000);

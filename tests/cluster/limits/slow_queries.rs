@@ -116,6 +116,25 @@ fn lagging_replica_reports_unavailable_instead_of_timeout() {
     });
 }
 
+/// Each database gets one write, so none is slow when its write is admitted.
+#[test]
+fn large_writes_to_many_slow_databases_leave_room_for_small_ones() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE));
+    let replica = cluster.replica(1);
+    let names: Vec<String> = (0..20).map(|number| format!("slow-{number}")).collect();
+    names.iter().map(String::as_str).chain(["other"]).for_each(|db| cluster.create_with(db, "t(x)"));
+    let write = json!({ "sql": format!("INSERT INTO t VALUES(({LASTING})), (?)"), "args": ["x".repeat(8_000_000)] });
+    let mut queued = 0;
+    wait_until("a large write is refused", || {
+        let response = replica.post(&format!("/v1/db/{}/query?timeout=300ms", names[queued]), &write);
+        let entries = replica.get(&format!("/v1/log?db={}", names[queued])).expect(200).text();
+        queued += usize::from(entries.contains("RECURSIVE"));
+        response.text().contains("earlier writes are waiting")
+    });
+    replica.run("other", "INSERT INTO t VALUES(1)");
+    assert_eq!(replica.value("other", "SELECT count(*) FROM t"), 1);
+}
+
 #[test]
 fn slow_write_delays_only_its_database() {
     let cluster = Cluster::start();

@@ -8,6 +8,12 @@ use std::time::Instant;
 use d3b::{DatabaseId, DatabaseName, Slot, lock};
 use foldhash::HashMap;
 
+/// Approximate memory of all queued entries, in bytes, at which writes to slow databases get backpressure.
+pub(crate) const CROWDED_BYTES: usize = if cfg!(test) { 256 << 10 } else { 64 << 20 };
+
+/// Queue size at which all large writes get backpressure. Each could otherwise make one more database slow.
+const SMALL_WRITES_ONLY_BYTES: usize = 2 * CROWDED_BYTES;
+
 /// State shared between the engine and its readers. Calls do not block unless documented otherwise.
 #[derive(Default)]
 pub struct CommitProgress {
@@ -47,8 +53,8 @@ pub(crate) struct Overview {
     pub served: Slot,
     /// Like `committed`, ignoring all slow databases.
     pub soon: Slot,
-    /// Whether the engine's queues are long enough for backpressure.
-    pub is_crowded: bool,
+    /// Approximate memory used by the engine's queues.
+    pub queued_bytes: usize,
 }
 
 /// The state of a database that has uncommitted entries.
@@ -57,6 +63,8 @@ pub(crate) struct Lag {
     pub committed: Slot,
     /// The last entry with a result, if the next one is slow.
     pub slow_after: Option<Slot>,
+    /// Whether it is slow, or is waiting for a thread.
+    pub is_held_up: bool,
     /// Whether a read has requested the entries.
     pub is_requested: bool,
 }
@@ -147,12 +155,16 @@ impl CommitProgress {
         is_met
     }
 
-    /// Whether writes to a database need backpressure: it is slow and the queues are long. They should wait before
-    /// being proposed, or they would eventually stall all databases.
-    pub fn is_crowded(&self, db: &DatabaseName) -> bool {
+    /// Whether a write needs backpressure, because the queues are long and it is large or its database is held up. It should wait
+    /// before being proposed: full queues stall all databases.
+    pub fn is_crowded(&self, db: &DatabaseName, is_large: bool) -> bool {
         let lags = self.lock();
-        let is_slow = |lags: &Vec<(DatabaseId, Lag)>| lags.iter().any(|(_, lag)| lag.slow_after.is_some());
-        lags.overview.is_crowded && (lags.by_name.get(db).is_some_and(is_slow) || lags.in_catalogue.contains_key(db))
+        let bytes = lags.overview.queued_bytes;
+        let is_held_up = || {
+            lags.by_name.get(db).into_iter().flatten().any(|(_, lag)| lag.is_held_up)
+                || lags.in_catalogue.contains_key(db)
+        };
+        is_large && bytes >= SMALL_WRITES_ONLY_BYTES || bytes >= CROWDED_BYTES && is_held_up()
     }
 
     /// Sets the callback that runs when a read requests work. The engine's owner should then call

@@ -34,24 +34,21 @@ use foldhash::HashMap;
 use crate::catalogue::file_task::TaskKind;
 use crate::database::storage::files::fenced_rejection;
 use crate::error::{ApplyError, Corruption, CorruptionKind, DatabaseError, FailureKind, Fatal};
-use crate::reader::progress::Overview;
+use crate::reader::progress::{CROWDED_BYTES, Overview};
 use crate::reader::{Fence, Readers};
 use crate::{Blobs, Options};
 use failure::{Failures, Promise};
 use job::{Ending, Job, JobFailure};
 use record::{DatabaseRecord, QueuedEntry, RecordState};
 
-/// Approximate memory limit for all queued entries, in bytes. At the limit, the engine accepts no more entries.
-const QUEUED_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
-
-/// Queue size at which writes to slow databases get backpressure. The remaining capacity absorbs in-flight writes.
-const CROWDED_BYTES: usize = QUEUED_BYTES_MAX / 4;
+/// Queue size at which the engine accepts no more entries. It leaves room for the writes that three replicas have in flight.
+const QUEUED_BYTES_MAX: usize = 8 * CROWDED_BYTES;
 
 /// Queue size at which entries are no longer deferred.
-const DEFERRED_BYTES_MAX: usize = QUEUED_BYTES_MAX / 8;
+const DEFERRED_BYTES_MAX: usize = CROWDED_BYTES / 2;
 
 /// Queue size at which transactions no longer stay open. This is lower because it saves less per byte than deferring.
-const OPEN_BYTES_MAX: usize = QUEUED_BYTES_MAX / 24;
+const OPEN_BYTES_MAX: usize = CROWDED_BYTES / 6;
 
 /// Maximum number of deferred entries per database. Its next read or write has to wait for them.
 const DEFERRED_MAX: usize = 16;
@@ -652,7 +649,7 @@ impl Scheduler {
             served: self
                 .committed(reported, |id, _| !self.fenced.contains_key(&id) && !self.failures.is_out_of_service(id)),
             soon: self.committed_soon(reported),
-            is_crowded: self.bytes >= CROWDED_BYTES,
+            queued_bytes: self.bytes,
         };
         self.readers.progress.publish(overview, |lags| {
             for id in self.changed.drain(..) {

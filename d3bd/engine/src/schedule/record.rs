@@ -138,7 +138,8 @@ impl DatabaseRecord {
     /// The lag to publish to readers; `None` if all entries are committed.
     pub fn lag(&self) -> Option<Lag> {
         let slow_after = self.is_long_running().then_some(self.applied);
-        Some(Lag { committed: self.first()?.previous(), slow_after, is_requested: false })
+        let is_held_up = slow_after.is_some() || self.state == RecordState::Ready;
+        Some(Lag { committed: self.first()?.previous(), slow_after, is_held_up, is_requested: false })
     }
 
     pub fn push(&mut self, entry: Box<QueuedEntry>) {
@@ -264,8 +265,8 @@ impl QueuedEntry {
             voided,
             is_poisoned: false,
             task: None,
+            bytes: length.max(command.keyed.operation.statement_bytes()) + ENTRY_OVERHEAD,
             command,
-            bytes: length + ENTRY_OVERHEAD,
             is_plain: length <= PLAIN_BYTES_MAX && is_data == Some(true),
             database: None,
             quota: None,

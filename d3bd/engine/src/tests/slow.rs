@@ -290,13 +290,35 @@ fn preserves_all_keys_of_dropped_database() {
 fn queue_of_busy_database_is_bounded() {
     let mut lab = slow_on("busy");
     let text = format!("INSERT INTO t VALUES('{}')", "x".repeat(10_000));
-    (0..200).for_each(|_| lab.append(sql("busy", &[&text])));
-    (0..3).for_each(|_| _ = lab.pull(200));
-    assert!((90..110).contains(&lab.engine().queued().0), "{:?}", lab.engine());
-    let readers = lab.engine().readers();
-    assert!(readers.progress.is_crowded(&name("busy")) && !readers.progress.is_crowded(&name("shop")));
+    (0..400).for_each(|_| lab.append(sql("busy", &[&text])));
+    (0..3).for_each(|_| _ = lab.pull(400));
+    assert!((190..210).contains(&lab.engine().queued().0), "{:?}", lab.engine());
     lab.finish();
-    assert_eq!(lab.value("busy", "SELECT count(*) FROM t"), Value::Integer(200));
+    assert_eq!(lab.value("busy", "SELECT count(*) FROM t"), Value::Integer(400));
+}
+
+/// An argument is one byte in the log, and 32 in memory.
+#[test]
+fn backpressure_follows_the_memory_of_the_queues() {
+    let mut lab = slow_on("busy");
+    let statements = vec![statement("INSERT INTO t VALUES(?5000)", vec![Value::Null; 5_000])];
+    for expected in [[false, false, false], [true, false, false], [true, false, false], [true, true, false]] {
+        lab.append(Batch { statements: statements.clone(), ..Batch::default() }.on(name("busy")));
+        lab.pull(1);
+        let readers = lab.engine().readers();
+        let writes = [("busy", false), ("shop", true), ("shop", false)];
+        assert_eq!(writes.map(|(db, is_large)| readers.progress.is_crowded(&name(db), is_large)), expected);
+    }
+}
+
+#[test]
+fn database_that_waits_for_a_thread_gets_backpressure() {
+    let mut lab = Lab::with_tables(Options { jobs_max: 1, ..Options::default() }, ["busy", "shop"]);
+    lab.slow = Some(lab.id("busy"));
+    lab.append(sql("busy", &[&format!("INSERT INTO t VALUES('{}')", "x".repeat(300_000))]));
+    lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
+    (0..2).for_each(|_| _ = lab.pull(2));
+    assert!(lab.engine().readers().progress.is_crowded(&name("shop"), false));
 }
 
 #[test]

@@ -127,12 +127,13 @@ impl Writes {
             None => secret_key()?,
         };
         let stored = (!has_serial).then(|| key.clone());
+        let statement_bytes = operation.statement_bytes();
         let keyed = KeyedOperation { key, request: options.request, operation };
         let limits = self.limits.stamp();
         let command = Command { origin, author, serial, counters: options.counters, limits, keyed };
         let command = Bytes::from(d3b::command::encode(&command));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
-        let permit = self.admit_write(&db, command.len(), options.deadline).await?;
+        let permit = self.admit_write(&db, command.len().max(statement_bytes), options.deadline).await?;
         let running = self.statements.begin(&db, StatementKind::Write(command.clone()));
         self.driver.check_disk_space(need, command.len())?;
         let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
@@ -233,16 +234,32 @@ impl Writes {
         bytes: usize,
         deadline: Instant,
     ) -> Result<Option<Permit>, ApiError> {
-        let readers = &self.reads.readers;
-        if readers.progress.is_crowded(db) {
-            self.reads.wait_for_engine(deadline, || !readers.progress.is_crowded(db)).await?;
+        let is_large = bytes > SMALL_WRITE;
+        let has_room = || !self.reads.readers.progress.is_crowded(db, is_large);
+        loop {
+            if !has_room() {
+                self.reads.wait_for_engine(deadline, has_room).await.map_err(crowded)?;
+            }
+            if !is_large {
+                return Ok(None);
+            }
+            let kib = bytes.div_ceil(1 << 10) as u64;
+            let permit = self.memory.wait(&client::current_client(), kib, deadline).await?;
+            // The writes that held the permits may have filled the queues.
+            if has_room() {
+                return Ok(Some(permit));
+            }
         }
-        if bytes <= SMALL_WRITE {
-            return Ok(None);
-        }
-        let kib = bytes.div_ceil(1 << 10) as u64;
-        self.memory.wait(&client::current_client(), kib, deadline).await.map(Some)
     }
+}
+
+/// Explains a timeout while a write was waiting for room in the engine's queues.
+fn crowded(error: ApiError) -> ApiError {
+    if error.code != Code::RequestTimeout {
+        return error;
+    }
+    ApiError::new(Code::Overloaded, "too many earlier writes are waiting behind long-running ones")
+        .with_hint("nothing was changed; retry later, or increase the timeout")
 }
 
 /// Generates an idempotency key for a write that has none. Must be unguessable: it grants access to the stored result.

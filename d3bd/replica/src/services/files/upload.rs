@@ -87,7 +87,8 @@ impl Uploads {
 pub(crate) fn is_large(operation: &Operation) -> bool {
     let size = || postcard::serialize_with_flavor(operation, postcard::ser_flavors::Size::default());
     operation.only_statements().is_some()
-        && size().expect("every operation is serializable") > Operation::INLINE_BYTES_MAX
+        && (operation.statement_bytes() > Operation::INLINE_BYTES_MAX
+            || size().expect("every operation is serializable") > Operation::INLINE_BYTES_MAX)
 }
 
 /// An upload in progress. Dropping it before [`BlobUpload::finish`] deletes the partial file.
