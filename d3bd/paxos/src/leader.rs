@@ -314,9 +314,10 @@ impl Leader {
         self.advance(common);
     }
 
-    /// Repeats the current heartbeat round. Followers that adopted a configuration before this replica have rejected it.
-    pub(crate) fn poll_all(&mut self) {
-        self.send_to_all = true;
+    /// Continues this ballot in a new epoch, which starts with a no-op like any other. That also repeats the heartbeat round, which
+    /// followers have rejected if they adopted the configuration first.
+    pub(crate) fn begin_epoch<S: Storage>(&mut self, common: &mut Common<S>) {
+        self.append_new(common, Payload::Noop, 0, None);
     }
 
     /// Handles a lost connection to a follower.

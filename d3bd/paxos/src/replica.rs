@@ -325,7 +325,7 @@ impl<S: Storage> Replica<S> {
             RoleState::Leader(leader)
                 if keeps_members && (leader.barrier_chosen() || mutant!(BallotKeptWithoutBarrier)) =>
             {
-                leader.poll_all();
+                leader.begin_epoch(&mut self.common);
                 Ok(())
             }
             RoleState::Leader(_) => self.start_campaign(),
