@@ -228,6 +228,17 @@ fn sql_of_a_module_belongs_to_its_operation() {
     }
 }
 
+/// The PRAGMA expires the module's statements, and one of those is itself a PRAGMA.
+#[test]
+fn module_may_flush_after_a_pragma() {
+    play(
+        &mut shop(),
+        "CREATE VIRTUAL TABLE f USING fts5(x)
+         INSERT INTO f VALUES('word') && PRAGMA recursive_triggers = ON
+         SELECT count(*) FROM f('word') => 1",
+    );
+}
+
 #[test]
 fn module_of_a_rejected_operation_runs_no_sql() {
     let mut lab = shop();

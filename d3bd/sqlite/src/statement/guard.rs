@@ -277,11 +277,7 @@ impl Guard {
 
     /// Resets the authorizer for the statement about to be prepared, whose SQL text it cannot see.
     pub fn announce(&self, statement: &StatementInfo) {
-        let alters = matches!(statement, StatementInfo::Alter(_));
-        let may_write_statistics = alters || matches!(statement, StatementInfo::Analyze | StatementInfo::Drop { .. });
-        self.may_write_statistics.set(may_write_statistics);
-        self.pragma.set(matches!(statement, StatementInfo::Pragma(_)));
-        self.alters.set(alters);
+        self.expect(statement);
         self.calls_of_preparation.store(0, Ordering::Relaxed);
         *lock(&self.denial) = None;
         lock(&self.created).clear();
@@ -333,12 +329,25 @@ impl HookState {
         Mode::from_repr(self.mode.load(Ordering::Relaxed)).expect("only modes are stored")
     }
 
+    /// Sets the permissions that depend on the kind of statement.
+    fn expect(&self, statement: &StatementInfo) {
+        let alters = matches!(statement, StatementInfo::Alter(_));
+        let may_write_statistics = alters || matches!(statement, StatementInfo::Analyze | StatementInfo::Drop { .. });
+        self.may_write_statistics.set(may_write_statistics);
+        self.pragma.set(matches!(statement, StatementInfo::Pragma(_)));
+        self.alters.set(alters);
+    }
+
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
         if self.frozen.get() {
             return Authorization::Deny;
         }
         let mode = match self.mode() {
-            Mode::Internal if context::is_set(|context| context.is_in_module) => Mode::Write,
+            Mode::Internal if context::is_set(|context| context.is_in_module) => {
+                // The user's last statement has ended, so its kind must not affect the module's.
+                self.expect(&StatementInfo::Insert);
+                Mode::Write
+            }
             Mode::Internal => return Authorization::Allow,
             mode => mode,
         };

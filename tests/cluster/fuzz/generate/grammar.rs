@@ -255,6 +255,7 @@ impl Generator {
             vec![format!("INSERT INTO m(x) SELECT group_concat('w' || x, ' ') FROM {words}")],
             vec![self.rng.one_of(&["DELETE FROM m WHERE rowid = 1", "SELECT count(*) FROM m('w7')"]).to_owned()],
             vec!["SAVEPOINT t".to_owned(), self.definition(schema), "ROLLBACK TO t".to_owned(), "RELEASE t".to_owned()],
+            vec![self.pragma()],
             vec!["DROP TABLE m".to_owned()],
         ];
         // Plain SQLite would run the trigger at another point.
@@ -267,7 +268,7 @@ impl Generator {
                 format!("CREATE TRIGGER n AFTER INSERT ON {settings} BEGIN INSERT INTO found VALUES(random()); END"),
             ]);
         }
-        parts.into_iter().filter(|_| !self.rng.one_in(8)).flatten().collect()
+        parts.into_iter().filter(|_| !self.rng.one_in(6)).flatten().collect()
     }
 
     pub fn any(&mut self, schema: &Schema) -> String {
