@@ -446,8 +446,9 @@ fn starts_persist_and_recovery_clears_outdated_flag() {
     opened.log.persist_configuration(configuration, drop);
     opened.log.persist_starts(Box::new(starts.clone()), drop);
     opened.log.close();
-    let (opened, _durable) = open_at(directory.path());
+    let (opened, durable) = open_at(directory.path());
     assert_eq!(opened.meta.starts, starts);
+    write(&opened, &durable, PersistBatch { commit: Some(Slot(1)), ..batch(1, Some(2), vec![record(1, 2, 10)]) });
     opened.log.close();
     let survivor = Survivor::open(directory.path()).unwrap();
     let alone = survivor.alone(ClusterId([8; 16]), Slot(0)).unwrap();
@@ -455,4 +456,5 @@ fn starts_persist_and_recovery_clears_outdated_flag() {
     drop(survivor);
     let opened = open_at(directory.path()).0;
     assert_eq!((opened.meta.starts.own, opened.meta.starts.outdated), (starts.own, None));
+    assert_eq!(opened.meta.commit_durable, Slot::ZERO, "a salvaged log may have lost committed records");
 }
