@@ -53,7 +53,7 @@ pub(crate) struct Overview {
     pub served: Slot,
     /// Like `committed`, ignoring all slow databases.
     pub soon: Slot,
-    /// Approximate memory used by the engine's queues.
+    /// Approximate memory used by the queues that backpressure can limit.
     pub queued_bytes: usize,
 }
 

@@ -597,6 +597,14 @@ impl Scheduler {
             || self.bytes < QUEUED_BYTES_MAX && busy.copied().chain([DatabaseId::catalogue()]).any(is_slow)
     }
 
+    /// The queued bytes of databases that are out of service because of this machine. Their writes come through other replicas,
+    /// so holding back the writes of this one would not help. [`Scheduler::has_capacity`] bounds them.
+    fn locally_failing_bytes(&self) -> usize {
+        let is_local = |id: &DatabaseId| self.failures.by_database[id].kind != FailureKind::Unexpected;
+        let failing = self.failures.out_of_service().filter(is_local).chain(self.fenced.keys().copied());
+        failing.filter_map(|id| self.record(id)).map(|record| record.bytes).sum()
+    }
+
     /// The slot up to which the records selected by `counts` are committed, capped at `last`.
     pub(crate) fn committed(&self, last: Slot, counts: impl Fn(DatabaseId, &DatabaseRecord) -> bool) -> Slot {
         let first = self.uncommitted.range(..=last).find(|(_, id)| counts(**id, &self.records[id]));
@@ -649,7 +657,7 @@ impl Scheduler {
             served: self
                 .committed(reported, |id, _| !self.fenced.contains_key(&id) && !self.failures.is_out_of_service(id)),
             soon: self.committed_soon(reported),
-            queued_bytes: self.bytes,
+            queued_bytes: self.bytes - self.locally_failing_bytes(),
         };
         self.readers.progress.publish(overview, |lags| {
             for id in self.changed.drain(..) {

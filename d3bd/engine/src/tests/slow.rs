@@ -312,6 +312,17 @@ fn backpressure_follows_the_memory_of_the_queues() {
 }
 
 #[test]
+fn repair_of_one_database_causes_no_backpressure_for_others() {
+    let mut lab = two_databases();
+    let id = lab.id("busy");
+    lab.engine().set_corrupt(id, "for the test".to_owned()).unwrap();
+    lab.engine().begin_repair(id).unwrap().unwrap();
+    lab.append(sql("busy", &[&format!("INSERT INTO t VALUES('{}')", "x".repeat(600_000))]));
+    assert_eq!(lab.pull(1).applied, []);
+    assert!(!lab.engine().readers().progress.is_crowded(&name("shop"), true));
+}
+
+#[test]
 fn database_that_waits_for_a_thread_gets_backpressure() {
     let mut lab = Lab::with_tables(Options { jobs_max: 1, ..Options::default() }, ["busy", "shop"]);
     lab.slow = Some(lab.id("busy"));

@@ -258,8 +258,9 @@ fn crowded(error: ApiError) -> ApiError {
     if error.code != Code::RequestTimeout {
         return error;
     }
-    ApiError::new(Code::Overloaded, "too many earlier writes are waiting behind long-running ones")
-        .with_hint("nothing was changed; retry later, or increase the timeout")
+    // Not `overloaded`, which promises that nothing took effect: this may be the retry of a write that is in the queues.
+    let detail = "timed out because too many earlier writes are waiting behind long-running ones".to_owned();
+    ApiError { detail, ..error }.with_hint("retry later with the same idempotency key, or increase the timeout")
 }
 
 /// Generates an idempotency key for a write that has none. Must be unguessable: it grants access to the stored result.
