@@ -11,6 +11,7 @@ use d3b_engine::reader::{InternalSql as _, ReadConnection, failure, value_bytes}
 use d3b_sqlite::arguments::{self, from_sqlite};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
+use d3b_sqlite::prepare::Cached;
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::text;
@@ -280,7 +281,7 @@ impl ShapePlan {
 
         let failed = |error| failure(error, guard);
         subquery::repeatable(guard, || {
-            let mut statement = connection.prepare_cached(&sql).map_err(failed)?;
+            let mut statement = Cached::prepare(connection, &sql).map_err(failed)?;
             for (index, value) in after.iter().chain(last).enumerate() {
                 arguments::bind_one(&mut statement, index + 1, value, guard)?;
             }

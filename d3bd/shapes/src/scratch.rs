@@ -6,6 +6,7 @@ use d3b_engine::reader::{CancelToken, ReadConnection, STEPS_PER_CALL, failure, f
 use d3b_sqlite::arguments;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Guard;
+use d3b_sqlite::prepare::Cached;
 use d3b_sqlite::reservation::Reservation;
 use rusqlite::Connection;
 
@@ -59,7 +60,7 @@ impl<'p> Scratch<'p> {
     /// Fails if a value cannot be bound or the insert fails.
     pub fn insert(&self, row: StoredRow<'_>) -> Result<(), OperationError> {
         let mut insert =
-            self.connection.prepare_cached(&self.plan.insert).map_err(|error| failure(error, &self.guard))?;
+            Cached::prepare(&self.connection, &self.plan.insert).map_err(|error| failure(error, &self.guard))?;
         let rowid = Value::Integer(row.rowid);
         for (index, source) in self.plan.inserted.iter().enumerate() {
             arguments::bind_one(&mut insert, index + 1, row.value(*source, &rowid), &self.guard)?;
@@ -97,7 +98,7 @@ impl<'p> Scratch<'p> {
     }
 
     fn run(&self, sql: &str) -> Result<(), OperationError> {
-        let result = self.connection.prepare_cached(sql).and_then(|mut statement| statement.raw_execute());
+        let result = Cached::prepare(&self.connection, sql).and_then(|mut statement| statement.raw_execute());
         result.map(drop).map_err(|error| failure(error, &self.guard))
     }
 }

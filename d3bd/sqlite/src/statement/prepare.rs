@@ -7,7 +7,7 @@ use d3b::sql::pragma::{NO_OPERATION, Pragma};
 use d3b::sql::{Sql, StatementInfo, Vacuum};
 use d3b::{Code, Reason, Rejection};
 use foldhash::HashMap;
-use rusqlite::{CachedStatement, Connection, Statement, ffi};
+use rusqlite::{CachedStatement, Connection, Statement, StatementStatus, ffi};
 
 use crate::error::OperationError;
 use crate::guard::{Guard, HIDDEN};
@@ -22,6 +22,9 @@ const SEEN_MAX: usize = 1024;
 
 /// Maximum length of a cached statement, in bytes.
 const CACHED_SQL_BYTES_MAX: usize = 16 * 1024;
+
+/// Maximum memory of a cached statement, in bytes. Views, triggers and generated columns can make a short one very large.
+const CACHED_MEMORY_MAX: i32 = 128 << 10;
 
 /// Maximum number of parameters of a cached statement. Each takes memory, and `?250000` declares that many.
 const CACHED_PARAMETERS_MAX: usize = CACHED_SQL_BYTES_MAX / 2;
@@ -71,7 +74,7 @@ impl Admission {
         let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && guard.has_usual_permissions();
         if cacheable && self.seen.get(sql.as_str()).is_some_and(|steps| *steps <= guard.steps_max()) {
             guard.announce(sql.info());
-            let prepare = || connection.prepare_cached(sql).map_err(|error| guard.failure(error));
+            let prepare = || Cached::prepare(connection, sql).map_err(|error| guard.failure(error));
             return limits::apart(prepare).map(Prepared::Cached);
         }
         let (statement, report) = context::observe(|| prepare_single(connection, guard, sql));
@@ -99,10 +102,49 @@ fn is_exact_key(sql: &str) -> bool {
     key.len() == sql.trim_ascii().len() && !key.ends_with("/*") && !key.starts_with(OWN)
 }
 
+/// A statement that depends on a user's schema. It returns to the connection's cache when dropped, unless it is too large.
+pub struct Cached<'c>(Option<CachedStatement<'c>>);
+
+impl<'c> Cached<'c> {
+    /// # Errors
+    ///
+    /// Fails if the statement is not cached and SQLite cannot prepare it.
+    pub fn prepare(connection: &'c Connection, sql: &str) -> rusqlite::Result<Cached<'c>> {
+        connection.prepare_cached(sql).map(|statement| Cached(Some(statement)))
+    }
+
+    /// Whether the cache will keep it. That can change whenever SQLite compiles it again.
+    #[must_use]
+    pub fn is_small(&self) -> bool {
+        (0..=CACHED_MEMORY_MAX).contains(&self.get_status(StatementStatus::MemUsed))
+    }
+}
+
+impl Drop for Cached<'_> {
+    fn drop(&mut self) {
+        if !self.is_small() {
+            self.0.take().into_iter().for_each(CachedStatement::discard);
+        }
+    }
+}
+
+impl<'c> Deref for Cached<'c> {
+    type Target = Statement<'c>;
+
+    fn deref(&self) -> &Statement<'c> {
+        self.0.as_ref().expect("only dropping takes the statement")
+    }
+}
+
+impl<'c> DerefMut for Cached<'c> {
+    fn deref_mut(&mut self) -> &mut Statement<'c> {
+        self.0.as_mut().expect("only dropping takes the statement")
+    }
+}
+
 /// A prepared user statement.
 pub enum Prepared<'c> {
-    /// Returns to the cache when dropped.
-    Cached(CachedStatement<'c>),
+    Cached(Cached<'c>),
     Once(Statement<'c>),
 }
 

@@ -186,7 +186,9 @@ fn run(
     if columns.is_none() {
         send_columns(columns.insert(ResultColumns::of(&prepared)), sink)?;
     }
-    if let (Prepared::Cached(prepared), Some(columns)) = (prepared, columns) {
+    if let (Prepared::Cached(prepared), Some(columns)) = (prepared, columns)
+        && prepared.is_small()
+    {
         // A re-prepared statement may have a different program.
         let is_same = prepared.reset_status(StatementStatus::RePrepare) == 0;
         guard.set(Mode::Internal);
