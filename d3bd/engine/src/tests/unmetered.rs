@@ -345,6 +345,45 @@ fn footprint_limit_rejects_a_read_and_is_never_an_outcome() {
     }
 }
 
+/// Plain SQLite would run the module's function, whatever the client has declared.
+#[test]
+fn module_overloads_only_functions_of_the_server() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts4(x)", "INSERT INTO f VALUES('word')"])));
+    for (call, is_overloaded) in [("matchinfo(f, 'p')", true), ("matchinfo(x, 'p', 1)", false)] {
+        let declared =
+            vec![Declaration { name: "matchinfo".to_owned(), arity: -1, aggregate: false, deterministic: true }];
+        let functions = StepFunctions { declared, ..StepFunctions::default() };
+        let query = Statement::new(format!("SELECT {call} FROM f WHERE f MATCH 'word'"));
+        let round = begin(&mut lab).run_round(&query, functions, 0, ResultParts::ALL, STAMP, TIME_MAX);
+        assert_eq!(round.is_ok(), is_overloaded, "{call}");
+    }
+}
+
+#[test]
+fn statement_cache_keeps_no_large_program() {
+    let mut lab = shop();
+    let id = lab.id("shop");
+    results(&lab.one(sql("shop", &[&format!("CREATE VIEW v AS SELECT '{}' AS text", "x".repeat(200_000))])));
+    for number in 0..20 {
+        let delete = format!("DELETE FROM t WHERE id = {number} AND x = (SELECT text FROM v)");
+        results(&lab.one(sql("shop", &[&delete, &delete])));
+    }
+    let (mut bytes, mut peak) = (0, 0);
+    // SAFETY: the connection is open, and SQLite only writes the two numbers.
+    unsafe {
+        let connection = lab.open_database(id).connection().handle();
+        rusqlite::ffi::sqlite3_db_status(
+            connection,
+            rusqlite::ffi::SQLITE_DBSTATUS_STMT_USED,
+            &mut bytes,
+            &mut peak,
+            0,
+        );
+    }
+    assert!((1..1 << 20).contains(&bytes), "{bytes}");
+}
+
 /// The journal consists of small allocations, and this one exceeds their usual limit.
 #[test]
 fn maintenance_may_keep_a_whole_file_in_its_journal() {
