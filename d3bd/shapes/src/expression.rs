@@ -561,7 +561,8 @@ impl<'p> Parser<'p> {
                 Err(invalid(&format!("uses the outer column {sql} in a subquery over a table"))
                     .with_hint("write it as column IN (SELECT column FROM table WHERE ...)"))
             }
-            Some((_, column)) => Ok(column),
+            // It has the schema's names, which can be far longer than the input's.
+            Some((_, column)) => self.charge(column.sql(Type::Text)?.len()).map(|()| column),
             None if is_boolean || is_clock => self.term(&sql, fallback),
             None => Err(Rejection::about(Reason::NoSuchColumn, "no such column", d3b::truncate_bytes(&sql, 64))),
         }

@@ -78,13 +78,13 @@ impl Affinity {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Coercion {
     pub affinity: Option<Affinity>,
-    /// The column's collation, in upper case. An explicit COLLATE overrides it.
-    pub collation: Option<String>,
+    /// The column's collation, in upper case. An explicit COLLATE overrides it. It may be long, and every term has a copy.
+    pub collation: Option<std::sync::Arc<str>>,
 }
 
 impl Coercion {
     pub fn column(affinity: Affinity, collation: &str) -> Coercion {
-        Coercion { affinity: Some(affinity), collation: Some(collation.to_ascii_uppercase()) }
+        Coercion { affinity: Some(affinity), collation: Some(collation.to_ascii_uppercase().into()) }
     }
 }
 
