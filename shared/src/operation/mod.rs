@@ -160,7 +160,11 @@ impl Operation {
             }
             Operation::Database(_, DatabaseOperation::Transaction(transaction)) => {
                 let functions = |step: &TransactionStep| step.functions.as_ref().map_or(0, |it| it.memory_size());
-                transaction.steps.iter().map(|step| step.statement.memory_size() + functions(step)).sum()
+                transaction
+                    .steps
+                    .iter()
+                    .map(|step| step.statement.memory_size() + step.rowid_bytes() + functions(step))
+                    .sum()
             }
             _ => 0,
         }

@@ -136,6 +136,15 @@ pub enum RowidRule {
     },
 }
 
+impl RowidRule {
+    /// Returns the approximate memory size, in bytes.
+    #[must_use]
+    pub fn memory_size(&self) -> usize {
+        let (RowidRule::AtLeast { table, .. } | RowidRule::Pinned { table, .. }) = self;
+        size_of::<RowidRule>() + table.len()
+    }
+}
+
 /// One statement of a [`Transaction`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TransactionStep {
@@ -158,6 +167,14 @@ pub struct TransactionStep {
     pub result_digest: ResultDigest,
     /// The client's functions, with the results that the statement used.
     pub functions: Option<Box<crate::values::functions::StepFunctions>>,
+}
+
+impl TransactionStep {
+    /// Returns the approximate memory size of its rowid rules, in bytes.
+    #[must_use]
+    pub fn rowid_bytes(&self) -> usize {
+        self.rowids.iter().map(RowidRule::memory_size).sum()
+    }
 }
 
 /// An interactive transaction submitted for commit.

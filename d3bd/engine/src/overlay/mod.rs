@@ -9,7 +9,6 @@ mod pool;
 mod vfs;
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -465,8 +464,7 @@ impl Overlay {
         let timer = CpuTimer::start(true);
         let id = self.database.id;
         let reservations = Arc::clone(&self.database.reservations);
-        let recorder =
-            RefCell::new(RowidRecorder { reservations: &reservations, rules: Vec::new(), last: HashMap::new() });
+        let recorder = RefCell::new(RowidRecorder::new(&reservations));
         let reserved_rowids = self.rowids.take().map(RefCell::new);
         let choose = |new: NewRowid<'_>| {
             let Some(source) = &reserved_rowids else { return recorder.borrow_mut().next(new) };
@@ -486,11 +484,11 @@ impl Overlay {
         self.rowids = reserved_rowids.map(RefCell::into_inner);
         self.took += started_at.elapsed();
         self.activity.add(id, u64::from(step.reads), 0, timer);
-        match outcome {
-            Ok(result) if self.database.has_ended() => StepResult { result, open: false },
-            Ok(result) => {
+        match outcome.and_then(|result| Ok((result, recorder.into_inner().finish()?))) {
+            Ok((result, _)) if self.database.has_ended() => StepResult { result, open: false },
+            Ok((result, rowids)) => {
                 step.failed = result.is_err();
-                step.rowids = recorder.into_inner().rules;
+                step.rowids = rowids;
                 step.result_digest = transaction::digest(&result, step.shown);
                 self.transaction.steps.push(step);
                 StepResult { result, open: true }

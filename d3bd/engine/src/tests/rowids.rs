@@ -72,6 +72,20 @@ fn rowids_are_reserved_once_and_skipped_by_other_inserts() {
     }
 }
 
+/// Each explicit rowid starts a new range, which has a copy of the table's name.
+#[test]
+fn record_of_a_statements_rowids_is_bounded() {
+    let mut lab = shop();
+    let table = "n".repeat(10_000);
+    write(&mut lab, &[&format!("CREATE TABLE {table}(id INTEGER PRIMARY KEY)")]);
+    for (count, fits) in [(100, true), (1_000, false)] {
+        let insert =
+            format!("INSERT INTO {table} SELECT iif(value % 2, 5 * value, NULL) FROM generate_series(1, {count})");
+        let step = run(&mut concurrent(&mut lab, 0..0, &[]), &insert);
+        assert_eq!((step.result.err().map(|it| it.code), step.open), ((!fits).then_some(Code::TooLarge), fits));
+    }
+}
+
 /// The expected rowids are those of unmodified SQLite.
 #[test]
 fn rowids_without_reservations_are_sqlites() {

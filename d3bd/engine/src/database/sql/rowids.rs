@@ -17,6 +17,9 @@ use d3b_sqlite::rowids::NewRowid;
 
 use crate::database::{Database, InternalSql};
 
+/// Maximum memory size of one statement's rules, in bytes.
+const RULE_BYTES_MAX: usize = 4 << 20;
+
 /// The first unreserved rowid, by table name. Tables without reservations are omitted.
 pub(crate) type Reservations = Arc<BTreeMap<String, i64>>;
 
@@ -99,13 +102,32 @@ fn store(database: &Database) -> rusqlite::Result<()> {
 
 /// Chooses the rowids of a new statement, and records the choices.
 pub(crate) struct RowidRecorder<'a> {
-    pub reservations: &'a Reservations,
-    pub rules: Vec<RowidRule>,
+    reservations: &'a Reservations,
+    rules: Vec<RowidRule>,
     /// The index of each table's last rule.
-    pub last: HashMap<String, usize>,
+    last: HashMap<String, usize>,
+    /// The memory size of the rules, including those that were omitted because of [`RULE_BYTES_MAX`].
+    bytes: usize,
 }
 
-impl RowidRecorder<'_> {
+impl<'a> RowidRecorder<'a> {
+    pub fn new(reservations: &'a Reservations) -> RowidRecorder<'a> {
+        RowidRecorder { reservations, rules: Vec::new(), last: HashMap::new(), bytes: 0 }
+    }
+
+    /// Returns the recorded choices.
+    ///
+    /// # Errors
+    ///
+    /// Returns `too-large` if they were too many to record. The transaction cannot be replayed, and must end.
+    pub fn finish(self) -> Result<Vec<RowidRule>, Rejection> {
+        if self.bytes <= RULE_BYTES_MAX {
+            return Ok(self.rules);
+        }
+        let detail = "the transaction was rolled back: a statement generated too many separate ranges of rowids";
+        Err(Rejection::new(Code::TooLarge, detail).with_hint("split the statement, or use BEGIN IMMEDIATE"))
+    }
+
     /// Chooses SQLite's rowid, skipping reserved ones.
     pub fn next(&mut self, new: NewRowid<'_>) -> i64 {
         if let Some(first) = self.reservations.get(new.table).filter(|_| !self.last.contains_key(new.table)) {
@@ -130,8 +152,11 @@ impl RowidRecorder<'_> {
     }
 
     fn push(&mut self, rule: RowidRule, table: &str) {
-        self.last.insert(table.to_owned(), self.rules.len());
-        self.rules.push(rule);
+        self.bytes = self.bytes.saturating_add(rule.memory_size());
+        if self.bytes <= RULE_BYTES_MAX {
+            self.last.insert(table.to_owned(), self.rules.len());
+            self.rules.push(rule);
+        }
     }
 }
 

@@ -531,7 +531,9 @@ impl Request {
         self.prepare_statement(intent, extension, &mut cancelled).await?;
         let fresh =
             StepStamp { time_ms: self.executor.driver.log_time_ms()?, seed: u64::from_le_bytes(d3b::random_bytes()) };
-        let size = (statement.memory_size() + functions.as_ref().map_or(0, |it| it.memory_size())) as u64;
+        // The previous statement's rules were not known when it was admitted.
+        let previous = self.workspace.transaction().and_then(|it| it.steps.last()).map_or(0, |it| it.rowid_bytes());
+        let size = (statement.memory_size() + functions.as_ref().map_or(0, |it| it.memory_size()) + previous) as u64;
         let execution = self.executor.decide(|host, _| host.admit(&self.turn, size, context.as_deref(), fresh))?;
         let Execution { stamp, round, bytes } = execution;
         self.workspace.charge(&self.executor.statement_memory, bytes)?;
