@@ -76,9 +76,9 @@ fn rowids_are_reserved_once_and_skipped_by_other_inserts() {
 #[test]
 fn record_of_a_statements_rowids_is_bounded() {
     let mut lab = shop();
-    let table = "n".repeat(10_000);
+    let table = "n".repeat(1_000);
     write(&mut lab, &[&format!("CREATE TABLE {table}(id INTEGER PRIMARY KEY)")]);
-    for (count, fits) in [(100, true), (1_000, false)] {
+    for (count, fits) in [(1_000, true), (10_000, false)] {
         let insert =
             format!("INSERT INTO {table} SELECT iif(value % 2, 5 * value, NULL) FROM generate_series(1, {count})");
         let step = run(&mut concurrent(&mut lab, 0..0, &[]), &insert);

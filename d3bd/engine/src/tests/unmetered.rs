@@ -361,6 +361,23 @@ fn module_overloads_only_functions_of_the_server() {
 }
 
 #[test]
+fn names_of_schema_objects_are_bounded() {
+    let mut lab = shop();
+    let long = "n".repeat(1_025);
+    for template in [
+        "CREATE TABLE {}(x)",
+        "CREATE TEMP VIEW {} AS SELECT 1 && SELECT 1",
+        "CREATE INDEX {} ON t(x)",
+        "CREATE TRIGGER {} AFTER INSERT ON t BEGIN SELECT 1; END",
+        "ALTER TABLE t RENAME TO {}",
+    ] {
+        play(&mut lab, &format!("{} !> longer than 1024 bytes", template.replace("{}", &long)));
+    }
+    play(&mut lab, &format!("CREATE TABLE {}(x)", &long[1..]));
+    check_in_service(&mut lab);
+}
+
+#[test]
 fn statement_cache_keeps_no_large_program() {
     let mut lab = shop();
     let id = lab.id("shop");

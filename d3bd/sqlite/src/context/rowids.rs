@@ -27,8 +27,6 @@ unsafe extern "C" fn d3b_new_rowid(table: *const c_char, next: i64, is_retry: c_
         let choose = context.rowids?;
         // SAFETY: guaranteed by the caller.
         let table = unsafe { CStr::from_ptr(table) }.to_string_lossy();
-        // The name may be long, and the choice looks it up.
-        crate::limits::spend(table.len() as u64);
         Some(choose(NewRowid { table: &table, next, is_retry: is_retry != 0 }))
     });
     chosen.unwrap_or(next)

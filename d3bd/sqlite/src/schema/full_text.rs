@@ -62,7 +62,15 @@ pub fn find_tampering(connection: &Connection) -> rusqlite::Result<Option<String
     }
     let keys = "SELECT s.name, k.\"table\" FROM sqlite_schema AS s, temp.pragma_foreign_key_list(s.name, 'main') AS k \
                 WHERE s.rootpage";
-    let found = pairs(keys)?.into_iter().find(|(_, parent)| definitions.contains_key(&parent.to_ascii_lowercase()));
-    Ok(found
-        .map(|(child, parent)| format!("a foreign key of {child} cannot reference the full-text index table {parent}")))
+    // Not collected: each column of each key repeats both names.
+    let mut keys = connection.prepare(keys)?;
+    let mut rows = keys.query([])?;
+    while let Some(row) = rows.next()? {
+        let parent = text(row, 1)?;
+        if definitions.contains_key(&parent.to_ascii_lowercase()) {
+            let child = text(row, 0)?;
+            return Ok(Some(format!("a foreign key of {child} cannot reference the full-text index table {parent}")));
+        }
+    }
+    Ok(None)
 }
