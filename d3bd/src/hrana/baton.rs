@@ -1,7 +1,6 @@
 //! The baton carries a stream's entire state, so any replica can resume the stream at any time.
 //!
-//! It is not signed: a client could set all of this state through ordinary requests, and transaction IDs are
-//! unguessable.
+//! It is not signed: its state has only the client's own permissions, and transaction IDs are unguessable.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +10,8 @@ use d3b::position::HistoryId;
 use d3b::session::Session;
 use d3b::{ApiError, Code, DatabaseName, Slot};
 use d3b_replica::TransactionId;
+use postcard::Deserializer;
+use postcard::de_flavors::{Flavor, Slice};
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
@@ -21,6 +22,12 @@ const VERSION: u8 = 4;
 
 /// Size limit for stored SQL. The client sends it back with every request.
 const TEXT_BYTES_MAX: usize = 512 << 10;
+
+/// A shorter text counts as this many bytes.
+const TEXT_BYTES_MIN: usize = 64;
+
+/// Maximum number of strings in a baton, which is more than a stream can have. An empty one takes 24 times as much memory as input.
+const STRINGS_MAX: usize = 2 * TEXT_BYTES_MAX / TEXT_BYTES_MIN;
 
 /// The state of a stream between requests.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -65,7 +72,10 @@ impl Baton {
     pub fn open(baton: &str, db: &DatabaseName) -> Result<Baton> {
         let bytes = URL_SAFE_NO_PAD.decode(baton).ok();
         let body = bytes.as_deref().and_then(|bytes| bytes.strip_prefix(&[VERSION]));
-        let state = body.and_then(|body| postcard::take_from_bytes::<Baton>(body).ok());
+        let state = body.and_then(|body| {
+            let mut input = Deserializer::from_flavor(BoundedInput { bytes: Slice::new(body), strings: 0 });
+            Baton::deserialize(&mut input).ok().zip(input.finalize().ok())
+        });
         let state = state.filter(|(state, _)| state.session.is_within_limits());
         let Some((state, [])) = state else {
             return Err(bad_request("invalid baton").with_hint("open a new stream"));
@@ -87,12 +97,40 @@ impl Baton {
     ///
     /// Returns [`Code::TooLarge`] if the limit would be exceeded.
     pub fn check_capacity(&self, text: &str) -> Result<()> {
-        let used = self.stored.values().map(String::len).sum::<usize>();
-        if used + text.len() <= TEXT_BYTES_MAX {
+        let used = self.stored.values().map(|text| text.len().max(TEXT_BYTES_MIN)).sum::<usize>();
+        if used + text.len().max(TEXT_BYTES_MIN) <= TEXT_BYTES_MAX {
             return Ok(());
         }
         let detail = format!("stored SQL exceeds the limit of {} KiB per stream", TEXT_BYTES_MAX >> 10);
         Err(ApiError::new(Code::TooLarge, detail).with_hint("free some with close_sql, or send the SQL inline"))
+    }
+}
+
+/// An encoded baton that ends in an error after [`STRINGS_MAX`] strings.
+struct BoundedInput<'de> {
+    bytes: Slice<'de>,
+    strings: usize,
+}
+
+impl<'de> Flavor<'de> for BoundedInput<'de> {
+    type Remainder = &'de [u8];
+    type Source = &'de [u8];
+
+    fn pop(&mut self) -> postcard::Result<u8> {
+        self.bytes.pop()
+    }
+
+    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
+        self.strings += 1;
+        if self.strings > STRINGS_MAX {
+            Err(postcard::Error::DeserializeBadEncoding)
+        } else {
+            self.bytes.try_take_n(count)
+        }
+    }
+
+    fn finalize(self) -> postcard::Result<&'de [u8]> {
+        self.bytes.finalize()
     }
 }
 
@@ -126,10 +164,19 @@ mod tests {
     }
 
     #[test]
+    fn limits_the_number_of_strings_to_more_than_a_stream_can_store() {
+        let mut state = Baton::new(&shop());
+        state.stored = (0..(TEXT_BYTES_MAX / TEXT_BYTES_MIN) as i32).map(|id| (id, String::new())).collect();
+        assert!(state.check_capacity("x").is_err() && Baton::open(&state.to_baton(), &shop()).is_ok());
+        state.temporary = vec![String::new(); STRINGS_MAX];
+        assert!(Baton::open(&state.to_baton(), &shop()).is_err());
+    }
+
+    #[test]
     fn limits_stored_sql() {
         let mut state = Baton::new(&shop());
-        state.stored.insert(1, "x".repeat(TEXT_BYTES_MAX - 1));
-        assert!(state.check_capacity("x").is_ok());
-        assert_eq!(state.check_capacity("xx").unwrap_err().code, Code::TooLarge);
+        state.stored.insert(1, "x".repeat(TEXT_BYTES_MAX - 100));
+        assert!(state.check_capacity(&"x".repeat(100)).is_ok());
+        assert_eq!(state.check_capacity(&"x".repeat(101)).unwrap_err().code, Code::TooLarge);
     }
 }
