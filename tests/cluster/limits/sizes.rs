@@ -120,6 +120,21 @@ fn batch_with_very_many_arguments_is_replicated_as_a_file() {
 }
 
 #[test]
+fn change_of_an_account_is_bounded_before_it_is_logged() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    replica
+        .post("/v1/accounts", &json!({ "account": "root", "password": "a long password", "role": "admin" }))
+        .expect(201);
+    let login = [("Authorization", "Basic cm9vdDphIGxvbmcgcGFzc3dvcmQ=")];
+    let change = json!({ "password": "another password", "keep_tokens": vec![""; 300_000] }).to_string();
+    cluster
+        .http
+        .send("PATCH", &replica.url("/v1/accounts/root"), &login, change.as_bytes())
+        .expect_error(Code::TooLarge);
+}
+
+#[test]
 fn transaction_takes_many_statements() {
     let count = effort::size(12_000, 100_000);
     let cluster = Cluster::start();

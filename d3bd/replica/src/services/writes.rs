@@ -19,7 +19,7 @@ use d3b_paxos::types::Ticks;
 use scopeguard::ScopeGuard;
 
 use super::driver::DriverClient;
-use super::files::upload::{Uploads, is_large};
+use super::files::upload::{Uploads, encoded_size, is_large};
 use super::reads::Reads;
 use super::request::client;
 use super::request::errors::{about, busy, unavailable};
@@ -31,6 +31,9 @@ use crate::tasks::fair_share::{Permit, PermitPool};
 
 /// Commands up to this size, in bytes, are exempt from [`Writes::memory`].
 const SMALL_WRITE: usize = 16 << 10;
+
+/// Maximum size of a command for the catalogue, in bytes. All databases may have to wait for it.
+const CATALOGUE_BYTES_MAX: usize = 256 << 10;
 
 /// A batch with more statements waits for the write lock without asking whether it needs to.
 const INSPECTED_MAX: usize = 256;
@@ -61,6 +64,20 @@ fn conditional_writes(operation: &Operation) -> Option<Vec<Sql>> {
             batch.statements.iter().filter_map(|it| conditional(&it.sql)).collect()
         }
     }
+}
+
+/// Limits an operation on the catalogue. Only a restored database's list of media files may be longer.
+fn check_catalogue_size(operation: &Operation) -> Result<(), ApiError> {
+    let is_for_catalogue = match operation {
+        Operation::Database(db, _) => db.is_catalogue(),
+        Operation::Catalogue(_) => operation.restore_origin().is_none(),
+    };
+    if !is_for_catalogue || encoded_size(operation) <= CATALOGUE_BYTES_MAX {
+        return Ok(());
+    }
+    let detail =
+        format!("a change to accounts, sinks or the catalogue may have at most {} KiB", CATALOGUE_BYTES_MAX >> 10);
+    Err(ApiError::new(Code::TooLarge, detail).with_hint("shorten its lists and values"))
 }
 
 /// Replicates operations.
@@ -94,6 +111,7 @@ impl Writes {
         if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
         }
+        check_catalogue_size(&operation)?;
         if is_large(&operation) {
             // Like receiving the request body, this does not count against the deadline.
             let started_at = Instant::now();
