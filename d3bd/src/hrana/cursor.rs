@@ -4,7 +4,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::{DatabaseName, StatementResult};
+use d3b::{ApiError, DatabaseName, StatementResult};
 use d3b_replica::{Executed, Level};
 use futures_util::StreamExt as _;
 use warp::reply::Response;
@@ -134,7 +134,8 @@ impl CursorReads {
             Ok(chunk) => (chunk, HranaOutcome::Done(Vec::new())),
             Err(error) => {
                 let entry = Error::new(&error, self.dialect).step_entry(self.outcomes.len(), self.dialect);
-                (entry.into(), HranaOutcome::Failed(error))
+                // Later conditions need only the status.
+                (entry.into(), HranaOutcome::Failed(ApiError::new(error.code, "")))
             }
         };
         self.outcomes.push(outcome);

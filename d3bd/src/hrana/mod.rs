@@ -66,7 +66,7 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
             let name = request.r#type.clone();
             stream.is_ending = requests.peek().is_some_and(is_close);
             let result = Box::pin(respond(&mut stream, request, encoding)).await;
-            response.push(&name, result.map_err(|error| Error::new(&error, dialect)));
+            response.push(&name, result.map_err(|error| Error::new(&stream.count_error(error), dialect)));
         }
     }
     let out = response.finish((!closed).then(|| stream.baton()));

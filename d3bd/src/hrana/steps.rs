@@ -200,7 +200,7 @@ pub(super) async fn resume(
         outcomes.push(match result {
             Ok(Round::Complete(result)) => HranaOutcome::Done(result),
             Ok(Round::Incomplete(missing)) => HranaOutcome::Incomplete(missing),
-            Err(error) => HranaOutcome::Failed(error),
+            Err(error) => HranaOutcome::Failed(stream.count_error(error)),
         });
     }
     outcomes
@@ -269,7 +269,7 @@ async fn run_as_one_operation(
     };
     if !is_rejection(&error) {
         // The outcome is unknown for every step.
-        outcomes.extend((begin..=commit).map(|_| HranaOutcome::Failed(error.clone())));
+        outcomes.extend((begin..=commit).map(|_| HranaOutcome::Failed(stream.count_error(error.clone()))));
         return true;
     }
     // SQLite has ended the transaction, which changes what the remaining steps do.
@@ -290,7 +290,7 @@ async fn run_as_one_operation(
     };
     // The steps before the failure are rolled back, so the client does not need their results.
     outcomes.extend((begin..failed).map(|step| empty(stream, step)));
-    outcomes.push(HranaOutcome::Failed(error));
+    outcomes.push(HranaOutcome::Failed(stream.count_error(error)));
     outcomes.extend((failed + 1..rollback).map(|_| HranaOutcome::Skipped));
     outcomes.push(empty(stream, rollback));
     true

@@ -42,6 +42,9 @@ const UNTIMED_ITEMS: u8 = 4;
 /// Approximate size of a described parameter or column without its name, in bytes.
 const DESCRIPTION_OVERHEAD: usize = 32;
 
+/// Length of an error's message once the request's results have reached their limit, in bytes.
+const SHORT_ERROR_BYTES: usize = 256;
+
 /// The result encoding.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Encoding {
@@ -505,6 +508,18 @@ impl Stream {
         // The result already exists, and its size was limited while it was produced.
         let _ = self.memory.add(result.len());
         result
+    }
+
+    /// Charges an error to the request's total. If that is used up, a long error keeps only its codes and the start of its message.
+    pub fn count_error(&mut self, error: ApiError) -> ApiError {
+        let text = || error.name.iter().chain(&error.hint).chain([&error.detail]).flat_map(|part| part.bytes());
+        // The text exists once as it is and once in JSON, where a control character takes six bytes.
+        let size = text().map(|byte| if byte.is_ascii_control() { 7 } else { 2 }).sum();
+        if self.check_results().and_then(|()| self.memory.add(size)).is_ok() || text().count() <= SHORT_ERROR_BYTES {
+            return error;
+        }
+        let detail = d3b::truncate_bytes(&error.detail, SHORT_ERROR_BYTES).to_owned();
+        ApiError { detail, name: None, hint: None, ..error }
     }
 
     /// Fails if earlier results have used up the request's size limit.

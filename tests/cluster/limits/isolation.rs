@@ -205,3 +205,20 @@ fn descriptions_count_toward_the_size_of_results() {
     let response = replica.post("/v1/db/shop/v3/pipeline", &json!({ "requests": requests })).expect(200);
     assert!(String::from_utf8_lossy(&response.body).contains("the results of this request exceed"));
 }
+
+#[test]
+fn errors_count_toward_the_size_of_results() {
+    let cluster = start(1, &[]);
+    let replica = cluster.replica(1);
+    replica.run("shop", &format!("CREATE VIEW v AS SELECT * FROM {}", "x".repeat(16_000)));
+    let stmt = json!({ "sql": "SELECT * FROM v" });
+    let batch = json!({ "type": "batch", "batch": { "steps": [{ "stmt": stmt }] } });
+    for request in
+        [json!({ "type": "execute", "stmt": stmt }), json!({ "type": "describe", "sql": stmt["sql"] }), batch]
+    {
+        let response =
+            replica.post("/v1/db/shop/v3/pipeline", &json!({ "requests": vec![request; 2_000] })).expect(200);
+        let text = String::from_utf8_lossy(&response.body);
+        assert!(text.contains("no such table") && text.contains("the results of this request exceed"));
+    }
+}
