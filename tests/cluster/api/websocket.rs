@@ -151,6 +151,10 @@ fn rejects_bad_messages_and_enforces_limits() {
         |request: fn(u32) -> Value| (1..2_000).find(|id| code(&socket.call(request(*id))) != "response_ok");
     assert_eq!(first_rejected(|id| json!({"type": "open_stream", "stream_id": id})), Some(1_024));
     assert_eq!(first_rejected(|id| json!({"type": "store_sql", "sql_id": id, "sql": " ".repeat(1_000_000)})), Some(5));
+    assert_eq!(
+        code(&socket.call(json!({"type": "execute", "stream_id": 0, "stmt": {"sql_id": 4}}))),
+        "SQL_NO_STATEMENT"
+    );
     assert_eq!(socket.value("SELECT 1"), "1");
     // The server may close the connection before reading the whole message.
     let _ = socket.0.send(" ".repeat(9 << 20).into());

@@ -188,7 +188,7 @@ impl SocketSession {
                 ApiError::new(Code::TooLarge, detail).with_hint("free some with close_sql, or send the SQL inline")
             );
         }
-        self.texts.insert(id, Arc::new(StoredSql { sql, memory: self.memory(hello, kib)? }));
+        self.texts.insert(id, Arc::new(StoredSql { sql: sql.into(), memory: self.memory(hello, kib)? }));
         Ok(())
     }
 }
