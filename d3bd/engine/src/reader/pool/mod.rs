@@ -52,6 +52,8 @@ struct PoolState {
     fenced: BTreeMap<DatabaseId, (Fence, String)>,
     /// When a database was last fenced.
     fenced_at: Option<Instant>,
+    /// The same, without databases that were only [behind](Fence::Behind).
+    corrupt_at: Option<Instant>,
     /// Incremented when a database's file may be replaced or deleted. Connections that were in use then are not reused.
     epoch: u64,
     /// Time of the last sweep for expired idle connections.
@@ -90,6 +92,9 @@ impl Pool {
         let mut state = self.lock();
         state.fenced.insert(id, (fence, reason.to_owned()));
         state.fenced_at = Some(Instant::now());
+        if fence != Fence::Behind {
+            state.corrupt_at = state.fenced_at;
+        }
         state.close_all(id);
         self.freed.notify_all();
     }
@@ -112,9 +117,14 @@ impl Pool {
         self.lock().fenced.get(&id).map(|(_, reason)| reason.clone())
     }
 
-    /// When corruption was last detected in any database.
-    pub fn corrupt_at(&self) -> Option<Instant> {
+    /// When any database was last taken out of service.
+    pub fn fenced_at(&self) -> Option<Instant> {
         self.lock().fenced_at
+    }
+
+    /// When corruption was last detected in any database. Copies and scrubs that began earlier are discarded.
+    pub fn corrupt_at(&self) -> Option<Instant> {
+        self.lock().corrupt_at
     }
 
     /// Queues a database for a priority scrub, because a read found corruption in it on this or another replica.
@@ -351,4 +361,18 @@ pub fn timed_out() -> Rejection {
     Rejection::new(Code::RequestTimeout, "the read timed out")
         .with_reason(Reason::DeadlineExceeded)
         .with_hint("increase the timeout, or query less data")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn database_that_is_behind_does_not_count_as_corruption() {
+        let pool = Pool::new(Path::new("unused"), 1);
+        pool.fence(DatabaseId::catalogue(), Fence::Behind, "an entry failed");
+        assert!(pool.fenced_at().is_some() && pool.corrupt_at().is_none());
+        pool.fence(DatabaseId::catalogue(), Fence::Corrupt, "a page is corrupt");
+        assert!(pool.corrupt_at().is_some());
+    }
 }

@@ -141,7 +141,7 @@ impl Reads {
             let Err(rejection) = self.look_up(move |readers| readers.catalogue.check_served(&name)).await else {
                 break;
             };
-            let is_recent = self.readers.pool.corrupt_at().is_some_and(|at| at.elapsed() < REPAIR_TIMEOUT);
+            let is_recent = self.readers.pool.fenced_at().is_some_and(|at| at.elapsed() < REPAIR_TIMEOUT);
             if rejection.code != Code::DatabaseFenced || !is_recent || Instant::now() >= deadline {
                 return Err(about(db, rejection));
             }
