@@ -13,7 +13,8 @@ use crate::model::{Database, Rows, SqlError};
 use crate::script::{Expect, Request, Route};
 
 /// Parts of the messages of documented differences from SQLite that have no code or reason of their own.
-const DOCUMENTED_REFUSALS: &[&str] = &["the application's", "would choose the next rowid at random"];
+const DOCUMENTED_REFUSALS: &[&str] =
+    &["the application's", "would choose the next rowid at random", "differs between replicas"];
 
 /// The R*Tree module's own SQL calls these. Plain SQLite lets a client's function replace them there, and d3b does not.
 const RTREE_FUNCTIONS: &[&str] = &["coalesce", "length", "zeroblob"];
