@@ -179,3 +179,26 @@ fn uploaded_constraints_cannot_depend_on_the_replica() {
     results(&lab.one(sql("shop", &["INSERT INTO r SELECT a FROM t WHERE a > ifnull(NULL, 5)"])));
     assert_eq!(lab.value("shop", "SELECT count(*) FROM r"), Value::Integer(3));
 }
+
+#[test]
+fn rtree_that_cannot_prepare_its_statements_rejects_writes() {
+    let mut lab = Lab::new();
+    let schema = "CREATE VIRTUAL TABLE r USING rtree(id, a, b, +c); CREATE TABLE t(a); DROP TABLE r_parent";
+    let file = lab.blob(&database_file(schema));
+    catalogue_result(&lab.one(upload("shop", Some(file), InsertMode::CreateOnly)));
+    rejected(&lab.one(sql("shop", &["INSERT INTO r(a, b) VALUES(1, 2)"])));
+    results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
+}
+
+#[test]
+fn readers_load_a_schema_that_misuses_their_own_functions() {
+    let mut lab = Lab::new();
+    let schema = "CREATE TABLE u(a, b AS (abs(a))); CREATE TABLE t(a); PRAGMA writable_schema = ON;
+        UPDATE sqlite_schema SET sql = 'CREATE TABLE u(a, b AS (d3b_instant(a, 1)))' WHERE name = 'u'";
+    let file = lab.blob(&database_file(schema));
+    catalogue_result(&lab.one(upload("shop", Some(file), InsertMode::CreateOnly)));
+    for table in ["x", "y"] {
+        results(&lab.one(sql("shop", &[&format!("CREATE TABLE {table}(a)")])));
+        assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(0));
+    }
+}

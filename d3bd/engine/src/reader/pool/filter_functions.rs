@@ -4,7 +4,7 @@
 use d3b_sqlite::guard::Guard;
 use d3b_sqlite::{connection, limits};
 use jiff::tz::Offset;
-use rusqlite::functions::{Context, FunctionFlags};
+use rusqlite::functions::{Context, FunctionFlags, SqlFnOutput};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error, Result};
 use serde_json::Value as Json;
@@ -24,29 +24,45 @@ const JULIAN_DAY_OF_EPOCH: f64 = 2_440_587.5;
 ///
 /// Fails if SQLite is out of memory.
 pub(crate) fn register(connection: &Connection) -> Result<()> {
-    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
-    connection.create_scalar_function("d3b_lower", 1, flags, |call| {
+    define(connection, "d3b_lower", 1, |call| {
         let lower = |char: char| convert_case(char, char.to_lowercase());
         Ok(text(call, 0, TEXT_BYTES_MAX)?.map(|text| text.chars().map(lower).collect::<String>()))
     })?;
-    connection.create_scalar_function("d3b_upper", 1, flags, |call| {
+    define(connection, "d3b_upper", 1, |call| {
         let upper = |char: char| convert_case(char, char.to_uppercase());
         Ok(text(call, 0, TEXT_BYTES_MAX)?.map(|text| text.chars().map(upper).collect::<String>()))
     })?;
-    connection.create_scalar_function("d3b_glob", 2, flags, |call| {
+    define(connection, "d3b_glob", 2, |call| {
         let arguments = text(call, 0, TEXT_BYTES_MAX)?.zip(text(call, 1, TEXT_BYTES_MAX)?);
         arguments.map(|(pattern, escape)| glob(pattern, escape)).transpose()
     })?;
-    connection.create_scalar_function("d3b_contains", 2, flags, |call| {
+    define(connection, "d3b_contains", 2, |call| {
         let arguments = text(call, 0, ARRAY_BYTES_MAX)?.zip(text(call, 1, TEXT_BYTES_MAX)?);
         arguments.map_or(Ok(None), |(array, wanted)| contains(array, wanted))
     })?;
-    connection.create_scalar_function("d3b_instant", 1, flags, |call| match call.get_raw(0) {
+    define(connection, "d3b_instant", 1, |call| match call.get_raw(0) {
         ValueRef::Integer(time) => Ok(Some(unix_instant(time as f64))),
         ValueRef::Real(time) => Ok(Some(unix_instant(time))),
         _ => text(call, 0, TEXT_BYTES_MAX)?
             .map(|time| instant(time).ok_or_else(|| failure("a date or time is neither ISO 8601 nor a Unix time")))
             .transpose(),
+    })
+}
+
+/// Checks the number of arguments at each call. If SQLite checked it, a schema that the writer loads could fail to load here.
+fn define<T: SqlFnOutput + 'static>(
+    connection: &Connection,
+    name: &'static str,
+    arity: usize,
+    function: fn(&Context<'_>) -> Result<T>,
+) -> Result<()> {
+    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
+    connection.create_scalar_function(name, -1, flags, move |call| {
+        if call.len() == arity {
+            function(call)
+        } else {
+            Err(failure(&format!("wrong number of arguments to function {name}()")))
+        }
     })
 }
 
