@@ -250,16 +250,16 @@ impl Generator {
         };
         let words = series(20_000 >> self.rng.below(3));
         let mut parts = vec![
-            shadows.map(|name| format!("DROP TABLE IF EXISTS {name}")).into(),
+            ["m", shadows[0], shadows[1]].map(|name| format!("DROP TABLE IF EXISTS {name}")).into(),
             vec![format!("CREATE VIRTUAL TABLE m USING {module}(x)"), format!("INSERT INTO m{setting}")],
             vec![format!("INSERT INTO m(x) SELECT group_concat('w' || x, ' ') FROM {words}")],
             vec![self.rng.one_of(&["DELETE FROM m WHERE rowid = 1", "SELECT count(*) FROM m('w7')"]).to_owned()],
             vec!["SAVEPOINT t".to_owned(), self.definition(schema), "ROLLBACK TO t".to_owned(), "RELEASE t".to_owned()],
             vec![self.pragma()],
-            vec!["DROP TABLE m".to_owned()],
         ];
-        // Plain SQLite would run the trigger at another point.
+        // The outcome depends on where the commits are; see `findings/fts4-dropped-table-fails-commit.sh`.
         if !self.pure {
+            parts.push(vec!["DROP TABLE m".to_owned()]);
             let [levels, settings] = shadows;
             parts.push(vec![
                 format!("CREATE TABLE {levels} AS SELECT 9 AS level"),
