@@ -1,6 +1,5 @@
 //! The request context passed to handlers, and common response helpers.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -72,24 +71,9 @@ pub(crate) struct Head {
     pub(crate) default_database: Option<DatabaseName>,
     /// The JSON body, once a handler has read it.
     pub(crate) json: OnceLock<Bytes>,
-    /// The SQL that the request references among the texts stored on its WebSocket.
-    pub(crate) socket_sql: SocketSql,
 }
 
-/// Stored SQL by ID. It is shared, because a short message may reference megabytes.
-pub(crate) type SocketSql = BTreeMap<i32, Arc<str>>;
-
 impl Head {
-    pub(crate) fn new(
-        method: Method,
-        uri: Uri,
-        headers: HeaderMap,
-        request_id: String,
-        default_database: Option<DatabaseName>,
-    ) -> Head {
-        Head { method, uri, headers, request_id, default_database, json: OnceLock::new(), socket_sql: SocketSql::new() }
-    }
-
     /// Whether the body is so large that handling it would stall an async thread.
     pub(crate) fn is_large(&self) -> bool {
         self.json.get().is_some_and(|body| body.len() as u64 > JSON_BYTES_MAX)

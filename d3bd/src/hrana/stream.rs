@@ -21,7 +21,7 @@ use super::baton::{Baton, BatonTransaction};
 use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
 use crate::Result;
-use crate::api::context::{RequestContext, Shared, SocketSql};
+use crate::api::context::{RequestContext, Shared};
 use crate::api::parameters::{Options, TIMEOUT_MAX};
 use crate::api::results::{Run, StreamedResult};
 use crate::api::statement::check_size;
@@ -74,8 +74,6 @@ pub(super) struct Stream {
     /// The options of the request, without `level`: Hrana reads are always linearizable.
     options: Options,
     state: Baton,
-    /// On a WebSocket, stored SQL belongs to the connection and is not in the baton.
-    socket_sql: SocketSql,
     /// Whether the stream is closed right after the steps that it is running.
     pub is_ending: bool,
     /// Whether this request has found another database under the stream's name. Its remaining statements fail.
@@ -112,7 +110,6 @@ impl Stream {
             client: ctx.caller.client(),
             options: Options { level: None, ..ctx.options },
             state,
-            socket_sql: ctx.socket_sql.clone(),
             is_ending: false,
             has_lost_database: false,
             request: None,
@@ -342,12 +339,11 @@ impl Stream {
         match (sql, id) {
             (Some(sql), None) => Ok(sql),
             (None, Some(id)) => {
-                let stored =
-                    self.state.stored.get(&id).map(String::as_str).or(self.socket_sql.get(&id).map(Arc::as_ref));
+                let stored = self.state.stored.get(&id);
                 let stored = stored.ok_or_else(|| bad_request(format!("no stored SQL with ID {id}")))?;
                 // A small request can reference a long statement many times.
                 self.copies.add(stored.len())?;
-                Ok(stored.to_owned())
+                Ok(stored.clone())
             }
             (None, None) | (Some(_), Some(_)) => Err(bad_request("a statement requires exactly one of sql and sql_id")),
         }

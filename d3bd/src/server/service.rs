@@ -24,7 +24,7 @@ use super::idle::Connection;
 use super::inbound::{Inbound, InboundBody, Source};
 use super::relay::{RELAYED_FOR, RelayedFor};
 use super::{dispatch, error};
-use crate::api::context::{Head, Shared, SocketSql};
+use crate::api::context::{Head, Shared};
 use crate::api::routes::API;
 use crate::auth::access::{Sender, challenge};
 use crate::hrana;
@@ -78,7 +78,7 @@ impl HttpService {
         let is_libsql = resolved.map(|uri| uri.is_some() && !is_electric).map_err(Box::new);
         let has_hrana_errors = !is_electric && !matches!(is_libsql, Ok(false));
         let default_database = self.shared.options.addressing.default_database.clone();
-        let head = Arc::new(Head::new(method, routed, headers, request_id, default_database));
+        let head = Arc::new(Head { method, uri: routed, headers, request_id, default_database, json: OnceLock::new() });
         let source = Source::Client { sender, uri: uri.clone(), is_libsql };
         let (response, index) = self.route(&head, source, version, link, InboundBody::Streamed(body)).await;
         let mut response = write_out(response, &head, has_hrana_errors);
@@ -99,17 +99,11 @@ impl HttpService {
     }
 
     /// Handles a request built from a WebSocket message. The origin was checked during the handshake.
-    pub(crate) async fn handle_websocket(
-        &self,
-        request: Request<Bytes>,
-        socket_sql: SocketSql,
-        sender: Sender,
-        socket: RawFd,
-    ) -> Response {
+    pub(crate) async fn handle_websocket(&self, request: Request<Bytes>, sender: Sender, socket: RawFd) -> Response {
         let request_id = self.next_request_id();
         let started = Instant::now();
         let (Parts { method, uri, headers, .. }, body) = request.into_parts();
-        let head = Arc::new(Head { socket_sql, ..Head::new(method, uri, headers, request_id, None) });
+        let head = Arc::new(Head { method, uri, headers, request_id, default_database: None, json: OnceLock::new() });
         let source = Source::WebSocket(sender);
         let body = InboundBody::Complete(body);
         let (response, index) = self.route(&head, source, Version::HTTP_11, ClientLink::new(socket), body).await;
@@ -149,7 +143,7 @@ impl HttpService {
             Some(Err(_)) => return StatusCode::BAD_REQUEST.into_response(),
             None => (Source::RelayProbe, String::new(), None),
         };
-        let head = Arc::new(Head::new(method, uri, headers, request_id, default_database));
+        let head = Arc::new(Head { method, uri, headers, request_id, default_database, json: OnceLock::new() });
         let (response, index) = self.route(&head, source, version, link, InboundBody::Streamed(body)).await;
         write_out(response, &head, index.is_some_and(|index| API.routes[index].is_hrana))
     }

@@ -163,6 +163,17 @@ fn rejects_bad_messages_and_enforces_limits() {
 }
 
 #[test]
+fn requests_are_charged_for_the_stored_sql_that_they_reference() {
+    let cluster = with_shop();
+    let mut socket = TestSocket::greeted(cluster.replica(1), "");
+    socket.call(json!({"type": "store_sql", "sql_id": 1, "sql": " ".repeat(4_000_000)}));
+    // The others wait for this request.
+    socket.send(execute(0, &format!("{ENDLESS} WHERE i < 0")));
+    (0..30).for_each(|_| socket.send(json!({"type": "execute", "stream_id": 0, "stmt": {"sql_id": 1}})));
+    assert_eq!(code(&socket.next().unwrap()), "SQLITE_BUSY");
+}
+
+#[test]
 fn slow_stream_blocks_no_others_and_stops_on_disconnect() {
     let cluster = with_shop();
     let replica = cluster.replica(1);

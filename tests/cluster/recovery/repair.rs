@@ -392,6 +392,8 @@ fn requests_are_relayed_during_repair() {
         socket.value(sql);
     }
     assert_eq!(socket.value("SELECT n FROM counter"), "13");
+    socket.call(json!({"type": "store_sql", "sql_id": 1, "sql": "SELECT n FROM counter"}));
+    assert_eq!(socket.call(json!({"type": "execute", "stream_id": 0, "stmt": {"sql_id": 1}}))["type"], "response_ok");
     replica.try_sql("shop", "SELECT * FROM missing", json!([])).expect_error(Code::SqlError);
 
     // The relay target takes the client's identity from this replica, not from client-supplied headers.

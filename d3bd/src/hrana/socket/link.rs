@@ -20,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 use super::super::baton::Baton;
 use super::message::SocketRequest;
 use crate::Result;
-use crate::api::context::SocketSql;
 use crate::auth::access::Permission;
 use crate::server::service::AcceptedClient;
 use crate::server::upgrade::Upgrade;
@@ -78,23 +77,18 @@ impl SocketLink {
     /// # Errors
     ///
     /// Returns the route's error if it responds with an error status.
-    pub async fn call(
-        &self,
-        request: &SocketRequest,
-        baton: &Baton,
-        sql: SocketSql,
-        hello: &Hello,
-    ) -> Result<ResponseReader> {
+    pub async fn call(&self, request: &SocketRequest, baton: Baton, hello: &Hello) -> Result<ResponseReader> {
         let Upgrade { dialect, sender, .. } = self.upgrade;
         let version = if dialect.is_protobuf() { "v3-protobuf" } else { "v3" };
         let route = if request.opens_cursor() { "cursor" } else { "pipeline" };
         let body = Bytes::from(request.http_body(&baton.to_baton(), dialect));
+        drop(baton);
         let mut request = Request::post(format!("{}/{version}/{route}", self.path()))
             .body(body)
             .expect("the database name is percent-encoded");
         request.headers_mut().clone_from(&hello.headers);
         let (parts, body) =
-            Box::pin(self.client.service.handle_websocket(request, sql, sender, self.client.socket)).await.into_parts();
+            Box::pin(self.client.service.handle_websocket(request, sender, self.client.socket)).await.into_parts();
         if parts.status.is_success() {
             return Ok(Box::pin(StreamReader::new(body.into_data_stream().map_err(io::Error::other))));
         }

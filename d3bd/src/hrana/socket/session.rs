@@ -28,6 +28,8 @@ const REQUEST_KIB: u64 = 16;
 const STREAM_KIB: u64 = 16;
 /// Limit for all stored SQL. @libsql/client caches 100 statements of up to 5,000 characters.
 const TEXTS_KIB_MAX: u64 = 4 << 10;
+/// A request is charged this many times for the stored SQL that it references, which travels in its baton and in that of its response.
+const TEXT_COPIES: u64 = 6;
 
 pub(super) struct SocketSession {
     link: Arc<SocketLink>,
@@ -144,6 +146,9 @@ impl SocketSession {
                 let stmts = batch.into_iter().flat_map(|batch| batch.steps).map(|step| step.stmt).chain(stmt);
                 let ids = stmts.filter_map(|stmt| stmt.sql_id).chain(sql_id);
                 job.texts = ids.filter_map(|id| Some((id, Arc::clone(self.texts.get(&id)?)))).collect();
+                if let Some(memory) = &mut job.permit.1 {
+                    memory.grow(job.texts.values().map(|text| TEXT_COPIES * text.memory.amount()).sum())?;
+                }
                 if job.request.opens_cursor() && self.stream_of(cursor_id).is_some() {
                     return Err(in_use("cursor", cursor_id));
                 }
@@ -188,7 +193,7 @@ impl SocketSession {
                 ApiError::new(Code::TooLarge, detail).with_hint("free some with close_sql, or send the SQL inline")
             );
         }
-        self.texts.insert(id, Arc::new(StoredSql { sql: sql.into(), memory: self.memory(hello, kib)? }));
+        self.texts.insert(id, Arc::new(StoredSql { sql, memory: self.memory(hello, kib)? }));
         Ok(())
     }
 }

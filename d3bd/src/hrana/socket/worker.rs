@@ -15,7 +15,6 @@ use super::super::baton::Baton;
 use super::link::{Hello, RequestPermit, ResponseReader, SocketLink, response_lost};
 use super::message::{BatonResponse, SocketRequest};
 use crate::Result;
-use crate::api::context::SocketSql;
 use crate::encode::dialect::Dialect;
 use crate::server::error::bad_request;
 use crate::server::memory::{Memory, held};
@@ -33,13 +32,14 @@ pub(super) struct StreamJob {
 }
 
 pub(super) struct StoredSql {
-    pub sql: Arc<str>,
+    pub sql: String,
     pub memory: Permit,
 }
 
 struct StreamWorker {
     link: Arc<SocketLink>,
     dialect: Dialect,
+    /// Excludes stored SQL, which belongs to the WebSocket.
     baton: Baton,
     /// The entries not yet fetched, or the error that ended the cursor.
     cursor: Option<Result<ResponseReader>>,
@@ -89,14 +89,16 @@ impl StreamWorker {
     }
 
     async fn call(&self, job: &StreamJob) -> Result<ResponseReader> {
-        let sql = job.texts.iter().map(|(id, text)| (*id, Arc::clone(&text.sql))).collect();
-        self.link.call(&job.request, &self.baton, sql, &job.hello).await
+        let mut baton = self.baton.clone();
+        baton.stored = job.texts.iter().map(|(id, text)| (*id, text.sql.clone())).collect();
+        self.link.call(&job.request, baton, &job.hello).await
     }
 
     /// Parses a response and stores its baton.
     fn accept_response<'a>(&mut self, response: &'a [u8]) -> Result<BatonResponse<'a>> {
         let response = BatonResponse::read(response, self.dialect).ok_or_else(|| response_lost("missing baton"))?;
         self.baton = Baton::open(&response.baton, &self.link.upgrade.db).map_err(response_lost)?;
+        self.baton.stored.clear();
         Ok(response)
     }
 
@@ -139,8 +141,7 @@ impl StreamWorker {
         self.cursor = None;
         if self.baton.transaction.is_some() || self.baton.suspended.is_some() {
             // Errors are ignored: the idle timeout eventually rolls the transaction back.
-            let baton = std::mem::take(&mut self.baton);
-            let _ = self.link.call(&SocketRequest::close(self.dialect), &baton, SocketSql::new(), hello).await;
+            let _ = self.link.call(&SocketRequest::close(self.dialect), std::mem::take(&mut self.baton), hello).await;
         }
     }
 }
