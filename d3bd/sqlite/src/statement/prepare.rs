@@ -267,3 +267,19 @@ pub fn prepare_single<'c>(
         Err(error) => Err(guard.failure(error)),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn key_descriptions_count_toward_the_size_of_a_statement() {
+        let connection = rusqlite::Connection::open_in_memory().unwrap();
+        let columns: Vec<String> = (0..1500).map(|column| format!("c{column}")).collect();
+        connection
+            .execute_batch(&format!("CREATE TABLE t({}, PRIMARY KEY(c0)) WITHOUT ROWID", columns.join(", ")))
+            .unwrap();
+        let is_small = |scans| {
+            super::Cached::prepare(&connection, &vec!["SELECT 1 FROM t"; scans].join(" UNION ALL ")).unwrap().is_small()
+        };
+        assert!(is_small(2) && !is_small(20));
+    }
+}
