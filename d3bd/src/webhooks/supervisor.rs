@@ -19,6 +19,9 @@ use crate::Result;
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for listing sinks or reporting progress. Shutdown waits for the final report.
 const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of sinks in one report. With their error messages, they must fit the size limit of a catalogue change.
+const REPORT_SINKS_MAX: usize = 128;
 /// Minimum delay between reads of the sink list, for when the catalogue keeps changing.
 const READ_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum delay after a failed read.
@@ -139,11 +142,12 @@ impl SinkSupervisor {
     }
 
     async fn report(&self, updates: BTreeMap<u64, SinkProgress>) -> Result<()> {
-        if updates.is_empty() {
-            return Ok(());
+        let deadline = Instant::now() + TIMEOUT;
+        for part in Vec::from_iter(updates).chunks(REPORT_SINKS_MAX) {
+            let options = WriteOptions::new(Author::operator(), deadline);
+            self.outbox.services.sinks.change(SinkChange::Report(part.iter().cloned().collect()), options).await?;
         }
-        let options = WriteOptions::new(Author::operator(), Instant::now() + TIMEOUT);
-        self.outbox.services.sinks.change(SinkChange::Report(updates), options).await.map(drop)
+        Ok(())
     }
 }
 
