@@ -115,10 +115,13 @@ fn serve(
     Some(())
 }
 
-/// Returns an endpoint that nothing listens on.
+/// Returns an endpoint that nothing listens on. Its port belongs to a connection that stays open, so no other test's server can get it.
 fn dead_endpoint() -> Endpoint {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string().parse().unwrap()
+    let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let address = client.local_addr().unwrap();
+    std::mem::forget((client, listener.accept().unwrap()));
+    address.to_string().parse().unwrap()
 }
 
 fn client(endpoints: &[&Endpoint]) -> HttpClient {
