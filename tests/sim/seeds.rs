@@ -367,7 +367,7 @@ fn catches_identity_mutants() {
 
 #[test]
 fn catches_paxos_mutants() {
-    // That one needs a leader change within a void, which is rare here. The random schedules of the core catch it.
+    // That one needs a leader change within a void, which is rare here. A golden scene of the core catches it.
     for &mutant in Mutant::PAXOS.iter().filter(|mutant| **mutant != Mutant::BallotKeptWithoutBarrier) {
         check_mutant(&format!("{mutant:?}"), Scale::Short, |seed, options| {
             let _mutant = mutant.enable();

@@ -89,6 +89,19 @@ scenes! {
     candidate_of_an_old_configuration: "21-a-candidate-of-an-old-configuration",
     behind_a_cut_log: "22-behind-a-cut-log",
     void: "23-a-void",
+    void_found_in_phase_1: "24-a-void-found-in-phase-1",
+}
+
+/// The oracle must object. The scene's own expectations are skipped.
+#[test]
+fn scene_catches_a_ballot_that_is_kept_without_a_barrier() {
+    let _mutant = d3b::mutants::Mutant::BallotKeptWithoutBarrier.enable();
+    let text = std::fs::read_to_string(directory().join("24-a-void-found-in-phase-1.scene")).unwrap();
+    let mut player = ScenePlayer::new();
+    let commands = text.lines().filter_map(|line| line.strip_prefix("> ")).map(|line| script::parse(line).unwrap());
+    let fault = commands.filter(|command| !command.is_expectation()).find_map(|command| player.run(command).err());
+    let fault = fault.expect("the mutant was not caught");
+    assert!(fault.contains("differs from the chosen value"), "{fault}");
 }
 
 #[test]

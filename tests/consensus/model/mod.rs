@@ -403,7 +403,7 @@ fn catches_mutants() {
             Mutant::WipedDiskVotes => wiped(),
             Mutant::OldDiskVotes => old_disk(),
             Mutant::ConfigurationAdoptedUnchosen | Mutant::ProposalsAfterConfiguration => from_two_to_three(),
-            // Needs two values and slow disks, which is too many states. The random schedules catch it.
+            // Needs two values and slow disks, which is too many states. A golden scene catches it.
             Mutant::BallotKeptWithoutBarrier => continue,
             _ => panic!("no scene for {mutant:?}"),
         };

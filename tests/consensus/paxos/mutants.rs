@@ -19,10 +19,11 @@ fn check_found(mutant: Mutant, checks_messages: bool, seeds: u64) {
     println!("{mutant:?}: seed {seed}: {violation:?}");
 }
 
-/// The mutants that three cores can expose. The simulator catches the other two: one needs five replicas with the
-/// leader and a follower partitioned off, and one needs a driver that announces starts.
+/// The mutants that three cores can expose. The simulator catches two others: one needs five replicas with the
+/// leader and a follower partitioned off, and one needs a driver that announces starts. The third needs a crash between two
+/// particular writes, and has a golden scene.
 fn of_three() -> impl Iterator<Item = Mutant> {
-    let others = [Mutant::ReadIndexWithoutQuorum, Mutant::OldDiskVotes];
+    let others = [Mutant::ReadIndexWithoutQuorum, Mutant::OldDiskVotes, Mutant::BallotKeptWithoutBarrier];
     Mutant::PAXOS.iter().copied().filter(move |mutant| !others.contains(mutant))
 }
 
