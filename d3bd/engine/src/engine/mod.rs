@@ -574,8 +574,7 @@ impl Engine {
         let warn = |error: &_| tracing::warn!(database = %id, ?error, "repair copy of the database is unusable");
         let state = copy.and_then(|copy| read(copy).inspect_err(warn).ok());
         if let (Some(copy), Some(state)) = (copy, state) {
-            // Whatever a scrub or a copy has read so far describes the old file.
-            self.readers.fence(id, crate::reader::Fence::Corrupt, "its file is being replaced");
+            self.readers.pool.note_repair();
             if let Err(error) = install::replace(&self.readers.watermarks.path(id), copy) {
                 self.set_corrupt(id, format!("its repaired file could not be installed: {error}"))?;
                 self.scheduler.end_repair(id);
