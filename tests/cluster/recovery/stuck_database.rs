@@ -117,7 +117,7 @@ fn restart_behind_a_slow_database_remembers_what_was_chosen() {
     let slot = write();
     write();
     cluster.kill_all();
-    // It has no leader to tell it.
+    // It has no leader to notify it.
     let replica = cluster.replica_mut(1);
     replica.start();
     wait_until("the replica knows the slot", || replica.try_cluster_info().is_some_and(|info| info.commit >= slot));

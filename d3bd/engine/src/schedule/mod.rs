@@ -41,7 +41,7 @@ use failure::{Failures, Promise};
 use job::{Ending, Job, JobFailure};
 use record::{DatabaseRecord, QueuedEntry, RecordState};
 
-/// Queue size at which the engine accepts no more entries. It leaves room for the writes that three replicas have in flight.
+/// Queue size at which the engine accepts no more entries. It leaves capacity for the writes that three replicas have in flight.
 const QUEUED_BYTES_MAX: usize = 8 * CROWDED_BYTES;
 
 /// Queue size at which entries are no longer deferred.

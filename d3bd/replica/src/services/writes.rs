@@ -271,7 +271,7 @@ impl Writes {
     }
 }
 
-/// Explains a timeout while a write was waiting for room in the engine's queues.
+/// Explains a timeout while a write was waiting for capacity in the engine's queues.
 fn crowded(error: ApiError) -> ApiError {
     if error.code != Code::RequestTimeout {
         return error;

@@ -127,7 +127,7 @@ impl Pool {
         self.lock().fenced_at
     }
 
-    /// When corruption was last detected in any database. Copies and scrubs that began earlier are discarded.
+    /// When corruption was last detected in any database. Copies and scrubs that started earlier are discarded.
     pub fn corrupt_at(&self) -> Option<Instant> {
         self.lock().corrupt_at
     }
