@@ -28,7 +28,10 @@ fn start_empty() -> Cluster {
 fn start_initialized() -> Cluster {
     let cluster = start_empty();
     assert!(succeeded(&init(&cluster, "2min")).starts_with("created cluster "));
-    assert!(cluster.ids().into_iter().all(|number| cluster.replica(number).cluster_info().leader.is_some()));
+    // There may be no leader yet, because the last promotion ends its ballot.
+    for info in cluster.ids().into_iter().map(|number| cluster.replica(number).cluster_info()) {
+        assert!(info.replicas.iter().any(|it| it.id == info.replica && it.role == "voter"), "{info:?}");
+    }
     cluster
 }
 
