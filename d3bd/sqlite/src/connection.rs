@@ -1,6 +1,6 @@
 //! Opens database connections, with settings that make SQL behave identically on every replica.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, c_int};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -85,6 +85,28 @@ pub fn open_unfinished(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     }
     connection.execute_batch("PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF")?;
     Ok((connection, guard))
+}
+
+/// Creates the destination of a page-by-page copy. It has no journal and is never synced, and its schema version can be set.
+///
+/// # Errors
+///
+/// Fails if the file cannot be created.
+pub fn open_copy(path: &Path) -> rusqlite::Result<Connection> {
+    let copy = open_untrusted(path, vfs::VFS, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE)?;
+    copy.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
+    copy.execute_batch("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA cache_size=-2048")?;
+    Ok(copy)
+}
+
+/// Whether the connection's file has been replaced or deleted since it was opened.
+#[must_use]
+pub fn has_moved(connection: &Connection) -> bool {
+    let mut moved: c_int = 0;
+    let argument = (&raw mut moved).cast();
+    // SAFETY: the connection is open, and the opcode writes one integer.
+    unsafe { ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), ffi::SQLITE_FCNTL_HAS_MOVED, argument) };
+    moved != 0
 }
 
 fn open_for_writing(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connection, Guard)> {

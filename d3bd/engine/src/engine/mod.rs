@@ -574,7 +574,6 @@ impl Engine {
         let warn = |error: &_| tracing::warn!(database = %id, ?error, "repair copy of the database is unusable");
         let state = copy.and_then(|copy| read(copy).inspect_err(warn).ok());
         if let (Some(copy), Some(state)) = (copy, state) {
-            self.readers.pool.note_repair();
             if let Err(error) = install::replace(&self.readers.watermarks.path(id), copy) {
                 self.set_corrupt(id, format!("its repaired file could not be installed: {error}"))?;
                 self.scheduler.end_repair(id);

@@ -20,9 +20,9 @@ use d3b::sql::message::Finding;
 use d3b::{BlobReference, DatabaseId, Slot, mutant};
 use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::wal::log_path;
-use d3b_sqlite::{checksum, connection, records, vfs};
+use d3b_sqlite::{checksum, connection, records};
+use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
-use rusqlite::{Connection, OpenFlags};
 
 use crate::catalogue::parked;
 use crate::database::fingerprint::Fingerprint;
@@ -162,10 +162,7 @@ impl DatabaseImage {
     /// Copies every page. Returns a connection to the copy, which is in rollback journal mode and is never synced.
     fn copy_pages(self, to: &Path, pace: Pace<'_>) -> Result<Connection, DatabaseError> {
         self.check_held()?;
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let mut copy = Connection::open_with_flags_and_vfs(to, flags, vfs::VFS)?;
-        // An incomplete copy is never read, so it needs no journal.
-        copy.execute_batch("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA cache_size=-2048")?;
+        let mut copy = connection::open_copy(to)?;
         let page_size: u64 = self.connection.query_row("PRAGMA page_size", [], |row| row.get(0))?;
         let pages = STEP_BYTES.div_ceil(page_size.max(1));
         let backup = Backup::new(&self.connection, &mut copy)?;

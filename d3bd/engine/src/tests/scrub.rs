@@ -153,6 +153,23 @@ fn user_caused_inconsistency_is_a_warning_not_corruption() {
 }
 
 #[test]
+fn scrub_of_a_replaced_file_is_discarded() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let readers = lab.engine().readers();
+    let snapshots = readers.comparisons.subscribe();
+    for db in ["shop", "other"] {
+        lab.one(DatabaseOperation::Compare.on(name(db)));
+    }
+    let id = lab.id("shop");
+    let copy = lab.databases().join("copy.tmp");
+    readers.images.copy_database(id, Slot::ZERO, &copy, &mut |_| Ok(())).unwrap().unwrap();
+    crate::image::install::replace(&database::path(&lab.databases(), id), &copy).unwrap();
+    let pace = Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>;
+    let scrubbed = Vec::from_iter(snapshots.try_iter().map(|pinned| readers.scrubber.scrub_pinned(pinned, &pace)));
+    assert!(matches!(scrubbed[..], [Scrubbed::Skipped(_), Scrubbed::Intact { .. }]), "{scrubbed:?}");
+}
+
+#[test]
 fn pace_can_cancel_scrub() {
     let mut lab = lab();
     assert!(matches!(scrub(&mut lab, false)[1], Scrubbed::Skipped(_)));

@@ -99,11 +99,6 @@ impl Pool {
         self.freed.notify_all();
     }
 
-    /// Counts a repair as corruption: whatever a scrub or a copy has read so far describes the old file.
-    pub(crate) fn note_repair(&self) {
-        self.lock().corrupt_at = Some(Instant::now());
-    }
-
     /// Allows reads of the intact parts of a fenced database, for when it is corrupt on every replica. The caller must
     /// ensure that clients accept stale data.
     pub fn allow_degraded_reads(&self, id: DatabaseId) {

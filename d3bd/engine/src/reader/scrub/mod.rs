@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use d3b::{DatabaseId, Slot};
+use d3b_sqlite::connection::has_moved;
 use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::{checksum, metered, records};
 use rusqlite::ErrorCode;
@@ -98,7 +99,13 @@ impl Scrubber {
     ) -> Scrubbed {
         let slot = image.as_ref().map_or(Slot::ZERO, DatabaseImage::slot);
         let mut finding = None;
-        let scrubbed = match image.and_then(|image| verify(image, pace, &mut finding)) {
+        let mut is_replaced = false;
+        let verified = image.and_then(|mut image| {
+            let verified = verify(&mut image, pace, &mut finding);
+            is_replaced = has_moved(&image.connection);
+            verified
+        });
+        let scrubbed = match verified {
             Ok(intact) => intact,
             // The engine fences a regressed database without waiting for the driver's verdict.
             Err(DatabaseError::Corrupt(corruption)) if corruption.kind != CorruptionKind::Regressed => {
@@ -109,9 +116,8 @@ impl Scrubber {
             }
             Err(error) => return Scrubbed::Skipped(error.to_string()),
         };
-        if self.pool.corrupt_at().is_some_and(|fenced| fenced >= taken_at) {
-            // The result may describe a file that a repair has replaced since.
-            return Scrubbed::Skipped("a database was fenced during the scrub".to_owned());
+        if is_replaced || self.pool.corrupt_at().is_some_and(|fenced| fenced >= taken_at) {
+            return Scrubbed::Skipped("a database was fenced or replaced during the scrub".to_owned());
         }
         // The name comes from the catalogue. If that is unreadable, the next round retries.
         let name = finding.as_ref().and_then(|_| self.catalogue.name_of(id)).map(|name| name.to_string());
@@ -122,26 +128,26 @@ impl Scrubber {
 
 /// Reads every page and row. `finding` receives the most serious finding of the integrity check.
 fn verify(
-    image: DatabaseImage,
+    image: &mut DatabaseImage,
     pace: &Arc<dyn ScrubPace>,
     finding: &mut Option<(Cause, String)>,
 ) -> Result<Scrubbed, DatabaseError> {
-    let DatabaseImage { state, mut connection, .. } = image;
+    let DatabaseImage { state, connection, .. } = image;
     let handler_pace = Arc::clone(pace);
     connection.progress_handler(STEPS_PER_CALL, Some(move || !handler_pace.read(0)))?;
-    if let Some(reason) = records::check_pages(&connection)? {
+    if let Some(reason) = records::check_pages(connection)? {
         *finding = Some((Cause::of(&reason), reason.clone()));
         return Err(DatabaseError::corrupt(reason));
     }
     // That check does not read free pages, but a backup does.
     if connection.query_row("PRAGMA freelist_count", [], |row| row.get::<_, u32>(0))? > 0 {
-        checksum::read_all_pages(&connection)?;
+        checksum::read_all_pages(connection)?;
     }
-    let digest = digest(&connection, &mut |bytes| pace.read(bytes))?;
+    let digest = digest(connection, &mut |bytes| pace.read(bytes))?;
     // The stored bytes are intact, so whatever else SQLite finds is only a warning.
     let pace = Arc::clone(pace);
     let check = format!("PRAGMA quick_check({FINDINGS_MAX})");
-    *finding = match metered::run(&mut connection, move || !pace.read(0), |it| integrity::find(it, &check, |_| false)) {
+    *finding = match metered::run(connection, move || !pace.read(0), |it| integrity::find(it, &check, |_| false)) {
         Ok(found) => found,
         Err(OperationError::Rejected(rejection)) => {
             Some((Cause::Unchecked, format!("the rows cannot be checked against the schema: {}", rejection.detail)))
