@@ -395,7 +395,7 @@ fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -
     let result = result.and_then(|value| {
         database.reload_schema()?;
         let limit = if database.is_reapplying { 10 * schema_load_max() } else { schema_load_max() };
-        within_cpu_time(limit, || database.has_virtual_tables())?;
+        within_cpu_time(limit, || database.load_schema())?;
         Ok(value)
     });
     match result {
@@ -416,7 +416,7 @@ pub(crate) fn invalid_schema(database: &mut Database, error: rusqlite::Error) ->
     database.abort()?;
     // If the schema is still malformed, the file is corrupt.
     database.reload_schema()?;
-    database.has_virtual_tables()?;
+    database.load_schema()?;
     Ok(Rejection::new(Code::SqlError, "the statements would leave a schema that SQLite cannot load").with_hint(
         "drop temporary triggers before you rename or shadow their tables, and give functions in the schema names that \
          are not built in",
@@ -449,7 +449,7 @@ fn check_quota(database: &Database, entry: Entry<'_>, added: i64) -> Result<Size
 
 /// Flushes and validates an operation's effects while it can still be rejected.
 fn flush_and_validate(database: &mut Database) -> Result<(), OperationError> {
-    database.has_virtual_tables().map_err(|error| database.guard.failure(error))?;
+    database.load_schema().map_err(|error| database.guard.failure(error))?;
     if !mutant!(VirtualTablesNotFlushed) {
         modules::sync(&database.connection).map_err(|error| database.guard.failure(error))?;
     }

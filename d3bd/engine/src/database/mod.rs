@@ -158,7 +158,7 @@ pub(crate) struct Database {
     indexes: Option<Indexes>,
     /// Cached columns of the tables with captured changes. Cleared on schema changes.
     changed_columns: HashMap<String, changed_rows::ChangedTable>,
-    /// The lowercased names of shadow tables, as of the last [`Database::has_virtual_tables`].
+    /// The lowercased names of shadow tables, as of the last [`Database::load_schema`].
     shadow_tables: HashSet<String>,
     /// Whether the change feed is enabled, see [`crate::database::changes`].
     pub keeps_changes: bool,
@@ -630,7 +630,8 @@ impl Database {
         self.connection().execute_batch("PRAGMA writable_schema=RESET")
     }
 
-    /// Makes virtual tables flush their buffers, before a reload of the schema disconnects them.
+    /// Makes virtual tables flush their buffers, before a reload of the schema disconnects them. Unlike [`modules::sync`], this lets
+    /// them continue to write in the transaction.
     ///
     /// # Errors
     ///
@@ -670,18 +671,27 @@ impl Database {
         modules::disconnect(&self.connection);
     }
 
-    /// Whether the database has virtual tables. Also passes their names to the guard, which needs them before user SQL
-    /// is prepared.
+    /// Whether the database has virtual tables.
     ///
     /// # Errors
     ///
     /// Fails if the schema cannot be read.
     pub fn has_virtual_tables(&mut self) -> rusqlite::Result<bool> {
-        // Another replica may have this cached, so the lookup must not count toward the operation's limits.
-        self.has_virtual.map_or_else(|| limits::apart(|| self.load_virtual_tables()), Ok)
+        self.load_schema().map(|()| self.has_virtual == Some(true))
     }
 
-    fn load_virtual_tables(&mut self) -> rusqlite::Result<bool> {
+    /// Fills the caches that describe the schema, unless they are valid. The guard needs the names of the virtual tables before
+    /// user SQL is prepared, which includes the SQL of modules.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read.
+    pub fn load_schema(&mut self) -> rusqlite::Result<()> {
+        // Another replica may have them cached, so the lookup must not count toward the operation's limits.
+        if self.has_virtual.is_some() { Ok(()) } else { limits::apart(|| self.describe_schema()) }
+    }
+
+    fn describe_schema(&mut self) -> rusqlite::Result<()> {
         let sql = "/*d3b*/SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
         let tables = self.list(sql, [], |row| Ok((rows::text_at(row, 0)?, rows::text_at(row, 1)?)))?;
         let has_any = !tables.is_empty();
@@ -690,7 +700,7 @@ impl Database {
         self.unordered_indexes = d3b_sqlite::missing::unordered_indexes(&self.connection)?;
         self.schema_bytes = size::measure_schema(&self.connection)?;
         self.has_virtual = Some(has_any);
-        Ok(has_any)
+        Ok(())
     }
 
     /// Returns the index count of each table.
@@ -766,7 +776,7 @@ impl Database {
     ///
     /// Same as [`Database::charge`]. Also fails if the schema cannot be read.
     pub fn charge_schema(&mut self, work: SchemaWork) -> Result<(), OperationError> {
-        self.has_virtual_tables()?;
+        self.load_schema()?;
         let bytes_per_step = match work {
             SchemaWork::Scan => 128,
             SchemaWork::Parse => 1,

@@ -48,7 +48,7 @@ pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
     let tables = database.recorder.changes().as_ref().map_or_else(Vec::new, |changes| changes.tables_without_columns());
     for table in tables {
         // The statement may have created a virtual table.
-        database.has_virtual_tables()?;
+        database.load_schema()?;
         if !is_captured(database, &table) {
             continue;
         }
@@ -84,7 +84,7 @@ impl Definitions {
         if database.recorder.changes().is_none() {
             return Ok(Definitions(tables));
         }
-        database.has_virtual_tables()?;
+        database.load_schema()?;
         // The statement has been charged for the schema, whether or not the feed is enabled.
         limits::apart(|| {
             let sql = "/*d3b*/SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage <> 0";

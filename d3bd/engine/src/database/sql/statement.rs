@@ -42,8 +42,7 @@ pub(crate) fn run(
     let mut before = None;
     let mut shadows = Vec::new();
     let mut report = Report::default();
-    // The authorizer needs their names.
-    database.has_virtual_tables()?;
+    database.load_schema()?;
     if !is_data {
         database.charge_schema(if matches!(info, StatementInfo::Alter(_)) {
             SchemaWork::Parse
@@ -196,7 +195,7 @@ fn drop_orphans(
     database.charge_schema(SchemaWork::Parse)?;
     // SQLite still marks them as shadow tables.
     database.reload_schema()?;
-    database.has_virtual_tables()?;
+    database.load_schema()?;
     // The statement may have dropped a temporary table of the same name.
     if database.shadow_tables.contains(first) {
         return Ok(());

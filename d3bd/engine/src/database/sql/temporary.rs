@@ -55,7 +55,7 @@ pub(crate) fn check(database: &mut Database) -> Result<(), OperationError> {
     }
     database.has_temporary = true;
     charge(&objects);
-    database.has_virtual_tables()?;
+    database.load_schema()?;
     for Object { kind, name, table, .. } in objects {
         // Internal SQL finds table-valued functions as `temp.pragma_*`, where no user table can shadow them.
         let (detail, hint) = if matches!(kind.as_str(), "table" | "view") && starts_with(&name, "pragma_") {
