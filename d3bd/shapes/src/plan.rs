@@ -489,8 +489,8 @@ impl FilterChecker {
 
     /// SQLite enforces determinism for partial indexes, and rejects aggregates there.
     fn check_deterministic(&self, calls: BTreeSet<String>) -> Result<(), OperationError> {
-        // Any name but the table's, which may have the maximum length.
-        let index = if self.table.len() < 8 { "long_index_name" } else { "i" };
+        // Tables and indexes share a namespace.
+        let index = if self.table.eq_ignore_ascii_case(&quoted_name("i")) { "j" } else { "i" };
         let calls = Vec::from_iter(calls).join(", ");
         self.check(&format!("CREATE INDEX {index} ON {}(0) WHERE 0 IN ({calls})", self.table))
     }

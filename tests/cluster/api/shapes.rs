@@ -504,6 +504,19 @@ fn subqueries_compare_like_queries() {
     }
 }
 
+/// A filter is checked as a partial index, which needs a name of its own.
+#[test]
+fn filters_work_with_any_table_name() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY)");
+    for table in ["i", "j", &"n".repeat(1_024)] {
+        replica.run("shop", &format!("CREATE TABLE {table}(id INTEGER PRIMARY KEY)"));
+        replica.run("shop", &format!("INSERT INTO {table} VALUES(1), (2)"));
+        assert_eq!(ids(replica.get(&shape_path(&[("table", table), ("where", "abs(id) = 2")]))), [2]);
+    }
+}
+
 #[test]
 fn errors_name_the_next_step() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
