@@ -15,6 +15,8 @@ use super::batches::{BODY_BYTES_MAX, Batch, LinePosition, pack, pack_dropped};
 use super::webhook::Webhook;
 use crate::Result;
 
+/// A sink's error message is shortened to this many bytes.
+pub(super) const PROBLEM_BYTES_MAX: usize = 1 << 10;
 /// Bytes of batches to prepare ahead while deliveries are succeeding. Otherwise only one batch is prepared.
 const PREPARED_BYTES_MAX: usize = 1 << 20;
 /// Pause after catching up, so that writes to a busy database are batched.
@@ -209,7 +211,7 @@ impl Delivery {
     }
 
     fn set_error(&self, error: Option<String>) {
-        self.update(|progress| progress.problem = error);
+        self.update(|progress| progress.problem = error.map(|text| d3b::shortened_bytes(&text, PROBLEM_BYTES_MAX)));
     }
 
     fn update(&self, change: impl FnOnce(&mut SinkProgress)) {

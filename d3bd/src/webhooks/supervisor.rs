@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use d3b::Operation;
 use d3b::sink::{SinkChange, SinkProgress, StoredSink};
 use d3b::{Author, DatabaseName, Slot};
 use d3b_replica::{Level, Next, ReadOptions, Services, StepFailure, Worker, WriteOptions};
@@ -12,7 +13,7 @@ use tokio::time::{sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::delivery::{Delivery, SinkOutbox};
+use super::delivery::{Delivery, PROBLEM_BYTES_MAX, SinkOutbox};
 use crate::Result;
 
 /// Progress is written to the log at most this often. After a failover, about this much is redelivered.
@@ -20,8 +21,8 @@ const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for listing sinks or reporting progress. Shutdown waits for the final report.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of sinks in one report. With their error messages, they must fit the size limit of a catalogue change.
-const REPORT_SINKS_MAX: usize = 128;
+/// Maximum number of sinks in one report. Their numbers take far less space than their longest error messages.
+const REPORT_SINKS_MAX: usize = Operation::CATALOGUE_BYTES_MAX / (2 * PROBLEM_BYTES_MAX);
 /// Minimum delay between reads of the sink list, for when the catalogue keeps changing.
 const READ_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum delay after a failed read.

@@ -44,6 +44,9 @@ impl Operation {
     /// SQL that is larger than this many bytes, when encoded or in memory, becomes a [`DatabaseOperation::Large`].
     pub const INLINE_BYTES_MAX: usize = 8 << 20;
 
+    /// Maximum size of an operation on the catalogue, in bytes. All databases may have to wait for it.
+    pub const CATALOGUE_BYTES_MAX: usize = 256 << 10;
+
     /// Maximum size of the blob of a [`DatabaseOperation::Large`], in bytes.
     pub const LARGE_BYTES_MAX: u64 = 1 << 30;
 
@@ -159,12 +162,7 @@ impl Operation {
                 batch.statements.iter().map(Statement::memory_size).sum()
             }
             Operation::Database(_, DatabaseOperation::Transaction(transaction)) => {
-                let functions = |step: &TransactionStep| step.functions.as_ref().map_or(0, |it| it.memory_size());
-                transaction
-                    .steps
-                    .iter()
-                    .map(|step| step.statement.memory_size() + step.rowid_bytes() + functions(step))
-                    .sum()
+                transaction.steps.iter().map(TransactionStep::memory_size).sum()
             }
             _ => 0,
         }

@@ -5,6 +5,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::sql::Sql;
+use crate::values::functions::StepFunctions;
 use crate::{Slot, Value};
 
 /// The arguments of one statement.
@@ -166,10 +167,22 @@ pub struct TransactionStep {
     /// The digest of what the client received.
     pub result_digest: ResultDigest,
     /// The client's functions, with the results that the statement used.
-    pub functions: Option<Box<crate::values::functions::StepFunctions>>,
+    pub functions: Option<Box<StepFunctions>>,
 }
 
 impl TransactionStep {
+    /// Returns its approximate memory size, in bytes.
+    #[must_use]
+    pub fn memory_size(&self) -> usize {
+        Self::request_bytes(&self.statement, self.functions.as_deref()) + self.rowid_bytes()
+    }
+
+    /// Returns the part of [`TransactionStep::memory_size`] that is known before the statement runs.
+    #[must_use]
+    pub fn request_bytes(statement: &Statement, functions: Option<&StepFunctions>) -> usize {
+        statement.memory_size() + functions.map_or(0, StepFunctions::memory_size)
+    }
+
     /// Returns the approximate memory size of its rowid rules, in bytes.
     #[must_use]
     pub fn rowid_bytes(&self) -> usize {

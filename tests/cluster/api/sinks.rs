@@ -242,6 +242,19 @@ fn busy_sinks_share_limited_connections() {
     });
 }
 
+/// One log entry reports the progress of at most 128 sinks.
+#[test]
+fn progress_of_many_sinks_is_recorded() {
+    let cluster = shop(1);
+    let hook = TestWebhook::new(Behavior::Accepts);
+    for n in 0..150 {
+        let sink = json!({ "url": format!("{}/{n}", hook.url) });
+        cluster.replica(1).post("/v1/db/shop/sinks", &sink).expect(201);
+    }
+    let slot = insert(&cluster, 1);
+    wait_until("every sink has recorded its delivery", || list(&cluster).iter().all(|sink| sink.next > slot));
+}
+
 #[test]
 fn idle_sink_does_not_write_to_log() {
     let cluster = shop(1);

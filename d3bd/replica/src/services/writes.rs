@@ -19,7 +19,7 @@ use d3b_paxos::types::Ticks;
 use scopeguard::ScopeGuard;
 
 use super::driver::DriverClient;
-use super::files::upload::{Uploads, encoded_size, is_large};
+use super::files::upload::Uploads;
 use super::reads::Reads;
 use super::request::client;
 use super::request::errors::{about, busy, unavailable};
@@ -31,9 +31,6 @@ use crate::tasks::fair_share::{Permit, PermitPool};
 
 /// Commands up to this size, in bytes, are exempt from [`Writes::memory`].
 const SMALL_WRITE: usize = 16 << 10;
-
-/// Maximum size of a command for the catalogue, in bytes. All databases may have to wait for it.
-const CATALOGUE_BYTES_MAX: usize = 256 << 10;
 
 /// A batch with more statements waits for the write lock without asking whether it needs to.
 const INSPECTED_MAX: usize = 256;
@@ -66,17 +63,23 @@ fn conditional_writes(operation: &Operation) -> Option<Vec<Sql>> {
     }
 }
 
+/// The size of an operation in the log, or of its statements in memory if that is larger, in bytes.
+fn size_of(operation: &Operation) -> usize {
+    let encoded = postcard::serialize_with_flavor(operation, postcard::ser_flavors::Size::default());
+    operation.statement_bytes().max(encoded.expect("every operation is serializable"))
+}
+
 /// Limits an operation on the catalogue. Only a restored database's list of media files may be longer.
-fn check_catalogue_size(operation: &Operation) -> Result<(), ApiError> {
+fn check_catalogue_size(operation: &Operation, size: usize) -> Result<(), ApiError> {
     let is_for_catalogue = match operation {
         Operation::Database(db, _) => db.is_catalogue(),
         Operation::Catalogue(_) => operation.restore_origin().is_none(),
     };
-    if !is_for_catalogue || encoded_size(operation) <= CATALOGUE_BYTES_MAX {
+    if !is_for_catalogue || size <= Operation::CATALOGUE_BYTES_MAX {
         return Ok(());
     }
-    let detail =
-        format!("a change to accounts, sinks or the catalogue may have at most {} KiB", CATALOGUE_BYTES_MAX >> 10);
+    let kib = Operation::CATALOGUE_BYTES_MAX >> 10;
+    let detail = format!("a change to accounts, sinks or the catalogue may have at most {kib} KiB");
     Err(ApiError::new(Code::TooLarge, detail).with_hint("shorten its lists and values"))
 }
 
@@ -111,12 +114,14 @@ impl Writes {
         if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
         }
-        check_catalogue_size(&operation)?;
-        if is_large(&operation) {
+        let mut size = size_of(&operation);
+        check_catalogue_size(&operation, size)?;
+        if size > Operation::INLINE_BYTES_MAX && operation.only_statements().is_some() {
             // Like receiving the request body, this does not count against the deadline.
             let started_at = Instant::now();
             operation = Box::pin(self.uploads.store_large(operation)).await?;
             options.deadline += started_at.elapsed();
+            size = size_of(&operation);
         }
         let _pin = match operation.blob() {
             Some(_) => Box::pin(self.uploads.send_to_bucket(&operation, &mut options.deadline)).await?,
@@ -145,13 +150,12 @@ impl Writes {
             None => secret_key()?,
         };
         let stored = (!has_serial).then(|| key.clone());
-        let statement_bytes = operation.statement_bytes();
         let keyed = KeyedOperation { key, request: options.request, operation };
         let limits = self.limits.stamp();
         let command = Command { origin, author, serial, counters: options.counters, limits, keyed };
         let command = Bytes::from(d3b::command::encode(&command));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
-        let permit = self.admit_write(&db, command.len().max(statement_bytes), options.deadline).await?;
+        let permit = self.admit_write(&db, command.len().max(size), options.deadline).await?;
         let running = self.statements.begin(&db, StatementKind::Write(command.clone()));
         self.driver.check_disk_space(need, command.len())?;
         let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;

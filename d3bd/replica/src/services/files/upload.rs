@@ -83,19 +83,6 @@ impl Uploads {
     }
 }
 
-/// Whether a batch or transaction is too large for the log.
-pub(crate) fn is_large(operation: &Operation) -> bool {
-    operation.only_statements().is_some()
-        && (operation.statement_bytes() > Operation::INLINE_BYTES_MAX
-            || encoded_size(operation) > Operation::INLINE_BYTES_MAX)
-}
-
-/// The size of an operation in the log, in bytes.
-pub(crate) fn encoded_size(operation: &Operation) -> usize {
-    postcard::serialize_with_flavor(operation, postcard::ser_flavors::Size::default())
-        .expect("every operation is serializable")
-}
-
 /// An upload in progress. Dropping it before [`BlobUpload::finish`] deletes the partial file.
 #[derive(Debug)]
 pub struct BlobUpload {

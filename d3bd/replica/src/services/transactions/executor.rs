@@ -11,7 +11,7 @@ use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
 use d3b::functions::{Call, MissingResults, Round};
 use d3b::sql::Sql;
-use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, Slot, Transaction, lock};
+use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, Slot, Transaction, TransactionStep, lock};
 use d3b_driver::transactions::{
     Begin, Done, Drain, Execution, Finished, Host, HostEffect, HostSettings, Intent, Snapshot, Step, TICK_INTERVAL,
     Timeouts, TransactionId, Turn, not_found,
@@ -533,7 +533,7 @@ impl Request {
             StepStamp { time_ms: self.executor.driver.log_time_ms()?, seed: u64::from_le_bytes(d3b::random_bytes()) };
         // The previous statement's rules were not known when it was admitted.
         let previous = self.workspace.transaction().and_then(|it| it.steps.last()).map_or(0, |it| it.rowid_bytes());
-        let size = (statement.memory_size() + functions.as_ref().map_or(0, |it| it.memory_size()) + previous) as u64;
+        let size = (TransactionStep::request_bytes(&statement, functions.as_deref()) + previous) as u64;
         let execution = self.executor.decide(|host, _| host.admit(&self.turn, size, context.as_deref(), fresh))?;
         let Execution { stamp, round, bytes } = execution;
         self.workspace.charge(&self.executor.statement_memory, bytes)?;
