@@ -105,13 +105,13 @@ pub fn deactivate(connection: &Connection, indexes: &[String]) -> rusqlite::Resu
 /// Fails if the schema cannot be read or a stub cannot be registered.
 pub fn add_collations(connection: &Connection) -> rusqlite::Result<Vec<String>> {
     let indexes = unordered_indexes(connection)?;
-    // SQLite lists column collations, including missing ones, but not those named only by an index.
-    let mut names: Vec<String> = ask(connection, "collation_list", "", 1)?;
-    for index in indexes {
-        names.extend(ask(connection, "index_xinfo", &index, 4)?);
-    }
     let mut seen = BTreeSet::new();
-    names.retain(|name| !is_built_in(name) && seen.insert(name.to_ascii_lowercase()));
+    let mut is_new = |name: &String| !is_built_in(name) && seen.insert(name.to_ascii_lowercase());
+    // SQLite lists column collations, including missing ones, but not those named only by an index.
+    let mut names = Vec::from_iter(ask(connection, "collation_list", "", 1)?.into_iter().filter(&mut is_new));
+    for index in indexes {
+        names.extend(ask(connection, "index_xinfo", &index, 4)?.into_iter().filter(&mut is_new));
+    }
     for name in &names {
         let shared: Arc<str> = name.as_str().into();
         connection.create_collation(name.as_str(), move |one, other| {
