@@ -26,6 +26,11 @@ pub fn mentions_hidden(sql: &str) -> bool {
     sql::significant_tokens(sql).flat_map(|token| token.text.split(is_separator)).any(is_hidden)
 }
 
+/// A fast test that is true whenever [`mentions_hidden`] is.
+pub fn may_mention_hidden(sql: &str) -> bool {
+    sql.to_ascii_lowercase().contains(HIDDEN)
+}
+
 /// ASCII case-insensitive prefix test.
 pub fn starts_with(name: &str, prefix: &str) -> bool {
     name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
@@ -87,7 +92,7 @@ mod tests {
             "CREATE VIEW v AS SELECT 1 FROM [a'b], sqlite_d3b_state",
             "PRAGMA index_info(sqlite_autoindex_sqlite_d3b_requests_1)",
         ] {
-            assert!(mentions_hidden(text), "{text}");
+            assert!(may_mention_hidden(text) && mentions_hidden(text), "{text}");
         }
         for text in [
             "CREATE TABLE t(x)",

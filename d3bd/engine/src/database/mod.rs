@@ -787,7 +787,7 @@ impl Database {
     /// # Errors
     ///
     /// Fails if the schema cannot be read.
-    pub fn schema_version(&self) -> rusqlite::Result<i64> {
+    pub fn schema_version(&self) -> rusqlite::Result<i32> {
         self.value("/*d3b*/PRAGMA main.schema_version", [])
     }
 

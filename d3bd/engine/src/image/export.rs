@@ -39,7 +39,7 @@ impl DatabaseImage {
 fn strip(copy: &Connection) -> rusqlite::Result<()> {
     copy.execute_batch("PRAGMA journal_mode=DELETE; PRAGMA secure_delete=ON; PRAGMA foreign_keys=OFF; BEGIN")?;
     // The only reserved tables that SQLite allows to be dropped are those whose names start with `sqlite_stat`.
-    let version: i64 = copy.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
+    let version: i32 = copy.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
     copy.execute_batch(&format!(
         "PRAGMA writable_schema=ON;
          UPDATE sqlite_schema SET name = replace(name, 'sqlite_d3b_', 'sqlite_stat_d3b_'),
@@ -47,7 +47,7 @@ fn strip(copy: &Connection) -> rusqlite::Result<()> {
              sql = replace(sql, 'sqlite_d3b_', 'sqlite_stat_d3b_') WHERE substr(tbl_name, 1, 11) = 'sqlite_d3b_';
          PRAGMA schema_version={};
          PRAGMA writable_schema=RESET;",
-        version + 1
+        version.wrapping_add(1)
     ))?;
     let sql = "/*d3b*/SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB 'sqlite_stat_d3b_*' ORDER BY 1";
     for table in copy.list(sql, [], |row| row.get::<_, String>(0))? {

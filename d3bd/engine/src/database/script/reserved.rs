@@ -129,7 +129,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
     let shadows: Vec<String> = shadow_tables::names(name, create).map(|name| sql::quoted_text(&name)).collect();
     let quoted = sql::quoted_text(name);
     let create = sql::quoted_text(create);
-    let version = database.schema_version()? + 1;
+    let version = database.schema_version()?.wrapping_add(1);
     let row = format!("'table', {quoted}, {quoted}, 0, {create}");
     write_schema(database, &format!("INSERT INTO sqlite_schema VALUES({row}); PRAGMA schema_version={version};"))?;
     database.reload_schema()?;
@@ -147,7 +147,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
             .into());
         }
     }
-    statement::check_full_text(database)
+    statement::check_definitions(database)
 }
 
 /// Runs internal statements with a writable schema.

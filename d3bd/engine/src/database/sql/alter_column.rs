@@ -237,7 +237,7 @@ fn parse_compatible(table: &Table, new: &str) -> Result<Option<(Definition, Defi
 fn define(database: &mut Database, row: i64, sql: &str) -> Result<(), OperationError> {
     let mut write = || {
         database.flush_virtual_tables()?;
-        let version = (database.schema_version()? as i32).wrapping_add(1);
+        let version = database.schema_version()?.wrapping_add(1);
         let connection = &database.connection;
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;

@@ -108,7 +108,7 @@ pub(crate) fn run(
             definitions.note_change(database, matches!(info, StatementInfo::Create { has_query: true, .. }))?;
             // The preupdate hook does not report the rows of CREATE TABLE AS.
             created.iter().try_for_each(|table| database.record_rows(table))?;
-            check_full_text(database)?;
+            check_definitions(database)?;
         } else if *info == StatementInfo::Analyze {
             publish_statistics(database)?;
         }
@@ -153,8 +153,7 @@ pub(crate) fn keeps_changes(rejection: &Rejection, report: &Report) -> bool {
 /// Makes other connections load the new statistics. They read them only together with the schema, and a client cannot
 /// reopen a pooled connection.
 pub(crate) fn publish_statistics(database: &mut Database) -> Result<(), OperationError> {
-    // The schema version is a 32-bit field in the file header.
-    set_schema_version(database, (database.schema_version()? as i32).wrapping_add(1))
+    set_schema_version(database, database.schema_version()?.wrapping_add(1))
 }
 
 /// Applies `PRAGMA schema_version = N`, which SQLite ignores on a defensive connection. The version never decreases: a
@@ -162,7 +161,7 @@ pub(crate) fn publish_statistics(database: &mut Database) -> Result<(), Operatio
 fn raise_schema_version(database: &Database, info: &StatementInfo) -> Result<(), OperationError> {
     let value = info.pragma().filter(|pragma| pragma.name == "schema_version").and_then(|pragma| pragma.value.as_ref());
     let Some(version) = value.and_then(|value| value.parse::<i32>().ok()) else { return Ok(()) };
-    let is_higher = (0..i64::from(version)).contains(&database.schema_version()?);
+    let is_higher = (0..version).contains(&database.schema_version()?);
     if is_higher { set_schema_version(database, version) } else { Ok(()) }
 }
 
@@ -306,14 +305,36 @@ fn check_vectors(database: &Database) -> Result<(), OperationError> {
     Err(Rejection { sqlite_code: None, offset: None, ..rejection(error, &database.guard)? }.into())
 }
 
-/// Rejects a schema that changes or depends on a full-text index table.
-pub(crate) fn check_full_text(database: &mut Database) -> Result<(), OperationError> {
+/// Rejects a schema that refers to d3b's tables, or that changes or depends on a full-text index table.
+pub(crate) fn check_definitions(database: &mut Database) -> Result<(), OperationError> {
+    check_reserved_names(database)?;
     if !database.has_virtual_tables()? {
         return Ok(());
     }
     temporary::check(database)?;
     let Some(reason) = d3b_sqlite::full_text::find_tampering(database.connection())? else { return Ok(()) };
     Err(Rejection::new(Code::StatementDenied, reason).with_hint("this table is managed by its full-text module").into())
+}
+
+/// Reads the stored definitions, as the check of a restored file does. They can differ from the statement, because SQLite
+/// generates and edits them.
+fn check_reserved_names(database: &Database) -> Result<(), OperationError> {
+    let mut definitions = database.own("/*d3b*/SELECT name, tbl_name, sql FROM main.sqlite_schema")?;
+    let mut rows = definitions.raw_query();
+    while let Some(row) = rows.next()? {
+        let [name, table, sql] = [0, 1, 2].map(|column| row.get_ref_unwrap(column).as_bytes().unwrap_or_default());
+        let sql = String::from_utf8_lossy(sql);
+        if text::is_own_table(table) || !text::may_mention_hidden(&sql) {
+            continue;
+        }
+        // The statement has been charged for a scan of the schema, but not for parsing it.
+        database.charge(sql.len() as u64)?;
+        if text::mentions_hidden(&sql) {
+            let hint = format!("the stored definition of {} would contain it", String::from_utf8_lossy(name));
+            return Err(Rejection::new(Code::StatementDenied, d3b_sqlite::guard::HIDDEN).with_hint(hint).into());
+        }
+    }
+    Ok(())
 }
 
 /// Rejects statements whose result would differ between replicas.
