@@ -188,6 +188,18 @@ impl Calls {
         }
     }
 
+    /// Whether a call's arguments may be copied, next to those that aggregates hold. Fails the call otherwise. SQLite shares a value
+    /// between arguments, so its own limits do not bound them.
+    fn admit(&mut self, call: &FunctionCall<'_>) -> bool {
+        let count = call.arguments.len();
+        let bytes: u64 = (0..count).map(|index| call.length(index) + size_of::<CallValue>() as u64).sum();
+        let fits = self.run.group_bytes as u64 + bytes <= limits::result_bytes_max();
+        if !fits {
+            self.fail(call, "the arguments of the client's functions are too large", ffi::SQLITE_TOOBIG);
+        }
+        fits
+    }
+
     /// Raises a plain `SQLITE_ERROR`, because other codes could pass for a local failure. See [`with_error_code`].
     fn fail(&mut self, call: &FunctionCall<'_>, message: &str, code: i32) {
         let message = message[..message.floor_char_boundary(4096)].replace('\0', " ");
@@ -302,7 +314,10 @@ fn read_row(call: &FunctionCall<'_>) -> Option<Row> {
 unsafe extern "C" fn scalar(context: Context, count: c_int, values: Values) {
     // SAFETY: SQLite calls this for a declared function.
     with_current(|calls| unsafe {
-        calls.call(context, read_row(&FunctionCall::new(context, count, values)).map(|row| vec![row]))
+        let call = FunctionCall::new(context, count, values);
+        if calls.admit(&call) {
+            calls.call(context, read_row(&call).map(|row| vec![row]));
+        }
     });
 }
 
@@ -315,14 +330,12 @@ unsafe extern "C" fn step(context: Context, count: c_int, values: Values) {
     with_current(|calls| unsafe {
         let group = ffi::sqlite3_aggregate_context(context, 1).addr();
         let call = FunctionCall::new(context, count, values);
-        let row = read_row(&call);
-        let size = held_size(&row);
-        limits::spend(size as u64);
         if group == 0 {
             ffi::sqlite3_result_error_nomem(context);
-        } else if (calls.run.group_bytes + size) as u64 > limits::result_bytes_max() {
-            calls.fail(&call, "the arguments of an aggregate function are too large", ffi::SQLITE_TOOBIG);
-        } else {
+        } else if calls.admit(&call) {
+            let row = read_row(&call);
+            let size = held_size(&row);
+            limits::spend(size as u64);
             calls.run.group_bytes += size;
             calls.run.groups.entry(group).or_default().push_back(row);
         }

@@ -13,7 +13,7 @@ const BYTES_PER_KEYS: u64 = 64;
 
 impl FunctionCall<'_> {
     /// The length of an argument in bytes; 0 for numbers.
-    pub(super) fn length(&self, index: usize) -> u64 {
+    pub(crate) fn length(&self, index: usize) -> u64 {
         if !matches!(self.kind(index), ffi::SQLITE_TEXT | ffi::SQLITE_BLOB) {
             return 0;
         }
