@@ -36,6 +36,8 @@ pub(super) struct Pages {
     page_size: usize,
     /// The overlay's page count.
     count: u32,
+    /// The number of pages that come from the snapshot unless they are written. Any others are holes.
+    inherited: u32,
     schema_version: i64,
     /// Number of snapshots taken.
     snapshots: u32,
@@ -52,8 +54,15 @@ impl Pages {
     /// Fails if the database header cannot be read.
     pub fn new(snapshot: Connection) -> rusqlite::Result<Pages> {
         let page_size = snapshot.query_row("PRAGMA page_size", [], |row| row.get(0))?;
-        let mut pages =
-            Pages { snapshot, written: HashMap::new(), page_size, count: 0, schema_version: 0, snapshots: 0 };
+        let mut pages = Pages {
+            snapshot,
+            written: HashMap::new(),
+            page_size,
+            count: 0,
+            inherited: 0,
+            schema_version: 0,
+            snapshots: 0,
+        };
         pages.begin()?;
         Ok(pages)
     }
@@ -71,6 +80,7 @@ impl Pages {
             return Ok(false);
         }
         self.count = self.snapshot.prepare_cached("PRAGMA page_count")?.query_row([], |row| row.get(0))?;
+        self.inherited = self.count;
         self.snapshots = self.snapshots.wrapping_add(1).max(1);
         Ok(true)
     }
@@ -109,6 +119,11 @@ impl Pages {
         let range = within..within + out.len();
         if let Some(written) = self.written.get(&page) {
             out.copy_from_slice(&written[range]);
+            return Ok(true);
+        }
+        // SQLite does not write a page that it has allocated and freed again, but may read it.
+        if page > self.inherited {
+            out.fill(0);
             return Ok(true);
         }
         self.snapshot.prepare_cached(PAGE)?.query_row([page], |row| {
@@ -155,6 +170,7 @@ impl Pages {
 
     pub fn truncate(&mut self, size: usize) {
         self.count = u32::try_from(size / self.page_size).unwrap_or(u32::MAX);
+        self.inherited = self.inherited.min(self.count);
         let before = self.written.len();
         self.written.retain(|page, _| *page <= self.count);
         BYTES.fetch_sub((before - self.written.len()) * self.page_size, Ordering::Relaxed);
@@ -176,6 +192,16 @@ impl Drop for Pages {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn page_that_was_never_written_reads_as_zeros() {
+        let snapshot = Connection::open_in_memory().unwrap();
+        snapshot.execute_batch("PRAGMA page_size=512; CREATE TABLE t(x)").unwrap();
+        let mut pages = Pages::new(snapshot).unwrap();
+        assert!(pages.write(3 * 512, &[1; 512]).is_ok());
+        let mut hole = [1; 512];
+        assert_eq!((pages.read(2 * 512, &mut hole), hole), (Ok(true), [0; 512]));
+    }
 
     #[test]
     fn a_snapshot_that_cannot_begin_is_an_error() {

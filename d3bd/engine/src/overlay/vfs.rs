@@ -143,7 +143,10 @@ unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length:
             ffi::SQLITE_IOERR_SHORT_READ
         }
         Err(_) if pages.is_corrupt() => ffi::SQLITE_IOERR_DATA,
-        Err(_) => ffi::SQLITE_IOERR_READ,
+        Err(error) => {
+            tracing::warn!(%error, recurring = true, "cannot read a page of a transaction's snapshot");
+            ffi::SQLITE_IOERR_READ
+        }
     }
 }
 
