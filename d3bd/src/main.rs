@@ -5,11 +5,15 @@ use std::io::{BufRead, ErrorKind, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 
 use clap::Parser as _;
+use d3b_replica::CountingAllocator;
 use d3b_replica::offline::{self, Confirmation, RecoverError};
 use d3bd::cli::{DaemonCli, DaemonCommand, command_first};
 use d3bd::config::{ConfigError, DaemonSettings, Flags, Merged, environment};
 use d3bd::kubernetes::{self, KubernetesCommand};
 use d3bd::{cert, daemon, demo, logging, membership};
+
+#[global_allocator]
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// Invalid flags, environment variables or configuration file.
 const EXIT_USAGE: u8 = 2;

@@ -34,6 +34,7 @@ use d3b::{Digest, ReplicaId};
 pub use catalogue::lineage::LiveDatabase;
 pub use catalogue::parked::ParkedEntry;
 pub use d3b_sqlite::disk_space::{Sizes, set_disk_reserve};
+pub use d3b_sqlite::heap::CountingAllocator;
 pub use d3b_sqlite::limits::{SQL_BYTES_MAX, STACK_BYTES};
 pub use d3b_sqlite::patches::ensure_patched_sqlite;
 pub use d3b_sqlite::time_slice::{ThreadPriority, TimeSlice};

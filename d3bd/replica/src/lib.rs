@@ -47,7 +47,7 @@ pub use d3b_driver::transactions::TransactionId;
 pub use d3b_engine::overlay::StepResult;
 pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage, StoredRequest};
 pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
-pub use d3b_engine::{SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
+pub use d3b_engine::{CountingAllocator, SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
 pub use d3b_shapes::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 
 pub use backup::api::RestoreSource;

@@ -163,7 +163,7 @@ impl Pages {
             BYTES.fetch_sub(from.len(), Ordering::Relaxed);
             return Err(Full);
         }
-        self.written.insert(page, from.into());
+        d3b_sqlite::heap::uncounted(|| self.written.insert(page, from.into()));
         self.count = self.count.max(page);
         Ok(())
     }

@@ -68,6 +68,9 @@ use crate::reader::{CancelToken, Demand, Kind};
 use crate::{ApplyResult, Blobs, EXECUTION, Engine, Fatal, Fingerprint, Job, Options};
 use generated::rng::Rng;
 
+#[global_allocator]
+static ALLOCATOR: crate::CountingAllocator = crate::CountingAllocator;
+
 /// Lowers the limits before any test starts, so that ordinary statements reach them.
 #[used]
 #[cfg_attr(target_vendor = "apple", unsafe(link_section = "__DATA,__mod_init_func"))]

@@ -8,8 +8,8 @@
 //! An allocation over the limit fails, and SQLite reports SQLITE_NOMEM. The context's report says whether the system
 //! was really out of memory, which is a local failure and never an outcome.
 //!
-//! Small allocations and the stack, together the *footprint*, differ between replicas and builds. Their limits therefore
-//! reject a read or an upload, but make a log entry [fail locally](time_slice::overrun).
+//! Small allocations, the [Rust heap](crate::heap) and the stack, together the *footprint*, differ between replicas and builds.
+//! Their limits therefore reject a read or an upload, but make a log entry [fail locally](time_slice::overrun).
 //!
 //! The tests of this crate and of the engine lower the limits so that ordinary statements reach them.
 
@@ -28,6 +28,7 @@ use rusqlite::Connection;
 
 use crate::context::{self, OperationContext};
 use crate::guard::Guard;
+use crate::heap::Baseline;
 use crate::{has_low_limits, time_slice};
 
 /// Maximum size of a string, blob or row in a write, in bytes. Part of the execution version: every replica rejects the
@@ -67,7 +68,7 @@ pub fn memory_bytes_max(is_read: bool) -> u64 {
     }
 }
 
-/// Maximum memory that an operation holds in small allocations, in bytes, beyond the size of its
+/// Maximum memory that an operation holds in small allocations and on the Rust heap, in bytes, beyond the size of its
 /// changed rows. A `DELETE` may list its rows first, in 24 bytes each.
 fn small_bytes_max() -> u64 {
     if has_low_limits() { 160 << 20 } else { 512 << 20 }
@@ -247,6 +248,7 @@ pub struct Meter {
     extra_memory: u64,
     /// Small allocations beyond [`small_bytes_max`], in bytes.
     extra_small: u64,
+    heap: Baseline,
     /// The available disk space.
     budget: WriteBudget,
     /// Interrupts the operation regardless of its work.
@@ -262,6 +264,7 @@ impl Meter {
             limits: default_limits(),
             extra_memory: 0,
             extra_small: 0,
+            heap: Baseline::now(),
             budget: NO_BUDGET,
             must_stop: None,
             usage: Cell::new(UNUSED),
@@ -358,7 +361,7 @@ impl Meter {
         }
         let usage = self.usage.get();
         let small = usage.small.saturating_add_signed(change);
-        let fits = small <= usage.written.saturating_add(small_bytes_max() + self.extra_small);
+        let fits = small + self.heap.growth() <= usage.written.saturating_add(small_bytes_max() + self.extra_small);
         if fits {
             self.usage.set(Usage { small, ..usage });
         }

@@ -14,6 +14,7 @@
 //!   reads copy out of SQLite, and [`metered`] the maintenance that has to evaluate a user's schema.
 
 pub mod client_functions;
+pub mod heap;
 pub mod limits;
 pub mod metered;
 pub mod random;

@@ -276,7 +276,7 @@ fn cached(call: &FunctionCall<'_>, index: usize) -> Result<Rc<Vector>, String> {
         return Ok(known);
     }
     let vector = Rc::new(Vector::of(call, index)?);
-    // This memory is not counted toward the limit, so large vectors are not cached.
+    // This memory counts only toward the footprint, so large vectors are not cached.
     if call.kind(index) == ffi::SQLITE_TEXT && vector.values.len() <= 4_096 {
         call.remember(index, vector.clone());
     }

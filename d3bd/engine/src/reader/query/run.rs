@@ -232,7 +232,8 @@ fn send_rows(
         {
             return Err(too_large(bound));
         }
-        sink.row(&values).map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?;
+        d3b_sqlite::heap::uncounted(|| sink.row(&values))
+            .map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?;
     };
     // Internal queries and the planner may also use a missing collation, but that does not affect the rows.
     context::observe(send).0

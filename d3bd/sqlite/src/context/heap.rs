@@ -1,0 +1,74 @@
+//! Counts the Rust heap memory of each thread, so that it is part of a statement's [footprint](crate::limits).
+//!
+//! Functions, hooks and virtual tables allocate in Rust. Each limits what one call keeps, but a statement can make any number of
+//! calls.
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+
+thread_local! {
+    /// Bytes allocated minus bytes freed by this thread. Only differences are meaningful.
+    static BALANCE: Cell<isize> = const { Cell::new(0) };
+}
+
+/// The system allocator, with a balance per thread. A program that runs untrusted SQL must make it the `#[global_allocator]`.
+pub struct CountingAllocator;
+
+#[inline]
+fn count(change: isize) {
+    BALANCE.set(BALANCE.get().wrapping_add(change));
+}
+
+// SAFETY: every call is forwarded unchanged, and counting neither allocates nor unwinds.
+unsafe impl GlobalAlloc for CountingAllocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count(layout.size().cast_signed());
+        // SAFETY: guaranteed by the caller.
+        unsafe { System.alloc(layout) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count(layout.size().cast_signed());
+        // SAFETY: guaranteed by the caller.
+        unsafe { System.alloc_zeroed(layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, old: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        count(size.wrapping_sub(layout.size()).cast_signed());
+        // SAFETY: guaranteed by the caller.
+        unsafe { System.realloc(old, layout, size) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, old: *mut u8, layout: Layout) {
+        count(layout.size().wrapping_neg().cast_signed());
+        // SAFETY: guaranteed by the caller.
+        unsafe { System.dealloc(old, layout) }
+    }
+}
+
+/// This thread's balance at some moment.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Baseline(isize);
+
+impl Baseline {
+    pub fn now() -> Baseline {
+        Baseline(BALANCE.get())
+    }
+
+    /// How many more bytes this thread holds now.
+    pub fn growth(self) -> u64 {
+        BALANCE.get().wrapping_sub(self.0).try_into().unwrap_or(0)
+    }
+}
+
+/// Runs work whose memory has a limit of its own, or is freed by another thread.
+pub fn uncounted<T>(work: impl FnOnce() -> T) -> T {
+    let before = BALANCE.get();
+    let result = work();
+    BALANCE.set(before);
+    result
+}
