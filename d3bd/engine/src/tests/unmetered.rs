@@ -345,6 +345,57 @@ fn footprint_limit_rejects_a_read_and_is_never_an_outcome() {
     }
 }
 
+/// Each search keeps less than its own limit.
+#[test]
+fn footprint_includes_the_rust_heap() {
+    let mut lab = shop();
+    let searches = |count| {
+        let search = |k| format!("EXISTS(SELECT {k} FROM vector_top_k('i', '[1]', 1))");
+        format!("SELECT max({})", (0..count).map(search).collect::<Vec<_>>().join(", "))
+    };
+    let script = format!(
+        "CREATE TABLE v(k TEXT PRIMARY KEY, e F32_BLOB(1)) WITHOUT ROWID && CREATE INDEX i ON v(libsql_vector_idx(e))
+         INSERT INTO v VALUES(hex(zeroblob(200000)), vector('[1]'))
+         {} => 1
+         {} !> too complex",
+        searches(100),
+        searches(500)
+    );
+    play(&mut lab, &script);
+}
+
+/// SQLite shares a bound value between its uses, so it has allocated nothing for them.
+#[test]
+fn copies_of_a_shared_value_are_limited() {
+    let mut lab = shop();
+    let uses = ["?1"; 100].join(", ");
+    let repeat = |text: String| statement(&text, vec![Value::Text("x".repeat(100_000))]);
+    for aggregate in [false, true] {
+        let declared = vec![Declaration { name: "f".to_owned(), arity: -1, aggregate, deterministic: true }];
+        let functions = StepFunctions { declared, ..StepFunctions::default() };
+        let call = repeat(format!("SELECT f({uses})"));
+        let step = begin(&mut lab).run_round(&call, functions, 0, ResultParts::ALL, STAMP, TIME_MAX);
+        assert!(step.unwrap().result.unwrap_err().detail.contains("too large"));
+    }
+    let columns = repeat(format!("SELECT {uses}"));
+    let read = lab.engine().readers().queries.batch(&name("shop"), std::slice::from_ref(&columns), &soon());
+    assert_eq!(read.unwrap_err().code, Code::TooLarge);
+    check_code(&lab.one(Batch { statements: vec![columns], ..Batch::default() }.on(name("shop"))), Code::TooLarge);
+}
+
+#[test]
+fn work_within_one_step_is_charged() {
+    let sites = ["v REGEXP 'a'"; 900].join(", ");
+    let script = format!(
+        "CREATE VIRTUAL TABLE f USING fts5(x)
+         INSERT INTO f SELECT iif(value % 2, 'a', 'b') FROM generate_series(1, 20000)
+         INSERT INTO t(x) SELECT count(*) FROM generate_series(1, 100) CROSS JOIN f WHERE f MATCH 'a b' || substr(value, 1, 0)
+         INSERT INTO t(x) SELECT count(*) FROM generate_series(1, 2000) CROSS JOIN f WHERE f MATCH 'a b' || substr(value, 1, 0) !> million steps
+         INSERT INTO t(x) SELECT sum(max({sites})) FROM (SELECT value AS v FROM generate_series(1, 100)) !> million steps"
+    );
+    play(&mut shop(), &script);
+}
+
 /// Plain SQLite would run the module's function, whatever the client has declared.
 #[test]
 fn module_overloads_only_functions_of_the_server() {
@@ -370,11 +421,61 @@ fn names_of_schema_objects_are_bounded() {
         "CREATE INDEX {} ON t(x)",
         "CREATE TRIGGER {} AFTER INSERT ON t BEGIN SELECT 1; END",
         "ALTER TABLE t RENAME TO {}",
+        "CREATE TABLE u(x COLLATE {})",
+        "CREATE TABLE u(x REFERENCES {})",
     ] {
         play(&mut lab, &format!("{} !> longer than 1024 bytes", template.replace("{}", &long)));
     }
     play(&mut lab, &format!("CREATE TABLE {}(x)", &long[1..]));
     check_in_service(&mut lab);
+}
+
+#[test]
+fn stored_definition_cannot_name_an_internal_table() {
+    let mut lab = shop();
+    play(
+        &mut lab,
+        "CREATE TABLE named AS SELECT 1 /* sqlite_d3b_state */ + 1 !> reserved
+         CREATE TABLE named AS SELECT 1 /* sqlite_d3b_state */ + 1 AS two
+         CREATE TABLE commented(x /* sqlite_d3b_state */)
+         ALTER TABLE commented ADD y",
+    );
+    maintain(&mut lab);
+}
+
+#[test]
+fn columns_change_at_the_right_place_in_any_uploaded_definition() {
+    for start in ["CREATE TABLE IF NOT EXISTS t", "CREATE TABLE /* a comment */ t", "CREATE   TABLE   t"] {
+        let mut lab = Lab::new();
+        let edit = format!("PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = '{start}(first, second, third)'");
+        let blob = lab.blob(&database_file(&format!("CREATE TABLE t(first, second, third); {edit}")));
+        catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::Replace)));
+        let script = format!(
+            "ALTER TABLE t DROP third && ALTER TABLE t ADD last
+             SELECT sql FROM sqlite_schema => {start}(first, second, last)"
+        );
+        play(&mut lab, &script);
+    }
+}
+
+/// SQLite 3.55.0 compares expressions to decide whether it can copy records, and finds `RAISE` unequal to itself.
+#[test]
+fn vacuum_evaluates_no_expression() {
+    for object in [
+        "CREATE INDEX i ON u(x) WHERE 1 OR RAISE(IGNORE)",
+        "CREATE INDEX i ON u(x, 1 OR RAISE(IGNORE))",
+        "ALTER TABLE u ADD y AS (1 OR RAISE(IGNORE))",
+    ] {
+        // An ordinary insert would assign a new rowid.
+        let script = format!(
+            "CREATE TABLE u(x UNIQUE) && INSERT INTO u(rowid, x) VALUES(100, 1) && {object}
+             VACUUM
+             VACUUM ERASE
+             SELECT rowid FROM u => 100
+             PRAGMA integrity_check => ok"
+        );
+        play(&mut shop(), &script);
+    }
 }
 
 #[test]
