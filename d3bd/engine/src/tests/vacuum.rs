@@ -33,6 +33,24 @@ fn vacuum_shrinks_files_and_preserves_rowids() {
     play(&mut lab, "VACUUM main !> of free space");
 }
 
+/// Such a file ignores DESC, see <https://www.sqlite.org/fileformat.html#schema_format_number>.
+#[test]
+fn vacuum_keeps_the_order_of_a_legacy_file() {
+    let mut file = database_file(
+        "CREATE TABLE t(x PRIMARY KEY) WITHOUT ROWID; CREATE TABLE u(id INTEGER PRIMARY KEY AUTOINCREMENT);
+         INSERT INTO t VALUES(2), (3), (4); INSERT INTO u VALUES(7);
+         PRAGMA writable_schema=ON;
+         UPDATE sqlite_schema SET sql = replace(replace(sql, 'x PRIMARY KEY', 'x PRIMARY KEY DESC'), ',seq', ',seq INT')",
+    );
+    file[47] = 1;
+    let mut lab = Lab::new();
+    let blob = lab.blob(&file);
+    catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::Replace)));
+    let check =
+        "PRAGMA integrity_check => ok\n SELECT x FROM t WHERE x = 2 => 2\n SELECT seq FROM sqlite_sequence => 7";
+    play(&mut lab, &format!("{check}\n VACUUM\n {check}\n VACUUM ERASE\n {check}"));
+}
+
 #[test]
 fn vacuum_is_applied_once_despite_write_failures() {
     let mut first = with_free_pages();
