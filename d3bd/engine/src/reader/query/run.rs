@@ -11,10 +11,13 @@ use d3b_sqlite::{arguments, context, limits, missing};
 use rusqlite::{ErrorCode, StatementStatus};
 
 use super::cache::Kind;
-use crate::database::sql::statement::{VALUE_OVERHEAD, value_overhead};
+use crate::database::sql::statement::{self, VALUE_OVERHEAD, value_overhead};
 use crate::reader::pool::connection::ReadConnection;
 use crate::reader::pool::quick::{ProgramKind, ResultColumns, analyse};
 use crate::reader::pool::timed_out;
+
+/// Maximum size of a result row, in bytes.
+const ROW_BYTES_MAX: u64 = limits::READ_VALUE_BYTES_MAX as u64;
 
 /// Maximum attempts for a quick read. It is retried if a write commits before its slot is known.
 const QUICK_TRIES: usize = 3;
@@ -223,14 +226,20 @@ fn send_rows(
         begin.take().map_or(Ok(()), |begin| begin(row.as_ref(), sink))?;
         let width = row.as_ref().column_count();
         let mut values = Vec::with_capacity(width);
+        let mut row_bytes = 0;
         for column in 0..width {
-            values.push(arguments::from_sqlite(row.get_ref(column)?));
-        }
-        bytes += values.iter().map(|value| value.size() as u64).sum::<u64>();
-        if let Some(bound) = result_bytes_max
-            && bytes > bound
-        {
-            return Err(too_large(bound));
+            // SQLite may share one value between columns, but converting invalid UTF-8 copies it.
+            let value = row.get_ref(column)?;
+            row_bytes += statement::size(value);
+            if row_bytes > ROW_BYTES_MAX {
+                let detail = format!("a result row is larger than {} MiB", ROW_BYTES_MAX >> 20);
+                return Err(Rejection::new(Code::TooLarge, detail).with_hint("select fewer columns").into());
+            }
+            let value = values.push_mut(arguments::from_sqlite(value));
+            bytes += value.size() as u64;
+            if let Some(bound) = result_bytes_max.filter(|bound| bytes > *bound) {
+                return Err(too_large(bound));
+            }
         }
         d3b_sqlite::heap::uncounted(|| sink.row(&values))
             .map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?;
