@@ -60,6 +60,8 @@ fn permit_local(call: &FunctionCall<'_>) -> c_int {
         return 1;
     }
     call.fail("this function's result differs between replicas, so it cannot be used in a write");
+    // SAFETY: the context is valid during the call. ALTER TABLE discards the message, but keeps the code.
+    unsafe { rusqlite::ffi::sqlite3_result_error_code(call.context, rusqlite::ffi::SQLITE_AUTH) };
     0
 }
 
