@@ -261,6 +261,10 @@ fn validation_of_an_upload_has_limits() {
         "UPDATE sqlite_schema SET sql = 'CREATE TEMP TABLE t(x)' WHERE name = 't'",
         "UPDATE sqlite_schema SET rowid = 1 << 62 WHERE name = 't'",
         "UPDATE sqlite_schema SET rootpage = NULL WHERE name = 'f'",
+        "CREATE VIEW v AS SELECT 1; UPDATE sqlite_schema SET rootpage = 2 WHERE name = 'v'",
+        "CREATE VIEW u AS SELECT 1; INSERT INTO sqlite_schema VALUES('table', 'U', 'U', 2, 'CREATE TABLE IF NOT EXISTS U(x)')",
+        "CREATE TABLE w(x PRIMARY KEY) WITHOUT ROWID; \
+         INSERT INTO sqlite_schema SELECT 'index', 'sqlite_autoindex_w_1', name, rootpage, NULL FROM sqlite_schema WHERE name = 'w'",
         "CREATE VIEW sqlite_sequence AS SELECT 1 AS rowid, 'a' AS name",
         "INSERT INTO sqlite_schema SELECT type, name, name, rootpage, 'CREATE TABLE IF NOT EXISTS t(x)' FROM sqlite_schema LIMIT 1",
     ]
@@ -270,6 +274,21 @@ fn validation_of_an_upload_has_limits() {
         fs::write(file.path(), database_file(schema)).unwrap();
         let checked = check_upload(file.path(), &soon());
         assert!(matches!(checked, Err(crate::CheckError::Rejected(_))), "{schema}: {checked:?}");
+    }
+}
+
+/// d3b creates its own tables in the file's free pages.
+#[test]
+fn upload_must_account_for_every_page() {
+    for object in ["TABLE u(x)", "VIEW v AS SELECT 1", "VIRTUAL TABLE f USING fts5vocab(t, row)"] {
+        let mut bytes =
+            database_file(&format!("CREATE TABLE t(x); CREATE {object}; CREATE TABLE gone(x); DROP TABLE gone"));
+        // The header's count of free pages.
+        bytes[39] += 1;
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), bytes).unwrap();
+        let error = check_upload(file.path(), &soon()).unwrap_err();
+        assert!(error.to_string().contains("Freelist"), "{object}: {error}");
     }
 }
 
@@ -353,15 +372,19 @@ fn footprint_includes_the_rust_heap() {
         let search = |k| format!("EXISTS(SELECT {k} FROM vector_top_k('i', '[1]', 1))");
         format!("SELECT max({})", (0..count).map(search).collect::<Vec<_>>().join(", "))
     };
-    let script = format!(
+    play(
+        &mut lab,
         "CREATE TABLE v(k TEXT PRIMARY KEY, e F32_BLOB(1)) WITHOUT ROWID && CREATE INDEX i ON v(libsql_vector_idx(e))
-         INSERT INTO v VALUES(hex(zeroblob(200000)), vector('[1]'))
-         {} => 1
-         {} !> too complex",
-        searches(100),
-        searches(500)
+         INSERT INTO v VALUES(hex(zeroblob(200000)), vector('[1]'))",
     );
-    play(&mut lab, &script);
+    let id = lab.id("shop");
+    let database = lab.open_database(id);
+    for (count, failure) in [(100, None), (500, Some(d3b_sqlite::limits::Failure::Footprint))] {
+        let meter = database.meter(Some(d3b::entry::WriteLimits::DEFAULT), None);
+        let (result, report) =
+            meter.context().run(|| database.connection().query_row(&searches(count), [], |_| Ok(())));
+        assert_eq!((result.is_ok(), report.allocation_failure), (failure.is_none(), failure));
+    }
 }
 
 /// SQLite shares a bound value between its uses, so it has allocated nothing for them.
@@ -375,11 +398,15 @@ fn copies_of_a_shared_value_are_limited() {
         let functions = StepFunctions { declared, ..StepFunctions::default() };
         let call = repeat(format!("SELECT f({uses})"));
         let step = begin(&mut lab).run_round(&call, functions, 0, ResultParts::ALL, STAMP, TIME_MAX);
-        assert!(step.unwrap().result.unwrap_err().detail.contains("too large"));
+        assert!(step.unwrap().result.unwrap_err().detail.contains("functions are too large"));
     }
+    let script = format!(
+        "CREATE TABLE invalid AS SELECT printf('%.*c', 150000, 'a') || CAST(x'ff' AS TEXT) AS x
+         SELECT {} FROM invalid !> 256 MiB",
+        ["x"; 2_000].join(", ")
+    );
+    play(&mut lab, &script);
     let columns = repeat(format!("SELECT {uses}"));
-    let read = lab.engine().readers().queries.batch(&name("shop"), std::slice::from_ref(&columns), &soon());
-    assert_eq!(read.unwrap_err().code, Code::TooLarge);
     check_code(&lab.one(Batch { statements: vec![columns], ..Batch::default() }.on(name("shop"))), Code::TooLarge);
 }
 

@@ -14,7 +14,7 @@ const ROWID_MAX: i64 = 1 << 48;
 
 /// Describes the first irregular row, if there is one. Text need not be valid UTF-8.
 pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option<String>> {
-    let sql = "SELECT type, name, tbl_name, coalesce(sql, ''), rootpage IS 0, rowid, \
+    let sql = "SELECT type, name, tbl_name, coalesce(sql, ''), rootpage, rowid, \
                type <> 'index' OR EXISTS (SELECT 1 FROM temp.pragma_index_list(tbl_name, 'main') AS i WHERE i.name = s.name) \
                FROM sqlite_schema AS s ORDER BY rowid";
     let mut statement = connection.prepare(sql)?;
@@ -29,7 +29,7 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
         };
         let is_new = seen.insert((kind.to_vec(), name.to_ascii_lowercase()));
         let [kind, name, table, sql] = [kind, name, table, sql].map(String::from_utf8_lossy);
-        let is_virtual = creates(&sql, &["VIRTUAL"]);
+        let has_pages = kind == "index" || kind == "table" && !creates(&sql, &["VIRTUAL"]);
         // SQLite loads names in any case, but DROP and ALTER only find the rows with the exact spelling.
         let names_its_table = match &*kind {
             "table" | "view" => tables.insert(row.get_ref(1)?.as_bytes()?.to_vec()) && table == name,
@@ -42,7 +42,7 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "has a NUL character in its name"
         } else if !is_new {
             "is defined twice"
-        } else if kind == "table" && is_virtual != row.get::<_, bool>(4)? {
+        } else if !matches!(row.get_ref(4)?, ValueRef::Integer(root) if (root != 0) == has_pages) {
             "has an invalid root page"
         } else if !names_its_table || kind != "index" && !defines(&sql, &name) {
             "has another name or table than its definition"
