@@ -11,9 +11,10 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::path::Path;
 
+use d3b::{Code, Rejection};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::sqlite_failure;
-use d3b_sqlite::limits::READ_VALUE_BYTES_MAX;
+use d3b_sqlite::limits::{READ_VALUE_BYTES_MAX, schema_bytes_max};
 use d3b_sqlite::{records, text};
 use rusqlite::{Connection, ffi, params};
 
@@ -78,6 +79,15 @@ pub(crate) fn measure_schema(connection: &Connection) -> rusqlite::Result<i64> {
     let sql = "/*d3b*/SELECT coalesce(sum(octet_length(sql)), 0) FROM main.sqlite_schema \
                WHERE tbl_name NOT BETWEEN 'sqlite_d3b_' AND 'sqlite_d3b`'";
     connection.value(sql, [])
+}
+
+/// Limits [`Size::schema`]. Comments cost SQLite almost nothing to load, but d3b copies and hashes whole schemas.
+pub(crate) fn check_schema(bytes: i64) -> Result<(), Rejection> {
+    if bytes <= schema_bytes_max() {
+        return Ok(());
+    }
+    let detail = format!("the definitions of a schema may have at most {} MiB in total", schema_bytes_max() >> 20);
+    Err(Rejection::new(Code::TooLarge, detail).with_hint("drop or shorten some of them"))
 }
 
 /// Measures a whole database, which must have d3b's tables.

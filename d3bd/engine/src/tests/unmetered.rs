@@ -458,6 +458,29 @@ fn names_of_schema_objects_are_bounded() {
 }
 
 #[test]
+fn length_of_a_schema_is_bounded() {
+    let create = |n| format!("CREATE TABLE long{n}(x /* {} */)", "c".repeat(300_000));
+    let mut lab = shop();
+    for n in 0..13 {
+        results(&lab.one(sql("shop", &[&create(n)])));
+    }
+    assert!(rejected(&lab.one(sql("shop", &[&create(13)]))).detail.contains("4 MiB in total"));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), database_file(&Vec::from_iter((0..14).map(create)).join(";"))).unwrap();
+    assert!(check_upload(file.path(), &soon()).unwrap_err().to_string().contains("4 MiB in total"));
+}
+
+#[test]
+fn vacuum_refuses_more_tables_than_the_step_limit_allows() {
+    let columns = Vec::from_iter((0..900).map(|n| format!("c{n} UNIQUE"))).join(", ");
+    let tables = Vec::from_iter((0..5).map(|n| format!("CREATE TABLE wide{n}({columns})"))).join(";");
+    let mut lab = Lab::new();
+    let blob = lab.blob(&database_file(&format!("PRAGMA page_size=512; {tables}")));
+    catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::Replace)));
+    assert!(rejected(&lab.one(sql("shop", &["VACUUM"]))).detail.contains("4472 tables and indexes"));
+}
+
+#[test]
 fn stored_definition_cannot_name_an_internal_table() {
     let mut lab = shop();
     play(

@@ -44,6 +44,11 @@ pub const READ_VALUE_BYTES_MAX: i32 = 256 << 20;
 /// Maximum statement length, in bytes.
 pub const SQL_BYTES_MAX: i32 = 4 << 20;
 
+/// Maximum length of all definitions in a schema, in bytes. Part of the execution version.
+pub fn schema_bytes_max() -> i64 {
+    if has_low_limits() { 4 << 20 } else { 64 << 20 }
+}
+
 /// Maximum result size per operation, in bytes of values.
 pub fn result_bytes_max() -> u64 {
     if has_low_limits() { 1 << 20 } else { 64 << 20 }

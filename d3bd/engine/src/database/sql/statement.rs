@@ -305,8 +305,10 @@ fn check_vectors(database: &Database) -> Result<(), OperationError> {
     Err(Rejection { sqlite_code: None, offset: None, ..rejection(error, &database.guard)? }.into())
 }
 
-/// Rejects a schema that refers to d3b's tables, or that changes or depends on a full-text index table.
+/// Rejects a schema that is too long, that refers to d3b's tables, or that changes or depends on a full-text index table.
 pub(crate) fn check_definitions(database: &mut Database) -> Result<(), OperationError> {
+    database.load_schema()?;
+    crate::database::size::check_schema(database.schema_bytes)?;
     check_reserved_names(database)?;
     if !database.has_virtual_tables()? {
         return Ok(());

@@ -103,9 +103,16 @@ fn erase(from: &CompactFile, to: CompactFile, id: DatabaseId, entry: Entry<'_>) 
     Ok(to)
 }
 
-/// Rejects a VACUUM whose copies may not fit. Measures rows rather than pages, because page layout may differ between
+/// Rejects a VACUUM that would take too long, or whose copies may not fit. Measures rows rather than pages, because page layout may differ between
 /// replicas.
 fn check_size(database: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
+    // SQLite scans the new schema table for each table and index that it creates.
+    let objects: u64 = database.value("/*d3b*/SELECT count(*) FROM sqlite_schema WHERE rootpage > 0", [])?;
+    let objects_max = database.meter(entry.limits, None).context().run(limits::steps_max).0.isqrt();
+    if objects > objects_max {
+        let detail = format!("VACUUM is limited to {objects_max} tables and indexes, but the database has {objects}");
+        return Err(Rejection::new(Code::TooLarge, detail).with_hint("drop some, or raise limits.steps_max").into());
+    }
     let sql =
         "/*d3b*/SELECT payload + 16 * ncell FROM temp.dbstat('main') WHERE payload > 0 AND name <> 'sqlite_schema'";
     let mut pages = database.own(sql).map_err(|error| classify_error(error, database))?;

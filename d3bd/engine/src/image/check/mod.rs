@@ -155,7 +155,11 @@ fn admit(copy: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
         File::options().write(true).open(copy)?.set_len(padded)?;
     }
     drop(file);
-    let irregular = with_connection(copy, kind, |connection| Ok(schema_table::find_irregular(connection)?))?;
+    let irregular = with_connection(copy, kind, |connection| {
+        database::size::check_schema(database::size::measure_schema(connection)?)
+            .map_err(|it| Rejection { code: Code::NotADatabase, ..it })?;
+        Ok(schema_table::find_irregular(connection)?)
+    })?;
     if let Some(problem) = irregular {
         return Err(not_a_database(problem)
             .with_hint("SQLite does not write such a schema; dump and reload the file")
