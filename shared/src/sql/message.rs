@@ -77,8 +77,8 @@ pub enum Finding<'a> {
     Structure,
     /// An index does not match its table.
     Index,
-    /// The rows of a `WITHOUT ROWID` table are out of order.
-    KeyOrder,
+    /// The rows of the `WITHOUT ROWID` table with this name are out of order.
+    KeyOrder(&'a str),
     /// A `NOT NULL` column is NULL.
     NullValue,
     /// The full-text index with this name does not match its content.
@@ -98,7 +98,7 @@ impl Finding<'_> {
             _ if row.starts_with("*** in database ") => Finding::Structure,
             _ if index.iter().any(|known| row.starts_with(known)) => Finding::Index,
             _ if row.starts_with("row ") && row.contains(" missing from index ") => Finding::Index,
-            _ if row.starts_with("row not in PRIMARY KEY order") => Finding::KeyOrder,
+            _ if let Some(table) = row.strip_prefix("row not in PRIMARY KEY order for ") => Finding::KeyOrder(table),
             _ if row.starts_with("NULL value in") => Finding::NullValue,
             _ => full_text
                 .map_or(Finding::Other, |(_, table)| Finding::FullText(table.split(':').next().unwrap_or(table))),

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::entry::{WriteBudget, WriteLimits};
+use d3b::sql::message::Finding;
 use d3b::sql::pragma::{PRAGMAS, PragmaRule};
 use d3b::{Counters, DatabaseId, Slot, mutant};
 use d3b_sqlite::error::{OperationError, is_full, sqlite_failure};
@@ -815,7 +816,8 @@ impl Database {
     pub fn is_well_formed(&self) -> rusqlite::Result<bool> {
         self.guard.set(Mode::Internal);
         size::measure(&self.connection)?;
-        Ok(d3b_sqlite::records::check_pages(&self.connection)?.is_none())
+        let finding = d3b_sqlite::records::check_pages(&self.connection)?;
+        Ok(finding.is_none_or(|finding| !matches!(Finding::of(&finding), Finding::Structure)))
     }
 
     /// Runs a passive WAL checkpoint.

@@ -277,6 +277,24 @@ fn validation_of_an_upload_has_limits() {
     }
 }
 
+/// A write to such a table could lose index entries, which looks like corruption on every replica.
+#[test]
+fn upload_must_be_in_key_order() {
+    let table = "CREATE TABLE t(x PRIMARY KEY) WITHOUT ROWID; INSERT INTO t VALUES(2), (3); CREATE TABLE u(y UNIQUE); \
+                 PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = replace(sql, 'KEY', 'KEY DESC')";
+    let with_collation =
+        format!("{table}; UPDATE sqlite_schema SET sql = replace(sql, 'UNIQUE', 'UNIQUE COLLATE missing')");
+    for (schema, format, expected) in [(table, 4, "KEY order"), (&with_collation, 4, "KEY order"), (table, 0, "format")]
+    {
+        let mut bytes = database_file(schema);
+        bytes[47] = format;
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), bytes).unwrap();
+        let error = check_upload(file.path(), &soon()).unwrap_err();
+        assert!(error.to_string().contains(expected), "{schema}: {error}");
+    }
+}
+
 /// d3b creates its own tables in the file's free pages.
 #[test]
 fn upload_must_account_for_every_page() {

@@ -1,6 +1,6 @@
 //! Runs `PRAGMA integrity_check` or `PRAGMA quick_check` and classifies the findings by cause.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use d3b::DatabaseId;
@@ -32,7 +32,7 @@ pub(crate) enum Cause {
 impl Cause {
     pub fn of(finding: &str) -> Cause {
         match Finding::of(finding) {
-            Finding::Structure => Cause::Structure,
+            Finding::Structure | Finding::KeyOrder(_) => Cause::Structure,
             Finding::Index => Cause::Index,
             _ => Cause::Contents,
         }
@@ -50,7 +50,11 @@ pub(crate) fn find(
     check: &str,
     mut is_expected: impl FnMut(&str) -> bool,
 ) -> rusqlite::Result<Option<(Cause, String)>> {
-    let has_missing_collations = !missing::add_collations(connection)?.is_empty();
+    missing::add_collations(connection)?;
+    // A table cannot be written if one of its constraints has a missing collation, so its order does not matter.
+    let unordered = missing::unordered_indexes(connection)?;
+    let constraints = unordered.iter().filter_map(|index| index.strip_prefix("sqlite_autoindex_")?.rsplit_once('_'));
+    let unwritable: BTreeSet<&str> = constraints.map(|(table, _)| table).collect();
     let mut worst = None;
     let mut has_missing_functions = false;
     let mut run_check = |worst: &mut Option<(Cause, String)>| -> rusqlite::Result<()> {
@@ -65,7 +69,7 @@ pub(crate) fn find(
             let is_ignored = match Finding::of(&finding) {
                 Finding::Ok => true,
                 Finding::Structure => false,
-                Finding::KeyOrder if has_missing_collations => true,
+                Finding::KeyOrder(table) => unwritable.contains(table),
                 Finding::NullValue if has_missing_functions => true,
                 _ => is_expected,
             };

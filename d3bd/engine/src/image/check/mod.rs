@@ -37,6 +37,9 @@ const FINDINGS_MAX: i32 = i32::MAX;
 /// Size of the SQLite database header.
 const HEADER_BYTES: usize = 100;
 
+/// Offsets of the schema format number in the header.
+const SCHEMA_FORMAT: std::ops::Range<usize> = 44..48;
+
 /// Checks that a file is a complete, intact SQLite database that can be served. Does not modify the file or create
 /// sidecar files next to it. Any leftover WAL is ignored. Returns [notices] for the client.
 ///
@@ -154,10 +157,16 @@ fn admit(copy: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
     if padded > file.size() {
         File::options().write(true).open(copy)?.set_len(padded)?;
     }
+    let mut header = vec![0; file.page_bytes()];
+    file.read_pages(&mut header, 0)?;
     drop(file);
     let irregular = with_connection(copy, kind, |connection| {
-        database::size::check_schema(database::size::measure_schema(connection)?)
-            .map_err(|it| Rejection { code: Code::NotADatabase, ..it })?;
+        let bytes = database::size::measure_schema(connection)?;
+        database::size::check_schema(bytes).map_err(|it| Rejection { code: Code::NotADatabase, ..it })?;
+        // SQLite tolerates other numbers until a schema change replaces them, which can reverse the order of existing indexes.
+        if bytes > 0 && !matches!(header[SCHEMA_FORMAT], [0, 0, 0, 1..=4]) {
+            return Ok(Some("the header has no valid schema format number".to_owned()));
+        }
         Ok(schema_table::find_irregular(connection)?)
     })?;
     if let Some(problem) = irregular {
