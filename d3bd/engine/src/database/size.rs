@@ -81,9 +81,9 @@ pub(crate) fn measure_schema(connection: &Connection) -> rusqlite::Result<i64> {
     connection.value(sql, [])
 }
 
-/// Limits [`Size::schema`]. Comments cost SQLite almost nothing to load, but d3b copies and hashes whole schemas.
-pub(crate) fn check_schema(bytes: i64) -> Result<(), Rejection> {
-    if bytes <= schema_bytes_max() {
+/// Limits the growth of [`Size::schema`]. Comments cost SQLite almost nothing to load, but d3b copies and hashes whole schemas.
+pub(crate) fn check_schema(before: i64, after: i64) -> Result<(), Rejection> {
+    if after <= schema_bytes_max().max(before) {
         return Ok(());
     }
     let detail = format!("the definitions of a schema may have at most {} MiB in total", schema_bytes_max() >> 20);

@@ -284,14 +284,21 @@ fn upload_must_be_in_key_order() {
                  PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = replace(sql, 'KEY', 'KEY DESC')";
     let with_collation =
         format!("{table}; UPDATE sqlite_schema SET sql = replace(sql, 'UNIQUE', 'UNIQUE COLLATE missing')");
-    for (schema, format, expected) in [(table, 4, "KEY order"), (&with_collation, 4, "KEY order"), (table, 0, "format")]
-    {
+    for (schema, format, expected) in [
+        (table, 4_u32, "KEY order"),
+        (&with_collation, 4, "KEY order"),
+        (table, 0, "format"),
+        ("PRAGMA user_version=1", 260, "format"),
+        ("CREATE TABLE t(x); PRAGMA writable_schema=ON; CREATE INDEX sqlite_autoindex_u_1 ON t(x)", 4, "reserved"),
+        // VACUUM leaves no format number in a file without tables.
+        ("CREATE VIEW v AS SELECT 1", 0, "accepted"),
+    ] {
         let mut bytes = database_file(schema);
-        bytes[47] = format;
+        bytes[44..48].copy_from_slice(&format.to_be_bytes());
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), bytes).unwrap();
-        let error = check_upload(file.path(), &soon()).unwrap_err();
-        assert!(error.to_string().contains(expected), "{schema}: {error}");
+        let outcome = check_upload(file.path(), &soon()).map_or_else(|error| error.to_string(), |()| "accepted".into());
+        assert!(outcome.contains(expected), "{schema}: {outcome}");
     }
 }
 

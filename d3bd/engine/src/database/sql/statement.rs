@@ -308,7 +308,7 @@ fn check_vectors(database: &Database) -> Result<(), OperationError> {
 /// Rejects a schema that is too long, that refers to d3b's tables, or that changes or depends on a full-text index table.
 pub(crate) fn check_definitions(database: &mut Database) -> Result<(), OperationError> {
     database.load_schema()?;
-    crate::database::size::check_schema(database.schema_bytes)?;
+    crate::database::size::check_schema(database.size.schema, database.schema_bytes)?;
     check_reserved_names(database)?;
     if !database.has_virtual_tables()? {
         return Ok(());

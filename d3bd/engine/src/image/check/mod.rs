@@ -11,6 +11,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use d3b::sql::message::Finding;
 use d3b::sql::quoted_name;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::checksum;
@@ -161,10 +162,15 @@ fn admit(copy: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
     file.read_pages(&mut header, 0)?;
     drop(file);
     let irregular = with_connection(copy, kind, |connection| {
-        let bytes = database::size::measure_schema(connection)?;
-        database::size::check_schema(bytes).map_err(|it| Rejection { code: Code::NotADatabase, ..it })?;
+        database::size::check_schema(0, database::size::measure_schema(connection)?)
+            .map_err(|it| Rejection { code: Code::NotADatabase, ..it })?;
         // SQLite tolerates other numbers until a schema change replaces them, which can reverse the order of existing indexes.
-        if bytes > 0 && !matches!(header[SCHEMA_FORMAT], [0, 0, 0, 1..=4]) {
+        let has_format = match header[SCHEMA_FORMAT] {
+            [0, 0, 0, 0] => !connection.prepare("SELECT 1 FROM sqlite_schema WHERE rootpage > 0")?.exists([])?,
+            [0, 0, 0, format] => format <= 4,
+            _ => false,
+        };
+        if !has_format {
             return Ok(Some("the header has no valid schema format number".to_owned()));
         }
         Ok(schema_table::find_irregular(connection)?)
@@ -435,6 +441,10 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
             "an index is corrupt, or its application redefines a built-in collation such as NOCASE: {message}"
         ))
         .with_hint("run REINDEX in sqlite3 to rebuild the indexes, then upload the file again"),
+        Some((Cause::Structure, message)) if matches!(Finding::of(&message), Finding::KeyOrder(_)) => not_a_database(
+            format!("a table is corrupt, or its application redefines a built-in collation such as NOCASE: {message}"),
+        )
+        .with_hint("dump the file with sqlite3, and load the dump"),
         Some((Cause::Structure, message)) => not_a_database(format!("the database is corrupt: {message}")),
     };
     Err(rejection.into())

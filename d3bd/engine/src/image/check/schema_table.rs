@@ -40,6 +40,8 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "has an unknown type"
         } else if name.contains('\0') || table.contains('\0') {
             "has a NUL character in its name"
+        } else if kind == "index" && !sql.is_empty() && starts_with(&name, "sqlite_") && !is_hidden(&name) {
+            "has a name that is reserved for SQLite"
         } else if !is_new {
             "is defined twice"
         } else if !matches!(row.get_ref(4)?, ValueRef::Integer(root) if (root != 0) == has_pages) {
