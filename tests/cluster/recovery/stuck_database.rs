@@ -60,6 +60,25 @@ fn ctl(cluster: &Cluster, words: &[&str], file: Option<&Path>) -> Result<(), Str
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
+/// A change of leader proposes the write again. That copy follows the drop, and is rejected before the first one has ended.
+#[test]
+fn resent_write_is_not_refused_while_its_first_copy_runs() {
+    let cluster = start(ClusterOptions::default().environment(PAUSE_VARIABLE, PAUSE));
+    let replica = cluster.replica(cluster.leader());
+    let is_logged = |text: &str| replica.get("/v1/log?limit=1000").expect(200).text().contains(text);
+    let write = json!({ "sql": format!("INSERT INTO t {LASTING}") });
+    std::thread::scope(|scope| {
+        let response = scope.spawn(|| cluster.http.post_keyed(&replica.url("/v1/db/stuck/query"), "slow", &write));
+        wait_until("the write is in the log", || is_logged("WITH RECURSIVE"));
+        replica.delete("/v1/db/stuck?timeout=2s").expect_error(d3b::Code::OutcomeUnknown);
+        wait_until("the write has a response", || {
+            replica.post("/v1/cluster/transfer", &json!({}));
+            response.is_finished()
+        });
+        response.join().unwrap().expect_error(d3b::Code::OutcomeUnknown);
+    });
+}
+
 #[test]
 fn slow_database_delays_only_itself() {
     let archive = tempfile::tempdir().unwrap();

@@ -24,6 +24,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     }
 }
 
+/// Whether an entry can be rejected with this code although its key has another outcome.
+fn precedes_key_lookup(code: Code) -> bool {
+    matches!(code, Code::DatabaseNotFound | Code::Unauthorized | Code::Forbidden)
+}
+
 impl<S: Storage> Active<S> {
     /// Dispatches the next range of entries, unless the engine is still busy with the previous one or a batching window
     /// is open. The range stops short of a poison entry.
@@ -58,10 +63,15 @@ impl<S: Storage> Active<S> {
             self.consumed = self.dispatched;
         }
         for own in outcomes {
+            let was_resent = self.writes.was_resent(own.ticket);
             if self.writes.remove(own.ticket) {
                 let result = match own.outcome {
                     // The database is out of service locally, but other replicas may have executed the write.
                     Err(rejection) if rejection.code == Code::DatabaseFenced => Err(WriteFailure::OutcomeUnknown),
+                    // An earlier copy may still be queued for its database, or have been skipped by a snapshot.
+                    Err(rejection) if was_resent && precedes_key_lookup(rejection.code) => {
+                        Err(WriteFailure::OutcomeUnknown)
+                    }
                     // The active SQLite version changed while the write was in flight.
                     _ if !ctx.upgrade.is_authoritative() => Err(WriteFailure::OutcomeUnknown),
                     outcome => Ok((own.slot, outcome)),

@@ -288,6 +288,11 @@ impl Writes {
         }
     }
 
+    /// Returns whether the log may contain a write more than once.
+    pub(crate) fn was_resent(&mut self, ticket: Ticket) -> bool {
+        self.pending.get_mut(ticket).is_some_and(|pending| pending.in_doubt)
+    }
+
     /// Removes a completed write. Returns false if it is not pending.
     pub(crate) fn remove(&mut self, ticket: Ticket) -> bool {
         let Some(pending) = self.pending.remove(ticket) else { return false };
