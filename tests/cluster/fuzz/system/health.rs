@@ -39,7 +39,7 @@ pub struct Health {
     pub failing: Option<String>,
     /// Whether the script has sent a poison entry.
     pub is_poisoned: bool,
-    /// The machine that a partition keeps from having a leader.
+    /// The machine that a partition or a pause keeps from having a leader.
     pub isolated: Option<u32>,
     /// The expected epoch; `None` during a membership change.
     pub epoch: Option<u64>,

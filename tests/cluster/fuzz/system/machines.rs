@@ -89,11 +89,11 @@ impl System {
                         network.set(peer, machine, CUT);
                     }
                 }
-                self.health.isolated = Some(machine);
                 Remedy::Reconnect
             }
         };
         if matches!(remedy, Remedy::Resume | Remedy::Reconnect) {
+            self.health.isolated = Some(machine);
             self.bystander.iter().for_each(|it| it.avoid(Some(self.cluster.replica(machine).url(""))));
         }
         self.impairment = Some(Impairment { machine, remedy });
