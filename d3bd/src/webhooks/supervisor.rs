@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::Operation;
 use d3b::sink::{SinkChange, SinkProgress, StoredSink};
-use d3b::{Author, DatabaseName, Slot};
+use d3b::{Author, DatabaseName, Operation, Slot};
 use d3b_replica::{Level, Next, ReadOptions, Services, StepFailure, Worker, WriteOptions};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until};

@@ -63,10 +63,10 @@ fn conditional_writes(operation: &Operation) -> Option<Vec<Sql>> {
     }
 }
 
-/// The size of an operation in the log, or of its statements in memory if that is larger, in bytes.
-fn size_of(operation: &Operation) -> usize {
-    let encoded = postcard::serialize_with_flavor(operation, postcard::ser_flavors::Size::default());
-    operation.statement_bytes().max(encoded.expect("every operation is serializable"))
+/// The size of an operation in the log, in bytes.
+fn encoded_size(operation: &Operation) -> usize {
+    let size = postcard::serialize_with_flavor(operation, postcard::ser_flavors::Size::default());
+    size.expect("every operation is serializable")
 }
 
 /// Limits an operation on the catalogue. Only a restored database's list of media files may be longer.
@@ -114,15 +114,16 @@ impl Writes {
         if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
         }
-        let mut size = size_of(&operation);
+        let size = encoded_size(&operation);
         check_catalogue_size(&operation, size)?;
-        if size > Operation::INLINE_BYTES_MAX && operation.only_statements().is_some() {
+        let is_large = size.max(operation.statement_bytes()) > Operation::INLINE_BYTES_MAX;
+        if is_large && operation.only_statements().is_some() {
             // Like receiving the request body, this does not count against the deadline.
             let started_at = Instant::now();
             operation = Box::pin(self.uploads.store_large(operation)).await?;
             options.deadline += started_at.elapsed();
-            size = size_of(&operation);
         }
+        let statement_bytes = operation.statement_bytes();
         let _pin = match operation.blob() {
             Some(_) => Box::pin(self.uploads.send_to_bucket(&operation, &mut options.deadline)).await?,
             None => None,
@@ -155,7 +156,7 @@ impl Writes {
         let command = Command { origin, author, serial, counters: options.counters, limits, keyed };
         let command = Bytes::from(d3b::command::encode(&command));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
-        let permit = self.admit_write(&db, command.len().max(size), options.deadline).await?;
+        let permit = self.admit_write(&db, command.len().max(statement_bytes), options.deadline).await?;
         let running = self.statements.begin(&db, StatementKind::Write(command.clone()));
         self.driver.check_disk_space(need, command.len())?;
         let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
