@@ -37,6 +37,7 @@ fn enlarge_stacks() {
 }
 
 fn main() -> ExitCode {
+    assert!(CountingAllocator::is_installed(), "the memory limits of statements need it");
     limit_malloc_arenas();
     enlarge_stacks();
     let cli = match DaemonCli::try_parse_from(command_first(std::env::args_os())) {

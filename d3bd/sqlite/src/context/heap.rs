@@ -14,6 +14,16 @@ thread_local! {
 /// The system allocator, with a balance per thread. A program that runs untrusted SQL must make it the `#[global_allocator]`.
 pub struct CountingAllocator;
 
+impl CountingAllocator {
+    /// Whether it is this program's global allocator.
+    #[must_use]
+    pub fn is_installed() -> bool {
+        let before = Baseline::now();
+        let _probe = std::hint::black_box(Box::new(0_u8));
+        before.growth() > 0
+    }
+}
+
 #[inline]
 fn count(change: isize) {
     BALANCE.set(BALANCE.get().wrapping_add(change));
