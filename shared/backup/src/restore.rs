@@ -127,7 +127,8 @@ impl Inventory {
 
     /// Returns true if the log ends before `time_ms`, because the cluster has been idle or the backup is lagging.
     pub fn ends_before(&self, time_ms: u64) -> bool {
-        self.segments.iter().all(|segment| segment.time_ms < time_ms)
+        let times = self.segments.iter().map(|it| it.time_ms).chain(self.snapshots.iter().map(|it| it.time_ms));
+        times.max() < Some(time_ms)
     }
 
     /// Returns the last slot whose log time is at or before `time_ms`.

@@ -28,6 +28,27 @@ fn keyed(cluster: &Cluster, key: &str, path: &str, body: &Value) -> TestResponse
 }
 
 #[test]
+fn rollback_to_a_slot_that_is_not_uploaded_yet_can_be_retried() {
+    let bucket = TestBucket::new();
+    let cluster = with_backup(&bucket);
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    let first = insert(replica, "shop", 1);
+    wait_for_backup(&cluster, |backup| backup.slot >= Some(first));
+    let before = bucket.objects("/log/");
+    let slot = insert(replica, "shop", 2);
+    wait_for_backup(&cluster, |backup| backup.slot >= Some(slot));
+    let segment = bucket.objects("/log/").into_iter().rfind(|it| !before.contains(it)).expect("no new segment");
+    let aside = cluster.directory().join("segment");
+    let roll_back = || replica.post("/v1/db/shop/rollback", &json!({ "slot": slot }));
+    std::fs::rename(&segment, &aside).unwrap();
+    assert!(roll_back().expect_error(Code::NotReady).detail.contains("has not reached"));
+    std::fs::rename(&aside, &segment).unwrap();
+    roll_back().expect(200);
+    replica.post("/v1/db/shop/rollback", &json!({ "at": "2001-01-01T00:00:00Z" })).expect_error(Code::NotFound);
+}
+
+#[test]
 fn branch_and_rename_reach_every_replica() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(3));
     cluster.create_with("shop", "t(x)");

@@ -71,7 +71,7 @@ impl Branches {
     /// # Errors
     ///
     /// Returns `forbidden` unless the author is the owner or an admin, `exists` if the name is taken, `precondition` without
-    /// a continuous backup, or `not-found` if the backup does not cover `point`.
+    /// a continuous backup, `not-ready` if the backup has not reached `point` yet, or `not-found` if it never will.
     pub async fn branch(
         &self,
         db: &DatabaseName,
@@ -413,11 +413,16 @@ fn plan_restore(
 ) -> Result<(DatabaseName, RestorePlan), ApiError> {
     let not_found = |detail: String| ApiError::new(Code::NotFound, detail).with_hint(WINDOWS_HINT);
     let not_covered = || not_found(format!("the backup does not cover {}", describe(point)));
+    let is_not_uploaded = match point {
+        RestorePoint::Time(time_ms) => inventory.end() < newest.0 && inventory.ends_before(time_ms + 1),
+        RestorePoint::Slot(slot) => inventory.end() < slot,
+        RestorePoint::End => false,
+    };
+    if is_not_uploaded {
+        let detail = format!("the backup has not reached {} yet", describe(point));
+        return Err(ApiError::new(Code::NotReady, detail).with_hint("nothing was changed; retry later"));
+    }
     let slot = match point {
-        // Later writes may be missing from the backup.
-        RestorePoint::Time(time_ms) if inventory.end() < newest.0 && inventory.ends_before(time_ms + 1) => {
-            return Err(not_covered());
-        }
         RestorePoint::Time(time_ms) => inventory.slot_at(time_ms).map_err(hide_store)?,
         RestorePoint::Slot(slot) => slot,
         RestorePoint::End => inventory.end(),
