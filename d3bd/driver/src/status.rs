@@ -171,6 +171,12 @@ impl DriverStatus {
         others.into_iter().map(|member| member.id).collect()
     }
 
+    /// Returns the voters other than `than`.
+    #[must_use]
+    pub fn other_voters(&self, than: ReplicaId) -> Vec<ReplicaId> {
+        self.members.iter().filter(|member| member.votes && member.id != than).map(|member| member.id).collect()
+    }
+
     /// Returns whether a replica has its final role, which is either voter or read replica.
     #[must_use]
     pub fn has_final_role(&self, id: ReplicaId) -> bool {

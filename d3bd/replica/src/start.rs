@@ -325,7 +325,12 @@ impl OpenReplica {
             log: reader.clone(),
             blobs: blobs.clone(),
             fetcher: fetcher.clone(),
-            prefetcher: Prefetcher::new(fetcher.clone(), Arc::clone(&sources), host.runtime.clone()),
+            prefetcher: Prefetcher::new(
+                fetcher.clone(),
+                Arc::clone(&sources),
+                voters(settings.id, &status_watch),
+                host.runtime.clone(),
+            ),
             runtime: host.runtime.clone(),
             process: Process { replica: settings.id, incarnation },
             sources,
@@ -640,6 +645,12 @@ pub fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, Re
 fn sources(me: ReplicaId, status: &watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
     let status = status.clone();
     Arc::new(move || status.borrow().others(me))
+}
+
+/// Returns a function that lists the other current voters.
+fn voters(me: ReplicaId, status: &watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
+    let status = status.clone();
+    Arc::new(move || status.borrow().other_voters(me))
 }
 
 fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::CoreSettings, ReplicaError> {

@@ -92,6 +92,28 @@ fn offline_replica_fetches_new_media() {
     assert!(cluster.replica(offline).get("/v1/db/shop/media/film.mp4").expect(200).body == bytes);
 }
 
+#[test]
+fn file_that_no_replica_has_does_not_block_a_join() {
+    let mut cluster = Cluster::start();
+    cluster.create("shop");
+    for name in ["lost", "kept"] {
+        cluster.replica(1).put(&format!("/v1/db/shop/media/{name}"), name.as_bytes()).expect(201);
+        cluster.ids().into_iter().for_each(|id| cluster.replica(id).wait_for_blob(&Digest::of(name.as_bytes())));
+    }
+    for id in cluster.ids() {
+        std::fs::remove_file(cluster.replica(id).blob(&Digest::of(b"lost"))).expect("failed to delete file");
+    }
+    cluster.replica_mut(3).kill();
+    std::fs::remove_dir_all(&cluster.replica(3).data_dir).expect("failed to delete data directory");
+    cluster.replica_mut(3).start();
+    wait_until("the new disk has replaced the old one", || {
+        let members = cluster.replica(1).cluster_info().replicas;
+        members.len() == 3 && members.iter().all(|member| member.id != 3 && json!(member.role) == "voter")
+    });
+    assert!(cluster.replica(3).blob(&Digest::of(b"kept")).exists());
+    assert!(cluster.replica(3).output().contains("no replica has a media file"));
+}
+
 /// An empty body segment that calls a function once everything before it has been sent.
 struct Between<F: FnMut() -> io::Result<()>>(F);
 

@@ -138,7 +138,8 @@ impl MissingFiles {
         let mut scan = self.scan.take().unwrap_or_else(|| Scan { began_at: engine.applied(), ..Scan::default() });
         let started_at = Instant::now();
         let mut visit = |reference: BlobReference| {
-            if !blobs.contains(&reference.digest) && !blobs.is_in_bucket(&reference.digest) {
+            let digest = &reference.digest;
+            if !blobs.contains(digest) && !blobs.is_in_bucket(digest) && !prefetcher.is_lost(digest) {
                 scan.missing += 1;
                 prefetcher.want(reference);
             }

@@ -516,6 +516,7 @@ impl Applier {
             if let Some(sweep) = &mut self.sweeps.sweep {
                 sweep.pin(reference.digest);
             }
+            self.parts.prefetcher.forget_failures(&reference.digest);
             if needed == Needed::Later && !self.parts.blobs.contains(&reference.digest) {
                 self.parts.prefetcher.want(reference);
             }

@@ -190,6 +190,19 @@ impl Fetcher {
         if left == 0 { Ok(()) } else { Err(FetchError::Connection { replica: source, reason }) }
     }
 
+    /// Returns whether more than half of `voters` answer that they lack a blob, and none that it has it. A majority stores each blob
+    /// before its entry is proposed, so it was then deleted or lost.
+    pub(crate) async fn majority_lacks(&self, digest: Digest, voters: &[ReplicaId]) -> bool {
+        let mut lacking = 0;
+        for voter in voters {
+            match self.length(digest, &[*voter]).await {
+                Ok(_) => return false,
+                Err(error) => lacking += usize::from(matches!(error, FetchError::Missing(_))),
+            }
+        }
+        2 * lacking > voters.len()
+    }
+
     /// Returns a blob's size, from the first source that has it.
     ///
     /// # Errors

@@ -1,6 +1,8 @@
 //! Fetches missing files in the background, with limited concurrency, retries with backoff and a bounded queue.
 //! [`Prefetcher::has_forgotten`] reports dropped files, so that the caller can rescan. Until a file is local, requests
 //! for it are streamed from a peer.
+//!
+//! A file that [the cluster does not have](Fetcher::majority_lacks) must not keep a new replica from being promoted.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -24,6 +26,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// probably deleted.
 const ATTEMPTS_MAX: u32 = 60;
 const ATTEMPTS_IF_MISSING_MAX: u32 = 6;
+/// Attempts before a file can count as lost. The first may have started before the file was uploaded again.
+const ATTEMPTS_IF_LOST: u32 = 3;
 /// How long an abandoned file is excluded from retries.
 const COOLDOWN: Duration = Duration::from_secs(600);
 
@@ -31,6 +35,7 @@ const COOLDOWN: Duration = Duration::from_secs(600);
 pub struct Prefetcher {
     fetcher: Fetcher,
     sources: Sources,
+    voters: Sources,
     runtime: tokio::runtime::Handle,
     permits: Arc<Semaphore>,
     queue: Arc<Mutex<PrefetchQueue>>,
@@ -38,9 +43,9 @@ pub struct Prefetcher {
 
 impl Prefetcher {
     #[must_use]
-    pub fn new(fetcher: Fetcher, sources: Sources, runtime: tokio::runtime::Handle) -> Prefetcher {
+    pub fn new(fetcher: Fetcher, sources: Sources, voters: Sources, runtime: tokio::runtime::Handle) -> Prefetcher {
         let permits = Arc::new(Semaphore::new(CONCURRENT_MAX));
-        Prefetcher { fetcher, sources, runtime, permits, queue: Arc::default() }
+        Prefetcher { fetcher, sources, voters, runtime, permits, queue: Arc::default() }
     }
 
     /// Returns the number of files queued or being fetched.
@@ -56,6 +61,17 @@ impl Prefetcher {
         std::mem::take(&mut lock(&self.queue).has_forgotten)
     }
 
+    /// Returns whether a file was recently given up because the cluster does not have it.
+    #[must_use]
+    pub fn is_lost(&self, digest: &Digest) -> bool {
+        lock(&self.queue).lost.get(digest).is_some_and(|at| at.elapsed() < COOLDOWN)
+    }
+
+    /// Call this for the file of each new entry. Earlier failures say nothing about it.
+    pub fn forget_failures(&self, digest: &Digest) {
+        lock(&self.queue).forget_failures(digest);
+    }
+
     /// Queues a file to be fetched. Never waits for a fetch.
     pub fn want(&self, file: BlobReference) {
         if !lock(&self.queue).add(file.digest) {
@@ -63,13 +79,17 @@ impl Prefetcher {
         }
         let fetcher = self.fetcher.clone();
         let sources = Arc::clone(&self.sources);
+        let voters = Arc::clone(&self.voters);
         let permits = Arc::clone(&self.permits);
         let queue = Arc::clone(&self.queue);
         let step = async move || {
             let Ok(_permit) = permits.acquire().await else { return Ok(Next::Done) };
             // Boxed, so that a waiting file needs little memory.
             let result = Box::pin(fetcher.secure(file, &sources())).await;
-            lock(&queue).finish(file.digest, result)
+            let may_be_lost = matches!(result, Err(FetchError::Missing(_) | FetchError::Connection { .. }))
+                && lock(&queue).failures[&file.digest] + 1 >= ATTEMPTS_IF_LOST;
+            let is_lost = may_be_lost && Box::pin(fetcher.majority_lacks(file.digest, &voters())).await;
+            lock(&queue).finish(file.digest, result, is_lost)
         };
         self.runtime.spawn(Worker::new("prefetch").backoff(BACKOFF_MIN, BACKOFF_MAX).quiet().run(step));
     }
@@ -87,6 +107,8 @@ struct PrefetchQueue {
     failures: BTreeMap<Digest, u32>,
     /// When each file was abandoned. Holds at most [`WAITING_MAX`] files.
     given_up: BTreeMap<Digest, Instant>,
+    /// When a majority last lacked each file. Holds at most [`WAITING_MAX`] files.
+    lost: BTreeMap<Digest, Instant>,
     /// Whether files were dropped from the queue that may still be missing.
     has_forgotten: bool,
 }
@@ -107,10 +129,24 @@ impl PrefetchQueue {
         true
     }
 
-    /// Records the result of an attempt.
-    fn finish(&mut self, digest: Digest, result: Result<(), FetchError>) -> Step {
+    fn forget_failures(&mut self, digest: &Digest) {
+        self.lost.remove(digest);
+        self.failures.get_mut(digest).into_iter().for_each(|failures| *failures = 0);
+    }
+
+    /// Records the result of an attempt. `is_lost` means that a majority lacks the file.
+    fn finish(&mut self, digest: Digest, result: Result<(), FetchError>, is_lost: bool) -> Step {
         let failures = self.failures.remove(&digest).expect("a file stays queued while it is being fetched") + 1;
         let Err(error) = result else { return Ok(Next::Done) };
+        if self.lost.len() >= WAITING_MAX {
+            self.lost.retain(|_, at| at.elapsed() < COOLDOWN);
+        }
+        if is_lost && failures >= ATTEMPTS_IF_LOST && self.lost.len() < WAITING_MAX {
+            tracing::warn!(%digest, recurring = true, "no replica has a media file; upload it again, unless it was deleted");
+            self.lost.insert(digest, Instant::now());
+            self.has_forgotten = true;
+            return Ok(Next::Done);
+        }
         let attempts_max = if matches!(error, FetchError::Missing(_)) { ATTEMPTS_IF_MISSING_MAX } else { ATTEMPTS_MAX };
         if failures < attempts_max {
             self.failures.insert(digest, failures);
@@ -146,7 +182,7 @@ mod tests {
     fn check_attempts(error: &FetchError, expected: u32) {
         let mut waiting = PrefetchQueue::default();
         waiting.add(digest(1));
-        let attempts = (1..=expected + 1).find(|_| waiting.finish(digest(1), Err(error.clone())).is_ok());
+        let attempts = (1..=expected + 1).find(|_| waiting.finish(digest(1), Err(error.clone()), false).is_ok());
         assert_eq!(attempts, Some(expected));
         assert!(waiting.failures.is_empty());
         assert!(waiting.has_forgotten, "dropped files are reported");
@@ -157,6 +193,23 @@ mod tests {
     fn retries_failed_fetches_up_to_the_limit() {
         check_attempts(&FetchError::NoSource, ATTEMPTS_MAX);
         check_attempts(&FetchError::Missing(ReplicaId(2)), ATTEMPTS_IF_MISSING_MAX);
+    }
+
+    #[test]
+    fn new_entry_discards_the_evidence_that_its_file_is_lost() {
+        let mut queue = PrefetchQueue::default();
+        let fail =
+            |queue: &mut PrefetchQueue| drop(queue.finish(digest(1), Err(FetchError::Missing(ReplicaId(2))), true));
+        queue.add(digest(1));
+        for _ in 0..2 {
+            queue.forget_failures(&digest(1));
+            (1..ATTEMPTS_IF_LOST).for_each(|_| fail(&mut queue));
+            assert!(queue.lost.is_empty());
+        }
+        fail(&mut queue);
+        assert!(queue.lost.contains_key(&digest(1)));
+        queue.forget_failures(&digest(1));
+        assert!(queue.lost.is_empty() && queue.add(digest(1)));
     }
 
     #[test]
