@@ -76,7 +76,7 @@ pub struct SegmentName {
 }
 
 /// A parsed snapshot name.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotName {
     /// A restore replays the log after this slot.
     pub from: u64,

@@ -161,9 +161,15 @@ impl Inventory {
             let list = self.read_snapshot(name);
             !list.is_ok_and(|list| list.header.corrupt().any(|corrupt| db.is_none_or(|db| db == corrupt)))
         };
+        let corrupt = before.clone().next().filter(|newest| !is_intact(newest));
         let mut first_error = None;
         for snapshot in before.clone().filter(is_intact).chain(before.filter(|name| !is_intact(name))) {
-            match self.plan_from(snapshot, slot, db, now_ms) {
+            let mut planned = self.plan_from(snapshot, slot, db, now_ms);
+            if corrupt.is_some_and(|corrupt| corrupt != snapshot) {
+                // If the newer snapshot lacks a media file, the log before it may lack that file too.
+                planned = planned.and_then(|plan| plan.read_log(db.is_some(), |_, _| Ok(())).map(|_| plan));
+            }
+            match planned {
                 Err(error) if error.code == Code::DigestMismatch => _ = first_error.get_or_insert(error),
                 planned => return planned,
             }

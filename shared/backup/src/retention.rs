@@ -358,28 +358,28 @@ impl SnapshotUpload<'_> {
     }
 
     /// Adds a database and its media files. `db` is `None` for the catalogue. `content` is read only if the file is not
-    /// already stored.
+    /// already stored. Returns the media files that are omitted because no reachable replica has them.
     ///
     /// # Errors
     ///
-    /// Returns `media-not-found` if no replica has one of the media files. Also fails if a file cannot be read or
-    /// uploaded.
+    /// Fails if a file cannot be read or uploaded.
     pub fn add(
         &mut self,
         db: Option<&str>,
         blob: BlobReference,
         content: &mut dyn Read,
         media: &[BlobReference],
-    ) -> Result<(), ApiError> {
+    ) -> Result<Vec<Digest>, ApiError> {
         if let Some(new) = self.register(db, blob, false) {
             self.round.repository.put_file(&new, content)?;
         }
         let new: Vec<BackupFile> = media.iter().filter_map(|blob| self.register(db, *blob, true)).collect();
-        if put_files(self.round.repository, self.round.source, &new.iter().collect::<Vec<_>>())? > 0 {
-            let detail = format!("a media file of database {} is missing on all replicas", db.unwrap_or_default());
-            return Err(ApiError::new(Code::MediaNotFound, detail).with_hint("upload the file again, or delete it"));
+        let lost = put_files(self.round.repository, self.round.source, &new.iter().collect::<Vec<_>>())?;
+        if !lost.is_empty() {
+            lost.iter().for_each(|file| _ = self.tags.remove(&file.blob.digest));
+            self.files.retain(|file| self.tags.contains_key(&file.blob.digest));
         }
-        Ok(())
+        Ok(lost.iter().map(|file| file.blob.digest).collect())
     }
 
     /// Adds a file to the snapshot list, and returns it if it still has to be uploaded.

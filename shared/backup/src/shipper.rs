@@ -137,20 +137,24 @@ pub(crate) fn put_segment(
     let last = first + segment.entries.len() as u64 - 1;
     let scopes = segment.entries.iter().fold(0, |bits, entry| bits | entry.scope.bits());
     let name = [first, last, end.time_ms, hash_at(log, first - 1)?, end.hash(), files.len() as u64, scopes];
-    let lost = put_files(repository, log, &files)?;
+    let lost = put_files(repository, log, &files)?.iter().map(|file| file.tag).max().unwrap_or(0);
     repository.put(&run_folder(run), &name, &postcard::to_allocvec(&segment).expect("log segment is serializable"))?;
     Ok((last, lost))
 }
 
-/// Uploads files from the replica. Returns the highest tag among files that no longer exist, or 0.
-pub(crate) fn put_files(repository: &Repository, log: &dyn LogSource, files: &[&BackupFile]) -> Result<u64, ApiError> {
-    let mut lost = 0;
+/// Uploads files from the replica. Returns those that no longer exist.
+pub(crate) fn put_files<'f>(
+    repository: &Repository,
+    log: &dyn LogSource,
+    files: &[&'f BackupFile],
+) -> Result<Vec<&'f BackupFile>, ApiError> {
+    let mut lost = Vec::new();
     for files in files.chunks(repository.threads) {
         let mut open = Vec::new();
         for file in files {
             match log.file(&file.blob)? {
                 Some(content) => open.push((*file, std::sync::Mutex::new(content))),
-                None => lost = lost.max(file.tag),
+                None => lost.push(*file),
             }
         }
         let per_file = Repository { threads: repository.threads / files.len(), ..repository.clone() };

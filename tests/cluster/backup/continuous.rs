@@ -307,6 +307,62 @@ fn reports_corrupt_snapshot_and_restores_older_one() {
     assert_eq!(rows(&fresh, "db"), "1");
 }
 
+#[test]
+fn lost_media_file_is_reported_and_everything_else_is_restored() {
+    let bucket = TestBucket::new();
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    for db in ["db", "other"] {
+        cluster.create_with(db, "t(x)");
+        cluster.replica(1).run(db, "INSERT INTO t VALUES(1)");
+        cluster.replica(1).put(&format!("/v1/db/{db}/media/cat"), db.as_bytes()).expect(201);
+    }
+    cluster.replica(1).put("/v1/db/db/media/dog", b"a dog").expect(201);
+    cluster.replica_mut(1).stop();
+    fs::remove_file(cluster.replica(1).blob(&d3b::Digest::of(b"db"))).expect("failed to delete file");
+    cluster.replica_mut(1).set_environment("D3BD_BACKUP_URL", bucket.url());
+    cluster.replica_mut(1).start_ready();
+    let archive = bucket.0.path().join("archive.d3b").display().to_string();
+    assert!(ctl(&cluster, 9, &format!("backup {archive}")).contains("has 1 of its media files"));
+    let mentions_db = |backup: &BackupStatus| backup.problem.as_ref().is_some_and(|it| it.contains("database db"));
+    wait_for_backup(&cluster, |backup| backup.slot.is_some() && mentions_db(backup));
+    drop(cluster);
+
+    for source in [archive, bucket.url()] {
+        let fresh = Cluster::with(ClusterOptions::replicas(1));
+        assert!(ctl(&fresh, 9, &format!("restore {source}")).contains("has 1 of its media files"));
+        assert_eq!([rows(&fresh, "db"), rows(&fresh, "other")], ["1", "1"]);
+        for (path, content) in [("db/media/dog", "a dog"), ("other/media/cat", "other")] {
+            assert_eq!(fresh.replica(1).get(&format!("/v1/db/{path}")).expect(200).text(), content);
+        }
+    }
+}
+
+/// The first snapshot is intact, but the log after it lacks the file. A replacement then inherits that file.
+#[test]
+fn media_file_that_is_lost_before_its_upload_does_not_fail_the_restore() {
+    let bucket = TestBucket::new();
+    let mut cluster = Cluster::with(bucket.options(1));
+    cluster.create_with("db", "t(x)");
+    write(&cluster, "INSERT INTO t VALUES(1)");
+    cluster.replica_mut(1).stop();
+    let flags = cluster.replica(1).flags.clone();
+    cluster.replica_mut(1).flags.retain(|flag| flag != "--backup-url" && *flag != bucket.url());
+    cluster.replica_mut(1).start_ready();
+    cluster.replica(1).put("/v1/db/db/media/cat", b"a cat").expect(201);
+    cluster.replica_mut(1).stop();
+    fs::remove_file(cluster.replica(1).blob(&d3b::Digest::of(b"a cat"))).expect("failed to delete file");
+    cluster.replica_mut(1).flags = flags;
+    cluster.replica_mut(1).start_ready();
+    wait_for_backup(&cluster, |backup| backup.problem.as_ref().is_some_and(|it| it.contains("corrupt database db")));
+    cluster.replica(1).put("/v1/db/db/file", &database_bytes("CREATE TABLE t(x)")).expect(200);
+    write(&cluster, "INSERT INTO t VALUES(2)");
+    drop(cluster);
+
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    assert!(ctl(&fresh, 9, &format!("restore {}", bucket.url())).contains("1 of its media files"));
+    assert_eq!(rows(&fresh, "db"), "2");
+}
+
 /// Changes a row on replica 1 through SQLite, so that the file stays structurally valid. Leaves all replicas stopped.
 fn diverge_first_replica(cluster: &mut Cluster) {
     cluster.create_with("db", "t(x)");
@@ -362,7 +418,7 @@ fn divergent_database_is_backed_up_as_corrupt() {
         wait_until("the divergence is detected", || !cluster.replica(id).cluster_info().divergent.is_empty());
     }
     let file = cluster.directory().join("disputed.d3b").display().to_string();
-    assert!(ctl(&cluster, 0, &format!("backup {file}")).contains("does not match a majority"));
+    assert!(ctl(&cluster, 9, &format!("backup {file}")).contains("does not match a majority"));
     ctl(&cluster, 9, &format!("backup --verify {file}"));
     ctl(&cluster, 9, &format!("restore {file} --db db --as back"));
 }

@@ -82,7 +82,8 @@ fn check_is_file(file: &Path) -> Result<()> {
 /// Reports the corrupt databases in a backup.
 fn report_corruption(header: &Header) -> Result<()> {
     report_corrupt_copies(header);
-    report_left_out(&header.left_out)
+    report_left_out(&header.left_out)?;
+    check_no_corrupt_copies(header.databases.iter().filter(|database| database.damage.is_some()).count())
 }
 
 fn summary(header: &Header) -> String {
@@ -97,8 +98,7 @@ fn verify(file: &Path, session: &Session) -> Result<()> {
     let summary = summary(&header);
     let first = header.slot_min();
     session.note(&format!("{}: intact; {summary}; can be restored to slot {first} or later", file.display()));
-    report_corruption(&header)?;
-    check_no_corrupt_copies(header.databases.iter().filter(|database| database.damage.is_some()).count())
+    report_corruption(&header)
 }
 
 /// Verifies an archive and shows progress. The total size is known once the header has been read.
@@ -190,7 +190,7 @@ fn check_no_corrupt_copies(count: usize) -> Result<()> {
     if count == 0 {
         return Ok(());
     }
-    let cause = format!("databases whose rows may be wrong: {count}");
+    let cause = format!("databases that may be wrong or incomplete: {count}");
     Err(Exit::Integrity.with_hint(cause, "see DATABASE CORRUPTION in d3b-recovery(7)"))
 }
 

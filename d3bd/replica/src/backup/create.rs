@@ -1,6 +1,6 @@
 //! Creates a backup: copies all databases, then streams them with the blobs and the log as one archive.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use super::api::Backups;
 use super::records;
 use crate::apply::ApplierRequest;
-use crate::storage::blobs::BlobPin;
+use crate::storage::blobs::{BlobPin, FetchError};
 use crate::storage::copies::{self, TempFile, copy_error};
 use crate::storage::disk::hash_database;
 use crate::storage::entry_blobs::blobs_of;
@@ -39,6 +39,7 @@ pub(super) struct BackupJob {
     backups: Arc<Backups>,
     checkpoint: BackupSource,
     cluster: ClusterInfo,
+    runtime: tokio::runtime::Handle,
     /// When the backup was requested. It contains every write acknowledged before then.
     time: SystemTime,
 }
@@ -59,7 +60,7 @@ enum BlobNeed {
     EarlierEntry,
     /// Every restore applies its entry. The file may not have reached this replica yet, or may have been deleted again.
     ReplayedEntry,
-    /// A copied database lists it.
+    /// A copied database lists it, and it is available.
     Media,
 }
 
@@ -103,7 +104,8 @@ impl BackupJob {
         let mut checkpoint = backups.applier.ask(|reply| ApplierRequest::Copy(CopyPurpose::Backup(reply))).await?;
         checkpoint.source.accepts_corrupt = !whole;
         backups.driver.check_release()?;
-        Ok(BackupJob { cluster: backups.cluster.describe(), backups, checkpoint, time })
+        let runtime = tokio::runtime::Handle::current();
+        Ok(BackupJob { cluster: backups.cluster.describe(), backups, checkpoint, runtime, time })
     }
 
     /// Copies all databases, and determines the blobs and log range that belong in the backup. A corrupt database is copied
@@ -111,8 +113,7 @@ impl BackupJob {
     ///
     /// # Errors
     ///
-    /// Fails if a database is corrupt and `whole` is set, no reachable replica has a required file, the disk is full, or
-    /// the client has disconnected.
+    /// Fails if a database is corrupt and `whole` is set, the disk is full, or the client has disconnected.
     pub(super) fn prepare(
         self,
         abandoned: &dyn Fn() -> bool,
@@ -120,12 +121,23 @@ impl BackupJob {
     ) -> Result<BackupStream, ApiError> {
         let mut files = Vec::new();
         let mut needed: BTreeMap<Digest, (u64, BlobNeed)> = BTreeMap::new();
+        let mut pins = Vec::new();
+        let check_client =
+            || if abandoned() { Err(internal("the client has disconnected".to_owned())) } else { Ok(()) };
         let header = self.copy_all(abandoned, None, &mut |copy| {
             files.extend(copy.file);
-            needed.extend(copy.media.iter().map(|blob| (blob.digest, (blob.size, BlobNeed::Media))));
-            Ok(())
+            pins.extend(copy.media.iter().map(|blob| self.backups.blobs.pin(&blob.digest)));
+            let mut lost = Vec::new();
+            for blob in copy.media {
+                check_client()?;
+                if needed.contains_key(&blob.digest) || self.secure(blob, BlobNeed::Media)? {
+                    needed.insert(blob.digest, (blob.size, BlobNeed::Media));
+                } else {
+                    lost.push(blob.digest);
+                }
+            }
+            Ok(lost)
         })?;
-        let mut pins: Vec<_> = needed.keys().map(|digest| self.backups.blobs.pin(digest)).collect();
         let first = self.scan(Slot(header.from), Slot(header.slot), |slot, BlobReference { digest, size }| {
             let need = if slot.0 > header.from { BlobNeed::ReplayedEntry } else { BlobNeed::EarlierEntry };
             let (_, known) = needed.entry(digest).or_insert_with(|| {
@@ -136,11 +148,11 @@ impl BackupJob {
         })?;
         let mut blobs = Vec::new();
         for (digest, (size, need)) in needed {
-            if abandoned() {
-                return Err(internal("the client has disconnected".to_owned()));
-            }
+            check_client()?;
             let blob = BlobReference { digest, size };
-            blobs.extend(self.secure(blob, need)?.then(|| archive::File::from(blob)));
+            if need == BlobNeed::Media || self.secure(blob, need)? {
+                blobs.push(archive::File::from(blob));
+            }
         }
         let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
         Ok(BackupStream { header, job: self, files, _pins: pins, _permit: permit })
@@ -157,32 +169,59 @@ impl BackupJob {
             let Some(bucket) = store.bucket().filter(|bucket| bucket.takes(&blob)) else { return Ok(false) };
             return Ok(bucket.folder()?.live_copy(&blob)?.is_some());
         }
-        let fetched = tokio::runtime::Handle::current().block_on(fetcher.secure(blob, &driver.other_replicas()));
+        let fetched = self.runtime.block_on(fetcher.secure(blob, &driver.other_replicas()));
         let Err(error) = fetched else { return Ok(true) };
-        if need == BlobNeed::Media {
-            return Err(ApiError::new(Code::NotReady, format!("cannot fetch a media file: {error}"))
-                .with_hint("check which replicas are reachable with GET /v1/cluster"));
+        if need == BlobNeed::Media && matches!(error, FetchError::Disk(_) | FetchError::Bucket(_) | FetchError::Aborted)
+        {
+            return Err(internal(format!("cannot fetch a media file: {error}")));
         }
-        tracing::warn!(digest = %blob.digest, %error, "a file referenced by a recent entry is missing from the backup");
+        tracing::warn!(digest = %blob.digest, %error, "a file is missing from the backup");
         Ok(false)
     }
 
-    /// Passes a copy of each database to `add`, and returns the archive header, without blobs. `earlier` is set for an incremental
-    /// backup. Blocks.
+    /// Fails if a media file that could not be fetched may still exist on a replica. Blocks.
+    fn check_lost(&self, digest: Digest) -> Result<(), ApiError> {
+        let backups = Arc::clone(&self.backups);
+        let (reply, is_lost) = oneshot::channel();
+        // A task, because this thread may outlive the runtime.
+        self.runtime.spawn(async move {
+            let voters = backups.driver.status.borrow().other_voters(backups.driver.replica);
+            let _ = reply.send(voters.is_empty() || backups.fetcher.majority_lacks(digest, &voters).await);
+        });
+        if is_lost.blocking_recv() == Ok(true) {
+            return Ok(());
+        }
+        Err(ApiError::new(Code::NotReady, format!("cannot fetch the media file {digest}"))
+            .with_hint("check which replicas are reachable with GET /v1/cluster"))
+    }
+
+    /// Passes a copy of each database to `add`, and returns the archive header, without blobs. `add` returns the copy's media files
+    /// that it could not get. If they are lost, the copy counts as corrupt. `earlier` is set for an incremental backup. Blocks.
     pub(super) fn copy_all(
         &self,
         abandoned: &dyn Fn() -> bool,
         earlier: Option<&EarlierCopies<'_>>,
-        add: &mut dyn FnMut(BackupCopy) -> Result<(), ApiError>,
+        add: &mut dyn FnMut(BackupCopy) -> Result<Vec<Digest>, ApiError>,
     ) -> Result<Header, ApiError> {
         let source = &self.checkpoint.source;
         let mut databases = Vec::new();
         let mut left_out = Vec::new();
+        let mut lost = BTreeSet::new();
         for (listed, image) in source.images().map_err(not_copied)? {
             match image.and_then(|image| self.copy_one(&listed, image, abandoned, earlier)) {
                 Ok(copy) => {
-                    databases.push(copy.database.clone());
-                    add(copy)?;
+                    let database = databases.push_mut(copy.database.clone());
+                    let missing = add(copy)?;
+                    if !missing.is_empty() {
+                        missing.iter().try_for_each(|digest| self.check_lost(*digest))?;
+                        let problem = format!("no replica has {} of its media files", missing.len());
+                        if !source.may_omit(listed.id) {
+                            let reason = format!("database {} is incomplete: {problem}", listed.name);
+                            return Err(not_copied(DatabaseError::Corrupt(reason.into())));
+                        }
+                        database.damage.get_or_insert(problem);
+                        lost.extend(missing);
+                    }
                 }
                 Err(DatabaseError::Corrupt(Corruption { reason: problem, .. })) if source.may_omit(listed.id) => {
                     tracing::warn!(error = problem, "database omitted from the backup");
@@ -217,6 +256,7 @@ impl BackupJob {
             members: members.map(|it| ArchivedMember { id: it.id, peer: it.peer, role: it.role }).collect(),
             databases,
             left_out,
+            lost,
             renames: source.renames().map_err(not_copied)?,
             blobs: Vec::new(),
             log: LogRange { first: from.0 + 1, last: slot.0 },

@@ -263,6 +263,7 @@ fn collect(
     let mut ids = Vec::new();
     let staged = header.databases.iter().filter(|it| unpacked.is_staged(&it.file.sha256));
     let staged: BTreeMap<_, _> = staged.filter(|_| only.is_none()).map(|it| (&it.id, it)).collect();
+    let mut incomplete = Vec::new();
     let mut media = BTreeMap::new();
     for (listed, image) in images.filter(|(listed, _)| only.is_none_or(|name| *name == listed.name)) {
         let id = listed.id.to_string();
@@ -271,7 +272,16 @@ fn collect(
             None => Ok((image.media()?, store_database(unpacked, &source, &listed, image, staged.get(&id).copied())?)),
         });
         match stored {
-            Ok((files, file)) => {
+            Ok((mut files, file)) => {
+                // The rows are worth restoring without the media files that the cluster had lost.
+                let is_lost = |file: &mut BlobReference| {
+                    header.lost.contains(&file.digest) && unpacked.path(&file.digest).is_none()
+                };
+                let lost = files.extract_if(.., is_lost).count();
+                if lost > 0 {
+                    let problem = format!("no replica had {lost} of its media files");
+                    incomplete.push(CorruptDatabase { problem, id, name: listed.name.to_string() });
+                }
                 media.extend(files.into_iter().map(|file| (file.digest, file)));
                 databases.push(RestoredDatabase { id: listed.id, name: listed.name, file: keep(file) });
             }
@@ -316,7 +326,10 @@ fn collect(
         let problem = ReplayError::Mismatch(*mismatches.get(&id)?).to_string();
         Some(CorruptDatabase { problem, id: id.to_string(), name: name.to_string() })
     });
-    let unverified = marked.filter(|it| is_restored(&it.id)).chain(accepted).collect();
+    let mut unverified: Vec<_> = marked.filter(|it| is_restored(&it.id)).chain(accepted).collect();
+    // A replacement inherits the media of a marked copy.
+    incomplete.retain(|it| unverified.iter().all(|known| known.id != it.id));
+    unverified.append(&mut incomplete);
     let cluster = header.cluster.clone();
     let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
     let reference = keep(store.put(&manifest.encode()).map_err(io_error)?);

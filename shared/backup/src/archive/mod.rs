@@ -15,6 +15,8 @@ mod read;
 mod tests;
 mod write;
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use d3b::api::CorruptDatabase;
@@ -64,6 +66,9 @@ pub struct Header {
     pub databases: Vec<ArchivedDatabase>,
     /// Databases listed in the catalogue that could not be copied.
     pub left_out: Vec<CorruptDatabase>,
+    /// The media files that the copies list, but that no replica had.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub lost: BTreeSet<Digest>,
     /// A former and the latest name of each database whose rename the copies may be missing. The rename precedes the archived
     /// log if it was waiting for a slow database.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -96,8 +101,8 @@ pub struct ArchivedDatabase {
     /// Content digest; set in continuous backups only. Intact copies at the same slot have the same digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents: Option<String>,
-    /// Set if the copy is suspect, because it is structurally corrupt or the replicas disagree on its rows. The file
-    /// was copied unchanged.
+    /// Set if the copy is suspect, because it is structurally corrupt, the replicas disagree on its rows, or media
+    /// files are lost. The file was copied unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
     #[serde(flatten)]

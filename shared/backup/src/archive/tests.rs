@@ -37,6 +37,7 @@ fn header() -> Header {
             database("shop", Digest::of(b"shop").to_string(), IMAGE),
         ],
         left_out: Vec::new(),
+        lost: Default::default(),
         renames: Vec::new(),
         blobs: vec![file(CAT)],
         log: LogRange { first: 8, last: 14 },

@@ -565,7 +565,9 @@ impl DatabaseSource for StoreUser {
         for (db, name) in NAMES.into_iter().enumerate() {
             let slot = from + self.sim.below(self.range().1 + 1 - from);
             let copy = self.sim.world().logs[self.cluster].states[slot as usize][db];
-            upload.add(Some(name), blob_of(&copy), &mut copy.as_slice(), media_of(copy[0]).as_slice())?;
+            if !upload.add(Some(name), blob_of(&copy), &mut copy.as_slice(), media_of(copy[0]).as_slice())?.is_empty() {
+                return Err(ApiError::new(Code::DatabaseFenced, "a media file is missing"));
+            }
             let id = Default::default();
             let fingerprint = Default::default();
             let name = name.to_owned();
@@ -586,6 +588,7 @@ impl DatabaseSource for StoreUser {
             members: Vec::new(),
             databases,
             left_out: Vec::new(),
+            lost: Default::default(),
             renames: Vec::new(),
             blobs: Vec::new(),
             log: LogRange { first: from + 1, last: slot },
