@@ -95,8 +95,24 @@ pub(crate) enum CorruptionKind {
     Regressed,
     /// The VFS found a bad page or frame. If it is in the WAL, the main file has an older, valid state.
     Checksum,
+    /// The other replicas have other contents. Unlike the other kinds, this can be true of a copy that was verified.
+    Diverged,
     /// Replaying the local log cannot repair it, or would reproduce it.
     Other,
+}
+
+impl Corruption {
+    /// The database differs from the other replicas' copies.
+    #[must_use]
+    pub fn divergence(reason: String) -> Corruption {
+        Corruption { kind: CorruptionKind::Diverged, reason }
+    }
+
+    /// Whether earlier copies of the database are suspect too.
+    #[must_use]
+    pub fn is_divergence(&self) -> bool {
+        self.kind == CorruptionKind::Diverged
+    }
 }
 
 impl From<String> for Corruption {

@@ -470,8 +470,8 @@ impl Engine {
         let FailedEntry { database, slot, .. } = entry;
         let is_queued = self.scheduler.record(database).and_then(DatabaseRecord::first).is_some_and(|it| it <= slot);
         if !is_queued && !entry.is_promised {
-            return self
-                .set_corrupt(database, format!("it may have applied slot {slot}, which the cluster has voided"));
+            let reason = format!("it may have applied slot {slot}, which the cluster has voided");
+            return self.set_corrupt(database, Corruption::divergence(reason));
         }
         self.scheduler.failures.voided.insert(slot);
         self.scheduler.retry_suspended(true);
@@ -510,7 +510,13 @@ impl Engine {
                 self.set_corrupt(id, reason)?;
             }
         }
-        Ok(self.scheduler.fenced.iter().filter(|(_, it)| it.kind != CorruptionKind::Other).map(|(id, _)| *id).collect())
+        Ok(self
+            .scheduler
+            .fenced
+            .iter()
+            .filter(|(_, it)| matches!(it.kind, CorruptionKind::Regressed | CorruptionKind::Checksum))
+            .map(|(id, _)| *id)
+            .collect())
     }
 
     /// Like [`Engine::begin_repair`], but rebuilds a database from [`Engine::fence_regressed`] from this replica's own

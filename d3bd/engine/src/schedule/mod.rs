@@ -558,6 +558,9 @@ impl Scheduler {
     pub(crate) fn fence(&mut self, id: DatabaseId, corruption: Corruption) {
         tracing::error!(database = %id, reason = corruption.reason, "database is corrupt; taking it out of service on this replica");
         self.readers.fence(id, Fence::Corrupt, &corruption.reason);
+        if corruption.is_divergence() {
+            self.readers.pool.note_divergence();
+        }
         self.fenced.entry(id).or_insert(corruption);
         self.failures.unsynced.remove(&id);
         self.clear_failures(id);

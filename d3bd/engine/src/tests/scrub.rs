@@ -170,6 +170,25 @@ fn scrub_of_a_replaced_file_is_discarded() {
 }
 
 #[test]
+fn corruption_discards_only_the_scrub_of_its_database() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let readers = lab.engine().readers();
+    let snapshots = readers.comparisons.subscribe();
+    for db in ["shop", "other"] {
+        lab.one(DatabaseOperation::Compare.on(name(db)));
+    }
+    let (shop, other) = (lab.id("shop"), lab.id("other"));
+    lab.engine().set_corrupt(shop, "a page is corrupt".to_owned()).unwrap();
+    let pace = Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>;
+    let scrubbed = Vec::from_iter(snapshots.try_iter().map(|pinned| readers.scrubber.scrub_pinned(pinned, &pace)));
+    assert!(matches!(scrubbed[..], [Scrubbed::Skipped(_), Scrubbed::Intact { .. }]), "{scrubbed:?}");
+    // Only a divergence discards a snapshot.
+    assert_eq!(readers.pool.diverged_at(), None);
+    lab.engine().set_corrupt(other, crate::Corruption::divergence("it differs".to_owned())).unwrap();
+    assert!(readers.pool.diverged_at().is_some());
+}
+
+#[test]
 fn pace_can_cancel_scrub() {
     let mut lab = lab();
     assert!(matches!(scrub(&mut lab, false)[1], Scrubbed::Skipped(_)));

@@ -22,7 +22,7 @@ use d3b::entry::FailedEntry;
 use d3b::{ApiError, BlobReference, Code, DatabaseId, Operation, Slot};
 use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
 use d3b_driver::{ApplyRange, ApplyReport, DriverStatus, Event, Process, Retention};
-use d3b_engine::{ApplyResult, Engine, Fatal, Fingerprint, Job};
+use d3b_engine::{ApplyResult, Corruption, Engine, Fatal, Fingerprint, Job};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Record;
 use tokio::sync::{oneshot, watch};
@@ -539,7 +539,9 @@ impl Applier {
         }
         while let Ok(order) = self.parts.orders.try_recv() {
             match order {
-                EngineOrder::StopServing { database, reason } => self.parts.engine.set_corrupt(database, reason)?,
+                EngineOrder::StopServing { database, reason } => {
+                    self.parts.engine.set_corrupt(database, Corruption::divergence(reason))?
+                }
                 EngineOrder::Void(entry) => self.parts.engine.void(entry)?,
             }
         }
@@ -613,7 +615,9 @@ impl Applier {
     fn report_failures(&mut self) {
         let corrupt = self.parts.engine.in_need_of_repair();
         if corrupt != self.reported_corrupt {
-            self.parts.published.withdraw_if_contains(|id| self.parts.engine.scheduler.corrupt().contains_key(id));
+            // A join must not start again for other corruption. If a copy has it at all, the receiver finds it too.
+            let fenced = self.parts.engine.scheduler.corrupt();
+            self.parts.published.withdraw_if_contains(|id| fenced.get(id).is_some_and(Corruption::is_divergence));
             self.reported_corrupt = corrupt.clone();
             self.parts.events.send(Event::Corrupt(corrupt));
         }

@@ -52,8 +52,8 @@ struct PoolState {
     fenced: BTreeMap<DatabaseId, (Fence, String)>,
     /// When a database was last fenced.
     fenced_at: Option<Instant>,
-    /// The same, without databases that were only [behind](Fence::Behind).
-    corrupt_at: Option<Instant>,
+    /// When one was last fenced because it had diverged.
+    diverged_at: Option<Instant>,
     /// Incremented when a database's file may be replaced or deleted. Connections that were in use then are not reused.
     epoch: u64,
     /// Time of the last sweep for expired idle connections.
@@ -92,9 +92,6 @@ impl Pool {
         let mut state = self.lock();
         state.fenced.insert(id, (fence, reason.to_owned()));
         state.fenced_at = Some(Instant::now());
-        if fence != Fence::Behind {
-            state.corrupt_at = state.fenced_at;
-        }
         state.close_all(id);
         self.freed.notify_all();
     }
@@ -122,9 +119,13 @@ impl Pool {
         self.lock().fenced_at
     }
 
-    /// When corruption was last detected in any database. Copies and scrubs that started earlier are discarded.
-    pub fn corrupt_at(&self) -> Option<Instant> {
-        self.lock().corrupt_at
+    pub(crate) fn note_divergence(&self) {
+        self.lock().diverged_at = Some(Instant::now());
+    }
+
+    /// When a database was last found to differ from the other replicas. A snapshot that started earlier is discarded.
+    pub fn diverged_at(&self) -> Option<Instant> {
+        self.lock().diverged_at
     }
 
     /// Queues a database for a priority scrub, because a read found corruption in it on this or another replica.
@@ -371,8 +372,8 @@ mod tests {
     fn database_that_is_behind_does_not_count_as_corruption() {
         let pool = Pool::new(Path::new("unused"), 1);
         pool.fence(DatabaseId::catalogue(), Fence::Behind, "an entry failed");
-        assert!(pool.fenced_at().is_some() && pool.corrupt_at().is_none());
+        assert!(pool.fenced_at().is_some() && pool.distrusted(DatabaseId::catalogue()).is_none());
         pool.fence(DatabaseId::catalogue(), Fence::Corrupt, "a page is corrupt");
-        assert!(pool.corrupt_at().is_some());
+        assert!(pool.distrusted(DatabaseId::catalogue()).is_some());
     }
 }

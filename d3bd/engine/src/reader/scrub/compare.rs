@@ -3,7 +3,6 @@
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use d3b::{DatabaseId, lock};
 
@@ -18,7 +17,6 @@ const PINNED_MAX: usize = 4;
 pub struct PinnedSnapshot {
     pub database: DatabaseId,
     pub image: DatabaseImage,
-    pub(crate) pinned_at: Instant,
     _permit: Arc<()>,
 }
 
@@ -52,10 +50,9 @@ impl Comparisons {
         if self.in_flight() > PINNED_MAX {
             return;
         }
-        let pinned_at = Instant::now();
         match DatabaseImage::open(watermarks, id) {
             // The scrubber may have stopped.
-            Ok(image) => drop(subscriber.send(PinnedSnapshot { database: id, image, pinned_at, _permit: permit })),
+            Ok(image) => drop(subscriber.send(PinnedSnapshot { database: id, image, _permit: permit })),
             Err(error) => tracing::warn!(?error, "skipping a content comparison: the database cannot be opened"),
         }
     }

@@ -10,7 +10,6 @@ pub(crate) mod compare;
 pub mod release;
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use d3b::{DatabaseId, Slot};
 use d3b_sqlite::connection::has_moved;
@@ -76,24 +75,22 @@ impl Scrubber {
         // Replicas can only compare digests at the same slot. If the database is busy, its older state is still
         // checked.
         self.catalogue.wait_committed(id, self.progress.reported());
-        let taken_at = Instant::now();
         let image = DatabaseImage::open(&self.pool.watermarks, id);
         if !self.pool.watermarks.path(id).exists() {
             return Scrubbed::Skipped("it was dropped".to_owned());
         }
-        self.scrub_image(id, taken_at, image, pace)
+        self.scrub_image(id, image, pace)
     }
 
     /// Scrubs the state that a comparison has pinned.
     #[must_use]
     pub fn scrub_pinned(&self, pinned: PinnedSnapshot, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
-        self.scrub_image(pinned.database, pinned.pinned_at, Ok(pinned.image), pace)
+        self.scrub_image(pinned.database, Ok(pinned.image), pace)
     }
 
     fn scrub_image(
         &self,
         id: DatabaseId,
-        taken_at: Instant,
         image: Result<DatabaseImage, DatabaseError>,
         pace: &Arc<dyn ScrubPace>,
     ) -> Scrubbed {
@@ -116,8 +113,8 @@ impl Scrubber {
             }
             Err(error) => return Scrubbed::Skipped(error.to_string()),
         };
-        if is_replaced || self.pool.corrupt_at().is_some_and(|fenced| fenced >= taken_at) {
-            return Scrubbed::Skipped("a database was fenced or replaced during the scrub".to_owned());
+        if is_replaced || self.pool.distrusted(id).is_some() {
+            return Scrubbed::Skipped("it was fenced or replaced during the scrub".to_owned());
         }
         // The name comes from the catalogue. If that is unreadable, the next round retries.
         let name = finding.as_ref().and_then(|_| self.catalogue.name_of(id)).map(|name| name.to_string());
@@ -135,6 +132,7 @@ fn verify(
     let DatabaseImage { state, connection, .. } = image;
     let handler_pace = Arc::clone(pace);
     connection.progress_handler(STEPS_PER_CALL, Some(move || !handler_pace.read(0)))?;
+    // Unlike a copy, a scrub reports a wrong number of index entries: the digest would not show it, and a peer can repair it.
     if let Some(reason) = records::check_pages(connection)? {
         *finding = Some((Cause::of(&reason), reason.clone()));
         return Err(DatabaseError::corrupt(reason));

@@ -19,9 +19,9 @@ pub enum TakeError {
     /// The caller passed the record for a different slot.
     #[error("the log record does not belong to slot {0}")]
     WrongRecord(Slot),
-    /// The database may have been copied before its corruption was detected.
-    #[error("a database was fenced while the snapshot was being taken")]
-    Fenced,
+    /// The database may have been copied before that was detected.
+    #[error("a database was found to have diverged while the snapshot was being taken")]
+    Diverged,
     #[error(transparent)]
     Copy(#[from] DatabaseError),
     #[error("cannot write the manifest to the blob store")]

@@ -148,9 +148,9 @@ impl Snapshotter {
         let work = move || {
             let started_at = Instant::now();
             let mut result = snapshotter.copy_and_publish(&source, record, configuration);
-            if result.is_ok() && readers.pool.corrupt_at().is_some_and(|fenced| fenced >= started_at) {
+            if result.is_ok() && readers.pool.diverged_at().is_some_and(|at| at >= started_at) {
                 snapshotter.published.withdraw_if_contains(|_| true);
-                result = Err(TakeError::Fenced);
+                result = Err(TakeError::Diverged);
             }
             if matches!(result, Err(TakeError::Copy(d3b_engine::DatabaseError::Corrupt(_)))) {
                 snapshotter.refused.lock().expect("mutex poisoned").insert(to, Instant::now());
