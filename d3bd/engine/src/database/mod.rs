@@ -792,20 +792,26 @@ impl Database {
         self.value("/*d3b*/PRAGMA main.schema_version", [])
     }
 
-    /// Rebuilds all indexes that the rows allow, in a transaction of its own, unless that costs too much.
+    /// Rebuilds all indexes that the rows allow, unless that costs too much. The open transaction must be empty. It stays open, so
+    /// that the indexes change together with the entry that needed it, or not at all.
     ///
     /// # Errors
     ///
     /// Fails if the file cannot be read or written.
     pub fn reindex(&mut self) -> rusqlite::Result<()> {
+        assert!(self.in_transaction && self.state == self.committed, "earlier entries must be committed");
         self.guard.set(Mode::Internal);
-        self.connection.execute_batch("BEGIN IMMEDIATE")?;
         let rebuilt = metered::run(&mut self.connection, || false, d3b_sqlite::indexes::rebuild_all);
         self.guard.limit_steps(&mut self.connection)?;
-        if !self.connection.is_autocommit() {
-            self.connection.execute_batch(if rebuilt.is_ok() { "COMMIT" } else { "ROLLBACK" })?;
+        match rebuilt {
+            Ok(()) => Ok(()),
+            Err(OperationError::Failed(error)) => Err(error),
+            Err(OperationError::Rejected(_)) => {
+                self.abort()?;
+                self.forget_transaction()?;
+                self.begin()
+            }
         }
-        if let Err(OperationError::Failed(error)) = rebuilt { Err(error) } else { Ok(()) }
     }
 
     /// Checks all b-trees and records, without evaluating the schema.

@@ -72,6 +72,8 @@ pub struct Job {
     pub(super) is_preempted: bool,
     /// The entry that is being executed.
     executing: Option<Slot>,
+    /// The entry before which the indexes are rebuilt.
+    reindexes: Option<Slot>,
     pub(super) failure: Option<JobFailure>,
 }
 
@@ -118,6 +120,7 @@ impl Job {
             has_failed_sync: false,
             is_preempted: false,
             executing: None,
+            reindexes: None,
             failure: None,
         }
     }
@@ -171,7 +174,6 @@ impl Job {
         // Entries that were acknowledged and then rolled back are committed on their own, so that readers see them
         // promptly.
         let only_repeats = self.backlog.next().is_some_and(|entry| entry.effect.is_some());
-        let mut reindexed = None;
         let mut rejected = None;
         // A write can find an intact file corrupt, for example if an indexed expression has changed its value. Each turn
         // tries the next remedy for the entry, and every replica tries them on the same rows.
@@ -189,11 +191,8 @@ impl Job {
             } else if self.failures == 0 {
                 // This commits the entries before it.
                 self.failures = 1;
-            } else if reindexed.replace(slot) != Some(slot) {
+            } else if self.reindexes.replace(slot) != Some(slot) {
                 tracing::warn!(database = %self.id, %corruption, "rebuilding the database's indexes after a corruption error");
-                self.slice.limit_cpu(Some(cpu_max(None, None)));
-                let _unlimit = scopeguard::guard(self.slice(), |slice| slice.limit_cpu(None));
-                self.open()?.reindex()?;
             } else if rejected.replace(slot) != Some(slot) && self.open()?.is_well_formed()? {
                 self.backlog.entries[0].rollback = Some(Box::new(inconsistent_schema()));
             } else {
@@ -316,6 +315,9 @@ impl Job {
             slice.limit_cpu(None);
             slice.set_entry(None);
         });
+        if runs && !is_vacuum && self.reindexes == Some(entry.slot) {
+            database.reindex()?;
+        }
         let execution = if let Some(rejection) = &queued.rollback {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
         } else if let Some(rejection) = queued.void_rejection() {
