@@ -54,7 +54,8 @@ pub fn result_bytes_max() -> u64 {
     if has_low_limits() { 1 << 20 } else { 64 << 20 }
 }
 
-fn default_limits() -> WriteLimits {
+/// The limits of an entry that has none of its own.
+pub fn default_limits() -> WriteLimits {
     if has_low_limits() { WriteLimits { steps: 20_000_000, bytes: 2 << 20 } } else { WriteLimits::DEFAULT }
 }
 

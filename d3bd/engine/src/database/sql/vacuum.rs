@@ -103,12 +103,12 @@ fn erase(from: &CompactFile, to: CompactFile, id: DatabaseId, entry: Entry<'_>) 
     Ok(to)
 }
 
-/// Rejects a VACUUM that would take too long, or whose copies may not fit. Measures rows rather than pages, because page layout may differ between
-/// replicas.
+/// Rejects a VACUUM that would take too long, or whose copies may not fit. Measures rows rather than pages, because page layout
+/// may differ between replicas.
 fn check_size(database: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
     // SQLite scans the new schema table for each table and index that it creates.
     let objects: u64 = database.value("/*d3b*/SELECT count(*) FROM sqlite_schema WHERE rootpage > 0", [])?;
-    let objects_max = database.meter(entry.limits, None).context().run(limits::steps_max).0.isqrt();
+    let objects_max = entry.limits.unwrap_or_else(limits::default_limits).steps.isqrt();
     if objects > objects_max {
         let detail = format!("VACUUM is limited to {objects_max} tables and indexes, but the database has {objects}");
         return Err(Rejection::new(Code::TooLarge, detail).with_hint("drop some, or raise limits.steps_max").into());
