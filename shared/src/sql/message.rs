@@ -62,12 +62,6 @@ pub fn about_filter(message: &str) -> String {
     message.replace("partial index WHERE clauses", "filters")
 }
 
-/// Whether a line of `PRAGMA integrity_check` output refers to `index`.
-pub fn is_about(finding: &str, index: &str) -> bool {
-    finding.strip_suffix(index).is_some_and(|rest| rest.ends_with(" index "))
-        || finding.strip_prefix("index ").is_some_and(|rest| rest.starts_with(&format!("{index} stores ")))
-}
-
 /// A row of [`PRAGMA integrity_check`](https://sqlite.org/pragma.html#pragma_integrity_check).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Finding<'a> {
@@ -75,8 +69,8 @@ pub enum Finding<'a> {
     Ok,
     /// Pages or b-trees are corrupt.
     Structure,
-    /// An index does not match its table.
-    Index,
+    /// The index with this name does not match its table.
+    Index(&'a str),
     /// The rows of the `WITHOUT ROWID` table with this name are out of order.
     KeyOrder(&'a str),
     /// A `NOT NULL` column is NULL.
@@ -87,17 +81,34 @@ pub enum Finding<'a> {
     Other,
 }
 
+fn mismatched_index(row: &str) -> Option<&str> {
+    // The text before and after an optional row number.
+    let starts = [
+        ("wrong # of entries in index ", None),
+        ("non-unique entry in index ", None),
+        ("row ", Some(" missing from index ")),
+        ("row ", Some(" values differ from index ")),
+        ("rowid not at end-of-record for row ", Some(" of index ")),
+    ];
+    let name = starts.iter().find_map(|(start, middle)| {
+        let rest = row.strip_prefix(start)?;
+        middle.map_or(Some(rest), |middle| rest.trim_start_matches(|it: char| it.is_ascii_digit()).strip_prefix(middle))
+    });
+    name.or_else(|| {
+        Some(row.strip_prefix("index ")?.rsplit_once(" stores an imprecise floating-point value for row ")?.0)
+    })
+}
+
 impl Finding<'_> {
-    /// Translates a row.
+    /// Translates a row. Users choose the names in it, so its kind follows only from the text before the first name.
     pub fn of(row: &str) -> Finding<'_> {
-        let index =
-            ["wrong # of entries in index ", "non-unique entry in index ", "rowid not at end-of-record for row "];
-        let full_text = row.split_once(" inverted index for FTS").and_then(|(_, rest)| rest.split_once(" main."));
+        let full_text = ["malformed", "unable to validate the"]
+            .iter()
+            .find_map(|start| row.strip_prefix(start)?.strip_prefix(" inverted index for FTS")?.split_once(" main."));
         match row {
             "ok" => Finding::Ok,
             _ if row.starts_with("*** in database ") => Finding::Structure,
-            _ if index.iter().any(|known| row.starts_with(known)) => Finding::Index,
-            _ if row.starts_with("row ") && row.contains(" missing from index ") => Finding::Index,
+            _ if let Some(index) = mismatched_index(row) => Finding::Index(index),
             _ if let Some(table) = row.strip_prefix("row not in PRIMARY KEY order for ") => Finding::KeyOrder(table),
             _ if row.starts_with("NULL value in") => Finding::NullValue,
             _ => full_text

@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::entry::{WriteBudget, WriteLimits};
-use d3b::sql::message::Finding;
 use d3b::sql::pragma::{PRAGMAS, PragmaRule};
 use d3b::{Counters, DatabaseId, Slot, mutant};
 use d3b_sqlite::error::{OperationError, is_full, sqlite_failure};
@@ -152,7 +151,7 @@ pub(crate) struct Database {
     /// Whether the database has virtual tables; `None` if not cached.
     has_virtual: Option<bool>,
     /// Indexes whose collation is missing. Valid whenever `has_virtual` is cached.
-    unordered_indexes: Vec<String>,
+    unordered_indexes: Vec<d3b_sqlite::missing::UnorderedIndex>,
     /// The current [`Size::schema`]. Valid whenever `has_virtual` is cached.
     schema_bytes: i64,
     /// Cache for [`Database::indexes`].
@@ -818,12 +817,10 @@ impl Database {
     ///
     /// # Errors
     ///
-    /// Fails if a page cannot be read, or a record is malformed.
+    /// Fails if a page cannot be read.
     pub fn is_well_formed(&self) -> rusqlite::Result<bool> {
         self.guard.set(Mode::Internal);
-        size::measure(&self.connection)?;
-        let finding = d3b_sqlite::records::check_pages(&self.connection)?;
-        Ok(finding.is_none_or(|finding| !matches!(Finding::of(&finding), Finding::Structure)))
+        Ok(storage::integrity::find_corruption(&self.connection)?.is_none())
     }
 
     /// Runs a passive WAL checkpoint.

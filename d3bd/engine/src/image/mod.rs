@@ -16,16 +16,15 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use d3b::sql::message::Finding;
 use d3b::{BlobReference, DatabaseId, Slot, mutant};
-use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::wal::log_path;
-use d3b_sqlite::{checksum, connection, records};
+use d3b_sqlite::{checksum, connection};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
 use crate::catalogue::parked;
 use crate::database::fingerprint::Fingerprint;
+use crate::database::storage::integrity::find_corruption;
 use crate::database::storage::watermarks::Watermarks;
 use crate::database::{self, State, media};
 use crate::error::{DatabaseError, FailureKind};
@@ -151,6 +150,7 @@ impl DatabaseImage {
             }
             pace(bytes)
         })?;
+        // Undetected corruption must not spread.
         let corruption = find_corruption(&copy)?;
         checksum::check(&copy)?;
         copy.close().map_err(|(_, error)| error)?;
@@ -196,17 +196,4 @@ fn edit_file(path: &Path, edit: impl FnOnce(&Connection) -> rusqlite::Result<()>
     checksum::check(&connection).and(edited)?;
     connection.execute_batch("COMMIT")?;
     connection.close().map_err(|(_, error)| error)
-}
-
-/// Checks a copy's pages and records, so that undetected corruption does not spread. An index that does not match its table
-/// can be rebuilt.
-fn find_corruption(copy: &Connection) -> rusqlite::Result<Option<String>> {
-    let check = || match records::check_pages(copy)? {
-        Some(finding) if matches!(Finding::of(&finding), Finding::Structure) => Ok(Some(finding.replace('\n', " "))),
-        _ => digest::digest(copy, &mut |_| true).map(|_| None),
-    };
-    match check() {
-        Err(error) if is_corruption(&error) => Ok(Some(error.to_string())),
-        checked => checked,
-    }
 }

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::ffi::c_int;
 
-use d3b::sql::message::is_about;
+use d3b::sql::message::Finding;
 use d3b::sql::{SqlToken, TokenKind, quoted_name, significant_tokens, span};
 use rusqlite::{Connection, ErrorCode, ffi};
 
@@ -179,7 +179,7 @@ pub fn suspend(copy: &Metered<'_>) -> rusqlite::Result<Vec<String>> {
         let (checked, _) = other_build.run(|| {
             copy.prepare(&sql)?.query_map([], |row| row.get::<_, String>(0))?.try_for_each(|finding| {
                 let finding = finding?;
-                differing.extend(indexes.iter().position(|index| is_about(&finding, &index.name)));
+                differing.extend(indexes.iter().position(|index| Finding::of(&finding) == Finding::Index(&index.name)));
                 findings += 1;
                 Ok(())
             })

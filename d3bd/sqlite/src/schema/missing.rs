@@ -56,19 +56,29 @@ pub(crate) fn ask<T: FromSql>(
         .collect()
 }
 
+/// An index that uses a missing collation.
+#[derive(Debug)]
+pub struct UnorderedIndex {
+    pub name: String,
+    pub table: String,
+    /// Whether it belongs to a primary key or a `UNIQUE` constraint, and so cannot be dropped.
+    pub is_constraint: bool,
+}
+
 /// Returns the indexes that use a missing collation, including the primary keys of WITHOUT ROWID tables.
 ///
 /// # Errors
 ///
 /// Fails if the schema cannot be read.
-pub fn unordered_indexes(connection: &Connection) -> rusqlite::Result<Vec<String>> {
+pub fn unordered_indexes(connection: &Connection) -> rusqlite::Result<Vec<UnorderedIndex>> {
     let sql = "SELECT DISTINCT tbl_name FROM sqlite_schema WHERE rootpage AND instr(lower(sql), 'collate')";
     let tables: Vec<String> = connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
     let mut found = Vec::new();
     for table in tables {
-        for name in ask::<String>(connection, "index_list", &table, 1)? {
+        let origins = ask::<String>(connection, "index_list", &table, 3)?;
+        for (name, origin) in ask::<String>(connection, "index_list", &table, 1)?.into_iter().zip(origins) {
             if !ask::<String>(connection, "index_xinfo", &name, 4)?.iter().all(|name| is_built_in(name)) {
-                found.push(name);
+                found.push(UnorderedIndex { name, table: table.clone(), is_constraint: origin != "c" });
             }
         }
     }
@@ -86,9 +96,9 @@ fn is_built_in(collation: &str) -> bool {
 /// # Errors
 ///
 /// Fails on any error other than an SQL error.
-pub fn deactivate(connection: &Connection, indexes: &[String]) -> rusqlite::Result<()> {
+pub fn deactivate(connection: &Connection, indexes: &[UnorderedIndex]) -> rusqlite::Result<()> {
     for index in indexes {
-        if let Err(error) = connection.prepare(&format!("REINDEX main.{}", quoted_name(index)))
+        if let Err(error) = connection.prepare(&format!("REINDEX main.{}", quoted_name(&index.name)))
             && sqlite_error(&error).is_none_or(|error| error.code != rusqlite::ErrorCode::Unknown)
         {
             return Err(error);
@@ -104,13 +114,21 @@ pub fn deactivate(connection: &Connection, indexes: &[String]) -> rusqlite::Resu
 ///
 /// Fails if the schema cannot be read or a stub cannot be registered.
 pub fn add_collations(connection: &Connection) -> rusqlite::Result<Vec<String>> {
-    let indexes = unordered_indexes(connection)?;
+    add_stub_collations(connection, &unordered_indexes(connection)?)
+}
+
+/// Like [`add_collations`], for a caller that already has the [`unordered_indexes`].
+///
+/// # Errors
+///
+/// Same as [`add_collations`].
+pub fn add_stub_collations(connection: &Connection, indexes: &[UnorderedIndex]) -> rusqlite::Result<Vec<String>> {
     let mut seen = BTreeSet::new();
     let mut is_new = |name: &String| !is_built_in(name) && seen.insert(name.to_ascii_lowercase());
     // SQLite lists column collations, including missing ones, but not those named only by an index.
     let mut names = Vec::from_iter(ask(connection, "collation_list", "", 1)?.into_iter().filter(&mut is_new));
     for index in indexes {
-        names.extend(ask(connection, "index_xinfo", &index, 4)?.into_iter().filter(&mut is_new));
+        names.extend(ask(connection, "index_xinfo", &index.name, 4)?.into_iter().filter(&mut is_new));
     }
     for name in &names {
         let shared: Arc<str> = name.as_str().into();

@@ -9,8 +9,10 @@ use d3b::sql::message::Finding;
 use d3b::sql::quoted_name;
 use d3b_sqlite::error::{has_code, is_corruption};
 use d3b_sqlite::metered::Metered;
-use d3b_sqlite::missing;
+use d3b_sqlite::{missing, records};
 use rusqlite::{Connection, ErrorCode, ffi};
+
+use crate::image::digest::digest;
 
 /// Maximum length of a stored finding, in characters.
 const FINDING_CHARS_MAX: usize = 300;
@@ -25,6 +27,8 @@ pub(crate) enum Cause {
     /// An index does not match its table. SQL alone cannot cause this, but an indexed expression may evaluate
     /// differently in another SQLite version.
     Index,
+    /// The rows of a `WITHOUT ROWID` table are out of order. Its application may have redefined a collation.
+    KeyOrder,
     /// The file structure is corrupt.
     Structure,
 }
@@ -32,10 +36,28 @@ pub(crate) enum Cause {
 impl Cause {
     pub fn of(finding: &str) -> Cause {
         match Finding::of(finding) {
-            Finding::Structure | Finding::KeyOrder(_) => Cause::Structure,
-            Finding::Index => Cause::Index,
+            Finding::Structure => Cause::Structure,
+            Finding::KeyOrder(_) => Cause::KeyOrder,
+            Finding::Index(_) => Cause::Index,
             _ => Cause::Contents,
         }
+    }
+}
+
+/// Checks all pages and records, without evaluating the schema. An index that does not match its table does not count, because it
+/// can be rebuilt.
+///
+/// # Errors
+///
+/// Fails if a page cannot be read.
+pub(crate) fn find_corruption(connection: &Connection) -> rusqlite::Result<Option<String>> {
+    let check = || match records::check_pages(connection)? {
+        Some(finding) if Cause::of(&finding) == Cause::Structure => Ok(Some(finding.replace('\n', " "))),
+        _ => digest(connection, &mut |_| true).map(|_| None),
+    };
+    match check() {
+        Err(error) if is_corruption(&error) => Ok(Some(error.to_string())),
+        checked => checked,
     }
 }
 
@@ -50,11 +72,9 @@ pub(crate) fn find(
     check: &str,
     mut is_expected: impl FnMut(&str) -> bool,
 ) -> rusqlite::Result<Option<(Cause, String)>> {
-    missing::add_collations(connection)?;
-    // A table cannot be written if one of its constraints has a missing collation, so its order does not matter.
     let unordered = missing::unordered_indexes(connection)?;
-    let constraints = unordered.iter().filter_map(|index| index.strip_prefix("sqlite_autoindex_")?.rsplit_once('_'));
-    let unwritable: BTreeSet<&str> = constraints.map(|(table, _)| table).collect();
+    missing::add_stub_collations(connection, &unordered)?;
+    let unwritable: BTreeSet<&str> = unordered.iter().filter(|it| it.is_constraint).map(|it| &*it.table).collect();
     let mut worst = None;
     let mut has_missing_functions = false;
     let mut run_check = |worst: &mut Option<(Cause, String)>| -> rusqlite::Result<()> {
@@ -69,6 +89,7 @@ pub(crate) fn find(
             let is_ignored = match Finding::of(&finding) {
                 Finding::Ok => true,
                 Finding::Structure => false,
+                // Such a table cannot be written, so its order does not matter.
                 Finding::KeyOrder(table) => unwritable.contains(table),
                 Finding::NullValue if has_missing_functions => true,
                 _ => is_expected,
@@ -106,7 +127,7 @@ fn drop_modules(connection: &Connection) {
 /// Describes a finding for the database's users, with a hint on how to fix it.
 pub(crate) fn describe(cause: Cause, finding: &str) -> IntegrityWarning {
     let hint = match (cause, Finding::of(finding)) {
-        (Cause::Structure, _) => "see DATABASE CORRUPTION in d3b-recovery(7)".to_owned(),
+        (Cause::Structure | Cause::KeyOrder, _) => "see DATABASE CORRUPTION in d3b-recovery(7)".to_owned(),
         (Cause::Index, _) => "run REINDEX to rebuild the indexes".to_owned(),
         (Cause::Contents | Cause::Unchecked, Finding::FullText(table)) => {
             let table = quoted_name(table);
@@ -146,6 +167,22 @@ impl IntegrityWarnings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_do_not_change_a_finding() {
+        let name = "w missing from index p";
+        assert_eq!(Finding::of(&format!("row not in PRIMARY KEY order for {name}")), Finding::KeyOrder(name));
+        assert_eq!(Finding::of("CHECK constraint failed in inverted index for FTS5 table main.f"), Finding::Other);
+        for row in [
+            format!("row 7 missing from index {name}"),
+            format!("row 7 values differ from index {name}"),
+            format!("rowid not at end-of-record for row 7 of index {name}"),
+            format!("wrong # of entries in index {name}"),
+            format!("index {name} stores an imprecise floating-point value for row 7"),
+        ] {
+            assert_eq!(Finding::of(&row), Finding::Index(name));
+        }
+    }
 
     #[test]
     fn classifies_findings_by_cause() {

@@ -151,15 +151,13 @@ pub(crate) fn check_admitted(path: &Path) -> Result<(), CheckError> {
 
 /// Removes the irregularities that SQLite tolerates from the sealed copy of an upload, and checks it.
 fn admit(copy: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
-    check_verified_header(copy)?;
+    let header = check_verified_header(copy)?;
     // SQLite ignores bytes after the last page. The checksums already cover the padding.
     let file = checksum::VerifiedFile::open(copy)?;
     let padded = file.size().next_multiple_of(file.page_bytes() as u64);
     if padded > file.size() {
         File::options().write(true).open(copy)?.set_len(padded)?;
     }
-    let mut header = vec![0; file.page_bytes()];
-    file.read_pages(&mut header, 0)?;
     drop(file);
     let irregular = with_connection(copy, kind, |connection| {
         database::size::check_schema(0, database::size::measure_schema(connection)?)
@@ -333,7 +331,7 @@ fn not_a_database(detail: impl Into<String>) -> Rejection {
 }
 
 /// Like [`check_header`], but local corruption does not become an outcome.
-fn check_verified_header(path: &Path) -> Result<(), CheckError> {
+fn check_verified_header(path: &Path) -> Result<[u8; HEADER_BYTES], CheckError> {
     let checked = check_header(path);
     if checked.is_err() && checksum::path(path).exists() && path.metadata()?.len() > 0 {
         let file = checksum::VerifiedFile::open(path)?;
@@ -342,7 +340,7 @@ fn check_verified_header(path: &Path) -> Result<(), CheckError> {
     checked
 }
 
-fn check_header(path: &Path) -> Result<(), CheckError> {
+fn check_header(path: &Path) -> Result<[u8; HEADER_BYTES], CheckError> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     let mut header = [0_u8; HEADER_BYTES];
@@ -382,7 +380,7 @@ fn check_header(path: &Path) -> Result<(), CheckError> {
             .with_hint("to copy a database that is in use, use the .backup command of sqlite3")
             .into());
     }
-    Ok(())
+    Ok(header)
 }
 
 fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Findings, CheckError> {
@@ -417,9 +415,9 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
             // Computed indexes are rebuilt anyway. Indexes with an application-defined collation cannot be verified
             // here.
             let mut ignored: Vec<String> = indexes::computed(connection)?.into_iter().map(|index| index.name).collect();
-            ignored.extend(missing::unordered_indexes(connection)?);
+            ignored.extend(missing::unordered_indexes(connection)?.into_iter().map(|index| index.name));
             let is_expected = |finding: &str| {
-                let index = ignored.iter().find(|index| d3b::sql::message::is_about(finding, index));
+                let index = ignored.iter().find(|index| Finding::of(finding) == Finding::Index(index));
                 findings.differing_indexes.extend(index.cloned());
                 index.is_some()
             };
@@ -441,9 +439,9 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
             "an index is corrupt, or its application redefines a built-in collation such as NOCASE: {message}"
         ))
         .with_hint("run REINDEX in sqlite3 to rebuild the indexes, then upload the file again"),
-        Some((Cause::Structure, message)) if matches!(Finding::of(&message), Finding::KeyOrder(_)) => not_a_database(
-            format!("a table is corrupt, or its application redefines a built-in collation such as NOCASE: {message}"),
-        )
+        Some((Cause::KeyOrder, message)) => not_a_database(format!(
+            "a table is corrupt, or its application redefines a built-in collation such as NOCASE: {message}"
+        ))
         .with_hint("dump the file with sqlite3, and load the dump"),
         Some((Cause::Structure, message)) => not_a_database(format!("the database is corrupt: {message}")),
     };
