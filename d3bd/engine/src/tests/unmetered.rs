@@ -14,6 +14,17 @@ fn check_in_service(lab: &mut Lab) {
     assert_eq!(lab.replica(7).fingerprints(), lab.fingerprints());
 }
 
+/// Returns why an upload of these bytes is rejected, or "accepted".
+fn verdict(bytes: Vec<u8>) -> String {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), bytes).unwrap();
+    match check_upload(file.path(), &soon()) {
+        Ok(()) => "accepted".to_owned(),
+        Err(crate::CheckError::Rejected(rejection)) => rejection.detail,
+        Err(local) => panic!("{local:?}"),
+    }
+}
+
 #[test]
 fn temporary_limit_does_not_depend_on_the_page_cache() {
     let rows = |count| format!("SELECT printf('%0900d', value) FROM generate_series(1, {count})");
@@ -270,10 +281,7 @@ fn validation_of_an_upload_has_limits() {
     ]
     .map(|edit| format!("CREATE TABLE t(x); CREATE VIRTUAL TABLE f USING fts5(x); PRAGMA writable_schema=ON; {edit}"));
     for schema in costly.iter().chain(&reserved).chain(&edited) {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        fs::write(file.path(), database_file(schema)).unwrap();
-        let checked = check_upload(file.path(), &soon());
-        assert!(matches!(checked, Err(crate::CheckError::Rejected(_))), "{schema}: {checked:?}");
+        assert_ne!(verdict(database_file(schema)), "accepted", "{schema}");
     }
 }
 
@@ -295,9 +303,7 @@ fn upload_must_be_in_key_order() {
     ] {
         let mut bytes = database_file(schema);
         bytes[44..48].copy_from_slice(&format.to_be_bytes());
-        let file = tempfile::NamedTempFile::new().unwrap();
-        fs::write(file.path(), bytes).unwrap();
-        let outcome = check_upload(file.path(), &soon()).map_or_else(|error| error.to_string(), |()| "accepted".into());
+        let outcome = verdict(bytes);
         assert!(outcome.contains(expected), "{schema}: {outcome}");
     }
 }
@@ -310,11 +316,77 @@ fn upload_must_account_for_every_page() {
             database_file(&format!("CREATE TABLE t(x); CREATE {object}; CREATE TABLE gone(x); DROP TABLE gone"));
         // The header's count of free pages.
         bytes[39] += 1;
-        let file = tempfile::NamedTempFile::new().unwrap();
-        fs::write(file.path(), bytes).unwrap();
-        let error = check_upload(file.path(), &soon()).unwrap_err();
-        assert!(error.to_string().contains("Freelist"), "{object}: {error}");
+        let outcome = verdict(bytes);
+        assert!(outcome.contains("Freelist"), "{object}: {outcome}");
     }
+}
+
+#[test]
+fn scrubs_and_copies_account_for_every_page() {
+    let mut lab = shop();
+    play(&mut lab, "CREATE VIEW v AS SELECT 1 && CREATE TABLE gone(x) && DROP TABLE gone");
+    lab.engine().checkpoint().unwrap();
+    let id = lab.id("shop");
+    scrub::change_file(&mut lab, id, |bytes| bytes[39] += 1);
+    assert!(
+        matches!(&scrub::scrub(&mut lab, true)[1], Scrubbed::Corrupt { reason, .. } if reason.contains("Freelist"))
+    );
+    let directory = tempfile::tempdir().unwrap();
+    let copied =
+        lab.engine().readers().images.copy_database(id, Slot::ZERO, &directory.path().join("copy"), &mut |_| Ok(()));
+    assert!(copied.unwrap_err().to_string().contains("Freelist"));
+}
+
+#[test]
+fn upload_with_auto_vacuum_must_have_contiguous_roots() {
+    let tables: String = (0..120).map(|number| format!("CREATE TABLE t{number}(x);")).collect();
+    // With these pages, the roots lie on both sides of a pointer map.
+    let schema = format!("PRAGMA page_size=512; PRAGMA auto_vacuum=FULL; {tables} DROP TABLE t7;");
+    assert_eq!(verdict(database_file(&schema)), "accepted");
+    let gap = format!("{schema} PRAGMA writable_schema=ON; DELETE FROM sqlite_schema WHERE name = 't9'");
+    assert!(verdict(database_file(&gap)).contains("not contiguous"));
+}
+
+#[test]
+fn root_of_an_empty_index_must_be_an_index_page() {
+    let mut bytes = database_file("PRAGMA page_size=4096; CREATE TABLE t(x); CREATE INDEX i ON t(x) WHERE x");
+    bytes.copy_within(4096..8192, 8192);
+    assert!(verdict(bytes).contains("corrupt"));
+}
+
+#[test]
+fn nesting_of_expressions_is_bounded_across_subqueries() {
+    let nested = |levels| {
+        format!(
+            "SELECT {}1{}",
+            "(SELECT 1 FROM (SELECT ".repeat(levels),
+            format!(")){}", "+1".repeat(900)).repeat(levels)
+        )
+    };
+    play(&mut shop(), &format!("CREATE VIEW v AS {}\nCREATE VIEW w AS {} !> 5000 levels", nested(5), nested(6)));
+}
+
+/// A replica that replays the log skips a voided entry, and so would not rebuild the index.
+#[test]
+fn indexes_are_not_rebuilt_for_an_entry_that_is_voided() {
+    let mut lab = shop();
+    play(
+        &mut lab,
+        r#"INSERT INTO t(x) VALUES(1), (2), (3) && CREATE INDEX i ON t(x) WHERE "b" = 1 && ALTER TABLE t ADD b DEFAULT 1"#,
+    );
+    lab.append(sql("shop", &["DELETE FROM t WHERE x = 1", &["SELECT 1"; 490].join(" UNION ALL ")]));
+    with_deep_stack(|| assert_eq!(lab.pull(1).applied, []));
+    let [failed] = lab.engine().scheduler.failures.entries()[..] else { panic!("the entry should fail") };
+    lab.engine().void(failed).unwrap();
+    check_code(&lab.finish()[0], Code::Voided);
+    assert_eq!(lab.value("shop", r#"SELECT count(x) FROM t INDEXED BY i WHERE "b" = 1"#), Value::Integer(0));
+}
+
+/// `ALTER TABLE` evaluates the constraint where the authorizer does not see it.
+#[test]
+fn replica_local_function_in_a_new_constraint_is_denied() {
+    let add = "ALTER TABLE t ADD y CHECK(fts5_source_id() <> '')";
+    check_code(&shop().one(sql("shop", &["INSERT INTO t DEFAULT VALUES", add])), Code::StatementDenied);
 }
 
 #[test]
@@ -490,9 +562,7 @@ fn length_of_a_schema_is_bounded() {
         results(&lab.one(sql("shop", &[&create(n)])));
     }
     assert!(rejected(&lab.one(sql("shop", &[&create(13)]))).detail.contains("4 MiB in total"));
-    let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(file.path(), database_file(&Vec::from_iter((0..14).map(create)).join(";"))).unwrap();
-    assert!(check_upload(file.path(), &soon()).unwrap_err().to_string().contains("4 MiB in total"));
+    assert!(verdict(database_file(&Vec::from_iter((0..14).map(create)).join(";"))).contains("4 MiB in total"));
 }
 
 #[test]
