@@ -46,7 +46,10 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
     Some(match cause.code {
         // SQLite reports denied functions as ordinary errors.
         E::AuthorizationForStatementDenied | E::Unknown if let Some(denial) = denial => denial,
-        E::AuthorizationForStatementDenied => Rejection::new(Code::StatementDenied, message),
+        // These are denied outside the authorizer, and SQLite may discard their messages.
+        E::AuthorizationForStatementDenied => Rejection::new(Code::StatementDenied, message).with_hint(
+            "look for a trigger or foreign key action on a shadow table, or a constraint that calls fts5_source_id()",
+        ),
         E::ReadOnly if guard.read_only.get() => Rejection::new(Code::StatementDenied, message),
         // SQLite reports a type mismatch for a non-integer value in an INTEGER PRIMARY KEY.
         E::ConstraintViolation | E::TypeMismatch => Rejection::new(Code::Constraint, message),

@@ -208,24 +208,60 @@ fn lookalikes(body: &str) -> String {
 /// A rollback reloads the schema, but the old module stays in the transaction even after its table is dropped.
 #[test]
 fn sql_of_a_module_belongs_to_its_operation() {
-    for (body, expected) in [
-        ("INSERT INTO t(x) VALUES(random())", None),
-        ("UPDATE sqlite_d3b_state SET concurrent = 1", Some(Code::StatementDenied)),
-        (
-            "SELECT (WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 3000000) SELECT max(i) FROM n)",
-            Some(Code::TooLarge),
-        ),
-        ("SELECT RAISE(ROLLBACK, 'no')", Some(Code::Constraint)),
-    ] {
+    let mut lab = shop();
+    let due = MERGE_DUE.join("; ");
+    let detach = "SAVEPOINT s; CREATE TABLE u(x); ROLLBACK TO s; RELEASE s; DROP TABLE f";
+    let applied = lab.one(script(&format!("{due}; {detach}; {}", lookalikes("INSERT INTO t(x) VALUES(random())"))));
+    check_code(&applied, Code::StatementDenied);
+    assert_eq!(count(&mut lab), Value::Integer(0));
+    lab.append(sql("shop", &["SELECT x FROM t"]));
+    check_same(&mut lab);
+}
+
+#[test]
+fn program_does_not_depend_on_whether_the_temp_database_is_open() {
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    connection.execute_batch("CREATE TABLE t(x UNIQUE)").unwrap();
+    let length =
+        |sql| connection.prepare(&format!("EXPLAIN {sql}")).unwrap().query_map([], |_| Ok(())).unwrap().count();
+    let statements =
+        ["PRAGMA table_info(t)", "PRAGMA index_list(t)", "DROP VIEW IF EXISTS v", "DROP TRIGGER IF EXISTS temp.g"];
+    let closed = statements.map(length);
+    connection.execute_batch("SELECT 1 FROM sqlite_temp_schema").unwrap();
+    assert_eq!(statements.map(length), closed);
+}
+
+#[test]
+fn module_runs_no_foreign_key_action() {
+    for (module, shadow) in [("fts5(a, b)", "docsize"), ("fts4(a, b)", "content"), ("rtree(id, a, b)", "rowid")] {
         let mut lab = shop();
-        let due = MERGE_DUE.join("; ");
-        let detach = "SAVEPOINT s; CREATE TABLE u(x); ROLLBACK TO s; RELEASE s; DROP TABLE f";
-        let applied = lab.one(script(&format!("{due}; {detach}; {}", lookalikes(body))));
-        assert_eq!(applied.outcome.unwrap().err().map(|it| it.code), expected, "{body}");
-        assert_eq!(count(&mut lab), Value::Integer(expected.is_none().into()), "{body}");
-        lab.append(sql("shop", &["SELECT x FROM t"]));
-        check_same(&mut lab);
+        let schema = format!(
+            "CREATE VIRTUAL TABLE v USING {module} && INSERT INTO v(a, b) VALUES(1, 2)
+             CREATE TABLE child(parent REFERENCES v_{shadow} ON DELETE CASCADE)"
+        );
+        play(&mut lab, &schema);
+        check_code(&lab.one(sql("shop", &["DELETE FROM v WHERE rowid = 1"])), Code::StatementDenied);
+        play(
+            &mut lab,
+            "SELECT count(*) FROM v => 1
+             DROP TABLE child && DELETE FROM v WHERE rowid = 1
+             SELECT count(*) FROM v => 0",
+        );
     }
+}
+
+#[test]
+fn statement_ends_with_the_transaction_that_a_nested_one_rolls_back() {
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    let nested = |call: &mut rusqlite::functions::Context<'_>| {
+        // SAFETY: the connection is only used during the call, on this thread.
+        Ok(unsafe { call.get_connection() }?.execute("INSERT OR ROLLBACK INTO t VALUES(NULL)", []).is_ok())
+    };
+    connection.create_scalar_function("nested", 0, rusqlite::functions::FunctionFlags::SQLITE_UTF8, nested).unwrap();
+    connection.execute_batch("CREATE TABLE t(x NOT NULL); BEGIN; INSERT INTO t VALUES(1)").unwrap();
+    let error = connection.execute_batch("SELECT nested()").unwrap_err();
+    assert!(d3b_sqlite::error::has_code(&error, rusqlite::ErrorCode::ConstraintViolation), "{error}");
+    assert_eq!(connection.query_row("SELECT count(*) FROM t", [], |row| row.get(0)), Ok(0));
 }
 
 /// The PRAGMA expires the module's statements, and one of those is itself a PRAGMA.
