@@ -150,7 +150,7 @@ pub(crate) enum InstallError {
     #[error("blob {} is corrupt", .0.digest)]
     Corrupt(BlobReference),
     /// Retrying cannot help: this replica needs a copy from a peer.
-    #[error("the previous database with this name is unreadable: {0}")]
+    #[error("the previous database with this name is unreadable: {0:.300}")]
     Unusable(String),
 }
 

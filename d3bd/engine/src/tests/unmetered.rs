@@ -355,6 +355,20 @@ fn root_of_an_empty_index_must_be_an_index_page() {
 }
 
 #[test]
+fn unreadable_media_row_leaves_the_scan_incomplete() {
+    let mut lab = shop();
+    let id = lab.id("shop");
+    lab.engine = None;
+    let row = "INSERT INTO sqlite_d3b_media VALUES('cat', 'no digest', 1, 'image/png', 1)";
+    open_file(crate::database::path(&lab.databases(), id)).execute(row, []).unwrap();
+    lab.restart();
+    // A fenced database is always scanned.
+    lab.engine().set_corrupt(id, "a row is unreadable".to_owned()).unwrap();
+    let mut scan = crate::MediaScan::default();
+    assert!(scan.advance(lab.engine(), &|| false, &mut |_| {}).unwrap() && scan.is_incomplete);
+}
+
+#[test]
 fn nesting_of_expressions_is_bounded_across_subqueries() {
     let nested = |levels| {
         format!(
