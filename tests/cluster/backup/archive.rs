@@ -334,6 +334,26 @@ fn database_failing_integrity_check_stays_usable() {
     assert_eq!(count(&fresh, "wiki"), 1);
 }
 
+#[test]
+fn database_that_is_ahead_of_the_log_is_omitted() {
+    let directory = archive_directory();
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    for db in ["ahead", "ledger"] {
+        cluster.create_with(db, "t(x)");
+    }
+    let id = cluster.replica(1).databases().remove(0).id;
+    cluster.replica_mut(1).stop();
+    cluster.replica(1).edit_database(&id, "UPDATE sqlite_d3b_state SET slot = 1000000");
+    cluster.replica_mut(1).start_ready();
+    let path = directory.path().join("most.d3b");
+    check_exit(&run(&cluster, &["backup", text(&path)]), 9);
+    drop(cluster);
+
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    check_exit(&run(&fresh, &["restore", text(&path)]), 9);
+    assert_eq!(count_at(&fresh, 1, "ledger"), 0);
+}
+
 /// Corrupts two databases on all replicas: one table's page in `odd`, and every page in `gone`.
 #[test]
 fn corrupt_database_does_not_block_backup_of_others() {

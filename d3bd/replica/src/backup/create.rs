@@ -208,7 +208,8 @@ impl BackupJob {
         let mut left_out = Vec::new();
         let mut lost = BTreeSet::new();
         for (listed, image) in source.images().map_err(not_copied)? {
-            match image.and_then(|image| self.copy_one(&listed, image, abandoned, earlier)) {
+            let copied = image.and_then(|image| self.copy_one(&listed, image, abandoned, earlier));
+            match copied.and_then(|copy| self.check_slot(&copy.database).map(|()| copy)) {
                 Ok(copy) => {
                     let database = databases.push_mut(copy.database.clone());
                     let missing = add(copy)?;
@@ -261,6 +262,14 @@ impl BackupJob {
             blobs: Vec::new(),
             log: LogRange { first: from.0 + 1, last: slot.0 },
         })
+    }
+
+    /// A copy that is ahead of the log would make the header inconsistent, and then no database could be restored.
+    fn check_slot(&self, ArchivedDatabase { name, slot, .. }: &ArchivedDatabase) -> Result<(), DatabaseError> {
+        if Slot(*slot) <= self.backups.reads.readers.progress.queued() {
+            return Ok(());
+        }
+        Err(DatabaseError::Corrupt(format!("database {name} is at slot {slot}, ahead of this replica's log").into()))
     }
 
     /// Copies one database, unless its earlier copy has the same contents.
