@@ -398,8 +398,9 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
             DatabaseError::Corrupt(corruption) => not_a_database(corruption.reason).into(),
         })?;
     }
-    // Any database that was served must be restorable, even if a virtual table's backing table has since been dropped.
-    if matches!(kind, FileKind::Copy(_)) {
+    // These checks have no limits, so they connect no module. Any database that was served must also be restorable, even if a
+    // virtual table's backing table has since been dropped.
+    if matches!(kind, FileKind::Admitted | FileKind::Copy(_)) {
         return Ok(findings);
     }
     findings.notices = check_virtual_tables(connection)?;
