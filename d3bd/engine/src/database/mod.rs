@@ -483,7 +483,7 @@ impl Database {
         self.state = self.committed;
         self.keys_expire_at = None;
         self.recorder.discard();
-        self.guard.used_virtual.take();
+        modules::take_connected(&self.connection);
         temporary::discard(self)?;
         self.reload_schema()?;
         self.keeps_changes = self.read_change_feed_enabled()?;
@@ -499,7 +499,7 @@ impl Database {
         self.abort()?;
         self.in_transaction = false;
         self.recorder.discard();
-        if self.guard.used_virtual.take() {
+        if modules::take_connected(&self.connection) {
             self.disconnect_modules();
         }
         self.end_operation()
@@ -655,7 +655,7 @@ impl Database {
     ///
     /// Fails if the commit fails, or if the temp schema cannot be closed.
     pub fn discard_operation_state(&mut self) -> rusqlite::Result<bool> {
-        let used_virtual = self.guard.used_virtual.take() && !mutant!(ModulesKeptInMemory);
+        let used_virtual = modules::take_connected(&self.connection) && !mutant!(ModulesKeptInMemory);
         if !used_virtual && !self.has_temporary {
             return Ok(false);
         }
@@ -665,7 +665,7 @@ impl Database {
         Ok(true)
     }
 
-    /// Also forgets cached statements, because the guard only notices a virtual table while a statement is prepared.
+    /// Also forgets cached statements, because they keep their modules alive.
     fn disconnect_modules(&mut self) {
         self.admission.clear();
         modules::disconnect(&self.connection);
@@ -680,8 +680,7 @@ impl Database {
         self.load_schema().map(|()| self.has_virtual == Some(true))
     }
 
-    /// Fills the caches that describe the schema, unless they are valid. The guard needs the names of the virtual tables before
-    /// user SQL is prepared, which includes the SQL of modules.
+    /// Fills the caches that describe the schema, unless they are valid.
     ///
     /// # Errors
     ///
@@ -696,7 +695,6 @@ impl Database {
         let tables = self.list(sql, [], |row| Ok((rows::text_at(row, 0)?, rows::text_at(row, 1)?)))?;
         let has_any = !tables.is_empty();
         self.shadow_tables = tables.iter().flat_map(|(name, create)| shadow_tables::names(name, create)).collect();
-        self.guard.set_virtual_tables(tables.into_iter().map(|(name, _)| name));
         self.unordered_indexes = d3b_sqlite::missing::unordered_indexes(&self.connection)?;
         self.schema_bytes = size::measure_schema(&self.connection)?;
         self.has_virtual = Some(has_any);

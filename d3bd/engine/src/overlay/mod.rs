@@ -249,7 +249,7 @@ impl Overlay {
                 && apply::execute_transaction(&mut self.database, entry, transaction).is_ok()
                 && self.database.is_clean()
                 // The replicas commit and reset the modules after such an entry, which an overlay cannot do.
-                && !self.database.guard.used_virtual.get()
+                && !d3b_sqlite::modules::was_connected(self.database.connection())
         };
         let (are_applied, report) = context::observe(|| self.predecessors.iter().all(apply));
         self.slice.begin(None);

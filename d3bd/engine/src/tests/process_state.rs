@@ -232,6 +232,37 @@ fn program_does_not_depend_on_whether_the_temp_database_is_open() {
 }
 
 #[test]
+fn connecting_a_module_evaluates_no_expression() {
+    for config in [
+        "CREATE VIEW f_config AS SELECT 'version' AS k, 4 AS v",
+        "CREATE TABLE f_config(k PRIMARY KEY, v AS (4)); INSERT INTO f_config VALUES('version')",
+    ] {
+        let mut lab = Lab::new();
+        let blob =
+            lab.blob(&database_file(&format!("CREATE VIRTUAL TABLE f USING fts5(x); DROP TABLE f_config; {config}")));
+        catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::Replace)));
+        check_code(&lab.one(sql("shop", &["INSERT INTO f VALUES('word')"])), Code::SqlError);
+    }
+    play(
+        &mut shop(),
+        "CREATE VIEW texts AS SELECT 1 AS rowid, 'word' AS x && CREATE VIRTUAL TABLE f USING fts4(content=texts)
+         INSERT INTO f(f) VALUES('rebuild')
+         SELECT x FROM f WHERE f MATCH 'word' => word",
+    );
+}
+
+#[test]
+fn statement_that_fails_to_compile_leaves_no_module_connected() {
+    let mut lab = shop();
+    play(&mut lab, "CREATE VIRTUAL TABLE f USING fts5(x)");
+    check_code(&lab.one(sql("shop", &["DELETE FROM t", "SELECT 1 FROM f, missing"])), Code::SqlError);
+    let id = lab.id("shop");
+    let connection = lab.open_database(id).connection();
+    connection.prepare("SELECT 1 FROM f").unwrap();
+    assert!(d3b_sqlite::modules::was_connected(connection), "this statement had to connect it again");
+}
+
+#[test]
 fn module_runs_no_foreign_key_action() {
     for (module, shadow) in [("fts5(a, b)", "docsize"), ("fts4(a, b)", "content"), ("rtree(id, a, b)", "rowid")] {
         let mut lab = shop();

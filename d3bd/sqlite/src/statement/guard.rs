@@ -4,7 +4,6 @@
 //! connection settings, library versions or physical pages. The rules are an allowlist; everything else is denied with
 //! a reason.
 
-use std::collections::HashSet;
 use std::ffi::{CStr, c_char, c_int};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -136,11 +135,6 @@ pub struct HookState {
     denial: Mutex<Option<Rejection>>,
     /// The permanent tables that the last statement creates.
     created: Mutex<Vec<String>>,
-    /// The names of the database's virtual tables, in lower case.
-    virtual_tables: Mutex<HashSet<String>>,
-    /// Whether a statement that uses a virtual table was prepared since this was last taken. That includes uses
-    /// through a view or trigger.
-    pub used_virtual: Flag,
     /// Whether a PRAGMA has changed a connection setting since this was last taken.
     pub switched: Flag,
     /// Whether the last authorized action was an update of `sqlite_schema.rootpage`, which only SQLite itself can do.
@@ -270,11 +264,6 @@ impl Guard {
         std::mem::take(&mut *lock(&self.created))
     }
 
-    /// Sets the names of the database's virtual tables.
-    pub fn set_virtual_tables(&self, names: impl Iterator<Item = String>) {
-        *lock(&self.virtual_tables) = names.map(|name| name.to_ascii_lowercase()).collect();
-    }
-
     /// Resets the authorizer for the statement about to be prepared, whose SQL text it cannot see.
     pub fn announce(&self, statement: &StatementInfo) {
         self.expect(statement);
@@ -351,7 +340,6 @@ impl HookState {
             Mode::Internal => return Authorization::Allow,
             mode => mode,
         };
-        self.note_virtual(&context.action);
         if self.masks_rootpage(mode, &context.action) {
             return Authorization::Ignore;
         }
@@ -390,28 +378,6 @@ impl HookState {
             && !is_own_read;
         self.masked_rootpage.set(masks || self.masked_rootpage.get());
         masks
-    }
-
-    /// Records whether an action uses a virtual table.
-    fn note_virtual(&self, action: &AuthAction<'_>) {
-        use AuthAction as A;
-        let used = match action {
-            A::CreateVtable { .. } | A::DropVtable { .. } => true,
-            A::Read { table_name, .. }
-            | A::Insert { table_name }
-            | A::Update { table_name, .. }
-            | A::Delete { table_name }
-            | A::AlterTable { table_name, .. } => {
-                let names = lock(&self.virtual_tables);
-                // A function such as `pragma_table_info` connects the tables that it describes.
-                !names.is_empty()
-                    && (starts_with(table_name, "pragma_") || names.contains(&table_name.to_ascii_lowercase()))
-            }
-            _ => false,
-        };
-        if used {
-            self.used_virtual.set(true);
-        }
     }
 
     fn rule_in_temp(&self, mode: Mode, action: AuthAction<'_>) -> Ruling {

@@ -1,7 +1,7 @@
 //! Confines virtual table modules to the operation that uses them.
 //!
 //! A module buffers its writes, and runs SQL of its own at savepoints and at COMMIT (<https://www.sqlite.org/vtab.html#xsync>).
-//! That SQL is the user's: a shadow table may have triggers, and after a rollback its name may belong to an ordinary table or view.
+//! That SQL is the user's: after a rollback, a shadow table's name may belong to an ordinary table or view.
 //! So it always has a user's permissions and limits, and each operation ends with [`sync`] and [`release`], which leave nothing for
 //! COMMIT to run.
 
@@ -17,6 +17,7 @@ unsafe extern "C" {
     fn d3b_sync_modules(db: *mut ffi::sqlite3) -> c_int;
     fn d3b_release_modules(db: *mut ffi::sqlite3);
     fn d3b_disconnect_modules(db: *mut ffi::sqlite3);
+    fn d3b_connected_flag(db: *mut ffi::sqlite3) -> *mut c_int;
 }
 
 fn in_module<T>(work: impl FnOnce() -> T) -> T {
@@ -54,6 +55,19 @@ pub fn sync(connection: &Connection) -> rusqlite::Result<()> {
 pub fn release(connection: &Connection) {
     // SAFETY: the handle belongs to an open connection that only this thread uses. Modules are reference-counted.
     unsafe { d3b_release_modules(connection.handle()) };
+}
+
+/// Whether a virtual table of the schema was connected since the last [`take_connected`]. Compiling a statement can do that even if it
+/// fails.
+pub fn was_connected(connection: &Connection) -> bool {
+    // SAFETY: the flag is part of an open connection that only this thread uses.
+    unsafe { d3b_connected_flag(connection.handle()).read() != 0 }
+}
+
+/// Returns and resets [`was_connected`].
+pub fn take_connected(connection: &Connection) -> bool {
+    // SAFETY: as in `was_connected`.
+    unsafe { d3b_connected_flag(connection.handle()).replace(0) != 0 }
 }
 
 /// Discards the state of all modules, and the cached statements that refer to them. The schema stays loaded.
