@@ -398,12 +398,14 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
             DatabaseError::Corrupt(corruption) => not_a_database(corruption.reason).into(),
         })?;
     }
-    // These checks have no limits, so they connect no module. Any database that was served must also be restorable, even if a
-    // virtual table's backing table has since been dropped.
-    if matches!(kind, FileKind::Admitted | FileKind::Copy(_)) {
+    // Any database that was served must be restorable, even if a virtual table's backing table has since been dropped.
+    if matches!(kind, FileKind::Copy(_)) {
         return Ok(findings);
     }
-    findings.notices = check_virtual_tables(connection)?;
+    // This connects modules, and only the check of an upload has limits.
+    if matches!(kind, FileKind::Upload(_)) {
+        findings.notices = check_virtual_tables(connection)?;
+    }
     if let Some(message) = d3b_sqlite::full_text::find_tampering(connection)? {
         return Err(not_a_database(message).with_hint("remove it, or recreate the full-text table").into());
     }
