@@ -80,7 +80,8 @@ async function branches() {
   await browser.select("State", "An earlier time");
   await setTime("2001-01-01T00:00");
   await browser.click("Create");
-  await browser.see("does not cover 2000-12-31T18:15:00");
+  // The error names the time in UTC. Its reason depends on whether the database is older than the last snapshot.
+  await browser.see("2000-12-31T18:15:00");
   await setTime(earlier);
   await browser.click("Create");
   await showsNotes("ann-then", ["first"]);
