@@ -178,8 +178,9 @@ pub fn suspend(copy: &Metered<'_>) -> rusqlite::Result<Vec<String>> {
         missing::add_functions(copy, &sql)?;
         let (checked, _) = other_build.run(|| {
             copy.prepare(&sql)?.query_map([], |row| row.get::<_, String>(0))?.try_for_each(|finding| {
-                let finding = finding?;
-                differing.extend(indexes.iter().position(|index| Finding::of(&finding) == Finding::Index(&index.name)));
+                if let Finding::Index(name) = Finding::of(&finding?) {
+                    differing.extend(indexes.iter().position(|index| index.name == name));
+                }
                 findings += 1;
                 Ok(())
             })

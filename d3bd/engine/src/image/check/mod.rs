@@ -420,7 +420,8 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
             let mut ignored: Vec<String> = indexes::computed(connection)?.into_iter().map(|index| index.name).collect();
             ignored.extend(missing::unordered_indexes(connection)?.into_iter().map(|index| index.name));
             let is_expected = |finding: &str| {
-                let index = ignored.iter().find(|index| Finding::of(finding) == Finding::Index(index));
+                let Finding::Index(name) = Finding::of(finding) else { return false };
+                let index = ignored.iter().find(|index| *index == name);
                 findings.differing_indexes.extend(index.cloned());
                 index.is_some()
             };
