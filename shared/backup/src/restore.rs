@@ -166,7 +166,7 @@ impl Inventory {
         for snapshot in before.clone().filter(is_intact).chain(before.filter(|name| !is_intact(name))) {
             let mut planned = self.plan_from(snapshot, slot, db, now_ms);
             if corrupt.is_some_and(|corrupt| corrupt != snapshot) {
-                // If the newer snapshot lacks a media file, the log before it may lack that file too.
+                // A media file that is missing from the newer snapshot may be missing from the log before it too.
                 planned = planned.and_then(|plan| plan.read_log(db.is_some(), |_, _| Ok(())).map(|_| plan));
             }
             match planned {

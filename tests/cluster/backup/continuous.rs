@@ -337,7 +337,7 @@ fn lost_media_file_is_reported_and_everything_else_is_restored() {
     }
 }
 
-/// The first snapshot is intact, but the log after it lacks the file. A replacement then inherits that file.
+/// The first snapshot is intact, but the file is missing from the log after it. A replacement then inherits that file.
 #[test]
 fn media_file_that_is_lost_before_its_upload_does_not_fail_the_restore() {
     let bucket = TestBucket::new();

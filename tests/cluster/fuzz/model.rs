@@ -170,7 +170,7 @@ impl Session {
             return Ok(Rows::new());
         }
         let result = self.query(sql);
-        // After a schema change that fails late, SQLite's cached schema can still have a new table's foreign keys, or lack a column.
+        // After a schema change that fails late, SQLite's cached schema can keep a new table's foreign keys, or omit a column.
         // See `findings/sqlite-failed-alter-breaks-trigger.sh`.
         if result.is_err() && (sql.starts_with("CREATE") || sql.starts_with("ALTER")) {
             self.connection.execute_batch("PRAGMA writable_schema = RESET")?;

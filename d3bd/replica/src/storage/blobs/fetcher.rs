@@ -190,7 +190,7 @@ impl Fetcher {
         if left == 0 { Ok(()) } else { Err(FetchError::Connection { replica: source, reason }) }
     }
 
-    /// Returns whether more than half of `voters` answer that they lack a blob, and none that it has it. A majority stores each blob
+    /// Returns whether more than half of `voters` report a blob as missing, and none has it. A majority stores each blob
     /// before its entry is proposed, so it was then deleted or lost.
     pub(crate) async fn majority_lacks(&self, digest: Digest, voters: &[ReplicaId]) -> bool {
         let mut lacking = 0;

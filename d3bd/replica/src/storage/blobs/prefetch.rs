@@ -107,7 +107,7 @@ struct PrefetchQueue {
     failures: BTreeMap<Digest, u32>,
     /// When each file was abandoned. Holds at most [`WAITING_MAX`] files.
     given_up: BTreeMap<Digest, Instant>,
-    /// When a majority last lacked each file. Holds at most [`WAITING_MAX`] files.
+    /// When each file was last missing on a majority. Holds at most [`WAITING_MAX`] files.
     lost: BTreeMap<Digest, Instant>,
     /// Whether files were dropped from the queue that may still be missing.
     has_forgotten: bool,
@@ -134,7 +134,7 @@ impl PrefetchQueue {
         self.failures.get_mut(digest).into_iter().for_each(|failures| *failures = 0);
     }
 
-    /// Records the result of an attempt. `is_lost` means that a majority lacks the file.
+    /// Records the result of an attempt. `is_lost` means that the file is missing on a majority.
     fn finish(&mut self, digest: Digest, result: Result<(), FetchError>, is_lost: bool) -> Step {
         let failures = self.failures.remove(&digest).expect("a file stays queued while it is being fetched") + 1;
         let Err(error) = result else { return Ok(Next::Done) };
