@@ -233,6 +233,7 @@ fn program_does_not_depend_on_whether_the_temp_database_is_open() {
 
 #[test]
 fn connecting_a_module_evaluates_no_expression() {
+    // The module would accept each of these, if it could read them.
     for config in [
         "CREATE VIEW f_config AS SELECT 'version' AS k, 4 AS v",
         "CREATE TABLE f_config(k PRIMARY KEY, v AS (4)); INSERT INTO f_config VALUES('version')",
@@ -272,6 +273,7 @@ fn module_runs_no_foreign_key_action() {
         );
         play(&mut lab, &schema);
         check_code(&lab.one(sql("shop", &["DELETE FROM v WHERE rowid = 1"])), Code::StatementDenied);
+        check_code(&lab.one(sql("shop", &["DROP TABLE v"])), Code::StatementDenied);
         play(
             &mut lab,
             "SELECT count(*) FROM v => 1
@@ -293,6 +295,20 @@ fn statement_ends_with_the_transaction_that_a_nested_one_rolls_back() {
     let error = connection.execute_batch("SELECT nested()").unwrap_err();
     assert!(d3b_sqlite::error::has_code(&error, rusqlite::ErrorCode::ConstraintViolation), "{error}");
     assert_eq!(connection.query_row("SELECT count(*) FROM t", [], |row| row.get(0)), Ok(0));
+}
+
+/// The callback stands for a module constructor that ignores an error.
+#[test]
+fn prepare_fails_if_a_nested_statement_rolls_back() {
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    let define = |connection: &rusqlite::Connection, name: &str| {
+        connection.execute("INSERT OR ROLLBACK INTO t VALUES(NULL)", []).unwrap_err();
+        connection.create_collation(name, str::cmp)
+    };
+    connection.collation_needed(define).unwrap();
+    connection.execute_batch("CREATE TABLE t(x NOT NULL); BEGIN").unwrap();
+    let error = connection.prepare("INSERT INTO t SELECT 'a' < 'b' COLLATE late").unwrap_err();
+    assert!(d3b_sqlite::error::has_code(&error, rusqlite::ErrorCode::ConstraintViolation), "{error}");
 }
 
 /// The PRAGMA expires the module's statements, and one of those is itself a PRAGMA.

@@ -219,14 +219,7 @@ fn step(
         Some(_) => Prepared::Once(prepare_single(connection, guard, &statement.sql)?),
         None => admission.prepare(connection, guard, &statement.sql)?,
     };
-    // SQLite ignores some errors that roll back, for example while it loads statistics. The statement would commit on its own.
-    if connection.is_autocommit() {
-        let detail = "SQLite has ended the transaction without an error".to_owned();
-        return Err(OperationError::Failed(d3b_sqlite::error::sqlite_failure(
-            rusqlite::ffi::SQLITE_ABORT,
-            Some(detail),
-        )));
-    }
+    debug_assert!(!connection.is_autocommit(), "a user's statement would commit on its own");
     check_deterministic_result(&prepared)?;
     // A statement that was routed as a read has no lock, and its changes might never be committed.
     let writes = !prepared.readonly() && prepared.is_explain() == 0;
