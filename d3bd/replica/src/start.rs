@@ -308,7 +308,7 @@ impl OpenReplica {
         let incarnation = u64::from_le_bytes(d3b::random_bytes());
         let replies = Arc::new(Replies::default());
         let readers = engine.readers();
-        let sources = sources(settings.id, &status_watch);
+        let sources = list_peers(settings.id, &status_watch, DriverStatus::others);
         let (ask_applier, requests) = sync_channel(APPLIER_REQUESTS_MAX);
         let (orders, engine_orders) = channel();
         let heartbeats = Arc::default();
@@ -328,7 +328,7 @@ impl OpenReplica {
             prefetcher: Prefetcher::new(
                 fetcher.clone(),
                 Arc::clone(&sources),
-                voters(settings.id, &status_watch),
+                list_peers(settings.id, &status_watch, DriverStatus::other_voters),
                 host.runtime.clone(),
             ),
             runtime: host.runtime.clone(),
@@ -641,16 +641,14 @@ pub fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, Re
     Ok(listener)
 }
 
-/// Returns a function that lists the other current members.
-fn sources(me: ReplicaId, status: &watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
+/// Returns a function that applies `list` to the current status.
+fn list_peers(
+    me: ReplicaId,
+    status: &watch::Receiver<Arc<DriverStatus>>,
+    list: fn(&DriverStatus, ReplicaId) -> Vec<ReplicaId>,
+) -> blobs::Sources {
     let status = status.clone();
-    Arc::new(move || status.borrow().others(me))
-}
-
-/// Returns a function that lists the other current voters.
-fn voters(me: ReplicaId, status: &watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
-    let status = status.clone();
-    Arc::new(move || status.borrow().other_voters(me))
+    Arc::new(move || list(&status.borrow(), me))
 }
 
 fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::CoreSettings, ReplicaError> {

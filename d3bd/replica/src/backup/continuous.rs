@@ -35,6 +35,7 @@ use crate::settings::BackupSettings;
 use crate::storage::blobs::FetchError;
 use crate::storage::entry_blobs::blobs_needed_by;
 use crate::storage::snapshot::{PublishedSnapshot, Reservation};
+use crate::tasks::blocking::wait_for_task;
 use crate::tasks::process::Stop;
 use crate::tasks::worker::{Next, StepFailure, Worker};
 
@@ -214,15 +215,11 @@ impl Term {
         self.state.lock().expect("mutex poisoned")
     }
 
-    /// Runs a future on the replica's runtime and blocks on it. Fails if the runtime shuts down first.
     fn call<F>(&self, request: impl FnOnce(Arc<Backups>) -> F) -> Result<F::Output, ApiError>
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let request = request(Arc::clone(&self.backups));
-        let (reply, receiver) = tokio::sync::oneshot::channel();
-        self.runtime.spawn(async move { drop(reply.send(request.await)) });
-        receiver.blocking_recv().map_err(|_| stopping())
+        wait_for_task(&self.runtime, request(Arc::clone(&self.backups)))
     }
 
     /// Uploads all entries that were chosen at `started_at`.

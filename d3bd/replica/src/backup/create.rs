@@ -24,7 +24,7 @@ use crate::storage::disk::hash_database;
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::LogError;
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
-use crate::tasks::blocking::blocking;
+use crate::tasks::blocking::{blocking, wait_for_task};
 use crate::tasks::throttle::RateLimiter;
 
 /// Size of one log part in the archive, in bytes, unless a single record is larger.
@@ -182,13 +182,11 @@ impl BackupJob {
     /// Fails if a media file that could not be fetched may still exist on a replica. Blocks.
     fn check_lost(&self, digest: Digest) -> Result<(), ApiError> {
         let backups = Arc::clone(&self.backups);
-        let (reply, is_lost) = oneshot::channel();
-        // A task, because this thread may outlive the runtime.
-        self.runtime.spawn(async move {
+        let is_lost = wait_for_task(&self.runtime, async move {
             let voters = backups.driver.status.borrow().other_voters(backups.driver.replica);
-            let _ = reply.send(voters.is_empty() || backups.fetcher.majority_lacks(digest, &voters).await);
+            voters.is_empty() || backups.fetcher.is_missing_on_majority(digest, &voters).await
         });
-        if is_lost.blocking_recv() == Ok(true) {
+        if is_lost? {
             return Ok(());
         }
         Err(ApiError::new(Code::NotReady, format!("cannot fetch the media file {digest}"))

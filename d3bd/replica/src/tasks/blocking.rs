@@ -56,6 +56,20 @@ pub(crate) fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send +
     result.map_err(|_| NoResult)
 }
 
+/// Runs a future as a task, and blocks on its result. Unlike `block_on`, this is safe on a thread that may outlive the runtime.
+///
+/// # Errors
+///
+/// Fails if the runtime shuts down first.
+pub(crate) fn wait_for_task<T: Send + 'static>(
+    runtime: &tokio::runtime::Handle,
+    future: impl Future<Output = T> + Send + 'static,
+) -> Result<T, ApiError> {
+    let (sender, result) = oneshot::channel();
+    runtime.spawn(async move { drop(sender.send(future.await)) });
+    result.blocking_recv().map_err(|_| crate::error::stopping())
+}
+
 /// Takes a boxed closure, so that Tokio's large task code is instantiated only once.
 fn start(work: Box<dyn FnOnce() + Send>) {
     drop(tokio::task::spawn_blocking(|| {

@@ -192,15 +192,15 @@ impl Fetcher {
 
     /// Returns whether more than half of `voters` report a blob as missing, and none has it. A majority stores each blob
     /// before its entry is proposed, so it was then deleted or lost.
-    pub(crate) async fn majority_lacks(&self, digest: Digest, voters: &[ReplicaId]) -> bool {
-        let mut lacking = 0;
+    pub(crate) async fn is_missing_on_majority(&self, digest: Digest, voters: &[ReplicaId]) -> bool {
+        let mut missing = 0;
         for voter in voters {
             match self.length(digest, &[*voter]).await {
                 Ok(_) => return false,
-                Err(error) => lacking += usize::from(matches!(error, FetchError::Missing(_))),
+                Err(error) => missing += usize::from(matches!(error, FetchError::Missing(_))),
             }
         }
-        2 * lacking > voters.len()
+        2 * missing > voters.len()
     }
 
     /// Returns a blob's size, from the first source that has it.

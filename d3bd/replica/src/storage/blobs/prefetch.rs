@@ -2,7 +2,7 @@
 //! [`Prefetcher::has_forgotten`] reports dropped files, so that the caller can rescan. Until a file is local, requests
 //! for it are streamed from a peer.
 //!
-//! A file that [the cluster does not have](Fetcher::majority_lacks) must not keep a new replica from being promoted.
+//! A file that [the cluster does not have](Fetcher::is_missing_on_majority) must not keep a new replica from being promoted.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -88,7 +88,7 @@ impl Prefetcher {
             let result = Box::pin(fetcher.secure(file, &sources())).await;
             let may_be_lost = matches!(result, Err(FetchError::Missing(_) | FetchError::Connection { .. }))
                 && lock(&queue).failures[&file.digest] + 1 >= ATTEMPTS_IF_LOST;
-            let is_lost = may_be_lost && Box::pin(fetcher.majority_lacks(file.digest, &voters())).await;
+            let is_lost = may_be_lost && Box::pin(fetcher.is_missing_on_majority(file.digest, &voters())).await;
             lock(&queue).finish(file.digest, result, is_lost)
         };
         self.runtime.spawn(Worker::new("prefetch").backoff(BACKOFF_MIN, BACKOFF_MAX).quiet().run(step));
@@ -141,6 +141,7 @@ impl PrefetchQueue {
         if self.lost.len() >= WAITING_MAX {
             self.lost.retain(|_, at| at.elapsed() < COOLDOWN);
         }
+        // A new entry may have reset the count while the voters were being asked.
         if is_lost && failures >= ATTEMPTS_IF_LOST && self.lost.len() < WAITING_MAX {
             tracing::warn!(%digest, recurring = true, "no replica has a media file; upload it again, unless it was deleted");
             self.lost.insert(digest, Instant::now());
