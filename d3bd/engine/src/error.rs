@@ -79,6 +79,17 @@ impl DatabaseError {
     pub(crate) fn corrupt(reason: impl Into<String>) -> DatabaseError {
         DatabaseError::Corrupt(reason.into().into())
     }
+
+    /// Counts an error that does not come from this machine as corruption, so that it fails only this database. `context` says
+    /// what could not be done.
+    pub(crate) fn blame_file(self, context: &str) -> DatabaseError {
+        match self {
+            DatabaseError::Failed(cause) if FailureKind::of(&cause) == FailureKind::Unexpected => {
+                DatabaseError::corrupt(format!("{context}: {cause}"))
+            }
+            error => error,
+        }
+    }
 }
 
 /// What is wrong with a database's file.

@@ -8,7 +8,7 @@ use super::{Engine, failed};
 use crate::catalogue;
 use crate::database::media;
 use crate::database::storage::watermarks::Watermark;
-use crate::error::{DatabaseError, FailureKind, Fatal, sqlite_failed};
+use crate::error::{DatabaseError, Fatal, sqlite_failed};
 
 /// Number of database IDs that a media scan reads per batch.
 const MEDIA_DATABASES: u32 = 64;
@@ -105,11 +105,10 @@ impl MediaScan {
             has_media = true;
             visit(reference);
         };
-        match opened.and_then(|(connection, _)| Ok(media::visit(&connection, &mut visit)?)) {
+        let visited = opened.and_then(|(connection, _)| Ok(media::visit(&connection, &mut visit)?));
+        match visited.map_err(|error| error.blame_file("its media files cannot be listed")) {
             // Only a fault of this machine may fail the scan of all databases.
-            Err(DatabaseError::Failed(error))
-                if path.exists() && FailureKind::of(&error) != FailureKind::Unexpected =>
-            {
+            Err(DatabaseError::Failed(error)) if path.exists() => {
                 return Err(sqlite_failed(error, engine.queued(), id));
             }
             Err(error) => {

@@ -27,7 +27,7 @@ use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::integrity::find_corruption;
 use crate::database::storage::watermarks::Watermarks;
 use crate::database::{self, State, media};
-use crate::error::{DatabaseError, FailureKind};
+use crate::error::DatabaseError;
 
 /// Bytes copied between calls to the [`Pace`] callback. Smaller in tests, whose databases are small.
 const STEP_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 1 << 20 };
@@ -108,13 +108,9 @@ impl DatabaseImage {
         if self.id == DatabaseId::catalogue() {
             blobs.extend(parked::blobs(&self.connection)?.into_iter().map(|blob| (blob.digest, blob)));
         }
-        match media::visit(&self.connection, &mut |blob| _ = blobs.insert(blob.digest, blob)) {
-            Ok(()) => Ok(blobs.into_values().collect()),
-            Err(error) if FailureKind::of(&error) == FailureKind::Unexpected => {
-                Err(DatabaseError::corrupt(format!("its media files cannot be listed: {error}")))
-            }
-            Err(error) => Err(error.into()),
-        }
+        media::visit(&self.connection, &mut |blob| _ = blobs.insert(blob.digest, blob))
+            .map_err(|error| DatabaseError::from(error).blame_file("its media files cannot be listed"))?;
+        Ok(blobs.into_values().collect())
     }
 
     /// Hashes all rows. Slot and fingerprint only identify a history, so they cannot distinguish the states before and after a

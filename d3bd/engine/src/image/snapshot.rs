@@ -22,7 +22,7 @@ use rusqlite::Connection;
 use super::{DatabaseImage, Pace, edit_file, finish_file};
 use crate::catalogue;
 use crate::database::fingerprint::Fingerprint;
-use crate::error::{DatabaseError, FailureKind};
+use crate::error::DatabaseError;
 use crate::reader::catalogue::CatalogueReader;
 use crate::reader::pool::cancel_token::CancelToken;
 use crate::reader::pool::{Pool, timed_out};
@@ -61,12 +61,9 @@ impl Listed {
         Listed { id: DatabaseId::catalogue(), name: DatabaseName::catalogue() }
     }
 
-    /// Adds the name to a report of corruption. An error that does not come from this machine counts as one, so that it fails
-    /// only this database.
-    fn blame(&self, mut error: DatabaseError) -> DatabaseError {
-        if matches!(&error, DatabaseError::Failed(cause) if FailureKind::of(cause) == FailureKind::Unexpected) {
-            error = DatabaseError::corrupt(format!("it cannot be copied: {error}"));
-        }
+    /// Adds the name to a report of corruption.
+    fn blame(&self, error: DatabaseError) -> DatabaseError {
+        let mut error = error.blame_file("it cannot be copied");
         if let DatabaseError::Corrupt(corruption) = &mut error {
             corruption.reason = format!("database {} is corrupt on this replica: {corruption}", self.name);
         }
