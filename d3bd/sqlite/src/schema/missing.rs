@@ -75,8 +75,9 @@ pub fn unordered_indexes(connection: &Connection) -> rusqlite::Result<Vec<Unorde
     let tables: Vec<String> = connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
     let mut found = Vec::new();
     for table in tables {
-        let origins = ask::<String>(connection, "index_list", &table, 3)?;
-        for (name, origin) in ask::<String>(connection, "index_list", &table, 1)?.into_iter().zip(origins) {
+        let mut list = connection.prepare(&format!("PRAGMA main.index_list({})", quoted_name(&table)))?;
+        let indexes = list.query_map([], |row| Ok((row.get("name")?, row.get("origin")?)))?;
+        for (name, origin) in indexes.collect::<Result<Vec<(String, String)>, _>>()? {
             if !ask::<String>(connection, "index_xinfo", &name, 4)?.iter().all(|name| is_built_in(name)) {
                 found.push(UnorderedIndex { name, table: table.clone(), is_constraint: origin != "c" });
             }
