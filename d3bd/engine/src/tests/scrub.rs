@@ -152,36 +152,38 @@ fn user_caused_inconsistency_is_a_warning_not_corruption() {
     }
 }
 
-#[test]
-fn scrub_of_a_replaced_file_is_discarded() {
+/// Checks that a scrub of `shop` is discarded if `disturb` runs after its snapshot was taken, and that of `other` is not.
+#[track_caller]
+fn check_scrub_is_discarded(disturb: impl FnOnce(&mut Lab, d3b::DatabaseId)) -> Lab {
     let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
     let readers = lab.engine().readers();
     let snapshots = readers.comparisons.subscribe();
     for db in ["shop", "other"] {
         lab.one(DatabaseOperation::Compare.on(name(db)));
     }
-    let id = lab.id("shop");
-    let copy = lab.databases().join("copy.tmp");
-    readers.images.copy_database(id, Slot::ZERO, &copy, &mut |_| Ok(())).unwrap().unwrap();
-    crate::image::install::replace(&database::path(&lab.databases(), id), &copy).unwrap();
+    let shop = lab.id("shop");
+    disturb(&mut lab, shop);
     let pace = Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>;
     let scrubbed = Vec::from_iter(snapshots.try_iter().map(|pinned| readers.scrubber.scrub_pinned(pinned, &pace)));
     assert!(matches!(scrubbed[..], [Scrubbed::Skipped(_), Scrubbed::Intact { .. }]), "{scrubbed:?}");
+    lab
+}
+
+#[test]
+fn scrub_of_a_replaced_file_is_discarded() {
+    check_scrub_is_discarded(|lab, id| {
+        let copy = lab.databases().join("copy.tmp");
+        lab.engine().readers().images.copy_database(id, Slot::ZERO, &copy, &mut |_| Ok(())).unwrap().unwrap();
+        crate::image::install::replace(&database::path(&lab.databases(), id), &copy).unwrap();
+    });
 }
 
 #[test]
 fn corruption_discards_only_the_scrub_of_its_database() {
-    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let mut lab =
+        check_scrub_is_discarded(|lab, id| lab.engine().set_corrupt(id, "a page is corrupt".to_owned()).unwrap());
     let readers = lab.engine().readers();
-    let snapshots = readers.comparisons.subscribe();
-    for db in ["shop", "other"] {
-        lab.one(DatabaseOperation::Compare.on(name(db)));
-    }
-    let (shop, other) = (lab.id("shop"), lab.id("other"));
-    lab.engine().set_corrupt(shop, "a page is corrupt".to_owned()).unwrap();
-    let pace = Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>;
-    let scrubbed = Vec::from_iter(snapshots.try_iter().map(|pinned| readers.scrubber.scrub_pinned(pinned, &pace)));
-    assert!(matches!(scrubbed[..], [Scrubbed::Skipped(_), Scrubbed::Intact { .. }]), "{scrubbed:?}");
+    let other = lab.id("other");
     // Only a divergence discards a snapshot.
     assert_eq!(readers.pool.diverged_at(), None);
     lab.engine().set_corrupt(other, crate::Corruption::divergence("it differs".to_owned())).unwrap();
