@@ -16,8 +16,10 @@ use crate::script::{Expect, Request, Route};
 const DOCUMENTED_REFUSALS: &[&str] =
     &["the application's", "would choose the next rowid at random", "differs between replicas"];
 
-/// The R*Tree module's own SQL calls these. Plain SQLite lets a client's function replace them there, and d3b does not.
-const RTREE_FUNCTIONS: &[&str] = &["coalesce", "length", "zeroblob"];
+/// The SQL of the full-text and R*Tree modules calls these. Plain SQLite lets a client's function replace them there, and d3b
+/// does not.
+const MODULE_FUNCTIONS: &[&str] =
+    &["coalesce", "count", "hex", "length", "max", "substr", "sum", "total", "typeof", "zeroblob"];
 
 #[derive(Debug, Clone)]
 pub enum Reply {
@@ -194,10 +196,11 @@ impl Run<'_> {
 
     fn stream(&mut self, request: &Request, functions: &[String]) -> Checked {
         let session = self.database(&request.db).connect();
-        if functions.iter().any(|function| RTREE_FUNCTIONS.contains(&function.as_str())) {
-            let rtrees = session.run("SELECT 1 FROM sqlite_schema WHERE instr(sql, 'USING rtree')").unwrap_or_default();
-            let creates_one = request.statements.iter().any(|sql| sql.contains("USING rtree"));
-            self.database(&request.db).is_exact &= rtrees.is_empty() && !creates_one;
+        if functions.iter().any(|function| MODULE_FUNCTIONS.contains(&function.as_str())) {
+            let tables =
+                session.run("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage = 0").unwrap_or_default();
+            let creates_one = request.statements.iter().any(|sql| sql.contains("VIRTUAL TABLE"));
+            self.database(&request.db).is_exact &= tables.is_empty() && !creates_one;
         }
         functions.iter().for_each(|function| session.define(function));
         let mut stream = self.open_stream(request);
