@@ -113,6 +113,7 @@ impl ReadServices {
                 catalogue: catalogue.clone(),
                 progress: progress.clone(),
                 warnings: warnings.clone(),
+                detached: scrub::detached::Detached::default(),
             },
             comparisons: Comparisons::default(),
             watermarks: pool.watermarks.clone(),

@@ -38,7 +38,7 @@ mod revoked;
 mod rowids;
 mod scale;
 mod scripts;
-mod scrub;
+pub(crate) mod scrub;
 mod serials;
 mod shapes;
 mod sinks;

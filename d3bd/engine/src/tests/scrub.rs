@@ -7,7 +7,7 @@ use crate::database;
 use crate::reader::scrub::{ScrubPace, Scrubbed};
 
 /// Either reads at full speed or cancels immediately.
-struct FixedPace(bool);
+pub(crate) struct FixedPace(pub bool);
 
 impl ScrubPace for FixedPace {
     fn read(&self, _: u64) -> bool {

@@ -7,16 +7,20 @@
 //! table. Those are only warnings: the digest determines whether the disk is at fault.
 
 pub(crate) mod compare;
+pub(crate) mod detached;
 pub mod release;
 
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use d3b::{DatabaseId, Slot};
 use d3b_sqlite::connection::has_moved;
 use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::{checksum, metered, records};
-use rusqlite::ErrorCode;
+use rusqlite::{Connection, ErrorCode};
 
+use self::detached::Detached;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::integrity::{self, Cause, IntegrityWarnings};
 use crate::error::{CorruptionKind, DatabaseError};
@@ -26,6 +30,9 @@ use crate::reader::{CatalogueReader, CommitProgress, PinnedSnapshot, Pool, STEPS
 
 /// Error limit for `PRAGMA quick_check`.
 const FINDINGS_MAX: usize = 100;
+
+/// How long the check of a schema may make no progress.
+const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// Rate limiter for scrubbing.
 pub trait ScrubPace: Send + Sync {
@@ -62,6 +69,7 @@ pub struct Scrubber {
     pub(crate) catalogue: Arc<CatalogueReader>,
     pub(crate) progress: Arc<CommitProgress>,
     pub(crate) warnings: Arc<IntegrityWarnings>,
+    pub(crate) detached: Detached,
 }
 
 impl Scrubber {
@@ -98,7 +106,21 @@ impl Scrubber {
         let mut finding = None;
         let mut is_replaced = false;
         let verified = image.and_then(|mut image| {
-            let verified = verify(&mut image, pace, &mut finding);
+            let mut verified = verify(&mut image, pace, &mut finding);
+            // The stored bytes are intact, so whatever else SQLite finds is only a warning.
+            if verified.is_ok() && !self.detached.is_stuck() {
+                let checked;
+                let check = move || (check_schema(&mut image.connection), image);
+                (checked, image) = self.detached.run(&**pace, STALL_MAX, check).inspect_err(|error| {
+                    if error.kind() == io::ErrorKind::TimedOut {
+                        tracing::warn!(database = %id, "a schema check hangs; scrubs only verify stored bytes until it returns");
+                    }
+                })?;
+                match checked {
+                    Ok(found) => finding = found,
+                    Err(error) => verified = Err(error.into()),
+                }
+            }
             is_replaced = has_moved(&image.connection);
             verified
         });
@@ -123,7 +145,7 @@ impl Scrubber {
     }
 }
 
-/// Reads every page and row. `finding` receives the most serious finding of the integrity check.
+/// Reads every page and row. `finding` receives what the page check has found.
 fn verify(
     image: &mut DatabaseImage,
     pace: &Arc<dyn ScrubPace>,
@@ -142,10 +164,13 @@ fn verify(
         checksum::read_all_pages(connection)?;
     }
     let digest = digest(connection, &mut |bytes| pace.read(bytes))?;
-    // The stored bytes are intact, so whatever else SQLite finds is only a warning.
-    let pace = Arc::clone(pace);
+    Ok(Scrubbed::Intact { slot: state.slot, chain: state.fingerprint, digest })
+}
+
+/// Checks the rows against their constraints, and the virtual tables. Returns the most serious finding.
+fn check_schema(connection: &mut Connection) -> rusqlite::Result<Option<(Cause, String)>> {
     let check = format!("PRAGMA quick_check({FINDINGS_MAX})");
-    *finding = match metered::run(connection, move || !pace.read(0), |it| integrity::find(it, &check, |_| false)) {
+    Ok(match metered::run(connection, || false, |it| integrity::find(it, &check, |_| false)) {
         Ok(found) => found,
         Err(OperationError::Rejected(rejection)) => {
             Some((Cause::Unchecked, format!("the rows cannot be checked against the schema: {}", rejection.detail)))
@@ -153,7 +178,6 @@ fn verify(
         Err(OperationError::Failed(error)) if has_code(&error, ErrorCode::DatabaseCorrupt) => {
             Some((Cause::Contents, error.to_string()))
         }
-        Err(OperationError::Failed(error)) => return Err(error.into()),
-    };
-    Ok(Scrubbed::Intact { slot: state.slot, chain: state.fingerprint, digest })
+        Err(OperationError::Failed(error)) => return Err(error),
+    })
 }
