@@ -33,7 +33,7 @@ fn like(call: &FunctionCall<'_>) -> Result<(), CallError> {
     if call.arguments.len() == 3 {
         let Some(text) = call.text_to_nul(2) else { return Ok(()) };
         let mut at = 0;
-        escape = read(text, &mut at);
+        escape = Meter::default().read(text, &mut at);
         if text.is_empty() || at != text.len() {
             return Err(CallError::Invalid("ESCAPE expression must be a single character".to_owned()));
         }
@@ -74,7 +74,7 @@ pub(super) fn matches(
     let mut from = 0;
     loop {
         let before = at;
-        let wanted = read(pattern, &mut at);
+        let wanted = meter.read(pattern, &mut at);
         let fits = if wanted == 0 {
             if from == text.len() {
                 return Ok(true);
@@ -84,22 +84,22 @@ pub(super) fn matches(
             if at == pattern.len() {
                 return Ok(true);
             }
-            let next = next_byte(pattern, at, wildcards, escape);
+            let next = next_byte(pattern, at, wildcards, escape, &mut meter);
             let Some(found) = skip_to(text, from, next, &mut meter)? else { return Ok(false) };
             last = Some(Many { pattern: at, next, text: found });
             from = found;
             true
         } else if wanted == escape && wildcards.set != 0 {
-            let found = read(text, &mut from);
-            found != 0 && is_in_set(pattern, &mut at, found)
+            let found = meter.read(text, &mut from);
+            found != 0 && is_in_set(pattern, &mut at, found, &mut meter)
         } else if wanted == escape {
-            let literal = read(pattern, &mut at);
+            let literal = meter.read(pattern, &mut at);
             if literal == 0 {
                 return Ok(false);
             }
-            is_same(literal, read(text, &mut from), wildcards)
+            is_same(literal, meter.read(text, &mut from), wildcards)
         } else {
-            let found = read(text, &mut from);
+            let found = meter.read(text, &mut from);
             is_same(wanted, found, wildcards) || (wanted == one && found != 0)
         };
         meter.check(1 + (at - before) / 16)?;
@@ -108,7 +108,7 @@ pub(super) fn matches(
         }
         // Backtrack: extend the last wildcard's match by one character.
         let Some(last) = last.as_mut().filter(|last| last.text < text.len()) else { return Ok(false) };
-        read(text, &mut last.text);
+        meter.read(text, &mut last.text);
         let Some(found) = skip_to(text, last.text, last.next, &mut meter)? else { return Ok(false) };
         last.text = found;
         at = last.pattern;
@@ -117,8 +117,14 @@ pub(super) fn matches(
 }
 
 /// The byte, in lower and upper case, with which any match of the rest of the pattern must start.
-fn next_byte(pattern: Bytes<'_>, mut at: usize, wildcards: Wildcards, escape: u32) -> Option<(u8, u8)> {
-    let mut next = read(pattern, &mut at);
+fn next_byte(
+    pattern: Bytes<'_>,
+    mut at: usize,
+    wildcards: Wildcards,
+    escape: u32,
+    meter: &mut Meter,
+) -> Option<(u8, u8)> {
+    let mut next = meter.read(pattern, &mut at);
     if next == u32::from(wildcards.many) || next == u32::from(wildcards.one) {
         return None;
     }
@@ -126,7 +132,7 @@ fn next_byte(pattern: Bytes<'_>, mut at: usize, wildcards: Wildcards, escape: u3
         if wildcards.set != 0 {
             return None;
         }
-        next = read(pattern, &mut at);
+        next = meter.read(pattern, &mut at);
     }
     let next = u8::try_from(next).ok().filter(|next| next.is_ascii() && *next != 0)?;
     Some(if wildcards.ignores_case == 0 {
@@ -151,47 +157,51 @@ fn is_same(wanted: u32, found: u32, wildcards: Wildcards) -> bool {
 
 /// Whether a character is in the set that starts at `at`, just after its opening bracket. Advances `at` past the set.
 /// An unterminated set matches nothing.
-fn is_in_set(pattern: Bytes<'_>, at: &mut usize, wanted: u32) -> bool {
+fn is_in_set(pattern: Bytes<'_>, at: &mut usize, wanted: u32, meter: &mut Meter) -> bool {
     let mut seen = false;
     let mut inverted = false;
     let mut before = 0;
-    let mut next = read(pattern, at);
+    let mut next = meter.read(pattern, at);
     if next == u32::from(b'^') {
         inverted = true;
-        next = read(pattern, at);
+        next = meter.read(pattern, at);
     }
     if next == u32::from(b']') {
         seen = wanted == next;
-        next = read(pattern, at);
+        next = meter.read(pattern, at);
     }
     while next != 0 && next != u32::from(b']') {
         let is_range = next == u32::from(b'-') && before > 0 && pattern.get(*at).is_some_and(|next| *next != b']');
         if is_range {
-            next = read(pattern, at);
+            next = meter.read(pattern, at);
             seen |= (before..=next).contains(&wanted);
             before = 0;
         } else {
             seen |= wanted == next;
             before = next;
         }
-        next = read(pattern, at);
+        next = meter.read(pattern, at);
     }
     next != 0 && seen != inverted
 }
 
-/// Decodes the character at `at` and advances past it; returns 0 at the end. As in SQLite, a stray continuation byte is
-/// treated as a character.
-pub(super) fn read(text: Bytes<'_>, at: &mut usize) -> u32 {
-    let Some(first) = text.get(*at) else { return 0 };
-    *at += 1;
-    if *first < 0xc0 {
-        return u32::from(*first);
-    }
-    // The leading ones encode the length.
-    let mut character = u32::from(*first) & (0xff >> first.leading_ones());
-    while let Some(next) = text.get(*at).filter(|next| **next & 0xc0 == 0x80) {
-        character = (character << 6).wrapping_add(u32::from(*next & 0x3f));
+impl Meter {
+    /// Decodes the character at `at` and advances past it; returns 0 at the end. As in SQLite, a stray continuation byte is
+    /// treated as a character, and a character may have any number of them. A long one counts toward the next [`Meter::check`].
+    pub(super) fn read(&mut self, text: Bytes<'_>, at: &mut usize) -> u32 {
+        let Some(first) = text.get(*at) else { return 0 };
         *at += 1;
+        if *first < 0xc0 {
+            return u32::from(*first);
+        }
+        // The leading ones encode the length.
+        let mut character = u32::from(*first) & (0xff >> first.leading_ones());
+        let start = *at;
+        while let Some(next) = text.get(*at).filter(|next| **next & 0xc0 == 0x80) {
+            character = (character << 6).wrapping_add(u32::from(*next & 0x3f));
+            *at += 1;
+        }
+        self.iterations += (*at - start) as u64 / 4;
+        if character < 0x80 || character & 0xffff_f800 == 0xd800 { 0xfffd } else { character }
     }
-    if character < 0x80 || character & 0xffff_f800 == 0xd800 { 0xfffd } else { character }
 }

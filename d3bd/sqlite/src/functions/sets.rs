@@ -3,7 +3,6 @@
 
 use rusqlite::ffi;
 
-use super::pattern::read;
 use super::{Bytes, CallError, FunctionCall, Meter};
 
 /// Flags for the ends to trim, as used in SQLite's user data for `trim`, `ltrim` and `rtrim`.
@@ -24,25 +23,29 @@ fn trim(call: &FunctionCall<'_>) -> Result<(), CallError> {
     let Some(set) = set else { return Ok(()) };
     let mut meter = Meter::default();
     if ends & LEFT != 0 {
-        while let Some(length) = find(set, &mut meter, |character| text.starts_with(character))? {
+        while let Some(length) = find(set, &mut meter, |bytes, _| text.starts_with(bytes))? {
             text = &text[length..];
         }
     }
     if ends & RIGHT != 0 {
-        while let Some(length) = find(set, &mut meter, |character| text.ends_with(character))? {
+        while let Some(length) = find(set, &mut meter, |bytes, _| text.ends_with(bytes))? {
             text = &text[..text.len() - length];
         }
     }
     meter.report().map(|()| call.set_text(text))
 }
 
-/// Returns the length of the first character in `set` that satisfies `test`.
-fn find(mut set: Bytes<'_>, meter: &mut Meter, test: impl Fn(Bytes<'_>) -> bool) -> Result<Option<usize>, CallError> {
+/// Returns the length of the first character in `set` that satisfies `test`, which gets its bytes and its code point.
+fn find(
+    mut set: Bytes<'_>,
+    meter: &mut Meter,
+    test: impl Fn(Bytes<'_>, u32) -> bool,
+) -> Result<Option<usize>, CallError> {
     while !set.is_empty() {
         let mut length = 0;
-        read(set, &mut length);
+        let character = meter.read(set, &mut length);
         meter.check(1)?;
-        if test(&set[..length]) {
+        if test(&set[..length], character) {
             return Ok(Some(length));
         }
         set = &set[length..];
@@ -65,8 +68,8 @@ fn unhex(call: &FunctionCall<'_>) -> Result<(), CallError> {
             at += 2;
             continue;
         }
-        let character = read(text, &mut at);
-        if find(set, &mut meter, |allowed| read(allowed, &mut 0) == character)?.is_none() {
+        let character = meter.read(text, &mut at);
+        if find(set, &mut meter, |_, allowed| allowed == character)?.is_none() {
             return Ok(());
         }
     }
