@@ -264,6 +264,16 @@ fn statement_that_fails_to_compile_leaves_no_module_connected() {
 }
 
 #[test]
+fn arguments_of_a_module_declare_only_columns() {
+    play(
+        &mut shop(),
+        "CREATE VIRTUAL TABLE g USING geopoly(a, UNIQUE(a)) !> each argument of g must be one column
+         CREATE VIRTUAL TABLE g USING geopoly(a TEXT PRIMARY KEY)
+         SELECT (SELECT count(*) FROM g) + count(*) FROM pragma_index_list('g') => 0",
+    );
+}
+
+#[test]
 fn module_runs_no_foreign_key_action() {
     for (module, shadow) in [("fts5(a, b)", "docsize"), ("fts4(a, b)", "content"), ("rtree(id, a, b)", "rowid")] {
         let mut lab = shop();
