@@ -17,8 +17,6 @@
 struct sqlite3_context;
 struct sqlite3_value;
 struct sqlite3_vtab;
-struct Fts5ExtensionApi;
-struct Fts5Context;
 struct Fts5Tokenizer;
 struct Vdbe;
 
@@ -69,8 +67,7 @@ int d3b_tokenize_cjk(D3bTokenize*, struct Fts5Tokenizer*, void*, int, const char
 /* Guards for built-in SQL functions. They return zero, with a result or error set, if the function must not run. */
 typedef int D3bGuard(struct sqlite3_context*, int, struct sqlite3_value**);
 D3bGuard d3b_permit_local, d3b_permit_version, d3b_permit_source_id, d3b_permit_option_used, d3b_permit_option_get;
-D3bGuard d3b_charge_reads, d3b_charge_patch;
-int d3b_charge_snippet(const struct Fts5ExtensionApi*, struct Fts5Context*, struct sqlite3_context*);
+D3bGuard d3b_charge_reads;
 
 /* Charges a full-text query. Returns an SQLite result code. */
 int d3b_charge_search(int, struct sqlite3_value**);
@@ -85,11 +82,27 @@ void d3b_call(void);
 /* Charges bytes that were copied or compared. */
 void d3b_work(uint64_t bytes);
 /* Like d3b_work(), but returns zero if the operation must stop. */
-int d3b_spend(uint64_t bytes);
+int d3b_try_spend(uint64_t bytes);
 /* Charges a skipped overflow page. Returns zero if the thread must not block. */
 int d3b_walk(uint64_t bytes);
 /* The cost of passing one b-tree cell, in bytes of copying. */
 #define D3B_CELL_WORK 32
+/* The length at which error messages are cut, in bytes. */
+#define D3B_MESSAGE_MAX (32 * 1024)
+
+/* Makes the running statement fail with an error code before its next instruction. Defined by a patch. */
+static void d3bAbort(int rc);
+
+/* Charges a loop, which must return if the result is zero. Its statement then fails, whatever the loop returns. */
+static inline int d3b_spend(uint64_t bytes){
+  if( d3b_try_spend(bytes) ) return 1;
+  d3bAbort(9 /* SQLITE_INTERRUPT */);
+  return 0;
+}
+static inline void *d3bAllocated(void *allocation){
+  if( allocation==0 ) d3bAbort(7 /* SQLITE_NOMEM */);
+  return allocation;
+}
 
 /*
 ** The system's libm selects its code by CPU model. Functions whose results IEEE 754 does not define exactly come from

@@ -277,6 +277,11 @@ fn quick_read_gives_up_at_large_keys_and_long_rows() {
     for costly in ["SELECT id FROM large WHERE x = 1", "SELECT a.y, b.y FROM large AS a, large AS b"] {
         assert_eq!(query_non_blocking(&readers, costly, vec![]), None, "{costly}");
     }
+    let wide = format!("SELECT length(max({}))", ["?1"; 100].join(", "));
+    for (length, is_quick) in [(10, true), (16_000, false)] {
+        let rows = query_non_blocking(&readers, &wide, vec![Value::Text("a".repeat(length))]);
+        assert_eq!(rows.is_some(), is_quick, "{length}");
+    }
 }
 
 #[test]

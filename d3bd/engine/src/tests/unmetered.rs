@@ -348,6 +348,12 @@ fn upload_with_auto_vacuum_must_have_contiguous_roots() {
 }
 
 #[test]
+fn upload_may_have_a_virtual_table_that_cannot_be_opened() {
+    let schema = "CREATE VIRTUAL TABLE f USING fts5(x); DROP TABLE f_config; CREATE VIEW f_config AS SELECT 'version' AS k, 4 AS v";
+    assert_eq!(verdict(database_file(schema)), "accepted");
+}
+
+#[test]
 fn root_of_an_empty_index_must_be_an_index_page() {
     let mut bytes = database_file("PRAGMA page_size=4096; CREATE TABLE t(x); CREATE INDEX i ON t(x) WHERE x");
     bytes.copy_within(4096..8192, 8192);
@@ -534,6 +540,59 @@ fn work_within_one_step_is_charged() {
     play(&mut shop(), &script);
 }
 
+#[test]
+fn read_takes_no_step_that_a_write_could_not() {
+    play(
+        &mut shop(),
+        "CREATE VIRTUAL TABLE f USING fts5(x)
+         SELECT count(*) FROM f(printf('%.*c', 30000, 'a')) => 0
+         SELECT count(*) FROM f(printf('%.*c', 40000, 'a')) !> a single step",
+    );
+}
+
+#[test]
+fn options_of_a_module_are_bounded() {
+    let prefixes = |count| Vec::from_iter((1..=count).map(|length: u32| length.to_string())).join(",");
+    let script = format!(
+        "CREATE VIRTUAL TABLE f USING fts4(x, prefix='{}') !> error parsing prefix
+         CREATE VIRTUAL TABLE f USING fts4(x, prefix='{}')
+         CREATE VIRTUAL TABLE g USING fts5(x, tokenize='ascii tokenchars {}') !> longer than 16 KiB",
+        prefixes(65),
+        prefixes(64),
+        "a".repeat(17_000),
+    );
+    play(&mut shop(), &script);
+}
+
+/// The function stands for the places where SQLite ignores that an allocation has failed.
+#[test]
+fn refused_allocation_ends_its_statement() {
+    use rusqlite::ffi::{sqlite3_free, sqlite3_malloc};
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    let allocate = |call: &mut rusqlite::functions::Context<'_>| {
+        // SAFETY: SQLite frees what it has allocated, and ignores null.
+        unsafe { sqlite3_free(sqlite3_malloc(call.get(0)?)) };
+        Ok(1)
+    };
+    connection
+        .create_scalar_function("allocate", 1, rusqlite::functions::FunctionFlags::SQLITE_UTF8, allocate)
+        .unwrap();
+    let meter = d3b_sqlite::limits::Meter::read(d3b_sqlite::limits::ReadingClient::default(), || false);
+    let run = |bytes: i32| meter.context().run(|| connection.query_row("SELECT allocate(?)", [bytes], |_| Ok(()))).0;
+    assert!(d3b_sqlite::error::has_code(&run(1 << 30).unwrap_err(), rusqlite::ErrorCode::OutOfMemory));
+    assert_eq!(run(100_000), Ok(()));
+}
+
+#[test]
+fn connection_keeps_no_long_error_message() {
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    let long = "a".repeat(100_000);
+    for sql in [format!("SELECT {long}"), format!("SELECT json_extract(1, '{long}')")] {
+        let error = connection.query_row(&sql, [], |_| Ok(())).unwrap_err();
+        assert_eq!(d3b_sqlite::error::message(&error).unwrap().len(), 32 << 10);
+    }
+}
+
 /// Plain SQLite would run the module's function, whatever the client has declared.
 #[test]
 fn module_overloads_only_functions_of_the_server() {
@@ -576,6 +635,9 @@ fn length_of_a_schema_is_bounded() {
         results(&lab.one(sql("shop", &[&create(n)])));
     }
     assert!(rejected(&lab.one(sql("shop", &[&create(13)]))).detail.contains("4 MiB in total"));
+    // A file that was restored with a longer schema must be able to shrink.
+    assert!(crate::database::size::check_schema(6 << 20, 5 << 20).is_ok());
+    assert!(crate::database::size::check_schema(5 << 20, 6 << 20).is_err());
     assert!(verdict(database_file(&Vec::from_iter((0..14).map(create)).join(";"))).contains("4 MiB in total"));
 }
 

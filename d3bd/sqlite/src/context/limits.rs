@@ -237,10 +237,22 @@ struct Usage {
     added: u64,
     /// Bytes of pages that may have changed. A page that changes repeatedly is counted each time.
     changed: u64,
+    /// Whether one step of a read would cost more than a whole write may.
+    has_costly_step: bool,
 }
 
-const UNUSED: Usage =
-    Usage { scale: 1, memory: 0, small: 0, work: 0, work_max: u64::MAX, check_at: 0, written: 0, added: 0, changed: 0 };
+const UNUSED: Usage = Usage {
+    scale: 1,
+    memory: 0,
+    small: 0,
+    work: 0,
+    work_max: u64::MAX,
+    check_at: 0,
+    written: 0,
+    added: 0,
+    changed: 0,
+    has_costly_step: false,
+};
 
 /// Counts SQLite's work for one operation or read, and enforces its limits. See [`OperationContext::meter`].
 #[derive(Clone)]
@@ -349,6 +361,11 @@ impl Meter {
     fn after_work(&self, bytes: u64) -> Usage {
         let mut usage = self.usage.get();
         usage.work = usage.work.saturating_add(bytes);
+        // What is charged at once cannot be interrupted, so even a read may not exceed the limit of a write.
+        if self.owner == READS && bytes / BYTES_PER_STEP > self.limits.steps {
+            usage.has_costly_step = true;
+            usage.work_max = 0;
+        }
         if let Some(must_stop) = &self.must_stop
             && usage.work >= usage.check_at
         {
@@ -411,6 +428,11 @@ pub fn spend(bytes: u64) -> bool {
         usage.work < usage.work_max
     });
     may_continue.unwrap_or(true)
+}
+
+/// Whether the current read was interrupted because one step would cost more than a whole write may.
+pub fn has_costly_step() -> bool {
+    with_meter(|meter| meter.usage.get().has_costly_step).unwrap_or(false)
 }
 
 /// Like [`spend`], with the cost given in VDBE steps.

@@ -5,11 +5,8 @@ use std::ffi::c_int;
 
 use rusqlite::ffi;
 
-use super::{BYTES_PER_ITERATION, FunctionCall, charge};
+use super::{FunctionCall, charge};
 use crate::limits;
-
-/// Cost of comparing two JSON object keys, in bytes of copying.
-const BYTES_PER_KEYS: u64 = 64;
 
 impl FunctionCall<'_> {
     /// The length of an argument in bytes; 0 for numbers.
@@ -29,47 +26,12 @@ impl FunctionCall<'_> {
 
 export! {
     d3b_charge_reads -> c_int = charged(reads);
-    d3b_charge_patch -> c_int = charged(patch);
 }
 
 /// For functions that scan their first argument once per additional argument.
 fn reads(call: &FunctionCall<'_>) -> c_int {
     let length = if call.arguments.is_empty() { 0 } else { call.length(0) };
     call.charge(length.saturating_mul((call.arguments.len() as u64).saturating_sub(1).max(1)))
-}
-
-/// For `json_patch`, which looks up each key of the patch among the keys of the object.
-fn patch(call: &FunctionCall<'_>) -> c_int {
-    let keys = |index| match call.kind(index) {
-        ffi::SQLITE_TEXT => call.text(index).map_or(0, |text| memchr::memchr_iter(b':', text).count() as u64),
-        // In JSONB, a key and its value take at least three bytes.
-        _ => call.length(index) / 3,
-    };
-    let work = keys(0).saturating_mul(keys(1)).saturating_mul(BYTES_PER_KEYS);
-    call.charge(work.saturating_add(call.length(0) + call.length(1)))
-}
-
-/// For the FTS5 `snippet` function, which compares every pair of matches in a row.
-///
-/// # Safety
-///
-/// Must only be called by FTS5, with the arguments of an auxiliary function.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn d3b_charge_snippet(
-    api: *const ffi::Fts5ExtensionApi,
-    row: *mut ffi::Fts5Context,
-    context: *mut ffi::sqlite3_context,
-) -> c_int {
-    let mut matches = 0;
-    // SAFETY: guaranteed by the caller.
-    let code = unsafe { (*api).xInstCount.map_or(ffi::SQLITE_OK, |count| count(row, &mut matches)) };
-    limits::count_call();
-    if code != ffi::SQLITE_OK {
-        // The function will report the error itself.
-        return 1;
-    }
-    let matches = u64::try_from(matches).unwrap_or(0);
-    FunctionCall { context, arguments: &[] }.charge(matches.saturating_mul(matches).saturating_mul(BYTES_PER_ITERATION))
 }
 
 /// For full-text queries, which are charged by the square of their length. Returns a SQLite result code.
@@ -87,6 +49,6 @@ unsafe extern "C" fn d3b_charge_search(count: c_int, values: *mut *mut ffi::sqli
 
 /// For loops that may take more than linear time. Returns 1 if the loop may continue.
 #[unsafe(no_mangle)]
-extern "C" fn d3b_spend(bytes: u64) -> c_int {
+extern "C" fn d3b_try_spend(bytes: u64) -> c_int {
     c_int::from(limits::spend(bytes))
 }

@@ -138,7 +138,8 @@ fn work_within_a_call_is_counted() {
         .execute_batch(
             "CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200) SELECT
                  group_concat('x', '') AS x, group_concat('y', '') || 'x' AS set_x, group_concat('a', ' ') AS words,
-                 json_group_object(i, i) AS object, hex(randomblob(40000)) AS long FROM n;
+                 json_group_object(i, i) AS object, hex(randomblob(40000)) AS long,
+                 CAST(unhex('c2' || replace(group_concat('x', ''), 'x', '80')) AS TEXT) AS wide FROM n;
              CREATE VIRTUAL TABLE f USING fts5(x); INSERT INTO f SELECT words FROM t",
         )
         .unwrap();
@@ -146,13 +147,34 @@ fn work_within_a_call_is_counted() {
         ("SELECT trim(x, set_x) FROM t", 10_000),
         ("SELECT unhex(x, set_x) FROM t", 10_000),
         ("SELECT x LIKE '%' || substr(x, 1, 100) || 'z' FROM t", 3_000),
-        ("SELECT json_patch(object, object) FROM t", 40_000),
+        ("SELECT json_patch(object, object) FROM t", 15_000),
+        ("SELECT json_patch('{}', object) FROM t", 15_000),
+        ("SELECT json_extract(object, '$.\"\\n' || x || '\"') FROM t", 500),
+        ("SELECT trim(x, wide || 'x') FROM t", 2_000),
+        ("SELECT unhex(x, wide || 'x') FROM t", 2_000),
+        ("SELECT replace(x, 'x', wide) LIKE '%' || printf('%.20c', '_') || 'z' FROM t", 40_000),
         ("SELECT long || 'x' < long || 'y' FROM t", 1_000),
         ("SELECT count(*) FROM t, f WHERE f MATCH words", 2_000),
         ("SELECT snippet(f, 0, '', '', '', 10) FROM f WHERE f MATCH 'a'", 10_000),
     ] {
         let steps = steps_of(|| connection.query_row(sql, [], |_| Ok(())).unwrap());
         assert!(steps >= steps_min, "{sql}: {steps}");
+    }
+    connection.execute_batch("CREATE VIRTUAL TABLE old USING fts4(x); INSERT INTO old SELECT words FROM t").unwrap();
+    // Each pair of calls differs only in how often it visits the same data.
+    let ors = |count| vec!["a"; count].join(" OR ");
+    let near = |count| format!("NEAR({})", vec!["a"; count].join(" "));
+    for (sql, few, many) in [
+        ("SELECT bm25(f) FROM f(?)", ors(1), ors(40)),
+        ("SELECT rowid FROM f(?)", near(2), near(40)),
+        ("SELECT offsets(old) FROM old WHERE old MATCH ?", ors(1), ors(40)),
+        ("SELECT snippet(old) FROM old WHERE old MATCH ?", ors(1), ors(40)),
+        ("SELECT matchinfo(old, ?) FROM old WHERE old MATCH 'a'", "y".to_owned(), "y".repeat(400)),
+        ("SELECT path FROM json_tree('{\"' || ?1 || '\":1}', '$.\"' || ?1 || '\"')", "a".to_owned(), ".".repeat(400)),
+    ] {
+        let steps = |argument| steps_of(|| connection.query_row(sql, [argument], |_| Ok(())).unwrap());
+        let (few, many) = (steps(few), steps(many));
+        assert!(many > few + 1_500, "{sql}: {few} and {many}");
     }
     // The running time of these does not depend on the needle's length.
     for sql in ["SELECT instr(x, substr(x, 2) || 'z') FROM t", "SELECT replace(x, substr(x, 2) || 'z', '') FROM t"] {

@@ -15,7 +15,7 @@ const STATEMENTS_MAX: usize = 256;
 
 /// Opcodes that take constant time, or time proportional to a value's size.
 const INSTRUCTIONS: &str = "\
-    Add AddImm Affinity AggFinal And BeginSubrtn BitAnd BitNot BitOr Blob Cast Close CollSeq Column Compare Concat \
+    Add AddImm Affinity AggFinal And BeginSubrtn BitAnd BitNot BitOr Blob Cast Close CollSeq Column Concat \
     Copy DecrJumpZero DeferredSeek Delete Divide ElseEq EndCoroutine Eq Explain Filter FilterAdd FinishSeek Found Ge \
     Gosub Goto Gt Halt IdxDelete IdxGE IdxGT IdxInsert IdxLE IdxLT IdxRowid If IfEmpty IfNoHope IfNot IfNotZero \
     IfNullRow IfPos Init InitCoroutine Insert Int64 IntCopy Integer IsNull IsTrue IsType Jump Last Le Lt MakeRecord \
@@ -25,7 +25,10 @@ const INSTRUCTIONS: &str = "\
     SeekHit SeekLE SeekLT SeekRowid SeekScan Sequence ShiftLeft ShiftRight SoftNull Sort SorterData SorterInsert \
     SorterNext SorterOpen SorterSort String String8 Subtract Transaction Variable Yield ZeroOrNull";
 
-/// Functions with the same property.
+/// Maximum number of values that one `Compare` opcode may compare.
+const COMPARED_VALUES_MAX: i64 = 8;
+
+/// Functions with the same property. Further arguments are charged.
 const FUNCTIONS: &str = "abs avg count length lower max min round sum total typeof upper";
 
 /// The names and declared types of a result's columns.
@@ -92,6 +95,7 @@ pub(crate) fn analyse(connection: &Connection, sql: &str) -> rusqlite::Result<Pr
                 let called = instruction.get_ref(5)?.as_str_or_null()?.unwrap_or_default();
                 has_word(FUNCTIONS, called.split('(').next().unwrap_or_default())
             }
+            "Compare" => instruction.get::<_, i64>("p3")? <= COMPARED_VALUES_MAX,
             name => has_word(INSTRUCTIONS, name),
         };
         if !quick {

@@ -220,7 +220,7 @@ fn send_rows(
         let row = match (rows.next(), missing::check_comparisons()) {
             (Ok(Some(row)), Ok(())) => row,
             (Ok(None), Ok(())) => return Ok(()),
-            (Err(error), _) if is_interrupt(&error) => return Err(timed_out().into()),
+            (Err(error), _) if is_interrupt(&error) => return Err(failure(error, guard)),
             (_, Err(error)) | (Err(error), _) => return Err(failure(error, guard)),
         };
         begin.take().map_or(Ok(()), |begin| begin(row.as_ref(), sink))?;
@@ -254,7 +254,15 @@ fn send_columns(ResultColumns { names, types }: &ResultColumns, sink: &mut dyn R
 
 /// Converts a SQLite error from a read.
 pub fn failure(error: rusqlite::Error, guard: &Guard) -> OperationError {
-    if is_interrupt(&error) { timed_out().into() } else { guard.failure(error) }
+    if !is_interrupt(&error) {
+        return guard.failure(error);
+    }
+    if !limits::has_costly_step() {
+        return timed_out().into();
+    }
+    Rejection::new(Code::TooLarge, "a single step of the read exceeds the step limit")
+        .with_hint("shorten its full-text query, or the arguments of its functions")
+        .into()
 }
 
 fn is_interrupt(error: &rusqlite::Error) -> bool {
