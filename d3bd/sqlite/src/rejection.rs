@@ -48,7 +48,7 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
         E::AuthorizationForStatementDenied | E::Unknown if let Some(denial) = denial => denial,
         // These are denied outside the authorizer, and SQLite may discard their messages.
         E::AuthorizationForStatementDenied => Rejection::new(Code::StatementDenied, message).with_hint(
-            "look for a trigger or foreign key action on a shadow table, or a constraint that calls fts5_source_id()",
+            "look for a trigger or foreign key action on a shadow table, or a constraint that calls a denied function",
         ),
         E::ReadOnly if guard.read_only.get() => Rejection::new(Code::StatementDenied, message),
         // SQLite reports a type mismatch for a non-integer value in an INTEGER PRIMARY KEY.

@@ -67,7 +67,7 @@ int d3b_tokenize_cjk(D3bTokenize*, struct Fts5Tokenizer*, void*, int, const char
 /* Guards for built-in SQL functions. They return zero, with a result or error set, if the function must not run. */
 typedef int D3bGuard(struct sqlite3_context*, int, struct sqlite3_value**);
 D3bGuard d3b_permit_local, d3b_permit_version, d3b_permit_source_id, d3b_permit_option_used, d3b_permit_option_get;
-D3bGuard d3b_charge_reads;
+D3bGuard d3b_permit_never, d3b_charge_reads;
 
 /* Charges a full-text query. Returns an SQLite result code. */
 int d3b_charge_search(int, struct sqlite3_value**);

@@ -29,6 +29,7 @@ export! {
     d3b_random = uncharged(|call| call.set_integer(random::next().cast_signed()));
     d3b_randomblob = uncharged(|call| _ = call.report(random_blob(call)));
     d3b_permit_local -> c_int = uncharged(permit_local);
+    d3b_permit_never -> c_int = uncharged(|call| deny(call, "this function is not available"));
     d3b_permit_version -> c_int = uncharged(describe_build(0, |call| call.set_text(VERSION.as_bytes())));
     d3b_permit_source_id -> c_int = uncharged(describe_build(0, |call| call.set_text(SOURCE_ID.as_bytes())));
     d3b_permit_option_used -> c_int = uncharged(describe_build(1, option_used));
@@ -59,7 +60,12 @@ fn permit_local(call: &FunctionCall<'_>) -> c_int {
     if !vfs::is_entry() {
         return 1;
     }
-    call.fail("this function's result differs between replicas, so it cannot be used in a write");
+    deny(call, "this function's result differs between replicas, so it cannot be used in a write")
+}
+
+/// Fails a call as the authorizer would. Returns 0, so that the built-in does not proceed.
+fn deny(call: &FunctionCall<'_>, message: &str) -> c_int {
+    call.fail(message);
     // SAFETY: the context is valid during the call. ALTER TABLE discards the message, but keeps the code.
     unsafe { rusqlite::ffi::sqlite3_result_error_code(call.context, rusqlite::ffi::SQLITE_AUTH) };
     0

@@ -184,6 +184,15 @@ fn work_within_a_call_is_counted() {
 }
 
 #[test]
+fn unavailable_functions_fail_without_an_authorizer() {
+    let connection = Connection::open_in_memory().unwrap();
+    for call in ["fts3_tokenizer('simple')", "fts5_locale('en', 'x')", "sqlite_log(0, 'x')", "load_extension('x')"] {
+        let error = connection.query_row(&format!("SELECT {call}"), [], |_| Ok(())).unwrap_err().to_string();
+        assert!(error.contains("not available") || error.contains("not authorized"), "{call}: {error}");
+    }
+}
+
+#[test]
 fn instr_and_replace() {
     let connection = Connection::open_in_memory().unwrap();
     for (sql, expected) in [
