@@ -274,6 +274,16 @@ fn arguments_of_a_module_declare_only_columns() {
 }
 
 #[test]
+fn index_of_a_virtual_table_ends_with_its_connection() {
+    play(
+        &mut shop(),
+        "CREATE VIRTUAL TABLE f USING fts5(x) && CREATE VIRTUAL TABLE v USING fts5vocab(f, row)
+         DELETE FROM t && SELECT count(*) FROM v => 0
+         DELETE FROM t && SELECT count(*) FROM pragma_index_list('v') => 0",
+    );
+}
+
+#[test]
 fn module_runs_no_foreign_key_action() {
     for (module, shadow) in [("fts5(a, b)", "docsize"), ("fts4(a, b)", "content"), ("rtree(id, a, b)", "rowid")] {
         let mut lab = shop();
