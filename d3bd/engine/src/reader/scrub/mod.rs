@@ -105,23 +105,26 @@ impl Scrubber {
         let slot = image.as_ref().map_or(Slot::ZERO, DatabaseImage::slot);
         let mut finding = None;
         let mut is_replaced = false;
+        let checks_schema = !self.detached.is_stuck();
         let verified = image.and_then(|mut image| {
-            let mut verified = verify(&mut image, pace, &mut finding);
-            // The stored bytes are intact, so whatever else SQLite finds is only a warning.
-            if verified.is_ok() && !self.detached.is_stuck() {
-                let checked;
-                let check = move || (check_schema(&mut image.connection), image);
-                (checked, image) = self.detached.run(&**pace, STALL_MAX, check).inspect_err(|error| {
-                    if error.kind() == io::ErrorKind::TimedOut {
-                        tracing::warn!(database = %id, "a schema check hangs; scrubs only verify stored bytes until it returns");
-                    }
-                })?;
-                match checked {
-                    Ok(found) => finding = found,
-                    Err(error) => verified = Err(error.into()),
-                }
-            }
+            let verified = verify(&mut image, pace, &mut finding);
             is_replaced = has_moved(&image.connection);
+            if verified.is_err() || !checks_schema {
+                return verified;
+            }
+            // The stored bytes are intact, so whatever else SQLite finds is only a warning.
+            let check = move || (check_schema(&mut image.connection), has_moved(&image.connection));
+            finding = match self.detached.run(&**pace, STALL_MAX, check) {
+                Ok((found, has_moved)) => {
+                    is_replaced = has_moved;
+                    found?
+                }
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                    tracing::warn!(database = %id, "a schema check hangs; scrubs only verify stored bytes until it returns");
+                    Some((Cause::Unchecked, "the rows cannot be checked against the schema: it takes too long".to_owned()))
+                }
+                Err(error) => return Err(error.into()),
+            };
             verified
         });
         let scrubbed = match verified {
@@ -137,6 +140,9 @@ impl Scrubber {
         };
         if is_replaced || self.pool.distrusted(id).is_some() {
             return Scrubbed::Skipped("it was fenced or replaced during the scrub".to_owned());
+        }
+        if finding.is_none() && !checks_schema {
+            return scrubbed;
         }
         // The name comes from the catalogue. If that is unreadable, the next round retries.
         let name = finding.as_ref().and_then(|_| self.catalogue.name_of(id)).map(|name| name.to_string());
