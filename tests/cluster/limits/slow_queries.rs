@@ -1,6 +1,7 @@
 //! Slow statements must not block other work, and must honor timeouts.
 
 use std::io::Write as _;
+use std::time::{Duration, Instant};
 
 use d3b::Code;
 use d3b::api::{DatabaseList, LogPage};
@@ -90,6 +91,36 @@ fn client_disconnect_cancels_read() {
         drop(client);
         wait_until("the read is cancelled", || reads_running(replica) == 0);
     }
+}
+
+/// A transaction repeats its reads when its first write needs a newer snapshot.
+#[test]
+fn rollback_cancels_the_replay_of_a_transaction() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--steps-max", "100000000000"));
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    replica.run("shop", "INSERT INTO t VALUES(1)");
+    let opened: serde_json::Value = replica.post("/v1/db/shop/transactions", &json!({})).expect(201).json();
+    let id = opened["transaction"].as_str().unwrap();
+    let path = format!("/v1/db/shop/query?timeout=600s&transaction={id}");
+    replica.post(&path, &json!({ "sql": "SELECT count(*) FROM t, generate_series(1, x)" })).expect(200);
+    replica.run("shop", "UPDATE t SET x = 1 << 40");
+
+    let cpu_time = || d3b_tests::measure::cpu_time(&[replica.pid()]);
+    let before = cpu_time();
+    let body = json!({ "sql": "DELETE FROM t" }).to_string();
+    let mut client = connect(replica.address());
+    let head = format!("POST {path} HTTP/1.1\r\nHost: {}\r\nContent-Length: {}", replica.address(), body.len());
+    write!(client, "{head}\r\n\r\n{body}").expect("failed to send request");
+    wait_until("the replay runs", || cpu_time() > before + Duration::from_millis(300));
+    replica.delete(&format!("/v1/db/shop/transactions/{id}")).expect(204);
+    let mut last_change = (cpu_time(), Instant::now());
+    wait_until("the replica is idle", || {
+        if cpu_time() > last_change.0 + Duration::from_millis(50) {
+            last_change = (cpu_time(), Instant::now());
+        }
+        last_change.1.elapsed() > Duration::from_millis(500)
+    });
 }
 
 /// A write that takes several seconds and uses most of the per-write step limit.

@@ -85,7 +85,8 @@ struct Workspace {
     /// Cancelled when the transaction ends, which stops the request that is using it.
     ended: CancellationToken,
     _permit: Permit,
-    overlay_permit: Option<Permit>,
+    /// Shared with the work on a new overlay, which may outlive its request.
+    overlay_permit: Option<Arc<Permit>>,
     statement_memory: Option<Permit>,
     /// The memory size of the statements, in bytes.
     statement_bytes: u64,
@@ -434,7 +435,13 @@ impl Request {
                 overlay.set_limits(executor.writes.limits);
                 if let Some(earlier) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).cloned() {
                     let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
-                    let replay = move || overlay.take_over(earlier.began, earlier.steps, time_max).map(|()| overlay);
+                    let abandoned = CancellationToken::new().drop_guard();
+                    let interrupter = spawn_interrupter(abandoned.token().clone(), overlay.canceller());
+                    let permit = self.workspace.overlay_permit.clone();
+                    let replay = move || {
+                        let _running = (permit, interrupter);
+                        overlay.take_over(earlier.began, earlier.steps, time_max).map(|()| overlay)
+                    };
                     overlay = blocking(replay).await??;
                 }
                 if let Some(author) = self.workspace.options.author.clone().filter(|_| is_concurrent) {
@@ -460,7 +467,7 @@ impl Request {
         let Workspace { db, options, overlay_permit, .. } = &mut *self.workspace;
         if overlay_permit.is_none() {
             let deadline = deadline.min(Instant::now() + PERMIT_TIMEOUT);
-            *overlay_permit = Some(executor.overlay_permits.wait(&options.client, 1, deadline).await?);
+            *overlay_permit = Some(Arc::new(executor.overlay_permits.wait(&options.client, 1, deadline).await?));
         }
         loop {
             let reset_ended = executor.wal_reset_ended.notified();
@@ -480,7 +487,9 @@ impl Request {
         }
         let readers = executor.reads.readers.clone();
         let db = db.clone();
+        let permit = overlay_permit.clone();
         let open = move || {
+            let _permit = permit;
             let overlay = readers.overlays.begin(&db, foreign_keys, counters, execution);
             overlay.map(|overlay| overlay.after(&predecessors, PREDECESSORS_TIME_MAX))
         };
