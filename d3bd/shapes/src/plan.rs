@@ -27,6 +27,9 @@ use super::term::{Affinity, Coercion, Column, Relation, Type};
 /// Memory overhead per row, in bytes.
 const ROW_OVERHEAD: usize = 192;
 
+/// Maximum length of a shape's column names together, in bytes. They are sent in a header.
+const NAMES_BYTES_MAX: usize = 256 << 10;
+
 /// A shape that was validated against the table's definition at planning time.
 #[derive(Debug)]
 pub struct ShapePlan {
@@ -175,6 +178,10 @@ impl ShapePlan {
         let queryable = allow(&visible, &shape.queryable_columns)?;
         check_lists_key(&queryable, &shape.queryable_columns)?;
         let columns = choose(&queryable, &shape.columns)?;
+        if columns.iter().map(|column| column.name.len()).sum::<usize>() > NAMES_BYTES_MAX {
+            let detail = format!("the column names of a shape may have at most {} KiB", NAMES_BYTES_MAX >> 10);
+            return Err(Rejection::new(Code::TooLarge, detail).with_hint("select fewer columns").into());
+        }
 
         let checker = |usable| FilterChecker::new(&identity.definition, &table, &all, usable);
         let is_hiding = shape.grant.is_some() || queryable.len() < all.len();

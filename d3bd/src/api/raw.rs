@@ -110,7 +110,7 @@ async fn with_media(
                 operation(table.clone(), statement, MediaChange::Delete { file_id })
             };
             let response = ctx.services().writes.write(delete, options).await?;
-            Ok(write_response(Form::Legacy, &response, ctx.history(&table).await))
+            Ok(write_response(Form::Legacy, response, ctx.history(&table).await).await)
         }
         MediaRequest::Upload(_) => Err(bad_request("\"media_op\":\"upload\" requires a file")
             .with_hint("send multipart/form-data with the parts \"json\" and \"file\"")),
@@ -150,7 +150,7 @@ async fn upload(ctx: &mut RequestContext) -> Result<Response> {
         let media = MediaChange::Upload { file_id, blob, media_type: received.media_type };
         services.writes.write(operation(table.clone(), statement, media), options).await?
     };
-    Ok(write_response(Form::Legacy, &response, ctx.history(&table).await))
+    Ok(write_response(Form::Legacy, response, ctx.history(&table).await).await)
 }
 
 /// Finds the database that was uploaded under `file_id`, using local state. The original API treats databases as media

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::operation::StatementResult;
 use d3b::position::{History, Position};
 use d3b::{ApiError, Code, DatabaseName, Reason, RowSink, Statement};
 use futures_util::StreamExt as _;
@@ -61,7 +60,7 @@ impl Run {
                 end_line(form, &mut bytes);
                 Ok(with_position(streams::whole(form.content_type(), bytes, memory), history, slot))
             }
-            Executed::Write(write_result) => Ok(write_response(form, &write_result, history)),
+            Executed::Write(write_result) => Ok(write_response(form, write_result, history).await),
         }
     }
 
@@ -95,7 +94,7 @@ impl Run {
                 let bytes = sink.finish(read_counts(history.position(slot)));
                 return Ok(with_position(respond(form.content_type(), bytes), history, slot));
             }
-            Break(Executed::Write(write_result)) => return Ok(write_response(form, &write_result, history)),
+            Break(Executed::Write(write_result)) => return Ok(write_response(form, write_result, history).await),
         };
         let rest = futures_util::stream::unfold(Some((result, request_id)), move |state| async move {
             let (mut result, request_id) = state?;
@@ -163,13 +162,11 @@ pub(crate) fn end_line(form: Form, bytes: &mut Vec<u8>) {
     }
 }
 
-pub(crate) fn write_response(form: Form, write_result: &WriteResponse, history: History) -> Response {
-    let mut out = Vec::with_capacity(encode::INITIAL_CAPACITY);
-    let none = StatementResult::default();
-    let result = encode::results(&write_result.result).first().unwrap_or(&none);
-    encode::write_result(&mut out, result, form, Some(history.position(write_result.slot)));
+pub(crate) async fn write_response(form: Form, mut write_result: WriteResponse, history: History) -> Response {
+    let result = encode::take_results(&mut write_result.result).into_iter().next().unwrap_or_default();
+    let mut out = encode::result(result, form, Some(history.position(write_result.slot))).await;
     end_line(form, &mut out);
-    with_write_headers(respond(form.content_type(), out), write_result, history)
+    with_write_headers(respond(form.content_type(), out), &write_result, history)
 }
 
 /// Adds a write's position, and the idempotency key under which its outcome is stored.

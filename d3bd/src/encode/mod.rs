@@ -16,6 +16,8 @@ use d3b::json::{
 use d3b::operation::StatementResult;
 use d3b::position::Position;
 use d3b::{ApiError, OperationResult, ResultParts, Value, ValueRef};
+use d3b_replica::blocking;
+use tokio::sync::Semaphore;
 
 use self::dialect::Dialect;
 use self::hrana_protobuf::write_entry;
@@ -25,6 +27,9 @@ pub(crate) use sink::{BufferSink, StreamSink};
 
 /// Initial capacity of a result buffer. Most results fit.
 pub(crate) const INITIAL_CAPACITY: usize = 512;
+
+/// The size of the largest results that are encoded on an async thread, in bytes.
+const INLINE_BYTES_MAX: usize = 256 << 10;
 
 /// Whether rows are arrays or objects. Arrays preserve columns with duplicate names; in an object, the last one wins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize, schemars::JsonSchema)]
@@ -250,6 +255,11 @@ pub(crate) fn size_bound(value: &ValueRef<'_>) -> usize {
     }
 }
 
+/// Like [`size_bound`], for column names and types.
+fn columns_bound(names: &[String], types: &[String]) -> usize {
+    names.iter().chain(types).map(|text| 6 * text.len()).sum()
+}
+
 /// Writes `{"columns":[...],"types":[...]` and leaves the object open.
 fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String]) {
     out.extend_from_slice(b"{\"columns\":");
@@ -270,8 +280,44 @@ fn write_end(out: &mut Vec<u8>, end: RowCounts, integers: Integers) {
     }
 }
 
+/// Runs `encode`, which writes results of about `bytes`. Large ones are encoded off the async threads.
+async fn aside(bytes: usize, encode: impl FnOnce() -> Vec<u8> + Send + 'static) -> Vec<u8> {
+    // The output is only charged once it exists.
+    static LARGE_RESULTS: Semaphore = Semaphore::const_new(2);
+    if bytes <= INLINE_BYTES_MAX {
+        return encode();
+    }
+    let large = async {
+        let permit = LARGE_RESULTS.acquire().await;
+        blocking(move || (encode(), permit).0).await.expect("encoding does not panic")
+    };
+    Box::pin(large).await
+}
+
+/// The size of a result's values and names, in bytes. Some formats repeat the names in each row.
+fn result_bytes(result: &StatementResult) -> usize {
+    let names: usize = result.columns.iter().chain(&result.types).map(String::len).sum();
+    names * (1 + result.rows.len()) + result.rows.iter().flatten().map(|value| value.as_ref().size()).sum::<usize>()
+}
+
 /// Encodes a complete result.
-pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Form, slot: Option<Position>) {
+pub(crate) async fn result(result: StatementResult, form: Form, slot: Option<Position>) -> Vec<u8> {
+    aside(result_bytes(&result), move || {
+        let mut out = Vec::with_capacity(INITIAL_CAPACITY);
+        write_result(&mut out, &result, form, slot);
+        out
+    })
+    .await
+}
+
+/// Encodes the result of a statement without columns or changes.
+pub(crate) fn empty_result(form: Form) -> Vec<u8> {
+    let mut out = Vec::new();
+    write_result(&mut out, &StatementResult::default(), form, None);
+    out
+}
+
+fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Form, slot: Option<Position>) {
     let mut encoder = Encoder::new(form);
     encoder.columns(out, &result.columns, &result.types);
     for row in &result.rows {
@@ -282,32 +328,46 @@ pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Fo
     encoder.end(out, RowCounts { slot, rows_affected: result.rows_affected, last_insert_rowid, total_changes });
 }
 
-/// Returns the per-statement results of a write. Catalogue changes have none.
-pub(crate) fn results(outcome: &OperationResult) -> &[StatementResult] {
-    if let OperationResult::Results(results) = outcome { results } else { &[] }
+/// Takes the per-statement results of a write. Catalogue changes have none.
+pub(crate) fn take_results(outcome: &mut OperationResult) -> Vec<StatementResult> {
+    if let OperationResult::Results(results) = outcome { std::mem::take(results) } else { Vec::new() }
 }
 
-/// Writes the `results` field of a JSON object.
-pub(crate) fn write_results(out: &mut Vec<u8>, outcome: &OperationResult, form: Form) {
+/// Appends the `results` field of a JSON object to `out`.
+pub(crate) async fn with_results(mut out: Vec<u8>, results: Vec<StatementResult>, form: Form) -> Vec<u8> {
+    aside(results.iter().map(result_bytes).sum(), move || {
+        write_results(&mut out, &results, form);
+        out
+    })
+    .await
+}
+
+fn write_results(out: &mut Vec<u8>, results: &[StatementResult], form: Form) {
     out.extend_from_slice(b"\"results\":");
-    write_list(out, results(outcome), |out, result| write_result(out, result, form, None));
+    write_list(out, results, |out, result| write_result(out, result, form, None));
 }
 
 /// Encodes the response to a batch as one line of JSON.
-pub(crate) fn batch(outcome: &OperationResult, form: Form, slot: Position) -> Vec<u8> {
+pub(crate) async fn batch(results: Vec<StatementResult>, form: Form, slot: Position) -> Vec<u8> {
+    aside(results.iter().map(result_bytes).sum(), move || encode_batch(&results, form, slot)).await
+}
+
+fn encode_batch(results: &[StatementResult], form: Form, slot: Position) -> Vec<u8> {
     let mut out = vec![b'{'];
-    write_results(&mut out, outcome, form);
+    write_results(&mut out, results, form);
     out.extend_from_slice(format!(",\"slot\":{slot}}}\n").as_bytes());
     out
 }
 
-/// Encodes the response to a batch or a catalogue change.
+/// Encodes the response to a catalogue change, or the stored outcome of a batch, which is small.
 pub(crate) fn operation_result(outcome: &OperationResult, slot: Position) -> Vec<u8> {
-    let OperationResult::Catalogue { id, name, replaced } = outcome else {
-        return batch(outcome, Form::Json(Rows::Arrays, Integers::Numbers), slot);
-    };
-    let name = serde_json::json!(name);
-    format!("{{\"name\":{name},\"id\":\"{id}\",\"replaced\":{replaced},\"slot\":{slot}}}\n").into_bytes()
+    match outcome {
+        OperationResult::Results(results) => encode_batch(results, Form::Json(Rows::Arrays, Integers::Numbers), slot),
+        OperationResult::Catalogue { id, name, replaced } => {
+            let name = serde_json::json!(name);
+            format!("{{\"name\":{name},\"id\":\"{id}\",\"replaced\":{replaced},\"slot\":{slot}}}\n").into_bytes()
+        }
+    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use d3b::{ApiError, RowSink, SinkClosed, ValueRef};
 use tokio::sync::mpsc;
 
-use super::{Encoder, Form, INITIAL_CAPACITY, RowCounts, size_bound};
+use super::{Encoder, Form, INITIAL_CAPACITY, RowCounts, columns_bound, size_bound};
 use crate::server::memory::{Memory, held};
 
 /// Bytes buffered before a chunk is sent.
@@ -46,25 +46,29 @@ impl BufferSink {
         self.encoder.end(&mut self.out, end);
         (self.out, self.memory)
     }
-}
 
-impl RowSink for BufferSink {
-    fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
-        self.encoder.columns(&mut self.out, names, types);
-        Ok(())
-    }
-
-    fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
+    /// Reserves `bytes` for what `write` appends, and then charges its real size.
+    fn append(&mut self, bytes: usize, write: impl FnOnce(&mut Encoder, &mut Vec<u8>)) -> Result<(), SinkClosed> {
         let close = |error| {
             self.overflow.get_or_init(|| error);
             SinkClosed
         };
-        self.memory.grow(self.out.len() + values.iter().map(size_bound).sum::<usize>()).map_err(close)?;
-        self.encoder.row(&mut self.out, values);
+        self.memory.grow(self.out.len() + bytes).map_err(close)?;
+        write(&mut self.encoder, &mut self.out);
         if self.out.len() > self.bytes_max {
             return Err(close((self.too_large)()));
         }
         self.memory.grow(self.out.len()).map_err(close)
+    }
+}
+
+impl RowSink for BufferSink {
+    fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
+        self.append(columns_bound(names, types), |encoder, out| encoder.columns(out, names, types))
+    }
+
+    fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
+        self.append(values.iter().map(size_bound).sum(), |encoder, out| encoder.row(out, values))
     }
 
     fn restart(&mut self) -> bool {
@@ -108,9 +112,27 @@ impl StreamSink {
         outcome
     }
 
-    fn flush(&mut self, memory: Option<Memory>) -> Result<(), SinkClosed> {
+    /// Calls `write`, which appends about `bytes`, and sends the chunk if it is full.
+    fn append(&mut self, bytes: usize, write: impl FnOnce(&mut Encoder, &mut Vec<u8>)) -> Result<(), SinkClosed> {
+        if self.is_inline && self.out.len() + bytes >= CHUNK_BYTES {
+            return Err(SinkClosed);
+        }
+        let wait = |bytes| {
+            let wait = || self.runtime.block_on(self.memory.wait_for_more(bytes, Instant::now() + STALL_TIMEOUT));
+            (bytes > LARGE_ROW).then(wait).transpose().map_err(|_| SinkClosed)
+        };
+        let reserved = wait(bytes)?;
+        write(&mut self.encoder, &mut self.out);
+        if self.out.len() < CHUNK_BYTES {
+            return Ok(());
+        }
+        if self.is_inline {
+            return Err(SinkClosed);
+        }
+        // The estimate omits the keys of objects, and escapes in short strings.
+        let memory = (reserved, wait(self.out.len().saturating_sub(bytes))?);
         let out = std::mem::replace(&mut self.out, Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4));
-        let chunk = if let Some(memory) = memory { held(out, memory) } else { Bytes::from(out) };
+        let chunk = held(out, memory);
         // This blocks a reader thread, so a stalled client must not be allowed to hold it for long.
         self.runtime.block_on(self.chunks.send_timeout(chunk, STALL_TIMEOUT)).map_err(|_| SinkClosed)
     }
@@ -124,18 +146,15 @@ impl StreamSink {
 
 impl RowSink for StreamSink {
     fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
-        self.encoder.columns(&mut self.out, names, types);
-        Ok(())
+        let bytes = columns_bound(names, types);
+        if bytes > LARGE_ROW {
+            // The encoder may keep the names until the last row.
+            self.memory.grow(bytes).map_err(|_| SinkClosed)?;
+        }
+        self.append(bytes, |encoder, out| encoder.columns(out, names, types))
     }
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
-        let bytes: usize = values.iter().map(size_bound).sum();
-        if self.is_inline && self.out.len() + bytes >= CHUNK_BYTES {
-            return Err(SinkClosed);
-        }
-        let wait = || self.runtime.block_on(self.memory.wait_for_more(bytes, Instant::now() + STALL_TIMEOUT));
-        let memory = (bytes > LARGE_ROW).then(wait).transpose().map_err(|_| SinkClosed)?;
-        self.encoder.row(&mut self.out, values);
-        if self.out.len() >= CHUNK_BYTES && !self.is_inline { self.flush(memory) } else { Ok(()) }
+        self.append(values.iter().map(size_bound).sum(), |encoder, out| encoder.row(out, values))
     }
 }

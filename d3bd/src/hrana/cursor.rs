@@ -4,7 +4,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::{ApiError, DatabaseName, StatementResult};
+use d3b::{ApiError, DatabaseName};
 use d3b_replica::{Executed, Level};
 use futures_util::StreamExt as _;
 use warp::reply::Response;
@@ -45,12 +45,7 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
         stream.request = Some((key, request_digest(&[b"cursor", ctx.json.get().map_or(&[], |body| body)])));
     }
     let mut outcomes = Vec::new();
-    loop {
-        let must_run = |step: &Step| {
-            step.functions.is_some()
-                || !step.statement.as_ref().is_ok_and(|statement| stream.can_stream(&statement.sql))
-        };
-        let Some(last) = steps.iter().rposition(must_run).filter(|last| *last >= outcomes.len()) else { break };
+    while let Some(last) = last_to_run(&mut stream, &steps, outcomes.len()).await {
         // These steps may start a transaction, so re-check the remaining ones.
         outcomes = steps::resume(&mut stream, &steps[..=last], Encoding::Entries(dialect), outcomes).await;
     }
@@ -98,6 +93,18 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     let mut response = streams::response(futures_util::stream::iter([out.into()]).chain(rest).map(Ok));
     set_header(&mut response, "content-type", dialect.cursor_type());
     Ok(response)
+}
+
+/// Returns the last step from `first` on that cannot be streamed.
+async fn last_to_run(stream: &mut Stream, steps: &[Step], first: usize) -> Option<usize> {
+    for (at, step) in steps.iter().enumerate().skip(first).rev() {
+        stream.cooperate().await;
+        if step.functions.is_some() || !step.statement.as_ref().is_ok_and(|statement| stream.can_stream(&statement.sql))
+        {
+            return Some(at);
+        }
+    }
+    None
 }
 
 /// Takes a step's encoded entries. The outcome keeps its status for later conditions.
@@ -174,9 +181,9 @@ impl CursorReads {
             }
             Break(Executed::Read { sink, .. }) => sink.finish(RowCounts::default()).into(),
             // The statement looked like a read, but SQLite classified it as a write.
-            Break(Executed::Write(written)) => {
-                let none = StatementResult::default();
-                self.stream.encode(encode::results(&written.result).first().unwrap_or(&none), form).into()
+            Break(Executed::Write(mut written)) => {
+                let result = encode::take_results(&mut written.result).into_iter().next().unwrap_or_default();
+                self.stream.encode(result, form).await.into()
             }
         })
     }

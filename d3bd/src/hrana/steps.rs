@@ -7,7 +7,7 @@
 use d3b::functions::{Functions, MissingResults, Round};
 use d3b::session::{Flag, Setting};
 use d3b::sql::{StatementInfo, TransactionControl};
-use d3b::{ApiError, Code, Effect, Rejection, ResultParts, Statement, StatementResult};
+use d3b::{ApiError, Code, Effect, Rejection, ResultParts, Statement};
 
 use super::error::is_rejection;
 use super::protocol::{Condition, HranaBatch, Stmt, check_count};
@@ -245,8 +245,7 @@ async fn run_as_one_operation(
     let statements = steps[first..commit].iter().filter_map(|step| step.statement.as_ref().ok().cloned());
     let mut statements: Vec<Statement> = statements.collect();
     let form = |at: usize| encoding.form(at, steps[at].shown);
-    let empty =
-        |stream: &mut Stream, at: usize| HranaOutcome::Done(stream.encode(&StatementResult::default(), form(at)));
+    let empty = |stream: &mut Stream, at: usize| HranaOutcome::Done(stream.encode_empty(form(at)));
     let results: Result<Vec<Vec<u8>>> = match statements.len() {
         0 => Ok(Vec::new()),
         // A read needs no log entry.
@@ -254,9 +253,17 @@ async fn run_as_one_operation(
             let result = stream.run(statements.remove(0), None, form(first)).await.and_then(Round::complete);
             result.map(|result| vec![result]).map_err(|error| ApiError { statement: Some(0), ..error })
         }
-        _ => stream.write(statements, false).await.map(|results| {
-            results.iter().enumerate().map(|(at, result)| stream.encode(result, form(first + at))).collect()
-        }),
+        _ => {
+            async {
+                let mut encoded = Vec::new();
+                for result in stream.write(statements, false).await? {
+                    stream.cooperate().await;
+                    encoded.push(stream.encode(result, form(first + encoded.len())).await);
+                }
+                Ok(encoded)
+            }
+            .await
+        }
     };
     let error = match results {
         Ok(results) => {

@@ -459,10 +459,10 @@ impl Stream {
         }
         let result = match action {
             Action::Execute if !info.is_savepoint() => self.run_on_database(statement, functions, form).await,
-            Action::Reply(result) => Ok(Round::Complete(self.encode(&result, form))),
-            action => Box::pin(self.control(action, statement))
-                .await
-                .map(|()| Round::Complete(self.encode(&StatementResult::default(), form))),
+            Action::Reply(result) => Ok(Round::Complete(self.encode(result, form).await)),
+            action => {
+                Box::pin(self.control(action, statement)).await.map(|()| Round::Complete(self.encode_empty(form)))
+            }
         };
         self.state.session.follow_outcome(
             &info,
@@ -489,7 +489,10 @@ impl Stream {
         } else {
             return self.execute(statement, form).await.map(Round::Complete);
         };
-        Ok(result.map(|result| self.encode(&result, form)))
+        Ok(match result {
+            Round::Complete(result) => Round::Complete(self.encode(result, form).await),
+            Round::Incomplete(missing) => Round::Incomplete(missing),
+        })
     }
 
     /// Whether the statement reads counters set by earlier statements, such as `last_insert_rowid()`.
@@ -497,10 +500,13 @@ impl Stream {
         self.state.session.counters != Counters::default() && sql::asks_for_counters(sql)
     }
 
-    pub fn encode(&mut self, result: &StatementResult, form: Form) -> Vec<u8> {
-        let mut out = Vec::new();
-        encode::write_result(&mut out, result, form, None);
-        self.count(out)
+    pub async fn encode(&mut self, result: StatementResult, form: Form) -> Vec<u8> {
+        let encoded = encode::result(result, form, None).await;
+        self.count(encoded)
+    }
+
+    pub fn encode_empty(&mut self, form: Form) -> Vec<u8> {
+        self.count(encode::empty_result(form))
     }
 
     /// Charges an encoded result to the request's total.
@@ -546,7 +552,7 @@ impl Stream {
             Ok(Executed::Write(reply)) => {
                 self.bind(reply.slot);
                 let result = self.results(reply.result).into_iter().next().unwrap_or_default();
-                Ok(self.encode(&result, form))
+                Ok(self.encode(result, form).await)
             }
             Err(error) => Err(Box::pin(self.after_failure(overflow.get().cloned().unwrap_or(error))).await),
         }

@@ -207,6 +207,35 @@ fn descriptions_count_toward_the_size_of_results() {
 }
 
 #[test]
+fn column_names_count_toward_the_size_of_results() {
+    let cluster = start(1, &[]);
+    let replica = cluster.replica(1);
+    replica.run("shop", &format!("CREATE TABLE wide({})", "x".repeat(1 << 20)));
+    let select = |count| json!({ "sql": format!("SELECT {} FROM wide", vec!["*"; count].join(", ")) });
+    replica.post("/v1/db/shop/query", &select(1)).expect(200);
+    assert_ne!(replica.post("/v1/db/shop/query", &select(70)).status, 200);
+    replica.get("/v1/db/shop/shape?table=wide&offset=-1").expect_error(Code::TooLarge);
+}
+
+/// Such results are encoded on another thread.
+#[test]
+fn large_collected_results_arrive_whole() {
+    let cluster = start(1, &[]);
+    let replica = cluster.replica(1);
+    let insert = json!({ "sql": "INSERT INTO t VALUES(printf('%.*c', 300000, 'a')) RETURNING x" });
+    let execute = json!({ "type": "execute", "stmt": insert });
+    for (path, body) in [
+        ("query", insert.clone()),
+        ("batch", json!({ "statements": [insert] })),
+        ("batch?read_only=true", json!({ "statements": [{ "sql": "SELECT x FROM t LIMIT 1" }] })),
+        ("v3/pipeline", json!({ "requests": [execute] })),
+    ] {
+        let response = replica.post(&format!("/v1/db/shop/{path}"), &body).expect(200);
+        assert!(String::from_utf8_lossy(&response.body).contains(&"a".repeat(300_000)), "{path}");
+    }
+}
+
+#[test]
 fn errors_count_toward_the_size_of_results() {
     let cluster = start(1, &[]);
     let replica = cluster.replica(1);

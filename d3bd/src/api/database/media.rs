@@ -202,12 +202,12 @@ async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let received = multipart::receive(ctx, read_post).await?;
     let (file_id, statements) = received.json;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
-    let (write, history) = stored.write(&received.text, statements, ctx).await?;
+    let (mut write, history) = stored.write(&received.text, statements, ctx).await?;
     let mut body = serde_json::to_vec(&stored.info(history.position(write.slot))).expect("MediaInfo is serializable");
     // The results become the last member of that object.
     body.pop();
     body.push(b',');
-    encode::write_results(&mut body, &write.result, ctx.json_form());
+    let mut body = encode::with_results(body, encode::take_results(&mut write.result), ctx.json_form()).await;
     body.extend_from_slice(b"}\n");
     Ok(with_status(stored.respond(respond("application/json", body), &write, history), StatusCode::CREATED))
 }

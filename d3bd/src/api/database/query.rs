@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/query`, `/batch` and `/script`: SQL execution.
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
-use d3b::{Counters, DatabaseName, DatabaseOperation, Digest, OperationResult};
+use d3b::{Counters, DatabaseName, DatabaseOperation, Digest};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -93,7 +93,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
         let (results, slot) =
             ctx.services().queries.read_batch(db.clone(), batch.statements, ctx.read_options()).await?;
         let history = ctx.history(&db).await;
-        let out = encode::batch(&OperationResult::Results(results), ctx.json_form(), history.position(slot));
+        let out = encode::batch(results, ctx.json_form(), history.position(slot)).await;
         return Ok(with_position(respond("application/json", out), history, slot));
     }
     if ctx.options.level.is_some() {
@@ -101,9 +101,10 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
     }
     let name = db.clone();
     let options = ctx.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
-    let response = ctx.services().writes.write(batch.on(db.clone()), options).await?;
+    let mut response = ctx.services().writes.write(batch.on(db.clone()), options).await?;
     let history = ctx.history(&db).await;
-    let out = encode::batch(&response.result, ctx.json_form(), history.position(response.slot));
+    let results = encode::take_results(&mut response.result);
+    let out = encode::batch(results, ctx.json_form(), history.position(response.slot)).await;
     Ok(with_write_headers(respond("application/json", out), &response, history))
 }
 
@@ -129,13 +130,12 @@ pub(super) async fn run_script(
     let mut options = ctx.write_options(&db, &[b"script", db.as_str().as_bytes(), &digest.0])?;
     options.counters = counters;
     options.deadline = ctx.options.timeout.deadline_or(timeout(text.size()));
-    let response = ctx.services().writes.write(DatabaseOperation::Script(text).on(db.clone()), options).await?;
+    let mut response = ctx.services().writes.write(DatabaseOperation::Script(text).on(db.clone()), options).await?;
     let history = ctx.history(&db).await;
-    let summary = encode::results(&response.result).last();
-    let Counters { changes, total_changes, .. } = summary.map(|summary| summary.counters).unwrap_or_default();
+    let results = encode::take_results(&mut response.result);
+    let Counters { changes, total_changes, .. } = results.last().map(|summary| summary.counters).unwrap_or_default();
     let slot = history.position(response.slot);
-    let mut out = vec![b'{'];
-    encode::write_results(&mut out, &response.result, ctx.json_form());
+    let mut out = encode::with_results(vec![b'{'], results, ctx.json_form()).await;
     out.extend(format!(",\"changes\":{changes},\"total_changes\":{total_changes},\"slot\":{slot}}}\n").bytes());
     Ok(with_write_headers(respond("application/json", out), &response, history))
 }

@@ -114,8 +114,7 @@ pub(crate) async fn query(
         let remedy = error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
         ApiError { effect: Effect::RolledBack, ..error }.with_hint(format!("the transaction was rolled back{remedy}"))
     })?;
-    let mut out = Vec::new();
-    encode::write_result(&mut out, &result, form, None);
+    let mut out = encode::result(result, form, None).await;
     end_line(form, &mut out);
     Ok(respond(form.content_type(), out))
 }
