@@ -551,6 +551,18 @@ fn read_takes_no_step_that_a_write_could_not() {
 }
 
 #[test]
+fn planning_counts_its_steps() {
+    let mut connection = rusqlite::Connection::open_in_memory().unwrap();
+    connection.execute_batch("CREATE TABLE t(a); CREATE TABLE u(a)").unwrap();
+    let calls = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
+    let counter = std::sync::Arc::clone(&calls);
+    let count = move || counter.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == u64::MAX;
+    connection.progress_handler(1_000, Some(count)).unwrap();
+    connection.prepare(&format!("SELECT 1 FROM t, u WHERE {}", ["t.a = u.a"; 200].join(" AND "))).unwrap();
+    assert!(calls.load(std::sync::atomic::Ordering::Relaxed) >= 40, "each term is compared with all others");
+}
+
+#[test]
 fn options_of_a_module_are_bounded() {
     let prefixes = |count| Vec::from_iter((1..=count).map(|length: u32| length.to_string())).join(",");
     let script = format!(
@@ -618,6 +630,7 @@ fn names_of_schema_objects_are_bounded() {
         "CREATE INDEX {} ON t(x)",
         "CREATE TRIGGER {} AFTER INSERT ON t BEGIN SELECT 1; END",
         "ALTER TABLE t RENAME TO {}",
+        "CREATE TABLE u(x {})",
         "CREATE TABLE u(x COLLATE {})",
         "CREATE TABLE u(x REFERENCES {})",
     ] {
@@ -750,8 +763,9 @@ fn loading_a_schema_can_run_out_of_time() {
     fs::write(file.path(), database_file(&schema)).unwrap();
     for (limit, loads) in [(std::time::Duration::ZERO, false), (d3b_sqlite::limits::schema_load_max(), true)] {
         let connection = rusqlite::Connection::open(file.path()).unwrap();
-        let load = || connection.prepare("SELECT x FROM t0").is_ok();
-        assert_eq!(d3b_sqlite::time_slice::within_cpu_time(limit, load), loads);
+        let load = || connection.prepare("SELECT x FROM t0").map(drop);
+        assert_eq!(d3b_sqlite::time_slice::within_cpu_time(limit, load).is_ok(), loads);
+        assert_eq!(d3b_sqlite::time_slice::within_cpu_time(limit, || Ok(())).is_ok(), loads);
     }
 }
 

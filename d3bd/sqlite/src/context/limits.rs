@@ -628,7 +628,7 @@ extern "C" fn d3b_permit_temporary(bytes: u64) -> c_int {
 /// stack, in bytes. Returns 0 if the allocation must fail. That also ends work which never calls the progress handler, such as
 /// parsing.
 #[unsafe(no_mangle)]
-extern "C" fn d3b_permit_footprint(heap_change: i64, stack_bytes: usize) -> c_int {
+pub(crate) extern "C" fn d3b_permit_footprint(heap_change: i64, stack_bytes: usize) -> c_int {
     let fits = stack_bytes <= STACK_BYTES_MAX
         && time_slice::has_cpu_time()
         && with_meter(|meter| meter.claim_small(heap_change)).unwrap_or(true);

@@ -151,8 +151,17 @@ pub fn heartbeat() {
 }
 
 /// Runs `work`, and treats more than `limit` of CPU time like too large a [footprint](crate::limits).
-pub fn within_cpu_time<T>(limit: Duration, work: impl FnOnce() -> T) -> T {
+///
+/// # Errors
+///
+/// Fails if `work` does, or with `SQLITE_NOMEM` if it returns too late.
+pub fn within_cpu_time(limit: Duration, work: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
     let deadline = thread_cpu_time() + limit;
+    let work = || {
+        work()?;
+        let is_in_time = crate::limits::d3b_permit_footprint(0, 0) != 0;
+        if is_in_time { Ok(()) } else { Err(crate::error::sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)) }
+    };
     OperationContext { cpu_deadline: Some(&deadline), ..OperationContext::default() }.run(work).0
 }
 
