@@ -93,6 +93,11 @@ impl Form {
         matches!(self, Form::Lines(..)).then(|| format!("{{\"error\":{}}}\n", error.to_json()).into_bytes())
     }
 
+    /// Whether each row is an object, with the column names as keys.
+    fn repeats_names(self) -> bool {
+        matches!(self, Form::Json(Rows::Objects, _) | Form::Lines(Rows::Objects, _) | Form::Legacy)
+    }
+
     fn style(self) -> Style {
         match self {
             Form::Json(_, integers) | Form::Lines(_, integers) => Style { integers, non_json: NonJsonValues::Tagged },
@@ -129,7 +134,7 @@ impl Encoder {
 
     /// Writes everything that precedes the first row. Statements that return no rows have no columns.
     pub(crate) fn columns(&mut self, out: &mut Vec<u8>, names: &[String], types: &[String]) {
-        if matches!(self.form, Form::Json(Rows::Objects, _) | Form::Lines(Rows::Objects, _) | Form::Legacy) {
+        if self.form.repeats_names() {
             self.keys = ObjectKeys::new(names);
         }
         match self.form {
@@ -294,15 +299,16 @@ async fn aside(bytes: usize, encode: impl FnOnce() -> Vec<u8> + Send + 'static) 
     Box::pin(large).await
 }
 
-/// The size of a result's values and names, in bytes. Some formats repeat the names in each row.
-fn result_bytes(result: &StatementResult) -> usize {
+/// The size of a result's values and names, in bytes.
+fn result_bytes(result: &StatementResult, form: Form) -> usize {
     let names: usize = result.columns.iter().chain(&result.types).map(String::len).sum();
-    names * (1 + result.rows.len()) + result.rows.iter().flatten().map(|value| value.as_ref().size()).sum::<usize>()
+    let repeats = if form.repeats_names() { result.rows.len() } else { 0 };
+    names * (1 + repeats) + result.rows.iter().flatten().map(|value| value.as_ref().size()).sum::<usize>()
 }
 
 /// Encodes a complete result.
 pub(crate) async fn result(result: StatementResult, form: Form, slot: Option<Position>) -> Vec<u8> {
-    aside(result_bytes(&result), move || {
+    aside(result_bytes(&result, form), move || {
         let mut out = Vec::with_capacity(INITIAL_CAPACITY);
         write_result(&mut out, &result, form, slot);
         out
@@ -335,7 +341,7 @@ pub(crate) fn take_results(outcome: &mut OperationResult) -> Vec<StatementResult
 
 /// Appends the `results` field of a JSON object to `out`.
 pub(crate) async fn with_results(mut out: Vec<u8>, results: Vec<StatementResult>, form: Form) -> Vec<u8> {
-    aside(results.iter().map(result_bytes).sum(), move || {
+    aside(results.iter().map(|result| result_bytes(result, form)).sum(), move || {
         write_results(&mut out, &results, form);
         out
     })
@@ -349,7 +355,8 @@ fn write_results(out: &mut Vec<u8>, results: &[StatementResult], form: Form) {
 
 /// Encodes the response to a batch as one line of JSON.
 pub(crate) async fn batch(results: Vec<StatementResult>, form: Form, slot: Position) -> Vec<u8> {
-    aside(results.iter().map(result_bytes).sum(), move || encode_batch(&results, form, slot)).await
+    aside(results.iter().map(|result| result_bytes(result, form)).sum(), move || encode_batch(&results, form, slot))
+        .await
 }
 
 fn encode_batch(results: &[StatementResult], form: Form, slot: Position) -> Vec<u8> {
@@ -509,6 +516,21 @@ mod tests {
         assert_eq!(explained(&flag), Code::SqlError);
         while sink.row(&row).is_ok() {}
         assert_eq!(explained(&flag), Code::Overloaded);
+    }
+
+    #[tokio::test]
+    async fn streamed_names_are_charged_until_they_are_sent() {
+        let pool = d3b_replica::PermitPool::new("KiB of memory", 64 << 10);
+        for rows in [Rows::Arrays, Rows::Objects] {
+            let memory = crate::server::memory::Memory::new(&pool, d3b::Client::Host);
+            let (mut sink, mut chunks) = StreamSink::new(Form::Lines(rows, Integers::Numbers), memory);
+            let send = move || sink.columns(&["a".repeat(1 << 20)], &[]).and_then(|()| sink.row(&[ValueRef::Null]));
+            blocking(send).await.unwrap().unwrap();
+            let chunk = chunks.recv().await.unwrap();
+            assert!(pool.taken() >= 1 << 10, "{rows:?}");
+            drop(chunk);
+            assert_eq!(pool.taken(), 0);
+        }
     }
 
     #[test]

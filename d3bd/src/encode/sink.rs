@@ -147,11 +147,13 @@ impl StreamSink {
 impl RowSink for StreamSink {
     fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
         let bytes = columns_bound(names, types);
-        if bytes > LARGE_ROW {
-            // The encoder may keep the names until the last row.
-            self.memory.grow(bytes).map_err(|_| SinkClosed)?;
+        let write = |encoder: &mut Encoder, out: &mut Vec<u8>| encoder.columns(out, names, types);
+        if bytes <= LARGE_ROW || self.is_inline {
+            return self.append(bytes, write);
         }
-        self.append(bytes, |encoder, out| encoder.columns(out, names, types))
+        // The encoder may keep the names until the last row.
+        self.memory.grow(bytes).map_err(|_| SinkClosed)?;
+        self.append(0, write)
     }
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {

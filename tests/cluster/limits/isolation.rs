@@ -210,10 +210,11 @@ fn descriptions_count_toward_the_size_of_results() {
 fn column_names_count_toward_the_size_of_results() {
     let cluster = start(1, &[]);
     let replica = cluster.replica(1);
-    replica.run("shop", &format!("CREATE TABLE wide({})", "x".repeat(1 << 20)));
+    // Each character takes six bytes in JSON.
+    replica.run("shop", &format!("CREATE TABLE wide(\"{}\")", "\u{1}".repeat(1 << 20)));
     let select = |count| json!({ "sql": format!("SELECT {} FROM wide", vec!["*"; count].join(", ")) });
     replica.post("/v1/db/shop/query", &select(1)).expect(200);
-    assert_ne!(replica.post("/v1/db/shop/query", &select(70)).status, 200);
+    replica.post("/v1/db/shop/query", &select(12)).expect_error(Code::TooLarge);
     replica.get("/v1/db/shop/shape?table=wide&offset=-1").expect_error(Code::TooLarge);
 }
 
