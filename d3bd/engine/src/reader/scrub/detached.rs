@@ -32,15 +32,17 @@ impl Detached {
         !abandoned.is_empty()
     }
 
-    /// Returns the result of `work`. Interrupts and abandons it if `pace` cancels the scrub, or after `stall_max` without a
-    /// [heartbeat](TimeSlice::beats).
+    /// Returns the result of `work`. Interrupts and abandons it if `pace` cancels the scrub. Fails with `TimedOut` once it has used
+    /// `time_max` of CPU time, or after `stall_max` without a [heartbeat](TimeSlice::beats).
     pub fn run<T: Send + 'static>(
         &self,
         pace: &dyn ScrubPace,
+        time_max: Duration,
         stall_max: Duration,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         let slice = Arc::new(TimeSlice::default());
+        slice.limit_cpu(Some(time_max));
         let (sender, result) = channel();
         let own_slice = Arc::clone(&slice);
         let thread = thread::Builder::new().name("d3bd-check".to_owned()).stack_size(STACK_BYTES).spawn(move || {
@@ -51,6 +53,7 @@ impl Detached {
         let mut stalled = Duration::ZERO;
         while stalled < stall_max && pace.read(0) {
             match result.recv_timeout(POLL_INTERVAL) {
+                Ok(_) if slice.has_overrun() => return Err(io::ErrorKind::TimedOut.into()),
                 Ok(value) => return Ok(value),
                 Err(RecvTimeoutError::Disconnected) => {
                     return Err(io::Error::other("the check of its schema panicked"));
@@ -71,15 +74,28 @@ mod tests {
     use crate::tests::scrub::FixedPace;
 
     #[test]
+    fn slow_work_runs_out_of_time() {
+        let count = || {
+            let sql = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 100000) SELECT count(*) FROM n";
+            let mut connection = rusqlite::Connection::open_in_memory().unwrap();
+            d3b_sqlite::metered::run(&mut connection, || false, |it| it.query_row(sql, [], |_| Ok(()))).is_ok()
+        };
+        let run = |time_max| Detached::default().run(&FixedPace(true), time_max, Duration::MAX, count);
+        assert!(run(Duration::MAX).unwrap());
+        assert_eq!(run(Duration::ZERO).unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[test]
     fn work_that_does_not_return_is_abandoned() {
         for (may_continue, stall_max, kind) in
             [(true, POLL_INTERVAL, io::ErrorKind::TimedOut), (false, Duration::MAX, io::ErrorKind::Interrupted)]
         {
             let detached = Detached::default();
-            assert_eq!(detached.run(&FixedPace(true), Duration::MAX, || 7).unwrap(), 7);
+            assert_eq!(detached.run(&FixedPace(true), Duration::MAX, Duration::MAX, || 7).unwrap(), 7);
             assert!(!detached.is_stuck());
             let (release, released) = channel::<()>();
-            let error = detached.run(&FixedPace(may_continue), stall_max, move || released.recv()).unwrap_err();
+            let error =
+                detached.run(&FixedPace(may_continue), Duration::MAX, stall_max, move || released.recv()).unwrap_err();
             assert_eq!(error.kind(), kind);
             assert!(detached.is_stuck());
             drop(release);

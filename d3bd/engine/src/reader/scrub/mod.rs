@@ -34,6 +34,9 @@ const FINDINGS_MAX: usize = 100;
 /// How long the check of a schema may make no progress.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
+/// The CPU time for the check of a schema: this much, and a second for each MiB of the file.
+const CHECK_TIME_MIN: Duration = Duration::from_secs(10);
+
 /// Rate limiter for scrubbing.
 pub trait ScrubPace: Send + Sync {
     /// Called after another `bytes` have been read. May block; returning `false` cancels the scrub.
@@ -114,14 +117,16 @@ impl Scrubber {
             }
             // The stored bytes are intact, so whatever else SQLite finds is only a warning.
             let check = move || (check_schema(&mut image.connection), has_moved(&image.connection));
-            finding = match self.detached.run(&**pace, STALL_MAX, check) {
+            let mebibytes = self.pool.watermarks.path(id).metadata().map_or(0, |file| file.len() >> 20);
+            let time_max = CHECK_TIME_MIN + Duration::from_secs(mebibytes);
+            finding = match self.detached.run(&**pace, time_max, STALL_MAX, check) {
                 Ok((found, has_moved)) => {
                     is_replaced = has_moved;
                     found?
                 }
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                    tracing::warn!(database = %id, "a schema check hangs; scrubs only verify stored bytes until it returns");
-                    Some((Cause::Unchecked, "the rows cannot be checked against the schema: it takes too long".to_owned()))
+                    tracing::warn!(database = %id, is_stuck = self.detached.is_stuck(), "gave up checking rows against their schema");
+                    Some((Cause::Unchecked, "the rows cannot be checked against the schema: it needs too much memory or time".to_owned()))
                 }
                 Err(error) => return Err(error.into()),
             };
