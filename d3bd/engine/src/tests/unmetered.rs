@@ -553,13 +553,65 @@ fn read_takes_no_step_that_a_write_could_not() {
 #[test]
 fn planning_counts_its_steps() {
     let mut connection = rusqlite::Connection::open_in_memory().unwrap();
-    connection.execute_batch("CREATE TABLE t(a); CREATE TABLE u(a)").unwrap();
+    connection
+        .execute_batch("CREATE TABLE t(a, b UNIQUE); CREATE TABLE u(a, b REFERENCES t(b) ON DELETE CASCADE)")
+        .unwrap();
     let calls = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
     let counter = std::sync::Arc::clone(&calls);
     let count = move || counter.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == u64::MAX;
-    connection.progress_handler(1_000, Some(count)).unwrap();
-    connection.prepare(&format!("SELECT 1 FROM t, u WHERE {}", ["t.a = u.a"; 200].join(" AND "))).unwrap();
-    assert!(calls.load(std::sync::atomic::Ordering::Relaxed) >= 40, "each term is compared with all others");
+    connection.progress_handler(1, Some(count)).unwrap();
+    let steps = |sql: &str| {
+        calls.store(0, std::sync::atomic::Ordering::Relaxed);
+        connection.prepare(sql).unwrap();
+        calls.load(std::sync::atomic::Ordering::Relaxed)
+    };
+    let join = format!("SELECT 1 FROM t, u WHERE {}", ["t.a = u.a"; 200].join(" AND "));
+    assert!(steps(&join) >= 40_000, "each term is compared with all others");
+    // The schema caches what the first statement has built for the foreign key.
+    assert_eq!(steps("DELETE FROM t"), steps("DELETE FROM t"));
+}
+
+#[test]
+fn compiling_can_be_interrupted_at_every_step() {
+    let mut connection = rusqlite::Connection::open_in_memory().unwrap();
+    let schema = "CREATE TABLE p(a, b, c, UNIQUE(a, b)); CREATE INDEX e ON p(a + 1) WHERE b OR c;
+        CREATE TABLE k(a, b, FOREIGN KEY(a, b) REFERENCES p(a, b) ON UPDATE CASCADE ON DELETE CASCADE);
+        CREATE TRIGGER g AFTER UPDATE OF a, c ON p BEGIN DELETE FROM k WHERE a = old.a; END;
+        CREATE VIEW v AS SELECT a + 1 AS a FROM p UNION ALL VALUES(1); CREATE VIRTUAL TABLE f USING fts5(x)";
+    connection.execute_batch(schema).unwrap();
+    for sql in [
+        "SELECT a + 1 FROM p WHERE a + 1 = 2 AND iif(c, 1) ORDER BY 1",
+        "SELECT * FROM p RIGHT JOIN k ON p.a = k.a AND k.a = 5 WHERE k.b < 1 OR k.b = 1",
+        "SELECT sum(a) OVER w, rank() OVER w, a IN (1, 2, 3) FROM v WINDOW w AS (ORDER BY a)",
+        "SELECT * FROM v, f WHERE f MATCH a GROUP BY a HAVING a > 1",
+        "INSERT INTO p VALUES(1, 2, 3), (4, 5, 6) ON CONFLICT(b, a) DO UPDATE SET a = 7, c = 8 RETURNING *",
+        "DELETE FROM p WHERE a = 1 OR a = 2",
+        "CREATE TABLE w(a, b DEFAULT (1 + 1) UNIQUE, c UNIQUE, PRIMARY KEY(a, b)) WITHOUT ROWID",
+        "PRAGMA foreign_key_check",
+    ] {
+        let compiles = |steps: &u32| {
+            let mut left = 0..*steps;
+            connection.progress_handler(1, Some(move || left.next().is_none())).unwrap();
+            let Err(error) = connection.prepare(sql) else { return true };
+            // SQLite may replace the interrupt with an SQL error that follows from it.
+            let codes = [rusqlite::ErrorCode::OperationInterrupted, rusqlite::ErrorCode::Unknown];
+            assert!(codes.iter().any(|code| d3b_sqlite::error::has_code(&error, *code)), "{sql}: {steps}: {error}");
+            false
+        };
+        assert!((0..10_000).find(compiles).is_some_and(|steps| steps > 0), "{sql}");
+    }
+}
+
+#[test]
+fn only_a_list_of_values_may_have_any_length() {
+    let rows = ["(random())"; 10_001].join(", ");
+    let script = format!(
+        "INSERT INTO t(x) VALUES {rows}
+         INSERT INTO t(x) VALUES {} EXCEPT VALUES(NULL)
+         INSERT INTO t(x) VALUES {rows} EXCEPT VALUES(NULL) !> too many terms",
+        ["(random())"; 600].join(", "),
+    );
+    play(&mut shop(), &script);
 }
 
 #[test]
