@@ -5,6 +5,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use d3b::json::Shallow;
 use d3b::position::{Position, PositionOffset};
 use d3b::shape::{Shape, ShapeFilter, ShapeOffset, Subset, names};
 use d3b::{ClusterId, DatabaseName, Slot};
@@ -100,7 +101,7 @@ pub(super) struct ShapeRequest {
 #[serde(default, deny_unknown_fields)]
 struct SubsetBody {
     r#where: String,
-    params: BTreeMap<String, Value>,
+    params: BTreeMap<String, Shallow>,
     order_by: String,
     limit: Option<u32>,
     offset: u32,
@@ -201,7 +202,7 @@ impl SubsetBody {
             return Err(bad_request("invalid subset: where_expr and order_by_expr require the equivalent SQL")
                 .with_hint("also send where and order_by"));
         }
-        let argument = |(number, value): (String, Value)| match value {
+        let argument = |(number, Shallow(value))| match value {
             Value::String(text) => Ok((number, text)),
             Value::Number(_) | Value::Bool(_) => Ok((number, value.to_string())),
             _ => Err(bad_request(format!("invalid subset: parameter {number} must be a string, number or boolean"))

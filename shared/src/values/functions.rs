@@ -10,6 +10,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::ids::hex::hex_id;
+use crate::json::Shallow;
 use crate::{ApiError, Code, Value};
 
 /// The Hrana error code of an incomplete round. The error object also has the members of [`MissingResults`].
@@ -177,8 +178,8 @@ pub struct CallValue(pub Value);
 #[derive(Serialize, Deserialize)]
 struct Tagged {
     r#type: Kind,
-    #[serde(default, skip_serializing_if = "serde_json::Value::is_null")]
-    value: serde_json::Value,
+    #[serde(default, skip_serializing_if = "Shallow::is_null")]
+    value: Shallow,
     #[serde(skip_serializing_if = "Option::is_none")]
     base64: Option<String>,
 }
@@ -198,7 +199,7 @@ impl Serialize for CallValue {
         if !serializer.is_human_readable() {
             return self.0.serialize(serializer);
         }
-        let tagged = |r#type, value| Tagged { r#type, value, base64: None };
+        let tagged = |r#type, value| Tagged { r#type, value: Shallow(value), base64: None };
         let tagged = match &self.0 {
             Value::Null => tagged(Kind::Null, serde_json::Value::Null),
             Value::Integer(integer) => tagged(Kind::Integer, integer.to_string().into()),
@@ -218,7 +219,7 @@ impl<'de> Deserialize<'de> for CallValue {
         if !deserializer.is_human_readable() {
             return Value::deserialize(deserializer).map(CallValue);
         }
-        let Tagged { r#type, value, base64 } = Tagged::deserialize(deserializer)?;
+        let Tagged { r#type, value: Shallow(value), base64 } = Tagged::deserialize(deserializer)?;
         let value = match (r#type, value) {
             (Kind::Null, _) => Some(Value::Null),
             (Kind::Integer, serde_json::Value::String(text)) => {

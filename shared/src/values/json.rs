@@ -8,7 +8,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use crate::util::text::shortened;
@@ -388,6 +388,66 @@ impl ObjectKeys {
     }
 }
 
+/// A JSON value from a client, whose array or object is read as an empty one. A [`serde_json::Value`] can take more than a
+/// hundred times the memory of its text.
+#[derive(Debug, Default, PartialEq, serde::Serialize)]
+pub struct Shallow(pub serde_json::Value);
+
+impl Shallow {
+    /// Whether it is `null`.
+    pub fn is_null(&self) -> bool {
+        self.0.is_null()
+    }
+}
+
+impl<'de> Deserialize<'de> for Shallow {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Shallow, D::Error> {
+        deserializer.deserialize_any(ShallowVisitor).map(Shallow)
+    }
+}
+
+struct ShallowVisitor;
+
+impl<'de> Visitor<'de> for ShallowVisitor {
+    type Value = serde_json::Value;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(serde_json::Value::Null)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Self::Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Self::Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Self::Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Self::Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Self::Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, elements: A) -> Result<Self::Value, A::Error> {
+        IgnoredAny.visit_seq(elements).map(|_| serde_json::json!([]))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<Self::Value, A::Error> {
+        IgnoredAny.visit_map(members).map(|_| serde_json::json!({}))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -416,6 +476,12 @@ mod tests {
         };
         assert_eq!(write(Style::default()), tagged);
         assert_eq!(write(Style::LEGACY), legacy);
+    }
+
+    #[test]
+    fn shallow_value_keeps_only_scalars() {
+        let values: Vec<Shallow> = serde_json::from_str(r#"[null,true,-1,2,0.5,"a",[[1]],{"a":{}}]"#).unwrap();
+        assert_eq!(serde_json::to_string(&values).unwrap(), r#"[null,true,-1,2,0.5,"a",[],{}]"#);
     }
 
     #[test]
