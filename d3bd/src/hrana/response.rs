@@ -2,7 +2,6 @@
 
 use d3b::json::{self, write_list};
 use d3b_replica::Inspection;
-use serde_json::json;
 
 use super::protocol::tag_of;
 use super::steps::HranaOutcome;
@@ -43,12 +42,21 @@ impl HranaResponse {
                 out.push(b'}');
             }
             HranaResponse::Description(Inspection { parameters, columns, is_explain, is_readonly, .. }) => {
-                let params: Vec<_> = parameters.iter().map(|name| json!({"name": name})).collect();
-                let cols: Vec<_> = columns.iter().map(|(name, kind)| json!({"name": name, "decltype": kind})).collect();
-                let result =
-                    json!({"params": params, "cols": cols, "is_explain": is_explain, "is_readonly": is_readonly});
-                out.extend_from_slice(b"\"result\":");
-                json::write(out, &result);
+                out.extend_from_slice(b"\"result\":{\"params\":");
+                write_list(out, parameters, |out, name| {
+                    out.extend_from_slice(b"{\"name\":");
+                    json::write(out, name);
+                    out.push(b'}');
+                });
+                out.extend_from_slice(b",\"cols\":");
+                write_list(out, columns, |out, (name, kind)| {
+                    out.extend_from_slice(b"{\"name\":");
+                    json::write(out, name);
+                    out.extend_from_slice(b",\"decltype\":");
+                    json::write(out, kind);
+                    out.push(b'}');
+                });
+                out.extend(format!(",\"is_explain\":{is_explain},\"is_readonly\":{is_readonly}}}").bytes());
             }
             HranaResponse::Autocommit(is) => out.extend_from_slice(format!("\"is_autocommit\":{is}").as_bytes()),
         }
