@@ -24,7 +24,8 @@ const SEEN_MAX: usize = 1024;
 const CACHED_SQL_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum memory of a cached statement, in bytes. Views, triggers and generated columns can make a short one very large.
-const CACHED_MEMORY_MAX: i32 = 128 << 10;
+/// It is less than a large allocation, which would be charged only to the statement's first run.
+const CACHED_MEMORY_MAX: i32 = 64 << 10;
 
 /// Maximum number of parameters of a cached statement. Each takes memory, and `?250000` declares that many.
 const CACHED_PARAMETERS_MAX: usize = CACHED_SQL_BYTES_MAX / 2;
