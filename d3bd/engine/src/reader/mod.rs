@@ -113,7 +113,7 @@ impl ReadServices {
                 catalogue: catalogue.clone(),
                 progress: progress.clone(),
                 warnings: warnings.clone(),
-                detached: scrub::detached::Detached::default(),
+                detached: scrub::detached::Detached::new(directory.with_added_extension("checking")),
             },
             comparisons: Comparisons::default(),
             watermarks: pool.watermarks.clone(),

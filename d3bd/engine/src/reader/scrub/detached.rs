@@ -1,11 +1,13 @@
 //! Runs the part of a scrub that evaluates a user's schema on a thread of its own.
 //!
 //! No limit can interrupt a loop inside SQLite that is not charged. Such a call then costs one thread, while the scrubs of all
-//! databases and the replica's shutdown continue.
+//! databases and the replica's shutdown continue. A call that crashes the replica is not repeated after the restart.
 
+use std::fs::{self, File};
 use std::io;
+use std::path::PathBuf;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -18,18 +20,49 @@ use crate::STACK_BYTES;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The threads that were abandoned. Callers bound their number by checking [`Detached::is_stuck`].
-#[derive(Default)]
+/// Runs such work. Callers must check [`Detached::is_stuck`] first, which bounds the number of abandoned threads.
 pub(crate) struct Detached {
+    /// A file that exists while `running` is not 0.
+    marker: PathBuf,
+    running: Mutex<usize>,
+    /// Whether an earlier process has left the marker.
+    has_crashed: OnceLock<bool>,
     abandoned: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Detached {
-    /// Whether abandoned work is still running.
+    pub fn new(marker: PathBuf) -> Detached {
+        Detached { marker, running: Mutex::new(0), has_crashed: OnceLock::new(), abandoned: Mutex::default() }
+    }
+
+    /// Whether abandoned work is still running, or the previous process has ended during some work.
     pub fn is_stuck(&self) -> bool {
+        let has_crashed = self.has_crashed.get_or_init(|| {
+            let has_crashed = fs::remove_file(&self.marker).is_ok();
+            if has_crashed {
+                tracing::warn!(
+                    "the replica crashed during a scrub, so scrubs verify only stored bytes until it restarts"
+                );
+            }
+            has_crashed
+        });
         let mut abandoned = lock(&self.abandoned);
         abandoned.retain(|thread| !thread.is_finished());
-        !abandoned.is_empty()
+        *has_crashed || !abandoned.is_empty()
+    }
+
+    /// Keeps the marker until the result is dropped. Without it, for example on a full disk, the work runs anyway.
+    fn mark(&self) -> impl Drop {
+        let mut running = lock(&self.running);
+        *running += 1;
+        drop(File::create(&self.marker));
+        scopeguard::guard((), |()| {
+            let mut running = lock(&self.running);
+            *running -= 1;
+            if *running == 0 {
+                drop(fs::remove_file(&self.marker));
+            }
+        })
     }
 
     /// Returns the result of `work`. Interrupts and abandons it if `pace` cancels the scrub. Fails with `TimedOut` once it has used
@@ -41,6 +74,7 @@ impl Detached {
         stall_max: Duration,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
+        let _marker = self.mark();
         let slice = Arc::new(TimeSlice::default());
         slice.limit_cpu(Some(time_max));
         let (sender, result) = channel();
@@ -74,13 +108,30 @@ mod tests {
     use crate::tests::scrub::FixedPace;
 
     #[test]
+    fn crash_during_work_disables_it_until_the_next_start() {
+        let directory = tempfile::tempdir().unwrap();
+        let marker = directory.path().join("marker");
+        let start = || Detached::new(marker.clone());
+        let seen = marker.clone();
+        assert!(start().run(&FixedPace(true), Duration::MAX, Duration::MAX, move || seen.exists()).unwrap());
+        assert!(!start().is_stuck());
+        std::mem::forget(start().mark());
+        let restarted = start();
+        assert!(restarted.is_stuck() && restarted.is_stuck());
+        assert!(!start().is_stuck());
+    }
+
+    #[test]
     fn slow_work_runs_out_of_time() {
         let count = || {
             let sql = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 100000) SELECT count(*) FROM n";
             let mut connection = rusqlite::Connection::open_in_memory().unwrap();
             d3b_sqlite::metered::run(&mut connection, || false, |it| it.query_row(sql, [], |_| Ok(()))).is_ok()
         };
-        let run = |time_max| Detached::default().run(&FixedPace(true), time_max, Duration::MAX, count);
+        let directory = tempfile::tempdir().unwrap();
+        let run = |time_max| {
+            Detached::new(directory.path().join("marker")).run(&FixedPace(true), time_max, Duration::MAX, count)
+        };
         assert!(run(Duration::MAX).unwrap());
         assert_eq!(run(Duration::ZERO).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
@@ -90,7 +141,8 @@ mod tests {
         for (may_continue, stall_max, kind) in
             [(true, POLL_INTERVAL, io::ErrorKind::TimedOut), (false, Duration::MAX, io::ErrorKind::Interrupted)]
         {
-            let detached = Detached::default();
+            let directory = tempfile::tempdir().unwrap();
+            let detached = Detached::new(directory.path().join("marker"));
             assert_eq!(detached.run(&FixedPace(true), Duration::MAX, Duration::MAX, || 7).unwrap(), 7);
             assert!(!detached.is_stuck());
             let (release, released) = channel::<()>();
