@@ -520,7 +520,7 @@ mod tests {
 
     #[tokio::test]
     async fn streamed_names_are_charged_until_they_are_sent() {
-        let pool = d3b_replica::PermitPool::new("KiB of memory", 64 << 10);
+        let pool = d3b_replica::PermitPool::new("KiB of memory", 16 << 10);
         for rows in [Rows::Arrays, Rows::Objects] {
             let memory = crate::server::memory::Memory::new(&pool, d3b::Client::Host);
             let (mut sink, mut chunks) = StreamSink::new(Form::Lines(rows, Integers::Numbers), memory);

@@ -148,10 +148,10 @@ impl RowSink for StreamSink {
     fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
         let bytes = columns_bound(names, types);
         let write = |encoder: &mut Encoder, out: &mut Vec<u8>| encoder.columns(out, names, types);
-        if bytes <= LARGE_ROW || self.is_inline {
+        if bytes <= LARGE_ROW || self.is_inline || !self.encoder.form.repeats_names() {
             return self.append(bytes, write);
         }
-        // The encoder may keep the names until the last row.
+        // The encoder keeps the names until the last row.
         self.memory.grow(bytes).map_err(|_| SinkClosed)?;
         self.append(0, write)
     }
