@@ -47,22 +47,23 @@ impl Detached {
             has_crashed
         });
         let mut abandoned = lock(&self.abandoned);
-        abandoned.retain(|thread| !thread.is_finished());
+        abandoned.extract_if(.., |thread| thread.is_finished()).for_each(|_| self.unmark());
         *has_crashed || !abandoned.is_empty()
     }
 
-    /// Keeps the marker until the result is dropped. Without it, for example on a full disk, the work runs anyway.
-    fn mark(&self) -> impl Drop {
+    /// Without the marker, for example on a full disk, the work runs anyway.
+    fn mark(&self) {
         let mut running = lock(&self.running);
         *running += 1;
         drop(File::create(&self.marker));
-        scopeguard::guard((), |()| {
-            let mut running = lock(&self.running);
-            *running -= 1;
-            if *running == 0 {
-                drop(fs::remove_file(&self.marker));
-            }
-        })
+    }
+
+    fn unmark(&self) {
+        let mut running = lock(&self.running);
+        *running -= 1;
+        if *running == 0 {
+            drop(fs::remove_file(&self.marker));
+        }
     }
 
     /// Returns the result of `work`. Interrupts and abandons it if `pace` cancels the scrub. Fails with `TimedOut` once it has used
@@ -74,7 +75,8 @@ impl Detached {
         stall_max: Duration,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let _marker = self.mark();
+        self.mark();
+        let marked = scopeguard::guard((), |()| self.unmark());
         let slice = Arc::new(TimeSlice::default());
         slice.limit_cpu(Some(time_max));
         let (sender, result) = channel();
@@ -97,8 +99,13 @@ impl Detached {
             }
         }
         slice.end();
+        if stalled < stall_max {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        // It may still crash.
+        scopeguard::ScopeGuard::into_inner(marked);
         lock(&self.abandoned).push(thread);
-        Err(if stalled < stall_max { io::ErrorKind::Interrupted } else { io::ErrorKind::TimedOut }.into())
+        Err(io::ErrorKind::TimedOut.into())
     }
 }
 
@@ -115,7 +122,7 @@ mod tests {
         let seen = marker.clone();
         assert!(start().run(&FixedPace(true), Duration::MAX, Duration::MAX, move || seen.exists()).unwrap());
         assert!(!start().is_stuck());
-        std::mem::forget(start().mark());
+        start().mark();
         let restarted = start();
         assert!(restarted.is_stuck() && restarted.is_stuck());
         assert!(!start().is_stuck());
@@ -149,7 +156,7 @@ mod tests {
             let error =
                 detached.run(&FixedPace(may_continue), Duration::MAX, stall_max, move || released.recv()).unwrap_err();
             assert_eq!(error.kind(), kind);
-            assert!(detached.is_stuck());
+            assert_eq!([detached.is_stuck(), detached.marker.exists()], [may_continue; 2]);
             drop(release);
             assert!((0..100_000_000).any(|_| {
                 thread::yield_now();

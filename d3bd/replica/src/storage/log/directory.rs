@@ -105,6 +105,7 @@ fn refuse_foreign(path: &Path) -> Result<(), LogError> {
         "applying",
         "applying.new",
         "databases",
+        "databases.checking",
         "blobs",
         "spare",
         "sqlite",
