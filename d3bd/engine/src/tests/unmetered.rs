@@ -603,11 +603,12 @@ fn compiling_can_be_interrupted_at_every_step() {
 }
 
 #[test]
-fn only_a_list_of_values_may_have_any_length() {
+fn compound_of_values_is_bounded() {
     let rows = ["(random())"; 10_001].join(", ");
     let script = format!(
         "INSERT INTO t(x) VALUES {rows}
          INSERT INTO t(x) VALUES {} EXCEPT VALUES(NULL)
+         INSERT INTO t(x) VALUES (1), (2), {rows} !> too many terms
          INSERT INTO t(x) VALUES {rows} EXCEPT VALUES(NULL) !> too many terms",
         ["(random())"; 600].join(", "),
     );
