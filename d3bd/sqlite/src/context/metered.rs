@@ -16,6 +16,16 @@ use crate::{checksum, time_slice};
 #[derive(derive_more::Deref)]
 pub struct Metered<'c>(#[deref(forward)] &'c Connection);
 
+/// The size of the main database in bytes, including the pages that are only in its WAL. Limits grow with it.
+///
+/// # Errors
+///
+/// Fails if the database cannot be read.
+pub fn database_bytes(connection: &Connection) -> rusqlite::Result<u64> {
+    let number = |pragma| connection.query_row(pragma, [], |row| row.get::<_, u64>(0));
+    Ok(number("PRAGMA main.page_count")? * number("PRAGMA main.page_size")?)
+}
+
 /// Runs `work` under the default write limits, which grow with the size of the database. The same file therefore gets the
 /// same result on every replica, unless it is at the limit of its [footprint](limits). Replaces the connection's progress handler.
 ///
@@ -28,8 +38,7 @@ pub fn run<T>(
     is_cancelled: impl Fn() -> bool + 'static,
     work: impl FnOnce(&Metered<'_>) -> rusqlite::Result<T>,
 ) -> Result<T, OperationError> {
-    let number = |pragma| connection.query_row(pragma, [], |row| row.get::<_, u64>(0));
-    let database_bytes = number("PRAGMA main.page_count")? * number("PRAGMA main.page_size")?;
+    let database_bytes = database_bytes(connection)?;
     let must_stop: Rc<dyn Fn() -> bool> = Rc::new(move || time_slice::is_over() || is_cancelled());
     let is_exhausted = || {
         limits::pause_in_tests();

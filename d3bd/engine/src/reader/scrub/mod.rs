@@ -116,8 +116,7 @@ impl Scrubber {
                 return verified;
             }
             // The stored bytes are intact, so whatever else SQLite finds is only a warning.
-            let number = |pragma| image.connection.query_row(pragma, [], |row| row.get::<_, u64>(0));
-            let mebibytes = (number("PRAGMA page_count")? * number("PRAGMA page_size")?) >> 20;
+            let mebibytes = metered::database_bytes(&image.connection)? >> 20;
             let time_max = CHECK_TIME_MIN + Duration::from_secs(mebibytes);
             let check = move || (check_schema(&mut image.connection), has_moved(&image.connection));
             finding = match self.detached.run(&**pace, time_max, STALL_MAX, check) {
