@@ -299,16 +299,19 @@ async fn aside(bytes: usize, encode: impl FnOnce() -> Vec<u8> + Send + 'static) 
     Box::pin(large).await
 }
 
-/// The size of a result's values and names, in bytes.
-fn result_bytes(result: &StatementResult, form: Form) -> usize {
-    let names: usize = result.columns.iter().chain(&result.types).map(String::len).sum();
-    let repeats = if form.repeats_names() { result.rows.len() } else { 0 };
-    names * (1 + repeats) + result.rows.iter().flatten().map(|value| value.as_ref().size()).sum::<usize>()
+/// The size of the results' values and names, in bytes.
+fn results_bytes(results: &[StatementResult], form: Form) -> usize {
+    let bytes = |result: &StatementResult| {
+        let names: usize = result.columns.iter().chain(&result.types).map(String::len).sum();
+        let repeats = if form.repeats_names() { result.rows.len() } else { 0 };
+        names * (1 + repeats) + result.rows.iter().flatten().map(|value| value.as_ref().size()).sum::<usize>()
+    };
+    results.iter().map(bytes).sum()
 }
 
 /// Encodes a complete result.
 pub(crate) async fn result(result: StatementResult, form: Form, slot: Option<Position>) -> Vec<u8> {
-    aside(result_bytes(&result, form), move || {
+    aside(results_bytes(std::slice::from_ref(&result), form), move || {
         let mut out = Vec::with_capacity(INITIAL_CAPACITY);
         write_result(&mut out, &result, form, slot);
         out
@@ -341,7 +344,7 @@ pub(crate) fn take_results(outcome: &mut OperationResult) -> Vec<StatementResult
 
 /// Appends the `results` field of a JSON object to `out`.
 pub(crate) async fn with_results(mut out: Vec<u8>, results: Vec<StatementResult>, form: Form) -> Vec<u8> {
-    aside(results.iter().map(|result| result_bytes(result, form)).sum(), move || {
+    aside(results_bytes(&results, form), move || {
         write_results(&mut out, &results, form);
         out
     })
@@ -355,8 +358,7 @@ fn write_results(out: &mut Vec<u8>, results: &[StatementResult], form: Form) {
 
 /// Encodes the response to a batch as one line of JSON.
 pub(crate) async fn batch(results: Vec<StatementResult>, form: Form, slot: Position) -> Vec<u8> {
-    aside(results.iter().map(|result| result_bytes(result, form)).sum(), move || encode_batch(&results, form, slot))
-        .await
+    aside(results_bytes(&results, form), move || encode_batch(&results, form, slot)).await
 }
 
 fn encode_batch(results: &[StatementResult], form: Form, slot: Position) -> Vec<u8> {
