@@ -105,14 +105,6 @@ pub enum Round<T> {
 }
 
 impl<T> Round<T> {
-    /// Converts the result.
-    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Round<U> {
-        match self {
-            Round::Complete(result) => Round::Complete(convert(result)),
-            Round::Incomplete(missing) => Round::Incomplete(missing),
-        }
-    }
-
     /// Returns the result of a statement that has declared no functions.
     ///
     /// # Errors
