@@ -161,6 +161,9 @@ impl Run<'_> {
                         found.sort_by_cached_key(Value::to_string);
                         expected.sort_by_cached_key(Value::to_string);
                     }
+                    if request.statements.iter().any(|sql| sql.starts_with("EXPLAIN QUERY PLAN")) {
+                        found.iter_mut().chain(&mut expected).for_each(remove_plan_ids);
+                    }
                     Oracle::Model.compare("a result differs", what, &found, &expected)?;
                 }
                 self.count("results: same rows");
@@ -240,6 +243,13 @@ impl Run<'_> {
         reader.close(&self.system);
         holder.close(&self.system);
         Ok(())
+    }
+}
+
+/// The IDs in a query plan are addresses of instructions, and d3b adds some to hide its own tables.
+fn remove_plan_ids(row: &mut Value) {
+    if let [Value::Number(_), Value::Number(_), Value::Number(_), detail @ Value::String(_)] = elements(row) {
+        *row = detail.clone();
     }
 }
 
