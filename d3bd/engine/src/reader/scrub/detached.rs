@@ -20,7 +20,17 @@ use crate::STACK_BYTES;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs such work. Callers must check [`Detached::is_stuck`] first, which bounds the number of abandoned threads.
+/// How work has ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Ended<T> {
+    InTime(T),
+    /// It was interrupted at its limit on CPU time or memory.
+    Late(T),
+    /// It has made no progress for too long, and may still be running.
+    Abandoned,
+}
+
+/// Runs such work. Callers must check [`Detached::is_available`] first, which bounds the number of abandoned threads.
 pub(crate) struct Detached {
     /// A file that exists while `running` is not 0.
     marker: PathBuf,
@@ -35,9 +45,14 @@ impl Detached {
         Detached { marker, running: Mutex::new(0), has_crashed: OnceLock::new(), abandoned: Mutex::default() }
     }
 
-    /// Whether abandoned work is still running, or the previous process has ended during some work.
-    pub fn is_stuck(&self) -> bool {
-        let has_crashed = self.has_crashed.get_or_init(|| {
+    /// Whether new work may start.
+    pub fn is_available(&self) -> bool {
+        !self.has_crashed() && !self.has_abandoned_work()
+    }
+
+    /// Whether the previous process has ended during some work.
+    fn has_crashed(&self) -> bool {
+        *self.has_crashed.get_or_init(|| {
             let has_crashed = fs::remove_file(&self.marker).is_ok();
             if has_crashed {
                 tracing::warn!(
@@ -45,10 +60,13 @@ impl Detached {
                 );
             }
             has_crashed
-        });
+        })
+    }
+
+    fn has_abandoned_work(&self) -> bool {
         let mut abandoned = lock(&self.abandoned);
         abandoned.extract_if(.., |thread| thread.is_finished()).for_each(|_| self.unmark());
-        *has_crashed || !abandoned.is_empty()
+        !abandoned.is_empty()
     }
 
     /// Without the marker, for example on a full disk, the work runs anyway.
@@ -66,15 +84,15 @@ impl Detached {
         }
     }
 
-    /// Returns the result of `work`. Interrupts and abandons it if `pace` cancels the scrub. Fails with `TimedOut` once it has used
-    /// `time_max` of CPU time, or after `stall_max` without a [heartbeat](TimeSlice::beats).
+    /// Runs `work` for at most `time_max` of CPU time, and abandons it after `stall_max` without a [heartbeat](TimeSlice::beats).
+    /// Fails with `Interrupted` if `pace` cancels the scrub.
     pub fn run<T: Send + 'static>(
         &self,
         pace: &dyn ScrubPace,
         time_max: Duration,
         stall_max: Duration,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> io::Result<T> {
+    ) -> io::Result<Ended<T>> {
         self.mark();
         let marked = scopeguard::guard((), |()| self.unmark());
         let slice = Arc::new(TimeSlice::default());
@@ -89,8 +107,8 @@ impl Detached {
         let mut stalled = Duration::ZERO;
         while stalled < stall_max && pace.read(0) {
             match result.recv_timeout(POLL_INTERVAL) {
-                Ok(_) if slice.has_overrun() => return Err(io::ErrorKind::TimedOut.into()),
-                Ok(value) => return Ok(value),
+                Ok(value) if slice.has_overrun() => return Ok(Ended::Late(value)),
+                Ok(value) => return Ok(Ended::InTime(value)),
                 Err(RecvTimeoutError::Disconnected) => {
                     return Err(io::Error::other("the check of its schema panicked"));
                 }
@@ -105,7 +123,7 @@ impl Detached {
         // It may still crash.
         scopeguard::ScopeGuard::into_inner(marked);
         lock(&self.abandoned).push(thread);
-        Err(io::ErrorKind::TimedOut.into())
+        Ok(Ended::Abandoned)
     }
 }
 
@@ -120,12 +138,13 @@ mod tests {
         let marker = directory.path().join("marker");
         let start = || Detached::new(marker.clone());
         let seen = marker.clone();
-        assert!(start().run(&FixedPace(true), Duration::MAX, Duration::MAX, move || seen.exists()).unwrap());
-        assert!(!start().is_stuck());
+        let ended = start().run(&FixedPace(true), Duration::MAX, Duration::MAX, move || seen.exists());
+        assert_eq!(ended.unwrap(), Ended::InTime(true));
+        assert!(start().is_available());
         start().mark();
         let restarted = start();
-        assert!(restarted.is_stuck() && restarted.is_stuck());
-        assert!(!start().is_stuck());
+        assert!(!restarted.is_available() && !restarted.is_available());
+        assert!(start().is_available());
     }
 
     #[test]
@@ -139,28 +158,27 @@ mod tests {
         let run = |time_max| {
             Detached::new(directory.path().join("marker")).run(&FixedPace(true), time_max, Duration::MAX, count)
         };
-        assert!(run(Duration::MAX).unwrap());
-        assert_eq!(run(Duration::ZERO).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(run(Duration::MAX).unwrap(), Ended::InTime(true));
+        assert_eq!(run(Duration::ZERO).unwrap(), Ended::Late(false));
     }
 
     #[test]
     fn work_that_does_not_return_is_abandoned() {
-        for (may_continue, stall_max, kind) in
-            [(true, POLL_INTERVAL, io::ErrorKind::TimedOut), (false, Duration::MAX, io::ErrorKind::Interrupted)]
+        for (may_continue, stall_max, expected) in
+            [(true, POLL_INTERVAL, Ok(Ended::Abandoned)), (false, Duration::MAX, Err(io::ErrorKind::Interrupted))]
         {
             let directory = tempfile::tempdir().unwrap();
             let detached = Detached::new(directory.path().join("marker"));
-            assert_eq!(detached.run(&FixedPace(true), Duration::MAX, Duration::MAX, || 7).unwrap(), 7);
-            assert!(!detached.is_stuck());
+            assert_eq!(detached.run(&FixedPace(true), Duration::MAX, Duration::MAX, || 7).unwrap(), Ended::InTime(7));
+            assert!(detached.is_available());
             let (release, released) = channel::<()>();
-            let error =
-                detached.run(&FixedPace(may_continue), Duration::MAX, stall_max, move || released.recv()).unwrap_err();
-            assert_eq!(error.kind(), kind);
-            assert_eq!([detached.is_stuck(), detached.marker.exists()], [may_continue; 2]);
+            let ended = detached.run(&FixedPace(may_continue), Duration::MAX, stall_max, move || released.recv());
+            assert_eq!(ended.map_err(|error| error.kind()), expected);
+            assert_eq!([!detached.is_available(), detached.marker.exists()], [may_continue; 2]);
             drop(release);
             assert!((0..100_000_000).any(|_| {
                 thread::yield_now();
-                !detached.is_stuck()
+                detached.is_available()
             }));
         }
     }

@@ -10,7 +10,6 @@ pub(crate) mod compare;
 pub(crate) mod detached;
 pub mod release;
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::{checksum, metered, records};
 use rusqlite::{Connection, ErrorCode};
 
-use self::detached::Detached;
+use self::detached::{Detached, Ended};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::integrity::{self, Cause, IntegrityWarnings};
 use crate::error::{CorruptionKind, DatabaseError};
@@ -66,6 +65,13 @@ pub enum Scrubbed {
     Skipped(String),
 }
 
+/// What a scrub has seen besides its verdict.
+#[derive(Default)]
+struct Observations {
+    finding: Option<(Cause, String)>,
+    is_replaced: bool,
+}
+
 /// Verifies whole databases, and reads what replicas compare.
 pub struct Scrubber {
     pub(crate) pool: Arc<Pool>,
@@ -106,32 +112,17 @@ impl Scrubber {
         pace: &Arc<dyn ScrubPace>,
     ) -> Scrubbed {
         let slot = image.as_ref().map_or(Slot::ZERO, DatabaseImage::slot);
-        let mut finding = None;
-        let mut is_replaced = false;
-        let checks_schema = !self.detached.is_stuck();
+        let mut seen = Observations::default();
+        let checks_schema = self.detached.is_available();
         let verified = image.and_then(|mut image| {
-            let verified = verify(&mut image, pace, &mut finding);
-            is_replaced = has_moved(&image.connection);
-            if verified.is_err() || !checks_schema {
-                return verified;
+            let verified = verify(&mut image, pace, &mut seen.finding);
+            seen.is_replaced = has_moved(&image.connection);
+            if verified.is_ok() && checks_schema {
+                self.check_detached(id, image.connection, &**pace, &mut seen)?;
             }
-            // The stored bytes are intact, so whatever else SQLite finds is only a warning.
-            let mebibytes = metered::database_bytes(&image.connection)? >> 20;
-            let time_max = CHECK_TIME_MIN + Duration::from_secs(mebibytes);
-            let check = move || (check_schema(&mut image.connection), has_moved(&image.connection));
-            finding = match self.detached.run(&**pace, time_max, STALL_MAX, check) {
-                Ok((found, has_moved)) => {
-                    is_replaced = has_moved;
-                    found?
-                }
-                Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                    tracing::warn!(database = %id, is_stuck = self.detached.is_stuck(), "gave up checking rows against their schema");
-                    Some((Cause::Unchecked, "the rows cannot be checked against the schema: it needs too much memory or time".to_owned()))
-                }
-                Err(error) => return Err(error.into()),
-            };
             verified
         });
+        let Observations { mut finding, is_replaced } = seen;
         let scrubbed = match verified {
             Ok(intact) => intact,
             // The engine fences a regressed database without waiting for the driver's verdict.
@@ -153,6 +144,29 @@ impl Scrubber {
         let name = finding.as_ref().and_then(|_| self.catalogue.name_of(id)).map(|name| name.to_string());
         self.warnings.set(id, name.zip(finding.map(|(cause, reason)| integrity::describe(cause, &reason))));
         scrubbed
+    }
+
+    /// Runs [`check_schema`]. The stored bytes are intact, so whatever it finds is only a warning.
+    fn check_detached(
+        &self,
+        id: DatabaseId,
+        mut connection: Connection,
+        pace: &dyn ScrubPace,
+        seen: &mut Observations,
+    ) -> Result<(), DatabaseError> {
+        let time_max = CHECK_TIME_MIN + Duration::from_secs(metered::database_bytes(&connection)? >> 20);
+        let check = move || (check_schema(&mut connection), has_moved(&connection));
+        match self.detached.run(pace, time_max, STALL_MAX, check)? {
+            Ended::InTime((found, is_replaced)) => {
+                *seen = Observations { finding: found?, is_replaced };
+                return Ok(());
+            }
+            Ended::Late((_, is_replaced)) => seen.is_replaced = is_replaced,
+            Ended::Abandoned => tracing::warn!(database = %id, "abandoned a check of rows that makes no progress"),
+        }
+        let reason = "the rows cannot be checked against the schema: it needs too much memory or time";
+        seen.finding = Some((Cause::Unchecked, reason.to_owned()));
+        Ok(())
     }
 }
 
