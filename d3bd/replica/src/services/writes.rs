@@ -117,6 +117,13 @@ impl Writes {
         let size = encoded_size(&operation);
         check_catalogue_size(&operation, size)?;
         let is_large = size.max(operation.statement_bytes()) > Operation::INLINE_BYTES_MAX;
+        if is_large && operation.batch().is_some_and(|batch| batch.media.is_some()) {
+            let detail = format!(
+                "a write with a media file may have {} MiB of SQL and arguments",
+                Operation::INLINE_BYTES_MAX >> 20
+            );
+            return Err(ApiError::new(Code::TooLarge, detail).with_hint("send the other rows in a write of their own"));
+        }
         if is_large && operation.only_statements().is_some() {
             // Like receiving the request body, this does not count against the deadline.
             let started_at = Instant::now();
@@ -151,13 +158,14 @@ impl Writes {
             None => secret_key()?,
         };
         let stored = (!has_serial).then(|| key.clone());
+        let listed = StatementKind::write(&operation);
         let keyed = KeyedOperation { key, request: options.request, operation };
         let limits = self.limits.stamp();
         let command = Command { origin, author, serial, counters: options.counters, limits, keyed };
         let command = Bytes::from(d3b::command::encode(&command));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
         let permit = self.admit_write(&db, command.len().max(statement_bytes), options.deadline).await?;
-        let running = self.statements.begin(&db, StatementKind::Write(command.clone()));
+        let running = self.statements.begin(&db, listed);
         self.driver.check_disk_space(need, command.len())?;
         let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
         let reply = self.driver.replies.expect_write(ticket, (pin, permit));

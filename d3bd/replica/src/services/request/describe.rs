@@ -11,7 +11,7 @@ use d3b::sink::SinkChange;
 use d3b::time::rfc3339;
 use d3b::{
     AccessChange, Arguments, CatalogueChange, CatalogueOperation, DatabaseOperation, InsertMode, MediaChange,
-    Operation, Rights, Statement, Value,
+    Operation, Rights, Statement, TransactionStep, Value,
 };
 use d3b_paxos::types::{Configuration, Payload, Record};
 
@@ -19,6 +19,9 @@ use d3b_paxos::types::{Configuration, Payload, Record};
 const SHORT_ARGUMENTS_MAX: usize = 32;
 /// Maximum size of each argument in an abbreviated entry, in bytes.
 const SHORT_ARGUMENT_BYTES_MAX: usize = 200;
+
+/// Maximum number of a script's statements that an entry shows. Each takes many times its length in memory.
+const SCRIPT_STATEMENTS_MAX: usize = 50_000;
 
 /// Controls the level of detail in an entry's description.
 #[derive(Debug, Clone, Default)]
@@ -136,13 +139,22 @@ fn encoded(value: &Value) -> Vec<u8> {
     bytes
 }
 
-/// Describes a command as SQL or in words.
-#[must_use]
-pub fn command_text(bytes: &[u8]) -> String {
-    let mut entry = LogEntryInfo::default();
-    let statements = command::decode(bytes).map(|command| describe_command(command, &mut entry)).unwrap_or_default();
-    let texts: Vec<String> = statements.into_iter().map(|statement| statement.sql.into()).chain(entry.change).collect();
-    texts.join("; ")
+/// Describes an operation as SQL or in words, in at most `bytes_max` bytes. The time does not depend on its size.
+pub(super) fn excerpt(operation: &Operation, bytes_max: usize) -> String {
+    if let Operation::Database(_, DatabaseOperation::Script(ScriptText::Inline(bytes))) = operation {
+        let start = String::from_utf8_lossy(&bytes[..bytes.len().min(bytes_max)]);
+        return d3b::truncate_bytes(&start, bytes_max).to_owned();
+    }
+    let (_, change) = describe_operation(operation);
+    let mut text = String::new();
+    for part in statements_of(operation).map(|statement| &*statement.sql).chain(change.as_deref()) {
+        if text.len() + 2 >= bytes_max {
+            break;
+        }
+        text.push_str(if text.is_empty() { "" } else { "; " });
+        text.push_str(d3b::truncate_bytes(part, bytes_max - text.len()));
+    }
+    text
 }
 
 /// Describes a record in full, excluding its state and outcome.
@@ -167,7 +179,7 @@ fn split_record(record: &Record) -> (LogEntryInfo, Vec<Statement>) {
     match &record.entry.payload {
         Payload::Noop => {}
         Payload::Command(bytes) => match command::decode(bytes) {
-            Ok(command) => statements = describe_command(command, &mut entry),
+            Ok(command) => statements = describe_command(&command, &mut entry),
             Err(error) => {
                 entry.kind = "sql".to_owned();
                 entry.change = Some(format!("cannot decode the command: {error}"));
@@ -195,35 +207,47 @@ fn describe_configuration(configuration: &Configuration) -> String {
 }
 
 /// Fills in `entry` from a command, and returns the command's statements.
-fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement> {
+fn describe_command(command: &Command, entry: &mut LogEntryInfo) -> Vec<Statement> {
     entry.key = command.serial.is_none().then(|| command.keyed.key.as_str().to_owned());
     if let Some(author) = &command.author {
         entry.account = author.identity.name();
         entry.address = author.address.map(|address| address.to_string());
     }
     entry.db = Some(command.keyed.operation.subject().to_string());
-    let (kind, change) = match &command.keyed.operation {
-        Operation::Database(_, operation) => describe_database_operation(operation),
-        Operation::Catalogue(operation) => describe_catalogue_operation(operation),
-    };
+    let operation = &command.keyed.operation;
+    let (kind, change) = describe_operation(operation);
     entry.kind = kind.to_owned();
     entry.change = change;
-    match command.keyed.operation {
-        Operation::Database(_, DatabaseOperation::Sql(batch)) => batch.statements,
-        Operation::Database(_, DatabaseOperation::Transaction(it)) => {
-            it.steps.into_iter().map(|step| step.statement).collect()
-        }
-        Operation::Database(_, DatabaseOperation::Script(ScriptText::Inline(bytes))) => {
-            ScriptReader::new(&bytes[..]).map_while(|it| Some(Statement::new(it.ok()?.sql))).collect()
-        }
+    let Operation::Database(_, DatabaseOperation::Script(ScriptText::Inline(bytes))) = operation else {
+        return statements_of(operation).cloned().collect();
+    };
+    let mut statements = ScriptReader::new(&bytes[..]).map_while(|it| Some(Statement::new(it.ok()?.sql)));
+    let shown = statements.by_ref().take(SCRIPT_STATEMENTS_MAX).collect();
+    entry.shortened = statements.next().is_some();
+    shown
+}
+
+/// The statements of an operation other than a script.
+fn statements_of(operation: &Operation) -> impl Iterator<Item = &Statement> {
+    let (statements, steps): (&[Statement], &[TransactionStep]) = match operation {
+        Operation::Database(_, DatabaseOperation::Sql(batch)) => (&batch.statements, &[]),
+        Operation::Database(_, DatabaseOperation::Transaction(transaction)) => (&[], &transaction.steps),
         Operation::Catalogue(CatalogueOperation::Databases(
             CatalogueChange::RawUpload { statement, .. } | CatalogueChange::RawDelete { statement, .. },
-        )) => vec![statement],
-        _ => Vec::new(),
-    }
+        )) => (std::slice::from_ref(statement), &[]),
+        _ => (&[], &[]),
+    };
+    statements.iter().chain(steps.iter().map(|step| &step.statement))
 }
 
 /// Returns the kind of an operation, and what it does besides running its statements.
+fn describe_operation(operation: &Operation) -> (&'static str, Option<String>) {
+    match operation {
+        Operation::Database(_, operation) => describe_database_operation(operation),
+        Operation::Catalogue(operation) => describe_catalogue_operation(operation),
+    }
+}
+
 fn describe_database_operation(operation: &DatabaseOperation) -> (&'static str, Option<String>) {
     use DatabaseOperation as D;
     match operation {
@@ -320,5 +344,19 @@ fn describe_access_change(change: &AccessChange) -> String {
         }
         AccessChange::CreateToken(NewToken { id, account, .. }) => format!("create token {id} of {account}"),
         AccessChange::DeleteToken { id, account } => format!("delete token {id} of {account}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn excerpt_of_a_long_operation_is_its_start() {
+        let on_shop = |operation| Operation::Database("shop".parse().unwrap(), operation);
+        let script = on_shop(DatabaseOperation::Script(ScriptText::Inline("aä;".repeat(1_000).into_bytes())));
+        assert_eq!(excerpt(&script, 6), "aä;a");
+        let batch = d3b::Batch { statements: vec![Statement::new("END"); 1_000], ..d3b::Batch::default() };
+        assert_eq!(excerpt(&on_shop(DatabaseOperation::Sql(batch)), 12), "END; END; EN");
     }
 }

@@ -7,25 +7,24 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use d3b::api::{RequestList, RunningRequest};
 use d3b::{
-    ApiError, Code, DatabaseName, Identity, OperationResult, Outcome, ReplicaId, RowSink, SinkClosed, Slot, ValueRef,
-    lock,
+    ApiError, Code, DatabaseName, Identity, Operation, OperationResult, Outcome, ReplicaId, RowSink, SinkClosed, Slot,
+    ValueRef, lock,
 };
 
 use super::client;
-use super::describe::command_text;
+use super::describe::excerpt;
 use crate::services::request::client::ClientRequest;
 
 /// Maximum length of a statement in listings and log messages, in bytes.
 const TEXT_BYTES_MAX: usize = 2_000;
 
 pub(crate) enum StatementKind {
-    /// The SQL text.
+    /// The start of the SQL text.
     Read(String),
-    /// A proposed command. Its text is rendered on demand.
-    Write(Bytes),
+    /// The start of the SQL text, or a description.
+    Write(String),
 }
 
 impl StatementKind {
@@ -33,11 +32,13 @@ impl StatementKind {
         StatementKind::Read(d3b::truncate_bytes(sql, TEXT_BYTES_MAX).to_owned())
     }
 
-    fn text(&self) -> String {
-        match self {
-            StatementKind::Read(text) => text.clone(),
-            StatementKind::Write(command) => command_text(command),
-        }
+    pub fn write(operation: &Operation) -> StatementKind {
+        StatementKind::Write(excerpt(operation, TEXT_BYTES_MAX))
+    }
+
+    fn text(&self) -> &str {
+        let (StatementKind::Read(text) | StatementKind::Write(text)) = self;
+        text
     }
 }
 
@@ -123,8 +124,7 @@ impl RunningStatement {
         if is_slow {
             let slot = Some(slot).filter(|slot| *slot > 0);
             let rows = self.rows.load(Relaxed);
-            let statement = self.work.text();
-            let statement = d3b::sql::without_values(&statement, TEXT_BYTES_MAX);
+            let statement = d3b::sql::without_values(self.work.text(), TEXT_BYTES_MAX);
             tracing::warn!(request_id, account, db, slot, microseconds, rows, statement, "slow statement");
         }
     }
@@ -162,7 +162,7 @@ impl StatementList {
                 db: statement.db.to_string(),
                 since: d3b::time::rfc3339(*since_ms),
                 kind: if matches!(statement.work, StatementKind::Write(_)) { "write" } else { "read" }.to_owned(),
-                statement: d3b::truncate_bytes(&statement.work.text(), TEXT_BYTES_MAX).to_owned(),
+                statement: statement.work.text().to_owned(),
             })
         });
         RequestList { requests: requests.collect() }
