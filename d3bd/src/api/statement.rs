@@ -90,15 +90,16 @@ pub(crate) fn check_items(count: usize) -> Result<()> {
     Err(ApiError::new(Code::TooLarge, detail).with_hint("split it into several requests in one transaction"))
 }
 
-/// Applies [`check_items`] to JSON before it is parsed, by counting the commas outside strings.
+/// Applies [`check_items`] to JSON before it is parsed, by counting the commas and objects outside strings.
 pub(crate) fn check_json_items(text: &str) -> Result<()> {
     if text.len() <= 2 * ITEMS_MAX {
         return Ok(());
     }
+    let items = |outside: &str| outside.bytes().filter(|byte| matches!(byte, b',' | b'{')).count();
     let mut count = 0;
     let mut rest = text;
     while let Some((outside, string)) = rest.split_once('"') {
-        count += outside.bytes().filter(|byte| *byte == b',').count();
+        count += items(outside);
         rest = string;
         // The string ends at a quote that follows an even number of backslashes.
         while let Some((inside, after)) = rest.split_once('"') {
@@ -108,7 +109,7 @@ pub(crate) fn check_json_items(text: &str) -> Result<()> {
             }
         }
     }
-    check_items(count + rest.bytes().filter(|byte| *byte == b',').count())
+    check_items(count + items(rest))
 }
 
 /// Parses a JSON object.

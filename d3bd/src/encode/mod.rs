@@ -29,7 +29,7 @@ pub(crate) use sink::{BufferSink, StreamSink};
 pub(crate) const INITIAL_CAPACITY: usize = 512;
 
 /// The size of the largest results that are encoded on an async thread, in bytes.
-const INLINE_BYTES_MAX: usize = 256 << 10;
+pub(crate) const INLINE_BYTES_MAX: usize = 256 << 10;
 
 /// Whether rows are arrays or objects. Arrays preserve columns with duplicate names; in an object, the last one wins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize, schemars::JsonSchema)]

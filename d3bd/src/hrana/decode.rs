@@ -5,6 +5,7 @@ use std::cell::Cell;
 use bytes::Bytes;
 use d3b::Value;
 use d3b::functions::CallValue;
+use d3b_replica::blocking_if;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -17,22 +18,23 @@ use crate::api::context::RequestContext;
 use crate::api::statement::{check_items, check_json_items};
 use crate::encode::dialect::Dialect;
 use crate::encode::protobuf::{WireMessage, WireValue};
-use crate::server::body::utf8;
+use crate::server::body::{JSON_BYTES_MAX, utf8};
 use crate::server::error::bad_request;
 
 /// Maximum nesting depth of conditions.
 const DEPTH_MAX: usize = 64;
 
 /// Decodes a request body in the encoding that the path selects. The response uses the same encoding.
-pub(super) async fn body<T: DeserializeOwned>(
+pub(super) async fn body<T: DeserializeOwned + Send + 'static>(
     ctx: &mut RequestContext,
     protobuf: fn(&[u8]) -> Result<T>,
 ) -> Result<(T, Dialect)> {
     let body: Bytes = ctx.sql_body().await?;
-    if ctx.uri.path().as_bytes().split(|byte| *byte == b'/').nth(4) == Some(b"v3-protobuf") {
-        return Ok((protobuf(&body)?, Dialect::Protobuf));
-    }
-    Ok((json(&utf8(&body)?)?, Dialect::json_for(&ctx.headers)))
+    let is_protobuf = ctx.uri.path().as_bytes().split(|byte| *byte == b'/').nth(4) == Some(b"v3-protobuf");
+    let dialect = if is_protobuf { Dialect::Protobuf } else { Dialect::json_for(&ctx.headers) };
+    let is_large = body.len() as u64 > JSON_BYTES_MAX;
+    let decode = move || if is_protobuf { protobuf(&body) } else { json(&utf8(&body)?) };
+    Ok((blocking_if(is_large, decode).await??, dialect))
 }
 
 pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {

@@ -66,7 +66,7 @@ pub(super) struct Stmt {
     pub args: Option<Vec<CallValue>>,
     pub named_args: Option<Vec<NamedArgument>>,
     pub want_rows: Option<bool>,
-    pub functions: Option<d3b::functions::Functions>,
+    pub functions: Option<Box<d3b::functions::Functions>>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -76,7 +76,8 @@ pub(super) async fn from_batch(stream: &mut Stream, batch: HranaBatch) -> Result
 pub(super) async fn from_stmt(stream: &mut Stream, condition: Option<Condition>, mut stmt: Stmt) -> Step {
     stream.cooperate().await;
     let shown = ResultParts { rows: stmt.want_rows.unwrap_or(true), summary: true };
-    let functions = stmt.functions.take().filter(|functions| !functions.declared.is_empty());
+    let functions =
+        stmt.functions.take().map(|functions| *functions).filter(|functions| !functions.declared.is_empty());
     let statement = functions.as_ref().map_or(Ok(()), check_functions).and_then(|()| stream.statement(stmt));
     Step { functions, ..Step::new(condition, statement, shown) }
 }

@@ -52,6 +52,8 @@ pub(crate) fn response(ctx: &RequestContext, need: Permission, lines: impl Lines
     };
     Ok(streams::response(futures_util::stream::unfold(Some(subscription), |subscription| async {
         let mut subscription = subscription?;
+        // A fast client never makes the socket wait.
+        tokio::task::yield_now().await;
         match subscription.next().await {
             Ok(Some(lines)) => Some((Ok(lines), Some(subscription))),
             end => Some((Ok(subscription.lines.last(end.as_ref().err())), None)),

@@ -198,15 +198,16 @@ async fn read(
     if is_up_to_date && let ShapeOffset::Following(requested) = offset {
         next = ShapeOffset::Following(requested.max(shared));
     }
+    let schema = schema(&plan);
     let mut response = if !is_subset && ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| tags.contains(&tag)) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
-        memory.grow(body.len())?;
+        memory.grow(body.len() + schema.len())?;
         streams::whole("application/json", body, memory)
     };
     set_header(&mut response, "electric-handle", &handle.to_string());
     set_header(&mut response, "electric-offset", &offset_text(&next, base));
-    set_header(&mut response, "electric-schema", &schema(&plan));
+    set_header(&mut response, "electric-schema", &schema);
     if is_subset {
         set_header(&mut response, "electric-snapshot", "true");
     } else {

@@ -160,13 +160,20 @@ impl Webhook {
         extra_headers: &[(&'static str, &str)],
         body: Bytes,
     ) -> Result<(), StepFailure> {
-        let body = if self.sends_arrays { as_array(&body) } else { body };
-        let mut request = Request::new(Full::new(body.clone()));
+        let time = (d3b::time::now_ms() / 1_000).to_string();
+        let prefix = format!("{id}.{time}.");
+        let sends_arrays = self.sends_arrays;
+        let signer = self.signer.clone();
+        let is_slow = signer.is_some() && body.len() > crate::encode::INLINE_BYTES_MAX;
+        let prepare = move || {
+            let body = if sends_arrays { as_array(&body) } else { body };
+            (signer.map(|signer| sign(&signer, &prefix, &body)), body)
+        };
+        let (signature, body) = d3b_replica::blocking_if(is_slow, prepare).await.map_err(d3b::ApiError::from)?;
+        let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.url.clone();
         *request.headers_mut() = self.headers.clone();
-        let time = (d3b::time::now_ms() / 1_000).to_string();
-        let signature = self.signer.as_ref().map(|signer| sign(signer, &format!("{id}.{time}."), &body));
         let signature = signature.as_deref().map(|signature| ("webhook-signature", signature));
         for (name, value) in
             [("webhook-id", id), ("webhook-timestamp", &time)].iter().chain(&signature).chain(extra_headers)

@@ -1,5 +1,6 @@
 //! `/v1/db/{db}/changes`: change data capture.
 
+use std::cell::OnceCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,8 +9,8 @@ use d3b::api::SlotResponse;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::position::{History, Position};
 use d3b::sink::SinkSource;
-use d3b::{ApiError, Code, DatabaseName, DatabaseOperation, Slot, Value};
-use d3b_replica::{ChangedEntry, ChangesPage, Level, PermitPool, ReadOptions, Services, WriteOptions};
+use d3b::{ApiError, Code, DatabaseName, DatabaseOperation, Slot, Value, ValueRef};
+use d3b_replica::{ChangedEntry, ChangesPage, Level, PermitPool, ReadOptions, Services, WriteOptions, blocking_if};
 use hyper::Method;
 use hyper::header::HeaderName;
 use schemars::JsonSchema;
@@ -23,7 +24,7 @@ use crate::api::parameters::client_position;
 use crate::api::route::{EVENT_STREAM, NDJSON};
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
 use crate::auth::access::Caller;
-use crate::encode::size_bound;
+use crate::encode::{INLINE_BYTES_MAX, size_bound};
 use crate::server::error::bad_request;
 use crate::server::memory::{self, Memory};
 use crate::shapes::follow::{self, Lines};
@@ -118,7 +119,8 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
     // The database may have been created since the lookup.
     let history = if history.id.is_some() { history } else { services.reads.history(&db).await? };
     let memory = ctx.shared.result_memory.clone();
-    let feed = Feed { services, memory, db, history, table, integers, next, to, as_events, unsent: None };
+    let format = Arc::new(FeedFormat { history, table, integers, to, as_events });
+    let feed = Feed { services, memory, db, format, next, unsent: None };
     let mut response = follow::response(ctx, READ, feed)?;
     set_header(&mut response, "content-type", if as_events { EVENT_STREAM } else { NDJSON });
     set_header(&mut response, "cache-control", "no-store");
@@ -130,17 +132,22 @@ struct Feed {
     services: Arc<Services>,
     memory: PermitPool,
     db: DatabaseName,
+    format: Arc<FeedFormat>,
+    /// All changes before this slot have been sent.
+    next: Slot,
+    unsent: Option<Unsent>,
+}
+
+/// Which lines a subscriber gets, and in what form.
+struct FeedFormat {
     history: History,
     /// If set, changes to other tables are skipped.
     table: Option<String>,
     integers: Integers,
-    /// All changes before this slot have been sent.
-    next: Slot,
     /// The last slot to send.
     to: Option<Slot>,
     /// Whether to frame lines as server-sent events.
     as_events: bool,
-    unsent: Option<Unsent>,
 }
 
 /// A partially sent page.
@@ -170,7 +177,12 @@ impl Lines for Feed {
                     Unsent { page, entry: 0, line: 0 }
                 }
             };
-            match self.write_chunk(&mut lines, &mut unsent, &mut memory)? {
+            let format = Arc::clone(&self.format);
+            let is_large = unsent.page.memory.bytes() > INLINE_BYTES_MAX;
+            let write = move || (format.write_chunk(&mut lines, &mut unsent, &mut memory), lines, unsent, memory);
+            let written;
+            (written, lines, unsent, memory) = blocking_if(is_large, write).await?;
+            match written? {
                 Some(slot) => (self.next, self.unsent) = (slot, Some(unsent)),
                 None => self.next = unsent.page.next,
             }
@@ -179,24 +191,24 @@ impl Lines for Feed {
     }
 
     fn is_complete(&self) -> bool {
-        self.to.is_some_and(|to| self.next > to)
+        self.format.to.is_some_and(|to| self.next > to)
     }
 
     fn heartbeat(&self) -> Bytes {
-        if self.as_events {
+        if self.format.as_events {
             // Browsers do not dispatch an event without data, but they do record its ID.
-            return format!("{}\n", self.event_id(self.next)).into();
+            return format!("{}\n", self.format.event_id(self.next)).into();
         }
-        format!("{{\"next\":{}}}\n", self.history.position(self.next)).into()
+        format!("{{\"next\":{}}}\n", self.format.history.position(self.next)).into()
     }
 
     fn last(&self, error: Option<&ApiError>) -> Bytes {
-        let next = self.history.position(self.next).0;
+        let next = self.format.history.position(self.next).0;
         let line = match error {
             Some(error) => json!({ "error": error.to_json(), "next": next }),
             None => json!({ "end": true, "next": next }),
         };
-        if self.as_events {
+        if self.format.as_events {
             // The browser reconnects after the stream ends, and then receives the cause as an error status.
             return format!("event: end\ndata: {line}\n\n").into();
         }
@@ -207,13 +219,15 @@ impl Lines for Feed {
 impl Feed {
     /// Fails if the database has been replaced or renamed since the stream started.
     async fn check_history(&self) -> Result<()> {
-        if self.services.reads.history(&self.db).await? == self.history {
+        if self.services.reads.history(&self.db).await? == self.format.history {
             return Ok(());
         }
         Err(ApiError::new(Code::SlotCompacted, format!("database {} was replaced or renamed", self.db))
             .with_hint("reread the tables, then start a new stream"))
     }
+}
 
+impl FeedFormat {
     /// Returns the `id` line of an event. The browser sends its value when it reconnects.
     fn event_id(&self, slot: Slot) -> String {
         let history = self.history.id.map(|id| format!("@{id}")).unwrap_or_default();
@@ -232,7 +246,10 @@ impl Feed {
                 if let FeedItem::Row(at) = item {
                     let row = &entry.changes.rows[at];
                     let values = row.old.iter().chain(&row.new).flatten();
-                    memory.grow(out.len() + values.map(|value| size_bound(&value.as_ref())).sum::<usize>())?;
+                    let values: usize = values.map(|value| size_bound(&value.as_ref())).sum();
+                    let names = entry.changes.tables[row.table].columns.iter().flatten();
+                    let names: usize = names.map(|name| size_bound(&ValueRef::Text(name.as_str().into()))).sum();
+                    memory.grow(out.len() + values + names)?;
                 }
                 if self.as_events {
                     out.extend_from_slice(format!("{}data: ", self.event_id(entry.slot)).as_bytes());
@@ -281,8 +298,8 @@ pub(crate) struct EntryEncoder<'e> {
     style: Style,
     /// The fields common to all of the entry's objects, without the closing brace.
     head: String,
-    /// Each table's JSON-encoded name and column keys.
-    tables: Vec<(String, ObjectKeys)>,
+    /// Each table's JSON-encoded name and column keys, once a line needs them.
+    tables: Vec<OnceCell<(String, ObjectKeys)>>,
 }
 
 impl EntryEncoder<'_> {
@@ -290,11 +307,15 @@ impl EntryEncoder<'_> {
         let time = d3b::time::rfc3339(entry.time_ms);
         let mut head = json!({ "slot": entry.position.0, "time": time, "account": entry.account }).to_string();
         head.pop();
-        let tables = entry.changes.tables.iter().map(|table| {
+        EntryEncoder { entry, style, head, tables: entry.changes.tables.iter().map(|_| OnceCell::new()).collect() }
+    }
+
+    fn table(&self, index: usize) -> &(String, ObjectKeys) {
+        self.tables[index].get_or_init(|| {
+            let table = &self.entry.changes.tables[index];
             let names: Vec<String> = table.columns.iter().flatten().cloned().collect();
             (json!(table.name).to_string(), ObjectKeys::new(&names))
-        });
-        EntryEncoder { entry, style, head, tables: tables.collect() }
+        })
     }
 
     /// Writes one line's JSON object.
@@ -313,7 +334,7 @@ impl EntryEncoder<'_> {
             (Some(_), None) => "delete",
             (Some(_), Some(_)) => "update",
         };
-        out.extend_from_slice(format!(",\"table\":{},\"op\":\"{op}\"", self.tables[row.table].0).as_bytes());
+        out.extend_from_slice(format!(",\"table\":{},\"op\":\"{op}\"", self.table(row.table).0).as_bytes());
         for (member, values) in [("old", &row.old), ("new", &row.new)] {
             let Some(values) = values else { continue };
             out.extend_from_slice(format!(",\"{member}\":").as_bytes());
@@ -327,6 +348,6 @@ impl EntryEncoder<'_> {
         let stored =
             values.iter().zip(&self.entry.changes.tables[table].columns).filter(|(_, column)| column.is_some());
         let stored: Vec<_> = stored.map(|(value, _)| Value::as_ref(value)).collect();
-        self.tables[table].1.write_object(out, &stored, self.style);
+        self.table(table).1.write_object(out, &stored, self.style);
     }
 }
