@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use d3b::{Client, DatabaseName, IdempotencyKey, ReplicaId, Slot, Ticket, command, mutant};
+use d3b_paxos::configuration::{MEMBERS_MAX, READERS_MAX};
 use d3b_paxos::types::Ticks;
 
 use crate::event::LockRequest;
@@ -23,8 +24,10 @@ use crate::requests::writes::HOLD_MAX;
 pub const LOCK_LEASE: Ticks = Ticks(3_000);
 /// How many recent lock holders each database remembers, for round-robin between clients.
 const SERVED_MAX: usize = 64;
-/// Maximum number of pending lock requests. Further requests fail.
+/// Maximum number of pending lock requests from one replica, which shares them between its clients. Further requests fail.
 const WAITING_MAX: usize = 4_096;
+/// The leader's limit. One client's shares of all replicas must not fill it.
+const ALL_WAITING_MAX: usize = WAITING_MAX * (MEMBERS_MAX + READERS_MAX);
 /// Maximum number of writes that wait for locks.
 const HELD_MAX: usize = 65_536;
 /// Their maximum total size, in bytes.
@@ -107,7 +110,7 @@ impl Locks {
     pub(crate) fn request(&mut self, requester: Requester, owner: LockOwner, until: Ticks) -> bool {
         // A replica resends its request if it does not know whether the first one arrived.
         self.unlock(&owner);
-        if self.waiting >= WAITING_MAX {
+        if self.waiting >= ALL_WAITING_MAX {
             return false;
         }
         self.waiting += 1;
@@ -464,7 +467,10 @@ mod tests {
         leader.advance(0);
         (0..=HELD_MAX).for_each(|_| assert!(!leader.write("shop", 100)));
         assert_eq!(leader.locks.take_all().writes.len(), HELD_MAX);
-        let queued = (0..=WAITING_MAX as u64).filter(|id| leader.locks.request((ME, Ticket(*id)), owner(1, *id), LATE));
-        assert_eq!(queued.count(), WAITING_MAX);
+        let request = |id: &u64| {
+            let db = DatabaseName::new(format!("db-{}", id / 16)).unwrap();
+            leader.locks.request((ME, Ticket(*id)), LockOwner { db, ..owner(1, *id) }, LATE)
+        };
+        assert_eq!((0..=ALL_WAITING_MAX as u64).filter(request).count(), ALL_WAITING_MAX);
     }
 }
