@@ -194,6 +194,11 @@ impl Repository {
     pub(crate) fn put(&self, folder: &str, numbers: &[u64], content: &[u8]) -> Result<String, ApiError> {
         let numbers: Vec<String> = numbers.iter().map(|number| format!("{number:013}")).collect();
         let name = format!("{}/{folder}/{}", self.cluster, numbers.join("-"));
+        if content.len() as u64 > OBJECT_BYTES_MAX {
+            let detail =
+                format!("object {name} would have more than {} MiB, and could not be read", OBJECT_BYTES_MAX >> 20);
+            return Err(ApiError::new(Code::TooLarge, detail).with_hint("keep fewer media files or branches"));
+        }
         let compressed = zstd::bulk::Compressor::new(1).and_then(|mut zstd| {
             zstd.include_checksum(true)?;
             zstd.compress(content)

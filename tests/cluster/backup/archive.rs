@@ -237,6 +237,32 @@ fn restores_slot_between_backups_from_later_log() {
     assert_eq!(count(&fresh, "late"), 1);
 }
 
+#[test]
+fn file_that_no_archive_has_fails_only_its_database() {
+    let directory = archive_directory();
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--blob-grace", "1s"));
+    cluster.create_with("ledger", "t(x INTEGER PRIMARY KEY)");
+    let first = back_up(&cluster, &directory, "first.d3b");
+    let bytes = database_bytes("CREATE TABLE t(x)");
+    for db in ["uploaded", "replaced"] {
+        cluster.replica(1).put(&format!("/v1/db/{db}/file"), &bytes).expect(201);
+    }
+    cluster.replica(1).put("/v1/db/replaced/file", b"").expect(200);
+    let slot = insert(&cluster, 1, "ledger", "key", 1).expect(200).slot().to_string();
+    wait_until("the upload is collected", || !cluster.replica(1).blob(&d3b::Digest::of(&bytes)).exists());
+    let second = back_up(&cluster, &directory, "second.d3b");
+    drop(cluster);
+
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    let output = run(&fresh, &["restore", text(&first), "--to-slot", &slot, "--log", text(&second)]);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && errors.contains("uploaded") && errors.contains("requires a file"),
+        "{output:?}"
+    );
+    assert_eq!(count(&fresh, "ledger"), 1);
+}
+
 /// The log time of a slot.
 fn time_of(cluster: &Cluster, slot: u64) -> String {
     let entry = cluster.replica(1).get(&format!("/v1/log/{slot}")).expect(200).json::<Value>();

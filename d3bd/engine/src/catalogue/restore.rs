@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use d3b::entry::WriteLimits;
 use d3b::fs::hash_file;
 use d3b::restore::{BYTES_MAX, RestoreManifest};
 use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Digest, Rejection};
@@ -44,7 +45,9 @@ pub(super) fn execute(
     let names = files.iter().map(|file| (file.id, file.name.clone())).collect();
     // Released by the commit that follows this entry.
     catalogue.run_own("/*d3b*/SAVEPOINT d3b_change")?;
-    let new_ids = match atomically(catalogue, entry, false, |to| super::restore(to, &from, &names, entry)) {
+    // This only copies rows, and all tenants together decide how many there are.
+    let unlimited = Entry { limits: Some(WriteLimits { steps: u64::MAX, bytes: u64::MAX }), ..entry };
+    let new_ids = match atomically(catalogue, unlimited, false, |to| super::restore(to, &from, &names, entry)) {
         Ok(new_ids) => new_ids,
         Err(error) => return Ok(Err(error)),
     };

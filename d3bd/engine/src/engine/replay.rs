@@ -49,6 +49,8 @@ pub struct Replay {
     pub engine: Engine,
     /// The databases whose state differs from the recorded one, each with the first slot that differed.
     pub mismatches: BTreeMap<DatabaseId, Slot>,
+    /// The entries that have stopped their database because the backup does not have their file.
+    pub missing_files: BTreeMap<Slot, BlobReference>,
 }
 
 impl Replay {
@@ -61,7 +63,7 @@ impl Replay {
         let options = Options { is_replay: true, open_entries_max: 0, defers_on: None, ..options };
         let mut engine = Engine::open(directory, options)?;
         engine.scheduler.scope = scope;
-        Ok(Replay { engine, mismatches: BTreeMap::new() })
+        Ok(Replay { engine, mismatches: BTreeMap::new(), missing_files: BTreeMap::new() })
     }
 
     /// Applies and commits the next entries, which must be in slot order. Writes outside the scope may be omitted. `recorded` returns
@@ -70,7 +72,7 @@ impl Replay {
     /// # Errors
     ///
     /// Fails if an entry cannot be applied. A mismatch is not an error, and neither is a corrupt database. In a backup, a
-    /// failing entry only stops its own database, see [`Replay::finish`].
+    /// failing entry or a missing file only stops its own database, see [`Replay::finish`].
     pub fn apply(
         &mut self,
         entries: &[ChosenEntry<'_>],
@@ -80,14 +82,19 @@ impl Replay {
         loop {
             let queued = entries.partition_point(|entry| entry.slot <= self.engine.queued());
             let progress = self.engine.apply(&entries[queued..], blobs)?;
-            let load = self.engine.scheduler.load();
+            let is_backup = self.is_backup();
+            let scheduler = &mut self.engine.scheduler;
+            let missing_files = if is_backup { scheduler.stop_waiting_for_files() } else { Vec::new() };
+            let load = scheduler.load();
             if load.waiting_for_space > 0 {
                 return Err(ReplayError::DiskFull);
             }
-            if let Some((slot, blob)) = progress.needs_blob {
+            if let Some(&(slot, blob)) = scheduler.without_file.values().next() {
                 return Err(ReplayError::MissingFile(slot, blob));
             }
-            let has_ended = progress.applied.is_empty();
+            let known = self.missing_files.len();
+            self.missing_files.extend(missing_files);
+            let has_ended = progress.applied.is_empty() && self.missing_files.len() == known;
             let is_stuck = has_ended && entries.last().is_some_and(|last| self.engine.queued() < last.slot);
             if is_stuck || load.suspended > self.stopped().len() {
                 let failed = self.engine.scheduler.failures.entries().first().map(|entry| entry.slot);
@@ -134,11 +141,16 @@ impl Replay {
         if committed < self.engine.queued() { Err(ReplayError::Failed(committed.next())) } else { Ok(()) }
     }
 
+    /// False for a local repair.
+    fn is_backup(&self) -> bool {
+        !matches!(self.engine.scheduler.scope, ReplayScope::Database(_))
+    }
+
     /// The databases of a backup that are suspended, each with the entry that keeps failing. The kind of error does not matter: one
     /// that seems to come from this machine may occur on every machine.
     fn stopped(&self) -> Vec<(DatabaseId, Slot)> {
         let scheduler = &self.engine.scheduler;
-        if let ReplayScope::Database(_) = scheduler.scope {
+        if !self.is_backup() {
             return Vec::new();
         }
         scheduler.failures.out_of_service().filter_map(|id| Some((id, scheduler.record(id)?.first()?))).collect()

@@ -108,8 +108,8 @@ impl Failures {
         self.by_database.entry(id).or_insert(history)
     }
 
-    /// Records that the job of the database stored at `path` hangs.
-    pub(super) fn record_hang(&mut self, id: DatabaseId, entry: Option<Slot>, path: PathBuf) {
+    /// Records that the database stored at `path` cannot continue, although no job has failed.
+    pub(super) fn record_stop(&mut self, id: DatabaseId, entry: Option<Slot>, path: PathBuf) {
         let backoff = Some(SpaceBackoff::after(None, path));
         let history = FailureHistory {
             kind: FailureKind::Unexpected,

@@ -500,13 +500,24 @@ impl Scheduler {
                 continue;
             }
             let entry = record.slice.abandon_entry();
-            self.failures.record_hang(id, entry, self.readers.watermarks.path(id));
+            self.failures.record_stop(id, entry, self.readers.watermarks.path(id));
             if let Some(slot) = entry.filter(|slot| *slot > self.failures.possibly_applied.max(record.applied)) {
                 self.failures.poisoned.entry(slot).or_insert_with(|| Promise::new(id));
             }
             let work = entry.map_or("a write".to_owned(), |slot| format!("slot {slot}"));
             self.take_out_of_service(id, &format!("{work} makes no progress, and only a restart can interrupt it"));
         }
+    }
+
+    /// Treats the entries that wait for a file as failing, except the catalogue's. Returns them.
+    pub(crate) fn stop_waiting_for_files(&mut self) -> Vec<(Slot, BlobReference)> {
+        let mut waiting = self.without_file.clone();
+        waiting.remove(&DatabaseId::catalogue());
+        for (&id, &(slot, _)) in &waiting {
+            self.failures.record_stop(id, Some(slot), self.readers.watermarks.path(id));
+            self.change(id, |record| record.state = RecordState::Suspended);
+        }
+        waiting.into_values().collect()
     }
 
     /// Clears a database's failure history, and returns it to service unless it is fenced.

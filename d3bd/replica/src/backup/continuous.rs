@@ -434,7 +434,6 @@ impl DatabaseSource for Term {
         let earlier = intact.map(|it| (it.id.as_str(), it)).collect();
         // Each copy is uploaded immediately, so that only one is on disk at a time.
         let header = job.copy_all(&|| self.has_ended(), Some(&earlier), &mut |copy| {
-            let _pins: Vec<_> = copy.media.iter().map(|blob| self.backups.blobs.pin(&blob.digest)).collect();
             let content: &mut dyn Read = match &copy.file {
                 Some(file) => &mut File::open(&file.0).map_err(io_error)?,
                 None => &mut io::empty(),

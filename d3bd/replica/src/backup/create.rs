@@ -70,6 +70,8 @@ pub(crate) struct BackupCopy {
     /// `None` if the earlier copy is still current.
     pub(crate) file: Option<TempFile>,
     pub(crate) media: Vec<BlobReference>,
+    /// Keeps the media files, even if they are deleted during the copy.
+    pub(crate) pins: Vec<BlobPin>,
 }
 
 /// The copies that an incremental backup already has, by database ID.
@@ -126,7 +128,7 @@ impl BackupJob {
             || if abandoned() { Err(internal("the client has disconnected".to_owned())) } else { Ok(()) };
         let header = self.copy_all(abandoned, None, &mut |copy| {
             files.extend(copy.file);
-            pins.extend(copy.media.iter().map(|blob| self.backups.blobs.pin(&blob.digest)));
+            pins.extend(copy.pins);
             let mut lost = Vec::new();
             for blob in copy.media {
                 check_client()?;
@@ -285,6 +287,7 @@ impl BackupJob {
         let slot = image.slot().0;
         let fingerprint = image.fingerprint().to_string();
         let media = image.media()?;
+        let pins = media.iter().map(|blob| self.backups.blobs.pin(&blob.digest)).collect();
         // The earlier copy may have come from a replica that has since been repaired.
         let contents =
             earlier.and_then(|_| image.digest(&mut pace)).map(|it| format!("{:032x}", u128::from_be_bytes(it)));
@@ -294,14 +297,14 @@ impl BackupJob {
             && (earlier.slot, &earlier.fingerprint, &earlier.contents) == (slot, &fingerprint, &contents)
         {
             // The file may have been renamed before the earlier copy, but after that snapshot's catalogue.
-            return Ok(BackupCopy { database: ArchivedDatabase { name, ..earlier.clone() }, file: None, media });
+            return Ok(BackupCopy { database: ArchivedDatabase { name, ..earlier.clone() }, file: None, media, pins });
         }
         let to = TempFile::new(&self.backups.blobs);
         let damage = self.checkpoint.source.copy(listed, image, &to.0, &mut pace)?;
         let hasher = hash_database(&to.0, &mut |_| pace(0))?;
         let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
         let database = ArchivedDatabase { name, id, slot, fingerprint, contents, damage, file };
-        Ok(BackupCopy { database, file: Some(to), media })
+        Ok(BackupCopy { database, file: Some(to), media, pins })
     }
 
     /// Reads the log up to `slot` and calls `visit` for each referenced file. Returns the first slot of the log.

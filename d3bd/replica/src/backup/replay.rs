@@ -119,10 +119,6 @@ fn not_replayed(error: ReplayError) -> ApiError {
     }
 }
 
-fn describe_mismatch(slot: Slot) -> String {
-    format!("{}; an admin can accept the result with d3bctl restore --accept-mismatch", ReplayError::Mismatch(slot))
-}
-
 impl Unpacked {
     /// Calls `visit` with batches of the records that the database copies may be missing, in order, up to `upto`.
     fn read_log(
@@ -230,14 +226,21 @@ fn collect(
     time_ms: u64,
 ) -> Result<RestoredFiles, ApiError> {
     let Unpacked { header, store, .. } = unpacked;
-    let Replay { mut engine, mismatches } = replay;
+    let Replay { mut engine, mismatches, missing_files } = replay;
+    let mismatch = |id: DatabaseId| {
+        let slot = *mismatches.get(&id)?;
+        Some(missing_files.get(&slot).map_or(ReplayError::Mismatch(slot), |file| ReplayError::MissingFile(slot, *file)))
+    };
     let only = target.database.as_ref().map(|(name, _)| name);
     let slot = engine.applied();
     let described = only.map(|name| engine.readers().metadata.database(name)).transpose().map_err(|rejection| {
         ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
     })?;
     let owner = described.map(|database| database.owner).unwrap_or_default();
-    let refused = |id| mismatches.get(&id).filter(|_| !target.accepts_mismatch).map(|slot| describe_mismatch(*slot));
+    let refused = |id| {
+        let mismatch = mismatch(id).filter(|_| !target.accepts_mismatch)?;
+        Some(format!("{mismatch}; an admin can accept the result with d3bctl restore --accept-mismatch"))
+    };
     // The restore of one database does not use the catalogue, and may not have replayed all of its entries.
     if let Some(problem) = refused(DatabaseId::catalogue()).filter(|_| only.is_none()) {
         let detail = format!("the catalogue cannot be restored: {problem}");
@@ -267,19 +270,27 @@ fn collect(
     let mut media = BTreeMap::new();
     for (listed, image) in images.filter(|(listed, _)| only.is_none_or(|name| *name == listed.name)) {
         let id = listed.id.to_string();
+        let image = match (image, mismatch(listed.id)) {
+            // Without its upload, the database was never built.
+            (Err(_), Some(cause @ ReplayError::MissingFile(..))) => {
+                Err(DatabaseError::Corrupt(cause.to_string().into()))
+            }
+            (image, _) => image,
+        };
         let stored = image.and_then(|image| match refused(listed.id) {
             Some(mismatch) => Err(DatabaseError::Corrupt(mismatch.into())),
             None => Ok((image.media()?, store_database(unpacked, &source, &listed, image, staged.get(&id).copied())?)),
         });
         match stored {
             Ok((mut files, file)) => {
-                // The rows are worth restoring without the media files that the cluster had lost.
+                // The rows are worth restoring without the media files that the cluster had lost. And those that were
+                // deleted between two archives must not fail the restore of other databases.
                 let is_lost = |file: &mut BlobReference| {
-                    header.lost.contains(&file.digest) && unpacked.path(&file.digest).is_none()
+                    (only.is_none() || header.lost.contains(&file.digest)) && unpacked.path(&file.digest).is_none()
                 };
                 let lost = files.extract_if(.., is_lost).count();
                 if lost > 0 {
-                    let problem = format!("no replica had {lost} of its media files");
+                    let problem = format!("the backup is missing {lost} of its media files");
                     incomplete.push(CorruptDatabase { problem, id, name: listed.name.to_string() });
                 }
                 media.extend(files.into_iter().map(|file| (file.digest, file)));
@@ -323,7 +334,7 @@ fn collect(
     let restored = databases.iter().map(|it| (it.id, &it.name));
     let restored = restored.chain(only.is_none().then(|| (DatabaseId::catalogue(), &catalogue_name)));
     let accepted = restored.filter_map(|(id, name)| {
-        let problem = ReplayError::Mismatch(*mismatches.get(&id)?).to_string();
+        let problem = mismatch(id)?.to_string();
         Some(CorruptDatabase { problem, id: id.to_string(), name: name.to_string() })
     });
     let mut unverified: Vec<_> = marked.filter(|it| is_restored(&it.id)).chain(accepted).collect();

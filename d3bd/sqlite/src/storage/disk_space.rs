@@ -50,7 +50,7 @@ impl SpaceBackoff {
     }
 
     pub fn is_due(&self) -> bool {
-        Instant::now() >= self.retry_at || free(&self.path) >= self.free.saturating_add(RETRY_GROWTH_BYTES)
+        Instant::now() >= self.retry_at || free(&self.path).saturating_sub(self.free) >= RETRY_GROWTH_BYTES
     }
 }
 
