@@ -160,7 +160,7 @@ settings! {
     "limits.request_max", "request-max", "SIZE", "96MiB",
         "Maximum size of a request or WebSocket message with SQL statements and their encoded arguments.";
     "limits.write_max", "write-max", "SIZE", "2GiB",
-        "Maximum size of the rows that one write changes, and of its temporary files, for writes sent to this replica.";
+        "Maximum size of the rows that one write changes, of its index entries and of its temporary files, for writes sent to this replica.";
     "limits.steps_max", "steps-max", "N", "500000000",
         "Maximum number of SQLite virtual machine steps per write, for writes sent to this replica.";
     "limits.upload_max", "upload-max", "SIZE", "64GiB", "Maximum size of an uploaded database or media file.";

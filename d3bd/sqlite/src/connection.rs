@@ -71,7 +71,7 @@ pub fn open_writer(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     Ok((connection, guard))
 }
 
-/// Opens or creates a file that is not in use yet. There is no on-disk journal and nothing is synced, so the file is
+/// Opens or creates a file that is not in use yet. Its journal is temporary and nothing is synced, so the file is
 /// unusable if the process exits before the connection is closed.
 ///
 /// # Errors

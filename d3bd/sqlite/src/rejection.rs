@@ -82,7 +82,7 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
             let (bound, is_limited_by_disk) = limits::temporary_max();
             let detail = format!("the operation needs a temporary file of more than {} MiB", bound >> 20);
             Rejection::new(if is_limited_by_disk { Code::DiskFull } else { Code::TooLarge }, detail)
-                .with_hint("add an index that matches its sort order, or raise limits.write_max")
+                .with_hint("add an index that matches its sort order, split it, or raise limits.write_max")
         }
         E::DiskFull => Rejection::new(Code::SqlError, "the table has exhausted its AUTOINCREMENT values"),
         E::Unknown | E::OperationAborted | E::DatabaseLocked | E::ParameterOutOfRange => sql_error(&message),
@@ -122,7 +122,11 @@ pub fn check_written() -> Result<(), Rejection> {
         None => return Ok(()),
         Some(Excess::Limit) => {
             let bound = limits::written_bytes_max() >> 20;
-            (Code::TooLarge, format!("the operation changes more than {bound} MiB of rows"), "raise limits.write_max")
+            (
+                Code::TooLarge,
+                format!("the operation changes more than {bound} MiB of rows or index entries"),
+                "raise limits.write_max",
+            )
         }
         Some(Excess::Budget(WriteBudget { bytes, .. })) => {
             let detail = format!(

@@ -73,15 +73,17 @@ D3bGuard d3b_permit_never, d3b_charge_reads;
 int d3b_charge_search(int, struct sqlite3_value**);
 /* Charges inserted bytes. Returns zero if the write limit is exceeded. */
 int d3b_insert(uint64_t bytes);
+/* The same for an index entry of a row that the preupdate hook reports. */
+int d3b_index(uint64_t bytes);
 /* Returns zero if a temporary b-tree or sorter may not grow to this size. */
 int d3b_permit_temporary(uint64_t bytes);
+/* Returns zero if the savepoint journal of a database may not grow to this size. */
+int d3b_permit_journal(uint64_t bytes, uint64_t database_bytes);
 /* Returns compile(statement), whose work is counted separately from the operation's. */
 int d3b_apart(int (*compile)(struct Vdbe*), struct Vdbe *statement);
 /* Charges one function call. */
 void d3b_call(void);
-/* Charges bytes that were copied or compared. */
-void d3b_work(uint64_t bytes);
-/* Like d3b_work(), but returns zero if the operation must stop. */
+/* Charges bytes that were copied or compared. Returns zero if the operation must stop. */
 int d3b_try_spend(uint64_t bytes);
 /* Charges a skipped overflow page. Returns zero if the thread must not block. */
 int d3b_walk(uint64_t bytes);
@@ -92,6 +94,17 @@ int d3b_walk(uint64_t bytes);
 
 /* Makes the running statement fail with an error code before its next instruction. Defined by a patch. */
 static void d3bAbort(int rc);
+/* For d3bAbort(): the statement fails only if its progress handler says so, which is called before its next instruction. */
+#define D3B_ASK_HANDLER (-1)
+
+/* Charges work that is finished anyway. */
+static inline void d3b_work(uint64_t bytes){
+  if( !d3b_try_spend(bytes) ) d3bAbort(D3B_ASK_HANDLER);
+}
+/* Charges one pass over values. The step of their instruction pays for short ones. */
+static inline void d3bChargePass(uint64_t bytes){
+  if( bytes>256 ) d3b_work(bytes);
+}
 
 /* Charges a loop, which must return if the result is zero. Its statement then fails, whatever the loop returns. */
 static inline int d3b_spend(uint64_t bytes){
@@ -133,7 +146,7 @@ double d3b_atan2(double, double), d3b_pow(double, double);
 
 /*
 ** Allocations, copies and comparisons larger than the largest page belong to values, and are the same on every replica.
-** Smaller ones depend on cache contents and are not charged.
+** Smaller ones depend on cache contents, so only instructions charge them, by the size of their operands.
 */
 #define D3B_LARGE (66 * 1024)
 
@@ -143,28 +156,30 @@ void d3b_free(void *old, size_t old_size);
 void d3b_memory_failed(void);
 
 /*
-** Small allocations and the stack are limited too, but only roughly. Each thread reports them once per D3B_BATCH
+** Small allocations and the stack are limited too, but only roughly. Each thread checks them once per D3B_BATCH
 ** allocations, and for every allocation on a deep stack. d3b_permit_footprint() returns zero if the allocation must fail.
 */
 #define D3B_BATCH 128
 #define D3B_DEEP (1024 * 1024)
-int d3b_permit_footprint(int64_t heap_change, size_t stack_bytes);
+int d3b_permit_footprint(size_t stack_bytes);
 
 static _Thread_local struct {
-  int64_t allocations;  /* Since the last report */
-  int64_t heap_change;  /* Bytes allocated minus bytes freed, since the last report */
+  int64_t allocations;  /* Since the last check */
+  int64_t held;         /* Bytes allocated minus bytes freed, small and large */
   uintptr_t stack_top;  /* The highest frame that has allocated. The stack grows down. */
 } d3bFootprint;
 
-static inline int d3bPermitSmall(int64_t size){
+int64_t d3b_held(void){
+  return d3bFootprint.held;
+}
+
+static inline int d3bPermitSmall(void){
   uintptr_t frame = (uintptr_t)__builtin_frame_address(0);
   if( frame>d3bFootprint.stack_top ) d3bFootprint.stack_top = frame;
   if( ++d3bFootprint.allocations>=D3B_BATCH || d3bFootprint.stack_top-frame>D3B_DEEP ){
-    if( !d3b_permit_footprint(d3bFootprint.heap_change, d3bFootprint.stack_top-frame) ) return 0;
+    if( !d3b_permit_footprint(d3bFootprint.stack_top-frame) ) return 0;
     d3bFootprint.allocations = 0;
-    d3bFootprint.heap_change = 0;
   }
-  d3bFootprint.heap_change += size;
   return 1;
 }
 
@@ -175,31 +190,37 @@ static inline size_t d3bSizeOf(const void *allocation){
 }
 static inline void *d3bMalloc(size_t size){
   void *new;
-  if( size>D3B_LARGE ) return d3b_allocate(size);
-  if( !d3bPermitSmall(size) ) return 0;
-  new = malloc(size);
-  if( new==0 ) d3b_memory_failed();
+  if( size>D3B_LARGE ){
+    new = d3b_allocate(size);
+    d3b_work(0);
+  }else{
+    if( !d3bPermitSmall() ) return 0;
+    new = malloc(size);
+    if( new==0 ) d3b_memory_failed();
+  }
+  if( new ) d3bFootprint.held += size;
   return new;
 }
 static inline void d3bFree(void *old){
   size_t old_size = d3bSizeOf(old);
+  d3bFootprint.held -= old_size;
   if( old_size>D3B_LARGE ){
     d3b_free(old, old_size);
   }else{
-    d3bFootprint.heap_change -= old_size;
     free(old);
   }
-}
-static inline int64_t d3bSmallPart(size_t size){
-  return size>D3B_LARGE ? 0 : size;
 }
 static inline void *d3bRealloc(void *old, size_t size){
   size_t old_size = d3bSizeOf(old);
   void *new;
-  if( !d3bPermitSmall(d3bSmallPart(size) - d3bSmallPart(old_size)) ) return 0;
-  if( size>D3B_LARGE || old_size>D3B_LARGE ) return d3b_reallocate(old, old_size, size);
-  new = realloc(old, size);
-  if( new==0 ) d3b_memory_failed();
+  if( !d3bPermitSmall() ) return 0;
+  if( size>D3B_LARGE || old_size>D3B_LARGE ){
+    new = d3b_reallocate(old, old_size, size);
+  }else{
+    new = realloc(old, size);
+    if( new==0 ) d3b_memory_failed();
+  }
+  if( new ) d3bFootprint.held += (int64_t)size - (int64_t)old_size;
   return new;
 }
 

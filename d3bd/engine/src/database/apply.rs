@@ -19,6 +19,7 @@ use d3b::{
 use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::error::{OperationError, has_code, sqlite_failure};
 use d3b_sqlite::guard::Mode;
+use d3b_sqlite::heap::SqliteBaseline;
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::limits::schema_load_max;
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid};
@@ -345,6 +346,7 @@ pub(crate) fn atomically<T>(
         ..meter.context()
     };
     let total_before = records::running_total(&database.connection);
+    let start = SqliteBaseline::now();
     let (result, report) = context.run(|| {
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
         modules::release(&database.connection);
@@ -352,6 +354,7 @@ pub(crate) fn atomically<T>(
         let added = records::running_total(&database.connection) - total_before;
         Ok((value, check_quota(database, entry, added)?))
     });
+    database.retained.update(start);
     if let Some(txid) = report.txid
         && let Some(changes) = &mut *database.recorder.changes()
     {
@@ -366,6 +369,7 @@ pub(crate) fn atomically<T>(
             }
             database.run_own("/*d3b*/RELEASE sqlite_d3b_operation")?;
             database.size = size;
+            database.shed_memory()?;
             return Ok(value);
         }
         Err(OperationError::Failed(error)) => return Err(OperationError::Failed(error)),
@@ -382,6 +386,7 @@ pub(crate) fn atomically<T>(
     if std::mem::take(&mut database.touched_schema) {
         database.reload_schema()?;
     }
+    database.shed_memory()?;
     Err(rejected.into())
 }
 

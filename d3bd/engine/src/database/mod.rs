@@ -28,6 +28,7 @@ use d3b::{Counters, DatabaseId, Slot, mutant};
 use d3b_sqlite::error::{OperationError, is_full, sqlite_failure};
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
+use d3b_sqlite::heap::Retained;
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::Admission;
 use d3b_sqlite::text;
@@ -146,6 +147,8 @@ pub(crate) struct Database {
     admission: Admission,
     /// Whether the current operation ran a statement that may have changed the schema.
     pub touched_schema: bool,
+    /// The memory that operations have left on the connection.
+    pub retained: Retained,
     /// Whether the temp schema may have been written since it was last [discarded](temporary::discard).
     pub has_temporary: bool,
     /// Whether the database has virtual tables; `None` if not cached.
@@ -296,6 +299,7 @@ impl Database {
             in_transaction: false,
             admission: Admission::default(),
             touched_schema: false,
+            retained: Retained::default(),
             has_temporary: false,
             has_virtual: None,
             unordered_indexes: Vec::new(),
@@ -628,6 +632,19 @@ impl Database {
             return Ok(());
         }
         self.connection().execute_batch("PRAGMA writable_schema=RESET")
+    }
+
+    /// Reloads the schema if operations have left much memory with it. Virtual tables must have flushed their buffers.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Self::reload_schema`].
+    pub fn shed_memory(&mut self) -> rusqlite::Result<()> {
+        if self.retained.excess() == 0 {
+            return Ok(());
+        }
+        self.retained = Retained::default();
+        self.reload_schema()
     }
 
     /// Makes virtual tables flush their buffers, before a reload of the schema disconnects them. Unlike [`modules::sync`], this lets

@@ -24,6 +24,7 @@ use d3b::{
 use d3b_sqlite::client_functions::{self, Calls};
 use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::guard::Mode;
+use d3b_sqlite::heap::SqliteBaseline;
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare;
 use d3b_sqlite::rejection::deferred_violation;
@@ -127,7 +128,10 @@ impl Overlays {
     ) -> Result<Overlay, Rejection> {
         let id = self.check_supported(db)?;
         let pool = &self.idle;
-        let database = pool.take(id).map_or_else(|| pool.open(&self.pool.watermarks, id), Ok)?;
+        let idle = pool.take(id);
+        let start = SqliteBaseline::now();
+        let mut database = idle.map_or_else(|| pool.open(&self.pool.watermarks, id), Ok)?;
+        database.charge(start).map_err(|_| too_large())?;
         Overlay::new(self, database, db, foreign_keys, counters, execution).map_err(|error| failed(&error))
     }
 
@@ -332,11 +336,13 @@ impl Overlay {
     ) -> Result<T, Rejection> {
         let meter = self.database.meter(self.limits, None);
         self.slice.begin(Some(time_max));
+        let start = SqliteBaseline::now();
         let (result, report) = OperationContext { meter: Some(&meter), ..context }.run(|| work(&mut self.database));
+        let is_full = self.database.charge(start).is_err() || report.is_overlay_full;
         let is_preempted = self.slice.has_preempted();
         self.slice.begin(None);
         match d3b_sqlite::checksum::check(self.database.parts().0).and(result) {
-            _ if report.is_overlay_full => Err(too_large()),
+            _ if is_full => Err(too_large()),
             _ if is_preempted => Err(timed_out()),
             Ok(value) => Ok(value),
             Err(error) => Err(self.fail(&error)),
@@ -600,7 +606,7 @@ fn keeps_schema(statement: &StatementInfo) -> bool {
 
 fn too_large() -> Rejection {
     let detail = format!(
-        "the transaction was rolled back: it may modify {} MiB of pages, or less if other transactions use memory",
+        "the transaction was rolled back: it may use {} MiB for modified pages and its schema, or less if other transactions use memory",
         pages::overlay_bytes_max() >> 20
     );
     Rejection::new(Code::TooLarge, detail).with_hint("send it as one batch or script, or raise transactions.memory")

@@ -46,6 +46,30 @@ pub(super) struct Pages {
 /// The per-overlay or global limit on dirty pages would be exceeded.
 pub(super) struct Full;
 
+/// Other memory of an overlay, which shares the limits of dirty pages.
+#[derive(Default)]
+pub(super) struct Charge(usize);
+
+impl Charge {
+    /// Replaces the amount, even if it is too large.
+    pub fn set(&mut self, bytes: u64) -> Result<(), Full> {
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        if bytes == self.0 {
+            return Ok(());
+        }
+        let others = BYTES.fetch_add(bytes.wrapping_sub(self.0), Ordering::Relaxed) - self.0;
+        let has_grown = bytes > std::mem::replace(&mut self.0, bytes);
+        let is_full = others + bytes > BYTES_MAX.load(Ordering::Relaxed) || bytes > overlay_bytes_max();
+        if has_grown && is_full { Err(Full) } else { Ok(()) }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        BYTES.fetch_sub(self.0, Ordering::Relaxed);
+    }
+}
+
 impl Pages {
     /// Takes the first snapshot on a read-only connection.
     ///

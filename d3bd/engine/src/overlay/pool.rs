@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use d3b::{DatabaseId, lock};
 use d3b_sqlite::connection;
+use d3b_sqlite::heap::SqliteBaseline;
 
-use super::pages::Pages;
+use super::pages::{Charge, Full, Pages};
 use super::vfs;
 use crate::database::Database;
 use crate::database::storage::watermarks::Watermarks;
@@ -36,7 +37,13 @@ impl OverlayPool {
         let pages = Pages::new(watermarks.open_reader(id)?.0)?;
         let (connection, guard) = vfs::with_pages(pages, || connection::open_overlay(vfs::VFS))?;
         let database = Box::new(Database::with(connection, guard, id)?);
-        Ok(Pooled { database: Some(database), pool: Arc::clone(self), generation, is_reusable: true })
+        Ok(Pooled {
+            database: Some(database),
+            pool: Arc::clone(self),
+            generation,
+            is_reusable: true,
+            charge: Charge::default(),
+        })
     }
 
     /// Like [`OverlayPool::open`], if there is an idle connection that has the current schema.
@@ -52,6 +59,7 @@ impl OverlayPool {
             pool: Arc::clone(self),
             generation,
             is_reusable: true,
+            charge: Charge::default(),
         })
     }
 
@@ -81,12 +89,20 @@ pub(super) struct Pooled {
     generation: u64,
     /// Cleared after a local failure.
     pub is_reusable: bool,
+    charge: Charge,
 }
 
 impl Pooled {
     /// Whether the connection will behave like a new one after a rollback. Schema changes and PRAGMAs leave state behind.
     pub fn is_clean(&self) -> bool {
-        self.is_reusable && !self.touched_schema && !self.has_temporary
+        self.is_reusable && !self.touched_schema && !self.has_temporary && self.retained.excess() == 0
+    }
+
+    /// Charges the memory that the connection has kept since `start`, if it is unusually much.
+    pub fn charge(&mut self, start: SqliteBaseline) -> Result<(), Full> {
+        self.retained.update(start);
+        let excess = self.retained.excess();
+        self.charge.set(excess)
     }
 }
 

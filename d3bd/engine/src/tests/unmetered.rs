@@ -541,6 +541,196 @@ fn work_within_one_step_is_charged() {
 }
 
 #[test]
+fn instructions_are_charged_by_the_size_of_their_operands() {
+    let mut lab = shop();
+    play(&mut lab, "CREATE TABLE known(k TEXT PRIMARY KEY) WITHOUT ROWID && CREATE TABLE found(x)");
+    for (condition, filler) in [
+        ("LONG = iif(value, LONG, 0)", "x"),
+        ("LONG = iif(value, LONG, 0) COLLATE NOCASE", "x"),
+        ("'' = iif(value, LONG, 0) COLLATE RTRIM", " "),
+        ("LONG + value", " "),
+        ("LONG | value", "0"),
+        ("(LONG || value) IS NULL", "x"),
+        ("upper(iif(value, LONG, 0)) IS NULL", "x"),
+        ("iif(value, LONG, 0) IN known", "x"),
+    ] {
+        let mut count = |length: usize| {
+            let condition = condition.replace("LONG", &format!("'{}'", filler.repeat(length)));
+            let count = format!("INSERT INTO found SELECT count(*) FROM generate_series(1, 50000) WHERE {condition}");
+            lab.one(sql("shop", &[&count])).outcome.unwrap().err().map(|rejection| rejection.code)
+        };
+        assert_eq!([count(100), count(60_000)], [None, Some(Code::TooLarge)], "{condition}");
+    }
+}
+
+/// SQLite calls the progress handler only at jumps.
+#[test]
+fn limit_applies_between_jumps() {
+    let mut lab = shop();
+    let id = lab.id("shop");
+    let database = lab.open_database(id);
+    database.guard.running.set(true);
+    let meter = database.meter(None, None);
+    let sums = format!("SELECT {}", ["?1 + 1"; 200].join(", "));
+    let ((result, steps), _) = meter.context().run(|| {
+        d3b_sqlite::limits::spend_steps(d3b_sqlite::limits::steps_max() - 20_000);
+        (database.connection().query_row(&sums, [" ".repeat(640_000)], |_| Ok(())), d3b_sqlite::limits::steps())
+    });
+    assert!(result.is_err() && steps < d3b_sqlite::limits::steps_max() + 50_000, "{result:?} after {steps} steps");
+}
+
+#[test]
+fn temporary_tables_are_charged_like_others() {
+    let cte = |rows| {
+        format!(
+            "INSERT INTO t(x) SELECT count((WITH w(a, b) AS MATERIALIZED (SELECT value, zeroblob(900000)) SELECT a FROM w)) \
+             FROM generate_series(1, {rows})"
+        )
+    };
+    play(&mut shop(), &format!("{}\n{} !> million steps", cte(10), cte(2_000)));
+}
+
+#[test]
+fn savepoint_journal_is_bounded() {
+    let directory = tempfile::tempdir().unwrap();
+    let (connection, guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
+    let fill = "CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 100) \
+                SELECT i, zeroblob(3000) FROM n";
+    connection.execute_batch(fill).unwrap();
+    for (savepoints, fits) in [(15, true), (30, false)] {
+        let script = format!("BEGIN; {} COMMIT", "SAVEPOINT s; UPDATE t SET i = i + 1;".repeat(savepoints));
+        let meter = d3b_sqlite::limits::Meter::write(&connection, &guard, None, None);
+        let (result, report) = meter.context().run(|| connection.execute_batch(&script));
+        assert_eq!((result.is_ok(), report.is_temporary_full), (fits, !fits));
+    }
+}
+
+/// Such tables could keep each other open.
+#[test]
+fn full_text_content_cannot_come_from_a_full_text_table() {
+    for module in ["fts4", "fts5"] {
+        let script = format!(
+            "CREATE VIRTUAL TABLE inner_text USING {module}(x)
+             CREATE VIEW content AS SELECT rowid, x FROM inner_text
+             CREATE VIRTUAL TABLE outer_text USING {module}(x, content='content')"
+        );
+        let mut lab = shop();
+        play(&mut lab, &script);
+        check_code(&lab.one(sql("shop", &["INSERT INTO t(x) SELECT x FROM outer_text"])), Code::SqlError);
+    }
+}
+
+#[test]
+fn rank_must_be_an_auxiliary_function() {
+    play(
+        &mut shop(),
+        "CREATE VIRTUAL TABLE f USING fts5(x) && INSERT INTO f VALUES('a')
+         INSERT INTO t(x) SELECT rowid FROM f WHERE f MATCH 'a' AND rank MATCH 'bm25(2)' ORDER BY rank
+         INSERT INTO t(x) SELECT rowid FROM f WHERE f MATCH 'a' AND rank MATCH 'abs()' ORDER BY rank !> no such function
+         INSERT INTO t(x) SELECT 10 + length(snippet(f, 0, '', '', '', 1)) FROM f",
+    );
+}
+
+#[test]
+fn index_entries_count_toward_the_write_limit() {
+    play(
+        &mut shop(),
+        "CREATE INDEX long ON t(zeroblob(60000 + x - x))
+         INSERT INTO t(x) SELECT value FROM generate_series(1, 10)
+         INSERT INTO t(x) SELECT value FROM generate_series(11, 100) !> index entries",
+    );
+}
+
+/// Each view keeps a copy of its table's column names once it has been used.
+#[test]
+fn connections_do_not_accumulate_memory() {
+    const VIEWS: usize = 500;
+    let mut lab = shop();
+    let columns: Vec<String> = (0..200).map(|column| format!("c{column}{}", "x".repeat(1_000))).collect();
+    results(&lab.one(sql("shop", &[&format!("CREATE TABLE wide({})", columns.join(", "))])));
+    let views: String = (0..VIEWS).map(|view| format!("CREATE VIEW v{view} AS SELECT * FROM wide;")).collect();
+    views.split_inclusive(';').collect::<Vec<_>>().chunks(20).for_each(|it| _ = results(&lab.one(sql("shop", it))));
+    let query = |view| format!("SELECT count(*) FROM v{view}");
+
+    let excess = |run: &mut dyn FnMut(&str)| {
+        let start = d3b_sqlite::heap::SqliteBaseline::now();
+        (0..VIEWS).for_each(|view| run(&query(view)));
+        let mut retained = d3b_sqlite::heap::Retained::default();
+        retained.update(start);
+        retained.excess()
+    };
+    let path = crate::database::path(&lab.databases(), lab.id("shop"));
+    let (unpooled, _) = d3b_sqlite::connection::open_reader(&path).unwrap();
+    assert!(excess(&mut |query| drop(unpooled.prepare(query).unwrap())) > 0);
+    assert_eq!(excess(&mut |query| drop(lab.value("shop", query))), 0);
+
+    let mut overlay = begin(&mut lab);
+    let create = |view| format!("CREATE VIEW long{view} AS VALUES{}", ["(x, x, x, x)"; 2_000].join(","));
+    let refusal = (0..VIEWS).find_map(|view| super::transactions::run(&mut overlay, &create(view)).result.err());
+    assert!(refusal.as_ref().is_some_and(|it| it.detail.contains("its schema")), "{refusal:?}");
+}
+
+#[test]
+fn foreign_key_actions_leave_nothing_in_the_schema() {
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    let child = format!("CREATE TABLE c(a DEFAULT '{}' REFERENCES p ON DELETE SET DEFAULT)", "x".repeat(100_000));
+    connection.execute_batch(&format!("PRAGMA foreign_keys = ON; CREATE TABLE p(id PRIMARY KEY); {child}")).unwrap();
+    let steps = || {
+        let meter = d3b_sqlite::limits::Meter::read(Default::default(), || false);
+        meter.context().run(|| connection.prepare("DELETE FROM p").map(|_| d3b_sqlite::limits::steps())).0.unwrap()
+    };
+    assert_eq!(steps(), steps());
+}
+
+#[test]
+fn earlier_operations_do_not_change_a_fingerprint_or_size() {
+    for (earlier, later) in [
+        (
+            "CREATE TEMP TABLE staged(x); DELETE FROM staged",
+            "CREATE TABLE n AS SELECT count(*) FROM sqlite_temp_master",
+        ),
+        ("CREATE VIRTUAL TABLE f USING fts3(x)", "INSERT INTO f(f) VALUES('automerge=8')"),
+    ] {
+        let [warm, cold] = [false, true].map(|restarts| {
+            let mut lab = shop();
+            for statement in [earlier, later, "INSERT INTO t(x) VALUES(1)"] {
+                if restarts {
+                    lab.restart();
+                }
+                results(&lab.one(sql("shop", &statement.split(';').collect::<Vec<_>>())));
+            }
+            let id = lab.id("shop");
+            (lab.open_database(id).size.total(), lab.fingerprints())
+        });
+        assert_eq!(warm, cold, "{later}");
+    }
+}
+
+#[test]
+fn charge_for_a_long_string_does_not_depend_on_other_statements() {
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    let steps = || {
+        let meter = d3b_sqlite::limits::Meter::read(Default::default(), || false);
+        let format = "%20s".repeat(50_000);
+        let run = || connection.query_row("SELECT typeof(printf(?))", [&format], |_| Ok(d3b_sqlite::limits::steps()));
+        meter.context().run(run).0.unwrap()
+    };
+    let alone = steps();
+    // They hold all of the connection's lookaside slots.
+    let _others: Vec<_> = (0..200).map(|_| connection.prepare("SELECT sum(1), sum(2)").unwrap()).collect();
+    assert_eq!(steps(), alone);
+}
+
+#[test]
+fn upload_that_automatic_vacuuming_would_fail_is_rejected() {
+    let mut bytes = database_file("PRAGMA auto_vacuum = FULL; VACUUM");
+    assert_eq!(verdict(bytes.clone()), "accepted");
+    bytes.resize(2 * bytes.len(), 0);
+    bytes[28..32].copy_from_slice(&2_u32.to_be_bytes());
+    assert_ne!(verdict(bytes), "accepted");
+}
+
+#[test]
 fn read_takes_no_step_that_a_write_could_not() {
     play(
         &mut shop(),
@@ -789,9 +979,9 @@ fn statement_cache_keeps_no_large_program() {
     assert!((1..1 << 20).contains(&bytes), "{bytes}");
 }
 
-/// The journal consists of small allocations, and this one exceeds their usual limit.
+/// In memory, this journal would exceed the limit on small allocations.
 #[test]
-fn maintenance_may_keep_a_whole_file_in_its_journal() {
+fn large_journal_of_maintenance_moves_to_a_file() {
     let directory = tempfile::tempdir().unwrap();
     let (mut connection, _guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
     let fill = "CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200) \
@@ -799,6 +989,8 @@ fn maintenance_may_keep_a_whole_file_in_its_journal() {
     connection.execute_batch(fill).unwrap();
     let rewrite = "BEGIN; UPDATE t SET x = printf('%.*c', 900000, 'a'); ROLLBACK";
     d3b_sqlite::metered::run(&mut connection, || false, |it| it.execute_batch(rewrite)).unwrap();
+    let unchanged = "SELECT count(*) FROM t WHERE x = zeroblob(900000)";
+    assert_eq!(connection.query_row(unchanged, [], |row| row.get(0)), Ok(200));
 }
 
 /// Leaves `work` little of the stack that SQLite may use.

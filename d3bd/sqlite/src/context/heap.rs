@@ -1,4 +1,4 @@
-//! Counts the Rust heap memory of each thread, so that it is part of a statement's [footprint](crate::limits).
+//! Counts the heap memory of each thread: for a statement's [footprint](crate::limits), and for what a connection [retains](Retained).
 //!
 //! Functions, hooks and virtual tables allocate in Rust. Each limits what one call keeps, but a statement can make any number of
 //! calls.
@@ -72,6 +72,48 @@ impl Baseline {
     /// How many more bytes this thread holds now.
     pub fn growth(self) -> u64 {
         BALANCE.get().wrapping_sub(self.0).try_into().unwrap_or(0)
+    }
+}
+
+unsafe extern "C" {
+    /// The bytes that SQLite has allocated on this thread, minus those that it has freed. Defined in `d3b_hooks.h`.
+    safe fn d3b_held() -> i64;
+}
+
+/// SQLite's balance on this thread at some moment.
+#[derive(Debug, Clone, Copy)]
+pub struct SqliteBaseline(i64);
+
+impl SqliteBaseline {
+    #[must_use]
+    pub fn now() -> SqliteBaseline {
+        SqliteBaseline(d3b_held())
+    }
+
+    /// The change since then, in bytes.
+    pub(crate) fn change(self) -> i64 {
+        d3b_held() - self.0
+    }
+}
+
+/// The approximate memory that SQLite keeps for a connection between statements, such as its schema, the columns of its views and
+/// the statements of its virtual tables. Each statement can add to it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Retained(u64);
+
+impl Retained {
+    /// What ordinary connections stay below, including their page caches, in bytes.
+    const USUAL_BYTES_MAX: u64 = 24 << 20;
+
+    /// Adds the change since `start`. This thread must have used only that connection in between.
+    pub fn update(&mut self, start: SqliteBaseline) {
+        self.0 = self.0.saturating_add_signed(start.change());
+    }
+
+    /// The bytes beyond the usual.
+    #[must_use]
+    pub fn excess(self) -> u64 {
+        self.0.saturating_sub(Retained::USUAL_BYTES_MAX)
     }
 }
 

@@ -28,7 +28,7 @@ use rusqlite::Connection;
 
 use crate::context::{self, OperationContext};
 use crate::guard::Guard;
-use crate::heap::Baseline;
+use crate::heap::{Baseline, SqliteBaseline};
 use crate::{has_low_limits, time_slice};
 
 /// Maximum size of a string, blob or row in a write, in bytes. Part of the execution version: every replica rejects the
@@ -83,8 +83,8 @@ fn small_bytes_max() -> u64 {
 /// Stack size for threads that run SQL, in bytes.
 pub const STACK_BYTES: usize = 32 << 20;
 
-/// The stack depth at which SQLite's allocations fail, in bytes. The rest of the stack is for the recursive functions that do
-/// not allocate. They walk trees that were built within this limit, but may have larger frames.
+/// The stack depth at which SQLite's allocations fail and its compiler gives up, in bytes. The rest of the stack is for the
+/// recursive functions that check neither. They walk expressions, whose depth is limited.
 pub const STACK_BYTES_MAX: usize = STACK_BYTES / 8;
 
 /// The CPU time within which a new schema must load. Every connection loads it, also those of backups and snapshots.
@@ -115,6 +115,11 @@ const MAINTENANCE_PIECE_BYTES: u64 = 8 << 20;
 
 /// A temporary file may always grow to this many bytes, however little disk space is free.
 const TEMPORARY_BYTES_MIN: u64 = 1 << 20;
+
+/// The corresponding size for a savepoint journal.
+fn journal_bytes_min() -> u64 {
+    if has_low_limits() { 8 << 20 } else { 64 << 20 }
+}
 
 /// Each page is written twice. A new page goes to the WAL and then to the database; a modified page goes to the WAL,
 /// and its old version to a temporary file.
@@ -223,8 +228,6 @@ struct Usage {
     scale: u64,
     /// Bytes held in large allocations.
     memory: u64,
-    /// Approximate bytes held in small allocations.
-    small: u64,
     /// Bytes allocated, copied, compared or searched.
     work: u64,
     /// The operation is interrupted when `work` reaches this.
@@ -233,6 +236,8 @@ struct Usage {
     check_at: u64,
     /// Bytes of changed rows, counting both old and new versions.
     written: u64,
+    /// Bytes of new index entries. They have the same limit as `written`.
+    indexed: u64,
     /// Bytes of new rows and their index entries.
     added: u64,
     /// Bytes of pages that may have changed. A page that changes repeatedly is counted each time.
@@ -244,11 +249,11 @@ struct Usage {
 const UNUSED: Usage = Usage {
     scale: 1,
     memory: 0,
-    small: 0,
     work: 0,
     work_max: u64::MAX,
     check_at: 0,
     written: 0,
+    indexed: 0,
     added: 0,
     changed: 0,
     has_costly_step: false,
@@ -264,9 +269,10 @@ pub struct Meter {
     limits: WriteLimits,
     /// Memory beyond [`memory_bytes_max`], in bytes.
     extra_memory: u64,
-    /// Small allocations beyond [`small_bytes_max`], in bytes.
-    extra_small: u64,
+    /// Bytes that the enclosing operation holds in large allocations, see [`apart`].
+    outer_memory: u64,
     heap: Baseline,
+    sqlite_heap: SqliteBaseline,
     /// The available disk space.
     budget: WriteBudget,
     /// Interrupts the operation regardless of its work.
@@ -281,8 +287,9 @@ impl Meter {
             client: ReadingClient::default(),
             limits: default_limits(),
             extra_memory: 0,
-            extra_small: 0,
+            outer_memory: 0,
             heap: Baseline::now(),
+            sqlite_heap: SqliteBaseline::now(),
             budget: NO_BUDGET,
             must_stop: None,
             usage: Cell::new(UNUSED),
@@ -317,9 +324,7 @@ impl Meter {
         let usage = Cell::new(Usage { work_max: steps.saturating_mul(BYTES_PER_STEP), ..UNUSED });
         // An uploaded file may have larger values than a write can store.
         let extra_memory = database_bytes.min(READ_VALUE_BYTES_MAX.unsigned_abs().into());
-        // The journal of an unfinished file is in memory.
-        let extra_small = 2 * database_bytes;
-        Meter { owner, limits, extra_memory, extra_small, must_stop: Some(must_stop), usage, ..Meter::unlimited() }
+        Meter { owner, limits, extra_memory, must_stop: Some(must_stop), usage, ..Meter::unlimited() }
     }
 
     /// A meter for a read, which ends once `is_cancelled` returns true.
@@ -377,22 +382,19 @@ impl Meter {
         usage
     }
 
-    /// Counts a change in the bytes of small allocations. Returns false instead if that exceeds their limit.
-    fn claim_small(&self, change: i64) -> bool {
+    /// Whether the thread may hold more than it does. What [`apart`] leaves behind counts, even if it is large.
+    fn permits_footprint(&self) -> bool {
         if self.owner == QUICK {
             return spend(QUICK_BATCH_WORK);
         }
         let usage = self.usage.get();
-        let small = usage.small.saturating_add_signed(change);
-        let fits = small + self.heap.growth() <= usage.written.saturating_add(small_bytes_max() + self.extra_small);
-        if fits {
-            self.usage.set(Usage { small, ..usage });
-        }
-        fits
+        let held = self.heap.growth().saturating_add_signed(self.sqlite_heap.change());
+        held.saturating_sub(usage.memory + self.outer_memory) <= usage.written.saturating_add(small_bytes_max())
     }
 
     fn excess(&self) -> Option<Excess> {
-        if self.owner != UNOWNED && self.usage.get().written > self.written_bytes_max() {
+        let Usage { written, indexed, .. } = self.usage.get();
+        if self.owner != UNOWNED && written.max(indexed) > self.written_bytes_max() {
             return Some(Excess::Limit);
         }
         (self.disk_bytes() > self.budget.bytes).then_some(Excess::Budget(self.budget))
@@ -411,6 +413,7 @@ pub fn apart<T>(work: impl FnOnce() -> T) -> T {
     if !matches!(meter.owner, UNOWNED | READS | QUICK) {
         meter.owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
     }
+    meter.outer_memory += meter.usage.get().memory;
     meter.usage.update(|usage| Usage { memory: 0, work: 0, check_at: 0, ..usage });
     meter.context().run(work).0
 }
@@ -470,8 +473,7 @@ pub fn write(row: RowChange) -> bool {
     let excess = with_meter(|meter| {
         let mut usage = meter.usage.get();
         usage.written = usage.written.saturating_add(row.old).saturating_add(row.new);
-        // All index entries together are rarely larger than the row.
-        usage.added = usage.added.saturating_add(row.new * if row.indexes == 0 { 1 } else { 2 });
+        usage.added = usage.added.saturating_add(row.new);
         let pages = row.indexes + u64::from(row.is_scattered);
         usage.changed += if pages == 0 { row.old.min(PAGE) } else { pages * PAGE };
         meter.usage.set(usage);
@@ -614,6 +616,16 @@ extern "C" fn d3b_insert(bytes: u64) -> c_int {
     c_int::from(write(RowChange { old: 0, new: bytes, indexes: 0, is_scattered: false }))
 }
 
+/// Like [`d3b_insert`], for an index entry of a row that the hook reports.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_index(bytes: u64) -> c_int {
+    let excess = with_meter(|meter| {
+        meter.usage.update(|usage| Usage { indexed: usage.indexed + bytes, added: usage.added + bytes, ..usage });
+        meter.excess()
+    });
+    c_int::from(excess.flatten().is_none())
+}
+
 /// Called by SQLite before a temporary b-tree or a sorter's file grows to `bytes`. Returns 0 if that exceeds the limit.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_permit_temporary(bytes: u64) -> c_int {
@@ -624,14 +636,29 @@ extern "C" fn d3b_permit_temporary(bytes: u64) -> c_int {
     c_int::from(fits)
 }
 
-/// Called by SQLite before some of its small allocations, with their change since the last permitted call and the depth of the
-/// stack, in bytes. Returns 0 if the allocation must fail. That also ends work which never calls the progress handler, such as
+/// Called by SQLite before a savepoint journal grows beyond `bytes`. Returns 0 if that exceeds the limit. One statement copies
+/// each page at most twice, but many can copy it any number of times. The size depends on the page layout, so it is limited like
+/// the footprint.
+#[unsafe(no_mangle)]
+extern "C" fn d3b_permit_journal(bytes: u64, database_bytes: u64) -> c_int {
+    let (bytes_max, is_limited_by_disk) = temporary_max();
+    let copies = if is_limited_by_disk { 0 } else { 2 * database_bytes };
+    let fits = bytes <= bytes_max.saturating_add(copies).max(journal_bytes_min());
+    if !fits {
+        context::note(|report| report.is_temporary_full = true);
+        time_slice::overrun();
+    }
+    c_int::from(fits)
+}
+
+/// Called by SQLite before some of its small allocations, with the depth of the
+/// stack in bytes. Returns 0 if the allocation must fail. That also ends work which never calls the progress handler, such as
 /// parsing.
 #[unsafe(no_mangle)]
-pub(crate) extern "C" fn d3b_permit_footprint(heap_change: i64, stack_bytes: usize) -> c_int {
+pub(crate) extern "C" fn d3b_permit_footprint(stack_bytes: usize) -> c_int {
     let fits = stack_bytes <= STACK_BYTES_MAX
         && time_slice::has_cpu_time()
-        && with_meter(|meter| meter.claim_small(heap_change)).unwrap_or(true);
+        && with_meter(Meter::permits_footprint).unwrap_or(true);
     if !fits {
         context::note(|report| report.allocation_failure = Some(Failure::Footprint));
         time_slice::overrun();
@@ -662,11 +689,4 @@ extern "C" fn d3b_call() {
 #[unsafe(no_mangle)]
 extern "C" fn d3b_walk(bytes: u64) -> c_int {
     c_int::from(spend(bytes) || with_meter(|meter| meter.owner) != Some(QUICK))
-}
-
-/// Called by SQLite for large copies and comparisons.
-#[unsafe(no_mangle)]
-extern "C" fn d3b_work(bytes: u64) {
-    // If the limit is reached, the progress handler interrupts the operation at its next call.
-    spend(bytes);
 }

@@ -159,7 +159,7 @@ pub fn within_cpu_time(limit: Duration, work: impl FnOnce() -> rusqlite::Result<
     let deadline = thread_cpu_time() + limit;
     let work = || {
         work()?;
-        let is_in_time = crate::limits::d3b_permit_footprint(0, 0) != 0;
+        let is_in_time = crate::limits::d3b_permit_footprint(0) != 0;
         if is_in_time { Ok(()) } else { Err(crate::error::sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)) }
     };
     OperationContext { cpu_deadline: Some(&deadline), ..OperationContext::default() }.run(work).0

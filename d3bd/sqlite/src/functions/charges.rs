@@ -47,7 +47,7 @@ unsafe extern "C" fn d3b_charge_search(count: c_int, values: *mut *mut ffi::sqli
     if is_within_limit { ffi::SQLITE_OK } else { ffi::SQLITE_INTERRUPT }
 }
 
-/// For loops that may take more than linear time. Returns 1 if the loop may continue.
+/// For all other work within a step. Returns 1 if the operation may continue.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_try_spend(bytes: u64) -> c_int {
     c_int::from(limits::spend(bytes))

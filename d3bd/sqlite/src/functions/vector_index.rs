@@ -148,7 +148,8 @@ pub fn check(connection: &Connection) -> rusqlite::Result<()> {
 /// `vector_top_k(index, vector, k)`: the keys of the `k` nearest rows, nearest first.
 fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<TableRows> {
     limits::spend(BYTES_PER_SEARCH);
-    let text = |index| String::from_utf8_lossy(call.text(index).unwrap_or_default());
+    // No name or number is that long.
+    let text = |index| String::from_utf8_lossy(call.text(index).filter(|text| text.len() < 4_096).unwrap_or_default());
     let name = text(0);
     let definitions = VectorIndex::definitions(connection)?;
     let definition = definitions.iter().find(|it| it.name.eq_ignore_ascii_case(name.trim_start_matches("main.")));

@@ -4,6 +4,7 @@
 //! connection settings, library versions or physical pages. The rules are an allowlist; everything else is denied with
 //! a reason.
 
+use std::collections::BTreeSet;
 use std::ffi::{CStr, c_char, c_int};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -134,7 +135,7 @@ pub struct HookState {
     /// The first denial since [`Guard::take_denial`].
     denial: Mutex<Option<Rejection>>,
     /// The permanent tables that the last statement creates.
-    created: Mutex<Vec<String>>,
+    created: Mutex<BTreeSet<String>>,
     /// Whether a PRAGMA has changed a connection setting since this was last taken.
     pub switched: Flag,
     /// Whether the last authorized action was an update of `sqlite_schema.rootpage`, which only SQLite itself can do.
@@ -260,7 +261,7 @@ impl Guard {
 
     /// Takes the permanent tables that the last statement creates.
     #[must_use]
-    pub fn take_created(&self) -> Vec<String> {
+    pub fn take_created(&self) -> BTreeSet<String> {
         std::mem::take(&mut *lock(&self.created))
     }
 
@@ -458,7 +459,7 @@ impl HookState {
     fn create_table(&self, mode: Mode, name: &str) -> Ruling {
         let ruling = ddl(mode, &[name]);
         if matches!(ruling, Ruling::Allow) {
-            lock(&self.created).push(name.to_owned());
+            lock(&self.created).insert(name.to_owned());
         }
         ruling
     }

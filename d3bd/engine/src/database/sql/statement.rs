@@ -82,6 +82,11 @@ pub(crate) fn run(
     if !may_overdraw(info, &report) {
         database.growth.may_add.set(true);
     }
+    // A command of FTS3 can add a shadow table.
+    if is_data && !database.guard.take_created().is_empty() {
+        database.touched_schema = true;
+        database.schema_changed();
+    }
     if !is_data {
         database.schema_changed();
         if result.is_ok() {

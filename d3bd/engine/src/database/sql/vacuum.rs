@@ -92,7 +92,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
 fn erase(from: &CompactFile, to: CompactFile, id: DatabaseId, entry: Entry<'_>) -> Result<CompactFile, DatabaseError> {
     let (connection, guard) = connection::open_unfinished(from)?;
     let copy = Database::with(connection, guard, id)?;
-    // A failure discards the copy, and the journal would be held in memory.
+    // A failure discards the copy, so it needs no journal.
     copy.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
     copy.connection.execute_batch("PRAGMA journal_mode=OFF")?;
     requests::erase_results(&copy)?;

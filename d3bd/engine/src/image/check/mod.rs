@@ -60,6 +60,8 @@ pub fn check_upload(path: &Path, scratch: &Path, token: &CancelToken) -> Result<
     // The connection keeps the checksum file open.
     std::fs::remove_file(checksum::path(scratch))?;
     let (findings, (mut copy, _)) = opened?;
+    // The installation may commit before it has added a page, and automatic vacuuming then checks the last one.
+    copy.execute_batch("BEGIN IMMEDIATE; COMMIT")?;
     let mut notices = findings.notices;
     notices.extend(fit_indexes(&mut copy, &findings.differing_indexes, token)?);
     // The integrity check excuses indexes that it cannot verify. Scrubs and snapshots do not, so the file must pass their check too.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Reason, Rejection, lock};
 use d3b_sqlite::error::{OperationError, describe, is_checksum_mismatch, is_corruption, sqlite_error};
+use d3b_sqlite::heap::SqliteBaseline;
 use foldhash::HashMap;
 use rusqlite::ErrorCode;
 
@@ -199,7 +200,7 @@ impl Pool {
                 return Err(fenced_rejection(reason));
             }
             if let Some(idle) = state.idle.get_mut(&id).and_then(Vec::pop) {
-                return Ok(Lease { pool: self, connection: Some(idle.connection), epoch: state.epoch });
+                return Ok(Lease::new(self, Some(idle.connection), state.epoch));
             }
             if state.open < self.connections_max || state.close_least_recently_used() {
                 break;
@@ -214,7 +215,7 @@ impl Pool {
         let epoch = state.epoch;
         drop(state);
         // From here on, dropping the lease releases the pool slot.
-        let mut lease = Lease { pool: self, connection: None, epoch };
+        let mut lease = Lease::new(self, None, epoch);
         lease.connection = Some(self.open(id)?);
         Ok(lease)
     }
@@ -241,7 +242,7 @@ impl Pool {
             return None;
         }
         let idle = state.idle.get_mut(&id).and_then(Vec::pop)?;
-        Some(Lease { pool: self, connection: Some(idle.connection), epoch: state.epoch })
+        Some(Lease::new(self, Some(idle.connection), state.epoch))
     }
 }
 
@@ -283,16 +284,23 @@ pub(crate) struct Lease<'p> {
     connection: Option<ReadConnection>,
     /// [`PoolState::epoch`] at the start of the lease.
     epoch: u64,
+    start: SqliteBaseline,
 }
 
 impl Lease<'_> {
+    fn new(pool: &Pool, connection: Option<ReadConnection>, epoch: u64) -> Lease<'_> {
+        Lease { pool, connection, epoch, start: SqliteBaseline::now() }
+    }
+
     pub fn connection(&mut self) -> &mut ReadConnection {
         self.connection.as_mut().expect("a lease has a connection until it is consumed")
     }
 
-    /// Returns the connection to the pool.
+    /// Returns the connection to the pool, unless it retains much memory.
     pub fn release(mut self) {
-        let Some(connection) = self.connection.take() else { return };
+        let start = self.start;
+        self.connection().retained.update(start);
+        let Some(connection) = self.connection.take_if(|it| it.retained.excess() == 0) else { return };
         let now = Instant::now();
         let mut state = self.pool.lock();
         if state.closed_at.is_none_or(|closed_at| now - closed_at >= CLOSE_INTERVAL) {
