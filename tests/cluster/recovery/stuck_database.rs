@@ -325,6 +325,26 @@ fn void_does_not_restart_the_backup() {
     assert_eq!(current_run(), before);
 }
 
+#[test]
+fn frequent_voids_do_not_keep_a_replica_from_joining() {
+    let mut cluster = start(ClusterOptions::replicas(1).environment("D3B_TEST_DEADLY", "poison"));
+    let poison = json!({ "sql": "INSERT INTO t VALUES('poison that panics')" });
+    let tenants = ["a", "b", "c", "d", "e", "f"];
+    tenants.iter().for_each(|db| _ = cluster.create_with(db, "t(x)"));
+    // The writes stay in the log, and each takes a void of its own.
+    for db in tenants.repeat(40) {
+        cluster.replica(1).post(&format!("/v1/db/{db}/query?timeout=5ms"), &poison);
+    }
+    let id = cluster.prepare_join();
+    cluster.replica_mut(id).set_environment("D3B_TEST_DEADLY", "poison");
+    cluster.replica_mut(id).start();
+    let log = || cluster.replica(1).output();
+    wait_until("the new replica is promoted", || log().contains("change=Promote"));
+    let voids = log().matches("change=Void").count();
+    wait_until("more entries are voided", || log().matches("change=Void").count() > voids);
+    assert!(cluster.replica(1).cluster_info().replicas.iter().any(|member| member.id == id));
+}
+
 /// The job holds entries whose idempotency keys the drop must save.
 #[test]
 fn drop_of_a_hanging_database_finishes_after_a_restart() {

@@ -25,6 +25,9 @@ const PROMOTION_LAG_MAX: u64 = 256;
 /// How often the leader checks for automatic changes.
 pub(crate) const MEMBERS_INTERVAL: Ticks = Ticks(200);
 
+/// Voids go before other automatic changes, but only this many in a row: a client can cause any number of them.
+const VOIDS_IN_A_ROW_MAX: u32 = 8;
+
 /// Who receives the response to a request. `None` for an automatic change by the leader.
 type RequestOrigin = Option<Requester>;
 
@@ -39,9 +42,19 @@ pub(crate) struct Members {
     pub(crate) next_check_at: Ticks,
     /// The configuration of the last [`Effect::Connect`].
     last_connected: Option<Configuration>,
+    /// Its [`Members::changed_at`].
+    changed_at: Slot,
+    /// Leader only: the voids since the last other automatic change.
+    voids_in_a_row: u32,
 }
 
 impl Members {
+    /// A slot since which the members have been those of `configuration`. Voids do not advance it.
+    fn changed_at(&self, configuration: &Configuration) -> Slot {
+        let is_known = self.last_connected.as_ref().is_some_and(|known| known.members == configuration.members);
+        if is_known { self.changed_at } else { configuration.slot }
+    }
+
     /// Returns whether a proposal is a configuration change rather than a write.
     pub(crate) fn owns_proposal(&self, id: ProposalId) -> bool {
         self.proposed.contains_key(&id)
@@ -197,10 +210,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         if let Change::Remove { id } = change
             && self.local.is_present(*id)
             && !configuration.is_reader(*id)
-            && self.has_all_files(*id, configuration.slot)
-            && !next
-                .voters()
-                .any(|voter| self.has_all_files(voter, configuration.slot) && self.has_databases_of(voter, *id))
+            && self.has_all_files(*id, configuration)
+            && !next.voters().any(|voter| self.has_all_files(voter, configuration) && self.has_databases_of(voter, *id))
         {
             return Err(MemberFailure::Files(*id));
         }
@@ -218,9 +229,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             return self.local.step(Input::Transfer(None));
         }
         let last = if mutant!(SqliteUpgradeUnverified) { Slot::ZERO } else { status.last };
-        let change = self.next_change(replica);
+        let void = self.local.next_void(replica);
+        let urgent = void.clone().filter(|_| self.members.voids_in_a_row < VOIDS_IN_A_ROW_MAX);
+        let change = urgent.or_else(|| self.next_change(replica));
         let upgrade = || self.local.upgrade.next_change(replica.configuration(), last, self.local.now.ticks);
-        let Some(change) = change.or_else(upgrade) else { return Ok(()) };
+        let change = change.or_else(upgrade).or(void);
+        let is_void = matches!(change, Some(Change::Void(_)));
+        self.members.voids_in_a_row = if is_void { self.members.voids_in_a_row.saturating_add(1) } else { 0 };
+        let Some(change) = change else { return Ok(()) };
         tracing::info!(?change, "proposing a configuration change");
         self.submit(None, MemberRequest::Change(change))
     }
@@ -228,9 +244,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     fn next_change(&self, replica: &Replica<S>) -> Option<Change> {
         let configuration = replica.configuration();
         let status = replica.status();
-        let for_member =
-            || configuration.members.keys().find_map(|id| self.next_change_for(*id, configuration, &status));
-        if let Some(change) = self.local.next_void(replica).or_else(for_member) {
+        if let Some(change) =
+            configuration.members.keys().find_map(|id| self.next_change_for(*id, configuration, &status))
+        {
             return Some(change);
         }
         if mutant!(ExecutionWaitsForReaders)
@@ -281,7 +297,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
 
     fn has_caught_up(&self, id: ReplicaId, configuration: &Configuration, status: &Status) -> bool {
         if configuration.votes(id) {
-            return self.has_all_files(id, configuration.slot);
+            return self.has_all_files(id, configuration);
         }
         let Some(peer) = status.peers.get(&id).filter(|peer| peer.reachable) else { return false };
         if mutant!(ReplacedBeforeCatchUp) {
@@ -290,18 +306,19 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let is_recent = |slot: Slot| slot.0 + PROMOTION_LAG_MAX >= status.commit.0;
         let applied = peer.applied.max(self.local.peers.applied(id).unwrap_or(Slot::ZERO));
         if configuration.is_reader(id) {
-            return is_recent(applied) && applied >= configuration.slot;
+            return is_recent(applied) && applied >= self.members.changed_at(configuration);
         }
         // With a short log, even a member that has applied nothing is within the lag limit.
-        is_recent(peer.upto) && is_recent(applied) && self.has_all_files(id, configuration.slot)
+        is_recent(peer.upto) && is_recent(applied) && self.has_all_files(id, configuration)
     }
 
-    /// Returns whether a member has applied the log up to `upto` and has no missing files. Files for the last entries
+    /// Returns whether a member has applied the last change of members and has no missing files. Files for the last entries
     /// before its promotion may exist only on the member that it replaces.
-    fn has_all_files(&self, id: ReplicaId, upto: Slot) -> bool {
+    fn has_all_files(&self, id: ReplicaId, configuration: &Configuration) -> bool {
         // Both values must come from the same report.
         let Some(About { missing_files, sqlite, .. }) = self.local.about_member(id) else { return false };
-        (missing_files == Some(0) || mutant!(ReplacedWithoutFiles)) && sqlite.applied >= upto
+        (missing_files == Some(0) || mutant!(ReplacedWithoutFiles))
+            && sqlite.applied >= self.members.changed_at(configuration)
     }
 
     /// If a new configuration was adopted, logs it and connects to its members.
@@ -313,6 +330,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         }
         let configuration = configuration.clone();
         let me = self.local.me();
+        self.members.changed_at = self.members.changed_at(&configuration);
         if let Some(before) = self.members.last_connected.replace(configuration.clone()) {
             let [voters, before] = [&configuration, &before].map(|it| list_ids(it.voters()));
             tracing::info!(epoch = configuration.epoch.0, voters, before, "configuration changed");
