@@ -231,7 +231,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let last = if mutant!(SqliteUpgradeUnverified) { Slot::ZERO } else { status.last };
         let void = self.local.next_void(replica);
         let urgent = void.clone().filter(|_| self.members.voids_in_a_row < VOIDS_IN_A_ROW_MAX);
-        let change = urgent.or_else(|| self.next_change(replica));
+        // After a removal, only an operator can void the earlier entries.
+        let may_overtake = |change: &Change| void.is_none() || !matches!(change, Change::Remove { .. });
+        let change = urgent.or_else(|| self.next_change(replica).filter(may_overtake));
         let upgrade = || self.local.upgrade.next_change(replica.configuration(), last, self.local.now.ticks);
         let change = change.or_else(upgrade).or(void);
         let is_void = matches!(change, Some(Change::Void(_)));
