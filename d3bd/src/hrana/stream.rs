@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
-use d3b::functions::{Functions, Round, StepFunctions, row_size};
+use d3b::functions::{CallValue, Functions, Round, StepFunctions, row_size};
 use d3b::position::HistoryId;
 use d3b::session::{Action, Flag, Setting};
 use d3b::sql::Sql;
@@ -373,7 +373,12 @@ impl Stream {
         let inspection = self.inspect(sql).await?;
         let length = |text: &Option<String>| DESCRIPTION_OVERHEAD + text.as_ref().map_or(0, String::len);
         let columns = inspection.columns.iter().map(|(name, kind)| name.len() + length(kind));
-        self.memory.add(inspection.parameters.iter().map(length).chain(columns).sum())?;
+        let bytes = inspection.parameters.iter().map(length).chain(columns).sum::<usize>();
+        // A JSON escape sequence takes up to six bytes.
+        if 6 * bytes > ENCODED_BYTES_MAX {
+            return Err(too_large());
+        }
+        self.memory.add(bytes)?;
         Ok(inspection)
     }
 
@@ -785,8 +790,14 @@ impl Stream {
         let reply = match round {
             Round::Complete(reply) => reply,
             Round::Incomplete(missing) => {
-                let _ =
-                    self.memory.add(missing.calls.iter().flat_map(|call| &call.rows).map(|row| row_size(row)).sum());
+                let rows = missing.calls.iter().flat_map(|call| &call.rows);
+                let escapes = |row: &[CallValue]| -> usize {
+                    row.iter()
+                        .map(|value| value.0.as_ref())
+                        .map(|it| encode::size_bound(&it).saturating_sub(it.size()))
+                        .sum()
+                };
+                self.memory.add(rows.map(|row| row_size(row) + escapes(row)).sum())?;
                 return Ok(Round::Incomplete(missing));
             }
         };
@@ -886,8 +897,6 @@ fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use d3b::functions::CallValue;
-
     use super::*;
 
     #[track_caller]
