@@ -24,7 +24,6 @@ use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::limits::schema_load_max;
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid};
 use d3b_sqlite::rowids::NewRowid;
-use d3b_sqlite::time_slice::within_cpu_time;
 use d3b_sqlite::txid::TxidSource;
 use d3b_sqlite::{modules, records};
 use rusqlite::ErrorCode;
@@ -369,7 +368,6 @@ pub(crate) fn atomically<T>(
             }
             database.run_own("/*d3b*/RELEASE sqlite_d3b_operation")?;
             database.size = size;
-            database.shed_memory()?;
             return Ok(value);
         }
         Err(OperationError::Failed(error)) => return Err(OperationError::Failed(error)),
@@ -386,7 +384,6 @@ pub(crate) fn atomically<T>(
     if std::mem::take(&mut database.touched_schema) {
         database.reload_schema()?;
     }
-    database.shed_memory()?;
     Err(rejected.into())
 }
 
@@ -400,7 +397,7 @@ fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -
     let result = result.and_then(|value| {
         database.reload_schema()?;
         let limit = if database.is_reapplying { 10 * schema_load_max() } else { schema_load_max() };
-        within_cpu_time(limit, || database.load_schema())?;
+        d3b_sqlite::limits::within_schema_limits(limit, || database.load_schema())?;
         Ok(value)
     });
     match result {

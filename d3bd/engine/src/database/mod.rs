@@ -634,13 +634,13 @@ impl Database {
         self.connection().execute_batch("PRAGMA writable_schema=RESET")
     }
 
-    /// Reloads the schema if operations have left much memory with it. Virtual tables must have flushed their buffers.
+    /// Reloads the schema if operations have left much memory with it. Call it between operations.
     ///
     /// # Errors
     ///
     /// Same as [`Self::reload_schema`].
     pub fn shed_memory(&mut self) -> rusqlite::Result<()> {
-        if self.retained.excess() == 0 {
+        if self.retained.bytes() <= Retained::IDLE_BYTES_MAX {
             return Ok(());
         }
         self.retained = Retained::default();

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use d3b_sqlite::connection::WAL_MARKS;
 use rusqlite::Connection;
 
-/// Maximum size of the dirty pages of all overlays together, in bytes.
+/// Maximum memory of all overlays together, in bytes: their dirty pages, and what [their connections retain](Pages::set_extra).
 static BYTES_MAX: AtomicUsize = AtomicUsize::new(128 << 20);
 
-/// Current size of the dirty pages of all overlays, in bytes.
+/// The current amount of that memory, in bytes.
 static BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Reads one page of the snapshot.
@@ -34,6 +34,8 @@ pub(super) struct Pages {
     snapshot: Connection,
     written: HashMap<u32, Box<[u8]>>,
     page_size: usize,
+    /// See [`Pages::set_extra`].
+    extra: usize,
     /// The overlay's page count.
     count: u32,
     /// The number of pages that come from the snapshot unless they are written. Any others are holes.
@@ -43,32 +45,8 @@ pub(super) struct Pages {
     snapshots: u32,
 }
 
-/// The per-overlay or global limit on dirty pages would be exceeded.
+/// The per-overlay or global limit on memory would be exceeded.
 pub(super) struct Full;
-
-/// Other memory of an overlay, which shares the limits of dirty pages.
-#[derive(Default)]
-pub(super) struct Charge(usize);
-
-impl Charge {
-    /// Replaces the amount, even if it is too large.
-    pub fn set(&mut self, bytes: u64) -> Result<(), Full> {
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        if bytes == self.0 {
-            return Ok(());
-        }
-        let others = BYTES.fetch_add(bytes.wrapping_sub(self.0), Ordering::Relaxed) - self.0;
-        let has_grown = bytes > std::mem::replace(&mut self.0, bytes);
-        let is_full = others + bytes > BYTES_MAX.load(Ordering::Relaxed) || bytes > overlay_bytes_max();
-        if has_grown && is_full { Err(Full) } else { Ok(()) }
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        BYTES.fetch_sub(self.0, Ordering::Relaxed);
-    }
-}
 
 impl Pages {
     /// Takes the first snapshot on a read-only connection.
@@ -82,6 +60,7 @@ impl Pages {
             snapshot,
             written: HashMap::new(),
             page_size,
+            extra: 0,
             count: 0,
             inherited: 0,
             schema_version: 0,
@@ -182,13 +161,35 @@ impl Pages {
             written.copy_from_slice(from);
             return Ok(());
         }
-        let all = BYTES.fetch_add(from.len(), Ordering::Relaxed) + from.len();
-        if all > BYTES_MAX.load(Ordering::Relaxed) || (self.written.len() + 1) * self.page_size > overlay_bytes_max() {
-            BYTES.fetch_sub(from.len(), Ordering::Relaxed);
-            return Err(Full);
-        }
+        self.claim(from.len())?;
         d3b_sqlite::heap::uncounted(|| self.written.insert(page, from.into()));
         self.count = self.count.max(page);
+        Ok(())
+    }
+
+    /// Counts `bytes` of the overlay's other memory toward the same limits, in place of the previous amount.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Pages::write`].
+    pub fn set_extra(&mut self, bytes: usize) -> Result<(), Full> {
+        match bytes.cmp(&self.extra) {
+            std::cmp::Ordering::Greater => self.claim(bytes - self.extra)?,
+            std::cmp::Ordering::Less => _ = BYTES.fetch_sub(self.extra - bytes, Ordering::Relaxed),
+            std::cmp::Ordering::Equal => {}
+        }
+        self.extra = bytes;
+        Ok(())
+    }
+
+    fn claim(&self, bytes: usize) -> Result<(), Full> {
+        if self.written.len() * self.page_size + self.extra + bytes > overlay_bytes_max() {
+            return Err(Full);
+        }
+        if BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes > BYTES_MAX.load(Ordering::Relaxed) {
+            BYTES.fetch_sub(bytes, Ordering::Relaxed);
+            return Err(Full);
+        }
         Ok(())
     }
 
@@ -210,6 +211,7 @@ impl Pages {
 impl Drop for Pages {
     fn drop(&mut self) {
         self.truncate(0);
+        BYTES.fetch_sub(self.extra, Ordering::Relaxed);
     }
 }
 

@@ -8,7 +8,7 @@ use d3b::{DatabaseId, lock};
 use d3b_sqlite::connection;
 use d3b_sqlite::heap::SqliteBaseline;
 
-use super::pages::{Charge, Full, Pages};
+use super::pages::{Full, Pages};
 use super::vfs;
 use crate::database::Database;
 use crate::database::storage::watermarks::Watermarks;
@@ -16,6 +16,9 @@ use crate::error::DatabaseError;
 
 /// Maximum number of idle connections, over all databases.
 const IDLE_MAX: usize = 32;
+
+/// The memory that a connection may retain free of charge, in bytes. Its caches and journals take up to 10 MiB.
+const RETAINED_BYTES_FREE: usize = 24 << 20;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -37,13 +40,7 @@ impl OverlayPool {
         let pages = Pages::new(watermarks.open_reader(id)?.0)?;
         let (connection, guard) = vfs::with_pages(pages, || connection::open_overlay(vfs::VFS))?;
         let database = Box::new(Database::with(connection, guard, id)?);
-        Ok(Pooled {
-            database: Some(database),
-            pool: Arc::clone(self),
-            generation,
-            is_reusable: true,
-            charge: Charge::default(),
-        })
+        Ok(Pooled { database: Some(database), pool: Arc::clone(self), generation, is_reusable: true })
     }
 
     /// Like [`OverlayPool::open`], if there is an idle connection that has the current schema.
@@ -59,7 +56,6 @@ impl OverlayPool {
             pool: Arc::clone(self),
             generation,
             is_reusable: true,
-            charge: Charge::default(),
         })
     }
 
@@ -89,20 +85,19 @@ pub(super) struct Pooled {
     generation: u64,
     /// Cleared after a local failure.
     pub is_reusable: bool,
-    charge: Charge,
 }
 
 impl Pooled {
     /// Whether the connection will behave like a new one after a rollback. Schema changes and PRAGMAs leave state behind.
     pub fn is_clean(&self) -> bool {
-        self.is_reusable && !self.touched_schema && !self.has_temporary && self.retained.excess() == 0
+        self.is_reusable && !self.touched_schema && !self.has_temporary && self.retained.bytes() <= RETAINED_BYTES_FREE
     }
 
-    /// Charges the memory that the connection has kept since `start`, if it is unusually much.
+    /// Charges the memory that the connection has kept since `start`.
     pub fn charge(&mut self, start: SqliteBaseline) -> Result<(), Full> {
         self.retained.update(start);
-        let excess = self.retained.excess();
-        self.charge.set(excess)
+        let extra = self.retained.bytes().saturating_sub(RETAINED_BYTES_FREE);
+        vfs::pages_of(self).set_extra(extra)
     }
 }
 
@@ -110,10 +105,12 @@ impl Drop for Pooled {
     fn drop(&mut self) {
         let is_clean = self.is_clean() && !std::thread::panicking();
         let Some(mut database) = self.database.take().filter(|_| is_clean) else { return };
+        let start = SqliteBaseline::now();
         let reset = database.roll_back().and_then(|()| database.parts().0.release_memory());
         if reset.and_then(|()| vfs::pages_of(&mut database).end()).is_err() {
             return;
         }
+        database.retained.update(start);
         let mut state = lock(&self.pool.0);
         if state.generation == self.generation {
             state.idle.push((Instant::now(), database));

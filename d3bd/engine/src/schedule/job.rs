@@ -336,7 +336,7 @@ impl Job {
             return Err(overrun());
         }
         let conclusion = match execution {
-            Execution::Done(conclusion) => conclusion,
+            Execution::Done(conclusion) => database.shed_memory().map(|()| conclusion)?,
             Execution::Ended(rejection) => {
                 // Re-execute the transaction's earlier entries, then reject this one.
                 queued.rollback = Some(Box::new(rejection));

@@ -657,7 +657,7 @@ fn connections_do_not_accumulate_memory() {
         (0..VIEWS).for_each(|view| run(&query(view)));
         let mut retained = d3b_sqlite::heap::Retained::default();
         retained.update(start);
-        retained.excess()
+        retained.bytes().saturating_sub(d3b_sqlite::heap::Retained::IDLE_BYTES_MAX)
     };
     let path = crate::database::path(&lab.databases(), lab.id("shop"));
     let (unpooled, _) = d3b_sqlite::connection::open_reader(&path).unwrap();
@@ -668,6 +668,25 @@ fn connections_do_not_accumulate_memory() {
     let create = |view| format!("CREATE VIEW long{view} AS VALUES{}", ["(x, x, x, x)"; 2_000].join(","));
     let refusal = (0..VIEWS).find_map(|view| super::transactions::run(&mut overlay, &create(view)).result.err());
     assert!(refusal.as_ref().is_some_and(|it| it.detail.contains("its schema")), "{refusal:?}");
+}
+
+/// Each step would fit by itself.
+#[test]
+fn loaded_schema_cannot_grow_step_by_step() {
+    let mut lab = shop();
+    let fails = |view| {
+        lab.append(sql("shop", &[&format!("CREATE VIEW v{view} AS VALUES{}", ["(x,x,x,x)"; 9_000].join(","))]));
+        lab.pull(1).applied.is_empty()
+    };
+    assert!((0..40).position(fails).is_some_and(|views| views > 2));
+}
+
+#[test]
+fn ignored_denial_does_not_change_a_later_error() {
+    let mut lab = shop();
+    let statement = "INSERT INTO t(x) SELECT abs(-9223372036854775807 - 1) \
+                     FROM (SELECT 1, (SELECT 1 FROM dbstat UNION SELECT 1 AS pageno ORDER BY pageno))";
+    (0..3).for_each(|_| check_code(&lab.one(sql("shop", &[statement])), Code::SqlError));
 }
 
 #[test]
@@ -1009,8 +1028,8 @@ fn loading_a_schema_can_run_out_of_time() {
     for (limit, loads) in [(std::time::Duration::ZERO, false), (d3b_sqlite::limits::schema_load_max(), true)] {
         let connection = rusqlite::Connection::open(file.path()).unwrap();
         let load = || connection.prepare("SELECT x FROM t0").map(drop);
-        assert_eq!(d3b_sqlite::time_slice::within_cpu_time(limit, load).is_ok(), loads);
-        assert_eq!(d3b_sqlite::time_slice::within_cpu_time(limit, || Ok(())).is_ok(), loads);
+        assert_eq!(d3b_sqlite::limits::within_schema_limits(limit, load).is_ok(), loads);
+        assert_eq!(d3b_sqlite::limits::within_schema_limits(limit, || Ok(())).is_ok(), loads);
     }
 }
 

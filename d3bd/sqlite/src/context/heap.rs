@@ -99,21 +99,20 @@ impl SqliteBaseline {
 /// The approximate memory that SQLite keeps for a connection between statements, such as its schema, the columns of its views and
 /// the statements of its virtual tables. Each statement can add to it.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Retained(u64);
+pub struct Retained(usize);
 
 impl Retained {
-    /// What ordinary connections stay below, including their page caches, in bytes.
-    const USUAL_BYTES_MAX: u64 = 24 << 20;
+    /// The most that an idle connection should keep, in bytes. That is enough for a schema of more than 10,000 tables.
+    pub const IDLE_BYTES_MAX: usize = 64 << 20;
 
     /// Adds the change since `start`. This thread must have used only that connection in between.
     pub fn update(&mut self, start: SqliteBaseline) {
-        self.0 = self.0.saturating_add_signed(start.change());
+        self.0 = self.0.saturating_add_signed(start.change() as isize);
     }
 
-    /// The bytes beyond the usual.
     #[must_use]
-    pub fn excess(self) -> u64 {
-        self.0.saturating_sub(Retained::USUAL_BYTES_MAX)
+    pub fn bytes(self) -> usize {
+        self.0
     }
 }
 

@@ -92,6 +92,11 @@ pub fn schema_load_max() -> Duration {
     Duration::from_millis(d3b::test_override("D3B_TEST_SCHEMA_LOAD_MAX").unwrap_or(5_000))
 }
 
+/// The memory within which a new schema must load, in bytes. Some tasks hold three copies.
+fn loaded_schema_bytes_max() -> i64 {
+    if has_low_limits() { 64 << 20 } else { 256 << 20 }
+}
+
 /// The limit for all concurrent reads together. One client may use half, which is enough for any single read.
 fn reads_bytes_max() -> u64 {
     2 * memory_bytes_max(true)
@@ -273,6 +278,8 @@ pub struct Meter {
     outer_memory: u64,
     heap: Baseline,
     sqlite_heap: SqliteBaseline,
+    /// Set while a schema is [loaded](within_schema_limits).
+    schema_heap: Option<SqliteBaseline>,
     /// The available disk space.
     budget: WriteBudget,
     /// Interrupts the operation regardless of its work.
@@ -290,6 +297,7 @@ impl Meter {
             outer_memory: 0,
             heap: Baseline::now(),
             sqlite_heap: SqliteBaseline::now(),
+            schema_heap: None,
             budget: NO_BUDGET,
             must_stop: None,
             usage: Cell::new(UNUSED),
@@ -387,6 +395,9 @@ impl Meter {
         if self.owner == QUICK {
             return spend(QUICK_BATCH_WORK);
         }
+        if self.schema_heap.is_some_and(|start| start.change() > loaded_schema_bytes_max()) {
+            return false;
+        }
         let usage = self.usage.get();
         let held = self.heap.growth().saturating_add_signed(self.sqlite_heap.change());
         held.saturating_sub(usage.memory + self.outer_memory) <= usage.written.saturating_add(small_bytes_max())
@@ -416,6 +427,23 @@ pub fn apart<T>(work: impl FnOnce() -> T) -> T {
     meter.outer_memory += meter.usage.get().memory;
     meter.usage.update(|usage| Usage { memory: 0, work: 0, check_at: 0, ..usage });
     meter.context().run(work).0
+}
+
+/// Runs `load`, which loads a schema. More than `cpu_time` or [`loaded_schema_bytes_max`] is treated like too large a footprint.
+///
+/// # Errors
+///
+/// Fails if `load` does, or with `SQLITE_NOMEM` if it has exceeded a limit.
+pub fn within_schema_limits(cpu_time: Duration, load: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+    let deadline = time_slice::thread_cpu_time() + cpu_time;
+    let meter = with_meter(Meter::clone).unwrap_or_else(Meter::unlimited);
+    let meter = Meter { schema_heap: Some(SqliteBaseline::now()), ..meter };
+    let load = || {
+        load()?;
+        let fits = d3b_permit_footprint(0) != 0;
+        if fits { Ok(()) } else { Err(crate::error::sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)) }
+    };
+    OperationContext { cpu_deadline: Some(&deadline), ..meter.context() }.run(load).0
 }
 
 /// The current operation's work, in equivalent VDBE steps.
@@ -655,7 +683,7 @@ extern "C" fn d3b_permit_journal(bytes: u64, database_bytes: u64) -> c_int {
 /// stack in bytes. Returns 0 if the allocation must fail. That also ends work which never calls the progress handler, such as
 /// parsing.
 #[unsafe(no_mangle)]
-pub(crate) extern "C" fn d3b_permit_footprint(stack_bytes: usize) -> c_int {
+extern "C" fn d3b_permit_footprint(stack_bytes: usize) -> c_int {
     let fits = stack_bytes <= STACK_BYTES_MAX
         && time_slice::has_cpu_time()
         && with_meter(Meter::permits_footprint).unwrap_or(true);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use d3b::{Slot, lock};
 
-use crate::context::{self, OperationContext};
+use crate::context;
 
 /// Number of heartbeats between checks of the CPU time, which take a system call.
 const BEATS_PER_CHECK: u64 = 64;
@@ -148,21 +148,6 @@ impl TimeSlice {
 /// Sends a heartbeat for this thread's job, if it has one. Call it for each piece of a file.
 pub fn heartbeat() {
     context::get(|context| context.slice.map(TimeSlice::beat));
-}
-
-/// Runs `work`, and treats more than `limit` of CPU time like too large a [footprint](crate::limits).
-///
-/// # Errors
-///
-/// Fails if `work` does, or with `SQLITE_NOMEM` if it returns too late.
-pub fn within_cpu_time(limit: Duration, work: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
-    let deadline = thread_cpu_time() + limit;
-    let work = || {
-        work()?;
-        let is_in_time = crate::limits::d3b_permit_footprint(0) != 0;
-        if is_in_time { Ok(()) } else { Err(crate::error::sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)) }
-    };
-    OperationContext { cpu_deadline: Some(&deadline), ..OperationContext::default() }.run(work).0
 }
 
 /// Sends a heartbeat, and returns whether this thread's work is within its CPU time.

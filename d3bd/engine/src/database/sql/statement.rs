@@ -54,6 +54,8 @@ pub(crate) fn run(
         before = Some((database.schema_version()?, changes::Definitions::read(database)?));
         shadows = shadows_of_dropped(database, info)?;
     }
+    // An earlier statement may have failed to create them.
+    drop(database.guard.take_created());
     let mut as_user = |database: &mut Database, statement: &Statement| {
         database.charge(PREPARE_STEPS * database.unordered_indexes.len() as u64)?;
         d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes)?;
@@ -224,6 +226,8 @@ fn step(
         Some(_) => Prepared::Once(prepare_single(connection, guard, &statement.sql)?),
         None => admission.prepare(connection, guard, &statement.sql)?,
     };
+    // SQLite ignores some denials while compiling. They must not explain a later error, because a cached statement has none.
+    drop(guard.take_denial());
     debug_assert!(!connection.is_autocommit(), "a user's statement would commit on its own");
     check_deterministic_result(&prepared)?;
     // A statement that was routed as a read has no lock, and its changes might never be committed.

@@ -20,7 +20,6 @@ use d3b_sqlite::error::{OperationError, has_code, is_full, message, sqlite_error
 use d3b_sqlite::indexes::{self, IndexDefinition};
 use d3b_sqlite::limits::{Failure, schema_load_max};
 use d3b_sqlite::metered::{self, Metered};
-use d3b_sqlite::time_slice::within_cpu_time;
 use d3b_sqlite::{missing, text};
 use rusqlite::{Connection, ErrorCode};
 
@@ -311,7 +310,9 @@ fn with_connection<T>(
     let checked = if let FileKind::Upload(token) = kind {
         connection.progress_handler(STEPS_PER_CALL, Some(token.probe()))?;
         let load_and_check = || {
-            within_cpu_time(schema_load_max(), || connection.prepare("SELECT 1 FROM sqlite_schema").map(drop))?;
+            d3b_sqlite::limits::within_schema_limits(schema_load_max(), || {
+                connection.prepare("SELECT 1 FROM sqlite_schema").map(drop)
+            })?;
             check(&mut connection)
         };
         match token.meter().context().run(load_and_check) {

@@ -19,6 +19,9 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
                FROM sqlite_schema AS s ORDER BY rowid";
     let mut statement = connection.prepare(sql)?;
     let mut rows = statement.raw_query();
+    // SQLite converts names to UTF-8 and back to find their rows.
+    let mut find =
+        connection.prepare("SELECT 1 FROM sqlite_schema WHERE type = ? AND name = ? AND tbl_name = ? AND rowid = ?")?;
     let mut seen = HashSet::new();
     let mut tables = HashSet::new();
     while let Some(row) = rows.next()? {
@@ -27,6 +30,8 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
         else {
             return Ok(Some("the type, name or definition of a schema object is not text".to_owned()));
         };
+        let key = [row.get_ref(0)?, row.get_ref(1)?, row.get_ref(2)?, row.get_ref(5)?];
+        let is_found = find.exists(key)?;
         let is_new = seen.insert((kind.to_vec(), name.to_ascii_lowercase()));
         let [kind, name, table, sql] = [kind, name, table, sql].map(String::from_utf8_lossy);
         let has_pages = kind == "index" || kind == "table" && !creates(&sql, &["VIRTUAL"]);
@@ -42,6 +47,8 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "has a NUL character in its name"
         } else if kind == "index" && !sql.is_empty() && starts_with(&name, "sqlite_") && !is_hidden(&name) {
             "has a name that is reserved for SQLite"
+        } else if !is_found {
+            "has a name that is not valid UTF-16"
         } else if !is_new {
             "is defined twice"
         } else if !matches!(row.get_ref(4)?, ValueRef::Integer(root) if (root != 0) == has_pages) {

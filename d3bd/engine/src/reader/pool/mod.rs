@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Reason, Rejection, lock};
 use d3b_sqlite::error::{OperationError, describe, is_checksum_mismatch, is_corruption, sqlite_error};
-use d3b_sqlite::heap::SqliteBaseline;
+use d3b_sqlite::heap::{Retained, SqliteBaseline};
 use foldhash::HashMap;
 use rusqlite::ErrorCode;
 
@@ -300,7 +300,9 @@ impl Lease<'_> {
     pub fn release(mut self) {
         let start = self.start;
         self.connection().retained.update(start);
-        let Some(connection) = self.connection.take_if(|it| it.retained.excess() == 0) else { return };
+        let Some(connection) = self.connection.take_if(|it| it.retained.bytes() <= Retained::IDLE_BYTES_MAX) else {
+            return;
+        };
         let now = Instant::now();
         let mut state = self.pool.lock();
         if state.closed_at.is_none_or(|closed_at| now - closed_at >= CLOSE_INTERVAL) {
