@@ -330,7 +330,7 @@ fn frequent_voids_do_not_keep_a_replica_from_joining() {
     let mut cluster = start(ClusterOptions::replicas(1).environment("D3B_TEST_DEADLY", "poison"));
     let poison = json!({ "sql": "INSERT INTO t VALUES('poison that panics')" });
     let tenants = ["a", "b", "c", "d", "e", "f"];
-    tenants.iter().for_each(|db| _ = cluster.create_with(db, "t(x)"));
+    tenants.iter().for_each(|db| cluster.create_with(db, "t(x)"));
     // The writes stay in the log, and each takes a void of its own.
     for db in tenants.repeat(40) {
         cluster.replica(1).post(&format!("/v1/db/{db}/query?timeout=5ms"), &poison);

@@ -231,9 +231,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let last = if mutant!(SqliteUpgradeUnverified) { Slot::ZERO } else { status.last };
         let void = self.local.next_void(replica);
         let urgent = void.clone().filter(|_| self.members.voids_in_a_row < VOIDS_IN_A_ROW_MAX);
-        // After a removal, only an operator can void the earlier entries.
-        let may_overtake = |change: &Change| void.is_none() || !matches!(change, Change::Remove { .. });
-        let change = urgent.or_else(|| self.next_change(replica).filter(may_overtake));
+        let change = urgent.or_else(|| self.next_change(replica, void.is_some()));
         let upgrade = || self.local.upgrade.next_change(replica.configuration(), last, self.local.now.ticks);
         let change = change.or_else(upgrade).or(void);
         let is_void = matches!(change, Some(Change::Void(_)));
@@ -243,12 +241,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         self.submit(None, MemberRequest::Change(change))
     }
 
-    fn next_change(&self, replica: &Replica<S>) -> Option<Change> {
+    /// Removes no member while an entry `awaits_void`, because only an operator could void it afterwards.
+    fn next_change(&self, replica: &Replica<S>, awaits_void: bool) -> Option<Change> {
         let configuration = replica.configuration();
         let status = replica.status();
-        if let Some(change) =
-            configuration.members.keys().find_map(|id| self.next_change_for(*id, configuration, &status))
-        {
+        let mut changes =
+            configuration.members.keys().filter_map(|id| self.next_change_for(*id, configuration, &status));
+        if let Some(change) = changes.find(|change| !awaits_void || !matches!(change, Change::Remove { .. })) {
             return Some(change);
         }
         if mutant!(ExecutionWaitsForReaders)
