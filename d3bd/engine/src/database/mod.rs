@@ -727,8 +727,9 @@ impl Database {
         if let Some(known) = &self.indexes {
             return Ok(Arc::clone(known));
         }
-        let sql = "/*d3b*/SELECT CAST(tbl_name AS BLOB), count(*) FROM sqlite_schema WHERE type = 'index' GROUP BY 1";
-        let counts = self.list(sql, [], |row| <(Vec<u8>, u64)>::try_from(row))?.into_iter().collect();
+        let sql = "/*d3b*/SELECT tbl_name, count(*) FROM sqlite_schema WHERE type = 'index' GROUP BY 1";
+        let count = |row: &rusqlite::Row<'_>| Ok((row.get_ref(0)?.as_bytes()?.to_vec(), row.get(1)?));
+        let counts = self.list(sql, [], count)?.into_iter().collect();
         Ok(Arc::clone(self.indexes.insert(Arc::new(counts))))
     }
 

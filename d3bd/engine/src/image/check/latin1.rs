@@ -7,6 +7,8 @@ use std::path::Path;
 
 use d3b_sqlite::checksum;
 use d3b_sqlite::connection::{open_immutable, open_unfinished};
+use d3b_sqlite::error::sqlite_failure;
+use d3b_sqlite::limits::SQL_BYTES_MAX;
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
@@ -48,6 +50,9 @@ fn find(connection: &Connection) -> rusqlite::Result<(String, Vec<String>)> {
             }
             let text = d3b::sql::quoted_text(&decode(bytes));
             updates += &format!("UPDATE {table} SET {column} = {text} WHERE rowid = {};", row.get::<_, i64>(0)?);
+            if updates.len() > SQL_BYTES_MAX.unsigned_abs() as usize {
+                return Err(sqlite_failure(rusqlite::ffi::SQLITE_TOOBIG, None));
+            }
             if column == "sql" {
                 names.push(decode(row.get_ref(1)?.as_bytes().unwrap_or_default()));
             }

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use d3b::sql::{significant_tokens, tokens};
+use d3b::sql::{plain_words, significant_tokens, tokens};
 use d3b_sqlite::text::{is_hidden, starts_with};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
@@ -32,7 +32,7 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
         };
         let key = [row.get_ref(0)?, row.get_ref(1)?, row.get_ref(2)?, row.get_ref(5)?];
         let is_found = find.exists(key)?;
-        let is_new = seen.insert((kind.to_vec(), name.to_ascii_lowercase()));
+        let is_new = seen.insert((kind == b"trigger", name.to_ascii_lowercase()));
         let [kind, name, table, sql] = [kind, name, table, sql].map(String::from_utf8_lossy);
         let has_pages = kind == "index" || kind == "table" && !creates(&sql, &["VIRTUAL"]);
         // SQLite loads names in any case, but DROP and ALTER only find the rows with the exact spelling.
@@ -49,6 +49,10 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "has a name that is reserved for SQLite"
         } else if !is_found {
             "has a name that is not valid UTF-16"
+        } else if sql.starts_with('\0') {
+            "has a definition that starts with a NUL character"
+        } else if starts_with(&table, "sqlite_d3b") && !is_hidden(&table) {
+            "has a name that is reserved for d3b"
         } else if !is_new {
             "is defined twice"
         } else if !matches!(row.get_ref(4)?, ValueRef::Integer(root) if (root != 0) == has_pages) {
@@ -94,5 +98,8 @@ fn creates(sql: &str, words: &[&str]) -> bool {
 fn is_plain(table: &str, sql: &str) -> bool {
     let features = ["AS", "CHECK", "DEFAULT", "INDEX", "PRIMARY", "REFERENCES", "TRIGGER", "UNIQUE", "VIRTUAL"];
     let built_in = ["sqlite_dbpage", "sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema"];
-    !tokens(sql).any(|token| token.is_any(&features)) && !built_in.iter().any(|name| table.eq_ignore_ascii_case(name))
+    let hides_rowid = plain_words(sql).any(|word| word == "rowid");
+    !hides_rowid
+        && !tokens(sql).any(|token| token.is_any(&features))
+        && !built_in.iter().any(|name| table.eq_ignore_ascii_case(name))
 }
