@@ -396,8 +396,7 @@ fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -
     }
     let result = result.and_then(|value| {
         database.reload_schema()?;
-        let limit = if database.is_reapplying { 10 * schema_load_max() } else { schema_load_max() };
-        d3b_sqlite::limits::within_schema_limits(limit, || database.load_schema())?;
+        d3b_sqlite::limits::within_schema_limits(schema_load_max(), database.is_reapplying, || database.load_schema())?;
         Ok(value)
     });
     match result {

@@ -544,7 +544,8 @@ impl Overlay {
     pub fn inspect(&mut self, sql: &Sql, time_max: Duration) -> Result<Result<Inspection, Rejection>, Rejection> {
         self.resume(time_max)?;
         // Compiling an index changes the row estimate of its table.
-        self.database.is_reusable &= !sql.info().changes_schema();
+        self.database.is_reusable &=
+            !sql.info().changes_schema() && !matches!(sql.info(), StatementInfo::Explain { .. });
         let inspection = self.run_limited(OperationContext::default(), time_max, |database| {
             let (connection, guard, _) = database.parts();
             guard.set(Mode::Write);

@@ -19,12 +19,12 @@ const PAGE: &str = "SELECT data FROM sqlite_dbpage WHERE pgno = ?";
 /// Offsets of the file change counter in the database header, and of the copy that validates the header's page count.
 const CHANGE_COUNTERS: [Range<usize>; 2] = [24..28, 92..96];
 
-/// Sets the process-wide limit on the dirty pages of all overlays, in bytes.
+/// Sets the process-wide limit on the memory of all overlays, in bytes.
 pub fn set_page_memory(bytes: u64) {
     BYTES_MAX.store(usize::try_from(bytes).unwrap_or(usize::MAX), Ordering::Relaxed);
 }
 
-/// Maximum size of one overlay's dirty pages, in bytes. The first 2 MB stay in SQLite's page cache and are not counted.
+/// Maximum memory of one overlay, in bytes. The first 2 MB of dirty pages stay in SQLite's page cache and are not counted.
 pub(super) fn overlay_bytes_max() -> usize {
     BYTES_MAX.load(Ordering::Relaxed) / 2
 }

@@ -83,7 +83,7 @@ pub(super) struct Pooled {
     database: Option<Box<Database>>,
     pool: Arc<OverlayPool>,
     generation: u64,
-    /// Cleared after a local failure.
+    /// Cleared after a local failure, or if compiling may have changed the schema in memory.
     pub is_reusable: bool,
 }
 

@@ -184,9 +184,9 @@ fn only_single_statements_are_accepted() {
     check(
         Mode::Write,
         Some(Code::BadRequest),
-        &["", " ", ";", "-- nothing", "/* nothing */", "SELECT 1; SELECT 2", "SELECT 1\0"],
+        &["", " ", ";", "-- nothing", "/* nothing */", "SELECT 1; SELECT 2", "SELECT 1; garbage", "SELECT 1\0"],
     );
-    check(Mode::Write, Some(Code::SqlError), &["SELEC 1", "SELECT * FROM nowhere", "SELECT 1; garbage"]);
+    check(Mode::Write, Some(Code::SqlError), &["SELEC 1", "SELECT * FROM nowhere"]);
 }
 
 #[test]

@@ -684,9 +684,34 @@ fn loaded_schema_cannot_grow_step_by_step() {
 #[test]
 fn ignored_denial_does_not_change_a_later_error() {
     let mut lab = shop();
-    let statement = "INSERT INTO t(x) SELECT abs(-9223372036854775807 - 1) \
-                     FROM (SELECT 1, (SELECT 1 FROM dbstat UNION SELECT 1 AS pageno ORDER BY pageno))";
-    (0..3).for_each(|_| check_code(&lab.one(sql("shop", &[statement])), Code::SqlError));
+    let text = "INSERT INTO t(x) SELECT abs(-9223372036854775807 - 1) \
+                     FROM (SELECT 1, (SELECT 1 FROM dbstat UNION SELECT 1 AS pageno ORDER BY pageno)), s WHERE s.a = ?";
+    play(&mut lab, "CREATE TABLE s(a) && INSERT INTO s VALUES(1), (5)");
+    // With 1, SQLite compiles the statement again.
+    for argument in [5, 5, 5, 1, 5] {
+        let batch = Batch { statements: vec![statement(text, vec![Value::Integer(argument)])], ..Batch::default() };
+        check_code(&lab.one(batch.on(name("shop"))), Code::SqlError);
+    }
+}
+
+#[test]
+fn second_statement_of_a_text_has_no_effect() {
+    let mut lab = shop();
+    let mut overlay = begin(&mut lab);
+    let result = super::transactions::run(&mut overlay, "SELECT 1; PRAGMA recursive_triggers = ON").result;
+    assert_eq!(result.unwrap_err().reason, Some(d3b::Reason::MultipleStatements));
+    assert_eq!(super::transactions::rows(&mut overlay, "PRAGMA recursive_triggers"), [[Value::Integer(0)]]);
+}
+
+#[test]
+fn upload_cannot_imitate_reserved_tables() {
+    for (name, column) in [("sqlite_sequence", "rowid"), ("sqlite_sequence", "''ROWID''"), ("sqlite_d3bx", "other")] {
+        let schema = format!(
+            "CREATE TABLE t(a, b); PRAGMA writable_schema = ON; \
+             UPDATE sqlite_schema SET name = '{name}', tbl_name = '{name}', sql = 'CREATE TABLE {name}(name, {column})'"
+        );
+        assert!(verdict(database_file(&schema)).contains(name), "{name}");
+    }
 }
 
 #[test]
@@ -1028,8 +1053,8 @@ fn loading_a_schema_can_run_out_of_time() {
     for (limit, loads) in [(std::time::Duration::ZERO, false), (d3b_sqlite::limits::schema_load_max(), true)] {
         let connection = rusqlite::Connection::open(file.path()).unwrap();
         let load = || connection.prepare("SELECT x FROM t0").map(drop);
-        assert_eq!(d3b_sqlite::limits::within_schema_limits(limit, load).is_ok(), loads);
-        assert_eq!(d3b_sqlite::limits::within_schema_limits(limit, || Ok(())).is_ok(), loads);
+        assert_eq!(d3b_sqlite::limits::within_schema_limits(limit, false, load).is_ok(), loads);
+        assert_eq!(d3b_sqlite::limits::within_schema_limits(limit, false, || Ok(())).is_ok(), loads);
     }
 }
 

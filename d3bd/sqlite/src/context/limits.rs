@@ -278,8 +278,8 @@ pub struct Meter {
     outer_memory: u64,
     heap: Baseline,
     sqlite_heap: SqliteBaseline,
-    /// Set while a schema is [loaded](within_schema_limits).
-    schema_heap: Option<SqliteBaseline>,
+    /// While a schema is [loaded](within_schema_limits): the start, and how many bytes it may add.
+    schema_limit: Option<(SqliteBaseline, i64)>,
     /// The available disk space.
     budget: WriteBudget,
     /// Interrupts the operation regardless of its work.
@@ -297,7 +297,7 @@ impl Meter {
             outer_memory: 0,
             heap: Baseline::now(),
             sqlite_heap: SqliteBaseline::now(),
-            schema_heap: None,
+            schema_limit: None,
             budget: NO_BUDGET,
             must_stop: None,
             usage: Cell::new(UNUSED),
@@ -395,7 +395,7 @@ impl Meter {
         if self.owner == QUICK {
             return spend(QUICK_BATCH_WORK);
         }
-        if self.schema_heap.is_some_and(|start| start.change() > loaded_schema_bytes_max()) {
+        if self.schema_limit.is_some_and(|(start, bytes_max)| start.change() > bytes_max) {
             return false;
         }
         let usage = self.usage.get();
@@ -430,14 +430,21 @@ pub fn apart<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Runs `load`, which loads a schema. More than `cpu_time` or [`loaded_schema_bytes_max`] is treated like too large a footprint.
+/// `is_lenient` raises both limits, for a schema that has been within them before.
 ///
 /// # Errors
 ///
 /// Fails if `load` does, or with `SQLITE_NOMEM` if it has exceeded a limit.
-pub fn within_schema_limits(cpu_time: Duration, load: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
-    let deadline = time_slice::thread_cpu_time() + cpu_time;
+pub fn within_schema_limits(
+    cpu_time: Duration,
+    is_lenient: bool,
+    load: impl FnOnce() -> rusqlite::Result<()>,
+) -> rusqlite::Result<()> {
+    let (time_factor, memory_factor) = if is_lenient { (10, 2) } else { (1, 1) };
+    let deadline = time_slice::thread_cpu_time() + time_factor * cpu_time;
     let meter = with_meter(Meter::clone).unwrap_or_else(Meter::unlimited);
-    let meter = Meter { schema_heap: Some(SqliteBaseline::now()), ..meter };
+    let meter =
+        Meter { schema_limit: Some((SqliteBaseline::now(), memory_factor * loaded_schema_bytes_max())), ..meter };
     let load = || {
         load()?;
         let fits = d3b_permit_footprint(0) != 0;

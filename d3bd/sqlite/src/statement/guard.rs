@@ -361,7 +361,10 @@ impl HookState {
             Ruling::Allow => Authorization::Allow,
             Ruling::Ignore => Authorization::Ignore,
             Ruling::Deny(detail, hint) => {
-                lock(&self.denial).get_or_insert_with(|| denial(detail, hint));
+                // SQLite ignores some denials, and whether a write is compiled again depends on the statement cache.
+                if !context::is_set(|context| context.is_recompiling && context.entry.is_some()) {
+                    lock(&self.denial).get_or_insert_with(|| denial(detail, hint));
+                }
                 Authorization::Deny
             }
         }

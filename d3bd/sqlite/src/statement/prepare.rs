@@ -7,9 +7,10 @@ use d3b::sql::pragma::{NO_OPERATION, Pragma};
 use d3b::sql::{Sql, StatementInfo, Vacuum};
 use d3b::{Code, Reason, Rejection};
 use foldhash::HashMap;
-use rusqlite::{CachedStatement, Connection, Statement, StatementStatus, ffi};
+use rusqlite::fallible_iterator::FallibleIterator as _;
+use rusqlite::{CachedStatement, Connection, ErrorCode, Statement, StatementStatus, ffi};
 
-use crate::error::OperationError;
+use crate::error::{OperationError, has_code};
 use crate::guard::{Guard, HIDDEN};
 use crate::{context, limits, text};
 
@@ -258,14 +259,24 @@ pub fn prepare_single<'c>(
     }
     guard.announce(sql.info());
     let malformed = |reason, detail| Rejection::new(Code::BadRequest, detail).with_reason(reason);
-    limits::apart(|| match connection.prepare(sql) {
-        Ok(statement) => Ok(guard.check_prepared(sql).map(|()| statement)?),
-        Err(rusqlite::Error::Empty) => Err(malformed(Reason::NoStatement, "the SQL contains no statement").into()),
-        Err(rusqlite::Error::MultipleStatement) => {
-            let rejection = malformed(Reason::MultipleStatements, "the SQL contains more than one statement");
-            Err(rejection.with_hint("send multiple statements as a batch").into())
+    limits::apart(|| {
+        let mut statements = rusqlite::Batch::new(connection, sql);
+        let Some(statement) = statements.next().map_err(|error| guard.failure(error))? else {
+            return Err(malformed(Reason::NoStatement, "the SQL contains no statement").into());
+        };
+        // Merely compiling a second statement could change a setting, or the row estimates in the schema.
+        let was_frozen = guard.frozen.get();
+        guard.frozen.set(true);
+        let second = statements.next();
+        guard.frozen.set(was_frozen);
+        match second {
+            Ok(None) => Ok(guard.check_prepared(sql).map(|()| statement)?),
+            Err(error) if has_code(&error, ErrorCode::OutOfMemory) => Err(guard.failure(error)),
+            _ => {
+                let rejection = malformed(Reason::MultipleStatements, "the SQL contains more than one statement");
+                Err(rejection.with_hint("send multiple statements as a batch").into())
+            }
         }
-        Err(error) => Err(guard.failure(error)),
     })
 }
 

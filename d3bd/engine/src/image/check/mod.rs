@@ -310,7 +310,7 @@ fn with_connection<T>(
     let checked = if let FileKind::Upload(token) = kind {
         connection.progress_handler(STEPS_PER_CALL, Some(token.probe()))?;
         let load_and_check = || {
-            d3b_sqlite::limits::within_schema_limits(schema_load_max(), || {
+            d3b_sqlite::limits::within_schema_limits(schema_load_max(), false, || {
                 connection.prepare("SELECT 1 FROM sqlite_schema").map(drop)
             })?;
             check(&mut connection)
