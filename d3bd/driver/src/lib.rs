@@ -194,6 +194,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 links: PeerLinks::new(start.settings.id),
                 disks: Disks::default(),
                 upgrade: SqliteUpgrade::new(start.settings.id, start.sqlite, start.upgrade_marker, start.durable),
+                first_with_members: None,
                 applied: start.applied,
                 failed: Vec::new(),
                 unserved: 0,

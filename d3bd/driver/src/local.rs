@@ -21,6 +21,8 @@ pub(crate) struct Local<S, D> {
     pub(crate) links: PeerLinks,
     pub(crate) disks: Disks,
     pub(crate) upgrade: SqliteUpgrade,
+    /// The earliest configuration that this process has seen with the current members.
+    pub(crate) first_with_members: Option<Configuration>,
     /// Every entry up to this slot is applied or deferred.
     pub(crate) applied: Slot,
     /// The entries that the engine repeatedly fails to apply, in slot order.
@@ -138,12 +140,21 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.end_active(Stage::Evicted(reason));
     }
 
+    /// A slot since which the members have been those of `configuration`. Voids do not advance it, because a client can cause any
+    /// number of them.
+    pub(crate) fn members_since(&self, configuration: &Configuration) -> Slot {
+        let first = self.first_with_members.as_ref().filter(|first| first.members == configuration.members);
+        first.unwrap_or(configuration).slot
+    }
+
     /// Returns the number of files that this replica still has to fetch, or `None` if unknown. On a learner, a scan
-    /// from before the current configuration proves nothing, because its databases may still have been empty.
+    /// from before the last change of members proves nothing, because its databases may still have been empty.
     fn missing_files(&self) -> Option<u64> {
         let me = self.me();
         let is_stale = self.core().map(Replica::configuration).is_some_and(|configuration| {
-            !configuration.votes(me) && !configuration.is_reader(me) && self.disks.files_scanned < configuration.slot
+            !configuration.votes(me)
+                && !configuration.is_reader(me)
+                && self.disks.files_scanned < self.members_since(configuration)
         });
         self.disks.missing_files.filter(|count| *count > 0 || !is_stale || mutant!(StaleFileCount))
     }

@@ -328,21 +328,24 @@ fn void_does_not_restart_the_backup() {
 #[test]
 fn frequent_voids_do_not_keep_a_replica_from_joining() {
     let mut cluster = start(ClusterOptions::replicas(1).environment("D3B_TEST_DEADLY", "poison"));
-    let poison = json!({ "sql": "INSERT INTO t VALUES('poison that panics')" });
-    let tenants = ["a", "b", "c", "d", "e", "f"];
-    tenants.iter().for_each(|db| cluster.create_with(db, "t(x)"));
-    // The writes stay in the log, and each takes a void of its own.
-    for db in tenants.repeat(40) {
-        cluster.replica(1).post(&format!("/v1/db/{db}/query?timeout=5ms"), &poison);
+    let running = std::sync::Arc::new(());
+    for db in ["a", "b", "c", "d", "e", "f"] {
+        cluster.create_with(db, "t(x)");
+        let url = cluster.replica(1).url(&format!("/v1/db/{db}/query"));
+        let running = std::sync::Arc::downgrade(&running);
+        std::thread::spawn(move || {
+            let http = d3b_tests::Http::persistent(std::time::Duration::from_secs(10));
+            let poison = json!({ "sql": "INSERT INTO t VALUES('poison that panics')" }).to_string();
+            while running.strong_count() > 0 {
+                drop(http.try_send("POST", &url, &[("content-type", "application/json")], poison.as_bytes()));
+            }
+        });
     }
+    wait_until("entries are voided", || cluster.replica(1).output().matches("change=Void").count() > 3);
     let id = cluster.prepare_join();
     cluster.replica_mut(id).set_environment("D3B_TEST_DEADLY", "poison");
     cluster.replica_mut(id).start();
-    let log = || cluster.replica(1).output();
-    wait_until("the new replica is promoted", || log().contains("change=Promote"));
-    let voids = log().matches("change=Void").count();
-    wait_until("more entries are voided", || log().matches("change=Void").count() > voids);
-    assert!(cluster.replica(1).cluster_info().replicas.iter().any(|member| member.id == id));
+    cluster.wait_until_votes(id, 1);
 }
 
 /// The job holds entries whose idempotency keys the drop must save.

@@ -42,19 +42,11 @@ pub(crate) struct Members {
     pub(crate) next_check_at: Ticks,
     /// The configuration of the last [`Effect::Connect`].
     last_connected: Option<Configuration>,
-    /// Its [`Members::changed_at`].
-    changed_at: Slot,
     /// Leader only: the voids since the last other automatic change.
     voids_in_a_row: u32,
 }
 
 impl Members {
-    /// A slot since which the members have been those of `configuration`. Voids do not advance it.
-    fn changed_at(&self, configuration: &Configuration) -> Slot {
-        let is_known = self.last_connected.as_ref().is_some_and(|known| known.members == configuration.members);
-        if is_known { self.changed_at } else { configuration.slot }
-    }
-
     /// Returns whether a proposal is a configuration change rather than a write.
     pub(crate) fn owns_proposal(&self, id: ProposalId) -> bool {
         self.proposed.contains_key(&id)
@@ -307,7 +299,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let is_recent = |slot: Slot| slot.0 + PROMOTION_LAG_MAX >= status.commit.0;
         let applied = peer.applied.max(self.local.peers.applied(id).unwrap_or(Slot::ZERO));
         if configuration.is_reader(id) {
-            return is_recent(applied) && applied >= self.members.changed_at(configuration);
+            return is_recent(applied) && applied >= self.local.members_since(configuration);
         }
         // With a short log, even a member that has applied nothing is within the lag limit.
         is_recent(peer.upto) && is_recent(applied) && self.has_all_files(id, configuration)
@@ -319,7 +311,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         // Both values must come from the same report.
         let Some(About { missing_files, sqlite, .. }) = self.local.about_member(id) else { return false };
         (missing_files == Some(0) || mutant!(ReplacedWithoutFiles))
-            && sqlite.applied >= self.members.changed_at(configuration)
+            && sqlite.applied >= self.local.members_since(configuration)
     }
 
     /// If a new configuration was adopted, logs it and connects to its members.
@@ -331,7 +323,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         }
         let configuration = configuration.clone();
         let me = self.local.me();
-        self.members.changed_at = self.members.changed_at(&configuration);
+        if self.local.first_with_members.as_ref().is_none_or(|first| first.members != configuration.members) {
+            self.local.first_with_members = Some(configuration.clone());
+        }
         if let Some(before) = self.members.last_connected.replace(configuration.clone()) {
             let [voters, before] = [&configuration, &before].map(|it| list_ids(it.voters()));
             tracing::info!(epoch = configuration.epoch.0, voters, before, "configuration changed");
