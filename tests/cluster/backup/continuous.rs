@@ -247,8 +247,9 @@ fn expires_old_objects_and_deduplicates_databases() {
     let cluster = Cluster::with(bucket.options(1).flag("--backup-keep", "2s"));
     cluster.create_with("db", "t(x)");
     cluster.create_with("still", "t(x)");
-    cluster.replica(1).run("still", "INSERT INTO t VALUES(randomblob(300000))");
     cluster.replica(1).put("/v1/db/still/media/a", b"stays").expect(201);
+    // This comes last, so that no snapshot has a large copy of an earlier state.
+    cluster.replica(1).run("still", "INSERT INTO t VALUES(randomblob(300000))");
     let large = || bucket.objects("/files/").into_iter().filter(|it| it.metadata().is_ok_and(|it| it.len() > 300_000));
     let copy = wait_for("a snapshot exists", || large().next());
     let first = write(&cluster, "INSERT INTO t VALUES(1)");
