@@ -32,6 +32,8 @@ pub(crate) struct Handover {
     queue: DatabaseId,
     /// The queue that must be drained first.
     predecessor: Option<DatabaseId>,
+    /// Whether the predecessor is the database that this change ends, rather than the queue of an earlier drop.
+    ends_predecessor: bool,
     kind: TaskKind,
     /// Whether a peer's copy has made it unnecessary to build the new database.
     is_repaired: bool,
@@ -86,6 +88,7 @@ impl Handovers {
             after: earlier.filter(|(_, earlier)| !precedes(earlier)).map(|(slot, _)| *slot),
             queue,
             predecessor: ended.or(earlier.filter(|(_, earlier)| precedes(earlier)).map(|(_, earlier)| earlier.queue)),
+            ends_predecessor: ended.is_some(),
             kind,
             is_repaired: false,
         };
@@ -197,7 +200,10 @@ impl Handovers {
 
     /// The databases whose media an unfinished task may still copy to a successor.
     pub fn predecessors(&self) -> impl Iterator<Item = DatabaseId> {
-        self.0.values().filter(|handover| handover.kind == TaskKind::Create).filter_map(|handover| handover.predecessor)
+        self.0
+            .values()
+            .filter(|handover| handover.kind == TaskKind::Create && handover.ends_predecessor)
+            .filter_map(|handover| handover.predecessor)
     }
 }
 

@@ -25,6 +25,9 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// How often to sweep even if nothing was deleted.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
+/// After this many passes, a sweep no longer pauses. A client could otherwise create databases as fast as they are scanned.
+const PAUSING_PASSES_MAX: u32 = 3;
+
 /// Sweep scheduling state.
 pub(super) struct Sweeps {
     pub(super) sweep: Option<Sweep>,
@@ -52,6 +55,8 @@ pub(super) struct Sweep {
     began_at: Slot,
     /// The last slot whose deletions the full pass may have observed. `None` until that pass finishes.
     seen: Option<Slot>,
+    /// Finished passes.
+    passes: u32,
     /// Time spent so far.
     took: Duration,
     census: Option<CensusRequest>,
@@ -82,10 +87,11 @@ impl Sweep {
                     census.large.insert(reference.digest, reference.size);
                 }
             };
-            let enough = || started_at.elapsed() >= PART;
+            let enough = || self.passes < PAUSING_PASSES_MAX && started_at.elapsed() >= PART;
             if !self.scan.advance(engine, &enough, &mut visit)? {
                 return Ok(false);
             }
+            self.passes += 1;
             self.seen.get_or_insert(engine.queued());
             // The next pass covers databases created since this one started.
             self.scan.created_after = Some(std::mem::replace(&mut self.began_at, engine.applied()));
@@ -141,7 +147,7 @@ impl ApplierParts {
             return Ok(());
         }
         let took = sweep.took + started_at.elapsed();
-        sweeps.sweep_after = sweeps.sweep_after.max(Instant::now() + took * SWEEP_PAUSE);
+        sweeps.sweep_after = sweeps.sweep_after.max(Instant::now() + SWEEP_INTERVAL.min(took * SWEEP_PAUSE));
         Ok(())
     }
 
