@@ -67,19 +67,19 @@ pub(crate) struct QuickStatements {
 impl QuickStatements {
     /// Returns the statement's analysis if it is known to be quick.
     pub fn get(&self, sql: &str) -> Option<&(ProgramKind, ResultColumns)> {
-        self.known.get(sql.trim()).filter(|(kind, _)| *kind != ProgramKind::Slow)
+        self.known.get(sql.trim_ascii()).filter(|(kind, _)| *kind != ProgramKind::Slow)
     }
 
     /// Removes a statement before SQLite may re-prepare it.
     pub fn take(&mut self, sql: &str) -> Option<ProgramKind> {
-        self.known.remove(sql.trim()).map(|(kind, _)| kind)
+        self.known.remove(sql.trim_ascii()).map(|(kind, _)| kind)
     }
 
     pub fn insert(&mut self, sql: &str, kind: ProgramKind, columns: ResultColumns) {
         if self.known.len() >= STATEMENTS_MAX {
             self.known.clear();
         }
-        self.known.insert(sql.trim().into(), (kind, columns));
+        self.known.insert(sql.trim_ascii().into(), (kind, columns));
     }
 }
 
