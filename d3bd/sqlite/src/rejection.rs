@@ -84,7 +84,9 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
             Rejection::new(if is_limited_by_disk { Code::DiskFull } else { Code::TooLarge }, detail)
                 .with_hint("add an index that matches its sort order, split it, or raise limits.write_max")
         }
-        E::DiskFull => Rejection::new(Code::SqlError, "the table has exhausted its AUTOINCREMENT values"),
+        E::DiskFull => {
+            Rejection::new(Code::SqlError, "the table has exhausted its AUTOINCREMENT values or full-text segments")
+        }
         E::Unknown | E::OperationAborted | E::DatabaseLocked | E::ParameterOutOfRange => sql_error(&message),
         // Only the query planner raises it, so it follows from the statement and the schema.
         E::InternalMalfunction => sql_error(&message)

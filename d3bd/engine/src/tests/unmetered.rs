@@ -715,6 +715,14 @@ fn upload_cannot_imitate_reserved_tables() {
 }
 
 #[test]
+fn text_after_a_definition_is_not_compiled() {
+    let definition = "CREATE TABLE t(x); PRAGMA recursive_triggers = ON";
+    let (connection, _) = d3b_sqlite::connection::open_scratch_table(definition, "UTF-8").unwrap();
+    assert_eq!(connection.query_row("PRAGMA recursive_triggers", [], |row| row.get(0)), Ok(0));
+    assert_eq!(connection.query_row("PRAGMA hard_heap_limit = 1000000000000", [], |row| row.get(0)), Ok(0));
+}
+
+#[test]
 fn foreign_key_actions_leave_nothing_in_the_schema() {
     let connection = rusqlite::Connection::open_in_memory().unwrap();
     let child = format!("CREATE TABLE c(a DEFAULT '{}' REFERENCES p ON DELETE SET DEFAULT)", "x".repeat(100_000));

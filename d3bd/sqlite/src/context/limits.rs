@@ -74,8 +74,8 @@ pub fn memory_bytes_max(is_read: bool) -> u64 {
     }
 }
 
-/// Maximum memory that an operation holds in small allocations and on the Rust heap, in bytes, beyond the size of its
-/// changed rows. A `DELETE` may list its rows first, in 24 bytes each.
+/// Maximum memory that an operation holds in small allocations and on the Rust heap, in bytes. The size of its changed rows
+/// raises it, to at most twice as much. A `DELETE` may list its rows first, in 24 bytes each.
 fn small_bytes_max() -> u64 {
     if has_low_limits() { 160 << 20 } else { 512 << 20 }
 }
@@ -400,7 +400,8 @@ impl Meter {
         }
         let usage = self.usage.get();
         let held = self.heap.growth().saturating_add_signed(self.sqlite_heap.change());
-        held.saturating_sub(usage.memory + self.outer_memory) <= usage.written.saturating_add(small_bytes_max())
+        held.saturating_sub(usage.memory + self.outer_memory)
+            <= small_bytes_max() + usage.written.min(small_bytes_max())
     }
 
     fn excess(&self) -> Option<Excess> {

@@ -13,6 +13,7 @@ use super::vector::{ELEMENTS, Element, Vector, column_type};
 use crate::error::sql_error;
 use crate::indexes::IndexDefinition;
 use crate::limits;
+use crate::prepare::prepare_first;
 
 const MARKER: &str = "libsql_vector_idx";
 
@@ -138,7 +139,7 @@ pub fn check(connection: &Connection) -> rusqlite::Result<()> {
                  ORDER BY 1 {order} LIMIT 1"
             );
             let text = |row: &rusqlite::Row<'_>| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned());
-            let found = connection.query_row(&sql, [], text).optional()?;
+            let found = prepare_first(connection, &sql)?.query_row([], text).optional()?;
             found.map_or(Ok(()), |found| index.check_type(&found))?;
         }
     }
@@ -169,10 +170,13 @@ fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<T
     };
     let VectorIndex { table, column, condition, distance, element, .. } = index;
     let key = quoted_name(&key);
-    let mut search = connection.prepare(&format!(
-        "SELECT {key}, octet_length({key}) FROM main.{table} WHERE {column} NOT NULL AND ({condition}) \
+    let mut search = prepare_first(
+        connection,
+        &format!(
+            "SELECT {key}, octet_length({key}) FROM main.{table} WHERE {column} NOT NULL AND ({condition}) \
          ORDER BY {distance}({column}, ?) NULLS LAST, 1 LIMIT ?"
-    ))?;
+        ),
+    )?;
     let mut bytes = 0;
     let found = search.query_map(params![vector.encode(element).map_err(sql_error)?, count], |row| {
         bytes += 64 + row.get::<_, usize>(1)?;

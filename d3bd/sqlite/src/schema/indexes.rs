@@ -19,6 +19,7 @@ use crate::context::OperationContext;
 use crate::error::has_code;
 use crate::metered::Metered;
 use crate::missing::{self, ask};
+use crate::prepare::prepare_first;
 
 /// The condition of a suspended index.
 const SUSPENDED: &str = "0 /* d3b: the entries depend on the build of SQLite; create the index again without this 0 */";
@@ -48,7 +49,7 @@ impl IndexDefinition {
         let words: Vec<_> = significant_tokens(sql).take_while(|token| token.kind != TokenKind::Semicolon).collect();
         let end = |words: &[SqlToken<'_>]| span(sql, words).map_or(0, |span| span.end);
         match words.iter().position(|token| token.is("WHERE")) {
-            Some(at) => (&sql[..end(&words[..at])], Some(sql[end(&words[..=at])..end(&words)].trim())),
+            Some(at) => (&sql[..end(&words[..at])], Some(&sql[span(sql, &words[at + 1..]).unwrap_or_default()])),
             None => (&sql[..end(&words)], None),
         }
     }
@@ -85,7 +86,7 @@ impl IndexDefinition {
 
     fn replace(&self, connection: &Metered<'_>, sql: &str) -> rusqlite::Result<()> {
         connection.execute(&format!("DROP INDEX main.{}", quoted_name(&self.name)), [])?;
-        connection.execute(sql, []).map(drop)
+        prepare_first(connection, sql)?.execute([]).map(drop)
     }
 }
 
@@ -209,6 +210,14 @@ pub fn suspend(copy: &Metered<'_>) -> rusqlite::Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// SQLite takes every character outside ASCII for a letter.
+    #[test]
+    fn condition_consists_of_whole_tokens() {
+        let sql = "CREATE INDEX i ON t(a) WHERE /* first */ \u{a0}b + \u{a0} -- last".to_owned();
+        let index = IndexDefinition { name: "i".to_owned(), table: "t".to_owned(), sql };
+        assert_eq!(index.split(), ("CREATE INDEX i ON t(a)", Some("\u{a0}b + \u{a0}")));
+    }
 
     #[test]
     fn suspends_partial_indexes_that_would_have_missing_or_surplus_entries() {

@@ -15,6 +15,7 @@ use rusqlite::types::{FromSql, Null};
 
 use crate::context;
 use crate::error::{message, sql_error, sqlite_error};
+use crate::prepare::prepare_first;
 
 /// Maximum number of stub functions registered for one statement.
 const STUBS_MAX: usize = 256;
@@ -160,7 +161,7 @@ pub fn check_comparisons() -> rusqlite::Result<()> {
 pub fn add_functions(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<Missing>> {
     let mut missing = Vec::new();
     while missing.len() < STUBS_MAX
-        && let Err(error) = connection.prepare(sql)
+        && let Err(error) = prepare_first(connection, sql)
         && let Some(found) = of(&error)
     {
         let Missing::Function(name) = missing.push_mut(found) else { break };
@@ -184,7 +185,7 @@ pub fn create_table(connection: &Connection, definition: &str) -> rusqlite::Resu
         let Some(Missing::Collation(name)) = add_functions(connection, definition)?.pop() else { break };
         connection.create_collation(name.as_str(), str::cmp)?;
     }
-    connection.execute(definition, []).map(drop)
+    prepare_first(connection, definition)?.execute([]).map(drop)
 }
 
 /// Lists everything missing that a database's tables, indexes, views and triggers use. Stops early when

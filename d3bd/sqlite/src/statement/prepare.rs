@@ -217,6 +217,16 @@ pub fn describe<'c>(connection: &'c Connection, guard: &Guard, sql: &Sql) -> Res
     prepare_single(connection, guard, substitute.as_ref().unwrap_or(sql))
 }
 
+/// Prepares the first statement of SQL that contains text from a user's schema. Unlike [`Connection::prepare`], it does not compile
+/// the rest, which SQLite also ignores when it loads a definition.
+///
+/// # Errors
+///
+/// Fails if that statement is invalid, or if there is none.
+pub fn prepare_first<'c>(connection: &'c Connection, sql: &str) -> rusqlite::Result<Statement<'c>> {
+    rusqlite::Batch::new(connection, sql).next()?.ok_or(rusqlite::Error::Empty)
+}
+
 /// Prepares exactly one statement with the guard's current permissions.
 ///
 /// # Errors

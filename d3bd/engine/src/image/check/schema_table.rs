@@ -49,8 +49,8 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "has a name that is reserved for SQLite"
         } else if !is_found {
             "has a name that is not valid UTF-16"
-        } else if sql.starts_with('\0') {
-            "has a definition that starts with a NUL character"
+        } else if sql.contains('\0') {
+            "has a NUL character in its definition"
         } else if starts_with(&table, "sqlite_d3b") && !is_hidden(&table) {
             "has a name that is reserved for d3b"
         } else if !is_new {
