@@ -25,8 +25,9 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// How often to sweep even if nothing was deleted.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// After this many passes, a sweep no longer pauses. A client could otherwise create databases as fast as they are scanned.
-const PAUSING_PASSES_MAX: u32 = 3;
+/// The parts of a sweep double in length with each pass, at most this often. A client could otherwise easily create databases as
+/// fast as they are scanned.
+const DOUBLINGS_MAX: u32 = 6;
 
 /// Sweep scheduling state.
 pub(super) struct Sweeps {
@@ -87,7 +88,7 @@ impl Sweep {
                     census.large.insert(reference.digest, reference.size);
                 }
             };
-            let enough = || self.passes < PAUSING_PASSES_MAX && started_at.elapsed() >= PART;
+            let enough = || started_at.elapsed() >= PART * (1 << self.passes.min(DOUBLINGS_MAX));
             if !self.scan.advance(engine, &enough, &mut visit)? {
                 return Ok(false);
             }
