@@ -722,6 +722,12 @@ fn text_after_a_definition_is_not_compiled() {
     assert_eq!(connection.query_row("PRAGMA hard_heap_limit = 1000000000000", [], |row| row.get(0)), Ok(0));
 }
 
+/// SQLite counts the parameter, but discards it before it would refuse it.
+#[test]
+fn definition_may_have_an_unused_parameter() {
+    d3b_sqlite::connection::open_scratch_table("CREATE TABLE t(x CHECK(? NOT IN ()))", "UTF-8").unwrap();
+}
+
 #[test]
 fn foreign_key_actions_leave_nothing_in_the_schema() {
     let connection = rusqlite::Connection::open_in_memory().unwrap();

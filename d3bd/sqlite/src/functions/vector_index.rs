@@ -5,7 +5,7 @@
 
 use d3b::sql::{quoted_name, significant_tokens, tokens};
 use rusqlite::types::Value;
-use rusqlite::{Connection, OptionalExtension as _, ffi, params};
+use rusqlite::{Connection, OptionalExtension as _, ffi, named_params};
 
 use super::FunctionCall;
 use super::tables::{OUTER_LOOP, TableFunction, TableRows};
@@ -138,8 +138,10 @@ pub fn check(connection: &Connection) -> rusqlite::Result<()> {
                 "SELECT {entry} FROM main.{table} INDEXED BY {name} WHERE {entry} > '' AND ({condition}) \
                  ORDER BY 1 {order} LIMIT 1"
             );
-            let text = |row: &rusqlite::Row<'_>| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned());
-            let found = prepare_first(connection, &sql)?.query_row([], text).optional()?;
+            let text = |row: &rusqlite::Row<'_>| -> rusqlite::Result<String> {
+                Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned())
+            };
+            let found = prepare_first(connection, &sql)?.raw_query().next()?.map(text).transpose()?;
             found.map_or(Ok(()), |found| index.check_type(&found))?;
         }
     }
@@ -174,11 +176,12 @@ fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<T
         connection,
         &format!(
             "SELECT {key}, octet_length({key}) FROM main.{table} WHERE {column} NOT NULL AND ({condition}) \
-         ORDER BY {distance}({column}, ?) NULLS LAST, 1 LIMIT ?"
+             ORDER BY {distance}({column}, :vector) NULLS LAST, 1 LIMIT :count"
         ),
     )?;
     let mut bytes = 0;
-    let found = search.query_map(params![vector.encode(element).map_err(sql_error)?, count], |row| {
+    let vector = vector.encode(element).map_err(sql_error)?;
+    let found = search.query_map(named_params! { ":vector": vector, ":count": count }, |row| {
         bytes += 64 + row.get::<_, usize>(1)?;
         if bytes > FOUND_BYTES_MAX {
             return Err(sql_error("the vector_top_k result is too large; use a smaller k"));

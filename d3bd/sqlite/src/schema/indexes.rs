@@ -86,7 +86,7 @@ impl IndexDefinition {
 
     fn replace(&self, connection: &Metered<'_>, sql: &str) -> rusqlite::Result<()> {
         connection.execute(&format!("DROP INDEX main.{}", quoted_name(&self.name)), [])?;
-        prepare_first(connection, sql)?.execute([]).map(drop)
+        prepare_first(connection, sql)?.raw_execute().map(drop)
     }
 }
 

@@ -185,7 +185,7 @@ pub fn create_table(connection: &Connection, definition: &str) -> rusqlite::Resu
         let Some(Missing::Collation(name)) = add_functions(connection, definition)?.pop() else { break };
         connection.create_collation(name.as_str(), str::cmp)?;
     }
-    prepare_first(connection, definition)?.execute([]).map(drop)
+    prepare_first(connection, definition)?.raw_execute().map(drop)
 }
 
 /// Lists everything missing that a database's tables, indexes, views and triggers use. Stops early when

@@ -218,7 +218,7 @@ pub fn describe<'c>(connection: &'c Connection, guard: &Guard, sql: &Sql) -> Res
 }
 
 /// Prepares the first statement of SQL that contains text from a user's schema. Unlike [`Connection::prepare`], it does not compile
-/// the rest, which SQLite also ignores when it loads a definition.
+/// the rest, which SQLite also ignores when it loads a definition. That text may have unused parameters, so do not count them.
 ///
 /// # Errors
 ///

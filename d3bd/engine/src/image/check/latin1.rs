@@ -14,6 +14,9 @@ use rusqlite::types::ValueRef;
 
 use crate::database::create_reserved;
 
+/// SQLite copies the remaining statements for each one that it compiles.
+const UPDATES_MAX: usize = 6_000;
+
 /// Reads invalid bytes in the schema as Latin-1. Returns the names of the objects whose definition changed. Does not write to a
 /// file whose schema is valid.
 ///
@@ -37,6 +40,7 @@ pub(super) fn convert_schema(path: &Path) -> rusqlite::Result<Vec<String>> {
 /// Returns the statements that convert the schema, and the names of the affected objects.
 fn find(connection: &Connection) -> rusqlite::Result<(String, Vec<String>)> {
     let mut updates = String::new();
+    let mut count = 0;
     let mut names = Vec::new();
     let has_sequence = connection.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'")?.exists([])?;
     let columns = [("sqlite_schema", "sql"), ("sqlite_schema", "name"), ("sqlite_schema", "tbl_name")];
@@ -50,8 +54,10 @@ fn find(connection: &Connection) -> rusqlite::Result<(String, Vec<String>)> {
             }
             let text = d3b::sql::quoted_text(&decode(bytes));
             updates += &format!("UPDATE {table} SET {column} = {text} WHERE rowid = {};", row.get::<_, i64>(0)?);
-            if updates.len() > SQL_BYTES_MAX.unsigned_abs() as usize {
-                return Err(sqlite_failure(rusqlite::ffi::SQLITE_TOOBIG, None));
+            count += 1;
+            if count > UPDATES_MAX || updates.len() > SQL_BYTES_MAX.unsigned_abs() as usize {
+                let message = "too much of the schema is not valid UTF-8".to_owned();
+                return Err(sqlite_failure(rusqlite::ffi::SQLITE_ERROR, Some(message)));
             }
             if column == "sql" {
                 names.push(decode(row.get_ref(1)?.as_bytes().unwrap_or_default()));

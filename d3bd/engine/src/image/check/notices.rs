@@ -89,11 +89,12 @@ fn check_stored_columns(copy: &Metered<'_>, table: &str, definition: &str) -> ru
     for ((column, _), expression) in columns.iter().zip(expressions).filter(|((_, is_stored), _)| *is_stored) {
         let from = quoted_name(table);
         let sql = format!("SELECT 1 FROM main.{from} WHERE {} COLLATE BINARY IS NOT {expression}", quoted_name(column));
-        let differs =
-            match d3b_sqlite::prepare::prepare_first(copy, &sql).and_then(|mut statement| statement.exists([])) {
-                Err(error) if has_code(&error, ErrorCode::Unknown) => missing::of(&error).is_none(),
-                found => found?,
-            };
+        let differs = match d3b_sqlite::prepare::prepare_first(copy, &sql)
+            .and_then(|mut it| Ok(it.raw_query().next()?.is_some()))
+        {
+            Err(error) if has_code(&error, ErrorCode::Unknown) => missing::of(&error).is_none(),
+            found => found?,
+        };
         notices.extend(differs.then(|| {
             format!(
                 "d3b computes other values for the generated column {table}.{column}; they change when a row is updated"
