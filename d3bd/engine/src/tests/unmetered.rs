@@ -670,7 +670,7 @@ fn connections_do_not_accumulate_memory() {
     assert!(refusal.as_ref().is_some_and(|it| it.detail.contains("its schema")), "{refusal:?}");
 }
 
-/// Each step would fit by itself.
+/// No single view exceeds the limit.
 #[test]
 fn loaded_schema_cannot_grow_step_by_step() {
     let mut lab = shop();
