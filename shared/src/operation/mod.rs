@@ -144,14 +144,24 @@ impl Operation {
         self.batch().is_some_and(|batch| batch.media.is_some()) || self.change().is_some() || self.blob().is_some()
     }
 
-    /// Returns the statements, if the operation consists solely of SQL on one database.
-    pub fn only_statements(&self) -> Option<impl Iterator<Item = &Statement>> {
+    /// Returns the operation's statements, except those of a script or of a file.
+    pub fn statements(&self) -> impl Iterator<Item = &Statement> {
         let (statements, steps): (&[Statement], &[TransactionStep]) = match self {
-            Operation::Database(_, DatabaseOperation::Sql(Batch { statements, media: None, .. })) => (statements, &[]),
+            Operation::Database(_, DatabaseOperation::Sql(batch)) => (&batch.statements, &[]),
             Operation::Database(_, DatabaseOperation::Transaction(transaction)) => (&[], &transaction.steps),
-            _ => return None,
+            Operation::Catalogue(CatalogueOperation::Databases(
+                CatalogueChange::RawUpload { statement, .. } | CatalogueChange::RawDelete { statement, .. },
+            )) => (std::slice::from_ref(statement), &[]),
+            _ => (&[], &[]),
         };
-        Some(statements.iter().chain(steps.iter().map(|step| &step.statement)))
+        statements.iter().chain(steps.iter().map(|step| &step.statement))
+    }
+
+    /// Returns true if the operation consists solely of [statements](Operation::statements) on one database.
+    #[must_use]
+    pub fn has_only_statements(&self) -> bool {
+        use DatabaseOperation::{Sql, Transaction};
+        matches!(self, Operation::Database(_, Sql(Batch { media: None, .. }) | Transaction(_)))
     }
 
     /// Returns the approximate memory size of a batch's or transaction's statements, in bytes. It can be many times their encoded size.

@@ -187,3 +187,21 @@ fn file_id_cannot_be_a_dot_segment() {
     }
     cluster.replica(1).put("/v1/db/shop/media/...", b"x").expect(201);
 }
+
+#[test]
+fn write_with_a_media_file_has_a_limit_on_its_arguments() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    replica.put("/v1/db/shop/media/cat", b"meow").expect(201);
+    // In memory, each argument takes 32 bytes more than its text.
+    let delete = |count: usize| {
+        let query = format!("INSERT INTO t VALUES(?{count})");
+        let args = vec!["word"; count];
+        replica
+            .post("/", &json!({"table": "shop", "query": query, "args": args, "media_op": "delete", "file_id": "cat"}))
+    };
+    let refused = delete(250_000).expect(413).text();
+    assert!(refused.contains("8 MiB of SQL and arguments"), "{refused}");
+    delete(1_000).expect(200);
+}

@@ -79,7 +79,7 @@ fn read_large(file: Option<script::ScriptFile>, blob: &BlobReference) -> Result<
     let mut bytes = Vec::with_capacity(blob.size as usize);
     let read = file.take(blob.size).read_to_end(&mut bytes);
     read.map_err(|error| sqlite_failure(rusqlite::ffi::SQLITE_IOERR_READ, Some(error.to_string())))?;
-    let operation = postcard::from_bytes::<Operation>(&bytes).ok().filter(|it| it.only_statements().is_some());
+    let operation = postcard::from_bytes::<Operation>(&bytes).ok().filter(Operation::has_only_statements);
     operation.ok_or_else(|| Rejection::new(Code::BadRequest, "the operation's blob does not contain SQL").into())
 }
 

@@ -255,7 +255,8 @@ impl QueuedEntry {
     pub fn new(chosen: &ChosenEntry<'_>, command: Command) -> Box<QueuedEntry> {
         let ChosenEntry { slot, time_ms, seed, execution, budget, voided, .. } = *chosen;
         let length = chosen.command.map_or(0, <[u8]>::len);
-        let is_data = command.keyed.operation.only_statements().map(|mut all| all.all(|it| it.sql.info().is_data()));
+        let operation = &command.keyed.operation;
+        let is_data = operation.has_only_statements().then(|| operation.statements().all(|it| it.sql.info().is_data()));
         Box::new(QueuedEntry {
             slot,
             time_ms,

@@ -124,7 +124,7 @@ impl Writes {
             );
             return Err(ApiError::new(Code::TooLarge, detail).with_hint("send the other rows in a write of their own"));
         }
-        if is_large && operation.only_statements().is_some() {
+        if is_large && operation.has_only_statements() {
             // Like receiving the request body, this does not count against the deadline.
             let started_at = Instant::now();
             operation = Box::pin(self.uploads.store_large(operation)).await?;

@@ -1,5 +1,7 @@
 //! Human-readable descriptions of Paxos log entries.
 
+use std::borrow::Cow;
+
 use d3b::access::NewToken;
 use d3b::api::log::SHORT_STATEMENTS_MAX;
 use d3b::api::{ByteSize, LogEntryInfo};
@@ -11,7 +13,7 @@ use d3b::sink::SinkChange;
 use d3b::time::rfc3339;
 use d3b::{
     AccessChange, Arguments, CatalogueChange, CatalogueOperation, DatabaseOperation, InsertMode, MediaChange,
-    Operation, Rights, Statement, TransactionStep, Value,
+    Operation, Rights, Statement, Value,
 };
 use d3b_paxos::types::{Configuration, Payload, Record};
 
@@ -20,7 +22,7 @@ const SHORT_ARGUMENTS_MAX: usize = 32;
 /// Maximum size of each argument in an abbreviated entry, in bytes.
 const SHORT_ARGUMENT_BYTES_MAX: usize = 200;
 
-/// Maximum number of a script's statements that an entry shows. Each takes many times its length in memory.
+/// Maximum number of a script's statements that a full entry lists. Each takes many times its length in memory.
 const SCRIPT_STATEMENTS_MAX: usize = 50_000;
 
 /// Controls the level of detail in an entry's description.
@@ -59,19 +61,21 @@ impl EntryForm {
     /// Describes a record, excluding its state and outcome. Returns `None` if it does not match [`EntryForm::text`].
     #[must_use]
     pub fn describe(&self, record: &Record) -> Option<LogEntryInfo> {
-        let (mut entry, statements) = split_record(record);
+        let (mut entry, operation) = split_record(record);
         let is_found = self.text.is_none()
             || entry.change.iter().any(|change| self.matches_text(change))
-            || statements.iter().any(|statement| self.matches_statement(statement));
+            || operation.iter().flat_map(all_statements).any(|statement| self.matches_statement(&statement));
         is_found.then(|| {
-            self.add_statements(&mut entry, &statements);
+            operation.iter().for_each(|operation| self.add_statements(&mut entry, operation));
             entry
         })
     }
 
-    fn add_statements(&self, entry: &mut LogEntryInfo, statements: &[Statement]) {
-        if self.is_full || statements.len() <= SHORT_STATEMENTS_MAX {
-            for statement in statements {
+    fn add_statements(&self, entry: &mut LogEntryInfo, operation: &Operation) {
+        if self.is_full || all_statements(operation).nth(SHORT_STATEMENTS_MAX).is_none() {
+            let mut statements = all_statements(operation);
+            let count_max = if inline_script(operation).is_some() { SCRIPT_STATEMENTS_MAX } else { usize::MAX };
+            for statement in statements.by_ref().take(count_max) {
                 if self.is_full {
                     entry.sql.push(statement.sql.to_string());
                 } else {
@@ -79,24 +83,33 @@ impl EntryForm {
                 }
                 self.add_arguments(entry, &statement.arguments);
             }
+            entry.shortened |= statements.next().is_some();
         } else {
-            let found: Vec<&Statement> =
-                statements.iter().filter(|statement| self.matches_statement(statement)).collect();
-            for alike in found.chunk_by(|one, next| one.sql == next.sql) {
-                entry.count(&alike[0].sql, alike.len() as u64);
-                if entry.args.len() < entry.sql.len() {
-                    self.add_arguments(entry, &alike[0].arguments);
-                }
-            }
-            for (args, _) in entry.args.iter_mut().zip(&entry.counts).filter(|(_, count)| **count > 1) {
-                *args = serde_json::Value::Null;
-            }
-            entry.shortened = true;
-            entry.statements = Some(statements.len() as u64);
+            self.count_statements(entry, operation);
         }
         if entry.args.iter().all(|args| args.is_null() || args.as_array().is_some_and(Vec::is_empty)) {
             entry.args.clear();
         }
+    }
+
+    /// Groups the matching statements of a long operation.
+    fn count_statements(&self, entry: &mut LogEntryInfo, operation: &Operation) {
+        let mut total = 0;
+        let all = all_statements(operation).inspect(|_| total += 1);
+        let mut found = all.filter(|statement| self.matches_statement(statement)).peekable();
+        while let Some(first) = found.next() {
+            let repeats = std::iter::from_fn(|| found.next_if(|next| next.sql == first.sql)).count();
+            entry.count(&first.sql, 1 + repeats as u64);
+            if entry.args.len() < entry.sql.len() {
+                self.add_arguments(entry, &first.arguments);
+            }
+        }
+        drop(found);
+        for (args, _) in entry.args.iter_mut().zip(&entry.counts).filter(|(_, count)| **count > 1) {
+            *args = serde_json::Value::Null;
+        }
+        entry.shortened = true;
+        entry.statements = Some(total);
     }
 
     /// Adds a statement's arguments, in the JSON form that a client would send.
@@ -141,13 +154,13 @@ fn encoded(value: &Value) -> Vec<u8> {
 
 /// Describes an operation as SQL or in words, in at most `bytes_max` bytes. The time does not depend on its size.
 pub(super) fn excerpt(operation: &Operation, bytes_max: usize) -> String {
-    if let Operation::Database(_, DatabaseOperation::Script(ScriptText::Inline(bytes))) = operation {
+    if let Some(bytes) = inline_script(operation) {
         let start = String::from_utf8_lossy(&bytes[..bytes.len().min(bytes_max)]);
         return d3b::truncate_bytes(&start, bytes_max).to_owned();
     }
     let (_, change) = describe_operation(operation);
     let mut text = String::new();
-    for part in statements_of(operation).map(|statement| &*statement.sql).chain(change.as_deref()) {
+    for part in operation.statements().map(|statement| &*statement.sql).chain(change.as_deref()) {
         if text.len() + 2 >= bytes_max {
             break;
         }
@@ -160,14 +173,12 @@ pub(super) fn excerpt(operation: &Operation, bytes_max: usize) -> String {
 /// Describes a record in full, excluding its state and outcome.
 #[must_use]
 pub fn describe_record(record: &Record) -> LogEntryInfo {
-    let (mut entry, statements) = split_record(record);
-    EntryForm::FULL.add_statements(&mut entry, &statements);
-    entry
+    EntryForm::FULL.describe(record).expect("the full form has no filter")
 }
 
-/// Splits a record into its description and its statements.
-fn split_record(record: &Record) -> (LogEntryInfo, Vec<Statement>) {
-    let mut statements = Vec::new();
+/// Splits a record into its description and its operation.
+fn split_record(record: &Record) -> (LogEntryInfo, Option<Operation>) {
+    let mut operation = None;
     let mut entry = LogEntryInfo {
         slot: record.slot.0,
         ballot: record.ballot.to_string(),
@@ -179,7 +190,10 @@ fn split_record(record: &Record) -> (LogEntryInfo, Vec<Statement>) {
     match &record.entry.payload {
         Payload::Noop => {}
         Payload::Command(bytes) => match command::decode(bytes) {
-            Ok(command) => statements = describe_command(&command, &mut entry),
+            Ok(command) => {
+                describe_command(&command, &mut entry);
+                operation = Some(command.keyed.operation);
+            }
             Err(error) => {
                 entry.kind = "sql".to_owned();
                 entry.change = Some(format!("cannot decode the command: {error}"));
@@ -190,7 +204,7 @@ fn split_record(record: &Record) -> (LogEntryInfo, Vec<Statement>) {
             entry.change = Some(describe_configuration(configuration));
         }
     }
-    (entry, statements)
+    (entry, operation)
 }
 
 /// For example "epoch 3: replicas 1, 2, 4; learning 5; SQLite 3.54.1; execution version 1".
@@ -206,8 +220,8 @@ fn describe_configuration(configuration: &Configuration) -> String {
     format!("epoch {}: replicas {members}; SQLite {}; execution version {execution}{voided}", epoch.0, sqlite.release)
 }
 
-/// Fills in `entry` from a command, and returns the command's statements.
-fn describe_command(command: &Command, entry: &mut LogEntryInfo) -> Vec<Statement> {
+/// Fills in `entry` from a command, except for the statements.
+fn describe_command(command: &Command, entry: &mut LogEntryInfo) {
     entry.key = command.serial.is_none().then(|| command.keyed.key.as_str().to_owned());
     if let Some(author) = &command.author {
         entry.account = author.identity.name();
@@ -218,26 +232,20 @@ fn describe_command(command: &Command, entry: &mut LogEntryInfo) -> Vec<Statemen
     let (kind, change) = describe_operation(operation);
     entry.kind = kind.to_owned();
     entry.change = change;
-    let Operation::Database(_, DatabaseOperation::Script(ScriptText::Inline(bytes))) = operation else {
-        return statements_of(operation).cloned().collect();
-    };
-    let mut statements = ScriptReader::new(&bytes[..]).map_while(|it| Some(Statement::new(it.ok()?.sql)));
-    let shown = statements.by_ref().take(SCRIPT_STATEMENTS_MAX).collect();
-    entry.shortened = statements.next().is_some();
-    shown
 }
 
-/// The statements of an operation other than a script.
-fn statements_of(operation: &Operation) -> impl Iterator<Item = &Statement> {
-    let (statements, steps): (&[Statement], &[TransactionStep]) = match operation {
-        Operation::Database(_, DatabaseOperation::Sql(batch)) => (&batch.statements, &[]),
-        Operation::Database(_, DatabaseOperation::Transaction(transaction)) => (&[], &transaction.steps),
-        Operation::Catalogue(CatalogueOperation::Databases(
-            CatalogueChange::RawUpload { statement, .. } | CatalogueChange::RawDelete { statement, .. },
-        )) => (std::slice::from_ref(statement), &[]),
-        _ => (&[], &[]),
-    };
-    statements.iter().chain(steps.iter().map(|step| &step.statement))
+fn inline_script(operation: &Operation) -> Option<&[u8]> {
+    match operation {
+        Operation::Database(_, DatabaseOperation::Script(ScriptText::Inline(bytes))) => Some(bytes),
+        _ => None,
+    }
+}
+
+/// The statements of an operation. Those of a script are parsed one at a time.
+fn all_statements(operation: &Operation) -> impl Iterator<Item = Cow<'_, Statement>> {
+    let parsed = inline_script(operation).into_iter().flat_map(ScriptReader::new);
+    let parsed = parsed.map_while(|it| Some(Cow::Owned(Statement::new(it.ok()?.sql))));
+    operation.statements().map(Cow::Borrowed).chain(parsed)
 }
 
 /// Returns the kind of an operation, and what it does besides running its statements.
@@ -358,5 +366,20 @@ mod tests {
         assert_eq!(excerpt(&script, 6), "aä;a");
         let batch = d3b::Batch { statements: vec![Statement::new("END"); 1_000], ..d3b::Batch::default() };
         assert_eq!(excerpt(&on_shop(DatabaseOperation::Sql(batch)), 12), "END; END; EN");
+    }
+
+    #[test]
+    fn long_script_is_counted_and_searched_to_its_end() {
+        let text = "SELECT 1;".repeat(SCRIPT_STATEMENTS_MAX) + "DELETE FROM t";
+        let script = DatabaseOperation::Script(ScriptText::Inline(text.into_bytes()));
+        let described = |form: EntryForm| {
+            let mut entry = LogEntryInfo::default();
+            form.add_statements(&mut entry, &Operation::Database("shop".parse().unwrap(), script.clone()));
+            entry
+        };
+        let found = described(EntryForm { text: Some("delete".to_owned()), ..EntryForm::default() });
+        assert_eq!((found.statements, found.sql), (Some(50_001), vec!["DELETE FROM t".to_owned()]));
+        let full = described(EntryForm::FULL);
+        assert_eq!((full.sql.len(), full.shortened), (50_000, true));
     }
 }
