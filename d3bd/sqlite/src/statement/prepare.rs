@@ -237,6 +237,7 @@ pub fn prepare_single<'c>(
     guard: &Guard,
     sql: &Sql,
 ) -> Result<Statement<'c>, OperationError> {
+    guard.announce(sql.info());
     if let Some(at) = sql.find('\0') {
         let rejection = Rejection::new(Code::BadRequest, "the statement contains a NUL character");
         return Err(Rejection { offset: u32::try_from(at).ok(), ..rejection }.into());
@@ -267,14 +268,14 @@ pub fn prepare_single<'c>(
     if !sql.info().is_data() && !guard.is_internal() && text::mentions_hidden(sql) {
         return Err(Rejection::new(Code::StatementDenied, HIDDEN).with_hint("choose another name").into());
     }
-    guard.announce(sql.info());
     let malformed = |reason, detail| Rejection::new(Code::BadRequest, detail).with_reason(reason);
     limits::apart(|| {
         let mut statements = rusqlite::Batch::new(connection, sql);
         let Some(statement) = statements.next().map_err(|error| guard.failure(error))? else {
             return Err(malformed(Reason::NoStatement, "the SQL contains no statement").into());
         };
-        // Merely compiling a second statement could change a setting, or the row estimates in the schema.
+        // Merely compiling a second statement could change a setting, or the row estimates in the schema. SQLite must still be the one
+        // to look for it: the cache asks SQLite too, and where our lexer disagreed, a cached statement would have another outcome.
         let was_frozen = guard.frozen.get();
         guard.frozen.set(true);
         let second = statements.next();

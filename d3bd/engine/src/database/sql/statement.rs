@@ -54,8 +54,6 @@ pub(crate) fn run(
         before = Some((database.schema_version()?, changes::Definitions::read(database)?));
         shadows = shadows_of_dropped(database, info)?;
     }
-    // An earlier statement may have failed to create them.
-    drop(database.guard.take_created());
     let mut as_user = |database: &mut Database, statement: &Statement| {
         database.charge(PREPARE_STEPS * database.unordered_indexes.len() as u64)?;
         d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes)?;
