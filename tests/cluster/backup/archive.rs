@@ -263,6 +263,25 @@ fn file_that_no_archive_has_fails_only_its_database() {
     assert_eq!(count(&fresh, "ledger"), 1);
 }
 
+#[test]
+fn media_file_that_no_archive_has_does_not_fail_the_restore_of_rows() {
+    let directory = archive_directory();
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--blob-grace", "1s"));
+    cluster.create_with("ledger", "t(x INTEGER PRIMARY KEY)");
+    let first = back_up(&cluster, &directory, "first.d3b");
+    cluster.replica(1).put("/v1/db/ledger/media/receipt", b"paid").expect(201);
+    let slot = insert(&cluster, 1, "ledger", "key", 1).expect(200).slot().to_string();
+    cluster.replica(1).delete("/v1/db/ledger/media/receipt").expect(200);
+    wait_until("the file is collected", || !cluster.replica(1).blob(&d3b::Digest::of(b"paid")).exists());
+    let second = back_up(&cluster, &directory, "second.d3b");
+    drop(cluster);
+
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    let output = run(&fresh, &["restore", text(&first), "--to-slot", &slot, "--log", text(&second)]);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("missing 1 of its media files"), "{output:?}");
+    assert_eq!(count(&fresh, "ledger"), 1);
+}
+
 /// The log time of a slot.
 fn time_of(cluster: &Cluster, slot: u64) -> String {
     let entry = cluster.replica(1).get(&format!("/v1/log/{slot}")).expect(200).json::<Value>();

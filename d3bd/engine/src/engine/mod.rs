@@ -242,8 +242,7 @@ impl Engine {
     pub fn publish(&mut self) -> ApplyResult {
         self.result_bytes = 0;
         let applied = self.scheduler.publish(self.router.barrier.map_or(self.queued(), Slot::previous));
-        let needs_blob = self.scheduler.without_file.values().copied().min_by_key(|(slot, _)| *slot);
-        ApplyResult { applied, needs_blob }
+        ApplyResult { applied, needs_blob: self.scheduler.needed_file() }
     }
 
     /// Queues, runs and publishes entries on the calling thread. Stops early if a blob is missing, the disk is full, or

@@ -89,7 +89,7 @@ impl Replay {
             if load.waiting_for_space > 0 {
                 return Err(ReplayError::DiskFull);
             }
-            if let Some(&(slot, blob)) = scheduler.without_file.values().next() {
+            if let Some((slot, blob)) = scheduler.needed_file() {
                 return Err(ReplayError::MissingFile(slot, blob));
             }
             let known = self.missing_files.len();

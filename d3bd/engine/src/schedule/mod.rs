@@ -89,7 +89,7 @@ pub struct Scheduler {
     pub(crate) fenced: BTreeMap<DatabaseId, Corruption>,
     pub failures: Failures,
     /// The records that are [`RecordState::WithoutFile`], each with the entry that needs the file.
-    pub(crate) without_file: BTreeMap<DatabaseId, (Slot, BlobReference)>,
+    without_file: BTreeMap<DatabaseId, (Slot, BlobReference)>,
     /// The records that are [`RecordState::Ready`], oldest first.
     ready: VecDeque<DatabaseId>,
     /// The running jobs, each with the client and slot of the first entry it executes.
@@ -507,6 +507,11 @@ impl Scheduler {
             let work = entry.map_or("a write".to_owned(), |slot| format!("slot {slot}"));
             self.take_out_of_service(id, &format!("{work} makes no progress, and only a restart can interrupt it"));
         }
+    }
+
+    /// The first entry that waits for a file.
+    pub(crate) fn needed_file(&self) -> Option<(Slot, BlobReference)> {
+        self.without_file.values().copied().min_by_key(|(slot, _)| *slot)
     }
 
     /// Treats the entries that wait for a file as failing, except the catalogue's. Returns them.

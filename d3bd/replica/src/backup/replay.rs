@@ -237,13 +237,11 @@ fn collect(
         ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
     })?;
     let owner = described.map(|database| database.owner).unwrap_or_default();
-    let refused = |id| {
-        let mismatch = mismatch(id).filter(|_| !target.accepts_mismatch)?;
-        Some(format!("{mismatch}; an admin can accept the result with d3bctl restore --accept-mismatch"))
-    };
+    let refusal =
+        |cause: &ReplayError| format!("{cause}; an admin can accept the result with d3bctl restore --accept-mismatch");
     // The restore of one database does not use the catalogue, and may not have replayed all of its entries.
-    if let Some(problem) = refused(DatabaseId::catalogue()).filter(|_| only.is_none()) {
-        let detail = format!("the catalogue cannot be restored: {problem}");
+    if let Some(cause) = mismatch(DatabaseId::catalogue()).filter(|_| only.is_none() && !target.accepts_mismatch) {
+        let detail = format!("the catalogue cannot be restored: {}", refusal(&cause));
         return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was restored"));
     }
     let accounts = engine.readers().catalogue.accounts()?;
@@ -270,17 +268,17 @@ fn collect(
     let mut media = BTreeMap::new();
     for (listed, image) in images.filter(|(listed, _)| only.is_none_or(|name| *name == listed.name)) {
         let id = listed.id.to_string();
-        let image = match (image, mismatch(listed.id)) {
+        let stored = match (image, mismatch(listed.id)) {
             // Without its upload, the database was never built.
             (Err(_), Some(cause @ ReplayError::MissingFile(..))) => {
                 Err(DatabaseError::Corrupt(cause.to_string().into()))
             }
-            (image, _) => image,
+            (Err(error), _) => Err(error),
+            (Ok(_), Some(cause)) if !target.accepts_mismatch => Err(DatabaseError::Corrupt(refusal(&cause).into())),
+            (Ok(image), _) => image.media().and_then(|media| {
+                Ok((media, store_database(unpacked, &source, &listed, image, staged.get(&id).copied())?))
+            }),
         };
-        let stored = image.and_then(|image| match refused(listed.id) {
-            Some(mismatch) => Err(DatabaseError::Corrupt(mismatch.into())),
-            None => Ok((image.media()?, store_database(unpacked, &source, &listed, image, staged.get(&id).copied())?)),
-        });
         match stored {
             Ok((mut files, file)) => {
                 // The rows are worth restoring without the media files that the cluster had lost. And those that were
