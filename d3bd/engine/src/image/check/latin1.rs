@@ -14,9 +14,6 @@ use rusqlite::types::ValueRef;
 
 use crate::database::create_reserved;
 
-/// SQLite copies the remaining statements for each one that it compiles.
-const UPDATES_MAX: usize = 6_000;
-
 /// Reads invalid bytes in the schema as Latin-1. Returns the names of the objects whose definition changed. Does not write to a
 /// file whose schema is valid.
 ///
@@ -30,7 +27,8 @@ pub(super) fn convert_schema(path: &Path) -> rusqlite::Result<Vec<String>> {
     drop(connection);
     if !updates.is_empty() {
         let (connection, _) = open_unfinished(path)?;
-        let written = create_reserved(&connection, &format!("BEGIN; {updates} COMMIT"));
+        let mut statements = ["BEGIN"].into_iter().chain(updates.iter().map(String::as_str)).chain(["COMMIT"]);
+        let written = statements.try_for_each(|sql| create_reserved(&connection, sql));
         checksum::check(&connection).and(written)?;
         connection.close().map_err(|(_, error)| error)?;
     }
@@ -38,9 +36,9 @@ pub(super) fn convert_schema(path: &Path) -> rusqlite::Result<Vec<String>> {
 }
 
 /// Returns the statements that convert the schema, and the names of the affected objects.
-fn find(connection: &Connection) -> rusqlite::Result<(String, Vec<String>)> {
-    let mut updates = String::new();
-    let mut count = 0;
+fn find(connection: &Connection) -> rusqlite::Result<(Vec<String>, Vec<String>)> {
+    let mut updates = Vec::new();
+    let mut bytes_total = 0;
     let mut names = Vec::new();
     let has_sequence = connection.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'")?.exists([])?;
     let columns = [("sqlite_schema", "sql"), ("sqlite_schema", "name"), ("sqlite_schema", "tbl_name")];
@@ -53,9 +51,10 @@ fn find(connection: &Connection) -> rusqlite::Result<(String, Vec<String>)> {
                 continue;
             }
             let text = d3b::sql::quoted_text(&decode(bytes));
-            updates += &format!("UPDATE {table} SET {column} = {text} WHERE rowid = {};", row.get::<_, i64>(0)?);
-            count += 1;
-            if count > UPDATES_MAX || updates.len() > SQL_BYTES_MAX.unsigned_abs() as usize {
+            let update = format!("UPDATE {table} SET {column} = {text} WHERE rowid = {}", row.get::<_, i64>(0)?);
+            bytes_total += update.len();
+            updates.push(update);
+            if bytes_total > SQL_BYTES_MAX.unsigned_abs() as usize {
                 let message = "too much of the schema is not valid UTF-8".to_owned();
                 return Err(sqlite_failure(rusqlite::ffi::SQLITE_ERROR, Some(message)));
             }
