@@ -48,7 +48,13 @@ impl IndexDefinition {
         let sql = &self.sql;
         let words: Vec<_> = significant_tokens(sql).take_while(|token| token.kind != TokenKind::Semicolon).collect();
         let end = |words: &[SqlToken<'_>]| span(sql, words).map_or(0, |span| span.end);
-        match words.iter().position(|token| token.is("WHERE")) {
+        // An expression may have a subquery that SQLite discards, such as `(SELECT 1 WHERE 1) NOT IN ()`.
+        let mut depth = 0;
+        let is_keyword = |token: &SqlToken<'_>| {
+            depth += i32::from(token.text == "(") - i32::from(token.text == ")");
+            depth == 0 && token.is("WHERE")
+        };
+        match words.iter().position(is_keyword) {
             Some(at) => (&sql[..end(&words[..at])], Some(&sql[span(sql, &words[at + 1..]).unwrap_or_default()])),
             None => (&sql[..end(&words)], None),
         }
@@ -217,6 +223,8 @@ mod tests {
         let sql = "CREATE INDEX i ON t(a) WHERE /* first */ \u{a0}b + \u{a0} -- last".to_owned();
         let index = IndexDefinition { name: "i".to_owned(), table: "t".to_owned(), sql };
         assert_eq!(index.split(), ("CREATE INDEX i ON t(a)", Some("\u{a0}b + \u{a0}")));
+        let index = IndexDefinition { sql: "CREATE INDEX i ON t(a + ((SELECT 1 WHERE 1) IN ()))".to_owned(), ..index };
+        assert_eq!(index.split(), (index.sql.as_str(), None));
     }
 
     #[test]

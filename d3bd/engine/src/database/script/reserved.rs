@@ -82,7 +82,9 @@ impl VirtualTables {
             };
             // The name in the definition must match the row, or the schema would be malformed.
             let rest = create.strip_prefix("CREATE VIRTUAL TABLE ").ok_or_else(denied)?;
-            let is_named = sql::plain_words(rest).take(2).eq([name.to_ascii_lowercase(), "using".to_owned()]);
+            let mut words = sql::significant_tokens(rest);
+            let is_named = words.next().and_then(|word| word.name()).as_ref() == Some(name)
+                && words.next().is_some_and(|word| word.is("USING"));
             if kind != "table" || name != table || !is_named {
                 return Err(denied());
             }
