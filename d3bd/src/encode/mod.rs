@@ -247,12 +247,15 @@ impl Encoder {
     }
 }
 
+/// Length of the longest JSON escape sequence, which stands for one byte of text.
+pub(crate) const ESCAPE_BYTES_MAX: usize = 6;
+
 /// Estimates an upper bound for a value's encoded size, so that memory can be reserved before a large value is written.
 pub(crate) fn size_bound(value: &ValueRef<'_>) -> usize {
     match value {
-        // A JSON escape sequence takes up to six bytes.
         ValueRef::Text(text) if text.len() > SMALL => {
-            text.len() + 5 * text.bytes().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count()
+            text.len()
+                + (ESCAPE_BYTES_MAX - 1) * text.bytes().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count()
         }
         // Some formats encode blobs as hex.
         ValueRef::Blob(bytes) => 2 * bytes.len(),
@@ -262,7 +265,7 @@ pub(crate) fn size_bound(value: &ValueRef<'_>) -> usize {
 
 /// Like [`size_bound`], for column names and types.
 fn columns_bound(names: &[String], types: &[String]) -> usize {
-    names.iter().chain(types).map(|text| 6 * text.len()).sum()
+    names.iter().chain(types).map(|text| ESCAPE_BYTES_MAX * text.len()).sum()
 }
 
 /// Writes `{"columns":[...],"types":[...]` and leaves the object open.

@@ -374,8 +374,7 @@ impl Stream {
         let length = |text: &Option<String>| DESCRIPTION_OVERHEAD + text.as_ref().map_or(0, String::len);
         let columns = inspection.columns.iter().map(|(name, kind)| name.len() + length(kind));
         let bytes = inspection.parameters.iter().map(length).chain(columns).sum::<usize>();
-        // A JSON escape sequence takes up to six bytes.
-        if 6 * bytes > ENCODED_BYTES_MAX {
+        if crate::encode::ESCAPE_BYTES_MAX * bytes > ENCODED_BYTES_MAX {
             return Err(too_large());
         }
         self.memory.add(bytes)?;

@@ -244,12 +244,7 @@ impl FeedFormat {
                     return Ok(Some(entry.slot));
                 }
                 if let FeedItem::Row(at) = item {
-                    let row = &entry.changes.rows[at];
-                    let values = row.old.iter().chain(&row.new).flatten();
-                    let values: usize = values.map(|value| size_bound(&value.as_ref())).sum();
-                    let names = entry.changes.tables[row.table].columns.iter().flatten();
-                    let names: usize = names.map(|name| size_bound(&ValueRef::Text(name.as_str().into()))).sum();
-                    memory.grow(out.len() + values + names)?;
+                    memory.grow(out.len() + encoder.row_bound(at))?;
                 }
                 if self.as_events {
                     out.extend_from_slice(format!("{}data: ", self.event_id(entry.slot)).as_bytes());
@@ -298,8 +293,16 @@ pub(crate) struct EntryEncoder<'e> {
     style: Style,
     /// The fields common to all of the entry's objects, without the closing brace.
     head: String,
-    /// Each table's JSON-encoded name and column keys, once a line needs them.
-    tables: Vec<OnceCell<(String, ObjectKeys)>>,
+    /// Each table is encoded once a line needs it.
+    tables: Vec<OnceCell<EncodedTable>>,
+}
+
+struct EncodedTable {
+    /// A JSON string.
+    name: String,
+    keys: ObjectKeys,
+    /// See [`size_bound`].
+    keys_bound: usize,
 }
 
 impl EntryEncoder<'_> {
@@ -310,12 +313,20 @@ impl EntryEncoder<'_> {
         EntryEncoder { entry, style, head, tables: entry.changes.tables.iter().map(|_| OnceCell::new()).collect() }
     }
 
-    fn table(&self, index: usize) -> &(String, ObjectKeys) {
+    fn table(&self, index: usize) -> &EncodedTable {
         self.tables[index].get_or_init(|| {
             let table = &self.entry.changes.tables[index];
             let names: Vec<String> = table.columns.iter().flatten().cloned().collect();
-            (json!(table.name).to_string(), ObjectKeys::new(&names))
+            let keys_bound = names.iter().map(|name| size_bound(&ValueRef::Text(name.into()))).sum();
+            EncodedTable { name: json!(table.name).to_string(), keys: ObjectKeys::new(&names), keys_bound }
         })
+    }
+
+    /// Like [`size_bound`], for the entry's row at this index.
+    fn row_bound(&self, at: usize) -> usize {
+        let row = &self.entry.changes.rows[at];
+        let values = row.old.iter().chain(&row.new).flatten().map(|value| size_bound(&value.as_ref()));
+        values.sum::<usize>() + self.table(row.table).keys_bound
     }
 
     /// Writes one line's JSON object.
@@ -334,7 +345,7 @@ impl EntryEncoder<'_> {
             (Some(_), None) => "delete",
             (Some(_), Some(_)) => "update",
         };
-        out.extend_from_slice(format!(",\"table\":{},\"op\":\"{op}\"", self.table(row.table).0).as_bytes());
+        out.extend_from_slice(format!(",\"table\":{},\"op\":\"{op}\"", self.table(row.table).name).as_bytes());
         for (member, values) in [("old", &row.old), ("new", &row.new)] {
             let Some(values) = values else { continue };
             out.extend_from_slice(format!(",\"{member}\":").as_bytes());
@@ -348,6 +359,6 @@ impl EntryEncoder<'_> {
         let stored =
             values.iter().zip(&self.entry.changes.tables[table].columns).filter(|(_, column)| column.is_some());
         let stored: Vec<_> = stored.map(|(value, _)| Value::as_ref(value)).collect();
-        self.table(table).1.write_object(out, &stored, self.style);
+        self.table(table).keys.write_object(out, &stored, self.style);
     }
 }
