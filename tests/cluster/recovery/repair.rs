@@ -358,7 +358,7 @@ fn repair_does_not_disturb_other_databases() {
 #[test]
 fn requests_are_relayed_during_repair() {
     let options = with_fast_scrubber().flag("--snapshot-bytes-per-second", "1MiB");
-    let mut options = options.flag("--trusted-proxies", "127.0.0.0/8");
+    let mut options = options.flag("--trusted-proxies", "127.0.0.0/8").flag("--blob-grace", "1s");
     options.flags.push("--insecure".to_owned());
     let mut cluster = counter_cluster(options);
     fill(&cluster);
@@ -409,6 +409,9 @@ fn requests_are_relayed_during_repair() {
     let entry: LogEntryInfo = replica.get(&path).expect(200).json();
     assert_eq!(entry.address.as_deref(), Some("203.0.113.9"));
     assert!(is_corrupt(), "the repair finished before the test did");
+    // The fenced copy did not list the file, so garbage collection may have deleted it.
+    wait_until("the database is repaired", || !is_corrupt());
+    replica.wait_for_blob(&Digest::of(&cat));
 }
 
 /// The same page is corrupt on every replica, so no repair is possible.

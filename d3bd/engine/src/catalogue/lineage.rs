@@ -41,7 +41,7 @@ pub(crate) fn find(catalogue: &impl InternalSql, name: &DatabaseName) -> rusqlit
         Ok(LiveDatabase { id, owner: text(row, 2), lineage })
     };
     let sql = "/*d3b*/SELECT h.id, h.from_slot, t.owner, t.created, l.lineage FROM tables AS t \
-               JOIN sqlite_d3b_history AS h ON h.name = t.name AND +h.until_slot IS NULL \
+               CROSS JOIN sqlite_d3b_history AS h ON h.name = t.name AND h.until_slot IS NULL \
                LEFT JOIN sqlite_d3b_lineage AS l ON l.id = h.id WHERE t.name = ?";
     catalogue.find(sql, [name.as_str()], read)
 }

@@ -91,7 +91,8 @@ const TABLES: &str = "
         until_slot INTEGER,
         UNIQUE(name, named_slot),
         UNIQUE(until_slot, id),
-        UNIQUE(from_slot, id)
+        UNIQUE(from_slot, id),
+        UNIQUE(name, until_slot)
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_former_names(
         until_slot INTEGER PRIMARY KEY,
@@ -248,7 +249,9 @@ pub(crate) fn resolve(
     at: Slot,
 ) -> rusqlite::Result<Option<(DatabaseId, Lifetime)>> {
     let sql = "/*d3b*/SELECT id, named_slot, until_slot FROM sqlite_d3b_history \
-               WHERE name = ?1 AND named_slot < ?2 AND (until_slot IS NULL OR until_slot > ?2) \
+               WHERE name = ?1 AND +named_slot < ?2 AND until_slot IS NULL \
+               UNION ALL SELECT id, named_slot, until_slot FROM sqlite_d3b_history \
+               WHERE name = ?1 AND +named_slot < ?2 AND until_slot > ?2 \
                UNION ALL SELECT id, named_slot, until_slot FROM sqlite_d3b_former_names \
                WHERE name = ?1 AND named_slot < ?2 AND until_slot > ?2";
     catalogue.find(sql, params![name.as_str(), at.0], |row| {
@@ -296,7 +299,7 @@ fn id_and_name(row: &rusqlite::Row<'_>) -> rusqlite::Result<Named> {
 /// Returns the database that currently has the name. The `+` rules out the index on `until_slot`, in which all existing
 /// databases have the same key.
 fn live(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<DatabaseId>> {
-    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL";
+    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL";
     catalogue.find(sql, [name.as_str()], |row| parse(row, 0))
 }
 
@@ -724,16 +727,16 @@ pub(crate) fn live_ids_after(
     catalogue.list(sql, params![cursor(after), limit], |row| parse(row, 0))
 }
 
-/// Like [`live_ids_after`], for the databases that were created after `slot`.
-pub(crate) fn created_after(
-    catalogue: &Database,
-    slot: Slot,
-    after: Option<DatabaseId>,
-    limit: u32,
-) -> rusqlite::Result<Vec<DatabaseId>> {
-    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history \
-               WHERE from_slot > ? AND +until_slot IS NULL AND +id > ? ORDER BY +id LIMIT ?";
-    catalogue.list(sql, params![slot.0, cursor(after), limit], |row| parse(row, 0))
+/// The slot of the last change to the catalogue.
+pub(crate) fn last_change(catalogue: &Database) -> rusqlite::Result<Slot> {
+    catalogue.value("/*d3b*/SELECT slot FROM sqlite_d3b_state", []).map(Slot)
+}
+
+/// Whether a database existed after the entry at `slot`. A dropped one is only known until its files are deleted.
+pub(crate) fn existed_at(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite::Result<bool> {
+    let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_history \
+               WHERE id = ?1 AND from_slot <= ?2 AND (until_slot IS NULL OR until_slot > ?2)";
+    Ok(catalogue.find(sql, params![id.to_string(), slot.0], |_| Ok(()))?.is_some())
 }
 
 /// Like [`live_ids_after`], for the databases that may have had media files at the last checkpoint. Includes dropped ones.

@@ -38,7 +38,7 @@ pub(crate) struct Checkpointer {
     checkpoints: u64,
     /// Whether files of dropped databases may remain, or the list of fenced databases has yet to be stored.
     has_pending_cleanup: bool,
-    /// Pins the files of dropped databases. Every [`crate::SnapshotSource`] holds a clone.
+    /// Pins the files of dropped databases. Every [`crate::SnapshotSource`] and running [`crate::MediaScan`] holds a clone.
     pub(super) pin: Arc<()>,
 }
 
@@ -218,7 +218,7 @@ impl Checkpointer {
         let slot = self.durable;
         let mut dropped = catalogue::dropped(&router.catalogue, slot, REMOVED_PER_CHECKPOINT).map_err(failed(slot))?;
         let count = dropped.len();
-        // A snapshot may still have to copy these files.
+        // A snapshot or a media scan may still have to read these files.
         if Arc::strong_count(&self.pin) > 1 && !mutant!(DroppedFilesRemovedUnderSnapshot) {
             self.has_pending_cleanup = count > 0;
             return Ok(());

@@ -1,6 +1,7 @@
 //! Lists the media files of all databases, for garbage collection and for fetching missing files.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use d3b::{BlobReference, DatabaseId, Slot};
 
@@ -9,30 +10,44 @@ use crate::catalogue;
 use crate::database::media;
 use crate::database::storage::watermarks::Watermark;
 use crate::error::{DatabaseError, Fatal, sqlite_failed};
+use crate::schedule::router::Router;
 
 /// Number of database IDs that a media scan reads per batch.
 const MEDIA_DATABASES: u32 = 64;
 
-/// A scan in ID order that can pause between databases. Those that are known to have no media files are not opened. Media that
-/// was added after the durable mark may be missed until its entry is committed, or reapplied after a restart.
+/// A scan of the databases that exist when it starts, in ID order. It can pause between databases. Those that are known to have no
+/// media files are not opened.
+///
+/// It may miss the media files that an entry names, unless that entry was durable at the start. A later database has no others,
+/// except for those that it inherits from a scanned one.
 #[derive(Debug, Default)]
 pub struct MediaScan {
-    /// Restricts the pass to the databases created after this slot.
-    pub created_after: Option<Slot>,
-    /// The last database that a paused pass has read.
-    pub after: Option<DatabaseId>,
-    /// Whether any pass has skipped an unreadable database.
+    start: Option<Start>,
+    /// The last database that a paused scan has read.
+    after: Option<DatabaseId>,
+    /// Whether the scan has skipped an unreadable database.
     pub is_incomplete: bool,
 }
 
+/// Identifies the databases that existed when a scan started.
+#[derive(Debug)]
+struct Start {
+    /// The last change to the catalogue.
+    slot: Slot,
+    /// The databases without a file yet. Their media files are those of their predecessor, or those named by their entry.
+    unbuilt: BTreeSet<DatabaseId>,
+    /// Keeps the files of the databases that are dropped or replaced during the scan.
+    _pin: Arc<()>,
+}
+
 impl MediaScan {
-    /// Calls `visit` for the next media files, and pauses after a database if `enough` returns true. Returns whether the pass
-    /// has ended; the next call then starts another.
+    /// Calls `visit` for the next media files, and pauses after a database if `enough` returns true. Returns whether the scan
+    /// has ended.
     ///
     /// # Errors
     ///
-    /// Fails if a database cannot be read for a reason other than corruption. The engine stays usable, and the call can
-    /// be retried.
+    /// Fails if a database cannot be read for a reason other than corruption. The engine stays usable, and the next call
+    /// starts again.
     ///
     /// # Panics
     ///
@@ -44,36 +59,47 @@ impl MediaScan {
         visit: &mut dyn FnMut(BlobReference),
     ) -> Result<bool, Fatal> {
         assert!(!engine.scheduler.load().is_changing_catalogue, "a media scan must not run during a catalogue change");
-        if self.after.is_none() {
-            let parked = catalogue::parked::blobs(engine.router.catalogue.connection());
-            parked.map_err(failed(engine.queued()))?.into_iter().for_each(&mut *visit);
-            engine.router.handovers.predecessors().try_for_each(|id| self.visit(engine, id, visit))?;
-        }
+        let start = match self.start.take() {
+            Some(start) => start,
+            None => self.begin(engine, visit)?,
+        };
         loop {
             let ids = self.candidates(engine).map_err(failed(engine.queued()))?;
             if ids.is_empty() {
-                self.after = None;
                 return Ok(true);
             }
             for id in ids {
-                if Self::must_open(engine, id).map_err(failed(engine.queued()))? {
+                if start.must_open(engine, id).map_err(failed(engine.queued()))? {
                     self.visit(engine, id, visit)?;
                 }
                 self.after = Some(id);
                 if enough() {
+                    self.start = Some(start);
                     return Ok(false);
                 }
             }
         }
     }
 
+    /// Visits the files of parked entries, and the databases that are being replaced.
+    fn begin(&mut self, engine: &Engine, visit: &mut dyn FnMut(BlobReference)) -> Result<Start, Fatal> {
+        self.after = None;
+        let Router { catalogue, handovers, .. } = &engine.router;
+        let start = Start {
+            slot: catalogue::last_change(catalogue).map_err(failed(engine.queued()))?,
+            unbuilt: handovers.creating().filter(|id| !engine.readers.watermarks.path(*id).exists()).collect(),
+            _pin: Arc::clone(&engine.checkpointer.pin),
+        };
+        engine.parked_blobs()?.into_iter().for_each(&mut *visit);
+        let mut predecessors = handovers.predecessors().filter(|id| !start.unbuilt.contains(id));
+        predecessors.try_for_each(|id| self.visit(engine, id, visit))?;
+        Ok(start)
+    }
+
     /// The next databases to consider, in ID order.
     fn candidates(&self, engine: &Engine) -> rusqlite::Result<Vec<DatabaseId>> {
-        let MediaScan { created_after, after, .. } = *self;
+        let after = self.after;
         let catalogue = &engine.router.catalogue;
-        if let Some(slot) = created_after {
-            return catalogue::created_after(catalogue, slot, after, MEDIA_DATABASES);
-        }
         let unstored = engine
             .readers
             .watermarks
@@ -85,19 +111,8 @@ impl MediaScan {
         Ok(ids.into_iter().take(MEDIA_DATABASES as usize).collect())
     }
 
-    fn must_open(engine: &Engine, id: DatabaseId) -> rusqlite::Result<bool> {
-        // The watermark of a fenced database does not cover its rejected entries.
-        let may_have_media = engine.scheduler.corrupt().contains_key(&id)
-            || engine.readers.watermarks.get(id)?.is_none_or(|watermark| watermark.may_have_media());
-        Ok(may_have_media && catalogue::live_name(&engine.router.catalogue, id)?.is_some())
-    }
-
     fn visit(&mut self, engine: &Engine, id: DatabaseId, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {
         let path = engine.readers.watermarks.path(id);
-        // Its media files are those of its predecessor, or those named by its entry.
-        if engine.router.handovers.creating().any(|new| new == id) && !path.exists() {
-            return Ok(());
-        }
         let opened = engine.readers.watermarks.open_own_tables(id);
         let is_unknown = |watermark: Option<Watermark>| watermark.is_none_or(|it| it.summary.is_none());
         let mut has_media = false;
@@ -122,5 +137,27 @@ impl MediaScan {
             Ok(()) => {}
         }
         Ok(())
+    }
+}
+
+impl Start {
+    fn must_open(&self, engine: &Engine, id: DatabaseId) -> rusqlite::Result<bool> {
+        // The watermark of a fenced database does not cover its rejected entries.
+        let may_have_media = engine.scheduler.corrupt().contains_key(&id)
+            || engine.readers.watermarks.get(id)?.is_none_or(|watermark| watermark.may_have_media());
+        Ok(may_have_media
+            && !self.unbuilt.contains(&id)
+            && catalogue::existed_at(&engine.router.catalogue, id, self.slot)?)
+    }
+}
+
+impl Engine {
+    /// The files that [parked](catalogue::parked) entries name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read. The engine stays usable.
+    pub fn parked_blobs(&self) -> Result<Vec<BlobReference>, Fatal> {
+        catalogue::parked::blobs(self.router.catalogue.connection()).map_err(failed(self.queued()))
     }
 }

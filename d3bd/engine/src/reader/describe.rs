@@ -61,7 +61,7 @@ impl Describer {
         let scope = if page.only.is_empty() { "?4 = '[]'" } else { "t.name IN (SELECT value FROM json_each(?4))" };
         let sql = format!(
             "/*d3b*/SELECT t.name, h.id, t.owner, t.created, w.slot, w.fingerprint, w.summary FROM tables AS t \
-             JOIN sqlite_d3b_history AS h ON h.name = t.name AND +h.until_slot IS NULL \
+             CROSS JOIN sqlite_d3b_history AS h ON h.name = t.name AND h.until_slot IS NULL \
              LEFT JOIN sqlite_d3b_watermarks AS w ON w.id = h.id \
              WHERE t.name > ?1 AND instr(lower(t.name), lower(?2)) > 0 AND {scope} ORDER BY t.name LIMIT ?3"
         );

@@ -271,6 +271,53 @@ fn media_scan_finds_files_before_and_after_checkpoints() {
     }
 }
 
+/// Replacing a database after each part of a scan neither prolongs it nor hides a file.
+#[test]
+fn media_scan_reads_the_databases_that_existed_at_its_start() {
+    let mut lab = Lab::in_memory(Options::default());
+    let databases: Vec<String> = (0..8).map(|number| format!("db{number}")).collect();
+    let mut expected = std::collections::BTreeSet::new();
+    for (number, db) in databases.iter().enumerate() {
+        let blob = lab.blob(db.as_bytes());
+        let add = MediaChange::Upload { file_id: file_id("cat"), blob, media_type: String::new() };
+        lab.one(create(db));
+        lab.one(with_media(sql(db, &[]), add));
+        expected.insert(blob.digest);
+        if number == databases.len() / 2 {
+            lab.engine().checkpoint().unwrap();
+        }
+    }
+    let mut scan = crate::MediaScan::default();
+    let mut found = Vec::new();
+    let has_ended = (0..1_000).any(|_| {
+        let read = found.len();
+        let found = std::cell::RefCell::new(&mut found);
+        let enough = || found.borrow().len() > read;
+        let has_ended = scan.advance(lab.engine(), &enough, &mut |file| found.borrow_mut().push(file.digest)).unwrap();
+        databases.iter().for_each(|db| _ = lab.one(upload(db, None, InsertMode::Replace)));
+        lab.engine().checkpoint().unwrap();
+        has_ended
+    });
+    found.sort();
+    assert!(has_ended && !scan.is_incomplete);
+    assert_eq!(found, Vec::from_iter(expected));
+    let files = lab.file_names().into_iter().filter(|file| file.ends_with(".sqlite3"));
+    assert_eq!(files.count(), databases.len() + 1, "the replaced databases are deleted afterwards");
+}
+
+#[test]
+fn media_scan_is_complete_between_a_drop_and_a_creation() {
+    let mut lab = shop();
+    for operation in [sql("shop", &["INSERT INTO t DEFAULT VALUES"]), delete("shop"), create("shop")] {
+        lab.append(operation);
+    }
+    for _ in 0..3 {
+        lab.pull(1);
+        let mut scan = crate::MediaScan::default();
+        assert!(scan.advance(lab.engine(), &|| false, &mut |_| {}).unwrap() && !scan.is_incomplete);
+    }
+}
+
 #[test]
 fn missing_files_are_found_on_first_use_or_by_the_audit() {
     let mut lab = Lab::with_tables(Options::default(), ["shop", "blog"]);

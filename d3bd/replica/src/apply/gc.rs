@@ -25,10 +25,6 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// How often to sweep even if nothing was deleted.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The parts of a sweep double in length with each pass, at most this often. A client could otherwise easily create databases as
-/// fast as they are scanned.
-const DOUBLINGS_MAX: u32 = 6;
-
 /// Sweep scheduling state.
 pub(super) struct Sweeps {
     pub(super) sweep: Option<Sweep>,
@@ -52,12 +48,8 @@ pub(super) struct Sweep {
     /// Live blobs found so far.
     referenced: HashSet<Digest>,
     scan: MediaScan,
-    /// A lower bound on the applied slot at the start of the current pass.
-    began_at: Slot,
-    /// The last slot whose deletions the full pass may have observed. `None` until that pass finishes.
+    /// The last slot whose deletions the scan may have observed. `None` until it ends.
     seen: Option<Slot>,
-    /// Finished passes.
-    passes: u32,
     /// Time spent so far.
     took: Duration,
     census: Option<CensusRequest>,
@@ -80,27 +72,20 @@ impl Sweep {
     /// Scans the media rows of more databases. Returns `true` once all have been scanned.
     fn read(&mut self, engine: &Engine) -> Result<bool, Fatal> {
         let started_at = Instant::now();
-        loop {
-            let is_new_pass = self.scan.after.is_none();
-            let mut visit = |reference: BlobReference| {
-                self.referenced.insert(reference.digest);
-                if let Some(census) = self.census.as_mut().filter(|census| reference.size >= census.size_min) {
-                    census.large.insert(reference.digest, reference.size);
-                }
-            };
-            let enough = || started_at.elapsed() >= PART * (1 << self.passes.min(DOUBLINGS_MAX));
-            if !self.scan.advance(engine, &enough, &mut visit)? {
-                return Ok(false);
+        let mut visit = |reference: BlobReference| {
+            self.referenced.insert(reference.digest);
+            if let Some(census) = self.census.as_mut().filter(|census| reference.size >= census.size_min) {
+                census.large.insert(reference.digest, reference.size);
             }
-            self.passes += 1;
-            self.seen.get_or_insert(engine.queued());
-            // The next pass covers databases created since this one started.
-            self.scan.created_after = Some(std::mem::replace(&mut self.began_at, engine.applied()));
-            if is_new_pass {
-                // No entry was applied during this pass.
-                return Ok(true);
-            }
+        };
+        if self.seen.is_none() && self.scan.advance(engine, &|| started_at.elapsed() >= PART, &mut visit)? {
+            self.seen = Some(engine.queued());
         }
+        if self.seen.is_some() {
+            // An entry that was parked during the sweep has no result yet, and may have left the log.
+            engine.parked_blobs()?.into_iter().for_each(visit);
+        }
+        Ok(self.seen.is_some())
     }
 }
 
@@ -115,8 +100,10 @@ impl ApplierParts {
             || sweeps.sweep.is_some()
             || started_at - sweeps.swept >= self.grace.min(SWEEP_INTERVAL)
             || self.blobs.bucket().is_some_and(|bucket| bucket.census().is_some());
-        // There is no point in sweeping while this replica may not delete files.
-        if !is_due || started_at < sweeps.sweep_after || !self.status.borrow().is_settled(self.clock.now().ticks) {
+        // There is no point in sweeping while this replica may not delete files, but a paused scan keeps dropped databases on disk.
+        let is_scanning = sweeps.sweep.as_ref().is_some_and(|sweep| sweep.seen.is_none());
+        let is_useful = is_scanning || self.status.borrow().is_settled(self.clock.now().ticks);
+        if !is_due || started_at < sweeps.sweep_after || !is_useful {
             return Ok(());
         }
         sweeps.sweep_after = started_at + PAUSE_MIN;
@@ -160,19 +147,18 @@ impl ApplierParts {
         let Some(referenced) = referenced else { return Ok(None) };
         sweeps.swept = Instant::now();
         sweeps.deleted_at = sweeps.deleted_at.filter(|slot| *slot > self.engine.durable());
-        let began_at = self.engine.applied();
         let census = self.blobs.bucket().and_then(|bucket| {
             let reply = bucket.census().take()?;
             let size_min = bucket.settings.size_min;
             Some(CensusRequest { reply, size_min, large: HashMap::new() })
         });
-        Ok((!is_empty).then(|| Sweep { referenced, began_at, census, ..Sweep::default() }))
+        Ok((!is_empty).then(|| Sweep { referenced, census, ..Sweep::default() }))
     }
 
     /// Deletes unreferenced blobs. Returns `false` if deletion is not allowed right now.
     fn delete_unused(&mut self, sweep: &mut Sweep) -> Result<bool, Failure> {
         let is_durable = sweep.seen.is_some_and(|seen| seen <= self.engine.durable());
-        assert!(is_durable, "blobs are deleted only after a full pass whose deletions are durable");
+        assert!(is_durable, "blobs are deleted only after a full scan whose deletions are durable");
         let Some(files) = self.files_of_entries()? else { return Ok(false) };
         sweep.referenced.extend(&files);
         // An unreadable database may reference any blob, and this replica may have the only copy.

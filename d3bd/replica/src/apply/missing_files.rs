@@ -119,7 +119,7 @@ impl MissingFiles {
     }
 
     /// Records that more files may be missing than the last scan found.
-    fn invalidate(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.needs_scan = true;
         self.found = self.found.filter(|found| *found > 0);
         if let Some(scan) = &mut self.scan {

@@ -604,6 +604,11 @@ impl Applier {
             ApplierRequest::BeginRepair { database, reply } => _ = reply.send(parts.engine.begin_repair(database)?),
             ApplierRequest::EndRepair { database, after, copy, reply } => {
                 let repaired = parts.engine.end_repair(database, after, copy.as_deref())?;
+                if repaired.is_some() {
+                    // The copy may list media files that no scan has seen.
+                    self.sweeps.sweep = None;
+                    self.missing_files.invalidate();
+                }
                 self.report_failures();
                 let _ = reply.send(repaired);
             }

@@ -114,7 +114,7 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn created(&self, db: &str) -> Result<Option<Slot>, Rejection> {
-        let sql = "/*d3b*/SELECT named_slot FROM sqlite_d3b_history WHERE name = ? AND +until_slot IS NULL";
+        let sql = "/*d3b*/SELECT named_slot FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL";
         self.read(|catalogue| catalogue.find(sql, [db], |row| row.get(0).map(Slot)))
     }
 

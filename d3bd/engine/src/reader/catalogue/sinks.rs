@@ -21,7 +21,7 @@ impl CatalogueReader {
             }
             let sql = "/*d3b*/SELECT sink.id, db, dropped, history.id, target, is_paused, progress \
                        FROM sqlite_d3b_sinks AS sink \
-                       LEFT JOIN sqlite_d3b_history AS history ON name = db AND +until_slot IS NULL \
+                       LEFT JOIN sqlite_d3b_history AS history ON name = db AND until_slot IS NULL \
                        WHERE dropped IS NOT NULL OR history.id IS NOT NULL ORDER BY sink.id";
             catalogue.list(sql, [], sink)
         })
