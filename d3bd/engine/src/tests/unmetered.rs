@@ -605,6 +605,24 @@ fn savepoint_journal_is_bounded() {
     }
 }
 
+#[test]
+fn statement_holds_a_bounded_number_of_temporary_files() {
+    let directory = tempfile::tempdir().unwrap();
+    let (connection, guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
+    // Each copy of the table exceeds its page cache.
+    let fill = "CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 40) \
+                SELECT i, zeroblob(60000) AS x FROM n";
+    connection.execute_batch(fill).unwrap();
+    for (copies, fits) in [(20, true), (60, false)] {
+        let tests: Vec<_> = (0..copies).map(|copy| format!("(0, 0) IN (SELECT i + {copy}, x FROM t)")).collect();
+        let sql = format!("SELECT {}", tests.join(", "));
+        let meter = d3b_sqlite::limits::Meter::write(&connection, &guard, Some(d3b::entry::WriteLimits::DEFAULT), None);
+        let (result, report) = meter.context().run(|| connection.query_row(&sql, [], |_| Ok(())));
+        let failure = (!fits).then_some(d3b_sqlite::limits::Failure::Footprint);
+        assert_eq!((result.is_ok(), report.allocation_failure), (fits, failure), "{result:?}");
+    }
+}
+
 /// Such tables could keep each other open.
 #[test]
 fn full_text_content_cannot_come_from_a_full_text_table() {
@@ -663,6 +681,7 @@ fn connections_do_not_accumulate_memory() {
     let (unpooled, _) = d3b_sqlite::connection::open_reader(&path).unwrap();
     assert!(excess(&mut |query| drop(unpooled.prepare(query).unwrap())) > 0);
     assert_eq!(excess(&mut |query| drop(lab.value("shop", query))), 0);
+    assert_eq!(excess(&mut |query| drop(results(&lab.one(sql("shop", &[query]))))), 0);
 
     let mut overlay = begin(&mut lab);
     let create = |view| format!("CREATE VIEW long{view} AS VALUES{}", ["(x, x, x, x)"; 2_000].join(","));
@@ -719,13 +738,70 @@ fn text_after_a_definition_is_not_compiled() {
     let definition = "CREATE TABLE t(x); PRAGMA recursive_triggers = ON";
     let (connection, _) = d3b_sqlite::connection::open_scratch_table(definition, "UTF-8").unwrap();
     assert_eq!(connection.query_row("PRAGMA recursive_triggers", [], |row| row.get(0)), Ok(0));
-    assert_eq!(connection.query_row("PRAGMA hard_heap_limit = 1000000000000", [], |row| row.get(0)), Ok(0));
+    for limit in ["hard_heap_limit", "soft_heap_limit"] {
+        assert_ne!(
+            connection.query_row(&format!("PRAGMA {limit} = {}", 1_i64 << 40), [], |row| row.get(0)),
+            Ok(1_i64 << 40)
+        );
+    }
 }
 
 /// SQLite counts the parameter, but discards it before it would refuse it.
 #[test]
 fn definition_may_have_an_unused_parameter() {
     d3b_sqlite::connection::open_scratch_table("CREATE TABLE t(x CHECK(? NOT IN ()))", "UTF-8").unwrap();
+}
+
+/// SQLite 3.55.0 corrupts an index in the first two cases.
+#[test]
+fn replace_with_a_cascade_keeps_indexes_intact() {
+    play(
+        &mut shop(),
+        "CREATE TABLE w(a, b, c UNIQUE, d, PRIMARY KEY(a, b)) WITHOUT ROWID && CREATE INDEX w_d ON w(d)
+         CREATE TABLE k(c REFERENCES w(c) ON DELETE CASCADE)
+         CREATE TRIGGER g AFTER DELETE ON k BEGIN INSERT INTO w VALUES(5, 5, 99, 99); END
+         INSERT INTO w VALUES(1, 1, 1, 1), (2, 2, 2, 2) && INSERT INTO k VALUES(2)
+         UPDATE OR REPLACE w SET a = 5, b = 5, c = 2 WHERE a = 1 !> UNIQUE constraint failed
+         UPDATE OR REPLACE w SET a = 6, b = 5, c = 2 WHERE a = 1
+         CREATE TABLE r(id INTEGER PRIMARY KEY, c UNIQUE, d) && CREATE INDEX r_d ON r(d)
+         CREATE TABLE l(c REFERENCES r(c) ON DELETE CASCADE)
+         CREATE TRIGGER h AFTER DELETE ON l BEGIN UPDATE r SET d = 7 WHERE id = 1; END
+         INSERT INTO r VALUES(1, 1, 0), (2, 2, 0) && INSERT INTO l VALUES(2)
+         UPDATE OR REPLACE r SET c = 2 WHERE id = 1
+         PRAGMA integrity_check => ok
+         CREATE VIRTUAL TABLE f USING fts5(x) && CREATE VIRTUAL TABLE v USING fts5vocab(f, row) && CREATE TABLE m(a REFERENCES v)
+         SELECT * FROM v && INSERT INTO m VALUES(1) !> foreign key mismatch",
+    );
+}
+
+#[test]
+fn schema_change_cannot_leave_an_index_without_pages() {
+    let mut lab = shop();
+    play(
+        &mut lab,
+        "CREATE TABLE p(id INTEGER PRIMARY KEY) && CREATE TABLE c(a INTEGER CONSTRAINT k REFERENCES p MATCH generated PRIMARY KEY)
+         ALTER TABLE c DROP CONSTRAINT k !> root page",
+    );
+    check_in_service(&mut lab);
+}
+
+#[test]
+fn upload_must_have_cells_in_every_page_and_plain_names() {
+    let rows = "CREATE TABLE t(x); INSERT INTO t VALUES(zeroblob(3000)), (zeroblob(3000)), (zeroblob(3000))";
+    let mut empty = database_file(&format!("PRAGMA page_size=4096; {rows}"));
+    // The last leaf gets the header of an empty page.
+    let last = empty.len() - 4096;
+    empty[last..last + 8].copy_from_slice(&[13, 0, 0, 0, 0, 16, 0, 0]);
+    assert!(verdict(empty).contains("no cells"));
+
+    let edit = "CREATE TABLE t(x); PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = sql || char(0)";
+    assert!(verdict(database_file(edit)).contains("NUL character in its definition"));
+
+    let mut unpaired = database_file("PRAGMA encoding='UTF-16le'; CREATE TABLE \"\u{10041}\"(x)");
+    while let Some(at) = unpaired.windows(4).position(|bytes| bytes == [0x00, 0xd8, 0x41, 0xdc]) {
+        unpaired[at + 3] = 0;
+    }
+    assert!(verdict(unpaired).contains("not valid UTF-16"));
 }
 
 #[test]

@@ -60,6 +60,22 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 }
 
+/// Counts something other than memory toward the footprint, until it is dropped.
+pub(crate) struct Weight(isize);
+
+impl Weight {
+    pub fn new(bytes: isize) -> Weight {
+        count(bytes);
+        Weight(bytes)
+    }
+}
+
+impl Drop for Weight {
+    fn drop(&mut self) {
+        count(-self.0);
+    }
+}
+
 /// This thread's balance at some moment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Baseline(isize);

@@ -28,7 +28,7 @@ use rusqlite::Connection;
 
 use crate::context::{self, OperationContext};
 use crate::guard::Guard;
-use crate::heap::{Baseline, SqliteBaseline};
+use crate::heap::{Baseline, SqliteBaseline, Weight};
 use crate::{has_low_limits, time_slice};
 
 /// Maximum size of a string, blob or row in a write, in bytes. Part of the execution version: every replica rejects the
@@ -74,11 +74,14 @@ pub fn memory_bytes_max(is_read: bool) -> u64 {
     }
 }
 
-/// Maximum memory that an operation holds in small allocations and on the Rust heap, in bytes. The size of its changed rows
-/// raises it, to at most twice as much. A `DELETE` may list its rows first, in 24 bytes each.
+/// Maximum memory that an operation holds in small allocations and on the Rust heap, in bytes.
+/// A `DELETE` may list its rows first, in 24 bytes each.
 fn small_bytes_max() -> u64 {
     if has_low_limits() { 160 << 20 } else { 512 << 20 }
 }
+
+/// What an open temporary file counts as, in bytes of small allocations. This limits the file descriptors of one operation.
+const TEMPORARY_FILE_WEIGHT: isize = 2 << 20;
 
 /// Stack size for threads that run SQL, in bytes.
 pub const STACK_BYTES: usize = 32 << 20;
@@ -398,10 +401,8 @@ impl Meter {
         if self.schema_limit.is_some_and(|(start, bytes_max)| start.change() > bytes_max) {
             return false;
         }
-        let usage = self.usage.get();
         let held = self.heap.growth().saturating_add_signed(self.sqlite_heap.change());
-        held.saturating_sub(usage.memory + self.outer_memory)
-            <= small_bytes_max() + usage.written.min(small_bytes_max())
+        held.saturating_sub(self.usage.get().memory + self.outer_memory) <= small_bytes_max()
     }
 
     fn excess(&self) -> Option<Excess> {
@@ -539,6 +540,12 @@ pub fn temporary_max() -> (u64, bool) {
     let disk_bytes = (budget.bytes / COPIES).max(TEMPORARY_BYTES_MIN);
     let default_max = if owner == UNOWNED { u64::MAX } else { written_bytes_max() };
     (disk_bytes.min(default_max), disk_bytes < default_max)
+}
+
+/// Adds an open temporary file to the footprint. Returns `None` if that exceeds the limit.
+pub(crate) fn claim_temporary_file() -> Option<Weight> {
+    let weight = Weight::new(TEMPORARY_FILE_WEIGHT);
+    (d3b_permit_footprint(0) != 0).then_some(weight)
 }
 
 /// Test hook that slows down ordinary statements: `D3B_TEST_PAUSE` is the pause after every few thousand steps, in

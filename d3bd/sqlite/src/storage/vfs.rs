@@ -142,7 +142,10 @@ struct FileState {
 enum Role {
     Database(Rc<Verifier>),
     Wal(Rc<Verifier>),
-    /// Journals, temporary files and blobs.
+    Temporary {
+        _weight: crate::heap::Weight,
+    },
+    /// Journals and blobs.
     Unverified,
 }
 
@@ -226,6 +229,11 @@ unsafe fn find_role(name: ffi::sqlite3_filename, flags: c_int, database: Option<
             Role::Database(verifier) => Role::Wal(Rc::clone(verifier)),
             _ => Role::Unverified,
         });
+    }
+    if flags & ffi::SQLITE_OPEN_DELETEONCLOSE != 0 {
+        return crate::limits::claim_temporary_file()
+            .map(|_weight| Role::Temporary { _weight })
+            .ok_or(ffi::SQLITE_NOMEM);
     }
     if flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
         return Ok(Role::Unverified);
@@ -450,7 +458,7 @@ unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length:
         note_read(match role(file) {
             Role::Database(verifier) => verifier.read_database(buffer(), offset.unsigned_abs(), &read),
             Role::Wal(verifier) => verifier.read_wal(buffer(), offset.unsigned_abs(), &read),
-            Role::Unverified => original(file, to, length, offset),
+            Role::Temporary { .. } | Role::Unverified => original(file, to, length, offset),
         })
     }
 }
@@ -517,7 +525,7 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     let (verifier, code) = match unsafe { role(file) } {
         Role::Database(verifier) => (verifier, and_then(sync(), || verifier.synced_database())),
         Role::Wal(verifier) => (verifier, verifier.sync_wal(sync)),
-        Role::Unverified => return sync(),
+        Role::Temporary { .. } | Role::Unverified => return sync(),
     };
     verifier.has_failed_sync.update(|has_failed| has_failed || code != ffi::SQLITE_OK);
     code
