@@ -169,7 +169,7 @@ settings! {
     "transactions.lock_idle_timeout", "lock-idle-timeout", "DURATION", "5s",
         "How long a transaction may hold a database's write lock without sending a statement.";
     "transactions.memory", "transaction-memory", "SIZE", "512MiB",
-        "Memory for the changed pages of open transactions, and again for their statements; one may use half.";
+        "Memory for open transactions' changed pages and large schemas, and again for their statements; one may use half.";
     "blobs.grace", "blob-grace", "DURATION", "15min", "How long unreferenced files are kept before deletion.";
     "repair.auto", "repair-auto", "true|false", "false",
         "Automatically rebuild this replica from a peer if its catalogue diverges from the majority.";
