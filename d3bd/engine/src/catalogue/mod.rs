@@ -296,8 +296,7 @@ fn id_and_name(row: &rusqlite::Row<'_>) -> rusqlite::Result<Named> {
     Ok((parse(row, 0)?, parse(row, 1)?))
 }
 
-/// Returns the database that currently has the name. The `+` rules out the index on `until_slot`, in which all existing
-/// databases have the same key.
+/// Returns the database that currently has the name.
 fn live(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<DatabaseId>> {
     let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL";
     catalogue.find(sql, [name.as_str()], |row| parse(row, 0))

@@ -40,6 +40,10 @@ impl Sweeps {
     pub(super) fn new() -> Sweeps {
         Sweeps { sweep: None, swept: Instant::now(), sweep_after: Instant::now(), deleted_at: None }
     }
+
+    fn pause_after(&mut self, took: Duration) {
+        self.sweep_after = self.sweep_after.max(Instant::now() + SWEEP_INTERVAL.min(took * SWEEP_PAUSE));
+    }
 }
 
 /// A sweep in progress.
@@ -124,6 +128,7 @@ impl ApplierParts {
                     recurring = true,
                     "garbage collection of media files postponed"
                 );
+                sweeps.pause_after(sweep.took + started_at.elapsed());
                 return Ok(());
             }
         };
@@ -134,8 +139,7 @@ impl ApplierParts {
             sweeps.sweep = Some(sweep);
             return Ok(());
         }
-        let took = sweep.took + started_at.elapsed();
-        sweeps.sweep_after = sweeps.sweep_after.max(Instant::now() + SWEEP_INTERVAL.min(took * SWEEP_PAUSE));
+        sweeps.pause_after(sweep.took + started_at.elapsed());
         Ok(())
     }
 

@@ -102,13 +102,14 @@ impl MissingFiles {
         let pauses = pause.is_some_and(|(until, last)| {
             Instant::now() < until && (engine.queued() > last || engine.scheduler.load().ready > 0)
         });
+        let took = self.scan.as_ref().map_or(Duration::ZERO, |scan| scan.took);
         if self.needs_scan
             && !pauses
             && (self.is_scanning() || self.is_due(waiting))
             && let Err(error) = self.advance_scan(parts, has_role)
         {
             tracing::warn!(error = with_causes(&error), "scan for missing media files failed; will retry");
-            let retry_at = Instant::now() + PAUSE_MAX;
+            let retry_at = Instant::now() + PAUSE_MAX.max(took * SWEEP_PAUSE);
             self.next_scan = (retry_at, retry_at);
         }
         debug_assert!(self.needs_scan || !self.is_scanning(), "the count is unknown until a scan has finished");

@@ -545,7 +545,9 @@ impl Applier {
                 EngineOrder::Void(entry) => self.parts.engine.void(entry)?,
             }
         }
-        self.replays.poll(&mut self.parts, &self.waker)?;
+        if self.replays.poll(&mut self.parts, &self.waker)? {
+            self.rescan_media();
+        }
         while self.checkpoints.takes_requests()
             && let Ok(request) = self.parts.requests.try_recv()
         {
@@ -605,15 +607,21 @@ impl Applier {
             ApplierRequest::EndRepair { database, after, copy, reply } => {
                 let repaired = parts.engine.end_repair(database, after, copy.as_deref())?;
                 if repaired.is_some() {
-                    // The copy may list media files that no scan has seen.
-                    self.sweeps.sweep = None;
-                    self.missing_files.invalidate();
+                    self.rescan_media();
                 }
                 self.report_failures();
                 let _ = reply.send(repaired);
             }
         }
         Ok(())
+    }
+
+    /// Starts both scans again after a repair, because the new copy may list media files that they have not seen.
+    fn rescan_media(&mut self) {
+        if self.sweeps.sweep.take().is_some() {
+            self.sweeps.deleted_at.get_or_insert(self.parts.engine.durable());
+        }
+        self.missing_files.invalidate();
     }
 
     /// Reports changes in out-of-service databases and failed entries to the driver.

@@ -36,18 +36,20 @@ struct RunningReplay {
 }
 
 impl Replays {
-    /// Fences regressed databases, installs a finished replay, and starts the next one.
-    pub(super) fn poll(&mut self, parts: &mut ApplierParts, waker: &ApplierWaker) -> Result<(), Fatal> {
+    /// Fences regressed databases, installs a finished replay, and starts the next one. Returns whether it installed one.
+    pub(super) fn poll(&mut self, parts: &mut ApplierParts, waker: &ApplierWaker) -> Result<bool, Fatal> {
+        let mut is_installed = false;
         let regressed = parts.engine.fence_regressed()?;
         self.failed.retain(|database, _| regressed.contains(database));
         if let Some(RunningReplay { database, last, result }) = &self.running {
             let result = match result.try_recv() {
                 Ok(result) => result,
-                Err(TryRecvError::Empty) => return Ok(()),
+                Err(TryRecvError::Empty) => return Ok(false),
                 Err(TryRecvError::Disconnected) => Err("the replay thread panicked or could not be spawned".to_owned()),
             };
             let copy = result.as_ref().ok().map(|(copy, _)| copy.as_path());
-            if parts.engine.end_repair(*database, *last, copy)?.is_some() {
+            is_installed = parts.engine.end_repair(*database, *last, copy)?.is_some();
+            if is_installed {
                 tracing::info!(%database, slot = %last, "database replayed from the log");
             } else {
                 let reason = result.err().unwrap_or_else(|| "the replay was cancelled".to_owned());
@@ -66,7 +68,7 @@ impl Replays {
                 break;
             }
         }
-        Ok(())
+        Ok(is_installed)
     }
 }
 
