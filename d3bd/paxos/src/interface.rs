@@ -154,6 +154,14 @@ pub struct CoreSettings {
     pub clock_ahead_ms_max: u64,
 }
 
+impl CoreSettings {
+    /// The part of `inflight_bytes_max` that a command of this size may fill. A few large ones must not keep out all others.
+    pub(crate) fn inflight_limit(&self, command_bytes: usize) -> usize {
+        let is_large = command_bytes > self.inflight_bytes_max / 32;
+        self.inflight_bytes_max - if is_large { self.inflight_bytes_max / 4 } else { 0 }
+    }
+}
+
 /// The persistent state that a replica loads at startup.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Restored {

@@ -193,7 +193,7 @@ impl Leader {
             return;
         }
         let bytes = self.window_bytes.saturating_add(command.len());
-        let is_over_limit = self.window_bytes > 0 && bytes > common.settings.inflight_bytes_max;
+        let is_over_limit = self.window_bytes > 0 && bytes > common.settings.inflight_limit(command.len());
         if is_over_limit || command.len() > Entry::COMMAND_MAX {
             common.reply(Reply::Overloaded { id });
             if self.is_disk_bottleneck(common) {

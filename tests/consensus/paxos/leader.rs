@@ -104,6 +104,15 @@ fn in_flight_entries_are_bounded() {
 }
 
 #[test]
+fn large_entries_leave_space_for_small_ones() {
+    let mut core = SingleCore::new(3);
+    core.lead_with_barrier();
+    let replies: Vec<_> = (1..=4).map(|id| core.propose(id, "x".repeat(450).leak())).collect();
+    assert_eq!(replies[3], Reply::Overloaded { id: ProposalId(4) });
+    assert!(matches!(core.propose(5, "small"), Reply::Proposed { .. }));
+}
+
+#[test]
 fn entries_waiting_for_own_disk_are_bounded() {
     // Failure mode 33 in docs/internals/failure-modes.md: the followers' disks are fast, but the leader's hangs.
     let mut core = SingleCore::new(3);
