@@ -118,6 +118,21 @@ fn missing_collation_does_not_make_outcomes_history_dependent() {
     play(&mut lab, &"INSERT INTO o SELECT x FROM t WHERE x = 1 RETURNING x => 1\n".repeat(2));
 }
 
+/// The writer remembers how the dropped table spelled the collation, and a new overlay does not.
+#[test]
+fn spelling_of_a_missing_collation_does_not_fail_a_commit() {
+    use super::transactions::{begin, check_committed, commit, run};
+    let mut lab = Lab::new();
+    let path = lab.directory.path().join("theirs");
+    open_as_application(&path).execute_batch("CREATE TABLE o(x); CREATE TABLE t(c COLLATE backwards)").unwrap();
+    upload_file(&mut lab, &path);
+    results(&lab.one(sql("shop", &["DROP TABLE t"])));
+    let mut overlay = begin(&mut lab);
+    run(&mut overlay, "INSERT INTO o VALUES(1)").result.unwrap();
+    run(&mut overlay, "DELETE FROM o WHERE x < 'b' COLLATE BACKWARDS").result.unwrap_err();
+    check_committed(&commit(&mut lab, overlay));
+}
+
 /// A table shadows the table-valued function with the same name.
 #[test]
 fn tables_may_shadow_table_valued_functions() {

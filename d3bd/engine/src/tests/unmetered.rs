@@ -606,6 +606,21 @@ fn savepoint_journal_is_bounded() {
 }
 
 #[test]
+fn entry_with_too_large_a_journal_fails_locally() {
+    let mut lab = shop();
+    play(&mut lab, "CREATE TABLE pages AS SELECT 1 AS n, zeroblob(90) FROM generate_series(1, 12000)");
+    for (savepoints, fits) in [(3, true), (12, false)] {
+        // One row in each page.
+        let updates = "SAVEPOINT s; UPDATE pages SET n = n + 1 WHERE rowid % 35 = 0;".repeat(savepoints);
+        let script = d3b::script::ScriptText::Inline(format!("BEGIN; {updates} COMMIT").into_bytes());
+        lab.append(Operation::Database(name("shop"), d3b::DatabaseOperation::Script(script)));
+        let applied = lab.pull(1).applied;
+        assert_eq!(applied.iter().map(results).count(), usize::from(fits));
+    }
+    assert_eq!(lab.engine().scheduler.failures.entries().len(), 1);
+}
+
+#[test]
 fn statement_holds_a_bounded_number_of_temporary_files() {
     let directory = tempfile::tempdir().unwrap();
     let (connection, guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
