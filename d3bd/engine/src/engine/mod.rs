@@ -575,7 +575,11 @@ impl Engine {
         if !self.scheduler.has_state(id, RecordState::Repairing { after }) && !mutant!(OldCopyAccepted) {
             return Ok(None);
         }
-        let read = |copy| database::read_state(&connection::open_immutable(copy)?, id);
+        let read = |copy| {
+            let copy = connection::open_immutable(copy)?;
+            connection::skip_user_schema(&copy)?;
+            database::read_state(&copy, id)
+        };
         let warn = |error: &_| tracing::warn!(database = %id, ?error, "repair copy of the database is unusable");
         let state = copy.and_then(|copy| read(copy).inspect_err(warn).ok());
         if let (Some(copy), Some(state)) = (copy, state) {

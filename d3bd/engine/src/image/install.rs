@@ -8,6 +8,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
 
 use d3b::fs::{if_exists, sync_directory};
 use d3b::{BlobReference, DatabaseId, Rejection, Slot};
@@ -28,13 +29,21 @@ use crate::image::check::{CheckError, check_admitted, check_copy};
 /// gigabyte.
 const BACKGROUND_DELETE_BYTES_MIN: u64 = 64 << 20;
 
+/// How often that thread checks whether a file is still open.
+const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Queue of paths for the background deletion thread.
 static DELETIONS: LazyLock<Sender<PathBuf>> = LazyLock::new(|| {
     let (paths, inbox) = channel::<PathBuf>();
     let delete = move || {
-        for path in inbox {
-            if let Err(error) = if_exists(fs::remove_file(&path)) {
-                tracing::warn!(path = %path.display(), %error, "background file deletion failed; the space is reclaimed at the next restart");
+        let mut waiting = Vec::new();
+        loop {
+            waiting.extend(inbox.recv_timeout(if waiting.is_empty() { Duration::MAX } else { DELETE_POLL_INTERVAL }));
+            // The last connection would free the blocks of a deleted file, under locks that all databases need.
+            for path in waiting.extract_if(.., |path| !d3b_sqlite::vfs::is_open(path)) {
+                if let Err(error) = if_exists(fs::remove_file(&path)) {
+                    tracing::warn!(path = %path.display(), %error, "background file deletion failed; the space is reclaimed at the next restart");
+                }
             }
         }
     };

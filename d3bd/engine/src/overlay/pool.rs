@@ -1,7 +1,7 @@
 //! Idle overlay connections. Opening one parses the schema twice, which takes longer than a short transaction.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use d3b::{DatabaseId, lock};
@@ -13,6 +13,7 @@ use super::vfs;
 use crate::database::Database;
 use crate::database::storage::watermarks::Watermarks;
 use crate::error::DatabaseError;
+use crate::reader::pool::closer::Closer;
 
 /// Maximum number of idle connections, over all databases.
 const IDLE_MAX: usize = 32;
@@ -66,15 +67,21 @@ impl OverlayPool {
     }
 
     /// Closes the connections to a database whose file is about to be replaced or removed.
-    pub fn close(&self, id: DatabaseId) {
+    pub fn close(&self, id: DatabaseId, closer: &Closer) {
         let mut state = lock(&self.0);
         state.generation += 1;
-        state.idle.retain(|(_, database)| database.id != id);
+        close_if(state, closer, |_, database| database.id == id);
     }
 
-    pub fn close_stale(&self) {
-        lock(&self.0).idle.retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+    pub fn close_stale(&self, closer: &Closer) {
+        close_if(lock(&self.0), closer, |since, _| since.elapsed() >= IDLE_TIMEOUT);
     }
+}
+
+fn close_if(mut state: MutexGuard<'_, PoolState>, closer: &Closer, is_unwanted: impl Fn(Instant, &Database) -> bool) {
+    let unwanted = state.idle.extract_if(.., |(since, database)| is_unwanted(*since, database)).collect();
+    drop(state);
+    closer.close(unwanted, |(_, database)| database.retained.bytes());
 }
 
 /// An overlay connection that returns to the pool when it is dropped.

@@ -139,7 +139,7 @@ impl ReadServices {
     }
 
     fn evict(&self, id: DatabaseId) {
-        self.overlays.idle.close(id);
+        self.overlays.idle.close(id, &self.pool.closer);
         self.warnings.set(id, None);
         self.queries.cache.forget_statements(id);
     }

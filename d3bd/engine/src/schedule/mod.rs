@@ -297,7 +297,7 @@ impl Scheduler {
     pub fn close_unused(&mut self) {
         self.unused = self.unused.end..self.jobs;
         self.readers.pool.close_stale();
-        self.readers.overlays.idle.close_stale();
+        self.readers.overlays.idle.close_stale(&self.readers.pool.closer);
     }
 
     /// The next job on a database other than the catalogue.

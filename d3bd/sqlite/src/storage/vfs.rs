@@ -330,6 +330,12 @@ struct OpenDatabase {
 /// The databases that this process has open. Each update is a single call, so a panic cannot leave it inconsistent.
 static USED: LazyLock<Mutex<HashMap<FileIdentity, OpenDatabase>>> = LazyLock::new(Mutex::default);
 
+/// Whether this process has a connection to a database file, other than an immutable one.
+#[must_use]
+pub fn is_open(path: &Path) -> bool {
+    identity(path).is_some_and(|identity| lock(&USED).contains_key(&identity))
+}
+
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: the file was opened by `open`.
     let (close, database) = unsafe { (original(file).xClose, (*state(file)).database) };

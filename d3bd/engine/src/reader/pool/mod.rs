@@ -1,6 +1,7 @@
 //! A bounded pool of read connections. Idle connections stay open for reuse.
 
 pub(crate) mod cancel_token;
+pub(crate) mod closer;
 pub(crate) mod connection;
 pub mod filter_functions;
 pub(crate) mod quick;
@@ -20,6 +21,7 @@ use crate::database;
 use crate::database::storage::files::fenced_rejection;
 use crate::database::storage::watermarks::Watermarks;
 use crate::error::DatabaseError;
+use closer::Closer;
 use connection::ReadConnection;
 
 /// Idle timeout.
@@ -41,6 +43,7 @@ pub struct Pool {
     state: Mutex<PoolState>,
     /// Notified when a connection becomes idle or is closed.
     freed: Condvar,
+    pub(crate) closer: Closer,
 }
 
 #[derive(Default)]
@@ -85,6 +88,7 @@ impl Pool {
             connections_max: connections_max.max(1),
             state: Mutex::default(),
             freed: Condvar::new(),
+            closer: Closer::default(),
         }
     }
 
@@ -93,8 +97,7 @@ impl Pool {
         let mut state = self.lock();
         state.fenced.insert(id, (fence, reason.to_owned()));
         state.fenced_at = Some(Instant::now());
-        state.close_all(id);
-        self.freed.notify_all();
+        self.close_all(state, id);
     }
 
     /// Allows reads of the intact parts of a fenced database, for when it is corrupt on every replica. The caller must
@@ -175,13 +178,34 @@ impl Pool {
     pub(crate) fn forget(&self, id: DatabaseId) {
         let mut state = self.lock();
         state.fenced.remove(&id);
-        state.close_all(id);
-        self.freed.notify_all();
+        self.close_all(state, id);
+    }
+
+    /// Closes all connections to a database: idle ones now, and the others when they are released.
+    fn close_all(&self, mut state: MutexGuard<'_, PoolState>, id: DatabaseId) {
+        state.epoch += 1;
+        let idle = state.idle.remove(&id).unwrap_or_default();
+        self.close(state, idle);
+    }
+
+    /// Closes connections that have left the pool, after unlocking it.
+    fn close(&self, mut state: MutexGuard<'_, PoolState>, idle: Vec<Idle>) {
+        state.open -= idle.len();
+        debug_assert!(state.idle.values().map(Vec::len).sum::<usize>() <= state.open, "idle connections count as open");
+        drop(state);
+        if idle.len() > 1 {
+            self.freed.notify_all()
+        } else {
+            self.freed.notify_one()
+        }
+        self.closer.close(idle, |idle| idle.connection.retained.bytes());
     }
 
     /// Closes expired idle connections. Reads also do this when they return their connection.
     pub(crate) fn close_stale(&self) {
-        self.lock().close_stale(Instant::now());
+        let mut state = self.lock();
+        let stale = state.remove_stale(Instant::now());
+        self.close(state, stale);
     }
 
     fn lock(&self) -> MutexGuard<'_, PoolState> {
@@ -195,25 +219,28 @@ impl Pool {
     /// Fails if the database is fenced or cannot be opened, or if no connection is available before the deadline.
     pub(crate) fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
         let mut state = self.lock();
-        loop {
+        let evicted = loop {
             if let Some((Fence::Corrupt, reason)) = state.fenced.get(&id) {
                 return Err(fenced_rejection(reason));
             }
             if let Some(idle) = state.idle.get_mut(&id).and_then(Vec::pop) {
                 return Ok(Lease::new(self, Some(idle.connection), state.epoch));
             }
-            if state.open < self.connections_max || state.close_least_recently_used() {
-                break;
+            if state.open < self.connections_max {
+                state.open += 1;
+                break None;
+            }
+            if let Some(oldest) = state.remove_least_recently_used() {
+                break Some(oldest);
             }
             let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) else {
                 return Err(Rejection::new(Code::Overloaded, "too many concurrent reads"));
             };
             state = self.freed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
-        }
-        state.open += 1;
+        };
         debug_assert!(state.open <= self.connections_max, "the pool is bounded");
         let epoch = state.epoch;
-        drop(state);
+        drop((state, evicted));
         // From here on, dropping the lease releases the pool slot.
         let mut lease = Lease::new(self, None, epoch);
         lease.connection = Some(self.open(id)?);
@@ -225,7 +252,7 @@ impl Pool {
     /// # Errors
     ///
     /// Fails if the database was dropped, is corrupt or cannot be opened.
-    pub(crate) fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
+    fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
         if !self.watermarks.path(id).exists() {
             if self.watermarks.is_lost(id) {
                 return Err(fenced_rejection(database::FILE_MISSING));
@@ -233,6 +260,19 @@ impl Pool {
             return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped concurrently"));
         }
         Ok(ReadConnection::open(&self.watermarks, id)?)
+    }
+
+    /// Replaces a leased connection with a new one.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Pool::open`].
+    pub(crate) fn reopen(&self, connection: &mut ReadConnection) -> Result<(), Rejection> {
+        // The lease subtracts what closing the old one frees.
+        let retained = connection.retained;
+        *connection = self.open(connection.id)?;
+        connection.retained = retained;
+        Ok(())
     }
 
     /// Takes an idle connection, if there is one. Does not block.
@@ -247,33 +287,19 @@ impl Pool {
 }
 
 impl PoolState {
-    /// Closes all connections to a database: idle ones now, and the others when they are released.
-    fn close_all(&mut self, id: DatabaseId) {
-        self.epoch += 1;
-        self.open -= self.idle.remove(&id).map_or(0, |idle| idle.len());
+    /// Returns `None` if all connections are in use.
+    fn remove_least_recently_used(&mut self) -> Option<Idle> {
+        let lists = self.idle.values_mut().filter(|idle| !idle.is_empty());
+        Some(lists.min_by_key(|idle| idle[0].since)?.remove(0))
     }
 
-    /// Closes the least recently used idle connection. Returns false if all are in use.
-    fn close_least_recently_used(&mut self) -> bool {
-        let oldest = self.idle.iter().filter_map(|(id, idle)| Some((idle.first()?.since, *id))).min();
-        let Some((_, id)) = oldest else { return false };
-        if let Some(idle) = self.idle.get_mut(&id) {
-            idle.remove(0);
-            self.open -= 1;
-        }
-        true
-    }
-
-    fn close_stale(&mut self, now: Instant) {
-        let mut closed = 0;
+    fn remove_stale(&mut self, now: Instant) -> Vec<Idle> {
+        let mut stale = Vec::new();
         self.idle.retain(|_, idle| {
-            let before = idle.len();
-            idle.retain(|idle| now.duration_since(idle.since) < IDLE_MAX);
-            closed += before - idle.len();
+            stale.extend(idle.extract_if(.., |idle| now.duration_since(idle.since) >= IDLE_MAX));
             !idle.is_empty()
         });
-        self.open -= closed;
-        debug_assert!(self.idle.values().map(Vec::len).sum::<usize>() <= self.open, "idle connections count as open");
+        stale
     }
 }
 
@@ -305,17 +331,15 @@ impl Lease<'_> {
         };
         let now = Instant::now();
         let mut state = self.pool.lock();
+        let mut unwanted = Vec::new();
         if state.closed_at.is_none_or(|closed_at| now - closed_at >= CLOSE_INTERVAL) {
             state.closed_at = Some(now);
-            state.close_stale(now);
+            unwanted = state.remove_stale(now);
         }
-        if state.epoch != self.epoch || state.fenced.contains_key(&connection.id) {
-            state.open -= 1;
-        } else {
-            state.idle.entry(connection.id).or_default().push(Idle { since: now, connection });
-        }
-        drop(state);
-        self.pool.freed.notify_one();
+        let is_outdated = state.epoch != self.epoch || state.fenced.contains_key(&connection.id);
+        let list = if is_outdated { &mut unwanted } else { state.idle.entry(connection.id).or_default() };
+        list.push(Idle { since: now, connection });
+        self.pool.close(state, unwanted);
         // Its place in the pool is accounted for.
         std::mem::forget(self);
     }
