@@ -35,9 +35,28 @@ pub const WAL_MARKS: Range<usize> = 18..20;
 ///
 /// Fails if memory runs out.
 pub fn skip_user_schema(connection: &Connection) -> rusqlite::Result<()> {
+    set_flag(connection, c"d3b-own-tables")
+}
+
+/// Loads a closed file's schema as a writer does, within the [limits](crate::limits::within_schema_limits) of a schema change. Other
+/// read-only connections skip CHECK constraints.
+///
+/// # Errors
+///
+/// Fails if the schema cannot be loaded, with `SQLITE_NOMEM` if it exceeds a limit.
+pub fn check_schema_loads(path: &Path, is_lenient: bool) -> rusqlite::Result<()> {
+    let connection = open_immutable(path)?;
+    set_flag(&connection, c"d3b-load-checks")?;
+    let load = || connection.prepare("SELECT 1 FROM sqlite_schema").map(drop);
+    let loaded = crate::limits::within_schema_limits(crate::limits::schema_load_max(), is_lenient, load);
+    crate::checksum::check(&connection).and(loaded)
+}
+
+/// Sets a flag that a patch reads.
+fn set_flag(connection: &Connection, name: &std::ffi::CStr) -> rusqlite::Result<()> {
     let present = std::ptr::dangling_mut();
     // SAFETY: the connection is open, and the patch that reads the pointer only compares it with null.
-    let code = unsafe { ffi::sqlite3_set_clientdata(connection.handle(), c"d3b-own-tables".as_ptr(), present, None) };
+    let code = unsafe { ffi::sqlite3_set_clientdata(connection.handle(), name.as_ptr(), present, None) };
     if code == ffi::SQLITE_OK { Ok(()) } else { Err(crate::error::sqlite_failure(code, None)) }
 }
 

@@ -715,6 +715,17 @@ fn loaded_schema_cannot_grow_step_by_step() {
     assert!((0..40).position(fails).is_some_and(|views| views > 2));
 }
 
+/// A read-only connection does not keep them.
+#[test]
+fn constraints_of_an_upload_count_toward_its_loaded_schema() {
+    let check = format!("CHECK(1 OR x IN ({}1))", "1,".repeat(2_000));
+    let table = |number| format!("CREATE TABLE t{number}(x, {});", [check.as_str(); 10].join(", "));
+    for (tables, expected) in [(5, "accepted"), (40, "too complex")] {
+        let outcome = verdict(database_file(&(0..tables).map(table).collect::<String>()));
+        assert!(outcome.contains(expected), "{outcome}");
+    }
+}
+
 #[test]
 fn ignored_denial_does_not_change_a_later_error() {
     let mut lab = shop();

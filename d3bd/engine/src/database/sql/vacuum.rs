@@ -59,6 +59,8 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
             return Ok(apply::conclude(database, entry, Err(rejected), "")?);
         }
     }
+    // The copy has its objects in another order, which can take longer to load.
+    limits::apart(|| connection::check_schema_loads(&file, database.is_reapplying))?;
     if entry.keyed.operation.is_erasure() {
         file = erase(&file, compact_file(path.with_extension("erase.tmp"))?, database.id, entry)?;
     }

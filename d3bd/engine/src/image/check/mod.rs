@@ -18,7 +18,7 @@ use d3b_sqlite::checksum;
 use d3b_sqlite::connection::{open_immutable, open_unfinished};
 use d3b_sqlite::error::{OperationError, has_code, is_full, message, sqlite_error};
 use d3b_sqlite::indexes::{self, IndexDefinition};
-use d3b_sqlite::limits::{Failure, schema_load_max};
+use d3b_sqlite::limits::Failure;
 use d3b_sqlite::metered::{self, Metered};
 use d3b_sqlite::{missing, text};
 use rusqlite::{Connection, ErrorCode};
@@ -310,15 +310,13 @@ fn with_connection<T>(
     let checked = if let FileKind::Upload(token) = kind {
         connection.progress_handler(STEPS_PER_CALL, Some(token.probe()))?;
         let load_and_check = || {
-            d3b_sqlite::limits::within_schema_limits(schema_load_max(), false, || {
-                connection.prepare("SELECT 1 FROM sqlite_schema").map(drop)
-            })?;
+            d3b_sqlite::connection::check_schema_loads(path, false)?;
             check(&mut connection)
         };
         match token.meter().context().run(load_and_check) {
             (Err(_), report) if report.allocation_failure == Some(Failure::Footprint) => {
                 let rejection = not_a_database("the schema is too complex: it needs too much memory or time");
-                Err(rejection.with_hint("simplify its views, triggers and generated columns").into())
+                Err(rejection.with_hint("simplify its views, triggers, constraints and generated columns").into())
             }
             (checked, _) => checked,
         }
