@@ -224,10 +224,15 @@ impl LogSearch<'_> {
         }
         let size = record.entry.size();
         self.searched_bytes += size.max(RECORD_BYTES_MIN);
-        let is_recent = record.entry.stamp.time_ms >= since_ms;
-        let Some(mut entry) = is_recent.then(|| form.describe(record)).flatten() else { return true };
+        if record.entry.stamp.time_ms < since_ms {
+            return true;
+        }
+        let (mut entry, is_found) = form.describe(record);
         if entry.kind == "script" {
             self.searched_bytes += size * (SCRIPT_WEIGHT - 1);
+        }
+        if !is_found {
+            return true;
         }
         entry.gone = self.view.is_gone(&entry, &mut self.created);
         // `select` may redact the database name.

@@ -58,17 +58,18 @@ impl EntryForm {
             }
     }
 
-    /// Describes a record, excluding its state and outcome. Returns `None` if it does not match [`EntryForm::text`].
+    /// Describes a record, excluding its state and outcome. Also returns whether it matches [`EntryForm::text`]; if not, the
+    /// description has no statements.
     #[must_use]
-    pub fn describe(&self, record: &Record) -> Option<LogEntryInfo> {
+    pub fn describe(&self, record: &Record) -> (LogEntryInfo, bool) {
         let (mut entry, operation) = split_record(record);
         let is_found = self.text.is_none()
             || entry.change.iter().any(|change| self.matches_text(change))
             || operation.iter().flat_map(all_statements).any(|statement| self.matches_statement(&statement));
-        is_found.then(|| {
-            operation.iter().for_each(|operation| self.add_statements(&mut entry, operation));
-            entry
-        })
+        if let Some(operation) = operation.filter(|_| is_found) {
+            self.add_statements(&mut entry, &operation);
+        }
+        (entry, is_found)
     }
 
     fn add_statements(&self, entry: &mut LogEntryInfo, operation: &Operation) {
@@ -173,7 +174,7 @@ pub(super) fn excerpt(operation: &Operation, bytes_max: usize) -> String {
 /// Describes a record in full, excluding its state and outcome.
 #[must_use]
 pub fn describe_record(record: &Record) -> LogEntryInfo {
-    EntryForm::FULL.describe(record).expect("the full form has no filter")
+    EntryForm::FULL.describe(record).0
 }
 
 /// Splits a record into its description and its operation.
