@@ -393,10 +393,13 @@ impl Overlay {
             if self.database.touched_schema {
                 self.database.schema_changed();
             }
-            self.database.guard.set_calls(steps);
-            if let Err(error) = self.database.set_counters(counters) {
-                return ended(self.fail(&error));
+            // This loads the schema again if the rollback has discarded it.
+            if let Err(rejection) =
+                self.run_limited(OperationContext::default(), time_max, |it| it.set_counters(counters))
+            {
+                return ended(rejection);
             }
+            self.database.guard.set_calls(steps);
             if !calls.borrow_mut().start_probe(round) {
                 return Err(calls.into_inner().into_missing());
             }

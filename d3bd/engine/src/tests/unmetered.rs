@@ -409,6 +409,24 @@ fn replica_local_function_in_a_new_constraint_is_denied() {
     check_code(&shop().one(sql("shop", &["INSERT INTO t DEFAULT VALUES", add])), Code::StatementDenied);
 }
 
+/// Without a budget, the samples would take 88 MiB.
+#[test]
+fn samples_are_bounded_on_a_connection_without_limits() {
+    let columns = (0..500).map(|column| format!("c{column}")).collect::<Vec<_>>().join(", ");
+    let indexes: String = (0..80).map(|index| format!("CREATE INDEX i{index} ON wide({columns});")).collect();
+    let samples = "INSERT INTO sqlite_stat4(idx) WITH n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT 80 * 96) \
+                   SELECT 'i' || (i / 96) FROM n";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), database_file(&format!("CREATE TABLE wide({columns}); {indexes} ANALYZE; {samples}")))
+        .unwrap();
+    let start = d3b_sqlite::heap::SqliteBaseline::now();
+    let connection = rusqlite::Connection::open(file.path()).unwrap();
+    connection.execute_batch("SELECT 1 FROM wide WHERE c0 = 1").unwrap();
+    let mut retained = d3b_sqlite::heap::Retained::default();
+    retained.update(start);
+    assert!((24 << 20..40 << 20).contains(&retained.bytes()), "{retained:?}");
+}
+
 #[test]
 fn statistics_must_load_within_the_memory_limit() {
     let mut lab = shop();
@@ -764,12 +782,7 @@ fn text_after_a_definition_is_not_compiled() {
     let definition = "CREATE TABLE t(x); PRAGMA recursive_triggers = ON";
     let (connection, _) = d3b_sqlite::connection::open_scratch_table(definition, "UTF-8").unwrap();
     assert_eq!(connection.query_row("PRAGMA recursive_triggers", [], |row| row.get(0)), Ok(0));
-    for limit in ["hard_heap_limit", "soft_heap_limit"] {
-        assert_ne!(
-            connection.query_row(&format!("PRAGMA {limit} = {}", 1_i64 << 40), [], |row| row.get(0)),
-            Ok(1_i64 << 40)
-        );
-    }
+    assert_eq!(connection.query_row("PRAGMA hard_heap_limit = 1000000000000", [], |row| row.get(0)), Ok(0));
 }
 
 /// SQLite counts the parameter, but discards it before it would refuse it.

@@ -186,6 +186,8 @@ impl Pool {
         state.epoch += 1;
         let idle = state.idle.remove(&id).unwrap_or_default();
         self.close(state, idle);
+        // A read may be waiting for this database.
+        self.freed.notify_all();
     }
 
     /// Closes connections that have left the pool, after unlocking it.
