@@ -117,7 +117,7 @@ pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
     check_json_items(text)?;
     match serde_json::from_str(text) {
         Ok(Object(body)) => Ok(body),
-        Err(error) => Err(bad_request(format!("invalid request body: {error}"))),
+        Err(error) => Err(bad_request(format_args!("invalid request body: {error}"))),
     }
 }
 

@@ -81,7 +81,7 @@ impl Baton {
             return Err(bad_request("invalid baton").with_hint("open a new stream"));
         };
         if state.db != db.as_str() {
-            return Err(bad_request(format!("the baton belongs to database {:?}", state.db)));
+            return Err(bad_request(format_args!("the baton belongs to database {:?}", state.db)));
         }
         Ok(state)
     }

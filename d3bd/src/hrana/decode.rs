@@ -39,7 +39,7 @@ pub(super) async fn body<T: DeserializeOwned + Send + 'static>(
 
 pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
     check_json_items(text)?;
-    serde_json::from_str(text).map_err(|error| bad_request(format!("invalid Hrana request: {error}")))
+    serde_json::from_str(text).map_err(|error| bad_request(format_args!("invalid Hrana request: {error}")))
 }
 
 /// Counts the steps, arguments and conditions of one protobuf message.

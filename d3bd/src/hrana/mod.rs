@@ -111,7 +111,7 @@ async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding)
         }
         "store_sql" => stream.store_sql(id()?, sql.ok_or_else(|| missing(&name, "sql"))?)?,
         "close_sql" => stream.close_sql(id()?),
-        other => return Err(bad_request(format!("unknown request type {other:?}"))),
+        other => return Err(bad_request(format_args!("unknown request type {other:?}"))),
     }
     Ok(HranaResponse::Empty)
 }

@@ -46,7 +46,7 @@ pub(crate) fn write_out_as(
     Response::from_parts(parts, format!("{}\n", body(&error)).into_response().into_body())
 }
 
-pub(crate) fn bad_request(detail: impl Into<String>) -> ApiError {
+pub(crate) fn bad_request(detail: impl std::fmt::Display) -> ApiError {
     ApiError::new(Code::BadRequest, detail)
 }
 

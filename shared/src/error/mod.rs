@@ -189,11 +189,16 @@ pub struct ApiError {
     pub retry_after: Option<u32>,
 }
 
+/// A description may quote any part of a request, and the memory of error responses is not charged.
+fn bounded(detail: impl std::fmt::Display) -> String {
+    crate::util::text::excerpt(detail, 32 << 10)
+}
+
 impl ApiError {
-    /// Creates an error. For status 429 and 503, `retry_after` defaults to one second.
-    pub fn new(code: Code, detail: impl Into<String>) -> ApiError {
+    /// Creates an error. For status 429 and 503, `retry_after` defaults to one second. `detail` is cut off after 32 KiB.
+    pub fn new(code: Code, detail: impl std::fmt::Display) -> ApiError {
         let retry_after = matches!(code.status(), 429 | 503).then_some(1);
-        ApiError { code, effect: code.effect(), detail: detail.into(), retry_after, ..ApiError::default() }
+        ApiError { code, effect: code.effect(), detail: bounded(detail), retry_after, ..ApiError::default() }
     }
 
     /// Sets the hint.
@@ -271,6 +276,14 @@ mod tests {
             assert_eq!(serde_json::to_value(code).unwrap(), serde_json::json!(code.name()));
             assert_eq!(Code::from_name(code.name()), Some(*code));
         }
+    }
+
+    #[test]
+    fn detail_is_bounded() {
+        let long = "é".repeat(1 << 20);
+        let error = ApiError::new(Code::BadRequest, format_args!("{long:?} is invalid"));
+        assert!(error.detail.len() < 33 << 10 && error.detail.ends_with("é..."));
+        assert_eq!(crate::Rejection::new(Code::BadRequest, format!("{long:?}")).detail, error.detail);
     }
 
     #[test]

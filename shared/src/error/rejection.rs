@@ -104,8 +104,8 @@ pub struct Rejection {
 impl Rejection {
     /// Creates a rejection with only a code and a description.
     #[must_use]
-    pub fn new(code: Code, detail: impl Into<String>) -> Rejection {
-        Rejection { code, effect: code.effect(), detail: detail.into(), ..Rejection::default() }
+    pub fn new(code: Code, detail: impl std::fmt::Display) -> Rejection {
+        Rejection { code, effect: code.effect(), detail: super::bounded(detail), ..Rejection::default() }
     }
 
     /// Creates an `sql-error` about the named object, for a statement that d3b resolves without SQLite.

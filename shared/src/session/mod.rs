@@ -142,7 +142,7 @@ fn setting_of(statement: &StatementInfo) -> Option<(Setting, &Pragma)> {
     Setting::of(statement).zip(statement.pragma())
 }
 
-fn sqlite_error(code: i32, detail: impl Into<String>) -> Rejection {
+fn sqlite_error(code: i32, detail: impl std::fmt::Display) -> Rejection {
     Rejection { sqlite_code: Some(code), ..Rejection::new(Code::SqlError, detail) }
 }
 

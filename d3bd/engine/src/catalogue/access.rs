@@ -512,7 +512,7 @@ fn check_not_last_admin(catalogue: &Database, name: &AccountName) -> Result<(), 
     reject(Code::Precondition, format!("{name} is the last admin of all databases"))
 }
 
-fn reject<T>(code: Code, detail: impl Into<String>) -> Result<T, OperationError> {
+fn reject<T>(code: Code, detail: impl std::fmt::Display) -> Result<T, OperationError> {
     Err(Rejection::new(code, detail).into())
 }
 

@@ -58,7 +58,7 @@ impl Table {
     }
 }
 
-fn sql_error(detail: impl Into<String>) -> Rejection {
+fn sql_error(detail: impl std::fmt::Display) -> Rejection {
     Rejection::new(Code::SqlError, detail)
 }
 

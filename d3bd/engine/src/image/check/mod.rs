@@ -327,7 +327,7 @@ fn with_connection<T>(
     checked
 }
 
-fn not_a_database(detail: impl Into<String>) -> Rejection {
+fn not_a_database(detail: impl std::fmt::Display) -> Rejection {
     Rejection::new(Code::NotADatabase, detail)
 }
 

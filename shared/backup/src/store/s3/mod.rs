@@ -161,6 +161,6 @@ fn is_plain_name(name: &str) -> bool {
         && name.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it))
 }
 
-fn bad_setting(detail: impl Into<String>) -> ApiError {
-    ApiError::new(Code::BadRequest, detail.into())
+fn bad_setting(detail: impl std::fmt::Display) -> ApiError {
+    ApiError::new(Code::BadRequest, detail)
 }
