@@ -13,7 +13,9 @@ use std::collections::HashSet;
 pub use alter::{Alteration, ColumnChange};
 pub use info::{Sql, StatementInfo, TransactionControl, TransactionMode, Vacuum};
 pub use lexer::{SqlToken, TokenKind, significant_tokens, tokens};
-pub use split::{DEFINITION_TOKENS_MAX, first_complete, is_blank, list_item, rest_of_statement, span, statements};
+pub use split::{
+    DEFINITION_TOKENS_MAX, find_unnested, first_complete, is_blank, list_item, rest_of_statement, span, statements,
+};
 
 /// SQLite's highest parameter number.
 pub const PARAMETERS_MAX: usize = 250_000;

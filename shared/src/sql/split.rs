@@ -35,12 +35,17 @@ pub fn rest_of_statement<'a>(
 
 /// The tokens up to the comma or parenthesis that ends a list item.
 pub fn list_item<'t, 'a>(words: &'t [SqlToken<'a>]) -> &'t [SqlToken<'a>] {
+    &words[..find_unnested(words, |token| matches!(token.text, "," | ")")).unwrap_or(words.len())]
+}
+
+/// The index of the first wanted token that is not within parentheses.
+pub fn find_unnested(words: &[SqlToken<'_>], is_wanted: impl Fn(&SqlToken<'_>) -> bool) -> Option<usize> {
     let mut depth = 0;
-    let end = words.iter().position(|token| {
+    words.iter().position(|token| {
+        let is_found = depth == 0 && is_wanted(token);
         depth += i32::from(token.text == "(") - i32::from(token.text == ")");
-        depth < 0 || depth == 0 && token.text == ","
-    });
-    &words[..end.unwrap_or(words.len())]
+        is_found
+    })
 }
 
 /// The byte range that `words` occupy in `sql`, from which they must come. Returns `None` if there are none.

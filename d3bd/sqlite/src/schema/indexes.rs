@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::ffi::c_int;
 
 use d3b::sql::message::Finding;
-use d3b::sql::{SqlToken, TokenKind, quoted_name, significant_tokens, span};
+use d3b::sql::{SqlToken, TokenKind, find_unnested, quoted_name, significant_tokens, span};
 use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::context::OperationContext;
@@ -49,12 +49,7 @@ impl IndexDefinition {
         let words: Vec<_> = significant_tokens(sql).take_while(|token| token.kind != TokenKind::Semicolon).collect();
         let end = |words: &[SqlToken<'_>]| span(sql, words).map_or(0, |span| span.end);
         // An expression may have a subquery that SQLite discards, such as `(SELECT 1 WHERE 1) NOT IN ()`.
-        let mut depth = 0;
-        let is_keyword = |token: &SqlToken<'_>| {
-            depth += i32::from(token.text == "(") - i32::from(token.text == ")");
-            depth == 0 && token.is("WHERE")
-        };
-        match words.iter().position(is_keyword) {
+        match find_unnested(&words, |token| token.is("WHERE")) {
             Some(at) => (&sql[..end(&words[..at])], Some(&sql[span(sql, &words[at + 1..]).unwrap_or_default()])),
             None => (&sql[..end(&words)], None),
         }
