@@ -28,6 +28,9 @@ pub use schema::{full_text, indexes, missing};
 pub use statement::{arguments, commit_check, guard, modules, prepare};
 pub use storage::{checksum, disk_space, records, vfs, wal};
 
+// Some limits count the sizes of SQLite's structures, and every replica must reach them at the same point.
+const _: () = assert!(usize::BITS == 64, "d3bd needs a 64-bit target");
+
 /// Whether the limits are lowered so that ordinary test statements reach them.
 fn has_low_limits() -> bool {
     #[cfg(feature = "testing")]

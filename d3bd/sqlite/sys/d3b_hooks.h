@@ -216,6 +216,8 @@ static inline void *d3bRealloc(void *old, size_t size){
   if( !d3bPermitSmall() ) return 0;
   if( size>D3B_LARGE || old_size>D3B_LARGE ){
     new = d3b_reallocate(old, old_size, size);
+    /* As in d3bMalloc(), which SQLite calls instead if the old memory is a lookaside slot. */
+    if( size>D3B_LARGE ) d3b_work(0);
   }else{
     new = realloc(old, size);
     if( new==0 ) d3b_memory_failed();
