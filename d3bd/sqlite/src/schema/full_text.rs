@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use d3b::sql::plain_words;
+use d3b::sql::significant_tokens;
 use rusqlite::Connection;
 
 use crate::text::virtual_table_module;
@@ -24,6 +24,11 @@ const FTS3: &[(&str, &str)] = &[
     ),
     ("stat", "(id INTEGER PRIMARY KEY, value BLOB)"),
 ];
+
+/// They keep their quotes: a quoted keyword is a part of the column's type.
+fn words(sql: &str) -> impl Iterator<Item = String> {
+    significant_tokens(sql).map(|token| token.text.to_ascii_lowercase())
+}
 
 /// Describes the first schema object that changes or depends on a full-text index table, if there is one.
 ///
@@ -53,8 +58,7 @@ pub fn find_tampering(connection: &Connection) -> rusqlite::Result<Option<String
     }
     for (table, sql) in pairs("SELECT tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL")? {
         let Some(definition) = definitions.get(&table.to_ascii_lowercase()) else { continue };
-        if !plain_words(&sql).take(2).eq(["create", "table"]) || !plain_words(&sql).skip(3).eq(plain_words(definition))
-        {
+        if !words(&sql).take(2).eq(["create", "table"]) || !words(&sql).skip(3).eq(words(definition)) {
             return Ok(Some(format!(
                 "the full-text index table {table} cannot have an index, trigger or custom definition"
             )));
