@@ -45,8 +45,10 @@ pub fn skip_user_schema(connection: &Connection) -> rusqlite::Result<()> {
 ///
 /// Fails if the schema cannot be loaded, with `SQLITE_NOMEM` if it exceeds a limit.
 pub fn check_schema_loads(path: &Path, is_lenient: bool) -> rusqlite::Result<()> {
-    let connection = open_immutable(path)?;
+    let mut connection = open_immutable(path)?;
     set_flag(&connection, c"d3b-load-checks")?;
+    // Reading a statistics table may allocate nothing.
+    connection.progress_handler(1_000, Some(|| !crate::time_slice::has_cpu_time()))?;
     let load = || connection.prepare("SELECT 1 FROM sqlite_schema").map(drop);
     let loaded = crate::limits::within_schema_limits(crate::limits::schema_load_max(), is_lenient, load);
     crate::checksum::check(&connection).and(loaded)

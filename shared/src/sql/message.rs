@@ -107,6 +107,8 @@ impl Finding<'_> {
             .find_map(|start| row.strip_prefix(start)?.strip_prefix(" inverted index for FTS")?.split_once(" main."));
         match row {
             "ok" => Finding::Ok,
+            // The check ends with this row if it cannot decode a record.
+            "database disk image is malformed" => Finding::Structure,
             _ if row.starts_with("*** in database ") => Finding::Structure,
             _ if let Some(index) = mismatched_index(row) => Finding::Index(index),
             _ if let Some(table) = row.strip_prefix("row not in PRIMARY KEY order for ") => Finding::KeyOrder(table),

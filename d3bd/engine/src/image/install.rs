@@ -32,7 +32,7 @@ const BACKGROUND_DELETE_BYTES_MIN: u64 = 64 << 20;
 /// How often that thread checks whether a file is still open.
 const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Queue of paths for the background deletion thread.
+/// Queue of paths for the background deletion thread. It has one for each file that is still on disk.
 static DELETIONS: LazyLock<Sender<PathBuf>> = LazyLock::new(|| {
     let (paths, inbox) = channel::<PathBuf>();
     let delete = move || {
@@ -67,6 +67,7 @@ impl InstallError {
     pub fn of_check(error: CheckError, image: &Path) -> InstallError {
         match error {
             CheckError::Rejected(rejection) => InstallError::Rejected(rejection),
+            CheckError::Overloaded => InstallError::Io(image.to_owned(), io::ErrorKind::OutOfMemory.into()),
             CheckError::TimedOut => InstallError::Io(image.to_owned(), io::ErrorKind::TimedOut.into()),
             CheckError::Io(error) => InstallError::Io(image.to_owned(), error),
             CheckError::Sqlite(error) => InstallError::Sqlite(error),
@@ -317,4 +318,34 @@ fn copy(blob: BlobReference, from: &Path, to: &Path) -> Result<(), InstallError>
 /// that validation missed, or tables with reserved names.
 fn write_image(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
     edit_file(path, work).map_err(|error| InstallError::of_check(error.into(), path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wait_until_deleted(path: &Path) {
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
+        while path.exists() {
+            assert!(std::time::Instant::now() < deadline, "{} was not deleted", path.display());
+            std::thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn database_is_deleted_after_its_last_connection() {
+        let directory = tempfile::tempdir().unwrap();
+        let [open, closed] = ["open.db", "closed.db"].map(|name| directory.path().join(name));
+        for path in [&open, &closed] {
+            Connection::open(path).unwrap().execute_batch("CREATE TABLE t(x)").unwrap();
+            checksum::seal_unverified(path).unwrap();
+        }
+        let connection = d3b_sqlite::connection::open_unfinished(&open).unwrap();
+        remove(&open).unwrap();
+        remove(&closed).unwrap();
+        wait_until_deleted(&closed.with_extension("old.tmp"));
+        assert!(open.with_extension("old.tmp").exists());
+        drop(connection);
+        wait_until_deleted(&open.with_extension("old.tmp"));
+    }
 }

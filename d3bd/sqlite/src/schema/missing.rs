@@ -4,6 +4,7 @@
 //! index, so connections that do not write rows get stubs.
 
 use std::collections::BTreeSet;
+use std::ffi::{CString, c_char, c_int};
 use std::sync::Arc;
 
 use d3b::Reason;
@@ -57,13 +58,18 @@ pub(crate) fn ask<T: FromSql>(
         .collect()
 }
 
+// Defined by a patch.
+unsafe extern "C" {
+    fn d3b_has_unknown_collation(db: *mut rusqlite::ffi::sqlite3, index: *const c_char) -> c_int;
+}
+
 /// An index that uses a missing collation.
 #[derive(Debug)]
 pub struct UnorderedIndex {
     pub name: String,
     pub table: String,
-    /// Whether it belongs to a primary key or a `UNIQUE` constraint, and so cannot be dropped.
-    pub is_constraint: bool,
+    /// Whether it belongs to a primary key.
+    pub is_primary_key: bool,
 }
 
 /// Returns the indexes that use a missing collation, including the primary keys of WITHOUT ROWID tables.
@@ -72,15 +78,18 @@ pub struct UnorderedIndex {
 ///
 /// Fails if the schema cannot be read.
 pub fn unordered_indexes(connection: &Connection) -> rusqlite::Result<Vec<UnorderedIndex>> {
-    let sql = "SELECT DISTINCT tbl_name FROM sqlite_schema WHERE rootpage AND instr(lower(sql), 'collate')";
-    let tables: Vec<String> = connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    let sql = "SELECT tbl_name FROM sqlite_schema WHERE rootpage AND instr(lower(sql), 'collate')";
+    let tables: BTreeSet<String> =
+        connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
     let mut found = Vec::new();
     for table in tables {
         let mut list = connection.prepare(&format!("PRAGMA main.index_list({})", quoted_name(&table)))?;
         let indexes = list.query_map([], |row| Ok((row.get("name")?, row.get("origin")?)))?;
         for (name, origin) in indexes.collect::<Result<Vec<(String, String)>, _>>()? {
-            if !ask::<String>(connection, "index_xinfo", &name, 4)?.iter().all(|name| is_built_in(name)) {
-                found.push(UnorderedIndex { name, table: table.clone(), is_constraint: origin != "c" });
+            let c_name = CString::new(&*name)?;
+            // SAFETY: the handle belongs to an open connection that only this thread uses. The PRAGMA has loaded its schema.
+            if unsafe { d3b_has_unknown_collation(connection.handle(), c_name.as_ptr()) } != 0 {
+                found.push(UnorderedIndex { name, table: table.clone(), is_primary_key: origin == "pk" });
             }
         }
     }

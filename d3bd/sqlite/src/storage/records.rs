@@ -48,7 +48,7 @@ pub fn running_total(connection: &Connection) -> i64 {
 /// A record, or a part of a long one.
 #[derive(Debug, Clone, Copy)]
 pub struct Chunk<'a> {
-    /// Zero in a WITHOUT ROWID table.
+    /// Zero in an index or a WITHOUT ROWID table.
     pub rowid: i64,
     /// The position of `bytes` in the record.
     pub offset: u32,
@@ -92,7 +92,22 @@ pub fn for_each_table(
     Ok(())
 }
 
-/// Passes the records of a table in the main database to `visit`, in key order. It must not panic or use the connection. A
+/// Checks that each entry of each index is a well-formed record with the right number of fields. Comparing keys assumes that.
+///
+/// # Errors
+///
+/// Same as [`scan`]. Returns `SQLITE_INTERRUPT` once `is_cancelled` returns true.
+pub fn check_indexes(connection: &Connection, is_cancelled: impl Fn() -> bool) -> rusqlite::Result<()> {
+    let visit = |_: Chunk<'_>| if is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+    let mut indexes = connection.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'index'")?;
+    let mut rows = indexes.raw_query();
+    while let Some(row) = rows.next()? {
+        scan(connection, row.get_ref(0)?.as_bytes()?, visit)?;
+    }
+    Ok(())
+}
+
+/// Passes the records of a table or index in the main database to `visit`, in key order. It must not panic or use the connection. A
 /// virtual table has no records; its shadow tables do.
 ///
 /// # Errors
@@ -143,14 +158,18 @@ fn declared_bytes(record: &[u8]) -> Option<u64> {
     let mut total = take_varint(&mut rest)?;
     let mut types = record.get(record.len() - rest.len()..total as usize)?;
     while !types.is_empty() {
-        let serial_type = take_varint(&mut types)?;
+        // Two types are reserved.
+        let serial_type = take_varint(&mut types).filter(|it| !matches!(it, 10 | 11))?;
         total += FIXED_LENGTHS.get(serial_type as usize).copied().unwrap_or_else(|| (serial_type - 12) / 2);
     }
     Some(total)
 }
 
-/// Five bytes hold any number in a record header.
+/// Five bytes hold any number in a record header. SQLite writes the shortest form, and relies on that.
 fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    if bytes.first() == Some(&0x80) {
+        return None;
+    }
     let mut value = 0;
     for _ in 0..5 {
         let byte = *bytes.split_off_first()?;

@@ -24,8 +24,8 @@ pub(crate) enum Cause {
     Contents,
     /// A schema expression fails for some row or costs too much, so the check stopped early.
     Unchecked,
-    /// An index does not match its table. SQL alone cannot cause this, but an indexed expression may evaluate
-    /// differently in another SQLite version.
+    /// An index does not match its table. An indexed expression may evaluate differently in another SQLite version, or
+    /// after a change of the table's column names.
     Index,
     /// The rows of a `WITHOUT ROWID` table are out of order. Its application may have redefined a collation.
     KeyOrder,
@@ -74,7 +74,7 @@ pub(crate) fn find(
 ) -> rusqlite::Result<Option<(Cause, String)>> {
     let unordered = missing::unordered_indexes(connection)?;
     missing::add_stub_collations(connection, &unordered)?;
-    let unwritable: BTreeSet<&str> = unordered.iter().filter(|it| it.is_constraint).map(|it| &*it.table).collect();
+    let unwritable: BTreeSet<&str> = unordered.iter().filter(|it| it.is_primary_key).map(|it| &*it.table).collect();
     let mut worst = None;
     let mut has_missing_functions = false;
     let mut run_check = |worst: &mut Option<(Cause, String)>| -> rusqlite::Result<()> {

@@ -15,12 +15,12 @@ use d3b::sql::message::Finding;
 use d3b::sql::quoted_name;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::checksum;
-use d3b_sqlite::connection::{open_immutable, open_unfinished};
+use d3b_sqlite::connection::{check_schema_loads, open_immutable, open_unfinished};
 use d3b_sqlite::error::{OperationError, has_code, is_full, message, sqlite_error};
 use d3b_sqlite::indexes::{self, IndexDefinition};
 use d3b_sqlite::limits::Failure;
 use d3b_sqlite::metered::{self, Metered};
-use d3b_sqlite::{missing, text};
+use d3b_sqlite::{missing, records, text};
 use rusqlite::{Connection, ErrorCode};
 
 use crate::database::fingerprint::Fingerprint;
@@ -65,11 +65,12 @@ pub fn check_upload(path: &Path, scratch: &Path, token: &CancelToken) -> Result<
     notices.extend(fit_indexes(&mut copy, &findings.differing_indexes, token)?);
     // The integrity check excuses indexes that it cannot verify. Scrubs and snapshots do not, so the file must pass their check too.
     if !findings.differing_indexes.is_empty()
-        && let Some(message) = d3b_sqlite::records::check_pages(&copy)?
+        && let Some(message) = records::check_pages(&copy)?
     {
         let rejection = not_a_database(format!("an index is corrupt: {message}"));
         return Err(rejection.with_hint("run REINDEX in the file's application, then upload it again").into());
     }
+    records::check_indexes(&copy, || token.is_cancelled())?;
     database::create_tables(&copy, DatabaseId::catalogue(), Slot::ZERO, Fingerprint::default())?;
     // This reads every record, and can find corruption that the integrity check does not.
     let size = database::size::measure(&copy)?.total().unsigned_abs();
@@ -160,6 +161,32 @@ fn admit(copy: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
         File::options().write(true).open(copy)?.set_len(padded)?;
     }
     drop(file);
+    check_definitions(copy, kind, &header)?;
+    // Nothing else may walk or change the b-trees before they are known to be trees.
+    if let FileKind::Upload(token) = kind {
+        let check = |connection: &mut _| Ok(metered::run(connection, token.probe(), |it| records::check_pages(it))?);
+        if let Some(finding) = with_connection(copy, kind, check)?.filter(|it| Cause::of(it) == Cause::Structure) {
+            return Err(not_a_database(format!("the database is corrupt: {finding}")).into());
+        }
+    }
+    let converted = latin1::convert_schema(copy)?;
+    if !converted.is_empty() {
+        check_definitions(copy, kind, &header)?;
+    }
+    let mut findings = check(copy, kind)?;
+    findings.notices.extend(
+        converted
+            .iter()
+            .map(|name| format!("the definition of {name} was not valid UTF-8, and has been converted from Latin-1")),
+    );
+    Ok(findings)
+}
+
+/// Checks that the schema is as SQLite writes it, and that an upload's loads within the limits of a schema change.
+fn check_definitions(copy: &Path, kind: FileKind<'_>, header: &[u8; HEADER_BYTES]) -> Result<(), CheckError> {
+    if let FileKind::Upload(token) = kind {
+        as_read(token, || Ok(check_schema_loads(copy, false)?))?;
+    }
     let irregular = with_connection(copy, kind, |connection| {
         database::size::check_schema(0, database::size::measure_schema(connection)?)
             .map_err(|it| Rejection { code: Code::NotADatabase, ..it })?;
@@ -179,14 +206,7 @@ fn admit(copy: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
             .with_hint("SQLite does not write such a schema; dump and reload the file")
             .into());
     }
-    let converted = latin1::convert_schema(copy)?;
-    let mut findings = check(copy, kind)?;
-    findings.notices.extend(
-        converted
-            .iter()
-            .map(|name| format!("the definition of {name} was not valid UTF-8, and has been converted from Latin-1")),
-    );
-    Ok(findings)
+    Ok(())
 }
 
 /// Checks a database file from a backup, which includes d3b's internal tables.
@@ -221,6 +241,9 @@ pub enum CheckError {
     /// The check timed out or its client disconnected.
     #[error("validation of the uploaded file timed out")]
     TimedOut,
+    /// The memory that reads share is in use.
+    #[error("not enough memory to validate the uploaded file")]
+    Overloaded,
     /// This replica could not read the file.
     #[error("cannot read the uploaded file: {0}")]
     Io(#[from] io::Error),
@@ -243,6 +266,8 @@ impl CheckError {
             CheckError::Rejected(rejection) => rejection,
             CheckError::TimedOut => Rejection::new(Code::RequestTimeout, self.to_string())
                 .with_hint("nothing was changed; a file with fewer or smaller indexes validates faster"),
+            CheckError::Overloaded => Rejection::new(Code::Overloaded, self.to_string())
+                .with_hint("nothing was changed; wait for other reads to finish"),
             CheckError::Io(_) | CheckError::Sqlite(_) => Rejection::new(Code::Internal, self.to_string()),
         }
     }
@@ -300,7 +325,22 @@ fn check(path: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
     with_connection(path, kind, |connection| check_content(connection, kind))
 }
 
-/// Opens a file for a check. The schema of an upload must load within the limits of a read.
+/// Runs `check` within the limits of a read.
+fn as_read<T>(token: &CancelToken, check: impl FnOnce() -> Result<T, CheckError>) -> Result<T, CheckError> {
+    let (checked, report) = token.meter().context().run(check);
+    let too_complex = || {
+        not_a_database("the schema is too complex: it needs too much memory or time")
+            .with_hint("simplify its views, triggers, constraints and generated columns")
+    };
+    checked.map_err(|error| match (error, report.allocation_failure) {
+        (_, Some(Failure::Footprint)) => too_complex().into(),
+        (CheckError::Sqlite(error), None) if has_code(&error, ErrorCode::OutOfMemory) => too_complex().into(),
+        (CheckError::Sqlite(_), Some(Failure::Reads)) => CheckError::Overloaded,
+        (error, _) => error,
+    })
+}
+
+/// Opens a file for a check.
 fn with_connection<T>(
     path: &Path,
     kind: FileKind<'_>,
@@ -309,17 +349,7 @@ fn with_connection<T>(
     let mut connection = open_immutable(path)?;
     let checked = if let FileKind::Upload(token) = kind {
         connection.progress_handler(STEPS_PER_CALL, Some(token.probe()))?;
-        let load_and_check = || {
-            d3b_sqlite::connection::check_schema_loads(path, false)?;
-            check(&mut connection)
-        };
-        match token.meter().context().run(load_and_check) {
-            (Err(_), report) if report.allocation_failure == Some(Failure::Footprint) => {
-                let rejection = not_a_database("the schema is too complex: it needs too much memory or time");
-                Err(rejection.with_hint("simplify its views, triggers, constraints and generated columns").into())
-            }
-            (checked, _) => checked,
-        }
+        as_read(token, || check(&mut connection))
     } else {
         check(&mut connection)
     };

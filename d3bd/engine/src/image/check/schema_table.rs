@@ -51,7 +51,7 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "has a name that is not valid UTF-16"
         } else if sql.contains('\0') {
             "has a NUL character in its definition"
-        } else if starts_with(&table, "sqlite_d3b") && !is_hidden(&table) {
+        } else if ["sqlite_d3b", "sqlite_stat_d3b"].iter().any(|it| starts_with(&table, it)) && !is_hidden(&table) {
             "has a name that is reserved for d3b"
         } else if !is_new {
             "is defined twice"

@@ -54,7 +54,7 @@ pub enum Scrubbed {
         /// A digest of the schema and all rows. Of d3b's internal tables, only the media table is included.
         digest: [u8; 16],
     },
-    /// The file structure is corrupt or a row is unreadable. SQL cannot cause that, so another replica may have an
+    /// The file structure is corrupt or a row is unreadable. Another replica may have an
     /// intact copy.
     Corrupt {
         /// The database's last applied slot, if readable.
