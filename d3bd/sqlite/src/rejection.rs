@@ -37,6 +37,15 @@ impl Guard {
     pub fn failure(&self, error: rusqlite::Error) -> OperationError {
         rejection(error, self).map_or_else(OperationError::Failed, OperationError::Rejected)
     }
+
+    /// Like [`Guard::failure`], for d3b's own work on a tenant's schema. Only exceeding a memory limit is a rejection there.
+    pub fn memory_failure(&self, error: rusqlite::Error) -> OperationError {
+        if crate::error::has_code(&error, ErrorCode::OutOfMemory) {
+            self.failure(error)
+        } else {
+            OperationError::Failed(error)
+        }
+    }
 }
 
 /// Returns `None` for a local failure.

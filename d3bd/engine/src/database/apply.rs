@@ -144,7 +144,7 @@ pub(crate) fn execute_batch(
     // The inner error rejects the operation without rolling it back.
     let run = |database: &mut Database| match context::observe(|| run(database, batch, mode, entry.slot)) {
         (Err(OperationError::Rejected(rejection)), report)
-            if batch.autocommit && mode == Mode::Write && statement::keeps_changes(&rejection, &report) =>
+            if batch.autocommit && mode == Mode::Write && statement::keeps_changes(database, &rejection, &report) =>
         {
             Ok(Err(rejection.keeping_changes().into()))
         }
@@ -349,6 +349,15 @@ pub(crate) fn atomically<T>(
     let (result, report) = context.run(|| {
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
         modules::release(&database.connection);
+        let result = result.map_err(|error| match error {
+            // The write limit interrupts the connection. While a module has a blob open, that reaches d3b's own SQL too.
+            OperationError::Failed(error)
+                if has_code(&error, ErrorCode::OperationInterrupted) && d3b_sqlite::limits::excess().is_some() =>
+            {
+                database.guard.failure(error)
+            }
+            error => error,
+        });
         let value = check_schema(database, result)?;
         let added = records::running_total(&database.connection) - total_before;
         Ok((value, check_quota(database, entry, added)?))

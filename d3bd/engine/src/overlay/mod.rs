@@ -23,6 +23,7 @@ use d3b::{
 };
 use d3b_sqlite::client_functions::{self, Calls};
 use d3b_sqlite::context::{self, OperationContext};
+use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::heap::SqliteBaseline;
 use d3b_sqlite::limits::result_bytes_max;
@@ -337,15 +338,20 @@ impl Overlay {
         let meter = self.database.meter(self.limits, None);
         self.slice.begin(Some(time_max));
         let start = SqliteBaseline::now();
-        let (result, report) = OperationContext { meter: Some(&meter), ..context }.run(|| work(&mut self.database));
+        let work = || work(&mut self.database).map_err(|error| self.database.guard.memory_failure(error));
+        let (result, report) = OperationContext { meter: Some(&meter), ..context }.run(work);
         let is_full = self.database.charge(start).is_err() || report.is_overlay_full;
         let is_preempted = self.slice.has_preempted();
         self.slice.begin(None);
-        match d3b_sqlite::checksum::check(self.database.parts().0).and(result) {
+        match d3b_sqlite::checksum::check(self.database.parts().0).map_err(OperationError::Failed).and(result) {
             _ if is_full => Err(too_large()),
             _ if is_preempted => Err(timed_out()),
             Ok(value) => Ok(value),
-            Err(error) => Err(self.fail(&error)),
+            Err(OperationError::Failed(error)) => Err(self.fail(&error)),
+            Err(OperationError::Rejected(rejection)) => {
+                self.database.is_reusable = false;
+                Err(rejection)
+            }
         }
     }
 

@@ -307,6 +307,7 @@ impl Job {
         let blob = queued.operation().blob().filter(|_| runs && queued.operation().needs_blob_to_apply());
         let file = blob.map(|blob| script::open(blob, blobs)).transpose()?;
         database.begin()?;
+        database.guard.begin_operation();
         database.is_reapplying = entry.slot <= self.possibly_applied || queued.effect.is_some();
         self.slice.limit_cpu(runs.then(|| cpu_max(entry.limits, blob)));
         // VACUUM commits automatically, so it cannot be abandoned.
@@ -508,6 +509,12 @@ fn catch_failures<T>(
     match result {
         Ok(Err(error)) if error.kind() == FailureKind::Corruption && report.has_failed_read => {
             Err(local(ffi::SQLITE_IOERR_READ, "I/O error while reading a page"))
+        }
+        // No free space would help d3b's own SQL, so the entry must not wait for it.
+        Ok(Err(ApplyError::Database(DatabaseError::Failed(error))))
+            if d3b_sqlite::error::is_full(&error) && report.is_temporary_full && !report.is_disk_full =>
+        {
+            Err(ApplyError::Internal("an internal statement needs too large a temporary file".to_owned()))
         }
         Ok(result) => result,
         Err(_) if report.allocation_failure == Some(limits::Failure::System) => {

@@ -241,6 +241,7 @@ impl Guard {
     /// Resets the step count for a new operation.
     pub fn begin_operation(&self) {
         self.calls.store(0, Ordering::Relaxed);
+        drop(self.take_denial());
     }
 
     /// Number of progress handler calls while the operation's statements were running.

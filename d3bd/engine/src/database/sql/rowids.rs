@@ -6,7 +6,7 @@
 //! Each statement of an interactive transaction records how its rowids were chosen ([`RowidRule`]), and the replay at
 //! commit follows that record. Reservations only prevent conflicts: a pinned rowid that is in use fails the commit.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -60,7 +60,7 @@ fn highest_rowid(database: &Database, table: &str) -> rusqlite::Result<Option<i6
     let Some(alias) = alias(database, "main", table)? else {
         return Ok(None);
     };
-    let sql = format!("SELECT coalesce(max({alias}), 0) FROM main.{}", quoted_name(table));
+    let sql = format!("SELECT coalesce(max({alias}), 0) FROM main.{} NOT INDEXED", quoted_name(table));
     let highest: i64 = database.connection.query_row(&sql, [], |row| row.get(0))?;
     if !exists(database, "sqlite_sequence")? {
         return Ok(Some(highest));
@@ -86,13 +86,14 @@ fn exists(database: &Database, table: &str) -> rusqlite::Result<bool> {
 
 /// Removes the reservations of tables that no longer exist.
 pub(crate) fn prune(database: &mut Database) -> rusqlite::Result<()> {
-    let before = Arc::clone(&database.reservations);
-    for table in before.keys() {
-        if !exists(database, table)? {
-            Arc::make_mut(&mut database.reservations).remove(table);
-        }
+    let before = database.reservations.len();
+    if before == 0 {
+        return Ok(());
     }
-    if before.len() == database.reservations.len() { Ok(()) } else { store(database) }
+    let sql = "/*d3b*/SELECT name FROM main.sqlite_schema WHERE type = 'table' AND rootpage > 0";
+    let tables = BTreeSet::from_iter(database.list(sql, [], |row| Ok(row.get_ref(0)?.as_bytes()?.to_vec()))?);
+    Arc::make_mut(&mut database.reservations).retain(|table, _| tables.contains(table.as_bytes()));
+    if before == database.reservations.len() { Ok(()) } else { store(database) }
 }
 
 fn store(database: &Database) -> rusqlite::Result<()> {

@@ -56,7 +56,8 @@ pub(crate) fn run(
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
         database.charge(PREPARE_STEPS * database.unordered_indexes.len() as u64)?;
-        d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes)?;
+        limits::apart(|| d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes))
+            .map_err(|error| database.guard.memory_failure(error))?;
         database.guard.set(mode);
         let result = step(database, statement, is_data, budget, &mut report);
         database.guard.running.set(false);
@@ -150,9 +151,9 @@ fn may_overdraw(info: &StatementInfo, report: &Report) -> bool {
 }
 
 /// Whether a statement that [`run`] has rejected keeps the changes that it made before the error.
-pub(crate) fn keeps_changes(rejection: &Rejection, report: &Report) -> bool {
-    // d3b's own checks have no SQLite code, and always undo the statement.
-    report.is_kept && rejection.code == Code::Constraint && rejection.sqlite_code.is_some()
+pub(crate) fn keeps_changes(database: &Database, rejection: &Rejection, report: &Report) -> bool {
+    // d3b's own checks have no SQLite code, and always undo the statement. The report may be that of a module's statement.
+    report.is_kept && rejection.code == Code::Constraint && rejection.sqlite_code.is_some() && !database.has_ended()
 }
 
 /// Makes other connections load the new statistics. They read them only together with the schema, and a client cannot
@@ -163,14 +164,16 @@ pub(crate) fn publish_statistics(database: &mut Database) -> Result<(), Operatio
 
 /// Applies `PRAGMA schema_version = N`, which SQLite ignores on a defensive connection. The version never decreases: a
 /// pooled connection that has seen the number before would keep its old schema.
-fn raise_schema_version(database: &Database, info: &StatementInfo) -> Result<(), OperationError> {
+fn raise_schema_version(database: &mut Database, info: &StatementInfo) -> Result<(), OperationError> {
     let value = info.pragma().filter(|pragma| pragma.name == "schema_version").and_then(|pragma| pragma.value.as_ref());
     let Some(version) = value.and_then(|value| value.parse::<i32>().ok()) else { return Ok(()) };
     let is_higher = (0..version).contains(&database.schema_version()?);
     if is_higher { set_schema_version(database, version) } else { Ok(()) }
 }
 
-fn set_schema_version(database: &Database, version: i32) -> Result<(), OperationError> {
+fn set_schema_version(database: &mut Database, version: i32) -> Result<(), OperationError> {
+    // A module may hold a blob handle, which keeps SQLite from reloading the schema.
+    database.flush_virtual_tables().map_err(|error| database.guard.failure(error))?;
     create_reserved(database.connection(), &format!("PRAGMA schema_version={version}"))
         .map_err(|error| database.guard.failure(error))
 }

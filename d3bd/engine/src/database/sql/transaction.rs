@@ -185,7 +185,8 @@ fn run_unprotected(database: &mut Database, step: &TransactionStep) -> rusqlite:
         context::observe(|| statement::run(database, &step.statement, Mode::Write, &mut result_bytes_max()));
     let outcome = split_error(result)?;
     let outcome = client_functions::check_complete(outcome.as_ref().err()).and(outcome);
-    let outcome = outcome.map_err(|it| if statement::keeps_changes(&it, &report) { it.keeping_changes() } else { it });
+    let outcome =
+        outcome.map_err(|it| if statement::keeps_changes(database, &it, &report) { it.keeping_changes() } else { it });
     Ok((outcome, report))
 }
 
