@@ -6,7 +6,6 @@ use d3b::sql::Sql;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
-use d3b_sqlite::heap::Retained;
 use d3b_sqlite::prepare::{Admission, describe};
 use d3b_sqlite::{checksum, limits, missing};
 use rusqlite::limits::Limit;
@@ -42,7 +41,6 @@ pub struct ReadConnection {
     pub scratch_tables: HashMap<String, (Connection, Guard)>,
     /// A [`ReadConnection::data_version`], and the database's [`ReadConnection::slots`] at that version.
     seen: Option<(u32, (Slot, Slot))>,
-    pub(super) retained: Retained,
 }
 
 impl InternalSql for ReadConnection {
@@ -60,8 +58,8 @@ impl ReadConnection {
         missing::add_collations(&connection)?;
         filter_functions::register(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-        let (admission, quick, scratch_tables, retained) = Default::default();
-        Ok(ReadConnection { id, connection, guard, admission, quick, scratch_tables, seen: None, retained })
+        let (admission, quick, scratch_tables) = Default::default();
+        Ok(ReadConnection { id, connection, guard, admission, quick, scratch_tables, seen: None })
     }
 
     /// Returns the underlying connection, with internal permissions.

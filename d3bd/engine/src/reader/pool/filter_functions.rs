@@ -125,9 +125,10 @@ fn glob(pattern: &str, escape: &str) -> Result<String> {
 fn contains(array: &str, wanted: &str) -> Result<Option<bool>> {
     let elements: Option<Vec<Json>> =
         serde_json::from_str(array).map_err(|_| failure("the argument of ANY is not a JSON array"))?;
+    let wanted_number = wanted.parse::<serde_json::Number>().ok();
     let is_wanted = |element: &Json| match element {
         Json::String(text) => text == wanted,
-        Json::Number(number) => wanted.parse::<serde_json::Number>().is_ok_and(|wanted| wanted == *number),
+        Json::Number(number) => wanted_number.as_ref() == Some(number),
         Json::Bool(flag) => wanted.parse() == Ok(*flag),
         _ => false,
     };

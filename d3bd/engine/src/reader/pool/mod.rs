@@ -78,6 +78,7 @@ pub enum Fence {
 struct Idle {
     since: Instant,
     connection: ReadConnection,
+    retained: Retained,
 }
 
 impl Pool {
@@ -185,22 +186,17 @@ impl Pool {
     fn close_all(&self, mut state: MutexGuard<'_, PoolState>, id: DatabaseId) {
         state.epoch += 1;
         let idle = state.idle.remove(&id).unwrap_or_default();
-        self.close(state, idle);
         // A read may be waiting for this database.
         self.freed.notify_all();
+        self.close(state, idle);
     }
 
-    /// Closes connections that have left the pool, after unlocking it.
+    /// Closes connections that have left the pool, after unlocking it. No read waits while one is idle.
     fn close(&self, mut state: MutexGuard<'_, PoolState>, idle: Vec<Idle>) {
         state.open -= idle.len();
         debug_assert!(state.idle.values().map(Vec::len).sum::<usize>() <= state.open, "idle connections count as open");
         drop(state);
-        if idle.len() > 1 {
-            self.freed.notify_all()
-        } else {
-            self.freed.notify_one()
-        }
-        self.closer.close(idle, |idle| idle.connection.retained.bytes());
+        self.closer.close(idle, |idle| idle.retained.bytes());
     }
 
     /// Closes expired idle connections. Reads also do this when they return their connection.
@@ -226,7 +222,7 @@ impl Pool {
                 return Err(fenced_rejection(reason));
             }
             if let Some(idle) = state.idle.get_mut(&id).and_then(Vec::pop) {
-                return Ok(Lease::new(self, Some(idle.connection), state.epoch));
+                return Ok(Lease::new(self, Some(idle), state.epoch));
             }
             if state.open < self.connections_max {
                 state.open += 1;
@@ -254,7 +250,7 @@ impl Pool {
     /// # Errors
     ///
     /// Fails if the database was dropped, is corrupt or cannot be opened.
-    fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
+    pub(crate) fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
         if !self.watermarks.path(id).exists() {
             if self.watermarks.is_lost(id) {
                 return Err(fenced_rejection(database::FILE_MISSING));
@@ -264,19 +260,6 @@ impl Pool {
         Ok(ReadConnection::open(&self.watermarks, id)?)
     }
 
-    /// Replaces a leased connection with a new one.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`Pool::open`].
-    pub(crate) fn reopen(&self, connection: &mut ReadConnection) -> Result<(), Rejection> {
-        // The lease subtracts what closing the old one frees.
-        let retained = connection.retained;
-        *connection = self.open(connection.id)?;
-        connection.retained = retained;
-        Ok(())
-    }
-
     /// Takes an idle connection, if there is one. Does not block.
     pub(crate) fn take_idle(&self, id: DatabaseId) -> Option<Lease<'_>> {
         let mut state = self.lock();
@@ -284,7 +267,7 @@ impl Pool {
             return None;
         }
         let idle = state.idle.get_mut(&id).and_then(Vec::pop)?;
-        Some(Lease::new(self, Some(idle.connection), state.epoch))
+        Some(Lease::new(self, Some(idle), state.epoch))
     }
 }
 
@@ -312,12 +295,15 @@ pub(crate) struct Lease<'p> {
     connection: Option<ReadConnection>,
     /// [`PoolState::epoch`] at the start of the lease.
     epoch: u64,
+    /// The connection's memory at `start`.
+    retained: Retained,
     start: SqliteBaseline,
 }
 
 impl Lease<'_> {
-    fn new(pool: &Pool, connection: Option<ReadConnection>, epoch: u64) -> Lease<'_> {
-        Lease { pool, connection, epoch, start: SqliteBaseline::now() }
+    fn new(pool: &Pool, idle: Option<Idle>, epoch: u64) -> Lease<'_> {
+        let retained = idle.as_ref().map_or_else(Retained::default, |idle| idle.retained);
+        Lease { pool, connection: idle.map(|idle| idle.connection), epoch, retained, start: SqliteBaseline::now() }
     }
 
     pub fn connection(&mut self) -> &mut ReadConnection {
@@ -326,9 +312,9 @@ impl Lease<'_> {
 
     /// Returns the connection to the pool, unless it retains much memory.
     pub fn release(mut self) {
-        let start = self.start;
-        self.connection().retained.update(start);
-        let Some(connection) = self.connection.take_if(|it| it.retained.bytes() <= Retained::IDLE_BYTES_MAX) else {
+        let mut retained = self.retained;
+        retained.update(self.start);
+        let Some(connection) = self.connection.take_if(|_| retained.bytes() <= Retained::IDLE_BYTES_MAX) else {
             return;
         };
         let now = Instant::now();
@@ -340,7 +326,8 @@ impl Lease<'_> {
         }
         let is_outdated = state.epoch != self.epoch || state.fenced.contains_key(&connection.id);
         let list = if is_outdated { &mut unwanted } else { state.idle.entry(connection.id).or_default() };
-        list.push(Idle { since: now, connection });
+        list.push(Idle { since: now, connection, retained });
+        self.pool.freed.notify_one();
         self.pool.close(state, unwanted);
         // Its place in the pool is accounted for.
         std::mem::forget(self);

@@ -104,7 +104,7 @@ impl Queries {
         let (id, named) = self.catalogue.existing_origin(db)?;
         self.pool.read(id, token.deadline(), |connection| {
             if statements.iter().any(|statement| run::lists_registrations(&statement.sql)) {
-                self.pool.reopen(connection)?;
+                *connection = self.pool.open(id)?;
             }
             let timer = CpuTimer::start(true);
             let result = connection.run_cancellable(token, |connection| connection.named_snapshot(named, run));
