@@ -726,7 +726,7 @@ pub(crate) fn live_ids_after(
     catalogue.list(sql, params![cursor(after), limit], |row| parse(row, 0))
 }
 
-/// The slot of the last change to the catalogue.
+/// The slot of the last change to the catalogue. [`Database::state`] misses the changes of other connections.
 pub(crate) fn last_change(catalogue: &Database) -> rusqlite::Result<Slot> {
     catalogue.value("/*d3b*/SELECT slot FROM sqlite_d3b_state", []).map(Slot)
 }

@@ -29,10 +29,12 @@ pub(super) fn record(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName) 
     insert(catalogue, db, entry.slot, entry.time_ms)
 }
 
-/// Deletes the releases that precede every signing key.
+/// Deletes releases that precede every signing key. All databases wait, so only the oldest are deleted. The rest are harmless.
 pub(super) fn prune(catalogue: &Database) -> rusqlite::Result<()> {
     let oldest_ms = oldest_key_ms(catalogue)?.unwrap_or(i64::MAX);
-    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_released WHERE time_ms < ?")?.execute([oldest_ms]).map(drop)
+    let sql = "/*d3b*/DELETE FROM sqlite_d3b_released WHERE (name, slot) IN \
+               (SELECT name, slot FROM sqlite_d3b_released WHERE time_ms < ? ORDER BY time_ms, name, slot LIMIT 10000)";
+    catalogue.own(sql)?.execute([oldest_ms]).map(drop)
 }
 
 /// Copies the releases of a backup's catalogue.

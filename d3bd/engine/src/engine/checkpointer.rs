@@ -257,7 +257,7 @@ impl Checkpointer {
     }
 
     /// Deletes the files of a database that no longer exists. Returns false if that must be retried later.
-    fn remove_files(&mut self, scheduler: &mut Scheduler, id: DatabaseId) -> bool {
+    pub(super) fn remove_files(&mut self, scheduler: &mut Scheduler, id: DatabaseId) -> bool {
         // A job may be closing it.
         if scheduler.record(id).is_some_and(DatabaseRecord::is_running) {
             return false;

@@ -22,17 +22,17 @@ const MEDIA_DATABASES: u32 = 64;
 /// except for those that it inherits from a scanned one.
 #[derive(Debug, Default)]
 pub struct MediaScan {
-    start: Option<Start>,
-    /// The last database that a paused scan has read.
-    after: Option<DatabaseId>,
+    paused: Option<Pass>,
     /// Whether the scan has skipped an unreadable database.
     pub is_incomplete: bool,
 }
 
-/// Identifies the databases that existed when a scan started.
+/// One pass over the databases that existed at its start.
 #[derive(Debug)]
-struct Start {
-    /// The last change to the catalogue.
+struct Pass {
+    /// The last database that it has read.
+    after: Option<DatabaseId>,
+    /// The last change to the catalogue before the start.
     slot: Slot,
     /// The databases without a file yet. Their media files are those of their predecessor, or those named by their entry.
     unbuilt: BTreeSet<DatabaseId>,
@@ -59,22 +59,22 @@ impl MediaScan {
         visit: &mut dyn FnMut(BlobReference),
     ) -> Result<bool, Fatal> {
         assert!(!engine.scheduler.load().is_changing_catalogue, "a media scan must not run during a catalogue change");
-        let start = match self.start.take() {
-            Some(start) => start,
+        let mut pass = match self.paused.take() {
+            Some(pass) => pass,
             None => self.begin(engine, visit)?,
         };
         loop {
-            let ids = self.candidates(engine).map_err(failed(engine.queued()))?;
+            let ids = pass.candidates(engine).map_err(failed(engine.queued()))?;
             if ids.is_empty() {
                 return Ok(true);
             }
             for id in ids {
-                if start.must_open(engine, id).map_err(failed(engine.queued()))? {
+                if pass.must_open(engine, id).map_err(failed(engine.queued()))? {
                     self.visit(engine, id, visit)?;
                 }
-                self.after = Some(id);
+                pass.after = Some(id);
                 if enough() {
-                    self.start = Some(start);
+                    self.paused = Some(pass);
                     return Ok(false);
                 }
             }
@@ -82,33 +82,18 @@ impl MediaScan {
     }
 
     /// Visits the files of parked entries, and the databases that are being replaced.
-    fn begin(&mut self, engine: &Engine, visit: &mut dyn FnMut(BlobReference)) -> Result<Start, Fatal> {
-        self.after = None;
+    fn begin(&mut self, engine: &Engine, visit: &mut dyn FnMut(BlobReference)) -> Result<Pass, Fatal> {
         let Router { catalogue, handovers, .. } = &engine.router;
-        let start = Start {
+        let pass = Pass {
+            after: None,
             slot: catalogue::last_change(catalogue).map_err(failed(engine.queued()))?,
             unbuilt: handovers.creating().filter(|id| !engine.readers.watermarks.path(*id).exists()).collect(),
             _pin: Arc::clone(&engine.checkpointer.pin),
         };
         engine.parked_blobs()?.into_iter().for_each(&mut *visit);
-        let mut predecessors = handovers.predecessors().filter(|id| !start.unbuilt.contains(id));
+        let mut predecessors = handovers.predecessors().filter(|id| !pass.unbuilt.contains(id));
         predecessors.try_for_each(|id| self.visit(engine, id, visit))?;
-        Ok(start)
-    }
-
-    /// The next databases to consider, in ID order.
-    fn candidates(&self, engine: &Engine) -> rusqlite::Result<Vec<DatabaseId>> {
-        let after = self.after;
-        let catalogue = &engine.router.catalogue;
-        let unstored = engine
-            .readers
-            .watermarks
-            .unsaved_with_media()
-            .into_iter()
-            .chain(engine.scheduler.corrupt().keys().copied());
-        let mut ids: BTreeSet<_> = unstored.filter(|id| Some(*id) > after).collect();
-        ids.extend(catalogue::with_media_after(catalogue, after, MEDIA_DATABASES)?);
-        Ok(ids.into_iter().take(MEDIA_DATABASES as usize).collect())
+        Ok(pass)
     }
 
     fn visit(&mut self, engine: &Engine, id: DatabaseId, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {
@@ -140,7 +125,22 @@ impl MediaScan {
     }
 }
 
-impl Start {
+impl Pass {
+    /// The next databases to consider, in ID order.
+    fn candidates(&self, engine: &Engine) -> rusqlite::Result<Vec<DatabaseId>> {
+        let after = self.after;
+        let catalogue = &engine.router.catalogue;
+        let unstored = engine
+            .readers
+            .watermarks
+            .unsaved_with_media()
+            .into_iter()
+            .chain(engine.scheduler.corrupt().keys().copied());
+        let mut ids: BTreeSet<_> = unstored.filter(|id| Some(*id) > after).collect();
+        ids.extend(catalogue::with_media_after(catalogue, after, MEDIA_DATABASES)?);
+        Ok(ids.into_iter().take(MEDIA_DATABASES as usize).collect())
+    }
+
     fn must_open(&self, engine: &Engine, id: DatabaseId) -> rusqlite::Result<bool> {
         // The watermark of a fenced database does not cover its rejected entries.
         let may_have_media = engine.scheduler.corrupt().contains_key(&id)

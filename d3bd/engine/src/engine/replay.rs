@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use d3b::entry::{Applied, ChosenEntry, RecordedState};
-use d3b::{BlobReference, DatabaseId, Slot};
+use d3b::{BlobReference, DatabaseId, DatabaseName, Slot};
 
 use super::Engine;
 use crate::error::{DatabaseError, Fatal};
 use crate::schedule::ReplayScope;
-use crate::{Blobs, Options};
+use crate::{Blobs, Options, catalogue};
 
 /// Why a replay or a local repair failed.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +51,8 @@ pub struct Replay {
     pub mismatches: BTreeMap<DatabaseId, Slot>,
     /// The entries that have stopped their database because the backup does not have their file.
     pub missing_files: BTreeMap<Slot, BlobReference>,
+    /// The dropped and replaced databases that still have files.
+    ended: Vec<(DatabaseId, DatabaseName)>,
 }
 
 impl Replay {
@@ -63,7 +65,7 @@ impl Replay {
         let options = Options { is_replay: true, open_entries_max: 0, defers_on: None, ..options };
         let mut engine = Engine::open(directory, options)?;
         engine.scheduler.scope = scope;
-        Ok(Replay { engine, mismatches: BTreeMap::new(), missing_files: BTreeMap::new() })
+        Ok(Replay { engine, mismatches: BTreeMap::new(), missing_files: BTreeMap::new(), ended: Vec::new() })
     }
 
     /// Applies and commits the next entries, which must be in slot order. Writes outside the scope may be omitted. `recorded` returns
@@ -74,6 +76,33 @@ impl Replay {
     /// Fails if an entry cannot be applied. A mismatch is not an error, and neither is a corrupt database. In a backup, a
     /// failing entry or a missing file only stops its own database, see [`Replay::finish`].
     pub fn apply(
+        &mut self,
+        entries: &[ChosenEntry<'_>],
+        recorded: impl Fn(Slot) -> Option<RecordedState>,
+        blobs: &dyn Blobs,
+    ) -> Result<(), ReplayError> {
+        // The files of dropped databases are deleted at once, because a short log can create any number of large ones.
+        let may_drop = |entry: &ChosenEntry<'_>| entry.command.is_some_and(|it| d3b::command::target(it).is_none());
+        for end in (1..entries.len()).filter(|end| may_drop(&entries[end - 1])).chain([entries.len()]) {
+            let before = self.engine.queued();
+            self.run_until_idle(&entries[..end], &recorded, blobs)?;
+            if self.is_backup() {
+                self.delete_ended(before)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the databases that have ended after `slot`, and earlier ones that no successor needs any more.
+    fn delete_ended(&mut self, slot: Slot) -> Result<(), Fatal> {
+        let Engine { router, scheduler, checkpointer, .. } = &mut self.engine;
+        let ended = catalogue::ended_between(&router.catalogue, slot, scheduler.queued).map_err(super::failed(slot))?;
+        self.ended.extend(ended.into_iter().map(|(database, _)| database));
+        self.ended.retain(|(id, name)| router.handovers.concern(name) || !checkpointer.remove_files(scheduler, *id));
+        Ok(())
+    }
+
+    fn run_until_idle(
         &mut self,
         entries: &[ChosenEntry<'_>],
         recorded: impl Fn(Slot) -> Option<RecordedState>,

@@ -2,6 +2,7 @@
 //! that name's idempotency keys.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 
 use d3b::entry::Applied;
 use d3b::{
@@ -155,6 +156,10 @@ impl Handovers {
                 continue;
             };
             if let TaskStage::Blocked = task.stage {
+                // Each job of a chain of replacements may be short, but nothing should wait for all of them.
+                if let Some(record) = scheduler.record(handover.queue).filter(|_| needs.contains_key(&handover.queue)) {
+                    record.is_slow.store(true, Ordering::Relaxed);
+                }
                 handover.start(need, scheduler);
             } else if !scheduler.load().is_changing_catalogue {
                 handover.store_keys(catalogue, scheduler)?;

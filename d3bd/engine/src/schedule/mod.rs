@@ -601,19 +601,20 @@ impl Scheduler {
     /// block the others. When they are full, repairs are abandoned.
     pub(crate) fn has_capacity(&mut self) -> bool {
         if self.bytes >= QUEUED_BYTES_MAX {
-            // Writes only pile up for a database that other replicas still serve, so a repair can replace them.
-            let is_large = |id: &DatabaseId| self.record(*id).is_some_and(|it| it.bytes >= QUEUED_BYTES_MAX / 2);
-            for id in self.failures.out_of_service().filter(is_large).collect::<Vec<_>>() {
+            // Writes only pile up for a database that other replicas still serve, so a repair can replace them. A replay
+            // cannot wait for any of them.
+            let bytes_min = if self.options.is_replay { 0 } else { QUEUED_BYTES_MAX / 2 };
+            let sizes = self.failures.out_of_service().filter_map(|id| Some((self.record(id)?.bytes, id)));
+            let mut large: BTreeSet<_> = sizes.filter(|(bytes, _)| *bytes >= bytes_min).collect();
+            while self.bytes >= QUEUED_BYTES_MAX
+                && let Some((_, id)) = large.pop_last()
+            {
                 self.fence(id, "too many writes arrived while it was out of service".to_owned().into());
             }
             self.fenced.clone().into_keys().for_each(|id| self.end_repair(id));
         }
-        let is_slow = |id| self.record(id).is_some_and(DatabaseRecord::is_long_running);
-        let busy =
-            self.running.iter().map(|(id, _)| id).chain(self.failures.by_database.keys()).chain(self.fenced.keys());
-        let busy = busy.chain(self.without_file.keys());
         self.bytes < CROWDED_BYTES
-            || self.bytes < QUEUED_BYTES_MAX && busy.copied().chain([DatabaseId::catalogue()]).any(is_slow)
+            || self.bytes < QUEUED_BYTES_MAX && self.uncommitted.values().any(|id| self.records[id].is_long_running())
     }
 
     /// The queued bytes of databases that are out of service because of this machine. Their writes come through other replicas,

@@ -267,6 +267,24 @@ fn replay_distrusts_a_database_that_only_it_has_replaced() {
 }
 
 #[test]
+fn replay_deletes_dropped_and_replaced_databases() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let mut ids = vec![lab.id("other")];
+    for _ in 0..3 {
+        ids.push(lab.id("shop"));
+        lab.one(upload("shop", None, InsertMode::Replace));
+    }
+    lab.one(delete("other"));
+    let current = lab.id("shop");
+    let entries: Vec<_> = lab.log.iter().map(|entry| entry.borrow()).collect();
+    let directory = directory_in_memory();
+    let mut replay = crate::Replay::open(directory.path(), crate::ReplayScope::All, Options::default()).unwrap();
+    replay.apply(&entries, |_| None, &lab.files).unwrap();
+    let exists = |id| crate::database::path(directory.path(), id).exists();
+    assert!(exists(current) && !ids.into_iter().any(exists));
+}
+
+#[test]
 fn replay_continues_without_a_database_that_has_io_errors() {
     let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
     let vacuum = lab.one(sql("shop", &["VACUUM"])).slot;

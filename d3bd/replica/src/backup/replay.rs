@@ -226,7 +226,7 @@ fn collect(
     time_ms: u64,
 ) -> Result<RestoredFiles, ApiError> {
     let Unpacked { header, store, .. } = unpacked;
-    let Replay { mut engine, mismatches, missing_files } = replay;
+    let Replay { mut engine, mismatches, missing_files, .. } = replay;
     let mismatch = |id: DatabaseId| {
         let slot = *mismatches.get(&id)?;
         Some(missing_files.get(&slot).map_or(ReplayError::Mismatch(slot), |file| ReplayError::MissingFile(slot, *file)))
