@@ -15,7 +15,7 @@ use d3b_engine::{Engine, Fatal, MediaScan};
 use d3b_paxos::types::Record;
 
 use super::ApplierParts;
-use super::missing_files::{PART, PART_PAUSE, SWEEP_PAUSE};
+use super::missing_files::{PART, PART_PAUSE, pause_after_scan};
 use crate::error::{Failure, with_causes};
 use crate::storage::blobs::Census;
 use crate::storage::entry_blobs::blobs_of;
@@ -42,7 +42,7 @@ impl Sweeps {
     }
 
     fn pause_after(&mut self, took: Duration) {
-        self.sweep_after = self.sweep_after.max(Instant::now() + SWEEP_INTERVAL.min(took * SWEEP_PAUSE));
+        self.sweep_after = self.sweep_after.max(Instant::now() + pause_after_scan(took));
     }
 }
 

@@ -13,14 +13,17 @@ use d3b_engine::{Fatal, MediaScan};
 use super::ApplierParts;
 use crate::error::with_causes;
 
-/// The pause after a scan or a garbage collection sweep, as a multiple of its duration.
-pub(crate) const SWEEP_PAUSE: u32 = 20;
 /// Time slice of a scan, during which no entries are applied. The current database is always finished.
 pub(crate) const PART: Duration = Duration::from_millis(10);
 /// The pause after a time slice, as a multiple of its duration.
 pub(crate) const PART_PAUSE: u32 = 9;
 /// Maximum delay before rescanning for files that are still missing. Slow scans extend it.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// The least pause after a scan or a garbage collection sweep that has taken this long.
+pub(super) fn pause_after_scan(took: Duration) -> Duration {
+    (20 * took).min(Duration::from_secs(600))
+}
 
 /// Tracks the number of missing files and schedules scans.
 #[derive(Debug)]
@@ -109,7 +112,7 @@ impl MissingFiles {
             && let Err(error) = self.advance_scan(parts, has_role)
         {
             tracing::warn!(error = with_causes(&error), "scan for missing media files failed; will retry");
-            let retry_at = Instant::now() + PAUSE_MAX.max(took * SWEEP_PAUSE);
+            let retry_at = Instant::now() + PAUSE_MAX.max(pause_after_scan(took));
             self.next_scan = (retry_at, retry_at);
         }
         debug_assert!(self.needs_scan || !self.is_scanning(), "the count is unknown until a scan has finished");
@@ -152,7 +155,7 @@ impl MissingFiles {
             self.scan = Some(Scan { pause, ..scan });
             return Ok(());
         }
-        let least = scan.took * SWEEP_PAUSE;
+        let least = pause_after_scan(scan.took);
         let no_progress = scan.missing > 0 && self.found == Some(scan.missing);
         let pause = if no_progress {
             self.backoff.next_delay().max(least)

@@ -266,6 +266,7 @@ impl Term {
             let TermState { shipped, skipped: skipped_now, .. } = *self.state();
             let shipped = shipped.expect("the shipper has resumed");
             skipped.set(skipped_now);
+            has_base.set(false);
             let done = retention_task.round(&self.repository, &*self, shipped);
             has_base.set(done.is_ok() && retention_task.base.is_some());
             let mut state = self.state();

@@ -1,7 +1,9 @@
 //! Runs the steps of a background task, with backoff, status and logging.
 
+use std::any::Any;
 use std::borrow::Cow;
 use std::collections::HashSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -9,6 +11,7 @@ use std::{fmt, io};
 
 use d3b::ApiError;
 use d3b::backoff::Backoff;
+use futures_util::FutureExt as _;
 
 use crate::tasks::process::Stop;
 
@@ -66,11 +69,18 @@ impl fmt::Display for StepFailure {
     }
 }
 
+/// The panic hook has logged the message.
+fn panicked(_: Box<dyn Any + Send>) -> Step {
+    let hint = Some("this is a bug; report it with the replica's log".to_owned());
+    Err(StepFailure { hint, .."the background task has panicked".to_owned().into() })
+}
+
 type StatusCallback = Box<dyn FnMut(Option<&StepFailure>) + Send>;
 
 /// A background task: a step that is repeated until it returns [`Next::Done`] or the task is stopped.
 ///
-/// Once steps have kept failing for a while, each distinct failure is logged once as a warning. So is the recovery.
+/// Once steps have kept failing for a while, each distinct failure is logged once as a warning. So is the recovery. A panic
+/// is a failure like any other.
 #[must_use]
 pub struct Worker {
     name: Cow<'static, str>,
@@ -121,7 +131,9 @@ impl Worker {
     /// `step` should be an `async move` closure that holds no references, not even static ones. Otherwise the compiler
     /// reports that the implementation of `Send` is "not general enough".
     pub async fn run(mut self, mut step: impl AsyncFnMut() -> Step) {
-        while let Some(pause) = self.pause_after(step().await, Instant::now()) {
+        while let Some(pause) =
+            self.pause_after(AssertUnwindSafe(step()).catch_unwind().await.unwrap_or_else(panicked), Instant::now())
+        {
             if pause.is_zero() {
                 // Even a zero sleep would wait for the next timer tick.
                 tokio::task::coop::consume_budget().await;
@@ -144,6 +156,7 @@ impl Worker {
 
     /// Runs blocking steps on this thread. `sleep` may return early, and stops the worker by returning false.
     pub(crate) fn run_blocking(mut self, mut step: impl FnMut() -> Step, mut sleep: impl FnMut(Duration) -> bool) {
+        let mut step = || catch_unwind(AssertUnwindSafe(&mut step)).unwrap_or_else(panicked);
         while self.pause_after(step(), Instant::now()).is_some_and(&mut sleep) {}
     }
 
@@ -216,6 +229,22 @@ mod tests {
         let mut steps = [failure("a"), Ok(Next::After(Duration::ZERO))].into_iter();
         worker.run(async move || steps.next().unwrap_or(Ok(Next::Done))).await;
         assert_eq!(Vec::from_iter(statuses), [Some("a".to_owned()), None]);
+    }
+
+    #[tokio::test]
+    async fn panic_is_reported_and_the_step_is_repeated() {
+        let (sender, statuses) = channel();
+        let worker = || {
+            let sender = sender.clone();
+            let worker = Worker::new("test").backoff(Duration::ZERO, Duration::ZERO);
+            worker.on_status(move |failure| sender.send(failure.is_some()).unwrap())
+        };
+        let steps = [None, Some(Next::After(Duration::ZERO)), Some(Next::Done)];
+        let mut blocking = steps.into_iter();
+        worker().run_blocking(|| Ok(blocking.next().flatten().unwrap()), |_| true);
+        let mut awaited = steps.into_iter();
+        worker().run(async move || Ok(awaited.next().flatten().unwrap())).await;
+        assert_eq!(Vec::from_iter(statuses.try_iter()), [true, false, true, false]);
     }
 
     #[test]
