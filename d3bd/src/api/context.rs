@@ -208,9 +208,13 @@ impl RequestContext {
     }
 
     /// Builds the JSON response to a read of `db`, with this replica's newest position in `D3b-Slot`.
-    pub(crate) async fn read_response(&self, db: &DatabaseName, body: impl serde::Serialize) -> Response {
+    pub(crate) async fn read_response(
+        &self,
+        db: &DatabaseName,
+        body: impl serde::Serialize + Send + 'static,
+    ) -> Response {
         let slot = self.newest_slot();
-        with_position(json(&body), self.history(db).await, slot)
+        with_position(large_json(body).await, self.history(db).await, slot)
     }
 
     /// Returns a header's value as a string.
@@ -325,6 +329,11 @@ pub(crate) fn respond(content_type: &'static str, body: impl Into<Bytes>) -> Res
 /// Builds a `200 OK` response with a JSON body.
 pub(crate) fn json(body: &impl serde::Serialize) -> Response {
     respond("application/json", json_line(body))
+}
+
+/// Like [`json`], for a body whose size a tenant chooses. It is not serialized on an async thread.
+pub(crate) async fn large_json(body: impl serde::Serialize + Send + 'static) -> Response {
+    d3b_replica::blocking(move || json(&body)).await.unwrap_or_else(|lost| crate::server::error::response(lost.into()))
 }
 
 pub(crate) fn with_status(mut response: Response, status: StatusCode) -> Response {

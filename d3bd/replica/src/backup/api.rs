@@ -125,6 +125,8 @@ impl Backups {
             if skipped.is_some() {
                 break;
             }
+            // The applier's queue is short, and repairs and snapshots need it too.
+            let _permit = acquire_permit(&self.stores, None).await?;
             within(Instant::now() + CHECKPOINT_TIMEOUT, self.applier.ask(ApplierRequest::Checkpoint)).await?;
             skipped = skipped_writes().await?;
         }

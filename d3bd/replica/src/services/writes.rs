@@ -161,8 +161,8 @@ impl Writes {
         let listed = StatementKind::write(&operation);
         let keyed = KeyedOperation { key, request: options.request, operation };
         let limits = self.limits.stamp();
-        let command = Command { origin, author, serial, counters: options.counters, limits, keyed };
-        let command = Bytes::from(d3b::command::encode(&command));
+        let counters = options.counters;
+        let command = Bytes::from(d3b::command::encode(&Command { origin, author, serial, counters, limits, keyed }));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
         let permit = self.admit_write(&db, command.len().max(statement_bytes), options.deadline).await?;
         let running = self.statements.begin(&db, listed);

@@ -98,6 +98,7 @@ impl Services {
             executor: Executor::new(settings, Arc::clone(driver), Arc::clone(reads), Arc::clone(&writes)),
             peers: fetcher.peers.clone(),
             remote: remote.clone(),
+            committing: Arc::default(),
         });
         let quotas = Arc::new(Quotas { reads: Arc::clone(reads), blobs: blobs.clone() });
         let databases = Arc::new(Databases {

@@ -24,6 +24,21 @@ pub async fn blocking_if<T: Send + 'static>(
     if is_slow { blocking(work).await } else { Ok(work()) }
 }
 
+/// Drops a value on the blocking pool, if this may be an async thread.
+pub(crate) fn drop_blocking<T: Send + 'static>(value: T) {
+    if tokio::runtime::Handle::try_current().is_ok() {
+        drop(blocking(move || drop(value)));
+    }
+}
+
+/// A file that an async thread may drop. The last close of a deleted file frees its blocks, in about a second per gigabyte.
+pub(crate) type AsyncFile<F> = scopeguard::ScopeGuard<F, fn(F)>;
+
+/// Wraps a file of `size` bytes.
+pub(crate) fn async_file<F: Send + 'static>(file: F, size: u64) -> AsyncFile<F> {
+    scopeguard::guard(file, if size > 8 << 20 { drop_blocking } else { drop })
+}
+
 /// Polls a CPU-intensive future on the blocking pool. It is dropped when the returned future is.
 ///
 /// # Errors

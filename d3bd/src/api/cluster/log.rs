@@ -11,7 +11,7 @@ use serde::Deserialize;
 use warp::reply::Response;
 
 use crate::Result;
-use crate::api::context::{RequestContext, Shared, json, json_line, set_header};
+use crate::api::context::{RequestContext, Shared, json_line, large_json, set_header};
 use crate::api::parameters::{Flag, Timestamp, page_size};
 use crate::api::route::NDJSON;
 use crate::api::router::{Router, path};
@@ -101,14 +101,14 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
         return Err(bad_request("group cannot be combined with full or text"));
     }
     let query = LogQuery { since_ms, groups, ..filter.query(range, limit) };
-    Ok(json(&ctx.services().log.page(query, filter.selection(ctx.caller.clone())).await?))
+    Ok(large_json(ctx.services().log.page(query, filter.selection(ctx.caller.clone())).await?).await)
 }
 
 async fn entry(slot: String, ctx: &mut RequestContext) -> Result<Response> {
     let slot = slot.parse().map_err(|_| bad_request(format!("invalid slot {slot:?}: expected a positive integer")))?;
     let mut entry = ctx.services().log.entry(slot).await?;
     ctx.caller.redact(&mut entry);
-    Ok(json(&entry))
+    Ok(large_json(entry).await)
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -143,7 +143,9 @@ impl Lines for LogSubscription {
         while lines.is_empty() && self.next <= applied.0 {
             let query = self.filter.query(PageAnchor::AppliedFrom(Slot(self.next)), LIMIT_DEFAULT);
             let page = self.shared.services.log.page(query, self.filter.clone().selection(caller.clone())).await?;
-            lines.extend(page.entries.iter().flat_map(json_line));
+            let entries = page.entries;
+            lines = d3b_replica::blocking_if(!entries.is_empty(), move || entries.iter().flat_map(json_line).collect())
+                .await?;
             let Some(next) = page.next.filter(|next| *next > self.next) else { break };
             self.next = next;
         }

@@ -2,7 +2,9 @@
 
 use std::io::{self, Read, Write};
 
-use super::{ArchivedDatabase, BUFFER_BYTES, Checksum, File, HEADER, Header, TRAILER, blob_name, database_name};
+use super::{
+    ArchivedDatabase, BUFFER_BYTES, Checksum, File, HEADER, HEADER_BYTES_MAX, Header, TRAILER, blob_name, database_name,
+};
 use d3b::fs::Observed;
 use d3b::{Digest, Hasher};
 
@@ -20,12 +22,15 @@ impl<W: Write> ArchiveWriter<W> {
     ///
     /// # Errors
     ///
-    /// Fails if writing to `to` fails.
+    /// Fails if writing to `to` fails, or if the header is too large for readers.
     pub fn begin(to: W, header: &Header) -> io::Result<ArchiveWriter<W>> {
         let mut encoder = zstd::Encoder::new(to, LEVEL)?;
         encoder.include_checksum(true)?;
         let mut writer = ArchiveWriter { tar: tar::Builder::new(encoder), checksum: Checksum::default() };
         let bytes = serde_json::to_vec_pretty(header).map_err(io::Error::other)?;
+        if bytes.len() as u64 > HEADER_BYTES_MAX {
+            return Err(io::Error::other("the backup lists too many files for one archive; use a continuous backup"));
+        }
         writer.entry(HEADER, bytes.len() as u64, &mut bytes.as_slice())?;
         Ok(writer)
     }

@@ -25,6 +25,7 @@ use crate::services::request::options::{ReadOptions, WriteOptions};
 use crate::services::writes::{WriteResponse, Writes};
 use crate::storage::blobs::BlobStore;
 use crate::storage::copies::TempFile;
+use crate::tasks::blocking::{AsyncFile, async_file};
 use crate::tasks::fair_share::{Permit, PermitPool};
 
 /// Approximate size of one page of changes, in bytes.
@@ -338,7 +339,7 @@ pub struct ExportedFile {
 impl ExportedFile {
     /// Streams the file's contents.
     pub fn into_stream(self) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
-        let next = |(file, offset): (VerifiedFile, u64)| async move {
+        let next = |(file, offset): (AsyncFile<VerifiedFile>, u64)| async move {
             if offset >= file.size() {
                 return Ok(None);
             }
@@ -349,7 +350,7 @@ impl ExportedFile {
             };
             crate::tasks::blocking::blocking(read).await?
         };
-        holding(self.permit, futures_util::stream::try_unfold((self.file, 0), next))
+        holding(self.permit, futures_util::stream::try_unfold((async_file(self.file, self.size), 0), next))
     }
 }
 

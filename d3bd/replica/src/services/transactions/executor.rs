@@ -31,7 +31,7 @@ use crate::services::reads::Reads;
 use crate::services::request::errors::{busy, unavailable};
 use crate::services::writes::Writes;
 use crate::settings::ReplicaSettings;
-use crate::tasks::blocking::{blocking, blocking_if};
+use crate::tasks::blocking::{blocking, blocking_if, drop_blocking};
 use crate::tasks::fair_share::{Permit, PermitPool};
 use crate::tasks::worker::{Next, Worker};
 
@@ -380,7 +380,7 @@ impl Executor {
 impl Request {
     /// Performs the host's steps until the transaction is ready. Long writes get `extension` to finish.
     async fn prepare(&mut self, mut step: Step, extension: Duration) -> Result<(), Rejection> {
-        let mut opened = None;
+        let mut opened = scopeguard::guard(None, |opened| opened.into_iter().for_each(discard));
         while step != Step::Ready {
             let done = Box::pin(self.perform(step, extension, &mut opened)).await;
             step = self.executor.decide(|host, now| host.advance(now, &mut self.turn, done))?;
@@ -422,6 +422,7 @@ impl Request {
                 executor.wait_for_granted(&self.workspace.db, slot, instant(deadline), extension).await?;
             }
             Step::Open { predecessors, deadline } => {
+                opened.take().into_iter().for_each(discard);
                 *opened = self.open(predecessors, instant(deadline) + extension).await?;
                 return Ok(Done::Opened(opened.as_ref().map(|overlay| Snapshot {
                     began: overlay.began(),
@@ -623,7 +624,7 @@ impl Request {
         if let Some(slot) = read_at {
             return self.executor.decide(|host, _| host.finish(&self.turn, false)).map(|()| Finished::Reads(slot));
         }
-        let is_large = self.workspace.statement_bytes > Operation::INLINE_BYTES_MAX as u64;
+        let is_large = self.workspace.statement_bytes > 64 << 10;
         let detach = move || {
             let transaction = self.workspace.transaction().ok_or_else(not_found)?.clone();
             self.workspace.replace(Contents::Detached(transaction.clone()));
@@ -672,14 +673,17 @@ impl Workspace {
         Ok(())
     }
 
-    /// Replaces the contents. A large overlay takes a while to roll back and free, so that happens off the async threads.
     fn replace(&mut self, contents: Contents) {
-        if let Contents::Overlay(overlay) = std::mem::replace(&mut self.contents, contents)
-            && !overlay.is_short()
-            && tokio::runtime::Handle::try_current().is_ok()
-        {
-            drop(blocking(move || drop(overlay)));
+        if let Contents::Overlay(overlay) = std::mem::replace(&mut self.contents, contents) {
+            discard(*overlay);
         }
+    }
+}
+
+/// A large overlay takes a while to roll back and free, so that happens off the async threads.
+fn discard(overlay: Overlay) {
+    if !overlay.is_short() {
+        drop_blocking(overlay);
     }
 }
 

@@ -5,8 +5,9 @@ pub(crate) mod executor;
 pub(crate) mod remote;
 mod sequences;
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
@@ -119,6 +120,8 @@ pub struct Transactions {
     pub(crate) peers: PeerConnector,
     /// Requests to other replicas on behalf of clients. Each uses a connection.
     pub(crate) remote: PermitPool,
+    /// The transactions with a commit request in progress. Repeated requests take turns, because each copies the statements.
+    pub(crate) committing: Arc<Mutex<HashMap<TransactionId, Arc<tokio::sync::Mutex<()>>>>>,
 }
 
 impl Transactions {
@@ -215,6 +218,18 @@ impl Transactions {
     /// * `conflict` and other rejections: the transaction can only be rolled back.
     /// * `transaction-not-found`: the transaction did not take effect and never will.
     pub async fn commit(&self, db: DatabaseName, id: &TransactionId, options: WriteOptions) -> Result<Slot, ApiError> {
+        let turns = Arc::clone(d3b::lock(&self.committing).entry(*id).or_default());
+        let turns = scopeguard::guard(turns, |turns| {
+            let mut committing = d3b::lock(&self.committing);
+            drop(turns);
+            if committing.get(id).is_some_and(|turns| Arc::strong_count(turns) == 1) {
+                committing.remove(id);
+            }
+        });
+        let Ok(_turn) = tokio::time::timeout_at(options.deadline.into(), turns.lock()).await else {
+            let error = ApiError::new(Code::OutcomeUnknown, "an earlier commit of this transaction is still running");
+            return Err(error.with_hint("repeat the commit"));
+        };
         let statements = match self.act(&db, id, TransactionAction::Finish, options.deadline).await {
             Ok(TransactionReply::Finished(Finished::Reads(slot))) => return Ok(slot),
             Ok(TransactionReply::Finished(Finished::Writes(transaction))) => Ok(transaction),

@@ -219,6 +219,8 @@ impl BlobStore {
 
     /// Moves a file into or out of the store, but never while a blob is being collected.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        // The blocks of a replaced file are freed when this is closed, after the unlock.
+        let _replaced = File::open(to);
         let _guard = lock(&self.shared.pins);
         std::fs::rename(from, to)
     }

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::BlobStore;
 use super::buffers::Buffers;
 use super::checksums::{CHUNK_BYTES, ChunkHasher, ChunkSums};
-use crate::tasks::blocking::{BlockingTask, blocking};
+use crate::tasks::blocking::{AsyncFile, BlockingTask, async_file, blocking};
 
 /// The task yields after this many consecutive chunks from the page cache.
 const YIELD_INTERVAL: u64 = 4;
@@ -41,7 +41,7 @@ pub async fn blob_stream(
     offset: u64,
     length: u64,
 ) -> io::Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>> {
-    let file = Arc::new(file);
+    let file = Arc::new(async_file(file, blob.size));
     let method = match store.chunks().get(&blob.digest) {
         Some(sums) => Method::Chunks(sums),
         None if length == blob.size && length > HASHED_FIRST_BYTES_MAX => Method::Digest(Box::default()),
@@ -54,7 +54,7 @@ pub async fn blob_stream(
     Ok(stream::iter(first.map(Ok)).chain(rest))
 }
 
-async fn hash_first(store: &BlobStore, file: &Arc<File>, blob: BlobReference) -> io::Result<ChunkSums> {
+async fn hash_first(store: &BlobStore, file: &Arc<AsyncFile<File>>, blob: BlobReference) -> io::Result<ChunkSums> {
     let guard = store.chunks().lock_for_hashing(&blob.digest).await;
     if let Some(sums) = store.chunks().get(&blob.digest) {
         return Ok(sums);
@@ -111,7 +111,7 @@ impl Reading {
 /// Reads and verifies whole chunks, even if only part of one is sent.
 struct BlobReader {
     store: BlobStore,
-    file: Arc<File>,
+    file: Arc<AsyncFile<File>>,
     blob: BlobReference,
     method: Method,
     /// The bytes that remain to be sent.
