@@ -145,6 +145,17 @@ fn schema_that_loads_too_slowly_is_neither_created_nor_uploaded() {
     assert!(refusal["detail"].as_str().unwrap().contains("too complex"), "{refusal}");
 }
 
+#[test]
+fn vacuum_is_voided_if_its_schema_loads_too_slowly() {
+    let mut cluster = start(1, &[]);
+    cluster.replica(1).run("shop", &format!("CREATE VIEW v AS SELECT 1 IN ({})", ["1 + 1"; 2_000].join(", ")));
+    cluster.replica_mut(1).stop();
+    cluster.replica_mut(1).set_environment("D3B_TEST_SCHEMA_LOAD_MAX", "0");
+    cluster.replica_mut(1).start_ready();
+    send(&cluster, 1, "VACUUM");
+    cluster.replica(1).wait_for_log("database is back in service");
+}
+
 /// Each rebuild of the index pauses 100 times, for 5 s in all. The watchdog would end a silent job after 3 s.
 #[test]
 fn watchdog_lets_a_slow_upload_and_a_slow_branch_finish() {

@@ -292,9 +292,13 @@ fn upload_must_be_in_key_order() {
                  PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = replace(sql, 'KEY', 'KEY DESC')";
     let with_collation =
         format!("{table}; UPDATE sqlite_schema SET sql = replace(sql, 'UNIQUE', 'UNIQUE COLLATE missing')");
+    let with_unique = "CREATE TABLE t(x PRIMARY KEY, y, UNIQUE(y)) WITHOUT ROWID; INSERT INTO t VALUES(2, 2), (3, 3); \
+                       PRAGMA writable_schema=ON; \
+                       UPDATE sqlite_schema SET sql = replace(replace(sql, 'KEY', 'KEY DESC'), '(y)', '(y COLLATE missing)')";
     for (schema, format, expected) in [
         (table, 4_u32, "KEY order"),
         (&with_collation, 4, "KEY order"),
+        (with_unique, 4, "KEY order"),
         (table, 0, "format"),
         ("PRAGMA user_version=1", 260, "format"),
         ("CREATE TABLE t(x); PRAGMA writable_schema=ON; CREATE INDEX sqlite_autoindex_u_1 ON t(x)", 4, "reserved"),
@@ -305,6 +309,18 @@ fn upload_must_be_in_key_order() {
         bytes[44..48].copy_from_slice(&format.to_be_bytes());
         let outcome = verdict(bytes);
         assert!(outcome.contains(expected), "{schema}: {outcome}");
+    }
+}
+
+/// The integrity check excuses an index that calls an unknown function, but queries use it.
+#[test]
+fn keys_of_an_upload_must_have_the_fields_of_their_index() {
+    for (columns, expected) in [("a, b", "accepted"), ("a", "corrupt"), ("a, b, c", "corrupt")] {
+        let outcome = verdict(database_file(&format!(
+            "CREATE TABLE t(a, b, c); INSERT INTO t VALUES(1, 2, 3); CREATE INDEX i ON t(a, b); PRAGMA writable_schema=ON; \
+             UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON t({columns}) WHERE a OR missing(a)' WHERE name = 'i'"
+        )));
+        assert!(outcome.contains(expected), "{columns}: {outcome}");
     }
 }
 
@@ -386,6 +402,106 @@ fn nesting_of_expressions_is_bounded_across_subqueries() {
     play(&mut shop(), &format!("CREATE VIEW v AS {}\nCREATE VIEW w AS {} !> 5000 levels", nested(5), nested(6)));
 }
 
+#[test]
+fn nesting_of_expressions_is_bounded_across_table_expressions() {
+    let table = |level| format!(", v{level} AS (SELECT (SELECT 1 FROM v{}){})", level - 1, "+1".repeat(900));
+    let tables = format!("WITH v0 AS (SELECT 1){}", (1..=6).map(table).collect::<String>());
+    play(&mut shop(), &format!("{tables} SELECT 1 FROM v1\n{tables} SELECT 1 FROM v6 !> 5000 levels"));
+}
+
+/// The closing brace is the first byte beyond the limit.
+#[test]
+fn json_aggregate_leaves_no_error_in_its_statement() {
+    let mut lab = shop();
+    let insert = "INSERT INTO o SELECT length(json_group_object('a', printf('%.*c', n, 'x'))) FROM sizes";
+    results(&lab.one(sql("shop", &["CREATE TABLE sizes(n)", "CREATE TABLE o(x)", "INSERT INTO sizes VALUES(0)"])));
+    for margin in 4..12 {
+        let mut run = |n| lab.one(sql("shop", &[&format!("UPDATE sizes SET n = {n}"), insert]));
+        run(d3b_sqlite::limits::value_bytes_max() - margin);
+        results(&run(1));
+    }
+    assert_eq!(lab.value("shop", "SELECT count(*) FROM o WHERE x IS NULL"), Value::Integer(0));
+}
+
+#[test]
+fn returning_does_not_reorder_temporary_triggers() {
+    let order = |returning: &str| {
+        let mut lab = shop();
+        results(&lab.one(sql("shop", &["CREATE TABLE fired(n)", "ANALYZE"])));
+        let trigger =
+            |n| format!("CREATE TEMP TRIGGER g{n} AFTER INSERT ON t BEGIN INSERT INTO fired VALUES({n}); END");
+        let mut batch: Vec<_> = (0..30).map(trigger).collect();
+        batch.extend(["ANALYZE".to_owned(), format!("INSERT INTO t DEFAULT VALUES {returning}")]);
+        results(&lab.one(sql("shop", &batch.iter().map(String::as_str).collect::<Vec<_>>())));
+        lab.rows("shop", "SELECT n FROM fired ORDER BY rowid")
+    };
+    assert_eq!(order("RETURNING x"), order(""));
+}
+
+#[test]
+fn analyze_may_follow_a_write_to_a_spatial_index() {
+    play(
+        &mut shop(),
+        "CREATE VIRTUAL TABLE r USING rtree(id, x0, x1) && ANALYZE
+         INSERT INTO r SELECT value, value, value FROM generate_series(1, 200)
+         DELETE FROM r WHERE id BETWEEN 86 AND 89 && ANALYZE && SELECT count(*) FROM r",
+    );
+}
+
+/// Each of these made d3b's own SQL fail, which is a local failure and ends in a void.
+#[test]
+fn bookkeeping_after_a_failed_statement_does_not_fail_the_entry() {
+    let mut lab = shop();
+    results(&lab.one(DatabaseOperation::KeepChanges { keep: true }.on(name("shop"))));
+    play(
+        &mut lab,
+        "CREATE VIRTUAL TABLE r USING rtree(id, x0, x1) && CREATE TABLE o(x) && CREATE VIEW v AS SELECT * FROM gone
+         REPLACE INTO r VALUES(1, 2, 3) && INSERT INTO o SELECT zeroblob(900000) FROM generate_series(1, 3) && CREATE TABLE z(a) !> MiB
+         DROP VIEW v && CREATE TABLE v(a UNIQUE) && INSERT OR ROLLBACK INTO v VALUES(1), (1) !> UNIQUE",
+    );
+}
+
+#[test]
+fn checkpoint_does_not_wait_for_a_chain_of_replacements() {
+    let mut lab = shop();
+    let applied = lab.log.len();
+    lab.append(sql("shop", &["CREATE TABLE slow(x)"]));
+    (0..6).for_each(|_| lab.append(upload("shop", None, InsertMode::Replace)));
+    let (log, files) = (lab.log.clone(), std::mem::take(&mut lab.files));
+    let engine = lab.engine();
+    let last = log.last().unwrap().borrow().slot;
+    engine.queue([log[applied].borrow()]).unwrap();
+    // The replacements pile up behind this job.
+    let mut slow = engine.next_job().unwrap();
+    let mut entries = &log[applied + 1..];
+    let mut unhindered = 0;
+    loop {
+        entries = &entries[engine.queue(entries.iter().map(|entry| entry.borrow())).unwrap()..];
+        let Some(mut job) = engine.next_job().unwrap().or_else(|| slow.take()) else { break };
+        unhindered += usize::from(engine.scheduler.committed_soon(last) == last);
+        job.run(&files);
+        engine.end_job(job).unwrap();
+    }
+    assert!(unhindered >= 4, "{unhindered}");
+}
+
+#[test]
+fn view_forgets_the_types_of_a_dropped_table() {
+    let mut lab = shop();
+    let statements = [
+        "CREATE TABLE base(a TEXT)",
+        "CREATE VIEW v AS SELECT * FROM base",
+        "CREATE TRIGGER g INSTEAD OF UPDATE ON v BEGIN INSERT INTO t(x) VALUES(typeof(new.a)); END",
+        "UPDATE v SET a = 1",
+        "DROP TABLE base",
+        "CREATE TABLE base(a INT)",
+        "INSERT INTO base VALUES(1)",
+        "UPDATE v SET a = 5",
+    ];
+    results(&lab.one(sql("shop", &statements)));
+    assert_eq!(lab.value("shop", "SELECT count(*) FROM t WHERE x = 'integer'"), Value::Integer(1));
+}
+
 /// A replica that replays the log skips a voided entry, and so would not rebuild the index.
 #[test]
 fn indexes_are_not_rebuilt_for_an_entry_that_is_voided() {
@@ -425,6 +541,38 @@ fn samples_are_bounded_on_a_connection_without_limits() {
     let mut retained = d3b_sqlite::heap::Retained::default();
     retained.update(start);
     assert!((24 << 20..40 << 20).contains(&retained.bytes()), "{retained:?}");
+}
+
+#[test]
+fn virtual_table_has_no_samples() {
+    let retained = |index: &str| {
+        let connection = rusqlite::Connection::open_in_memory().unwrap();
+        let schema = format!(
+            "CREATE VIRTUAL TABLE f USING fts5(x); CREATE VIRTUAL TABLE v USING fts5vocab(f, row); ANALYZE;
+             CREATE TABLE w(x PRIMARY KEY) WITHOUT ROWID; SELECT * FROM v;
+             INSERT INTO sqlite_stat4(idx, sample) VALUES('{index}', zeroblob(900000))"
+        );
+        connection.execute_batch(&schema).unwrap();
+        let start = d3b_sqlite::heap::SqliteBaseline::now();
+        connection.execute_batch("ANALYZE sqlite_schema").unwrap();
+        let mut retained = d3b_sqlite::heap::Retained::default();
+        retained.update(start);
+        retained.bytes()
+    };
+    assert!(retained("w") > 800_000 && retained("v") < 100_000);
+}
+
+/// The next operation in the same transaction would not be charged for their memory.
+#[test]
+fn released_savepoints_leave_no_memory() {
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    connection.execute_batch("BEGIN; CREATE TABLE t(x)").unwrap();
+    let start = d3b_sqlite::heap::SqliteBaseline::now();
+    let nested = "SAVEPOINT s;".repeat(2_000);
+    connection.execute_batch(&format!("SAVEPOINT entry; {nested} INSERT INTO t VALUES(1); RELEASE entry")).unwrap();
+    let mut retained = d3b_sqlite::heap::Retained::default();
+    retained.update(start);
+    assert!(retained.bytes() < 64 << 10, "{retained:?}");
 }
 
 #[test]
@@ -745,6 +893,13 @@ fn constraints_of_an_upload_count_toward_its_loaded_schema() {
 }
 
 #[test]
+fn upload_whose_literals_exceed_the_memory_limit_is_rejected() {
+    let view = |number| format!("CREATE VIEW v{number} AS SELECT '{}';", "x".repeat(900_000));
+    let outcome = verdict(database_file(&(0..4).map(view).collect::<String>()));
+    assert!(outcome.contains("too complex"), "{outcome}");
+}
+
+#[test]
 fn ignored_denial_does_not_change_a_later_error() {
     let mut lab = shop();
     let text = "INSERT INTO t(x) SELECT abs(-9223372036854775807 - 1) \
@@ -758,6 +913,15 @@ fn ignored_denial_does_not_change_a_later_error() {
 }
 
 #[test]
+fn denial_does_not_outlive_its_entry() {
+    let mut lab = shop();
+    let ignored = "(SELECT 1, (SELECT 1 FROM dbstat UNION SELECT 1 AS pageno ORDER BY pageno))";
+    let denied = format!("INSERT INTO t(x) SELECT rootpage FROM sqlite_schema, {ignored}");
+    check_code(&lab.one(sql("shop", &[&denied])), Code::StatementDenied);
+    check_code(&lab.one(scripts::script("BEGIN; ROLLBACK TO missing; COMMIT")), Code::SqlError);
+}
+
+#[test]
 fn second_statement_of_a_text_has_no_effect() {
     let mut lab = shop();
     let mut overlay = begin(&mut lab);
@@ -768,7 +932,8 @@ fn second_statement_of_a_text_has_no_effect() {
 
 #[test]
 fn upload_cannot_imitate_reserved_tables() {
-    for (name, column) in [("sqlite_sequence", "rowid"), ("sqlite_sequence", "''ROWID''"), ("sqlite_d3bx", "other")] {
+    let sequences = [("sqlite_sequence", "rowid"), ("sqlite_sequence", "''ROWID''")];
+    for (name, column) in sequences.into_iter().chain([("sqlite_d3bx", "other"), ("sqlite_stat_d3b_x", "tbl")]) {
         let schema = format!(
             "CREATE TABLE t(a, b); PRAGMA writable_schema = ON; \
              UPDATE sqlite_schema SET name = '{name}', tbl_name = '{name}', sql = 'CREATE TABLE {name}(name, {column})'"
@@ -976,6 +1141,16 @@ fn compound_of_values_is_bounded() {
         ["(random())"; 600].join(", "),
     );
     play(&mut shop(), &script);
+}
+
+/// Plain SQLite compiles these in a moment. They only exceed the stack that this test leaves them.
+#[test]
+fn walking_a_compound_checks_the_stack() {
+    let values = format!("WITH unused AS (SELECT 1) SELECT (VALUES {})", ["(1)"; 3_000].join(", "));
+    let mut lab = shop();
+    with_deep_stack(|| play(&mut lab, &values));
+    play(&mut lab, &format!("{values}, count(*) OVER ()"));
+    with_deep_stack(|| play(&mut lab, &format!("{values}, sum(1) OVER () !> too complex")));
 }
 
 #[test]
