@@ -448,9 +448,9 @@ pub fn within_schema_limits(
     let meter =
         Meter { schema_limit: Some((SqliteBaseline::now(), memory_factor * loaded_schema_bytes_max())), ..meter };
     let load = || {
-        load()?;
+        let loaded = load();
         let fits = d3b_permit_footprint(0) != 0;
-        if fits { Ok(()) } else { Err(crate::error::sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)) }
+        if fits { loaded } else { Err(crate::error::sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)) }
     };
     OperationContext { cpu_deadline: Some(&deadline), ..meter.context() }.run(load).0
 }

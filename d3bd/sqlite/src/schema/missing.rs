@@ -4,7 +4,7 @@
 //! index, so connections that do not write rows get stubs.
 
 use std::collections::BTreeSet;
-use std::ffi::{CString, c_char, c_int};
+use std::ffi::{CStr, CString, c_char, c_void};
 use std::sync::Arc;
 
 use d3b::Reason;
@@ -60,7 +60,30 @@ pub(crate) fn ask<T: FromSql>(
 
 // Defined by a patch.
 unsafe extern "C" {
-    fn d3b_has_unknown_collation(db: *mut rusqlite::ffi::sqlite3, index: *const c_char) -> c_int;
+    fn d3b_visit_unknown_collations(
+        db: *mut rusqlite::ffi::sqlite3,
+        index: *const c_char,
+        names: *mut c_void,
+        visit: unsafe extern "C" fn(*mut c_void, *const c_char),
+    );
+}
+
+/// Adds the collations of an index that are not built in. The schema must be loaded. It owns the names, and indexes share them.
+fn unknown_collations(
+    connection: &Connection,
+    index: &str,
+    names: &mut BTreeSet<*const c_char>,
+) -> rusqlite::Result<()> {
+    unsafe extern "C" fn visit(names: *mut c_void, name: *const c_char) {
+        // SAFETY: it is the pointer that is passed below.
+        unsafe { &mut *names.cast::<BTreeSet<*const c_char>>() }.insert(name);
+    }
+    let index = CString::new(index)?;
+    // SAFETY: the handle belongs to an open connection that only this thread uses.
+    unsafe {
+        d3b_visit_unknown_collations(connection.handle(), index.as_ptr(), std::ptr::from_mut(names).cast(), visit)
+    };
+    Ok(())
 }
 
 /// An index that uses a missing collation.
@@ -86,9 +109,9 @@ pub fn unordered_indexes(connection: &Connection) -> rusqlite::Result<Vec<Unorde
         let mut list = connection.prepare(&format!("PRAGMA main.index_list({})", quoted_name(&table)))?;
         let indexes = list.query_map([], |row| Ok((row.get("name")?, row.get("origin")?)))?;
         for (name, origin) in indexes.collect::<Result<Vec<(String, String)>, _>>()? {
-            let c_name = CString::new(&*name)?;
-            // SAFETY: the handle belongs to an open connection that only this thread uses. The PRAGMA has loaded its schema.
-            if unsafe { d3b_has_unknown_collation(connection.handle(), c_name.as_ptr()) } != 0 {
+            let mut unknown = BTreeSet::new();
+            unknown_collations(connection, &name, &mut unknown)?;
+            if !unknown.is_empty() {
                 found.push(UnorderedIndex { name, table: table.clone(), is_primary_key: origin == "pk" });
             }
         }
@@ -138,9 +161,11 @@ pub fn add_stub_collations(connection: &Connection, indexes: &[UnorderedIndex]) 
     let mut is_new = |name: &String| !is_built_in(name) && seen.insert(name.to_ascii_lowercase());
     // SQLite lists column collations, including missing ones, but not those named only by an index.
     let mut names = Vec::from_iter(ask(connection, "collation_list", "", 1)?.into_iter().filter(&mut is_new));
-    for index in indexes {
-        names.extend(ask(connection, "index_xinfo", &index.name, 4)?.into_iter().filter(&mut is_new));
-    }
+    let mut unknown = BTreeSet::new();
+    indexes.iter().try_for_each(|index| unknown_collations(connection, &index.name, &mut unknown))?;
+    // SAFETY: no statement has run since, so the schema still holds these strings.
+    let unknown = unknown.into_iter().map(|name| unsafe { CStr::from_ptr(name) }.to_string_lossy().into_owned());
+    names.extend(BTreeSet::from_iter(unknown).into_iter().filter(&mut is_new));
     for name in &names {
         let shared: Arc<str> = name.as_str().into();
         connection.create_collation(name.as_str(), move |one, other| {
