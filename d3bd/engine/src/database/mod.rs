@@ -55,8 +55,9 @@ const FORMAT: u32 = 1;
 /// statements.
 ///
 /// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
-///   it, `named` the slot that gave it its name, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode, and
-///   `reservations` holds the [reserved rowids](rowids), if there are any. The `*_bytes` columns are its [`Size`].
+///   it, `named` the slot that gave it its name, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode.
+///   The `*_bytes` columns are its [`Size`]. The row fits in a page, so where a replica commits does not change the page layout.
+/// * `sqlite_d3b_reservations` holds the [reserved rowids](rowids), if there are any.
 /// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::keys::requests`]. `code` is
 ///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot. `imported` is the slot
 ///   at which the key was [inherited](inheritance), if it was.
@@ -72,12 +73,12 @@ const TABLES: &str = "
         slot INTEGER NOT NULL,
         fingerprint BLOB NOT NULL,
         concurrent INTEGER NOT NULL DEFAULT 0,
-        reservations BLOB,
         row_bytes INTEGER NOT NULL DEFAULT 0,
         schema_bytes INTEGER NOT NULL DEFAULT 0,
         media_bytes INTEGER NOT NULL DEFAULT 0,
         admitted_bytes INTEGER NOT NULL DEFAULT 0
     );
+    CREATE TABLE sqlite_d3b_reservations(id INTEGER PRIMARY KEY CHECK(id = 1), reservations BLOB NOT NULL);
     CREATE TABLE sqlite_d3b_requests(
         slot INTEGER PRIMARY KEY,
         key TEXT NOT NULL UNIQUE,
@@ -232,7 +233,13 @@ pub(crate) fn create_reserved(connection: &Connection, tables: &str) -> rusqlite
 
 /// Whether a schema object exactly matches one of [`TABLES`], or is an automatic index on one.
 pub(crate) fn is_own(table: &str, sql: &str) -> bool {
-    let tables = ["sqlite_d3b_state", "sqlite_d3b_requests", "sqlite_d3b_media", "sqlite_d3b_changes"];
+    let tables = [
+        "sqlite_d3b_state",
+        "sqlite_d3b_reservations",
+        "sqlite_d3b_requests",
+        "sqlite_d3b_media",
+        "sqlite_d3b_changes",
+    ];
     tables.contains(&table) && (sql.is_empty() || TABLES.split(';').any(|made| made.trim() == sql))
 }
 
@@ -516,7 +523,7 @@ impl Database {
     /// Fails if the row cannot be read.
     pub fn reload_state(&mut self) -> rusqlite::Result<()> {
         debug_assert_eq!(self.state, self.committed, "reloading would forget an applied entry");
-        let sql = "/*d3b*/SELECT slot, fingerprint, concurrent, reservations, \
+        let sql = "/*d3b*/SELECT slot, fingerprint, concurrent, (SELECT reservations FROM sqlite_d3b_reservations), \
                    row_bytes, schema_bytes, media_bytes, admitted_bytes, named FROM sqlite_d3b_state";
         let (state, is_concurrent, reservations, size) = self.own(sql)?.query_row([], |row| {
             let reservations = row.get_ref(3)?.as_blob_or_null()?.map(postcard::from_bytes).transpose();

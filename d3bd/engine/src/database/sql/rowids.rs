@@ -98,7 +98,7 @@ pub(crate) fn prune(database: &mut Database) -> rusqlite::Result<()> {
 
 fn store(database: &Database) -> rusqlite::Result<()> {
     let bytes = postcard::to_allocvec(&*database.reservations).expect("serializing to a Vec cannot fail");
-    database.own("/*d3b*/UPDATE sqlite_d3b_state SET reservations = ?")?.execute([bytes]).map(drop)
+    database.own("/*d3b*/REPLACE INTO sqlite_d3b_reservations VALUES(1, ?)")?.execute([bytes]).map(drop)
 }
 
 /// Chooses the rowids of a new statement, and records the choices.

@@ -35,6 +35,8 @@ pub(crate) fn run(
     mode: Mode,
     budget: &mut u64,
 ) -> Result<StatementResult, OperationError> {
+    // The limit's interrupt may still be pending. It would fail a new statement, but not a cached one.
+    d3b_sqlite::rejection::check_written()?;
     let may_edit = mode == Mode::Write && database.guard.writable_schema.get();
     let edit = may_edit.then(|| text::schema_edit_query(&statement.sql)).flatten();
     let info = statement.sql.info();
