@@ -43,6 +43,20 @@ impl Client {
             (Identity::Anyone, Some(address)) => Client::Address(network(address)),
         }
     }
+
+    /// Whether both are the same account, or tenants whose tokens it has signed.
+    #[must_use]
+    pub fn shares_account(&self, other: &Client) -> bool {
+        self.account().is_some_and(|account| other.account() == Some(account))
+    }
+
+    fn account(&self) -> Option<&AccountName> {
+        match self {
+            Client::Account(account) => Some(account),
+            Client::Tenant(tenant) => Some(&tenant.0),
+            Client::Address(_) | Client::Host => None,
+        }
+    }
 }
 
 /// Maps an IPv6 address to its /64 network, which is usually assigned to one user. IPv4 addresses are unchanged.

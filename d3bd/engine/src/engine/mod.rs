@@ -207,8 +207,9 @@ impl Engine {
         databases.into_iter().for_each(|id| self.scheduler.request_flush(id));
         self.scheduler.asked = self.scheduler.asked.max(all);
         self.router.handovers.advance(&self.router.catalogue, &mut self.scheduler).map_err(failed(self.queued()))?;
-        // The catalogue has priority, but never runs twice in a row while other work is waiting.
+        // The catalogue has priority, but never runs twice in a row while other work is waiting, unless a barrier holds back all entries.
         if std::mem::take(&mut self.router.was_last)
+            && self.router.barrier.is_none()
             && let Some(job) = self.scheduler.next_job()
         {
             return Ok(Some(job));

@@ -191,6 +191,7 @@ impl Scheduler {
         }
         if record.first().is_none() && !record.is_running() {
             record.is_slow.store(false, Ordering::Relaxed);
+            record.partial_jobs = 0;
         }
         record.check();
         result
@@ -333,9 +334,13 @@ impl Scheduler {
         let record = &self.records[&id];
         let is_within_fair_share = |entry: &QueuedEntry| {
             let client = entry.client();
-            let held = self.running.iter().filter(|(_, job)| job.as_ref().is_some_and(|job| job.0 == client)).count();
+            let clients = || self.running.iter().filter_map(|(_, job)| Some(&job.as_ref()?.0));
+            let held = clients().filter(|other| **other == client).count();
             let total = self.options.jobs_max as u64;
-            may_take(held as u64, 1, total.saturating_sub(self.running.len() as u64), total)
+            // An account can sign tokens for any number of tenants.
+            let of_account = clients().filter(|other| other.shares_account(&client)).count();
+            (of_account as u64) < total - total / 8
+                && may_take(held as u64, 1, total.saturating_sub(self.running.len() as u64), total)
         };
         matches!(record.state, RecordState::Idle | RecordState::Ready)
             && id != DatabaseId::catalogue()
@@ -426,6 +431,8 @@ impl Scheduler {
             if record.is_slow.fetch_and(job.backlog.waiting() > 0, Ordering::Relaxed) {
                 record.eager_until_ms = now_ms + EAGER_AFTER_SLOW_MS;
             }
+            let is_partial = job.backlog.waiting() > 0 && !is_catalogue;
+            record.partial_jobs = if is_partial { record.partial_jobs.saturating_add(1) } else { 0 };
             record.take_back(job.backlog);
             record.bytes -= job.committed_bytes;
             record.state = state;
