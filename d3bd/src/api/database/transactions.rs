@@ -65,7 +65,7 @@ async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
     let id = id.parse()?;
     let transactions = &ctx.services().transactions;
     if transactions.roll_back(db.clone(), &id, ctx.deadline()).await? {
-        match transactions.commit(db.clone(), &id, ctx.write_options(&db, &[])?).await {
+        match transactions.settle(db.clone(), &id, ctx.write_options(&db, &[])?).await {
             Ok(_) => return Err(ApiError::new(Code::Precondition, "cannot roll back: the transaction was committed")),
             Err(error) if matches!(error.code, Code::TransactionNotFound | Code::Conflict) => {}
             Err(error) => return Err(error),

@@ -226,10 +226,22 @@ impl Transactions {
                 committing.remove(id);
             }
         });
-        let Ok(_turn) = tokio::time::timeout_at(options.deadline.into(), turns.lock()).await else {
+        let Ok(_turn) = tokio::time::timeout_at((options.deadline + options.extension).into(), turns.lock()).await
+        else {
             let error = ApiError::new(Code::OutcomeUnknown, "an earlier commit of this transaction is still running");
-            return Err(error.with_hint("repeat the commit"));
+            let error = error.with_hint("repeat the commit").with_db(db.as_str());
+            return Err(ApiError { idempotency_key: Some(id.key().as_str().to_owned()), ..error });
         };
+        self.settle(db, id, options).await
+    }
+
+    /// Like [`Transactions::commit`], but may overtake an earlier commit. After a [rollback](Transactions::roll_back), that
+    /// prevents it.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Transactions::commit`].
+    pub async fn settle(&self, db: DatabaseName, id: &TransactionId, options: WriteOptions) -> Result<Slot, ApiError> {
         let statements = match self.act(&db, id, TransactionAction::Finish, options.deadline).await {
             Ok(TransactionReply::Finished(Finished::Reads(slot))) => return Ok(slot),
             Ok(TransactionReply::Finished(Finished::Writes(transaction))) => Ok(transaction),
@@ -250,7 +262,7 @@ impl Transactions {
         committed.map(|response| response.slot)
     }
 
-    /// Rolls back a transaction. Returns true if an earlier commit request may still take effect. Repeating the commit then
+    /// Rolls back a transaction. Returns true if an earlier commit request may still take effect. [`Transactions::settle`] then
     /// either prevents that, or shows that it has.
     ///
     /// # Errors
