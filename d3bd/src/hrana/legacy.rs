@@ -95,12 +95,19 @@ pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext
     let PlainBody { statements } = read(body)?;
     check_count("statements", statements.len())?;
     let mut stream = Stream::open(ctx, db, None)?;
+    stream.reserve_steps(statements.len())?;
     let mut steps = Vec::new();
     for (at, statement) in statements.into_iter().enumerate() {
         steps.push(steps::from_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?).await);
     }
     let mut nesting = Nesting::default();
-    steps.iter().filter_map(Step::control).for_each(|control| nesting.follow(control));
+    for control in steps.iter().filter_map(Step::control) {
+        stream.cooperate().await;
+        // Routing bounds the number of savepoints.
+        if nesting.route(control).is_ok() {
+            nesting.follow(control);
+        }
+    }
     if nesting.is_open() {
         return Err(bad_request("on this route, a transaction must end with COMMIT or ROLLBACK in the same request"));
     }

@@ -66,6 +66,7 @@ impl Step {
 
 pub(super) async fn from_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>> {
     check_count("steps", batch.steps.len())?;
+    stream.reserve_steps(batch.steps.len())?;
     let mut steps = Vec::with_capacity(batch.steps.len());
     for step in batch.steps {
         steps.push(from_stmt(stream, step.condition, step.stmt).await);

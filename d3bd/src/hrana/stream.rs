@@ -84,6 +84,8 @@ pub(super) struct Stream {
     memory: Memory,
     /// Covers the copies of stored SQL.
     copies: Memory,
+    /// Covers the longest list of steps.
+    steps: Memory,
     slice: TimeSlice,
 }
 
@@ -115,6 +117,7 @@ impl Stream {
             request: None,
             memory: ctx.result_memory(),
             copies: Memory::new(&ctx.shared.body_memory, ctx.caller.client()),
+            steps: ctx.result_memory(),
             slice: TimeSlice::Pending(UNTIMED_ITEMS),
         })
     }
@@ -157,6 +160,15 @@ impl Stream {
     /// Returns what `changes()` and similar functions would report.
     pub fn counters(&self) -> Counters {
         self.state.session.counters
+    }
+
+    /// Reserves memory for a list of steps and their outcomes, which are much larger than their text.
+    ///
+    /// # Errors
+    ///
+    /// Returns `overloaded` if that exceeds the client's share.
+    pub fn reserve_steps(&mut self, count: usize) -> Result<()> {
+        self.steps.grow(count * size_of::<(super::steps::Step, super::steps::HranaOutcome)>())
     }
 
     /// Returns the memory reservation for this request's results.
@@ -715,7 +727,7 @@ impl Stream {
             // An earlier COMMIT may have succeeded. If it has not, retrying it after the rollback ensures that it never
             // will.
             let options = WriteOptions { busy_timeout: None, ..self.write_options() };
-            match self.services().transactions.commit(self.db.clone(), &id, options).await {
+            match self.services().transactions.settle(self.db.clone(), &id, options).await {
                 Ok(_) => {
                     self.note_committed();
                     let error = state_error("cannot rollback - the transaction was committed");

@@ -71,18 +71,18 @@ impl Memory {
 
 /// Wraps `bytes` so that `memory` is released when the last clone is dropped, typically once the client has received
 /// them.
-pub(crate) fn held(bytes: Vec<u8>, memory: impl Send + 'static) -> Bytes {
+pub(crate) fn held(bytes: impl AsRef<[u8]> + Send + 'static, memory: impl Send + 'static) -> Bytes {
     Bytes::from_owner(HeldMemory { bytes, _memory: memory })
 }
 
-struct HeldMemory<M> {
-    bytes: Vec<u8>,
+struct HeldMemory<B, M> {
+    bytes: B,
     _memory: M,
 }
 
-impl<M> AsRef<[u8]> for HeldMemory<M> {
+impl<B: AsRef<[u8]>, M> AsRef<[u8]> for HeldMemory<B, M> {
     fn as_ref(&self) -> &[u8] {
-        &self.bytes
+        self.bytes.as_ref()
     }
 }
 

@@ -43,10 +43,10 @@ pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, mut memory: Memo
 /// Holds `permit` until the response, whose length is known, has been sent.
 pub(crate) fn holding(permit: Permit, length: u64, response: Response) -> Response {
     let (mut parts, body) = response.into_parts();
-    let chunks = body.into_data_stream().map(move |chunk| {
-        let _ = &permit;
-        chunk.map_err(std::io::Error::other)
-    });
+    // HTTP/2 drops the body as soon as it has queued the last chunk.
+    let permit = std::sync::Arc::new(permit);
+    let hold = move |bytes| held(bytes, std::sync::Arc::clone(&permit));
+    let chunks = body.into_data_stream().map(move |chunk| chunk.map(&hold).map_err(std::io::Error::other));
     parts.headers.insert(CONTENT_LENGTH, length.into());
     Response::from_parts(parts, self::response(chunks).into_body())
 }

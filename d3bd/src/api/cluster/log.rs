@@ -18,6 +18,7 @@ use crate::api::router::{Router, path};
 use crate::auth::access::Caller;
 use crate::auth::access::Permission::Account;
 use crate::server::error::bad_request;
+use crate::server::memory::{Memory, held};
 use crate::shapes::follow::{self, Lines};
 
 /// Default page size.
@@ -149,7 +150,9 @@ impl Lines for LogSubscription {
             let Some(next) = page.next.filter(|next| *next > self.next) else { break };
             self.next = next;
         }
-        Ok(lines.into())
+        let mut memory = Memory::new(&self.shared.result_memory, caller.client());
+        memory.grow(lines.len())?;
+        Ok(held(lines, memory))
     }
 
     fn heartbeat(&self) -> Bytes {
