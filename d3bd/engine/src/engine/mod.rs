@@ -207,9 +207,10 @@ impl Engine {
         databases.into_iter().for_each(|id| self.scheduler.request_flush(id));
         self.scheduler.asked = self.scheduler.asked.max(all);
         self.router.handovers.advance(&self.router.catalogue, &mut self.scheduler).map_err(failed(self.queued()))?;
-        // The catalogue has priority, but never runs twice in a row while other work is waiting, unless a barrier holds back all entries.
+        // The catalogue has priority, but never runs twice in a row while other work is waiting, unless its queue delays a barrier.
+        let first_change = || self.scheduler.record(DatabaseId::catalogue())?.first();
         if std::mem::take(&mut self.router.was_last)
-            && self.router.barrier.is_none()
+            && self.router.barrier.is_none_or(|barrier| first_change() == Some(barrier))
             && let Some(job) = self.scheduler.next_job()
         {
             return Ok(Some(job));

@@ -191,7 +191,6 @@ impl Scheduler {
         }
         if record.first().is_none() && !record.is_running() {
             record.is_slow.store(false, Ordering::Relaxed);
-            record.partial_jobs = 0;
         }
         record.check();
         result
@@ -431,8 +430,6 @@ impl Scheduler {
             if record.is_slow.fetch_and(job.backlog.waiting() > 0, Ordering::Relaxed) {
                 record.eager_until_ms = now_ms + EAGER_AFTER_SLOW_MS;
             }
-            let is_partial = job.backlog.waiting() > 0 && !is_catalogue;
-            record.partial_jobs = if is_partial { record.partial_jobs.saturating_add(1) } else { 0 };
             record.take_back(job.backlog);
             record.bytes -= job.committed_bytes;
             record.state = state;

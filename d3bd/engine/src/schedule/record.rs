@@ -23,9 +23,6 @@ const ENTRY_OVERHEAD: usize = 512;
 /// Larger commands, in bytes, are always applied eagerly.
 const PLAIN_BYTES_MAX: usize = 16 << 10;
 
-/// A queue that needs this many jobs is long-running, however short each of them is.
-const PARTIAL_JOBS_MAX: u32 = 8;
-
 #[derive(Default)]
 pub(crate) struct DatabaseRecord {
     /// The name by which readers request the database; `None` until its first entry.
@@ -47,8 +44,6 @@ pub(crate) struct DatabaseRecord {
     pub must_commit: bool,
     /// Whether its job is slow. A slow job ends after the current entry.
     pub is_slow: Arc<AtomicBool>,
-    /// How many jobs in a row have left entries behind.
-    pub partial_jobs: u32,
     /// Interrupts its job.
     pub slice: Arc<TimeSlice>,
     /// Entries are applied eagerly until this log time, in milliseconds.
@@ -117,7 +112,7 @@ impl DatabaseRecord {
     pub fn is_long_running(&self) -> bool {
         match self.state {
             RecordState::Idle | RecordState::Ready | RecordState::Running { .. } => {
-                self.is_slow.load(Ordering::Relaxed) || self.partial_jobs >= PARTIAL_JOBS_MAX
+                self.is_slow.load(Ordering::Relaxed)
             }
             RecordState::Suspended
             | RecordState::Waiting
