@@ -20,7 +20,7 @@ use crate::encode::hrana_error::Error;
 use crate::encode::protobuf::{write_bytes, write_delimited};
 use crate::encode::{self, RowCounts};
 use crate::server::error::bad_request;
-use crate::server::memory::Memory;
+use crate::server::memory::{Memory, held};
 use crate::server::streams;
 
 /// How long the baton is held back, so that a small result can be sent with it in one write.
@@ -74,10 +74,11 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
         out.extend(take_entries(outcome, step, dialect));
     }
     if outcomes.len() == steps.len() {
-        return Ok(streams::whole(dialect.cursor_type(), out, stream.into_memory()));
+        return Ok(streams::whole(dialect.cursor_type(), out, stream.take_memory()));
     }
     let no_memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
     let _body = std::mem::replace(&mut ctx.body_memory, no_memory);
+    let memory = stream.take_memory();
     let reads = CursorReads { stream, steps, outcomes, dialect, level, running: None, _body };
     let is_single = reads.steps.len() == 1;
     let rest = futures_util::stream::unfold(reads, |mut reads| async {
@@ -90,7 +91,7 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
         return Ok(respond(dialect.cursor_type(), out));
     }
     let rest = rest.map(|(chunk, _)| chunk);
-    let mut response = streams::response(futures_util::stream::iter([out.into()]).chain(rest).map(Ok));
+    let mut response = streams::response(futures_util::stream::iter([held(out, memory)]).chain(rest).map(Ok));
     set_header(&mut response, "content-type", dialect.cursor_type());
     Ok(response)
 }

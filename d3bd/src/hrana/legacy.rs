@@ -53,11 +53,11 @@ async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding) -> Vec<Hra
     outcomes
 }
 
-fn respond(response: &HranaResponse, stream: Stream) -> Response {
+fn respond(response: &HranaResponse, mut stream: Stream) -> Response {
     let mut out = vec![b'{'];
     response.write_json(&mut out);
     out.extend_from_slice(b"}\n");
-    streams::whole("application/json", out, stream.into_memory())
+    streams::whole("application/json", out, stream.take_memory())
 }
 
 #[derive(Deserialize)]
@@ -116,7 +116,7 @@ pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext
         HranaOutcome::Done(result) => out.extend(result),
         other => json::write(out, &other.error(Dialect::Json).map(|error| serde_json::json!({"error": error.message}))),
     });
-    Ok(streams::whole("application/json", out, stream.into_memory()))
+    Ok(streams::whole("application/json", out, stream.take_memory()))
 }
 
 fn stmt(text: &str) -> Result<Stmt> {

@@ -70,7 +70,7 @@ pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Resu
         }
     }
     let out = response.finish((!closed).then(|| stream.baton()));
-    Ok(streams::whole(dialect.content_type(), out, stream.into_memory()))
+    Ok(streams::whole(dialect.content_type(), out, stream.take_memory()))
 }
 
 /// Collects consecutive `execute` requests, because together they may form a transaction.

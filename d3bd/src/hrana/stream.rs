@@ -171,9 +171,9 @@ impl Stream {
         self.steps.grow(count * size_of::<(super::steps::Step, super::steps::HranaOutcome)>())
     }
 
-    /// Returns the memory reservation for this request's results.
-    pub fn into_memory(self) -> Memory {
-        self.memory
+    /// Takes the memory reservation for this request's results so far.
+    pub fn take_memory(&mut self) -> Memory {
+        std::mem::replace(&mut self.memory, Memory::new(&self.shared.result_memory, self.client.clone()))
     }
 
     /// Closes the stream and rolls back its transaction.

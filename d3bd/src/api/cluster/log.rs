@@ -1,6 +1,7 @@
 //! `/v1/log`: read access to the replicated log.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::api::{LogEntryInfo, LogPage};
@@ -18,7 +19,7 @@ use crate::api::router::{Router, path};
 use crate::auth::access::Caller;
 use crate::auth::access::Permission::Account;
 use crate::server::error::bad_request;
-use crate::server::memory::{Memory, held};
+use crate::server::memory::{Memory, SMALL, held};
 use crate::shapes::follow::{self, Lines};
 
 /// Default page size.
@@ -150,8 +151,12 @@ impl Lines for LogSubscription {
             let Some(next) = page.next.filter(|next| *next > self.next) else { break };
             self.next = next;
         }
-        let mut memory = Memory::new(&self.shared.result_memory, caller.client());
-        memory.grow(lines.len())?;
+        if lines.len() <= SMALL {
+            return Ok(lines.into());
+        }
+        // An error ends the subscription, so wait briefly for the client's other responses.
+        let memory = Memory::new(&self.shared.result_memory, caller.client());
+        let memory = memory.wait_for_more(lines.len(), Instant::now() + Duration::from_secs(2)).await?;
         Ok(held(lines, memory))
     }
 

@@ -232,7 +232,10 @@ impl Transactions {
             let error = error.with_hint("repeat the commit").with_db(db.as_str());
             return Err(ApiError { idempotency_key: Some(id.key().as_str().to_owned()), ..error });
         };
-        self.settle(db, id, options).await
+        // After a long wait, the earlier commit's outcome must still be looked up.
+        let deadline =
+            if Instant::now() < options.deadline { options.deadline } else { Instant::now() + NOTIFY_TIMEOUT };
+        self.settle(db, id, WriteOptions { deadline, ..options }).await
     }
 
     /// Like [`Transactions::commit`], but may overtake an earlier commit. After a [rollback](Transactions::roll_back), that
