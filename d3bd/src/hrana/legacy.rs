@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use warp::reply::Response;
 
 use super::decode;
-use super::protocol::{Condition, CursorBody, ExecuteBody, NamedArgument, Stmt, check_count};
+use super::protocol::{Condition, CursorBody, ExecuteBody, NamedArgument, Stmt};
 use super::response::HranaResponse;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
@@ -93,9 +93,8 @@ pub(crate) async fn plain(db: DatabaseName, ctx: &mut RequestContext) -> Result<
 /// Runs statements until one fails. As in libsql-server, they only form a transaction between BEGIN and COMMIT.
 pub(crate) async fn run_plain(db: DatabaseName, body: &str, ctx: &RequestContext) -> Result<Response> {
     let PlainBody { statements } = read(body)?;
-    check_count("statements", statements.len())?;
     let mut stream = Stream::open(ctx, db, None)?;
-    stream.reserve_steps(statements.len())?;
+    steps::admit(&mut stream, "statements", statements.len())?;
     let mut steps = Vec::new();
     for (at, statement) in statements.into_iter().enumerate() {
         steps.push(steps::from_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?).await);

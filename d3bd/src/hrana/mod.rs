@@ -119,8 +119,7 @@ async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding)
 /// Runs the statements in `text`, stopping at the first failure.
 async fn sequence(stream: &mut Stream, text: &str, encoding: Encoding) -> Result<()> {
     let texts: Vec<&str> = sql::statements(text).take(STEPS_MAX + 1).collect();
-    check_count("statements", texts.len())?;
-    stream.reserve_steps(texts.len())?;
+    steps::admit(stream, "statements", texts.len())?;
     let mut steps = Vec::new();
     for (at, text) in texts.into_iter().enumerate() {
         stream.cooperate().await;

@@ -64,9 +64,14 @@ impl Step {
     }
 }
 
+/// Checks the length of a list of steps, and reserves memory for them and their outcomes. They are much larger than their text.
+pub(super) fn admit(stream: &mut Stream, what: &str, count: usize) -> Result<()> {
+    check_count(what, count)?;
+    stream.step_memory.grow(count * size_of::<(Step, HranaOutcome)>())
+}
+
 pub(super) async fn from_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>> {
-    check_count("steps", batch.steps.len())?;
-    stream.reserve_steps(batch.steps.len())?;
+    admit(stream, "steps", batch.steps.len())?;
     let mut steps = Vec::with_capacity(batch.steps.len());
     for step in batch.steps {
         steps.push(from_stmt(stream, step.condition, step.stmt).await);

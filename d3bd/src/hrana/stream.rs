@@ -85,7 +85,7 @@ pub(super) struct Stream {
     /// Covers the copies of stored SQL.
     copies: Memory,
     /// Covers the longest list of steps.
-    steps: Memory,
+    pub step_memory: Memory,
     slice: TimeSlice,
 }
 
@@ -117,7 +117,7 @@ impl Stream {
             request: None,
             memory: ctx.result_memory(),
             copies: Memory::new(&ctx.shared.body_memory, ctx.caller.client()),
-            steps: ctx.result_memory(),
+            step_memory: ctx.result_memory(),
             slice: TimeSlice::Pending(UNTIMED_ITEMS),
         })
     }
@@ -160,15 +160,6 @@ impl Stream {
     /// Returns what `changes()` and similar functions would report.
     pub fn counters(&self) -> Counters {
         self.state.session.counters
-    }
-
-    /// Reserves memory for a list of steps and their outcomes, which are much larger than their text.
-    ///
-    /// # Errors
-    ///
-    /// Returns `overloaded` if that exceeds the client's share.
-    pub fn reserve_steps(&mut self, count: usize) -> Result<()> {
-        self.steps.grow(count * size_of::<(super::steps::Step, super::steps::HranaOutcome)>())
     }
 
     /// Takes the memory reservation for this request's results so far.
