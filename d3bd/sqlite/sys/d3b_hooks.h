@@ -42,6 +42,8 @@ int64_t d3b_new_rowid(const char *table, int64_t next, int is_retry);
 int64_t d3b_random_rowid(void);
 /* Returns nonzero if the virtual tables of a module can be replicated. */
 int d3b_permit_module(const char *module);
+/* The authorizer action for reading a virtual table. Its first argument is the module. Must equal READ_MODULE in the d3b-sqlite crate. */
+#define D3B_READ_MODULE 100
 /* Returns method(table, savepoint), whose SQL has a user's permissions and limits. */
 int d3b_call_module(int (*method)(struct sqlite3_vtab*, int), struct sqlite3_vtab *table, int savepoint);
 

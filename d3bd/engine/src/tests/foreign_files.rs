@@ -152,6 +152,10 @@ fn tables_may_shadow_table_valued_functions() {
          CREATE TABLE copied AS SELECT 1 AS a, 2 AS a
          ALTER TABLE c ALTER COLUMN p TO p NOT NULL REFERENCES p ON DELETE CASCADE
          CREATE TABLE bytecode(x) && INSERT INTO bytecode VALUES(1)
+         INSERT INTO dbstat VALUES(1) && INSERT INTO pragma_data_version SELECT x FROM dbstat
+         SELECT x, (SELECT count(*) FROM dbstat) FROM pragma_data_version => 1|1
+         INSERT INTO dbstat SELECT count(*) FROM temp.dbstat !> replica-local
+         SELECT * FROM temp.PRAGMA_data_version !> replica-local
          PRAGMA database_list => 0|main|
          VACUUM",
     );

@@ -67,6 +67,7 @@ fn statements_that_cannot_be_replicated_are_denied() {
             "PRAGMA data_version",
             "SELECT * FROM pragma_data_version",
             "SELECT * FROM dbstat",
+            "SELECT * FROM sqlite_dbpage",
             "SELECT * FROM sqlite_d3b_state",
             "SELECT * FROM SQLITE_D3B_state",
             "INSERT INTO sqlite_d3b_state VALUES(1)",

@@ -64,7 +64,9 @@ fn reads_of_local_state_are_also_authorized_when_their_code_is_generated() {
         let mut is_resolved = false;
         let authorizer = move |context: AuthContext<'_>| match context.action {
             AuthAction::Pragma { .. } => Authorization::Ignore,
-            AuthAction::Read { .. } if std::mem::replace(&mut is_resolved, true) => verdict,
+            AuthAction::Read { .. } | AuthAction::Unknown { .. } if std::mem::replace(&mut is_resolved, true) => {
+                verdict
+            }
             _ => Authorization::Allow,
         };
         connection.authorizer(Some(authorizer)).unwrap();

@@ -903,7 +903,7 @@ fn upload_whose_literals_exceed_the_memory_limit_is_rejected() {
 fn ignored_denial_does_not_change_a_later_error() {
     let mut lab = shop();
     let text = "INSERT INTO t(x) SELECT abs(-9223372036854775807 - 1) \
-                     FROM (SELECT 1, (SELECT 1 FROM dbstat UNION SELECT 1 AS pageno ORDER BY pageno)), s WHERE s.a = ?";
+                     FROM (SELECT 1, (SELECT 1 FROM sqlite_dbpage UNION SELECT 1 AS pgno ORDER BY pgno)), s WHERE s.a = ?";
     play(&mut lab, "CREATE TABLE s(a) && INSERT INTO s VALUES(1), (5)");
     // With 1, SQLite compiles the statement again.
     for argument in [5, 5, 5, 1, 5] {
@@ -915,7 +915,7 @@ fn ignored_denial_does_not_change_a_later_error() {
 #[test]
 fn denial_does_not_outlive_its_entry() {
     let mut lab = shop();
-    let ignored = "(SELECT 1, (SELECT 1 FROM dbstat UNION SELECT 1 AS pageno ORDER BY pageno))";
+    let ignored = "(SELECT 1, (SELECT 1 FROM sqlite_dbpage UNION SELECT 1 AS pgno ORDER BY pgno))";
     let denied = format!("INSERT INTO t(x) SELECT rootpage FROM sqlite_schema, {ignored}");
     check_code(&lab.one(sql("shop", &[&denied])), Code::StatementDenied);
     check_code(&lab.one(scripts::script("BEGIN; ROLLBACK TO missing; COMMIT")), Code::SqlError);

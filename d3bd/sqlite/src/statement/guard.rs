@@ -27,6 +27,10 @@ pub(crate) const STEPS_PER_CALL: i32 = 1_000;
 pub const MODULES: [&CStr; 8] =
     [c"fts5", c"fts5vocab", c"fts4", c"fts3", c"fts4aux", c"rtree", c"rtree_i32", c"geopoly"];
 
+/// The authorizer action that a patch adds for reading a virtual table. A name cannot identify one, because a user's table may
+/// have the same. Must equal `D3B_READ_MODULE`.
+const READ_MODULE: c_int = 100;
+
 /// The ends of the names of an R*Tree's shadow tables.
 const RTREE_SUFFIXES: [&str; 3] = ["_node", "_rowid", "_parent"];
 
@@ -408,7 +412,8 @@ impl HookState {
         use AuthAction as A;
         match action {
             A::Select | A::Recursive => Ruling::Allow,
-            A::Read { table_name, .. } => read(mode, table_name),
+            A::Read { table_name, .. } => access(table_name),
+            A::Unknown { code: READ_MODULE, arg1: Some(module), .. } => read_module(mode, module),
             A::Function { function_name } => function(mode, function_name),
             A::Pragma { pragma_name, pragma_value } => self.pragma(mode, pragma_name, pragma_value),
             A::Insert { table_name } | A::Delete { table_name } => self.change(mode, table_name, true),
@@ -483,8 +488,7 @@ impl HookState {
             _ if is_hidden(table) => Ruling::Deny(HIDDEN, None),
             Mode::Write if is_statistics(table) && self.loads_statistics.get() => Ruling::Allow,
             Mode::Write if is_statistics(table) && !self.may_write_statistics.get() => Ruling::Deny(STATISTICS, None),
-            Mode::Write if is_physical(table) => Ruling::Deny(PHYSICAL, None),
-            Mode::Write => Ruling::Allow,
+            Mode::Write => access(table),
             Mode::WholeRows if whole && table.eq_ignore_ascii_case(restriction.whole_rows) => Ruling::Allow,
             Mode::WholeRows => Ruling::Deny(restriction.denial_message, None),
         }
@@ -542,15 +546,22 @@ impl HookState {
     }
 }
 
-fn read(mode: Mode, table: &str) -> Ruling {
+/// Authorizes reading or changing a table's rows. Users cannot create tables with the denied names.
+fn access(table: &str) -> Ruling {
     match table {
         _ if is_hidden(table) => Ruling::Deny(HIDDEN, None),
         // Raw pages would also expose d3b's internal tables.
         _ if table.eq_ignore_ascii_case("sqlite_dbpage") => Ruling::Deny("sqlite_dbpage is not available", None),
-        // It differs between connections.
-        _ if table.eq_ignore_ascii_case("pragma_data_version") => Ruling::Deny(PHYSICAL, None),
-        _ if mode != Mode::Read && is_physical(table) => Ruling::Deny(PHYSICAL, None),
         _ => Ruling::Allow,
+    }
+}
+
+fn read_module(mode: Mode, module: &str) -> Ruling {
+    match module.to_ascii_lowercase().as_str() {
+        // It differs between connections.
+        "pragma_data_version" => Ruling::Deny(PHYSICAL, None),
+        "dbstat" if mode != Mode::Read => Ruling::Deny(PHYSICAL, None),
+        _ => access(module),
     }
 }
 
@@ -581,9 +592,4 @@ fn ddl(mode: Mode, names: &[&str]) -> Ruling {
 
 fn is_statistics(name: &str) -> bool {
     starts_with(name, "sqlite_stat")
-}
-
-/// Whether a table exposes a replica's pages, statements or memory.
-fn is_physical(name: &str) -> bool {
-    ["dbstat", "sqlite_dbpage", "sqlite_stmt", "sqlite_memstat"].iter().any(|known| name.eq_ignore_ascii_case(known))
 }
