@@ -38,12 +38,12 @@ impl Guard {
         rejection(error, self).map_or_else(OperationError::Failed, OperationError::Rejected)
     }
 
-    /// Like [`Guard::failure`], for d3b's own work on a tenant's schema. Only exceeding a memory limit is a rejection there.
-    pub fn memory_failure(&self, error: rusqlite::Error) -> OperationError {
-        if crate::error::has_code(&error, ErrorCode::OutOfMemory) {
-            self.failure(error)
-        } else {
-            OperationError::Failed(error)
+    /// Like [`Guard::failure`], for d3b's own work on a tenant's schema. Only exceeding the memory or write limit is a rejection there.
+    pub fn limit_failure(&self, error: rusqlite::Error) -> OperationError {
+        match sqlite_error(&error).map(|cause| cause.code) {
+            Some(ErrorCode::OutOfMemory) => self.failure(error),
+            Some(ErrorCode::OperationInterrupted) if limits::excess().is_some() => self.failure(error),
+            _ => OperationError::Failed(error),
         }
     }
 }

@@ -350,11 +350,9 @@ pub(crate) fn atomically<T>(
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
         modules::release(&database.connection);
         let result = result.map_err(|error| match error {
-            // The write limit interrupts the connection. While a module has a blob open, that reaches d3b's own SQL too.
-            OperationError::Failed(error)
-                if has_code(&error, ErrorCode::OperationInterrupted) && d3b_sqlite::limits::excess().is_some() =>
-            {
-                database.guard.failure(error)
+            // The write limit includes the index entries of d3b's own tables.
+            OperationError::Failed(error) if has_code(&error, ErrorCode::OperationInterrupted) => {
+                database.guard.limit_failure(error)
             }
             error => error,
         });

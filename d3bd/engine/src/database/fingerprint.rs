@@ -61,6 +61,7 @@ unsafe extern "C" {
     fn sqlite3_preupdate_count(db: *mut ffi::sqlite3) -> c_int;
     fn sqlite3_preupdate_old(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
     fn sqlite3_preupdate_new(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
+    safe fn d3b_interrupt_statement();
     // libsqlite3-sys omits the UTF-16 functions.
     fn sqlite3_value_text16(value: *mut ffi::sqlite3_value) -> *const [u8; 2];
     fn sqlite3_value_bytes16(value: *mut ffi::sqlite3_value) -> c_int;
@@ -272,7 +273,7 @@ unsafe extern "C" fn preupdate(
     hasher.update(&old_rowid.to_le_bytes());
     hasher.update(&new_rowid.to_le_bytes());
     // SAFETY: these functions may be called within the hook, with columns below the count. Updates and deletions have
-    // old values, updates and insertions have new ones. A connection may be interrupted at any time.
+    // old values, updates and insertions have new ones.
     unsafe {
         let count = sqlite3_preupdate_count(db);
         hasher.update(&count.to_le_bytes());
@@ -291,7 +292,7 @@ unsafe extern "C" fn preupdate(
         let is_scattered = neighbours.as_mut().is_some_and(|it| it.is_scattered(table.to_bytes(), rowid));
         let indexes = neighbours.as_ref().and_then(|it| it.indexes.get(table.to_bytes())).copied().unwrap_or(0);
         if !limits::write(RowChange { old, new, indexes, is_scattered }) {
-            ffi::sqlite3_interrupt(db);
+            d3b_interrupt_statement();
         }
         if let Some(changes) = effects.changes.borrow_mut().as_mut().filter(|_| database != c"temp") {
             let copy =
@@ -332,7 +333,7 @@ unsafe fn hash_row(
                 ffi::SQLITE_OK if !value.is_null() => bytes += hash_value(hasher, read_value(value, is_lossy)?),
                 ffi::SQLITE_OK | ffi::SQLITE_NOMEM => return None,
                 // SQLite stores no value for a virtual column (SQLITE_RANGE). Any other code is the same on every
-                // replica.
+                // replica, or a read error that fails the entry.
                 code => hasher.update(&[u8::MAX, code.to_le_bytes()[0]]),
             }
         }

@@ -338,7 +338,7 @@ impl Overlay {
         let meter = self.database.meter(self.limits, None);
         self.slice.begin(Some(time_max));
         let start = SqliteBaseline::now();
-        let work = || work(&mut self.database).map_err(|error| self.database.guard.memory_failure(error));
+        let work = || work(&mut self.database).map_err(|error| self.database.guard.limit_failure(error));
         let (result, report) = OperationContext { meter: Some(&meter), ..context }.run(work);
         let is_full = self.database.charge(start).is_err() || report.is_overlay_full;
         let is_preempted = self.slice.has_preempted();

@@ -101,7 +101,7 @@ impl Pages {
 
     /// Whether a read of the snapshot has found a checksum mismatch.
     pub fn is_corrupt(&self) -> bool {
-        d3b_sqlite::checksum::check(&self.snapshot).is_err()
+        d3b_sqlite::checksum::check(&self.snapshot).is_err_and(|error| d3b_sqlite::error::is_checksum_mismatch(&error))
     }
 
     /// The database size, in bytes.

@@ -156,3 +156,13 @@ fn catalogue_statements_have_lower_step_limit() {
     let rejection = rejected(&lab.one(count(200_000)));
     assert_eq!(rejection.code, Code::TooLarge, "{rejection:?}");
 }
+
+#[test]
+fn write_limit_fails_the_statement_that_exceeds_it() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let insert = "INSERT INTO t VALUES(zeroblob(900000))";
+    for next in [insert, "SELECT missing"] {
+        let rejection = lab.one(sql("shop", &[insert, insert, insert, next])).outcome.unwrap().unwrap_err();
+        assert_eq!((rejection.code, rejection.statement), (Code::TooLarge, Some(2)));
+    }
+}

@@ -46,7 +46,7 @@ pub(crate) fn set_enabled(database: &mut Database, slot: Slot, keep: bool) -> ru
 /// Records the columns of the tables that the last statement changed, before the next statement can alter them.
 pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
     // The operation will be rejected, and the statements below could fail.
-    if database.has_ended() || limits::excess().is_some() {
+    if database.has_ended() {
         return Ok(());
     }
     let tables = database.recorder.changes().as_ref().map_or_else(Vec::new, |changes| changes.tables_without_columns());

@@ -35,8 +35,6 @@ pub(crate) fn run(
     mode: Mode,
     budget: &mut u64,
 ) -> Result<StatementResult, OperationError> {
-    // The limit's interrupt may still be pending. It would fail a new statement, but not a cached one.
-    d3b_sqlite::rejection::check_written()?;
     let may_edit = mode == Mode::Write && database.guard.writable_schema.get();
     let edit = may_edit.then(|| text::schema_edit_query(&statement.sql)).flatten();
     let info = statement.sql.info();
@@ -59,7 +57,7 @@ pub(crate) fn run(
     let mut as_user = |database: &mut Database, statement: &Statement| {
         database.charge(PREPARE_STEPS * database.unordered_indexes.len() as u64)?;
         limits::apart(|| d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes))
-            .map_err(|error| database.guard.memory_failure(error))?;
+            .map_err(|error| database.guard.limit_failure(error))?;
         database.guard.set(mode);
         let result = step(database, statement, is_data, budget, &mut report);
         database.guard.running.set(false);

@@ -46,8 +46,11 @@ const BUFFER_BYTES: usize = 256 << 10;
 ///
 /// # Errors
 ///
-/// Returns `SQLITE_IOERR_DATA` if corruption was detected.
+/// Returns `SQLITE_IOERR_DATA` if corruption was detected, and `SQLITE_IOERR_READ` if a read has failed in the current context.
 pub fn check(connection: &Connection) -> rusqlite::Result<()> {
+    if crate::context::with_report(|report| report.has_failed_read) == Some(true) {
+        return Err(crate::error::sqlite_failure(ffi::SQLITE_IOERR_READ, None));
+    }
     super::vfs::check_status(connection, FILE_CONTROL_STATUS, ffi::SQLITE_IOERR_DATA, MISMATCH_PREFIX)
 }
 
