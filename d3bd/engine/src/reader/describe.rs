@@ -220,9 +220,10 @@ impl Describer {
     /// Fails if a database cannot be read.
     pub fn latest_key(&self, db: &DatabaseName, prefix: &str) -> Result<Option<String>, Rejection> {
         self.find_request(db, |connection, _| {
-            // Keys are printable ASCII. The unary plus makes SQLite use their index.
+            // Keys are printable ASCII until they are released. The unary plus makes SQLite use their index.
             let sql = "/*d3b*/SELECT key FROM sqlite_d3b_requests \
-                       WHERE key >= ?1 AND key < ?1 || char(127) AND code = 'ok' ORDER BY +slot DESC LIMIT 1";
+                       WHERE key >= ?1 AND key < ?1 || char(127) AND code = 'ok' AND NOT instr(key, char(10)) \
+                       ORDER BY +slot DESC LIMIT 1";
             Ok(connection.find(sql, [prefix], |row| row.get(0))?)
         })
     }

@@ -7,6 +7,7 @@ use d3b::{Counters, ResultParts};
 
 use super::crash::content;
 use super::*;
+use crate::database::keys::requests::KEY_RETENTION_MS;
 use crate::overlay::StepStamp;
 
 fn insert(database: &str) -> Operation {
@@ -315,4 +316,36 @@ fn transaction_ends_when_its_database_loses_its_name() {
         let commit = lab.one(commit_of(overlay));
         check_code(&commit, if is_named { Code::Conflict } else { Code::DatabaseNotFound });
     }
+}
+
+/// A snapshot copies the catalogue first, so a database may have expired the keys that the receiver must export again.
+#[test]
+fn rename_exports_the_same_keys_from_a_later_copy() {
+    let mut reference = Lab::with_tables(Options::default(), ["a", "other"]);
+    let keys = ["removed", "released", "newest"];
+    keys.iter().for_each(|key| drop(reference.one_keyed(key, insert("a"))));
+    reference.engine().checkpoint().unwrap();
+    let snapshot = directory_in_memory();
+    copy_directory(&reference.databases(), snapshot.path());
+    let renamed = reference.id("a").to_string();
+
+    reference.clock_ms += KEY_RETENTION_MS - 60_000;
+    for operation in [rename("a", "b"), create("a"), sql("a", &["CREATE TABLE t(x)"])] {
+        reference.one(operation);
+    }
+    keys.iter().for_each(|key| drop(reference.one_keyed(key, insert("a"))));
+    reference.clock_ms += 120_000;
+    reference.one_keyed("released", insert("b"));
+    reference.engine().checkpoint().unwrap();
+    for file in fs::read_dir(reference.databases()).unwrap().map(Result::unwrap) {
+        if file.file_name().to_string_lossy().starts_with(&renamed) {
+            fs::copy(file.path(), snapshot.path().join(file.file_name())).unwrap();
+        }
+    }
+
+    let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
+    lab.restart_from(snapshot.path());
+    lab.catch_up(7);
+    assert_eq!(lab.fingerprints(), reference.fingerprints());
+    assert_eq!(rows(&mut lab, "a"), Value::Integer(0));
 }

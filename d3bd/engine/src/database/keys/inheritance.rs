@@ -17,7 +17,7 @@ use d3b::{Code, DatabaseId, DatabaseName, Digest, Slot, mutant};
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
-use crate::database::keys::requests::{self, KEY_RETENTION_MS, Verdict};
+use crate::database::keys::requests::{self, KEY_RETENTION_MS, ORIGINAL_KEY, Verdict};
 use crate::database::{Database, InternalSql as _};
 use crate::entry::Entry;
 
@@ -153,7 +153,7 @@ impl Cutoffs {
             }
             Ok(i64::MIN)
         };
-        let keys_after = first_excess(&format!("{KEY_OVERHEAD_BYTES} + 2 * octet_length(key)"))?;
+        let keys_after = first_excess(&format!("{KEY_OVERHEAD_BYTES} + 2 * octet_length({ORIGINAL_KEY})"))?;
         let results_after = first_excess("length(answer)")?;
         if keys_after > i64::MIN {
             let through = requests::slot_of(keys_after, Slot::ZERO);
@@ -299,8 +299,11 @@ impl KeyExport {
         debug_assert!(!self.is_finished, "the marker row is the last batch");
         let mut keys = Vec::new();
         if let Some(source) = &self.source {
-            let columns = KeyRow::COLUMNS;
-            let sql = format!("/*d3b*/SELECT {columns} {KEYS_AS_OF} AND slot > ?2 ORDER BY slot LIMIT ?3");
+            // A key that was released before the marker's slot had expired by then.
+            let sql = format!(
+                "/*d3b*/SELECT slot, {ORIGINAL_KEY}, request, time_ms, code, fingerprint {KEYS_AS_OF} AND slot > ?2 \
+                 ORDER BY slot LIMIT ?3"
+            );
             keys = source.list(&sql, params![self.marker.slot, self.after, BATCH_KEYS], KeyRow::read)?;
         }
         if let Some(last) = keys.last() {

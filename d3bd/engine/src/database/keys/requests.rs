@@ -5,7 +5,7 @@
 //!
 //! A [UUIDv7](https://www.rfc-editor.org/rfc/rfc9562#section-5.7) key contains a timestamp, and is rejected once its
 //! row may have been removed. A key may be dated up to [`KEY_AHEAD_MAX_MS`] in the future, so rows are retained that
-//! much longer than a key is valid. The newest expired row is never removed: it bounds the timestamps of the removed
+//! much longer than a key is valid. Rows are removed after another [`EXPIRED_KEPT_MS`], but never the newest such row: it bounds the timestamps of the removed
 //! rows. So even if a wrong clock once pushed log time a year ahead, keys generated since then are still accepted.
 //!
 //! Keys outlive a replacement, rename or drop of their database, see [`crate::database::keys::inheritance`].
@@ -31,6 +31,13 @@ pub(crate) const KEY_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
 
 /// Retention period for a key and its outcome, in milliseconds of log time after execution.
 pub(crate) const KEY_RETENTION_MS: u64 = KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
+
+/// How long the row of an expired key is kept, in milliseconds of log time. A snapshot's copy of a database may be later than a
+/// rename, whose keys the receiver must export as they were.
+pub(crate) const EXPIRED_KEPT_MS: u64 = 3 * 3600 * 1000;
+
+/// The SQL expression for the key that a row had before any [`release`].
+pub(super) const ORIGINAL_KEY: &str = "substr(key, 1, instr(key || '\n', '\n') - 1)";
 
 /// Maximum size of a stored outcome, in bytes.
 const STORED_RESULT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
@@ -287,9 +294,10 @@ pub(crate) fn store(
 }
 
 /// Frees a key for another use, if it was used before log time `before_ms`. Its row stays, under a key that no client can
-/// send, because it may be the newest expired one.
+/// send, because it may have to be exported, or bound the timestamps of removed rows.
 pub(super) fn release(database: &impl InternalSql, key: &str, before_ms: u64) -> rusqlite::Result<()> {
-    let sql = "/*d3b*/UPDATE OR REPLACE sqlite_d3b_requests SET key = '\n' || time_ms WHERE key = ? AND time_ms < ?";
+    let sql =
+        "/*d3b*/UPDATE OR REPLACE sqlite_d3b_requests SET key = key || '\n' || time_ms WHERE key = ? AND time_ms < ?";
     database.own(sql)?.execute((key, before_ms)).map(drop)
 }
 
@@ -300,9 +308,10 @@ pub(crate) fn overwrite(database: &Database, entry: Entry<'_>, outcome: &Outcome
     database.own(sql)?.execute(params![code(outcome), result, entry.slot.0]).map(drop)
 }
 
-/// Removes a few of the oldest expired keys, but never the newest expired one. Log time is monotonic, so the oldest
-/// keys have the lowest slots.
+/// Removes a few of the oldest keys that expired more than [`EXPIRED_KEPT_MS`] ago, but never the newest of them. Log time is
+/// monotonic, so the oldest keys have the lowest slots.
 fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
+    let time_ms = time_ms.saturating_sub(EXPIRED_KEPT_MS);
     if database.keys_expire_at.is_some_and(|expire_at| time_ms <= expire_at) {
         return Ok(());
     }
