@@ -188,6 +188,7 @@ impl OpenReplica {
         });
         let marks = marks.map_err(directory)?;
         engine.scheduler.failures.possibly_applied = marks.crash_history().possibly_applied();
+        engine.scheduler.failures.acknowledged = marks.acknowledged_out_of_order();
         let stall = find_stall(&marks, &log.reader, &mut engine)?;
         let published =
             PublishedSnapshot::open(&settings.data_dir, &blobs, Instant::now()).map_err(ReplicaError::Blobs)?;

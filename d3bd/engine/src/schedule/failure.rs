@@ -93,9 +93,20 @@ pub struct Failures {
     pub(crate) parked_voids: BTreeSet<Slot>,
     /// An earlier process may have applied and acknowledged the entries up to this slot.
     pub possibly_applied: Slot,
+    /// The entries after `possibly_applied` that an earlier process has acknowledged, in slot order. Databases do not wait for each other.
+    pub acknowledged: Vec<Slot>,
 }
 
 impl Failures {
+    /// Whether a client may have received the result of an entry from an earlier process. If so, it must not be promised.
+    pub(super) fn may_have_applied(&self, slot: Slot) -> bool {
+        slot <= self.possibly_applied || self.acknowledged.binary_search(&slot).is_ok()
+    }
+
+    pub(super) fn last_possibly_applied(&self) -> Slot {
+        self.acknowledged.last().copied().unwrap_or(self.possibly_applied)
+    }
+
     /// Records a failure of the database stored at `path`.
     pub(super) fn record(&mut self, id: DatabaseId, failure: &JobFailure, path: PathBuf) -> &FailureHistory {
         let kind = failure.error.kind();

@@ -366,7 +366,7 @@ impl Scheduler {
         let readers = self.readers.clone();
         let mut job = self.change(id, |record| Job::new(id, readers, record, ending));
         job.replays_backup = self.options.is_replay && !matches!(self.scope, ReplayScope::Database(_));
-        job.possibly_applied = if self.options.is_replay { self.queued } else { self.failures.possibly_applied };
+        job.possibly_applied = if self.options.is_replay { self.queued } else { self.failures.last_possibly_applied() };
         self.failures.prepare(&mut job);
         job
     }
@@ -477,7 +477,7 @@ impl Scheduler {
         let poison = history.culprit().filter(|_| kind == FailureKind::Unexpected);
         // An entry has an effect if its client may have received the outcome.
         let is_unacknowledged = |slot: &Slot| {
-            *slot > self.failures.possibly_applied
+            !self.failures.may_have_applied(*slot)
                 && job.backlog.entries.iter().any(|entry| entry.slot == *slot && entry.effect.is_none())
         };
         if let Some(slot) = poison.filter(is_unacknowledged) {
@@ -505,7 +505,7 @@ impl Scheduler {
             }
             let entry = record.slice.abandon_entry();
             self.failures.record_stop(id, entry, self.readers.watermarks.path(id));
-            if let Some(slot) = entry.filter(|slot| *slot > self.failures.possibly_applied.max(record.applied)) {
+            if let Some(slot) = entry.filter(|slot| *slot > record.applied && !self.failures.may_have_applied(*slot)) {
                 self.failures.poisoned.entry(slot).or_insert_with(|| Promise::new(id));
             }
             let work = entry.map_or("a write".to_owned(), |slot| format!("slot {slot}"));

@@ -70,6 +70,8 @@ pub(crate) struct CrashMarker {
     map: MmapRaw,
     acknowledged: MmapRaw,
     crash_history: CrashHistory,
+    /// The slots for which only the bitmap says whether an earlier process has acknowledged them.
+    unsettled: RangeInclusive<u64>,
 }
 
 impl CrashMarker {
@@ -81,11 +83,7 @@ impl CrashMarker {
         // Allocate the blocks now, so that a later store cannot hit a full disk.
         file.write_all(&vec![0; (2 * 8 * BLOCKS).saturating_sub(file.metadata()?.len() as usize)])?;
         let bits = MmapRaw::map_raw(&file)?;
-        let was_acknowledged = |slot: &Slot| {
-            let (cells, block, bit) = locate(&bits, *slot);
-            let found = cells.map(|cell| cell.load(Ordering::Relaxed));
-            found.iter().any(|found| found >> 32 > block || found >> 32 == block && found & bit != 0)
-        };
+        let was_acknowledged = |slot: &Slot| is_set(&bits, *slot);
         let acknowledged = mark.as_ref().map(|mark| *mark.start()).filter(was_acknowledged).unwrap_or(acknowledged);
         let crash_history = crash_history.after(CrashEvidence { mark, acknowledged, boot: boot_id(), durable, last });
         let body = postcard::to_allocvec(&(&crash_history, reached)).map_err(io::Error::other)?;
@@ -105,7 +103,13 @@ impl CrashMarker {
         }
         sync_directory(data_dir)?;
         let file = OpenOptions::new().read(true).write(true).open(data_dir.join(FILE))?;
-        Ok(CrashMarker { map: MmapRaw::map_raw(&file)?, acknowledged: bits, crash_history })
+        let unsettled = crash_history.possibly_applied().max(durable).next().0..=reached.min(last).0;
+        Ok(CrashMarker { map: MmapRaw::map_raw(&file)?, acknowledged: bits, crash_history, unsettled })
+    }
+
+    /// Returns the entries after [`CrashHistory::possibly_applied`] that an earlier process has acknowledged, in slot order.
+    pub(crate) fn acknowledged_out_of_order(&self) -> Vec<Slot> {
+        self.unsettled.clone().map(Slot).filter(|slot| is_set(&self.acknowledged, *slot)).collect()
     }
 
     pub(crate) fn crash_history(&self) -> &CrashHistory {
@@ -152,6 +156,12 @@ fn locate(acknowledged: &MmapRaw, slot: Slot) -> ([&AtomicU64; 2], u64, u64) {
         AtomicU64::from_ptr(acknowledged.as_mut_ptr().cast::<u64>().add(first + block as usize % BLOCKS))
     };
     ([0, BLOCKS].map(cell), block / BLOCKS as u64, 1 << (slot.0 % 32))
+}
+
+fn is_set(acknowledged: &MmapRaw, slot: Slot) -> bool {
+    let (cells, block, bit) = locate(acknowledged, slot);
+    let found = cells.map(|cell| cell.load(Ordering::Relaxed));
+    found.iter().any(|found| found >> 32 > block || found >> 32 == block && found & bit != 0)
 }
 
 /// Reads the marker file. Corrupt parts are treated as empty.
@@ -209,6 +219,18 @@ mod tests {
 
     fn open(directory: &Path, durable: u64) -> CrashMarker {
         CrashMarker::open(directory, Slot(durable), Slot(20)).unwrap()
+    }
+
+    #[test]
+    fn next_process_sees_entries_acknowledged_behind_a_slow_one() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let open = |last| CrashMarker::open(directory.path(), Slot(3), Slot(last)).unwrap();
+        let marker = open(3);
+        marker.set(&(Slot(10)..=Slot(15)));
+        [12, 15].into_iter().for_each(|slot| marker.set_acknowledged(Slot(slot)));
+        for _ in 0..2 {
+            assert_eq!(open(20).acknowledged_out_of_order(), [Slot(12), Slot(15)]);
+        }
     }
 
     #[test]

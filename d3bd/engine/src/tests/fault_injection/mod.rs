@@ -431,6 +431,22 @@ fn poison_entry_is_not_retried_after_restart_and_can_be_voided() {
     assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
 }
 
+#[test]
+fn entry_acknowledged_out_of_order_before_a_restart_is_not_promised() {
+    let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+    lab.engine().scheduler.failures.acknowledged = vec![Slot(6)];
+    let blob = lab.blob(b"INSERT INTO t VALUES('poison')");
+    for database in ["busy", "shop"] {
+        lab.append(DatabaseOperation::Script(ScriptText::Blob(blob)).on(name(database)));
+    }
+    apply_jobs(&mut lab, |job, _| job.run(&PanickingBlobs));
+    let failed = lab.engine().scheduler.failures.entries();
+    assert_eq!(
+        failed.iter().map(|entry| (entry.slot.0, entry.is_promised)).collect::<Vec<_>>(),
+        [(5, true), (6, false)]
+    );
+}
+
 /// A snapshot would otherwise fail, or a backup omit the database, depending on when it looks.
 #[test]
 fn failing_database_is_never_taken_for_corrupt() {
