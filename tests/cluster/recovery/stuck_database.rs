@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use d3b::api::{Compacted, LogPage};
+use d3b_tests::http::Http;
+use d3b_tests::workers::{WorkerControl, Workers};
 use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_until};
 use serde_json::{Value, json};
 
@@ -409,4 +411,24 @@ fn void_may_race_with_a_drop_replacement_or_rename() {
     ctl(&cluster, &["backup"], Some(&archive)).unwrap();
     drop(cluster);
     ctl(&Cluster::with(deadly(ClusterOptions::replicas(1))), &["restore"], Some(&archive)).unwrap();
+}
+
+#[test]
+fn queue_of_slow_catalogue_writes_does_not_delay_compaction() {
+    let cluster = start(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE));
+    let client = || {
+        let url = cluster.replica(1).url("/v1/db/schemas/batch?timeout=60s");
+        let statements = ["DELETE FROM users", "SELECT count(*) FROM generate_series(1, 2000)"];
+        let slow = json!({ "statements": statements.map(|sql| json!({ "sql": sql })) });
+        move |control: &WorkerControl| {
+            while !control.is_stopped() {
+                Http::new().post(&url, &slow).expect(200);
+                control.record_response();
+            }
+        }
+    };
+    let clients = Workers::start(std::iter::repeat_with(client).take(4));
+    clients.wait_for_more(4);
+    compact(&cluster);
+    clients.wait_for_more(4);
 }

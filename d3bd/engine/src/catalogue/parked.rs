@@ -71,6 +71,19 @@ pub(crate) fn add(catalogue: &Database, entries: &[(Slot, ParkedEntry)], upto: S
 
 const SET_UPTO: &str = "/*d3b*/UPDATE sqlite_d3b_mark SET parked = ?";
 
+/// Returns how many of `slots` it takes for their records to reach `bytes`, or all of them.
+pub(crate) fn count_up_to(catalogue: &Database, slots: &[Slot], bytes: usize) -> rusqlite::Result<usize> {
+    let mut total = 0;
+    for (count, slot) in slots.iter().enumerate() {
+        if total >= bytes {
+            return Ok(count);
+        }
+        total +=
+            catalogue.value::<usize>("/*d3b*/SELECT length(record) FROM sqlite_d3b_parked WHERE slot = ?", [slot.0])?;
+    }
+    Ok(slots.len())
+}
+
 /// Removes entries, in the open transaction. Their pages are overwritten, because they contain users' values.
 pub(crate) fn remove(catalogue: &Connection, slots: &[Slot]) -> rusqlite::Result<()> {
     if slots.is_empty() {

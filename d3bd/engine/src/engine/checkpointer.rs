@@ -21,7 +21,7 @@ use crate::{catalogue, database};
 /// Maximum number of dropped databases whose files are deleted per checkpoint. Deletion blocks new entries.
 const REMOVED_PER_CHECKPOINT: usize = 100;
 
-/// One call parks about this many bytes at most, because that blocks new entries.
+/// One call parks or removes about this many bytes at most, because that blocks new entries, and takes as much space in the WAL.
 const PARKED_BYTES_PER_CALL: usize = 8 << 20;
 
 pub(crate) struct Checkpointer {
@@ -135,6 +135,12 @@ impl Checkpointer {
             return Ok(false);
         }
         let Router { catalogue, serials, revoked, .. } = router;
+        let applied = self.parked.slots.range(..=self.parkable.upto).filter(|it| !self.parkable.slots.contains(it));
+        let applied: Vec<Slot> = applied.copied().collect();
+        let count = parked::count_up_to(catalogue, &applied, PARKED_BYTES_PER_CALL).map_err(failed(slot))?;
+        let (unparked, kept) = applied.split_at(count);
+        // Recovery expects all parked entries to follow the mark.
+        let slot = kept.first().map_or(slot, |kept| kept.previous().clamp(self.durable, slot));
         serials.duplicates.prune(slot);
         // A snapshot in progress starts at an earlier mark.
         if Arc::strong_count(&self.pin) == 1 {
@@ -143,15 +149,8 @@ impl Checkpointer {
         let failures = &mut scheduler.failures;
         failures.voided = failures.voided.split_off(&slot.next());
         failures.poisoned = failures.poisoned.split_off(&slot.next());
-        let unparked: Vec<Slot> = self
-            .parked
-            .slots
-            .range(..=self.parkable.upto)
-            .filter(|it| !self.parkable.slots.contains(it))
-            .copied()
-            .collect();
         let store = || {
-            parked::remove(catalogue.connection(), &unparked)?;
+            parked::remove(catalogue.connection(), unparked)?;
             catalogue::set_poisoned(catalogue, failures.poisoned.iter().map(|(slot, it)| (*slot, it.database)))?;
             catalogue::set_mark(catalogue, slot, serials, revoked)?;
             scheduler.readers.watermarks.store(catalogue)?;

@@ -207,10 +207,8 @@ impl Engine {
         databases.into_iter().for_each(|id| self.scheduler.request_flush(id));
         self.scheduler.asked = self.scheduler.asked.max(all);
         self.router.handovers.advance(&self.router.catalogue, &mut self.scheduler).map_err(failed(self.queued()))?;
-        // The catalogue has priority, but never runs twice in a row while other work is waiting, unless its queue delays a barrier.
-        let first_change = || self.scheduler.record(DatabaseId::catalogue())?.first();
-        if std::mem::take(&mut self.router.was_last)
-            && self.router.barrier.is_none_or(|barrier| first_change() == Some(barrier))
+        // The catalogue has priority, but takes turns with other work.
+        if std::mem::take(&mut self.router.owes_turn)
             && let Some(job) = self.scheduler.next_job()
         {
             return Ok(Some(job));
@@ -438,13 +436,15 @@ impl Engine {
         )
     }
 
-    /// Like [`Engine::snapshot_at_mark`], but first runs a checkpoint on the calling thread.
+    /// Like [`Engine::snapshot_at_mark`], but first runs checkpoints on the calling thread.
     ///
     /// # Errors
     ///
     /// Same as [`Engine::end_checkpoint`].
     pub fn begin_snapshot(&mut self) -> Result<SnapshotSource, Fatal> {
-        self.checkpoint().map(|_| self.snapshot_at_mark())
+        // One checkpoint removes only a part of the parked entries.
+        while self.durable() < self.checkpoint()? && !self.checkpointer.parked.slots.is_empty() {}
+        Ok(self.snapshot_at_mark())
     }
 
     // Repair.

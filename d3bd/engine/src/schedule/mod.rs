@@ -38,7 +38,7 @@ use crate::reader::progress::{CROWDED_BYTES, Overview};
 use crate::reader::{Fence, Readers};
 use crate::{Blobs, Options};
 use failure::{Failures, Promise};
-use job::{Ending, Job, JobFailure};
+use job::{Ending, Job, JobFailure, PENDING_RESULT_BYTES_MAX};
 use record::{DatabaseRecord, QueuedEntry, RecordState};
 
 /// Queue size at which the engine accepts no more entries. It leaves capacity for the writes that three replicas have in flight.
@@ -426,6 +426,8 @@ impl Scheduler {
         }
         self.change(id, |record| {
             record.is_due |= needs_job && !is_catalogue;
+            // Jobs that end at a large result may each be short, but nothing should wait for all of them.
+            record.is_slow.fetch_or(job.result_bytes >= PENDING_RESULT_BYTES_MAX, Ordering::Relaxed);
             // A database stays slow until a job drains its queue.
             if record.is_slow.fetch_and(job.backlog.waiting() > 0, Ordering::Relaxed) {
                 record.eager_until_ms = now_ms + EAGER_AFTER_SLOW_MS;

@@ -38,8 +38,8 @@ pub(crate) struct Router {
     pub handovers: Handovers,
     /// A copy of the entry that the catalogue's job executes, if it may need a file task.
     executing: Option<Box<QueuedEntry>>,
-    /// Whether the catalogue has run a job since the other databases were last offered one.
-    pub was_last: bool,
+    /// Whether the other databases are offered a job before the next one of the catalogue.
+    pub owes_turn: bool,
 }
 
 impl Router {
@@ -58,7 +58,7 @@ impl Router {
             barrier: None,
             handovers: Handovers::default(),
             executing: None,
-            was_last: false,
+            owes_turn: false,
         })
     }
 
@@ -161,9 +161,10 @@ impl Router {
     /// Absorbs the state from a finished catalogue job, after the scheduler has collected it.
     pub fn end_job(&mut self, work: CatalogueWork, task: Option<NewTask>, scheduler: &mut Scheduler) {
         let first = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
-        self.was_last = true;
         // A barrier is the last entry in the queue.
         self.barrier = self.barrier.filter(|_| first.is_some());
+        // A barrier holds back all later entries, so the queue before it runs without turns.
+        self.owes_turn = self.barrier.is_none();
         scheduler.readers.catalogue.invalidate(self.revoked.changed != work.revoked.changed);
         self.revoked.changed = work.revoked.changed;
         self.quotas = QuotaCache::default();

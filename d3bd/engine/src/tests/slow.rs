@@ -386,3 +386,62 @@ fn repair_after_a_restart_covers_the_slots_between_parked_entries() {
     lab.pull(100);
     assert_eq!(lab.engine().begin_repair(shop).unwrap(), Some(Slot(7)));
 }
+
+#[test]
+fn checkpoint_does_not_wait_for_a_queue_of_large_results() {
+    let mut lab = two_databases();
+    (0..20).for_each(|_| lab.append(sql("busy", &["SELECT zeroblob(500000)", "DELETE FROM t"])));
+    assert!(lab.pull(100).applied.len() < 20);
+    assert!(lab.engine().scheduler.request_flush_all(Slot(24)));
+}
+
+/// Runs one job at a time, after a write to each of two databases. `C` is a job of the catalogue, and `d` any other.
+fn job_order(operations: &[&Operation]) -> String {
+    let mut lab = two_databases();
+    ["busy", "shop"].iter().for_each(|db| lab.append(sql(db, &["INSERT INTO t VALUES(1)"])));
+    operations.iter().for_each(|operation| lab.append((*operation).clone()));
+    let engine = lab.engine.as_mut().unwrap();
+    let mut order = String::new();
+    loop {
+        let queued = engine.queued().0 as usize;
+        engine.queue(lab.log[queued..].iter().map(Entry::borrow)).unwrap();
+        let Some(mut job) = engine.next_job().unwrap() else { return order };
+        order.push(if job.database() == DatabaseId::catalogue() { 'C' } else { 'd' });
+        job.run(&lab.files);
+        engine.end_job(job).unwrap();
+    }
+}
+
+#[test]
+fn catalogue_takes_turns_unless_its_queue_delays_a_barrier() {
+    let setting = d3b::api::usage::QuotaSetting::Unlimited;
+    let barrier = Operation::Catalogue(CatalogueOperation::Quota { db: None, setting });
+    let query = sql("schemas", &["SELECT count(*) FROM tables"]);
+    assert_eq!(job_order(&[&query; 3]), "CdCdC");
+    assert_eq!(job_order(&[&barrier; 3]), "CdCdC");
+    assert_eq!(job_order(&[&query, &query, &query, &barrier]), "CCCCdd");
+    // The write waits in the catalogue's queue, behind the rejected change of its name.
+    assert_eq!(job_order(&[&create("busy"), &sql("busy", &["DELETE FROM t"]), &barrier].repeat(2)), "CCdCCdd");
+}
+
+/// Removing them all at once could fill the disk, again after every restart.
+#[test]
+fn parked_entries_are_removed_in_parts() {
+    let mut lab = slow_on("busy");
+    [&["busy"; 5][..], &["shop"; 2]].concat().iter().for_each(|db| lab.append(sql(db, &["INSERT INTO t VALUES(1)"])));
+    lab.pull(100);
+    lab.engine().checkpoint().unwrap();
+    let large = |slot| {
+        let mut entry = parked(slot);
+        entry.record.resize(5 << 20, 0);
+        Some(entry)
+    };
+    for _ in 0..3 {
+        lab.engine().park(|_| false, large).unwrap();
+    }
+    lab.finish();
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(6));
+    lab.engine().begin_snapshot().unwrap();
+    assert_eq!(lab.engine().durable(), Slot(11));
+    assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
+}

@@ -197,6 +197,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         round: None,
         started_at: now,
         is_idle: true,
+        is_maintenance_due: false,
         unmarked: None,
         fetching: None,
         reported_corrupt: BTreeSet::new(),
@@ -227,6 +228,8 @@ struct Applier {
     with_files: BTreeMap<Slot, Operation>,
     /// When the current, not yet reported round started.
     round: Option<Instant>,
+    /// Whether a catalogue job has ended since the last maintenance. Much of that can only be done between two of them.
+    is_maintenance_due: bool,
     started_at: Instant,
     /// Whether no job is running or ready that a suspect entry must wait for.
     is_idle: bool,
@@ -310,7 +313,8 @@ impl Applier {
         }
         let started_at = *self.round.get_or_insert_with(Instant::now);
         self.queue()?;
-        if started_at.elapsed() < ROUND_MAX
+        if !std::mem::take(&mut self.is_maintenance_due)
+            && started_at.elapsed() < ROUND_MAX
             && let Some(job) = self.next_job()?
         {
             return Ok(NextStep::Run(job));
@@ -395,6 +399,7 @@ impl Applier {
     }
 
     fn end_job(&mut self, job: Job) {
+        self.is_maintenance_due |= job.database() == DatabaseId::catalogue();
         if self.stage != ApplierStage::Failed {
             self.parts.engine.end_job(job).map(|()| self.mark()).unwrap_or_else(|fatal| self.fail(fatal.into()));
         }

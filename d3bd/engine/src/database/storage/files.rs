@@ -180,11 +180,11 @@ const OPEN_WAL_BYTES_MIN: u64 = 1 << 20;
 const CLOSED_WAL_BYTES_MIN: u64 = 64 << 10;
 
 /// Whether a WAL is large enough to checkpoint. The WALs of closed databases take at most about as much disk space as
-/// the databases themselves.
+/// the databases themselves. They are also short, because a media scan recovers them while all databases wait.
 pub(crate) fn is_log_long(path: &Path, is_open: bool) -> bool {
     let length = |path: &Path| std::fs::metadata(path).map_or(0, |file| file.len());
     let log = length(&log_path(path));
-    if is_open { log >= OPEN_WAL_BYTES_MIN } else { log >= CLOSED_WAL_BYTES_MIN && log >= length(path) }
+    log >= if is_open { OPEN_WAL_BYTES_MIN } else { length(path).clamp(CLOSED_WAL_BYTES_MIN, OPEN_WAL_BYTES_MIN) }
 }
 
 /// Makes the commits in a database's WAL durable. If there is no WAL, everything is in the main file, which SQLite
