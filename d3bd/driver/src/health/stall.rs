@@ -100,14 +100,19 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         }
     }
 
+    /// The entries that a member keeps failing to apply, in slot order.
     pub(crate) fn failed_on(&self, id: ReplicaId) -> &[FailedEntry] {
         if id == self.me() { &self.failed } else { self.peers.failed(id, self.now.ticks) }
     }
 
+    fn failed_at(&self, id: ReplicaId, slot: Slot) -> Option<&FailedEntry> {
+        let entries = self.failed_on(id);
+        entries.binary_search_by_key(&slot, |entry| entry.slot).ok().map(|at| &entries[at])
+    }
+
     /// Returns the stall if a member is blocked at `slot`, because the entry crashes it or keeps failing.
     fn stall_at(&self, id: ReplicaId, slot: Slot) -> Option<Stall> {
-        let failed = self.failed_on(id).iter().find(|entry| entry.slot == slot);
-        let failed = failed.map(|entry| Stall { slot, certain: entry.is_promised });
+        let failed = self.failed_at(id, slot).map(|entry| Stall { slot, certain: entry.is_promised });
         failed.or_else(|| self.stall_of(id).filter(|stall| stall.slot == slot))
     }
 
@@ -128,7 +133,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 
     /// Returns the change that voids the entry in `slot`.
     pub(crate) fn void_change(&self, slot: Slot) -> Change {
-        let has_promised = |id| self.failed_on(id).iter().any(|entry| entry.slot == slot && entry.is_promised);
+        let has_promised = |id| self.failed_at(id, slot).is_some_and(|entry| entry.is_promised);
         let members = self.core().into_iter().flat_map(|core| core.configuration().members.keys().copied());
         Change::Void(Void { slot, unpromised: members.filter(|id| !has_promised(*id)).collect() })
     }
