@@ -43,6 +43,8 @@ const OVERLAYS_MAX: u64 = 256;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A new lock holder executes its predecessors for at most this long. Otherwise it waits for the engine to apply them.
 const PREDECESSORS_TIME_MAX: Duration = Duration::from_millis(50);
+/// An async thread copies the statements of a transaction if they take at most this much memory.
+const QUICK_COPY_BYTES_MAX: u64 = 64 << 10;
 /// How often to re-interrupt a cancelled statement.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 /// See [`HostSettings::wal_bytes_max`]. A WAL file keeps half of this size after a reset.
@@ -434,14 +436,15 @@ impl Request {
                 let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
                 debug_assert!(self.workspace.overlay_permit.is_some(), "every overlay holds a permit");
                 overlay.set_limits(executor.writes.limits);
-                if let Some(earlier) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).cloned() {
+                if let Some(began) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).map(|it| it.began) {
+                    let steps = self.workspace.copy_steps().await;
                     let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
                     let abandoned = CancellationToken::new().drop_guard();
                     let interrupter = spawn_interrupter(abandoned.token().clone(), overlay.canceller());
                     let permit = self.workspace.overlay_permit.clone();
                     let replay = move || {
                         let _running = (permit, interrupter);
-                        overlay.take_over(earlier.began, earlier.steps, time_max).map(|()| overlay)
+                        overlay.take_over(began, steps, time_max).map(|()| overlay)
                     };
                     overlay = blocking(replay).await??;
                 }
@@ -624,7 +627,7 @@ impl Request {
         if let Some(slot) = read_at {
             return self.executor.decide(|host, _| host.finish(&self.turn, false)).map(|()| Finished::Reads(slot));
         }
-        let is_large = self.workspace.statement_bytes > 64 << 10;
+        let is_large = self.workspace.statement_bytes > QUICK_COPY_BYTES_MAX;
         let detach = move || {
             let transaction = self.workspace.transaction().ok_or_else(not_found)?.clone();
             self.workspace.replace(Contents::Detached(transaction.clone()));
@@ -658,6 +661,18 @@ impl Workspace {
             Contents::Overlay(overlay) => Some(overlay.transaction()),
             Contents::Detached(transaction) => Some(transaction),
         }
+    }
+
+    /// Copies the statements so far. The thread may also carry consensus messages, so a long copy yields it.
+    async fn copy_steps(&mut self) -> Vec<d3b::TransactionStep> {
+        let mut steps = Vec::new();
+        while let Some(step) = self.transaction().and_then(|it| it.steps.get(steps.len())).cloned() {
+            steps.push(step);
+            if self.statement_bytes > QUICK_COPY_BYTES_MAX {
+                tokio::task::yield_now().await;
+            }
+        }
+        steps
     }
 
     /// Takes the permits for statements of `bytes` in total.
