@@ -23,7 +23,7 @@ use d3b::{DatabaseName, ResultParts, sql};
 use hyper::StatusCode;
 use warp::reply::{Reply, Response};
 
-use self::protocol::{Condition, HranaRequest, STEPS_MAX, check_count, missing};
+use self::protocol::{Condition, HranaRequest, STEPS_MAX, missing};
 use self::response::{HranaResponse, PipelineResponse};
 use self::steps::{HranaOutcome, Step};
 use self::stream::{Encoding, Stream};
@@ -41,8 +41,8 @@ pub(crate) async fn version(_db: DatabaseName, _ctx: &mut RequestContext) -> Res
 /// `POST /v1/db/{db}/v3/pipeline` and its `v2` and `v3-protobuf` variants.
 pub(crate) async fn pipeline(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let (body, dialect) = decode::body(ctx, decode::pipeline).await?;
-    check_count("requests", body.requests.len())?;
     let mut stream = Stream::open(ctx, db, body.baton.as_deref())?;
+    steps::admit(&mut stream, "requests", body.requests.len())?;
     let mut response = PipelineResponse::new(dialect);
     let encoding = Encoding::Results(dialect);
     let mut closed = false;

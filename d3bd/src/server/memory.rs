@@ -38,8 +38,11 @@ impl Memory {
     ///
     /// Returns `overloaded` if the deadline passes.
     pub(crate) async fn wait_for_more(&self, bytes: usize, deadline: Instant) -> Result<Memory> {
-        let permit = self.pool.wait(&self.client, (bytes as u64).div_ceil(1 << 10), deadline).await?;
-        Ok(Memory { held: Some(permit), ..Memory::new(&self.pool, self.client.clone()) })
+        let mut memory = Memory::new(&self.pool, self.client.clone());
+        if bytes > SMALL {
+            memory.held = Some(self.pool.wait(&self.client, (bytes as u64).div_ceil(1 << 10), deadline).await?);
+        }
+        Ok(memory)
     }
 
     /// Like [`Memory::grow`], for `bytes` more than the earlier calls of this method.

@@ -190,8 +190,10 @@ pub struct ApiError {
 }
 
 /// A description may quote any part of a request, and the memory of error responses is not charged.
+const DETAIL_BYTES_MAX: usize = 32 << 10;
+
 fn bounded(detail: impl std::fmt::Display) -> String {
-    crate::util::text::excerpt(detail, 32 << 10)
+    crate::util::text::excerpt(detail, DETAIL_BYTES_MAX)
 }
 
 impl ApiError {

@@ -233,14 +233,9 @@ pub(crate) fn create_reserved(connection: &Connection, tables: &str) -> rusqlite
 
 /// Whether a schema object exactly matches one of [`TABLES`], or is an automatic index on one.
 pub(crate) fn is_own(table: &str, sql: &str) -> bool {
-    let tables = [
-        "sqlite_d3b_state",
-        "sqlite_d3b_reservations",
-        "sqlite_d3b_requests",
-        "sqlite_d3b_media",
-        "sqlite_d3b_changes",
-    ];
-    tables.contains(&table) && (sql.is_empty() || TABLES.split(';').any(|made| made.trim() == sql))
+    let definitions = || TABLES.split(';').map(str::trim);
+    let start = format!("CREATE TABLE {table}(");
+    definitions().any(|made| made.starts_with(&start)) && (sql.is_empty() || definitions().any(|made| made == sql))
 }
 
 /// Reads `sqlite_d3b_state` and checks that the file belongs to database `id`.

@@ -19,10 +19,13 @@ pub(crate) const PART: Duration = Duration::from_millis(10);
 pub(crate) const PART_PAUSE: u32 = 9;
 /// Maximum delay before rescanning for files that are still missing. Slow scans extend it.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The pause after a whole scan, as a multiple of its duration.
+const SCAN_PAUSE: u32 = 20;
+const SCAN_PAUSE_MAX: Duration = Duration::from_secs(600);
 
 /// The least pause after a scan or a garbage collection sweep that has taken this long.
 pub(super) fn pause_after_scan(took: Duration) -> Duration {
-    (20 * took).min(Duration::from_secs(600))
+    (SCAN_PAUSE * took).min(SCAN_PAUSE_MAX)
 }
 
 /// Tracks the number of missing files and schedules scans.

@@ -34,9 +34,12 @@ pub(crate) fn drop_blocking<T: Send + 'static>(value: T) {
 /// A file that an async thread may drop. The last close of a deleted file frees its blocks, in about a second per gigabyte.
 pub(crate) type AsyncFile<F> = scopeguard::ScopeGuard<F, fn(F)>;
 
+/// An async thread closes files of up to this size itself.
+const QUICK_CLOSE_BYTES_MAX: u64 = 8 << 20;
+
 /// Wraps a file of `size` bytes.
 pub(crate) fn async_file<F: Send + 'static>(file: F, size: u64) -> AsyncFile<F> {
-    scopeguard::guard(file, if size > 8 << 20 { drop_blocking } else { drop })
+    scopeguard::guard(file, if size > QUICK_CLOSE_BYTES_MAX { drop_blocking } else { drop })
 }
 
 /// Polls a CPU-intensive future on the blocking pool. It is dropped when the returned future is.

@@ -19,7 +19,7 @@ use crate::api::router::{Router, path};
 use crate::auth::access::Caller;
 use crate::auth::access::Permission::Account;
 use crate::server::error::bad_request;
-use crate::server::memory::{Memory, SMALL, held};
+use crate::server::memory::{Memory, held};
 use crate::shapes::follow::{self, Lines};
 
 /// Default page size.
@@ -132,6 +132,9 @@ async fn follow(FollowQuery { from, filter }: FollowQuery, ctx: &mut RequestCont
     Ok(response)
 }
 
+/// How long a subscription waits for the memory of the client's other responses. An error would end it.
+const MEMORY_WAIT: Duration = Duration::from_secs(2);
+
 /// A subscriber's position in the log.
 struct LogSubscription {
     shared: Arc<Shared>,
@@ -151,12 +154,8 @@ impl Lines for LogSubscription {
             let Some(next) = page.next.filter(|next| *next > self.next) else { break };
             self.next = next;
         }
-        if lines.len() <= SMALL {
-            return Ok(lines.into());
-        }
-        // An error ends the subscription, so wait briefly for the client's other responses.
         let memory = Memory::new(&self.shared.result_memory, caller.client());
-        let memory = memory.wait_for_more(lines.len(), Instant::now() + Duration::from_secs(2)).await?;
+        let memory = memory.wait_for_more(lines.len(), Instant::now() + MEMORY_WAIT).await?;
         Ok(held(lines, memory))
     }
 
