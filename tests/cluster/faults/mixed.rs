@@ -57,6 +57,7 @@ impl FaultyCluster {
                     reordered: 10,
                     delay: 5,
                     jitter: 20,
+                    rate: None,
                 });
             }
             5 => faults.set(FaultRule {

@@ -88,6 +88,7 @@ fn lossy_network_preserves_linearizability() {
                 reordered: random.below(30),
                 delay: random.below(10),
                 jitter: random.below(20),
+                rate: None,
             };
             network.set_all(bad);
             recorder.wait_for_more(100);

@@ -4,7 +4,7 @@
 //! Each host is a network namespace with one TUN device. A thread in the test process forwards packets between them.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::fs::File;
 use std::io::{PipeWriter, Read as _, Write as _};
 use std::net::Ipv4Addr;
@@ -21,6 +21,8 @@ use crate::rng::Random;
 const DEVICE: &str = "d3b0";
 /// Upper bound on the packet size, in bytes.
 const PACKET_MAX: usize = 2_000;
+/// A link with limited bandwidth drops the packets that would wait longer than this.
+const QUEUE_TIME_MAX: Duration = Duration::from_millis(50);
 /// Index of the host that runs the test itself.
 pub const TEST: usize = 0;
 
@@ -39,9 +41,12 @@ pub struct LinkQuality {
     pub delay: u64,
     /// Maximum additional random delay in milliseconds.
     pub jitter: u64,
+    /// Bandwidth in bytes per second, if it is limited.
+    pub rate: Option<u32>,
 }
 
-pub const CUT: LinkQuality = LinkQuality { cut: true, loss: 0, duplicated: 0, reordered: 0, delay: 0, jitter: 0 };
+pub const CUT: LinkQuality =
+    LinkQuality { cut: true, loss: 0, duplicated: 0, reordered: 0, delay: 0, jitter: 0, rate: None };
 
 /// A network namespace and its IP address.
 #[derive(Debug, Clone)]
@@ -99,8 +104,17 @@ impl VirtualNetwork {
         let shared = Arc::clone(&links);
         let switch = std::thread::spawn(move || {
             let stopped = File::from(OwnedFd::from(stopped));
-            Switch { devices, stopped, links: shared, random: Random::new(seed), waiting: BinaryHeap::new(), count: 0 }
-                .run();
+            let random = Random::new(seed);
+            Switch {
+                devices,
+                stopped,
+                links: shared,
+                random,
+                waiting: BinaryHeap::new(),
+                busy_until: BTreeMap::new(),
+                count: 0,
+            }
+            .run();
         });
         hosts[TEST].enter().expect("failed to enter network namespace");
         VirtualNetwork { hosts, links, stop: Some(stop), switch: Some(switch) }
@@ -215,6 +229,8 @@ struct Switch {
     links: Arc<Links>,
     random: Random,
     waiting: BinaryHeap<Reverse<Packet>>,
+    /// When each link has sent its queued packets.
+    busy_until: BTreeMap<(usize, usize), Instant>,
     count: u64,
 }
 
@@ -256,12 +272,12 @@ impl Switch {
             }
             let link = self.links.of(from, to);
             for _ in 0..1 + u64::from(self.random.percent(link.duplicated)) {
-                self.post(link, to, &buffer[..length]);
+                self.post(link, from, to, &buffer[..length]);
             }
         }
     }
 
-    fn post(&mut self, link: LinkQuality, to: usize, bytes: &[u8]) {
+    fn post(&mut self, link: LinkQuality, from: usize, to: usize, bytes: &[u8]) {
         if link.cut || self.random.percent(link.loss) {
             return;
         }
@@ -269,8 +285,17 @@ impl Switch {
         if self.random.percent(link.reordered) {
             delay = 0;
         }
+        let mut sent_at = Instant::now();
+        if let Some(rate) = link.rate {
+            let busy_until = self.busy_until.entry((from, to)).or_insert(sent_at);
+            if *busy_until > sent_at + QUEUE_TIME_MAX {
+                return;
+            }
+            sent_at = sent_at.max(*busy_until) + Duration::from_secs(bytes.len() as u64) / rate;
+            *busy_until = sent_at;
+        }
         self.count += 1;
-        let due = Instant::now() + Duration::from_millis(delay);
+        let due = sent_at + Duration::from_millis(delay);
         self.waiting.push(Reverse(Packet { due, number: self.count, to, bytes: bytes.to_vec() }));
     }
 
