@@ -164,6 +164,9 @@ impl<S: Storage> Active<S> {
             if let Message::Accepted { applied, .. } = envelope.message {
                 ctx.peers.record_held(from, applied);
             }
+            if let Message::Receiving { .. } = envelope.message {
+                self.note_transfer(from, ctx.now.ticks);
+            }
             self.core.step(ctx.now, Input::Message(envelope))?;
         }
         if !sender_matches || self.core.dropped() != dropped {

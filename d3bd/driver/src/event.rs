@@ -22,6 +22,8 @@ pub enum Event<D> {
     Peer { from: ReplicaId, message: PeerMessage },
     /// A connection to a peer was closed or refused, so the peer may have crashed.
     ConnectionReset(ReplicaId),
+    /// A long message, or a backlog of them, is arriving from a peer.
+    Receiving(ReplicaId),
     /// An outgoing connection attempt has completed.
     Dialed {
         peer: ReplicaId,

@@ -285,6 +285,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.local.with_active(|active, _| active.lose_locks(peer));
                 self.local.step(Input::ConnectionReset(peer))?;
             }
+            Event::Receiving(peer) => {
+                self.hear_from(peer);
+                self.local.with_active(|active, _| active.note_transfer(peer, now.ticks));
+                self.local.step(Input::Receiving(peer))?;
+            }
             Event::Dialed { peer, address, failure } => self.local.links.record_dial(peer, address, failure, now.ticks),
             Event::Durable(proof) => {
                 // A new configuration may add members that also need to record the start ID.
@@ -482,13 +487,18 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 
     // Peers.
 
-    fn handle_peer(&mut self, from: ReplicaId, message: PeerMessage) -> Result<(), StorageError> {
+    /// Records that data has arrived from a peer.
+    fn hear_from(&mut self, from: ReplicaId) {
         self.local.links.record_message(from, self.local.now.ticks);
         if self.local.peers.observe(from, self.local.now.ticks) {
             self.local.send_about(from);
             self.starts.meet(from);
             self.start_exchange().announce_start();
         }
+    }
+
+    fn handle_peer(&mut self, from: ReplicaId, message: PeerMessage) -> Result<(), StorageError> {
+        self.hear_from(from);
         if let Stage::Active(active) = &mut self.local.stage
             && active.leadership.leader == Some(from)
             && active.removed.is_none()

@@ -153,6 +153,13 @@ impl Candidate {
         self.requests_due
     }
 
+    /// Extends the campaign while a promise is in transit. Each repeated request would queue another copy behind it.
+    pub(crate) fn await_transfer<S: Storage>(&mut self, common: &mut Common<S>) {
+        self.deadline = self.deadline.max(common.election_deadline());
+        self.repeat_at = common.now.ticks.after(Ticks(common.settings.election_timeout_min.0 / 2));
+        common.expect_leader(None);
+    }
+
     /// Handles timeouts. Returns whether the campaign has failed. The timeout starts when the candidate's ballot is
     /// durable, so that a slow disk cannot cause endless campaigns.
     pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {

@@ -254,7 +254,8 @@ impl<S: Storage> Common<S> {
             | Message::Nack { .. }
             | Message::ReadIndex { .. }
             | Message::ReadIndexReply { .. }
-            | Message::Superseded { .. } => true,
+            | Message::Superseded { .. }
+            | Message::Receiving { .. } => true,
         };
         let valid = envelope.cluster == *cluster
             && envelope.to == self.id()

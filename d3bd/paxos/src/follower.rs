@@ -44,10 +44,27 @@ impl Follower {
 
     /// Sends the next read-index request, if one is due.
     pub(crate) fn ready<S: Storage>(&mut self, common: &mut Common<S>) {
-        let Some(leader) = self.leader else { return };
-        if let Some(read) = self.reads.begin(common.settings.seed, common.now.ticks) {
+        if self.leader.is_some()
+            && let Some(read) = self.reads.begin(common.settings.seed, common.now.ticks)
+        {
+            self.request_index(common, read);
+        }
+    }
+
+    fn request_index<S: Storage>(&self, common: &mut Common<S>, read: ReadId) {
+        if let Some(leader) = self.leader {
             let ballot = common.acceptor.promised();
             common.send(leader, Message::ReadIndex { read, ballot: Some(ballot) });
+        }
+    }
+
+    /// Restarts the timeouts while a transfer to or from the leader delays its messages. A read-index request keeps its ID, so
+    /// that a late response still counts. It is repeated in case it was lost.
+    pub(crate) fn await_transfer<S: Storage>(&mut self, common: &mut Common<S>) {
+        self.deadline = common.election_deadline();
+        common.expect_leader(self.leader);
+        if let Some(read) = self.reads.renew(common.now.ticks, common.settings.election_timeout_min) {
+            self.request_index(common, read);
         }
     }
 

@@ -26,6 +26,9 @@ pub enum Input {
     /// The connection to a peer was lost or refused, so the peer may have crashed. This is only a hint: the protocol
     /// works without it.
     ConnectionReset(ReplicaId),
+    /// A long message, or a backlog of them, is arriving from a peer, and delays its heartbeats and responses. This is also
+    /// only a hint.
+    Receiving(ReplicaId),
     /// Transfers leadership to the given member, or to the most up-to-date voter if `None`.
     Transfer(Option<ReplicaId>),
     /// Proposes a configuration change.

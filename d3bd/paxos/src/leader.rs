@@ -291,6 +291,13 @@ impl Leader {
         if ballot == self.ballot { self.peers.get_mut(&from) } else { None }
     }
 
+    /// Counts a follower toward check-quorum. Unlike an acknowledgement, this confirms no read.
+    pub(crate) fn hear_from(&mut self, id: ReplicaId, now: Ticks) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.heard_at = now;
+        }
+    }
+
     /// Handles a follower's acknowledgement of entries or of a heartbeat.
     pub(crate) fn on_accepted<S: Storage>(&mut self, common: &mut Common<S>, from: ReplicaId, message: &Message) {
         let Message::Accepted { ballot, upto, round, clock_ms, applied } = *message else { return };
@@ -434,7 +441,7 @@ impl Leader {
 
     // Timers.
 
-    /// Handles timeouts. Returns false if no quorum has acknowledged the ballot within an election timeout
+    /// Handles timeouts. Returns false if no quorum has been heard from within an election timeout
     /// (check-quorum).
     pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
         let now = common.now.ticks;

@@ -85,6 +85,8 @@
 //! ## Stepping down (scenes 08 and 12)
 //!
 //! - A leader steps down if it does not hear from a quorum within an election timeout (check-quorum, [Ongaro] §6.2).
+//! - A message may take longer to transfer than the election timeout. While it arrives ([`Input::Receiving`]), the receiver
+//!   restarts its timeout, and [reports](message::Message::Receiving) the progress so that the sender does too.
 //! - A leader that encounters a higher promise starts a pre-vote in order to campaign with a higher ballot.
 //! - To transfer leadership, the leader asks its successor to campaign immediately ([Ongaro] §3.10). It steps down at
 //!   the first sign of that campaign, which may be a `Nack`.

@@ -144,6 +144,11 @@ pub enum Message {
     },
     /// The sender has a newer configuration than the receiver.
     Superseded { configuration: Box<Configuration> },
+    /// The sender is still reading the receiver's messages, so its response will be late. It only restarts timeouts.
+    Receiving {
+        /// The sender's promise.
+        ballot: Ballot,
+    },
 }
 
 /// Whether a message is a request or a response. The two are treated differently when the sender and the receiver have
@@ -175,7 +180,8 @@ impl Message {
             | Message::ReadIndexReply { .. }
             | Message::TimeoutNow { .. }
             | Message::Behind { .. }
-            | Message::Superseded { .. } => None,
+            | Message::Superseded { .. }
+            | Message::Receiving { .. } => None,
         }
     }
 
@@ -191,7 +197,8 @@ impl Message {
             | Message::Accepted { .. }
             | Message::Nack { .. }
             | Message::ReadIndexReply { index: Some(_), .. }
-            | Message::TimeoutNow { .. } => None,
+            | Message::TimeoutNow { .. }
+            | Message::Receiving { .. } => None,
             Message::ReadIndex { read, .. } => Some(Message::ReadIndex { read, ballot: None }),
             Message::PreVote { .. }
             | Message::PreVoteReply { granted: false, .. }
@@ -215,7 +222,8 @@ impl Message {
             | Message::Accepted { .. }
             | Message::Nack { .. }
             | Message::ReadIndexReply { .. }
-            | Message::Superseded { .. } => MessageKind::Response,
+            | Message::Superseded { .. }
+            | Message::Receiving { .. } => MessageKind::Response,
         }
     }
 
@@ -253,7 +261,7 @@ impl Message {
             Message::Nack { ballot: of, promised, want, .. } => ballot(of) && ballot(promised) && slot(want),
             Message::ReadIndex { ballot: of, .. } => of.as_ref().is_none_or(ballot),
             Message::ReadIndexReply { ballot: of, index, .. } => ballot(of) && index.as_ref().is_none_or(slot),
-            Message::TimeoutNow { ballot: of } => ballot(of),
+            Message::TimeoutNow { ballot: of } | Message::Receiving { ballot: of } => ballot(of),
             Message::Behind { ballot: of, base } => ballot(of) && slot(base),
             Message::Superseded { configuration } => configuration.is_valid() && slot(&configuration.slot),
         }

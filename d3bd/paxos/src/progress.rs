@@ -39,7 +39,7 @@ pub(crate) struct PeerProgress {
     window: usize,
     /// The last commit index sent to this peer.
     pub(crate) commit_sent: Slot,
-    /// When the peer last acknowledged the ballot.
+    /// When the peer last acknowledged the ballot, or a transfer to or from it made progress.
     pub(crate) heard_at: Ticks,
     /// The highest heartbeat round that the peer has acknowledged.
     pub(crate) round: u64,

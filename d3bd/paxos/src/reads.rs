@@ -112,6 +112,13 @@ impl FollowerReads {
         Some(id)
     }
 
+    /// If the request is at least `age` old, restarts its timeout and returns its ID.
+    pub(crate) fn renew(&mut self, now: Ticks, age: Ticks) -> Option<ReadId> {
+        let sent = self.sent.as_mut().filter(|sent| now >= sent.at.after(age))?;
+        sent.at = now;
+        Some(sent.id)
+    }
+
     /// Completes the request with the given ID and returns its reads.
     pub(crate) fn end(&mut self, id: ReadId) -> Option<Vec<ReadId>> {
         Some(self.sent.take_if(|sent| sent.id == id)?.ids)

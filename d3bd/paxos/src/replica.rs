@@ -92,6 +92,11 @@ impl<S: Storage> Replica<S> {
                     leader.on_follower_reset(peer);
                 }
             }
+            Input::Receiving(peer) => {
+                if self.common.is_participant() && self.restart_timeout_for(peer) {
+                    self.common.send(peer, Message::Receiving { ballot: self.promised() });
+                }
+            }
             Input::Transfer(target) => match self.state.as_leader() {
                 Some(leader) => leader.begin_transfer(&mut self.common, target),
                 None => self.common.reply(Reply::TransferEnded { handed_over: true }),
@@ -285,8 +290,28 @@ impl<S: Storage> Replica<S> {
                     self.common.reply(Reply::Superseded { configuration });
                 }
             }
+            Message::Receiving { ballot } => {
+                if ballot == self.promised() {
+                    self.restart_timeout_for(from);
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Restarts the timeout that waits for `peer`, because a transfer to or from it is making progress. Returns false if
+    /// this replica is not waiting for it.
+    fn restart_timeout_for(&mut self, peer: ReplicaId) -> bool {
+        let has_promised = self.promised().replica == peer;
+        match &mut self.state {
+            RoleState::Follower(follower) if has_promised => follower.await_transfer(&mut self.common),
+            RoleState::Candidate(candidate) if self.common.configuration.votes(peer) => {
+                candidate.await_transfer(&mut self.common);
+            }
+            RoleState::Leader(leader) => leader.hear_from(peer, self.common.now.ticks),
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => return false,
+        }
+        true
     }
 
     fn on_read(&mut self, id: ReadId) {

@@ -674,6 +674,7 @@ fn peer_events(events: &Events, removal: Arc<Removal>) -> peer::OnEvent {
     Arc::new(move |event| {
         let event = match event {
             PeerEvent::Message { from, message } => Event::Peer { from, message },
+            PeerEvent::Receiving { from } => Event::Receiving(from),
             PeerEvent::Reset { replica } => Event::ConnectionReset(replica),
             PeerEvent::Removed => {
                 let removal = Arc::clone(&removal);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use d3b::api::LogPage;
 use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::network::{CUT, LinkQuality, VirtualNetwork};
 use d3b_tests::faults::with_seeds;
@@ -9,6 +10,7 @@ use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::rng::Random;
 use d3b_tests::wait::wait_until_within;
 use d3b_tests::{Cluster, ClusterOptions};
+use serde_json::json;
 
 /// Starts three replicas, each on its own virtual host.
 fn start(random: &mut Random) -> (Cluster, VirtualNetwork) {
@@ -127,5 +129,28 @@ fn reconnects_after_partition() {
             network.heal();
             wait_until_within(TIMEOUT, "the replica rejoins", || cluster.replica(isolated).is_ready());
         }
+    });
+}
+
+/// Each of these writes takes several election timeouts to transfer.
+#[test]
+fn large_writes_on_slow_links_cause_no_election() {
+    if !are_met(&[needs::NETWORK]) {
+        return;
+    }
+    with_seeds(|random| {
+        let (cluster, network) = start(random);
+        cluster.create_with("large", "t(x)");
+        let leader = cluster.replica(cluster.leader());
+        let before = leader.cluster_info();
+        network.set_all(LinkQuality { rate: Some(1_000_000), ..LinkQuality::default() });
+        for id in [leader.id, cluster.follower()] {
+            let body = json!({ "sql": "INSERT INTO t VALUES(length(?))", "args": ["x".repeat(2_000_000)] });
+            cluster.replica(id).post("/v1/db/large/query?timeout=60s", &body).expect(200);
+        }
+        let after = leader.cluster_info();
+        assert_eq!(after.ballot, before.ballot);
+        let log: LogPage = leader.get(&format!("/v1/log?from={}", before.commit + 1)).expect(200).json();
+        assert_eq!(json!(log.entries).to_string().matches("INSERT INTO t").count(), 2, "no write is resent");
     });
 }

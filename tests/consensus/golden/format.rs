@@ -74,6 +74,7 @@ pub fn message(message: &Message) -> String {
         }
         Message::ReadIndexReply { ballot: _, read: _, index: None } => "ReadIndexReply: not the leader".to_owned(),
         Message::TimeoutNow { ballot } => format!("TimeoutNow {ballot}"),
+        Message::Receiving { ballot } => format!("Receiving {ballot}"),
         Message::Behind { ballot, base } => format!("Behind {ballot}, the log starts at {base}"),
         Message::Superseded { configuration } => format!("Superseded by {}", members(configuration)),
     }
@@ -94,6 +95,7 @@ pub fn round(message: &Message) -> Option<u64> {
         | Message::ReadIndexReply { .. }
         | Message::TimeoutNow { .. }
         | Message::Behind { .. }
-        | Message::Superseded { .. } => None,
+        | Message::Superseded { .. }
+        | Message::Receiving { .. } => None,
     }
 }

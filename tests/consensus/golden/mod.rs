@@ -90,6 +90,7 @@ scenes! {
     behind_a_cut_log: "22-behind-a-cut-log",
     void: "23-a-void",
     void_found_in_phase_1: "24-a-void-found-in-phase-1",
+    slow_transfer: "25-a-slow-transfer",
 }
 
 /// The oracle must object. The scene's own expectations are skipped.

@@ -122,6 +122,7 @@ impl ScenePlayer {
                     self.step(id, Input::ConnectionReset(peer))?;
                 }
             }
+            SceneCommand::Receiving(at, from) => self.step(at, Input::Receiving(from))?,
             SceneCommand::Transfer(from, to) => self.step(from, Input::Transfer(Some(to)))?,
             SceneCommand::Change(at, change, name) => self.change(at, change, name)?,
             SceneCommand::Join(id, member) => self.join(id, member)?,

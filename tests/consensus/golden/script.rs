@@ -48,6 +48,8 @@ pub enum SceneCommand {
     Restart(ReplicaId, Option<Slot>),
     /// `reset 1`: resets replica 1's connections, which its peers notice.
     Reset(ReplicaId),
+    /// `receiving 2 1`: a part of a long message from replica 1 arrives at replica 2.
+    Receiving(ReplicaId, ReplicaId),
     /// `transfer 1 2`: asks replica 1 to transfer leadership to replica 2.
     Transfer(ReplicaId, ReplicaId),
     /// `add 1 4`, `promote 1 4`, `remove 1 3`: requests a membership change from replica 1. `void 1 2` asks it to void
@@ -104,6 +106,7 @@ pub fn parse(line: &str) -> Result<SceneCommand, String> {
         ["wipe", at] => SceneCommand::Wipe(replica(at)?),
         ["restart", at] => SceneCommand::Restart(replica(at)?, None),
         ["restart", at, "applied", upto] => SceneCommand::Restart(replica(at)?, Some(slot(upto)?)),
+        ["receiving", at, from] => SceneCommand::Receiving(replica(at)?, replica(from)?),
         ["reset", at] => SceneCommand::Reset(replica(at)?),
         ["transfer", from, to] => SceneCommand::Transfer(replica(from)?, replica(to)?),
         [verb @ ("add" | "promote" | "remove"), at, member] => {

@@ -208,7 +208,7 @@ impl Forge {
 
     fn message(&mut self, from: ReplicaId) -> Message {
         let ballot = self.ballot(from);
-        match self.random.below(12) {
+        match self.random.below(13) {
             0 => Message::PreVote { round: self.round(), commit: self.slot(), nonce: self.number() },
             1 => {
                 let granted = self.random.percent(50);
@@ -249,6 +249,7 @@ impl Forge {
                 let index = self.random.percent(50).then(|| self.slot());
                 Message::ReadIndexReply { ballot, read: ReadId(self.number()), index }
             }
+            11 => Message::Receiving { ballot },
             _ => Message::TimeoutNow { ballot },
         }
     }

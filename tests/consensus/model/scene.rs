@@ -98,7 +98,8 @@ impl Scene {
             | Message::ReadIndexReply { .. }
             | Message::TimeoutNow { .. }
             | Message::Behind { .. }
-            | Message::Superseded { .. } => true,
+            | Message::Superseded { .. }
+            | Message::Receiving { .. } => true,
         }
     }
 }

@@ -94,7 +94,8 @@ fn disturb(world: &mut RandomSchedule) -> Checked {
             }
         }
         990..993 => {
-            world.cluster.step(id, Input::ConnectionReset(other))?;
+            let hint = if world.random.percent(50) { Input::ConnectionReset } else { Input::Receiving };
+            world.cluster.step(id, hint(other))?;
             world.pump(id)?;
         }
         993..996 => {

@@ -465,3 +465,71 @@ fn rejects_log_ending_before_applied_slot() {
     assert!(core.replica.ready().is_err());
     assert!(core.replica.tick(core.now).is_err());
 }
+
+// Slow transfers.
+
+#[test]
+fn follower_waits_only_for_a_transfer_from_its_leader() {
+    for (sender, role) in [(2, Role::Follower), (3, Role::PreCandidate)] {
+        let mut core = SingleCore::new(3);
+        core.receive(2, accept(ballot(1, 2), 1, &["a"], 0, 1));
+        core.settle();
+        for _ in 0..10 {
+            core.step(Input::Receiving(ReplicaId(sender)));
+            let reports = core.outgoing().contains(&(sender, Message::Receiving { ballot: ballot(1, 2) }));
+            assert_eq!(reports, sender == 2);
+            core.pass(100);
+        }
+        assert_eq!(core.role(), role);
+    }
+}
+
+#[test]
+fn leader_waits_only_for_a_follower_of_its_ballot() {
+    for (lead, role) in [(0, Role::Leader), (1, Role::Follower)] {
+        let mut core = SingleCore::new(3);
+        let own = core.lead_with_barrier();
+        core.read(1);
+        for _ in 0..7 {
+            core.receive(2, Message::Receiving { ballot: Ballot { round: own.round + lead, ..own } });
+            assert_eq!(core.ready().reads, [], "progress confirms no read");
+            core.pass(100);
+        }
+        assert_eq!(core.role(), role);
+    }
+}
+
+#[test]
+fn candidate_repeats_no_request_while_a_promise_arrives() {
+    let mut core = SingleCore::new(3);
+    let own = core.campaign();
+    core.settle();
+    for _ in 0..20 {
+        core.step(Input::Receiving(ReplicaId(2)));
+        core.pass(100);
+        assert_eq!(core.outgoing(), [(2, Message::Receiving { ballot: own })]);
+    }
+    core.receive(2, promise(own, 0, 1, Vec::new()));
+    assert_eq!(core.role(), Role::Leader);
+}
+
+#[test]
+fn read_index_may_arrive_after_a_slow_transfer() {
+    let mut core = SingleCore::new(3);
+    core.receive(2, accept(ballot(1, 2), 1, &["a"], 0, 1));
+    core.settle();
+    core.read(1);
+    let mut requests = Vec::new();
+    for _ in 0..10 {
+        core.step(Input::Receiving(ReplicaId(2)));
+        for (_, message) in core.outgoing() {
+            if let Message::ReadIndex { read, .. } = message {
+                requests.push(read);
+            }
+        }
+        core.pass(100);
+    }
+    assert_eq!(requests, [requests[0]; 4]);
+    core.receive(2, Message::ReadIndexReply { ballot: ballot(1, 2), read: requests[0], index: Some(Slot(1)) });
+    assert_eq!(core.ready().reads.len(), 1);
+}

@@ -10,6 +10,7 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
     match event {
         Event::Peer { from, .. } => u64::from(from.0) << 4,
         Event::ConnectionReset(_) => 1,
+        Event::Receiving(_) => 1 | 1 << 8,
         Event::Dialed { .. } => 28 | 1 << 8,
         Event::Durable(_) => 2,
         Event::ConfigurationPersisted(_) => 3,
@@ -53,6 +54,7 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         Event::Applied(report) => format!("applied up to {}", report.applied),
         Event::Write(request) => format!("write {:?}", request.ticket),
         Event::ConnectionReset(_)
+        | Event::Receiving(_)
         | Event::Dialed { .. }
         | Event::Durable(_)
         | Event::ConfigurationPersisted(_)

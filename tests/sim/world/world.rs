@@ -36,12 +36,16 @@ const HELD_MAX: usize = 10_000;
 const LOAD_MAX: usize = 2_000;
 /// Maximum number of effects a driver may return at once.
 const EFFECTS_MAX: usize = 100_000;
+/// A message that takes longer than this starts to arrive this early, in microseconds.
+const SLOW_MESSAGE_US: u64 = 200_000;
 
 /// A simulation event. `start` identifies the target process; events for a process that has exited are dropped.
 #[derive(Debug)]
 pub enum SimEvent {
     /// A message arrives.
     Deliver { from: ReplicaId, to: ReplicaId, message: PeerMessage },
+    /// A part of a message arrives.
+    Receiving { from: ReplicaId, to: ReplicaId },
     /// One end of a connection sees it reset.
     Reset { at: ReplicaId, peer: ReplicaId },
     /// A driver's deadline is reached.
@@ -250,6 +254,7 @@ impl<M: Machine> World<M> {
     fn dispatch(&mut self, sim_event: SimEvent) -> Result<(), Violation> {
         match sim_event {
             SimEvent::Deliver { from, to, message } => self.event(to, Event::Peer { from, message }),
+            SimEvent::Receiving { from, to } => self.event(to, Event::Receiving(from)),
             SimEvent::Reset { at, peer } => self.event(at, Event::ConnectionReset(peer)),
             SimEvent::Tick { at, start } => self.tick(at, start),
             SimEvent::Settle { at, start } if self.is_process(at, start) => self.settle(at),
@@ -557,6 +562,10 @@ impl<M: Machine> World<M> {
             self.at(arrival, SimEvent::Deliver { from, to, message: message.clone() });
         }
         if let Some(arrival) = last {
+            // The network has no bandwidth, so this only checks that reports of progress are safe.
+            if arrival > self.time + SLOW_MESSAGE_US {
+                self.at(arrival - SLOW_MESSAGE_US, SimEvent::Receiving { from, to });
+            }
             self.at(arrival, SimEvent::Deliver { from, to, message });
         }
         Ok(())
@@ -585,6 +594,7 @@ fn is_non_voting(envelope: &d3b_paxos::message::Envelope) -> bool {
         | Message::Prepare { .. }
         | Message::Promise { .. }
         | Message::Accepted { .. }
+        | Message::Receiving { .. }
         | Message::ReadIndex { ballot: Some(_), .. }
         | Message::PreVoteReply { granted: true, .. } => false,
         Message::PreVoteReply { granted: false, .. }

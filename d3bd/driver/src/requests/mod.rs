@@ -128,6 +128,13 @@ impl<S: Storage> Active<S> {
         Ok(())
     }
 
+    /// Records that a long transfer to or from a peer is making progress.
+    pub(crate) fn note_transfer(&mut self, peer: ReplicaId, now: Ticks) {
+        if self.leadership.leader == Some(peer) {
+            self.writes.transfer_at = now;
+        }
+    }
+
     /// Resends writes and blob offers that were rejected or have timed out.
     pub(crate) fn retry_writes<D>(&mut self, ctx: &mut Context<'_, D>) {
         self.writes.retry_rejected();

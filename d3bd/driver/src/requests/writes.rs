@@ -20,6 +20,8 @@ const WRITES_MAX: usize = 16_384;
 const BYTES_MAX: usize = 256 << 20;
 /// A write is resent if the leader does not acknowledge it within this time.
 const FORWARD_TIMEOUT: Ticks = Ticks(1_000);
+/// How much longer it waits while the connections with the leader are busy. A copy would only queue behind it.
+const TRANSFER_WAIT_MAX: Ticks = Ticks(10_000);
 /// How long a majority's confirmation of a blob remains valid. Replicas keep an unreferenced blob only for a grace
 /// period, and a write may wait longer than that for a leader.
 const BLOB_CONFIRMATION_TTL: Ticks = Ticks(500);
@@ -88,6 +90,8 @@ pub(crate) struct Writes {
     /// Every write in [`WriteStage::Offering`], grouped by blob.
     offering: BTreeMap<Digest, BTreeSet<Ticket>>,
     bytes: usize,
+    /// When a long transfer to or from the leader last made progress.
+    pub(crate) transfer_at: Ticks,
 }
 
 /// The work needed to route queued writes to a leader.
@@ -275,7 +279,8 @@ impl Writes {
 
     /// Requeues writes that the leader has not acknowledged in time.
     pub(crate) fn retry_unacknowledged(&mut self, now: Ticks) {
-        let is_late = |at: Ticks| now.0 >= at.0 + FORWARD_TIMEOUT.0;
+        let transfer_at = self.transfer_at.0;
+        let is_late = |at: Ticks| now.0 >= transfer_at.clamp(at.0, at.0 + TRANSFER_WAIT_MAX.0) + FORWARD_TIMEOUT.0;
         self.send_again(|stage| matches!(stage, WriteStage::Sent { at, proposed: None, .. } if is_late(at)));
     }
 
@@ -387,6 +392,18 @@ mod tests {
         writes.add(request(2, 10)).unwrap();
         writes.take_routable(LEADER, Ticks(1));
         assert_eq!(writes.take_expired(Ticks(10)), [(Ticket(2), WriteFailure::OutcomeUnknown)]);
+    }
+
+    #[test]
+    fn transfer_postpones_a_resend_for_a_limited_time() {
+        let mut writes = Writes::default();
+        writes.add(request(1, 60_000)).unwrap();
+        writes.take_routable(LEADER, Ticks(0));
+        for (now, is_resent) in [(5_000, false), (10_999, false), (11_000, true)] {
+            writes.transfer_at = Ticks(now);
+            writes.retry_unacknowledged(Ticks(now));
+            assert_eq!(writes.has_routable(), is_resent);
+        }
     }
 
     #[test]

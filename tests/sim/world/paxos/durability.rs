@@ -52,7 +52,8 @@ pub fn check<'a>(
         | Message::ReadIndexReply { .. }
         | Message::TimeoutNow { .. }
         | Message::Behind { .. }
-        | Message::Superseded { .. } => Ok(()),
+        | Message::Superseded { .. }
+        | Message::Receiving { .. } => Ok(()),
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) const BODY_MAX: usize = 64 << 20;
 /// Maximum handshake body size. It is small because the sender is not yet authenticated.
 pub(super) const HANDSHAKE_MAX: usize = 4 << 10;
 /// Bodies are read in chunks of this size, so that a length prefix alone cannot force a large allocation.
-const CHUNK_BYTES: usize = 256 << 10;
+pub(super) const CHUNK_BYTES: usize = 32 << 10;
 
 /// An error reading a frame.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +79,16 @@ pub(super) async fn read<T: DeserializeOwned>(
     body_max: usize,
     body: &mut Vec<u8>,
 ) -> Result<T, FrameError> {
+    read_with_progress(stream, body_max, body, || {}).await
+}
+
+/// Like [`read`], and calls `on_chunk` after each chunk.
+pub(super) async fn read_with_progress<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+    body_max: usize,
+    body: &mut Vec<u8>,
+    mut on_chunk: impl FnMut(),
+) -> Result<T, FrameError> {
     let mut length = [0; 4];
     stream.read_exact(&mut length).await?;
     let length = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);
@@ -90,10 +100,11 @@ pub(super) async fn read<T: DeserializeOwned>(
         let start = body.len();
         body.resize(length.min(start + CHUNK_BYTES), 0);
         stream.read_exact(&mut body[start..]).await?;
+        on_chunk();
     }
     let value = decode(body);
     // Do not hold on to a large buffer for the life of the connection.
-    if body.capacity() > 4 * CHUNK_BYTES {
+    if body.capacity() > super::BUFFER_BYTES_MAX {
         *body = Vec::new();
     }
     value

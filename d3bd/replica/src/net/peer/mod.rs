@@ -16,7 +16,7 @@ use std::io::{ErrorKind, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::{ClusterId, ReplicaId};
@@ -25,7 +25,7 @@ use d3b_paxos::types::Configuration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use rustix::net::sockopt;
-use tokio::io::AsyncRead;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_rustls::TlsStream;
@@ -83,17 +83,23 @@ pub struct Timeouts {
     pub dial: Duration,
     /// Timeout for the peer's TCP stack to acknowledge sent data.
     pub silence: Duration,
+    /// The interval of [`PeerEvent::Receiving`].
+    pub progress: Duration,
 }
 
 impl Timeouts {
-    /// Derives timeouts from the election timeout. A network slower than that cannot sustain a leader anyway.
+    /// Derives timeouts from the election timeout. A network with a longer latency cannot sustain a leader anyway.
     #[must_use]
     pub fn for_elections(timeout: Duration) -> Timeouts {
         let between = |least: u64, most: u64, duration: Duration| {
             duration.clamp(Duration::from_millis(least), Duration::from_millis(most))
         };
         // The lower bounds leave time for TCP to retransmit the occasional lost packet.
-        Timeouts { dial: between(500, 3_000, timeout), silence: between(1_000, 30_000, timeout * 3) }
+        Timeouts {
+            dial: between(500, 3_000, timeout),
+            silence: between(1_000, 30_000, timeout * 3),
+            progress: timeout / 12,
+        }
     }
 }
 
@@ -103,6 +109,10 @@ pub enum PeerEvent {
     Message {
         from: ReplicaId,
         message: PeerMessage,
+    },
+    /// Data has been arriving for a while, without a pause between two messages.
+    Receiving {
+        from: ReplicaId,
     },
     /// A connection to or from the peer was closed or refused, so its process may be down. Silence alone does not
     /// trigger this event; the driver has its own timeouts.
@@ -376,7 +386,7 @@ impl NetworkState {
         link: &Outgoing,
         target: &str,
     ) -> Result<PeerStream, HandshakeError> {
-        let Timeouts { dial, silence } = self.config.timeouts;
+        let Timeouts { dial, silence, .. } = self.config.timeouts;
         let stream = loop {
             tokio::select! {
                 // If both are ready, prefer the established connection.
@@ -591,15 +601,26 @@ async fn receive_messages(
     from: ReplicaId,
     stream: impl AsyncRead + Unpin,
 ) -> Result<(), HandshakeError> {
-    let mut stream = tokio::io::BufReader::with_capacity(64 << 10, stream);
+    // No chunk bypasses a buffer of this size, so it is only empty between two messages if the peer has paused.
+    let mut stream = tokio::io::BufReader::with_capacity(2 * frame::CHUNK_BYTES, stream);
     let mut body = Vec::new();
-    loop {
-        match frame::read(&mut stream, frame::BODY_MAX, &mut body).await {
-            Ok(message) => (shared.events)(PeerEvent::Message { from, message }),
-            Err(frame::FrameError::Io(_)) => return Ok(()),
-            Err(error) => return Err(error.into()),
+    while stream.fill_buf().await.is_ok_and(|bytes| !bytes.is_empty()) {
+        let mut reported_at = Instant::now();
+        let mut on_chunk = || {
+            if reported_at.elapsed() >= shared.config.timeouts.progress {
+                reported_at = Instant::now();
+                (shared.events)(PeerEvent::Receiving { from });
+            }
+        };
+        while !stream.buffer().is_empty() {
+            match frame::read_with_progress(&mut stream, frame::BODY_MAX, &mut body, &mut on_chunk).await {
+                Ok(message) => (shared.events)(PeerEvent::Message { from, message }),
+                Err(frame::FrameError::Io(_)) => return Ok(()),
+                Err(error) => return Err(error.into()),
+            }
         }
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -25,7 +25,8 @@ fn listeners() -> (TcpListener, TcpListener, BTreeMap<ReplicaId, String>) {
 }
 
 /// Long enough for a busy machine.
-const TIMEOUTS: Timeouts = Timeouts { dial: Duration::from_secs(1), silence: Duration::from_secs(1) };
+const TIMEOUTS: Timeouts =
+    Timeouts { dial: Duration::from_secs(1), silence: Duration::from_secs(1), progress: Duration::from_secs(1) };
 
 fn side(id: u32, listener: TcpListener, peers: &BTreeMap<ReplicaId, String>, on: &tokio::runtime::Handle) -> Side {
     side_with(id, VERSION, listener, peers, on, TIMEOUTS)
@@ -52,7 +53,7 @@ fn side_with(
         timeouts,
     };
     let on_event = move |event| match event {
-        PeerEvent::Dialed { .. } | PeerEvent::Removed => {}
+        PeerEvent::Dialed { .. } | PeerEvent::Receiving { .. } | PeerEvent::Removed => {}
         PeerEvent::Message { .. } | PeerEvent::Reset { .. } => drop(sender.send(event)),
     };
     let network = start(config, Arc::new(on_event), on);
@@ -136,7 +137,7 @@ fn delivers_messages_and_detects_peer_exit() {
 fn redials_silent_peer() {
     let (one, two, peers) = listeners();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let timeouts = Timeouts { dial: Duration::from_secs(1), silence: Duration::from_millis(20) };
+    let timeouts = Timeouts { silence: Duration::from_millis(20), ..TIMEOUTS };
     let mut first = side_with(1, VERSION, one, &peers, runtime.handle(), timeouts);
     // Simulate a suspended process: the kernel still accepts its connections.
     two.set_nonblocking(false).unwrap();
