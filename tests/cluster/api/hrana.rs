@@ -494,6 +494,23 @@ fn plain_statements_stop_at_first_failure() {
 }
 
 #[test]
+fn plain_statements_track_savepoints_within_limit() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n)");
+    let replica = cluster.replica(1);
+    let post = |statements: &[&str]| replica.post("/v1/db/shop/", &json!({"statements": statements}));
+    let insert = "INSERT INTO t VALUES(1)";
+    post(&["SAVEPOINT a", insert, "SAVEPOINT b", insert, "ROLLBACK TO b", "RELEASE a"]).expect(200);
+    post(&["SAVEPOINT a", "SAVEPOINT b", insert, "RELEASE b"]).expect(400);
+    // A statement that will be refused does not count towards an open transaction.
+    let nested = post(&["SAVEPOINT a", insert, "BEGIN", "RELEASE a"]).expect(200).json::<Value>();
+    assert_eq!(nested[2]["error"], "SQLite error: cannot start a transaction within a transaction");
+    let deep = post(&[vec!["SAVEPOINT a"; 1_001], vec!["RELEASE a"; 1_000]].concat()).expect(200).json::<Value>();
+    assert!(deep[1_000]["error"].to_string().contains("at most 1000 savepoints"), "{}", deep[1_000]);
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 1);
+}
+
+#[test]
 fn handles_lone_surrogates_and_infinities() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create("shop");

@@ -87,6 +87,31 @@ fn transaction_survives_leader_failure_but_not_its_replica() {
     assert_eq!(cluster.replica(others[1]).value("shop", "SELECT count(*) FROM t"), 1);
 }
 
+#[test]
+fn repeated_commit_waits_its_turn_but_rollback_does_not() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s"));
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    let url = replica.url("");
+    let holder = TransactionClient::begin_as(&cluster.http, &url, "immediate").unwrap();
+    let client = TransactionClient::begin_as(&cluster.http, &url, "concurrent").unwrap();
+    client.run(&url, "INSERT INTO t VALUES(1)", json!([])).unwrap().expect(200);
+    let path = format!("/v1/db/shop/transactions/{}", client.id);
+    let commit = |timeout: &str| replica.post(&format!("{path}/commit?timeout={timeout}"), &json!({}));
+    std::thread::scope(|scope| {
+        let first = scope.spawn(|| commit("60s"));
+        wait_until("the first commit is waiting for the lock", || {
+            client.run(&url, "SELECT 1", json!([])).unwrap().text().contains("being committed")
+        });
+        let repeated = commit("100ms").expect_error(Code::OutcomeUnknown);
+        assert!(repeated.detail.contains("an earlier commit"), "{repeated:?}");
+        replica.delete(&path).expect(204);
+        replica.delete(&format!("/v1/db/shop/transactions/{}", holder.id)).expect(204);
+        first.join().unwrap().expect_error(Code::TransactionNotFound);
+    });
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 0);
+}
+
 /// Clients transfer money between accounts and check the total while leaders are killed.
 #[test]
 fn bank_total_is_preserved_across_leader_failures() {

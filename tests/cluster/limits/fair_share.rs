@@ -1,13 +1,14 @@
 //! Fair-share limits: a greedy client cannot starve the others.
 
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use d3b::Code;
+use d3b::api::RequestList;
 use d3b_tests::raw::{connect, exchange};
-use d3b_tests::{ClusterOptions, wait_until};
-use serde_json::json;
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use serde_json::{Value, json};
 
 use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
 use crate::security::access::AuthCluster;
@@ -79,6 +80,73 @@ fn each_tenant_is_one_client() {
     let rejected = auth.send(1, &token("other"), "POST", "/v1/db/other/query?timeout=1s", &body);
     let rejected = rejected.expect_error(Code::Overloaded);
     assert!(rejected.detail.contains("tenant root/other holds 48 of"), "{rejected}");
+}
+
+/// Starts a replica with an empty table `shop.t`. [`fill_result_memory`] needs its long timeouts.
+fn with_long_timeouts() -> Cluster {
+    let options = ClusterOptions::replicas(1).flag("--request-timeout", "60s").flag("--lock-idle-timeout", "50s");
+    let cluster = Cluster::with(options);
+    cluster.create_with("shop", "t(x)");
+    cluster
+}
+
+/// Takes all but 16 KiB of this client's result memory, so that only uncharged requests succeed. Imports that wait for
+/// the write lock are the cheapest way: each reserves 16 MiB plus five times its size, and allocates little of that.
+fn fill_result_memory(cluster: &Cluster) -> Vec<TcpStream> {
+    const SHARE_KIB: usize = 512 << 10;
+    const IMPORTS: usize = 31;
+    let replica = cluster.replica(1);
+    replica.post("/v1/db/shop/transactions", &json!({"mode": "immediate"})).expect(201);
+    let size = (SHARE_KIB / IMPORTS - (16 << 10)) * 1024 / 5;
+    let file = "\nx\n1\n";
+    let options = r#"{"table": "u", "options": {"create": true}}"#;
+    let padding = " ".repeat(size - options.len() - file.len());
+    let address = replica.address();
+    let head = format!("POST /v1/db/shop/import HTTP/1.1\r\nHost: {address}\r\nContent-Length: {size}\r\n\r\n");
+    let request = format!("{head}{options}{padding}{file}");
+    let mut imports: Vec<TcpStream> = (0..IMPORTS).map(|_| connect(address)).collect();
+    for import in &mut imports {
+        import.write_all(request.as_bytes()).expect("failed to send request");
+    }
+    wait_until("all imports are waiting", || {
+        replica.get("/v1/requests").expect(200).json::<RequestList>().requests.len() == IMPORTS
+    });
+    imports
+}
+
+#[test]
+fn hrana_steps_are_charged_before_they_run() {
+    let cluster = with_long_timeouts();
+    let _imports = fill_result_memory(&cluster);
+    let send = |requests: Value| cluster.replica(1).post("/v1/db/shop/v3/pipeline", &json!({"requests": requests}));
+    let execute = json!({"type": "execute", "stmt": {"sql": "SELECT 1"}});
+    send(json!([execute])).expect(200);
+    let rejected = send(json!(vec![execute; 200])).expect(429).text();
+    assert!(rejected.contains("KiB of result memory"), "{rejected}");
+
+    let batch = |count: usize| {
+        let steps = vec![json!({"stmt": {"sql": "SELECT 1"}}); count];
+        send(json!([{"type": "batch", "batch": {"steps": steps}}])).expect(200).json::<Value>()["results"][0].take()
+    };
+    assert_eq!(batch(1)["type"], "ok");
+    let rejected = batch(200);
+    assert!(rejected["error"]["message"].to_string().contains("KiB of result memory"), "{rejected}");
+}
+
+#[test]
+fn followed_log_entries_are_charged() {
+    let cluster = with_long_timeouts();
+    let replica = cluster.replica(1);
+    replica.run("shop", &format!("INSERT INTO t VALUES('{}')", "x".repeat(50_000)));
+    let _imports = fill_result_memory(&cluster);
+    let first_line = |is_full: bool| {
+        let response = ureq::get(replica.url(&format!("/v1/log/follow?from=1&db=shop&full={is_full}"))).call().unwrap();
+        let line = BufReader::new(response.into_body().into_reader()).lines().next().unwrap().unwrap();
+        serde_json::from_str::<Value>(&line).unwrap()
+    };
+    assert_eq!(first_line(false)["db"], "shop", "truncated entries are too small to be charged");
+    let rejected = first_line(true);
+    assert!(rejected["error"]["detail"].to_string().contains("KiB of result memory"), "{rejected}");
 }
 
 #[test]

@@ -341,6 +341,21 @@ fn checkpoint_truncates_large_wal_of_closed_database() {
 }
 
 #[test]
+fn checkpoint_truncates_large_wal_that_is_smaller_than_its_closed_database() {
+    let mut lab = Lab::in_memory(Options { connections_max: 0, ..Options::default() });
+    let file = database_file("CREATE TABLE t(x); INSERT INTO t VALUES(zeroblob(900000)), (zeroblob(900000))");
+    let blob = lab.blob(&file);
+    let (id, _) = catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
+    results(&lab.one(sql("shop", &["INSERT INTO t VALUES(zeroblob(600000))"; 2])));
+    let path = crate::database::path(&lab.databases(), id);
+    let log_bytes = || d3b_sqlite::wal::log_path(&path).metadata().unwrap().len();
+    assert!((1 << 20..path.metadata().unwrap().len()).contains(&log_bytes()), "the WAL has {} bytes", log_bytes());
+    lab.engine().checkpoint().unwrap();
+    assert_eq!(log_bytes(), 0);
+    assert_eq!(count(&mut lab), Value::Integer(4));
+}
+
+#[test]
 fn idle_databases_hold_no_file_descriptors() {
     let mut lab = Lab::new();
     for database in ["busy", "idle"] {

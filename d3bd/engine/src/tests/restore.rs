@@ -1,10 +1,14 @@
 //! Tests of restoring backups.
 
+use std::cell::Cell;
+
 use d3b::lineage::RestoreOrigin;
 use d3b::restore::{RestoreManifest, RestoredDatabase};
+use d3b::script::ScriptText;
 
 use super::crash::content;
 use super::*;
+use crate::reader::progress::CROWDED_BYTES;
 
 /// A lab with two databases, idempotency keys, media, and one dropped database.
 fn old_cluster() -> Lab {
@@ -269,19 +273,51 @@ fn replay_distrusts_a_database_that_only_it_has_replaced() {
 #[test]
 fn replay_deletes_dropped_and_replaced_databases() {
     let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
-    let mut ids = vec![lab.id("other")];
+    let mut ended = vec![(lab.id("other"), lab.one(delete("other")).slot)];
     for _ in 0..3 {
-        ids.push(lab.id("shop"));
-        lab.one(upload("shop", None, InsertMode::Replace));
+        ended.push((lab.id("shop"), lab.one(upload("shop", None, InsertMode::Replace)).slot));
     }
-    lab.one(delete("other"));
     let current = lab.id("shop");
     let entries: Vec<_> = lab.log.iter().map(|entry| entry.borrow()).collect();
     let directory = directory_in_memory();
     let mut replay = crate::Replay::open(directory.path(), crate::ReplayScope::All, Options::default()).unwrap();
+    let exists = |id: DatabaseId| crate::database::path(directory.path(), id).exists();
+    let checked = Cell::new(0);
+    // The replay calls this after each entry, so it sees the files in the middle of `apply`.
+    let recorded = |slot: Slot| {
+        assert!(!ended.iter().any(|&(id, end)| end < slot && exists(id)), "a file is left at slot {slot}");
+        checked.set(checked.get() + 1);
+        None
+    };
+    replay.apply(&entries, recorded, &lab.files).unwrap();
+    assert_eq!(checked.get(), entries.len());
+    assert!(exists(current) && !ended.iter().any(|&(id, _)| exists(id)));
+}
+
+/// The queues hold 16 of these writes. No database has half of them, so a replica would wait.
+#[test]
+fn replay_continues_when_several_stopped_databases_fill_the_queues() {
+    let mut lab = Lab::in_memory(Options::default());
+    let stopped = ["a", "b", "c"];
+    let missing = BlobReference { digest: Digest::of(b"missing"), size: 7 };
+    lab.append(create("other"));
+    for database in stopped {
+        lab.append(create(database));
+        lab.append(DatabaseOperation::Script(ScriptText::Blob(missing)).on(name(database)));
+    }
+    let write = statement("INSERT INTO t VALUES(?)", vec![Value::Text("x".repeat(CROWDED_BYTES / 2))]);
+    for database in stopped.repeat(6) {
+        lab.append(Batch { statements: vec![write.clone()], ..Batch::default() }.on(name(database)));
+    }
+    lab.append(sql("other", &["CREATE TABLE t(x)"]));
+    let entries: Vec<_> = lab.log.iter().map(|entry| entry.borrow()).collect();
+    let directory = directory_in_memory();
+    let mut replay = crate::Replay::open(directory.path(), crate::ReplayScope::All, Options::default()).unwrap();
     replay.apply(&entries, |_| None, &lab.files).unwrap();
-    let exists = |id| crate::database::path(directory.path(), id).exists();
-    assert!(exists(current) && !ids.into_iter().any(exists));
+    replay.finish(&lab.files).unwrap();
+    assert_eq!(replay.engine.committed(), Slot(entries.len() as u64));
+    assert_eq!(replay.engine.scheduler.corrupt().len(), 1, "fencing one database makes enough room");
+    assert_eq!(replay.mismatches.len(), 2, "the other two keep their last good state");
 }
 
 #[test]

@@ -72,6 +72,35 @@ fn rowids_are_reserved_once_and_skipped_by_other_inserts() {
     }
 }
 
+/// Rewriting a long row moves pages, so the page layout would depend on where a replica commits.
+#[test]
+fn reservations_survive_a_restart_and_are_not_rewritten_by_a_commit() {
+    let tables: Vec<String> = (0..64).map(|number| format!("t{number:0999}")).collect();
+    let name_bytes = tables.concat().len() as u64;
+    let schema = tables.iter().map(|table| format!("CREATE TABLE {table}(x);")).collect::<Vec<_>>().concat();
+    let mut lab = Lab::in_memory(Options::default());
+    let blob = lab.blob(&database_file(&format!("BEGIN; CREATE TABLE t(x); {schema} COMMIT")));
+    let (id, _) = catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
+    tables.iter().for_each(|table| lab.append(reservation(table, 2, 0)));
+    lab.catch_up(100);
+
+    let path = crate::database::path(&lab.databases(), id);
+    let log_bytes = || d3b_sqlite::wal::log_path(&path).metadata().unwrap().len();
+    let before = log_bytes();
+    // This lengthens `row_bytes`, so SQLite cannot update the state row in place.
+    write(&mut lab, &["INSERT INTO t VALUES(zeroblob(1000))"]);
+    let written = log_bytes() - before;
+    assert!((1..name_bytes).contains(&written), "the commit wrote {written} bytes");
+
+    lab.engine().checkpoint().unwrap();
+    lab.engine = None;
+    let query = "SELECT length(reservations) FROM sqlite_d3b_reservations";
+    let stored: u64 = open_file(&path).query_row(query, [], |row| row.get(0)).unwrap();
+    assert!(stored > name_bytes, "only {stored} bytes are stored");
+    lab.restart();
+    assert_eq!(reserve(&mut lab, &tables[0], 1), 3..4);
+}
+
 /// Each explicit rowid starts a new range, which has a copy of the table's name.
 #[test]
 fn record_of_a_statements_rowids_is_bounded() {

@@ -593,3 +593,15 @@ fn ddl(mode: Mode, names: &[&str]) -> Ruling {
 fn is_statistics(name: &str) -> bool {
     starts_with(name, "sqlite_stat")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denied_tables_are_also_denied_as_modules() {
+        for module in ["sqlite_dbpage", "sqlite_d3b_commit_check"] {
+            assert!(matches!(read_module(Mode::Read, module), Ruling::Deny(..)), "{module}");
+        }
+    }
+}

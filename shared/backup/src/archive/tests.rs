@@ -134,6 +134,19 @@ fn rejects_other_files_and_formats() {
 }
 
 #[test]
+fn rejects_oversized_header_without_reading_it() {
+    let without_content = |length: u64| {
+        let mut entry = tar::Header::new_ustar();
+        entry.set_path(HEADER).unwrap();
+        entry.set_size(length);
+        entry.set_cksum();
+        check(&zstd::encode_all(entry.as_bytes().as_slice(), 0).unwrap())
+    };
+    assert!(matches!(without_content(HEADER_BYTES_MAX), Err(ArchiveError::Truncated(_))));
+    assert!(matches!(without_content(HEADER_BYTES_MAX + 1), Err(ArchiveError::NotAnArchive(_))));
+}
+
+#[test]
 fn rejects_inconsistent_headers() {
     let bad: [&dyn Fn(&mut Header); 6] = [
         &|it| it.databases[1].id = it.databases[0].id.clone(),

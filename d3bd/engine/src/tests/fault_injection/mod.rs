@@ -289,6 +289,31 @@ fn apply_jobs(lab: &mut Lab, run: impl Fn(&mut Job, &Files)) -> Vec<Applied> {
     }
 }
 
+/// Only the preupdate hook reads the contents of the deleted row, and it cannot fail the statement.
+#[test]
+fn read_error_in_preupdate_hook_does_not_change_the_fingerprint() {
+    let mut lab = Lab::in_memory(Options::default());
+    catalogue_result(&lab.one(create("shop")));
+    results(&lab.one(sql("shop", &["CREATE TABLE t(x)", "INSERT INTO t VALUES(zeroblob(20480))"])));
+    settled_content(&mut lab);
+    let files_before = directory_in_memory();
+    copy_directory(&lab.databases(), files_before.path());
+    lab.append(sql("shop", &["DELETE FROM t WHERE rowid = 1"]));
+    let mut run = |at: u64| {
+        lab.restart_from(files_before.path());
+        injector::arm(Fault::Io, at, false);
+        apply_jobs(&mut lab, |job, files| injector::counting(|| job.run(files)));
+        (injector::disarm(), lab.fingerprints())
+    };
+    let (calls, expected) = run(u64::MAX);
+    assert!(calls > 5, "only {calls} calls were intercepted");
+    // The hook reads five overflow pages in a row, so the sample includes one.
+    for at in (0..calls).step_by(d3b::effort::size(4, 1)) {
+        assert_eq!(run(at).1, expected, "EIO at call {at}");
+    }
+    assert_eq!(count(&mut lab), Value::Integer(0));
+}
+
 #[test]
 fn replacing_or_dropping_failing_database_preserves_its_keys() {
     for fault in [Fault::DiskFull, Fault::Allocation] {
