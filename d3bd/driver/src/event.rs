@@ -12,7 +12,7 @@ use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Configuration, Ticks};
 use serde::{Deserialize, Serialize};
 
-use crate::health::disk_space::DiskReport;
+use crate::health::disk_space::{DiskReport, Need};
 use crate::message::{LockGrant, LockOwner, LockUpdate, MemberFailure, MemberRequest, PeerMessage};
 
 /// An input to the driver. `D` is the proof that a log batch is durable.
@@ -134,6 +134,7 @@ pub struct WriteRequest {
     /// The encoded command to replicate. If it is empty, nothing is proposed, and the request completes once a majority
     /// has stored the blob.
     pub command: Bytes,
+    pub need: Need,
     /// A blob that a majority must store before the command is proposed.
     pub blob: Option<BlobReference>,
     /// Until when the write waits for its database's write lock. `None` if it ignores the lock.

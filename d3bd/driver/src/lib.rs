@@ -510,9 +510,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.local.try_with_active(|active, ctx| active.handle_paxos(ctx, from, envelope))?
             }
             PeerMessage::Formation(message) => self.handle_formation(from, message),
-            PeerMessage::Forward { ticket, command, hold_ms } => {
-                self.local.handle_forward(PendingCommand { source: (from, ticket), command }, hold_ms.map(Ticks))?
-            }
+            PeerMessage::Forward { ticket, command, need, hold_ms } => self
+                .local
+                .handle_forward(PendingCommand { source: (from, ticket), command, need }, hold_ms.map(Ticks))?,
             PeerMessage::ForwardReply { ticket, result } => {
                 self.local.with_active(|active, ctx| active.handle_forward_reply(ctx, from, ticket, result))
             }

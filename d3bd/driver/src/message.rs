@@ -13,7 +13,7 @@ use d3b_paxos::types::{Change, ChangeError};
 use serde::{Deserialize, Serialize};
 
 use crate::health::crash_loop::Stall;
-use crate::health::disk_space::DiskReport;
+use crate::health::disk_space::{DiskReport, Need};
 
 /// The replica whose client made a request, and its ticket there.
 pub(crate) type Requester = (ReplicaId, Ticket);
@@ -34,6 +34,7 @@ pub enum PeerMessage {
         ticket: Ticket,
         /// The encoded command.
         command: Bytes,
+        need: Need,
         /// How long the command may wait for its database's write lock, in milliseconds. `None` if it ignores the lock.
         hold_ms: Option<u64>,
     },

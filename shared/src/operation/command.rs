@@ -158,16 +158,6 @@ fn prefix<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     postcard::from_bytes(bytes.strip_prefix(&[VERSION])?).ok()
 }
 
-/// Returns the first statement of an encoded command that has a [`Serial`], and is therefore plain SQL. Decodes only a
-/// prefix.
-pub fn first_sql(bytes: &[u8]) -> Option<&str> {
-    // A batch starts with its statement count.
-    match prefix::<(CommandHead, OperationHead<&str>, usize, &str)>(bytes)? {
-        ((_, _, Deduplication::Serial(_), ..), OperationHead::Database(_, Kind::Sql), 1.., sql) => Some(sql),
-        _ => None,
-    }
-}
-
 /// What routing needs to know about an [`Operation::Database`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Target {
@@ -256,7 +246,6 @@ mod tests {
         let serial = Some(Serial { number: 300, oldest: 299 });
         let bytes = encode(&Command { serial, ..signed.clone() });
         assert!(may_concern_files(&encode(&signed)) && !may_concern_files(&bytes));
-        assert_eq!((first_sql(&encode(&signed)), first_sql(&bytes)), (None, Some("INSERT INTO t VALUES(?, ?)")));
         let numbered = decode(&bytes).unwrap();
         assert_eq!((numbered.serial, numbered.author), (serial, signed.author));
         assert_eq!(numbered.keyed.operation, signed.keyed.operation);

@@ -249,7 +249,12 @@ fn attack_after_handshake(stream: &mut TcpStream, cluster: ClusterId, random: &m
         }
         6 => send(
             stream,
-            &encode(&PeerMessage::Forward { ticket: Ticket(1), command: vec![0xaa; 1 << 20].into(), hold_ms: None }),
+            &encode(&PeerMessage::Forward {
+                ticket: Ticket(1),
+                command: vec![0xaa; 1 << 20].into(),
+                need: d3b_driver::Need::Write,
+                hold_ms: None,
+            }),
         ),
         _ => {
             // An incomplete frame.

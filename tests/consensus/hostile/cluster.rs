@@ -275,6 +275,7 @@ impl DriverCluster {
             Event::Write(WriteRequest {
                 ticket,
                 command,
+                need: d3b_driver::Need::Write,
                 blob: None,
                 busy_until: Some(deadline),
                 deadline,

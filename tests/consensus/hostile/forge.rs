@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use d3b::{Client, ClusterId, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot, Ticket};
-use d3b_driver::{ForwardResult, LockGrant, LockOwner, LockUpdate, PeerMessage};
+use d3b_driver::{ForwardResult, LockGrant, LockOwner, LockUpdate, Need, PeerMessage};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::{OwnStarts, StartId, StartMessage};
@@ -126,6 +126,11 @@ impl Forge {
             13 => PeerMessage::Forward {
                 ticket: Ticket(self.number()),
                 command: self.bytes(),
+                need: if self.random.percent(50) {
+                    Need::Write
+                } else {
+                    Need::Blob { here: self.number(), elsewhere: self.number() }
+                },
                 hold_ms: self.random.percent(50).then(|| self.number()),
             },
             14 => PeerMessage::ForwardReply { ticket: Ticket(self.number()), result: self.forward_result() },

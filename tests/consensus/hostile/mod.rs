@@ -215,7 +215,11 @@ fn rejects_oversized_commands() {
         let last = cluster.nodes[&id].driver.status().last;
         let from = ReplicaId(id.0 % 3 + 1);
         let command = vec![0; 33 << 20].into();
-        cluster.hear(from, id, PeerMessage::Forward { ticket: Ticket(1), command, hold_ms: None });
+        cluster.hear(
+            from,
+            id,
+            PeerMessage::Forward { ticket: Ticket(1), command, need: d3b_driver::Need::Write, hold_ms: None },
+        );
         assert_eq!(cluster.nodes[&id].driver.status().last, last, "replica {id}");
         let ballot = Ballot { round: 9 + u64::from(id.0), replica: from };
         let accept = Message::Accept {

@@ -10,7 +10,7 @@ use d3b::{Command, Ticket};
 use d3b::{Digest, ReplicaId, Slot};
 use d3b_driver::MemberRequest;
 use d3b_driver::entries::chosen_entry;
-use d3b_driver::{CrashEvidence, CrashHistory, Event, Phase, Stall, WriteRequest};
+use d3b_driver::{CrashEvidence, CrashHistory, Event, Need, Phase, Stall, WriteRequest};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
@@ -84,7 +84,15 @@ impl<M: Machine> World<M> {
         // No client waits for the result.
         self.event(
             through,
-            Event::Write(WriteRequest { ticket, command, blob: None, busy_until: None, deadline, extension: Ticks(0) }),
+            Event::Write(WriteRequest {
+                ticket,
+                command,
+                need: Need::Write,
+                blob: None,
+                busy_until: None,
+                deadline,
+                extension: Ticks(0),
+            }),
         )?;
         Ok(true)
     }

@@ -160,6 +160,7 @@ impl<M: Machine> World<M> {
                 let key = client_key.unwrap_or_else(|| origin.key());
                 self.tenants.sent(origin, request.token);
                 let digest = Digest::of(&request.token.to_le_bytes());
+                let need = d3b_driver::need(&operation);
                 let keyed = KeyedOperation { key, request: digest, operation };
                 let command = Bytes::from(command::encode(&Command {
                     origin,
@@ -169,7 +170,7 @@ impl<M: Machine> World<M> {
                     limits: None,
                     keyed,
                 }));
-                Event::Write(WriteRequest { ticket, command, blob, busy_until, deadline, extension: Ticks(0) })
+                Event::Write(WriteRequest { ticket, command, need, blob, busy_until, deadline, extension: Ticks(0) })
             }
         };
         self.note(700 + request.token, |_| {

@@ -11,7 +11,6 @@
 //! [`PeerMessage::About`]: crate::PeerMessage::About
 
 use d3b::entry::{WriteBudget, WriteLimits};
-use d3b::sql::StatementInfo;
 use d3b::{
     BlobReference, CatalogueChange, CatalogueOperation, DatabaseOperation, InsertMode, MediaChange, Operation,
     ReplicaId, Slot,
@@ -78,13 +77,14 @@ impl DiskReport {
 }
 
 /// The disk space requirement of an operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Need {
     /// Negligible: the operation deletes a file or database, or changes permissions.
     Little,
     /// Enough for the pages from which the operation removes rows or tables.
     Removal,
     /// Proportional to the data written.
+    #[default]
     Write,
     /// As for `Write`, plus space for a file: `here` bytes on the replica that received it, and `elsewhere` bytes on
     /// each other replica.
@@ -115,10 +115,10 @@ fn database_need(operation: &DatabaseOperation) -> Need {
     use DatabaseOperation as D;
     match operation {
         D::Sql(batch) => match &batch.media {
-            Some(MediaChange::Delete { .. }) => Need::Little,
+            Some(MediaChange::Delete { .. }) if batch.statements.is_empty() => Need::Little,
             Some(MediaChange::Upload { blob, .. }) => Need::Blob { here: 0, elsewhere: blob.size },
-            None if batch.statements.iter().all(|it| it.sql.info().may_run_on_full_disk()) => Need::Removal,
-            None => Need::Write,
+            _ if batch.statements.iter().all(|it| it.sql.info().may_run_on_full_disk()) => Need::Removal,
+            _ => Need::Write,
         },
         D::Compare | D::ReserveRowids { .. } | D::SetTransactionMode { .. } => Need::Little,
         D::KeepChanges { keep: false } => Need::Removal,
@@ -174,26 +174,22 @@ pub(crate) struct Disks {
 }
 
 impl Disks {
-    /// Returns the write budget for a command that has `in_flight` entries ahead of it.
-    pub(crate) fn budget_of(&self, command: &[u8], in_flight: u64) -> Option<WriteBudget> {
+    /// Returns the write budget for a command that has `in_flight` entries ahead of it. This runs on the consensus thread, so it
+    /// must not look at the SQL.
+    pub(crate) fn budget_of(&self, command: &[u8], need: Need, in_flight: u64) -> Option<WriteBudget> {
         let (_, disk) = self.limiting_disk?;
-        // Most commands do not have to be decoded.
-        let is_usual =
-            d3b::command::first_sql(command).is_some_and(|sql| !StatementInfo::of(sql).may_run_on_full_disk());
+        let kind = || d3b::command::target(command).map(|target| target.kind);
         // A script's default limits grow with its length, so it always needs a budget.
-        if !is_usual
-            && d3b::command::target(command).is_some_and(|it| it.kind == d3b::command::Kind::Script)
-            && let Some(blob) = d3b::command::decode(command).ok()?.keyed.operation.blob()
+        if let Need::Blob { here, .. } = need
+            && kind() == Some(d3b::command::Kind::Script)
         {
-            return Some(WriteBudget { bytes: disk.writes.saturating_sub(blob.size), database: disk.database });
+            return Some(WriteBudget { bytes: disk.writes.saturating_sub(here), database: disk.database });
         }
         let limits = d3b::command::limits(command);
         budget(disk.writes, disk.database, in_flight, limits)?;
-        let decoded = if is_usual { None } else { d3b::command::decode(command).ok() };
-        let operation = decoded.map(|command| command.keyed.operation);
-        let need = operation.as_ref().map_or(Need::Write, need);
+        let of_catalogue = kind().is_none().then(|| d3b::command::decode(command).ok()).flatten();
         if let Some(Operation::Catalogue(CatalogueOperation::Databases(_) | CatalogueOperation::Restore { .. })) =
-            operation
+            of_catalogue.map(|command| command.keyed.operation)
         {
             // The budget limits the idempotency keys that a replacement or drop carries over, so it is not shared.
             let free = if need == Need::Little { disk.deletions } else { disk.left_for(need, command.len())? };
@@ -277,6 +273,18 @@ mod tests {
         check_least(&[9, 0, 0], 2, 0);
         check_least(&[0], 1, 0);
         assert_eq!(least(std::iter::empty(), 1), None, "no member has reported yet");
+    }
+
+    #[test]
+    fn statements_of_a_media_delete_need_space() {
+        let need_of = |statements: &[&str]| {
+            let statements = statements.iter().map(|sql| d3b::Statement::new(*sql)).collect();
+            let media = Some(MediaChange::Delete { file_id: d3b::FileId::new("cat").unwrap() });
+            need(&d3b::Batch { statements, media, ..d3b::Batch::default() }.on("shop".parse().unwrap()))
+        };
+        assert_eq!(need_of(&[]), Need::Little);
+        assert_eq!(need_of(&["DELETE FROM t"]), Need::Removal);
+        assert_eq!(need_of(&["INSERT INTO t VALUES(1)"]), Need::Write);
     }
 
     #[test]

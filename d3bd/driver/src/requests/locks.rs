@@ -42,6 +42,7 @@ const PREDECESSOR_BYTES_MAX: usize = 16 << 10;
 pub(crate) struct PendingCommand {
     pub source: Requester,
     pub command: Bytes,
+    pub need: crate::Need,
 }
 
 /// What to do with a write.
@@ -352,8 +353,11 @@ mod tests {
             let origin = Origin { replica: ME, incarnation: 1, ticket: Ticket(id) };
             let command =
                 Command { origin, author: None, serial: None, counters: Counters::default(), limits: None, keyed };
-            let write =
-                PendingCommand { source: (ReplicaId(1), Ticket(id)), command: command::encode(&command).into() };
+            let write = PendingCommand {
+                source: (ReplicaId(1), Ticket(id)),
+                command: command::encode(&command).into(),
+                need: crate::Need::Write,
+            };
             match self.locks.admit(write, Some(LATE), self.now) {
                 Admission::Propose(_) => {}
                 Admission::Commit(write, db) => self.locks.committed(&db, self.last.next(), write.command),

@@ -118,11 +118,11 @@ impl<S: Storage> Active<S> {
         for reference in routable.blobs {
             self.offer(ctx, reference);
         }
-        for RoutedWrite { ticket, command, hold } in routable.commands {
+        for RoutedWrite { ticket, command, need, hold } in routable.commands {
             if leader == ctx.me() {
-                self.propose(ctx, PendingCommand { source: (leader, ticket), command }, hold)?;
+                self.propose(ctx, PendingCommand { source: (leader, ticket), command, need }, hold)?;
             } else {
-                ctx.send(leader, PeerMessage::Forward { ticket, command, hold_ms: hold.map(|hold| hold.0) });
+                ctx.send(leader, PeerMessage::Forward { ticket, command, need, hold_ms: hold.map(|hold| hold.0) });
             }
         }
         Ok(())
@@ -169,8 +169,8 @@ impl<S: Storage> Active<S> {
     }
 
     fn propose_now<D>(&mut self, ctx: &mut Context<'_, D>, write: PendingCommand) -> Result<(), StorageError> {
-        let PendingCommand { source, command } = write;
-        let budget = ctx.disks.budget_of(&command, self.core.last().0.saturating_sub(self.consumed.0));
+        let PendingCommand { source, command, need } = write;
+        let budget = ctx.disks.budget_of(&command, need, self.core.last().0.saturating_sub(self.consumed.0));
         let earliest_ms = d3b::command::earliest_ms(&command);
         let id = self.next_proposal();
         self.proposals.insert(id, source);

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use d3b::{BlobReference, Digest, ReplicaId, Slot, Ticket, mutant};
 use d3b_paxos::types::Ticks;
 
+use crate::Need;
 use crate::event::{Unavailable, WriteFailure, WriteRequest};
 use crate::requests::deadlines::Deadlines;
 
@@ -57,6 +58,7 @@ enum WriteStage {
 #[derive(Debug, Default)]
 struct PendingWrite {
     command: Bytes,
+    need: Need,
     blob: Option<BlobReference>,
     /// When a majority last confirmed the blob.
     held_at: Ticks,
@@ -107,6 +109,7 @@ pub(crate) struct Routable {
 pub(crate) struct RoutedWrite {
     pub(crate) ticket: Ticket,
     pub(crate) command: Bytes,
+    pub(crate) need: Need,
     /// How long the leader may hold it for the write lock. `None` if it ignores the lock.
     pub(crate) hold: Option<Ticks>,
 }
@@ -121,7 +124,7 @@ impl Writes {
         if self.pending.len() >= WRITES_MAX || self.bytes + request.command.len() > BYTES_MAX {
             return Err(WriteFailure::Overloaded);
         }
-        let WriteRequest { ticket, command, blob, busy_until, deadline, extension } = request;
+        let WriteRequest { ticket, command, need, blob, busy_until, deadline, extension } = request;
         self.bytes += command.len();
         let stage = match &blob {
             Some(reference) => {
@@ -133,7 +136,7 @@ impl Writes {
                 WriteStage::Routing
             }
         };
-        let write = PendingWrite { command, blob, busy_until, extension, stage, ..PendingWrite::default() };
+        let write = PendingWrite { command, need, blob, busy_until, extension, stage, ..PendingWrite::default() };
         self.pending.insert(ticket, deadline, write);
         Ok(())
     }
@@ -193,7 +196,12 @@ impl Writes {
                     // The leader's reply must arrive before the deadline, or the outcome would be unknown.
                     let hold_max = HOLD_MAX.0.min(time_left / 2);
                     let hold = pending.busy_until.map(|until| Ticks(until.0.saturating_sub(now.0).min(hold_max)));
-                    routable.commands.push(RoutedWrite { ticket, command: pending.command.clone(), hold });
+                    routable.commands.push(RoutedWrite {
+                        ticket,
+                        command: pending.command.clone(),
+                        need: pending.need,
+                        hold,
+                    });
                 }
             }
         }
@@ -371,6 +379,7 @@ mod tests {
         WriteRequest {
             ticket: Ticket(ticket),
             command: Bytes::from_static(b"command"),
+            need: Need::Write,
             blob: None,
             busy_until: Some(Ticks(deadline)),
             deadline: Ticks(deadline),

@@ -172,6 +172,7 @@ impl Writes {
         self.driver.send(Event::Write(WriteRequest {
             ticket,
             command,
+            need,
             blob,
             busy_until,
             deadline: self.driver.clock.ticks(options.deadline),
@@ -230,6 +231,7 @@ impl Writes {
         let request = WriteRequest {
             ticket,
             command: Bytes::new(),
+            need: d3b_driver::Need::Little,
             blob: Some(blob),
             busy_until: None,
             deadline,

@@ -213,9 +213,15 @@ fn queue_for_unreachable_peer_is_bounded() {
     let first = side(1, one, &peers, runtime.handle());
     let command = bytes::Bytes::from(vec![0; 1 << 20]);
     for id in 0..200 {
-        first
-            .peers
-            .send(ReplicaId(2), &PeerMessage::Forward { ticket: Ticket(id), command: command.clone(), hold_ms: None });
+        first.peers.send(
+            ReplicaId(2),
+            &PeerMessage::Forward {
+                ticket: Ticket(id),
+                command: command.clone(),
+                need: d3b_driver::Need::Write,
+                hold_ms: None,
+            },
+        );
         first.peers.flush();
     }
     let waiting = first.peers.shared.link(ReplicaId(2)).expect("replica 2 is a member").bytes.load(Ordering::Relaxed);
