@@ -512,7 +512,7 @@ pub(super) fn read(
             Some(entry) => records.push(Record { slot, ballot, entry }),
             None => unparsed = Some((slot, "malformed entry")),
         }
-        unparsed.is_none()
+        unparsed.is_none() && bytes <= bytes_max
     });
     match invalid.map_err(sqlite("reading log records"))?.or(unparsed) {
         Some((slot, reason)) => {

@@ -343,6 +343,24 @@ fn compaction_removes_only_records_below_base() {
 }
 
 #[test]
+fn compaction_keeps_up_with_a_log_that_is_never_idle() {
+    const MIB: usize = 1 << 20;
+    let directory = tempfile::tempdir().unwrap();
+    let (sender, durable) = std::sync::mpsc::sync_channel(0);
+    let opened = open(directory.path(), ReplicaId(1), DISK, Box::new(move |result| drop(sender.send(result)))).unwrap();
+    // The writer waits in its callback until all requests are queued.
+    for slot in 1..=12 {
+        opened.log.persist(batch(slot, None, vec![record(slot, 1, 2 * MIB)]));
+        opened.log.cut(Slot(slot));
+    }
+    durable.iter().take(11).for_each(|result| drop(result.unwrap()));
+    let first = rows(directory.path())[0];
+    drop(durable);
+    opened.log.close();
+    assert!(first >= 9, "slot {first} is still stored");
+}
+
+#[test]
 fn detects_missing_first_record_after_compaction() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());

@@ -32,7 +32,8 @@ const WAL_BYTES: u64 = 16 << 20;
 /// Size of a database page, and of the frame that holds a page in the WAL.
 const PAGE_BYTES: u64 = 4096;
 const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
-/// Maximum number of records, and approximate number of bytes, deleted per compaction step.
+/// Number of records, and approximate number of bytes, deleted per compaction step. Under load a step may delete more: twice
+/// what was written since the last one.
 const CUT_RECORDS: u32 = 1_000;
 const CUT_BYTES: u64 = 1 << 20;
 /// Maximum size of a log that is rewritten to erase deleted records. Writes wait for the rewrite.
@@ -141,7 +142,8 @@ impl Log {
             closing: Arc::clone(&closing),
         };
         let work = move || {
-            let mut writer = LogThread { store, cache, wal, cutting: None, erasing: Vec::new(), retry };
+            let mut writer =
+                LogThread { store, cache, wal, cutting: None, erasing: Vec::new(), written: Written::default(), retry };
             match writer.run(&inbox, &on_durable) {
                 // The log may be closed while a write is waiting for disk space.
                 Ok(()) | Err(LogError::Full { .. }) => {}
@@ -213,7 +215,16 @@ struct LogThread {
     cutting: Option<Slot>,
     /// Erasure requests that wait for that removal.
     erasing: Vec<Then<bool>>,
+    written: Written,
     retry: WriteRetry,
+}
+
+/// What was written since the last compaction step.
+#[derive(Default)]
+struct Written {
+    batches: u32,
+    records: u32,
+    bytes: u64,
 }
 
 /// Retries writes that hit a full disk.
@@ -254,7 +265,6 @@ impl LogThread {
     fn run(&mut self, inbox: &Receiver<LogRequest>, on_durable: &OnDurable) -> Result<(), LogError> {
         // An earlier process may have left a compaction unfinished.
         self.cutting = Some(self.cache.ends().0);
-        let mut batches = 0;
         loop {
             // Compact when idle, and periodically under load.
             let request = if self.cutting.is_some() { inbox.try_recv() } else { inbox.recv().map_err(Into::into) };
@@ -264,9 +274,8 @@ impl LogThread {
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Disconnected) => break,
             }
-            batches += 1;
-            if idle || batches >= BATCHES_PER_CUT {
-                batches = 0;
+            self.written.batches += 1;
+            if idle || self.written.batches >= BATCHES_PER_CUT || self.written.bytes >= CUT_BYTES {
                 self.remove()?;
             }
         }
@@ -288,6 +297,8 @@ impl LogThread {
                 let started_at = Instant::now();
                 self.retry.wait(|| self.store.persist(&batch))?;
                 metrics::LOG_WRITES.add_since(started_at);
+                self.written.records += batch.records.len() as u32;
+                self.written.bytes += bytes as u64;
                 self.cache.add(batch.records);
                 on_durable(Ok(Durable { id }));
                 self.wal.bytes.fetch_add(frames * FRAME_BYTES, Ordering::Relaxed);
@@ -319,9 +330,10 @@ impl LogThread {
 
     /// Runs one compaction step.
     fn remove(&mut self) -> Result<(), LogError> {
+        let Written { records, bytes, .. } = std::mem::take(&mut self.written);
         let Some(base) = self.cutting else { return Ok(()) };
         assert!(base <= self.cache.ends().0, "only records below the log base may be deleted");
-        let Some(bytes) = self.store.remove_below(base, CUT_RECORDS, CUT_BYTES)? else {
+        let Some(bytes) = self.store.remove_below(base, CUT_RECORDS.max(2 * records), CUT_BYTES.max(2 * bytes))? else {
             self.cutting = None;
             return self.erase(base);
         };
