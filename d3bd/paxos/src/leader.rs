@@ -511,10 +511,6 @@ impl Leader {
                 peer.sent(end, entries.iter().map(Entry::size).sum(), round);
                 common.send(*id, Message::Accept { ballot, start, entries, commit, round, time });
                 sent = true;
-                // Chosen entries may come from the disk, and heartbeats wait for that. The response will trigger the next message.
-                if end <= commit {
-                    break;
-                }
             }
             // An idle leader announces a new commit index immediately. A busy one piggybacks it on the next entries.
             let has_new_commit = peer.flow == Flow::Streaming && peer.commit_sent < commit && peer.next > last;
