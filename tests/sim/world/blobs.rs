@@ -46,7 +46,7 @@ impl<M: Machine> World<M> {
         if !paused {
             let status = process.driver.status();
             let files_of = |record: &Record| blob_of(record).into_iter().collect();
-            let retained = process.retention.files(&node.disk.log, &files_of, &status, now.ticks, None);
+            let retained = process.retention.files(&node.disk.log, &files_of, &status, now.ticks, None, None);
             match retained {
                 Ok(Some(retained)) => {
                     let referenced: BTreeSet<_> =

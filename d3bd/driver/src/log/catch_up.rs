@@ -32,7 +32,8 @@ pub(crate) struct CatchUp {
     request_at: Ticks,
     /// The blob that lists the snapshot's files, or `None` until the peer has a snapshot.
     manifest: Option<Digest>,
-    /// Whether the snapshot rebuilds a quarantined replica. If so, it may be older than the local applied slot.
+    /// Whether the snapshot rebuilds a replica that is quarantined, or missing the file of a parked entry. If so, it may be older
+    /// than the local applied slot.
     rebuild: bool,
     /// See [`PeerMessage::SnapshotReady`].
     vouched: Option<SqliteVersion>,
@@ -75,12 +76,19 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             |id: ReplicaId| self.local.is_reachable(id) && self.local.peers.is_active(id, self.local.now.ticks);
         // A member that has only parked the entry has its file, but its snapshot does not get past a poison entry.
         let is_poison = self.local.stalled().is_some_and(|stall| stall.slot == slot);
-        let has_passed =
-            |id| if is_poison { self.local.has_executed(id, slot) } else { self.local.peers.applied(id) >= Some(slot) };
+        // An entry that is parked here counts as applied, so only a rebuild accepts a snapshot that has executed it.
+        let is_parked = slot <= self.local.applied && !is_poison;
+        let has_passed = |id| {
+            if is_poison || is_parked {
+                self.local.has_executed(id, slot)
+            } else {
+                self.local.peers.applied(id) >= Some(slot)
+            }
+        };
         let has_applied = |id: &ReplicaId| can_serve(*id) && has_passed(*id);
         let members = self.local.core().into_iter().flat_map(|core| core.configuration().members.keys().copied());
         if let Some(snapshot_source) = members.filter(has_applied).min_by_key(|id| self.local.is_reader(*id)) {
-            self.begin_catch_up(snapshot_source, false);
+            self.begin_catch_up(snapshot_source, is_parked);
         }
     }
 

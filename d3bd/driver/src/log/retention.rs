@@ -6,7 +6,8 @@
 //! 3. A file that is required to apply an entry, such as an uploaded database, is kept until every member has applied
 //!    that entry, since no other replica may have it. It may be deleted earlier if the entry has been compacted,
 //!    because lagging members then install a snapshot. Read replicas are not waited for: they install a snapshot if the
-//!    file is gone. A backup needs all files for the entries that it has yet to copy.
+//!    file is gone, so it is also kept while a published snapshot precedes its entry. A backup needs all files for the
+//!    entries that it has yet to copy.
 //! 4. Only a [settled](DriverStatus::settled_at) replica deletes files. On any other replica, an entry that references
 //!    a file may still be in flight.
 
@@ -75,9 +76,16 @@ impl Retention {
         Some(base)
     }
 
+    /// Returns the slot up to which all other members, except read replicas, are known to have applied the log.
+    #[must_use]
+    pub fn applied_by_others(&self, status: &DriverStatus) -> Slot {
+        let others = status.members.iter().filter(|member| member.id != self.me && !member.is_reader);
+        others.map(|member| member.applied.unwrap_or(Slot::ZERO)).min().unwrap_or(Slot(u64::MAX))
+    }
+
     /// Returns the files that must be kept even though no row references them. Returns `None` if no file may be deleted
     /// now, or if the log scan is incomplete, in which case the next call resumes it. `copied` is the first slot needed
-    /// by a log copy in progress.
+    /// by a log copy in progress, and `published` the slot of the published snapshot.
     ///
     /// # Errors
     ///
@@ -89,16 +97,15 @@ impl Retention {
         status: &DriverStatus,
         now: Ticks,
         copied: Option<Slot>,
+        published: Option<Slot>,
     ) -> Result<Option<HashSet<Digest>>, StorageError> {
         if !status.is_settled(now) {
             return Ok(None);
         }
-        let others = status.members.iter().filter(|member| member.id != self.me && !member.is_reader);
-        let applied = others.map(|member| member.applied.unwrap_or(Slot::ZERO)).min().unwrap_or(Slot(u64::MAX));
         // During a SQLite upgrade, the driver may compact less than was requested.
         let base = if status.sqlite.is_authoritative { self.base } else { status.base };
-        let after = applied.max(base.previous());
-        let after = copied.map_or(after, |slot| after.min(slot.max(base).previous()));
+        let after = self.applied_by_others(status).max(base.previous());
+        let after = copied.into_iter().chain(published).fold(after, |after, slot| after.min(slot.max(base).previous()));
         let after = if mutant!(UploadDeletedEarly) { self.durable } else { after };
         if !self.scan(log, files_of, after)? {
             return Ok(None);

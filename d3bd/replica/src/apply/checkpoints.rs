@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use d3b::Slot;
+use d3b_driver::entries::Needed;
 use d3b_engine::{Checkpoint, Engine, Fatal, ParkedEntry};
 use d3b_paxos::Storage as _;
 
@@ -127,12 +128,14 @@ fn park(parts: &mut ApplierParts) -> Result<(), Fatal> {
     let is_voided = |slot| status.voided.contains(slot);
     engine.park(is_voided, |slot| {
         let record = log.read(slot, slot, 0).ok()?.pop()?;
-        let needed: Vec<_> = blobs_of(&record, blobs).into_iter().map(|(_, blob)| blob).collect();
+        let files = blobs_of(&record, blobs);
         // Peers delete an entry's files once every member has applied or parked it.
-        let missing = needed.iter().filter(|it| !blobs.contains(&it.digest) && !blobs.is_in_bucket(&it.digest));
-        let missing: Vec<_> = missing.copied().collect();
+        let is_available =
+            |needed, digest| blobs.contains(digest) || needed == Needed::Later && blobs.is_in_bucket(digest);
+        let missing: Vec<_> =
+            files.iter().filter(|(needed, it)| !is_available(*needed, &it.digest)).map(|it| it.1).collect();
         missing.iter().for_each(|blob| prefetcher.want(*blob));
         let record = postcard::to_allocvec(&record).expect("serialization cannot fail");
-        missing.is_empty().then_some(ParkedEntry { record, blobs: needed })
+        missing.is_empty().then_some(ParkedEntry { record, blobs: files.iter().map(|it| it.1).collect() })
     })
 }

@@ -188,7 +188,7 @@ impl ApplierParts {
         let now = self.clock.now().ticks;
         let files_of = |record: &Record| blobs_of(record, &self.blobs);
         self.retention
-            .files(&self.log, &files_of, &status, now, self.published.reserved())
+            .files(&self.log, &files_of, &status, now, self.published.reserved(), self.published.slot())
             .map_err(|error| error.message.into())
     }
 }

@@ -1,6 +1,6 @@
 //! The snapshot that this replica offers to lagging replicas.
 //!
-//! There is at most one. It is deleted after an hour without fetches, or earlier if only read replicas need it and it
+//! There is at most one. It is deleted after an hour without fetches, or earlier if no voter or learner needs it and it
 //! holds back too much of the log.
 
 use std::collections::HashSet;
@@ -122,7 +122,7 @@ impl PublishedSnapshot {
     }
 
     /// Returns the lowest slot of the published snapshot and any in progress. The log must not be compacted past it,
-    /// because a replica that installs the snapshot needs the entries that follow.
+    /// because a replica that installs the snapshot needs the entries that follow, and their files.
     #[must_use]
     pub fn slot(&self) -> Option<Slot> {
         // In this order, because a snapshot is published before its reservation ends.
@@ -169,19 +169,24 @@ impl PublishedSnapshot {
         self.lock().needed_at = Some(now);
     }
 
-    /// Withdraws a snapshot that only read replicas need, once the log exceeds its limit by the snapshot's size and a
-    /// new snapshot would be cheaper. `cut_due` returns the log base for a limit raised by the given number of bytes.
+    /// Withdraws a snapshot that no voter or learner needs, once the log exceeds its limit by the snapshot's size and a
+    /// new snapshot would be cheaper. `cut_due` returns the log base for a limit raised by the given number of bytes. All other
+    /// members have applied the slots up to `applied`.
     ///
     /// # Errors
     ///
     /// Fails if the pointer file cannot be removed.
-    pub fn withdraw_if_costly(&self, now: Instant, cut_due: impl FnOnce(u64) -> Option<Slot>) -> io::Result<()> {
+    pub fn withdraw_if_costly(
+        &self,
+        now: Instant,
+        applied: Slot,
+        cut_due: impl FnOnce(u64) -> Option<Slot>,
+    ) -> io::Result<()> {
         let mut state = self.lock();
         let is_needed = state.needed_at.is_some_and(|at| now.saturating_duration_since(at) < NEEDED_MAX);
-        let Some(CurrentSnapshot { manifest, .. }) = state.current.as_ref().filter(|_| !is_needed) else {
-            return Ok(());
-        };
-        if cut_due(manifest.files().map(|file| file.size).sum()) > Some(manifest.slot) {
+        let Some(CurrentSnapshot { manifest, .. }) = &state.current else { return Ok(()) };
+        let is_costly = |base| manifest.slot < base && (!is_needed || base <= applied);
+        if cut_due(manifest.files().map(|file| file.size).sum()).is_some_and(is_costly) {
             self.forget()?;
             state.current = None;
         }

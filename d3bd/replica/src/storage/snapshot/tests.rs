@@ -492,13 +492,16 @@ fn withdraws_read_replica_snapshot_when_log_is_too_long() {
     let published = PublishedSnapshot::open(source.path(), &open_blobs(source.path()), now).unwrap();
     published.publish(take_snapshot(source.path(), None), now).unwrap();
     let slot = published.slot().unwrap();
-    let stays =
-        |cut: Slot| published.withdraw_if_costly(now, |_| Some(cut)).map(|()| published.slot().is_some()).unwrap();
-    assert!(stays(slot));
-    assert!(!stays(slot.next()));
+    let stays = |cut: Slot, applied| {
+        published.withdraw_if_costly(now, applied, |_| Some(cut)).map(|()| published.slot().is_some()).unwrap()
+    };
+    assert!(stays(slot, Slot::ZERO));
+    assert!(!stays(slot.next(), Slot::ZERO));
     published.needed(now);
     published.publish(take_snapshot(source.path(), None), now).unwrap();
-    assert!(stays(slot.next()));
+    let slot = published.slot().unwrap();
+    assert!(stays(slot.next(), slot));
+    assert!(!stays(slot.next(), slot.next()), "all members have caught up");
 }
 
 #[test]
