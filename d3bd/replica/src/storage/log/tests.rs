@@ -353,7 +353,7 @@ fn compaction_keeps_up_with_a_log_that_is_never_idle() {
         opened.log.persist(batch(slot, None, vec![record(slot, 1, 2 * MIB)]));
         opened.log.cut(Slot(slot));
     }
-    durable.iter().take(11).for_each(|result| drop(result.unwrap()));
+    durable.iter().take(11).for_each(|result| assert!(result.is_ok()));
     let first = rows(directory.path())[0];
     drop(durable);
     opened.log.close();
