@@ -76,15 +76,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             |id: ReplicaId| self.local.is_reachable(id) && self.local.peers.is_active(id, self.local.now.ticks);
         // A member that has only parked the entry has its file, but its snapshot does not get past a poison entry.
         let is_poison = self.local.stalled().is_some_and(|stall| stall.slot == slot);
-        // An entry that is parked here counts as applied, so only a rebuild accepts a snapshot that has executed it.
+        // An entry that is parked here counts as applied, so only a rebuild accepts a snapshot that is not newer.
         let is_parked = slot <= self.local.applied && !is_poison;
-        let has_passed = |id| {
-            if is_poison || is_parked {
-                self.local.has_executed(id, slot)
-            } else {
-                self.local.peers.applied(id) >= Some(slot)
-            }
-        };
+        let has_passed =
+            |id| if is_poison { self.local.has_executed(id, slot) } else { self.local.peers.applied(id) >= Some(slot) };
         let has_applied = |id: &ReplicaId| can_serve(*id) && has_passed(*id);
         let members = self.local.core().into_iter().flat_map(|core| core.configuration().members.keys().copied());
         if let Some(snapshot_source) = members.filter(has_applied).min_by_key(|id| self.local.is_reader(*id)) {
@@ -199,9 +194,15 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Handles the result of a snapshot download.
     pub(crate) fn handle_snapshot_staged(&mut self, manifest: Digest, result: Result<Slot, String>) {
         let Some(catch_up) = self.catch_up.as_ref().filter(|it| it.manifest == Some(manifest)) else { return };
-        let is_safe = catch_up.vouched.is_some() || catch_up.rebuild || self.local.upgrade.is_covered_by(catch_up.from);
+        let upgrade = &self.local.upgrade;
+        // A snapshot also compacts the log, from which an authoritative replica may have to catch up after a crash.
+        let may_rebuild = |slot| upgrade.limit_compaction(slot).is_none_or(|base| base == slot);
+        let is_safe = |slot| {
+            catch_up.vouched.is_some()
+                || if catch_up.rebuild { may_rebuild(slot) } else { upgrade.is_covered_by(catch_up.from) }
+        };
         let unverified = || "the snapshot may have been produced by an inactive SQLite version".to_owned();
-        match result.and_then(|slot| is_safe.then_some(slot).ok_or_else(unverified)) {
+        match result.and_then(|slot| is_safe(slot).then_some(slot).ok_or_else(unverified)) {
             Ok(slot) if slot > self.local.applied || catch_up.rebuild => {
                 tracing::info!(%slot, peer = %catch_up.from, "snapshot downloaded; restarting to install it");
                 self.local.upgrade.begin_install(catch_up.vouched, &mut self.local.effects);
