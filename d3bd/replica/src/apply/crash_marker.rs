@@ -85,6 +85,8 @@ impl CrashMarker {
         let bits = MmapRaw::map_raw(&file)?;
         let was_acknowledged = |slot: &Slot| is_set(&bits, *slot);
         let acknowledged = mark.as_ref().map(|mark| *mark.start()).filter(was_acknowledged).unwrap_or(acknowledged);
+        // The bitmap does not reach further back, and a job that hangs keeps the marker's first slot from advancing.
+        let acknowledged = acknowledged.max(Slot(reached.min(last).0.saturating_sub(32 * BLOCKS as u64)));
         let crash_history = crash_history.after(CrashEvidence { mark, acknowledged, boot: boot_id(), durable, last });
         let body = postcard::to_allocvec(&(&crash_history, reached)).map_err(io::Error::other)?;
         let bytes = [&[0; MARKER_BYTES][..], &xxh3_64(&body).to_le_bytes(), &body].concat();
@@ -332,6 +334,21 @@ mod tests {
             (0..2).for_each(|_| open().set(&(Slot(30)..=Slot(30))));
             assert!(!open().crash_history().stall().unwrap().certain, "{file}");
         }
+    }
+
+    #[test]
+    fn lists_no_more_slots_than_the_bitmap_holds() {
+        let directory = tempfile::tempdir().unwrap();
+        let last = Slot(100 * BLOCKS as u64);
+        let first = CrashMarker::open(directory.path(), Slot(3), Slot(3)).unwrap();
+        first.set(&(Slot(4)..=last));
+        // The entry in the marker's first slot is still running, and its word is the only one that is not overwritten.
+        (32..=last.0).filter(|slot| slot / 32 % BLOCKS as u64 != 0).for_each(|slot| first.set_acknowledged(Slot(slot)));
+        drop(first);
+        let second = CrashMarker::open(directory.path(), Slot(3), last).unwrap();
+        let listed = second.acknowledged_out_of_order();
+        assert!(listed.len() <= 32 * BLOCKS, "{} slots", listed.len());
+        assert!(listed[0] <= second.crash_history().possibly_applied().next());
     }
 
     #[test]
