@@ -433,11 +433,11 @@ impl Request {
                 })));
             }
             Step::Adopt { is_concurrent, deadline } => {
+                let steps = self.workspace.copy_steps().await;
                 let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
                 debug_assert!(self.workspace.overlay_permit.is_some(), "every overlay holds a permit");
                 overlay.set_limits(executor.writes.limits);
                 if let Some(began) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).map(|it| it.began) {
-                    let steps = self.workspace.copy_steps().await;
                     let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
                     let abandoned = CancellationToken::new().drop_guard();
                     let interrupter = spawn_interrupter(abandoned.token().clone(), overlay.canceller());
