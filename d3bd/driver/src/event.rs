@@ -41,8 +41,6 @@ pub enum Event<D> {
     Applied(ApplyReport),
     /// The entry in this slot cannot be applied, because no member can provide the file that it needs.
     FileUnavailable(Slot),
-    /// The engine has stopped waiting for a file, because it has arrived or its database is gone.
-    FileNoLongerMissing,
     /// A blob offered by a peer is now stored locally, or could not be fetched.
     BlobFetched { from: ReplicaId, reference: BlobReference, result: Result<(), String> },
     /// A blob offered by a peer is already being fetched.

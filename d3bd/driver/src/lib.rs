@@ -160,7 +160,7 @@ pub struct Driver<S, D> {
     local: Local<S, D>,
     storage: S,
     timers: Timers,
-    /// The log base of a compaction that a SQLite upgrade or a rebuild has delayed.
+    /// The log base of a compaction that a SQLite upgrade has delayed.
     deferred_compaction: Option<Slot>,
     members: Members,
     starts: StartState,
@@ -301,7 +301,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::StartsPersisted(starts) => self.start_exchange().handle_starts_persisted(*starts)?,
             Event::Applied(report) => self.handle_applied(report)?,
             Event::FileUnavailable(slot) => self.snapshots().skip_by_snapshot(slot),
-            Event::FileNoLongerMissing => self.snapshots().handle_file_no_longer_missing(),
             Event::BlobFetched { from, reference, result } => self.local.reply_to_offer(from, reference, result),
             Event::BlobFetching { from, reference } => {
                 self.local.send(from, PeerMessage::BlobFetching { digest: reference.digest })
@@ -354,9 +353,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 
     /// Compacts the log as close to `wanted` as a SQLite upgrade allows, and defers the rest.
     fn compact(&mut self, wanted: Slot) -> Result<(), StorageError> {
-        // The snapshot for a rebuild must not end before the log starts.
-        if matches!(self.local.stage, Stage::Quarantined(_)) || self.catch_up.as_ref().is_some_and(|it| it.rebuild) {
-            self.deferred_compaction = Some(wanted);
+        // A quarantined replica does not compact its log, because the rebuild snapshot must not end before the log
+        // starts. The log does not grow during a quarantine.
+        if matches!(self.local.stage, Stage::Quarantined(_)) {
             return Ok(());
         }
         let allowed = self.local.upgrade.limit_compaction(wanted);

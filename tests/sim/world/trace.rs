@@ -32,7 +32,6 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::Checkpointed(durable) => 29 | durable.0 << 8,
         Event::StartsPersisted(_) => 18 | 1 << 8,
         Event::FileUnavailable(slot) => 20 | slot.0 << 8,
-        Event::FileNoLongerMissing => 20,
         Event::DatabaseCorrupt { .. } => 21 | 1 << 8,
         Event::Lock(_) => 22 | 1 << 8,
         Event::LockUpdate(..) => 23 | 1 << 8,
@@ -81,7 +80,6 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::DatabaseRepaired { .. }
         | Event::StartsPersisted(_)
         | Event::FileUnavailable(_)
-        | Event::FileNoLongerMissing
         | Event::Disk(_)
         | Event::Checkpointed(_)
         | Event::CompactionDue(_) => shortened(&format!("{event:?}")),

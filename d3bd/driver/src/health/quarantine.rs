@@ -706,6 +706,26 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn unverified_snapshot_must_not_pass_the_authoritative_voters() {
+        for (durable, expected) in [(Slot(8), false), (Slot(9), true)] {
+            let mut driver = driver(3, Repair { quarantined: Some("a test".to_owned()), auto: true });
+            let sqlite = crate::message::UpgradeStatus { durable, ..driver.local.upgrade.standing() };
+            let about = crate::message::About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
+            let manifest = d3b::BlobReference { digest: d3b::Digest([1; 32]), size: 1 };
+            let ready = PeerMessage::SnapshotReady { slot: Slot(9), manifest, vouched: None };
+            for event in [
+                Event::Peer { from: ReplicaId(2), message: ready },
+                Event::Peer { from: ReplicaId(3), message: PeerMessage::About(about) },
+                Event::SnapshotStaged { manifest: manifest.digest, result: Ok(Slot(9)) },
+            ] {
+                driver.handle(now(1), event).unwrap();
+            }
+            let installs = driver.local.effects.iter().any(|effect| matches!(effect, Effect::InstallSnapshot { .. }));
+            assert_eq!(installs, expected, "durable up to {durable}");
+        }
+    }
+
+    #[test]
     fn rebuild_preempts_catch_up() {
         let mut driver = driver(3, Repair { quarantined: None, auto: true });
         driver.snapshots().begin_catch_up(ReplicaId(3), false);

@@ -214,7 +214,6 @@ impl<S: Storage> Active<S> {
 mod tests {
     use super::*;
     use crate::health::quarantine::tests::{Empty, Written, now, start};
-    use crate::message::{About, UpgradeStatus};
     use crate::{Event, Phase, Repair, Stage};
 
     const SLOT: Slot = Slot(5);
@@ -287,8 +286,8 @@ mod tests {
         let rejected = Err(MemberFailure::Applied(ReplicaId(2), SLOT));
         for (executed, expected) in [(SLOT.previous(), Ok(())), (SLOT, rejected.clone())] {
             let mut driver = stalled(&[]);
-            let sqlite = UpgradeStatus { executed, ..driver.local.upgrade.standing() };
-            let about = About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
+            let sqlite = crate::message::UpgradeStatus { executed, ..driver.local.upgrade.standing() };
+            let about = crate::message::About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
             receive(&mut driver, 2, PeerMessage::About(about));
             receive(&mut driver, 2, PeerMessage::Gossip { applied: SLOT, fingerprints: Vec::new() });
             let configuration = driver.local.core().unwrap().configuration().clone();
@@ -305,60 +304,13 @@ mod tests {
     #[test]
     fn stuck_database_on_a_peer_does_not_prevent_a_snapshot_past_a_missing_file() {
         for (mut driver, expected) in [(failing(false), true), (stalled(&[]), false)] {
-            let sqlite = UpgradeStatus { executed: Slot(1), ..driver.local.upgrade.standing() };
-            let about = About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
+            let sqlite = crate::message::UpgradeStatus { executed: Slot(1), ..driver.local.upgrade.standing() };
+            let about = crate::message::About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
             receive(&mut driver, 2, PeerMessage::About(about));
             receive(&mut driver, 2, PeerMessage::Gossip { applied: Slot(9), fingerprints: Vec::new() });
             driver.handle(now(1), Event::FileUnavailable(SLOT)).unwrap();
             assert_eq!(driver.snapshots().catch_up.is_some(), expected);
         }
-    }
-
-    /// Returns a driver that has parked the entry at [`SLOT`] without its file. Only replica 3 has executed it.
-    fn missing_parked_file() -> Driver<Empty, Written> {
-        let mut driver = failing(false);
-        for (from, executed) in [(2, SLOT.previous()), (3, SLOT)] {
-            let own = driver.local.upgrade.standing();
-            let sqlite = UpgradeStatus { executed, is_authoritative: false, exact: Slot::ZERO, ..own };
-            let about = About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
-            receive(&mut driver, from, PeerMessage::About(about));
-            receive(&mut driver, from, PeerMessage::Gossip { applied: Slot(7), fingerprints: Vec::new() });
-        }
-        driver.handle(now(1), Event::FileUnavailable(SLOT)).unwrap();
-        driver
-    }
-
-    /// Delivers a snapshot from replica 3 that is not newer than the driver. Returns whether the driver installs it.
-    fn installs(mut driver: Driver<Empty, Written>, is_vouched: bool) -> bool {
-        let manifest = d3b::BlobReference { digest: d3b::Digest([1; 32]), size: 1 };
-        let vouched = is_vouched.then_some(driver.local.upgrade.standing().release);
-        receive(&mut driver, 3, PeerMessage::SnapshotReady { slot: Slot(7), manifest, vouched });
-        driver.handle(now(1), Event::SnapshotStaged { manifest: manifest.digest, result: Ok(Slot(7)) }).unwrap();
-        driver.local.effects.iter().any(|effect| matches!(effect, Effect::InstallSnapshot { .. }))
-    }
-
-    #[test]
-    fn snapshot_replaces_the_missing_file_of_a_parked_entry() {
-        assert!(installs(missing_parked_file(), true));
-        assert!(!installs(missing_parked_file(), false), "only this replica has verified results");
-
-        let mut driver = missing_parked_file();
-        receive(&mut driver, 3, PeerMessage::SnapshotUnavailable { reason: "busy with the first request".to_owned() });
-        driver.local.now = now(5_000);
-        driver.snapshots().expire_catch_up();
-        assert!(installs(driver, true));
-
-        let mut driver = missing_parked_file();
-        driver.handle(now(1), Event::FileNoLongerMissing).unwrap();
-        assert!(!installs(driver, true));
-    }
-
-    #[test]
-    fn rebuild_defers_log_compaction() {
-        let mut driver = missing_parked_file();
-        driver.handle(now(1), Event::CompactionDue(Slot(7))).unwrap();
-        assert!(!driver.local.effects.iter().any(|effect| matches!(effect, Effect::CompactLog(_))));
-        assert_eq!(driver.deferred_compaction, Some(Slot(7)));
     }
 
     #[test]

@@ -32,9 +32,8 @@ pub(crate) struct CatchUp {
     request_at: Ticks,
     /// The blob that lists the snapshot's files, or `None` until the peer has a snapshot.
     manifest: Option<Digest>,
-    /// Whether the snapshot rebuilds a replica that is quarantined, or missing the file of a parked entry. If so, it may
-    /// be older than the local applied slot.
-    pub(crate) rebuild: bool,
+    /// Whether the snapshot rebuilds a quarantined replica. If so, it may be older than the local applied slot.
+    rebuild: bool,
     /// See [`PeerMessage::SnapshotReady`].
     vouched: Option<SqliteVersion>,
 }
@@ -74,29 +73,15 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         // A removed member may still be reachable, but it neither gossips nor serves snapshots.
         let can_serve =
             |id: ReplicaId| self.local.is_reachable(id) && self.local.peers.is_active(id, self.local.now.ticks);
-        // A member that has only parked the entry usually has its file, but its snapshot does not get past a poison entry.
+        // A member that has only parked the entry has its file, but its snapshot does not get past a poison entry.
         let is_poison = self.local.stalled().is_some_and(|stall| stall.slot == slot);
-        // An entry that is parked here counts as applied, so only a rebuild accepts a snapshot that is not newer.
-        let is_parked = slot <= self.local.applied && !is_poison;
         let has_passed =
             |id| if is_poison { self.local.has_executed(id, slot) } else { self.local.peers.applied(id) >= Some(slot) };
         let has_applied = |id: &ReplicaId| can_serve(*id) && has_passed(*id);
         let members = self.local.core().into_iter().flat_map(|core| core.configuration().members.keys().copied());
-        let rank = |id: &ReplicaId| (!self.local.has_executed(*id, slot), self.local.is_reader(*id));
-        if let Some(snapshot_source) = members.filter(has_applied).min_by_key(rank) {
-            self.begin_catch_up(snapshot_source, is_parked);
+        if let Some(snapshot_source) = members.filter(has_applied).min_by_key(|id| self.local.is_reader(*id)) {
+            self.begin_catch_up(snapshot_source, false);
         }
-    }
-
-    /// Cancels a rebuild that a missing file has started.
-    pub(crate) fn handle_file_no_longer_missing(&mut self) {
-        if !self.is_quarantined() {
-            self.catch_up.take_if(|it| it.rebuild);
-        }
-    }
-
-    fn is_quarantined(&self) -> bool {
-        matches!(self.local.stage, Stage::Quarantined(_))
     }
 
     pub(crate) fn handle_snapshot_request(&mut self, from: ReplicaId) {
@@ -163,12 +148,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     pub(crate) fn handle_snapshot_unavailable(&mut self, from: ReplicaId, reason: &str) {
-        if !self.catch_up.as_ref().is_some_and(|it| it.from == from && it.manifest.is_none()) {
+        let Some(rejected) = self.catch_up.as_ref().filter(|it| it.from == from && it.manifest.is_none()) else {
             return;
-        }
+        };
         tracing::warn!(peer = %from, reason, recurring = true, "peer cannot provide a snapshot");
-        // An active replica needs no action: whatever caused its request recurs, which triggers a retry.
-        if self.is_quarantined() {
+        // An ordinary catch-up needs no action: the leader keeps reporting that this replica is behind, which triggers
+        // a retry.
+        if rejected.rebuild {
             // The peer may have been removed. If it is still a member, its next gossip restores this value.
             self.local.peers.entry(from).applied = None;
             self.fail_rebuild();
@@ -205,12 +191,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Handles the result of a snapshot download.
     pub(crate) fn handle_snapshot_staged(&mut self, manifest: Digest, result: Result<Slot, String>) {
         let Some(catch_up) = self.catch_up.as_ref().filter(|it| it.manifest == Some(manifest)) else { return };
-        let upgrade = &self.local.upgrade;
-        // A snapshot also compacts the log, from which an authoritative replica may have to catch up after a crash.
-        let may_rebuild = |slot| upgrade.limit_compaction(slot).is_none_or(|base| base == slot);
-        let is_safe = |slot| {
-            catch_up.vouched.is_some()
-                || if self.is_quarantined() { may_rebuild(slot) } else { upgrade.is_covered_by(catch_up.from) }
+        let is_safe = |slot| match &self.local.stage {
+            _ if catch_up.vouched.is_some() => true,
+            Stage::Quarantined(quarantine) => self.local.upgrade.may_start_log_at(slot, &quarantine.configuration),
+            _ => self.local.upgrade.is_covered_by(catch_up.from),
         };
         let unverified = || "the snapshot may have been produced by an inactive SQLite version".to_owned();
         match result.and_then(|slot| is_safe(slot).then_some(slot).ok_or_else(unverified)) {
@@ -223,7 +207,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             Err(reason) => {
                 tracing::warn!(peer = %catch_up.from, reason, recurring = true, "failed to download a snapshot");
                 self.local.upgrade.cancel_install();
-                if self.is_quarantined() { self.fail_rebuild() } else { self.pause_catch_up() }
+                if catch_up.rebuild { self.fail_rebuild() } else { self.pause_catch_up() }
             }
         }
     }

@@ -392,6 +392,13 @@ impl SqliteUpgrade {
         }
     }
 
+    /// Returns whether an unverified snapshot may replace the log up to `base`. As in [`Self::limit_compaction`], an
+    /// authoritative voter must be able to catch up from what remains.
+    pub(crate) fn may_start_log_at(&self, base: Slot, configuration: &Configuration) -> bool {
+        let others = configuration.voters().filter_map(|id| Some(self.peer_states.get(&id)?.0));
+        others.filter(|it| it.is_authoritative).map(|it| it.durable).max().is_none_or(|durable| durable >= base)
+    }
+
     /// Returns the snapshot source to use: `first`, or if it is unverified, the replica that is verified up to the
     /// highest slot.
     pub(crate) fn snapshot_source(&self, first: ReplicaId) -> ReplicaId {

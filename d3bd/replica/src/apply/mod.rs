@@ -424,10 +424,7 @@ impl Applier {
                 self.note_files(result.slot, &operation);
             }
         }
-        if self.fetching.take_if(|(needed, _)| Some(*needed) != needs_blob).is_some() {
-            self.parts.events.send(Event::FileNoLongerMissing);
-        }
-        let fetching = self.fetching.take().filter(|(_, task)| !task.is_finished());
+        let fetching = self.fetching.take().filter(|(needed, task)| Some(*needed) == needs_blob && !task.is_finished());
         self.fetching =
             needs_blob.map(|(slot, file)| fetching.unwrap_or_else(|| ((slot, file), self.fetch(slot, file))));
         let ApplierParts { engine, disk_pressure, progress, events, process, .. } = &self.parts;

@@ -52,6 +52,12 @@ pub struct BlobPin {
     digest: Digest,
 }
 
+impl BlobPin {
+    pub(crate) fn digest(&self) -> Digest {
+        self.digest
+    }
+}
+
 impl Drop for BlobPin {
     fn drop(&mut self) {
         let mut pins = lock(&self.shared.pins);

@@ -16,7 +16,8 @@ use super::{Manifest, Taken};
 use crate::storage::blobs::{BlobPin, BlobStore};
 use crate::storage::disk::{remove_file, write_atomically};
 
-/// File in the data directory that points to the published snapshot's manifest.
+/// File in the data directory that points to the published snapshot's manifest, with its digest and size. The digests of
+/// the blobs that its parked entries need follow, one per line.
 const PUBLISHED: &str = "snapshot";
 
 /// How long a snapshot is kept after the last fetch of one of its blobs.
@@ -56,7 +57,7 @@ struct CurrentSnapshot {
     digests: HashSet<Digest>,
     /// When a replica last fetched one of these blobs.
     used: Instant,
-    _pins: Vec<BlobPin>,
+    pins: Vec<BlobPin>,
 }
 
 /// Withdraws the published snapshot when another is installed. It was made from the old databases, which may be the
@@ -107,10 +108,13 @@ impl PublishedSnapshot {
     /// Fails if the pointer file cannot be written. The previous snapshot then stays published.
     pub fn publish(&self, taken: Taken, now: Instant) -> io::Result<()> {
         let Taken { manifest, reference, pins } = taken;
-        let text = format!("{} {}\n", reference.digest, reference.size);
+        let current = CurrentSnapshot::new(manifest, reference, pins, now);
+        let parked = current.pins.iter().map(BlobPin::digest).filter(|digest| !current.digests.contains(digest));
+        let mut text = format!("{} {}\n", reference.digest, reference.size);
+        text.extend(parked.map(|digest| format!("{digest}\n")));
         let mut state = self.lock();
         write_atomically(&self.path, "new", text.as_bytes())?;
-        state.current = Some(CurrentSnapshot::new(manifest, reference, pins, now));
+        state.current = Some(current);
         Ok(())
     }
 
@@ -205,15 +209,18 @@ impl PublishedSnapshot {
 impl CurrentSnapshot {
     fn new(manifest: Manifest, reference: BlobReference, pins: Vec<BlobPin>, now: Instant) -> CurrentSnapshot {
         let digests = manifest.files().chain([&reference]).map(|file| file.digest).collect();
-        CurrentSnapshot { reference, manifest: Arc::new(manifest), digests, used: now, _pins: pins }
+        CurrentSnapshot { reference, manifest: Arc::new(manifest), digests, used: now, pins }
     }
 }
 
 /// Loads the snapshot that the [`PUBLISHED`] file points to. Returns `None` if any of its blobs is missing.
 fn load(text: &str, blobs: &BlobStore, now: Instant) -> Option<CurrentSnapshot> {
-    let (digest, size) = text.split_once(' ')?;
+    let mut lines = text.lines();
+    let (digest, size) = lines.next()?.split_once(' ')?;
     let reference = BlobReference { digest: digest.parse().ok()?, size: size.parse().ok()? };
     let manifest = Manifest::load(blobs, &reference).ok()?;
-    let pins = manifest.files().chain([&reference]).map(|file| blobs.pin_uploaded(file).ok()).collect::<Option<_>>()?;
+    let listed = manifest.files().chain([&reference]).map(|file| blobs.pin_uploaded(file).ok());
+    let parked = lines.map(|line| Some(blobs.pin(&line.parse().ok()?)));
+    let pins = listed.chain(parked).collect::<Option<_>>()?;
     Some(CurrentSnapshot::new(manifest, reference, pins, now))
 }

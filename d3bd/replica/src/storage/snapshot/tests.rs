@@ -486,6 +486,21 @@ fn pins_published_snapshot_until_it_expires() {
 }
 
 #[test]
+fn files_of_parked_entries_stay_pinned_after_a_restart() {
+    let source = replica(20, 14);
+    let blobs = open_blobs(source.path());
+    let (file, pin) = blobs.put(b"the file of a parked upload").unwrap();
+    let mut taken = take_snapshot(source.path(), None);
+    taken.pins.push(pin);
+    let now = Instant::now();
+    PublishedSnapshot::open(source.path(), &blobs, now).unwrap().publish(taken, now).unwrap();
+    let blobs = open_blobs(source.path());
+    let _published = PublishedSnapshot::open(source.path(), &blobs, now).unwrap();
+    blobs.collect(&|_| false, Duration::from_secs(1), SystemTime::now() + Duration::from_secs(3600)).unwrap();
+    assert!(blobs.contains(&file.digest));
+}
+
+#[test]
 fn withdraws_read_replica_snapshot_when_log_is_too_long() {
     let source = replica(20, 14);
     let now = Instant::now();
