@@ -92,8 +92,8 @@ impl Run<'_> {
         if let Some(stall) = stall {
             self.system.stall(&race.db, stall)?;
         }
-        let running = Arc::new(());
-        let writer = Writer::new(&self.system.client, self.system.cluster.endpoints(), Arc::downgrade(&running));
+        let last_failure = Arc::default();
+        let writer = Writer::new(&self.system.client, self.system.cluster.endpoints(), Arc::downgrade(&last_failure));
         let (sender, receiver) = mpsc::channel();
         for first in 0..WRITERS {
             let share = race.requests.iter().skip(first).step_by(WRITERS);
@@ -116,7 +116,8 @@ impl Run<'_> {
             self.system.release(stall)?;
         }
         while calls.len() < race.requests.len() {
-            let receive = |_: &mut _| Ok(receiver.try_recv().map_err(|error| error.to_string()));
+            let receive =
+                |_: &mut _| Ok(receiver.try_recv().map_err(|_| last_failure.lock().expect("mutex poisoned").clone()));
             calls.push(self.system.wait("a concurrent write gets a response", receive)?);
         }
         let Some(rival) = rival else { return Ok((calls, None)) };

@@ -1,6 +1,6 @@
 //! The client threads of a race.
 
-use std::sync::Weak;
+use std::sync::{Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use d3b_tests::TestResponse;
@@ -47,12 +47,12 @@ pub struct Writer {
     current: usize,
     avoided: Option<usize>,
     retries: u64,
-    /// The writer gives up once this is dropped.
-    race: Weak<()>,
+    /// Why the last request of any writer was repeated. The writer gives up once this is dropped.
+    race: Weak<Mutex<String>>,
 }
 
 impl Writer {
-    pub fn new(client: &Client, endpoints: Vec<String>, race: Weak<()>) -> Writer {
+    pub fn new(client: &Client, endpoints: Vec<String>, race: Weak<Mutex<String>>) -> Writer {
         Writer { client: client.clone(), endpoints, current: 0, avoided: None, retries: 0, race }
     }
 
@@ -70,8 +70,9 @@ impl Writer {
             let url = format!("{}{path}", self.endpoints[self.current]);
             match client.attempt(method, &url, key.as_deref(), body).and_then(|it| conclusive(it, self.retries > 0)) {
                 Ok(response) => return Some(response),
-                Err(_) => self.fail_over(),
+                Err(reason) => *self.race.upgrade()?.lock().expect("mutex poisoned") = reason,
             }
+            self.fail_over();
             self.retries += 1;
             back_off();
         }
