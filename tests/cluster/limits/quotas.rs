@@ -8,6 +8,7 @@ use d3b_tests::{Cluster, ClusterOptions, TestReplica, TestResponse};
 use serde_json::{Value, json};
 
 use crate::backup::continuous::ctl;
+use crate::limits::slow_queries::{PAUSE, PAUSE_VARIABLE};
 use crate::security::access::AuthCluster;
 
 fn usage(replica: &TestReplica, db: &str) -> Usage {
@@ -96,6 +97,25 @@ fn owner_cannot_shed_its_quota() {
     send(&auth.root, "DELETE", "db/c", Value::Null).expect(200);
     auth.create(&ann, "c").expect(201);
     assert_eq!(quota("c"), Some(1_000));
+}
+
+#[test]
+fn quota_change_succeeds_on_a_replica_that_lags_behind_a_rename() {
+    let mut cluster = Cluster::with(ClusterOptions::default());
+    cluster.create_with("old", "t(x)");
+    let leader = cluster.leader();
+    let slow = cluster.others(leader)[0];
+    let replica = cluster.replica_mut(slow);
+    replica.stop();
+    replica.set_environment(PAUSE_VARIABLE, PAUSE);
+    replica.start_ready();
+    let write =
+        "INSERT INTO t WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 40000) SELECT count(*) FROM n";
+    cluster.replica(leader).run("old", write);
+    cluster.replica(leader).post("/v1/db/old/rename", &json!({ "name": "new" })).expect(200);
+    let url = cluster.replica(slow).url("/v1/db/new/quota?timeout=60s");
+    let response = cluster.http.send("PUT", &url, &[("content-type", "application/json")], &br#"{"size":5000}"#[..]);
+    assert_eq!(response.expect(200).json::<QuotaInfo>().size, Some(5_000));
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use d3b::api::usage::{Quota, QuotaInfo, QuotaSetting};
 use d3b::{CatalogueOperation, DatabaseName, Operation};
-use d3b_replica::{Level, ReadOptions};
 use warp::reply::Response;
 
 use crate::Result;
@@ -39,10 +38,8 @@ async fn set(db: DatabaseName, setting: QuotaSetting, ctx: &mut RequestContext) 
     let request = format!("quota {db} {setting}");
     let options = ctx.write_options(&DatabaseName::catalogue(), &[request.as_bytes()])?;
     let operation = Operation::Catalogue(CatalogueOperation::Quota { db: Some(db.clone()), setting });
-    ctx.services().writes.write(operation, options).await.map_err(|error| error.with_db(db.as_str()))?;
-    // The change has taken effect, so its response must not wait for a long write to the database.
-    let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..ctx.read_options() };
-    let quota = ctx.services().quotas.quota(db.clone(), options).await?;
+    let slot = ctx.services().writes.write(operation, options).await.map_err(|error| error.with_db(db.as_str()))?.slot;
+    let quota = ctx.services().quotas.quota_after(db.clone(), slot, ctx.deadline()).await?;
     Ok(ctx.read_response(&db, quota).await)
 }
 

@@ -6,12 +6,12 @@ use std::time::Instant;
 use d3b::api::ByteSize;
 use d3b::api::usage::{QuotaInfo, Usage, quota_exceeded};
 use d3b::lineage::RestoreOrigin;
-use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName};
+use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Slot};
 use d3b_engine::{MEDIA_ROW_BYTES, Readers};
 
 use crate::services::reads::Reads;
 use crate::services::request::errors::about;
-use crate::services::request::options::ReadOptions;
+use crate::services::request::options::{Level, ReadOptions};
 use crate::storage::blobs::BlobStore;
 use crate::tasks::blocking::blocking;
 
@@ -42,6 +42,22 @@ impl Quotas {
                 Ok(QuotaInfo { size, is_default, used, warning })
             })
             .await
+    }
+
+    /// Like [`Quotas::quota`], after the change in `slot`. Waits for a long write only if it precedes a rename.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the database does not catch up with a rename by the deadline.
+    pub async fn quota_after(&self, db: DatabaseName, slot: Slot, deadline: Instant) -> Result<QuotaInfo, ApiError> {
+        let stale = ReadOptions::stale(deadline);
+        match self.quota(db.clone(), stale).await {
+            // A new name resolves only once the database has committed the entries before its rename.
+            Err(error) if error.code == Code::DatabaseNotFound => {
+                self.quota(db, ReadOptions { level: Level::AtLeast(slot), ..stale }).await
+            }
+            result => result,
+        }
     }
 
     /// Returns the cluster's default quota, in bytes.
