@@ -115,14 +115,13 @@ impl Run<'_> {
             }
             self.system.release(stall)?;
         }
+        let why = || last_failure.lock().expect("mutex poisoned").clone();
         while calls.len() < race.requests.len() {
-            let receive =
-                |_: &mut _| Ok(receiver.try_recv().map_err(|_| last_failure.lock().expect("mutex poisoned").clone()));
+            let receive = |_: &mut _| Ok(receiver.try_recv().map_err(|_| why()));
             calls.push(self.system.wait("a concurrent write gets a response", receive)?);
         }
         let Some(rival) = rival else { return Ok((calls, None)) };
-        self.system
-            .wait("a rival gets a response", |_| Ok(rival.is_finished().then_some(()).ok_or_else(String::new)))?;
+        self.system.wait("a rival gets a response", |_| Ok(rival.is_finished().then_some(()).ok_or_else(why)))?;
         Ok((calls, rival.join().expect("the rival panicked")))
     }
 

@@ -46,10 +46,14 @@ impl Client {
     }
 }
 
+/// Only the text shows that a `disk-full` error is the outcome of a log entry, which every retry gets again.
+const LOGGED_DISK_FULL: [&str; 3] = ["available on the replicas", "VACUUM needs", "for a new database"];
+
 /// Fails if a write should be sent again. The refusal of a retry says nothing about the earlier attempts.
 pub fn conclusive(response: TestResponse, is_retry: bool) -> Result<TestResponse, String> {
     match &*code(&response) {
         "busy" | "overloaded" => Err(response.text()),
+        "disk-full" if LOGGED_DISK_FULL.iter().any(|text| response.text().contains(text)) => Ok(response),
         "disk-full" | "request-timeout" if is_retry => Err(response.text()),
         _ => Ok(response),
     }
