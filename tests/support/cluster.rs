@@ -173,11 +173,17 @@ impl Cluster {
         self.prepare_fresh(&["--join", &member], free_address())
     }
 
-    /// Starts a new read replica, waits until it is ready and returns its ID. Restarts omit the `--reader` flag.
-    pub fn join_reader(&mut self) -> u32 {
+    /// Starts a new read replica and returns its ID. Restarts omit the `--reader` flag.
+    pub fn start_reader(&mut self) -> u32 {
         let member = self.replica(self.live()[0]).url("");
         let id = self.start_fresh(&["--reader", "--join", &member], free_address());
         self.replica_mut(id).flags.retain(|flag| flag != "--reader");
+        id
+    }
+
+    /// Like [`Cluster::start_reader`], and waits until it is ready.
+    pub fn join_reader(&mut self) -> u32 {
+        let id = self.start_reader();
         self.replica_mut(id).wait_ready();
         id
     }
@@ -371,10 +377,15 @@ impl Cluster {
     }
 
     /// Asserts that all running replicas have identical databases, media and fingerprints. No writes may be in flight.
+    ///
+    /// Waits until every database is in service. Successful requests do not show that, because a replica relays them.
     #[track_caller]
     pub fn assert_same_everywhere(&self) {
         let mut first = None;
         for id in self.live() {
+            wait_until(&format!("replica {id} serves all databases"), || {
+                self.replica(id).cluster_info().corrupt.is_empty()
+            });
             let same = |info: DatabaseInfo| (info.name, info.id, info.slot, info.fingerprint, info.media);
             let seen: Vec<_> = self.replica(id).databases().into_iter().map(same).collect();
             assert_eq!(first.get_or_insert_with(|| seen.clone()), &seen, "replica {id} differs");

@@ -2,8 +2,10 @@
 
 use std::path::Path;
 
+use d3b::Digest;
 use d3b::api::{Compacted, LogPage};
 use d3b_tests::http::Http;
+use d3b_tests::sample::database_bytes;
 use d3b_tests::workers::{WorkerControl, Workers};
 use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_until};
 use serde_json::{Value, json};
@@ -126,6 +128,43 @@ fn slow_database_delays_only_itself() {
     let restored = Cluster::with(ClusterOptions::replicas(1));
     ctl(&restored, &["restore"], Some(&archive)).unwrap();
     check(restored.replica(1));
+}
+
+/// Nothing else keeps the files of a parked upload and of a later one, because the source does not wait for a read replica.
+#[test]
+fn snapshot_keeps_the_files_that_its_receiver_needs() {
+    let options = ClusterOptions::replicas(1).flag("--blob-grace", "1s").flag("--snapshot-bytes-per-second", "1MiB");
+    let mut cluster = start(options.environment(PAUSE_VARIABLE, PAUSE));
+    let [parked, later] =
+        ["parked", "later"].map(|row| database_bytes(&format!("CREATE TABLE t AS SELECT '{row}' AS x")));
+    let source = cluster.replica(1);
+    source.run("other", "CREATE TABLE large AS SELECT zeroblob(1000000) FROM generate_series(1, 3)");
+    log_write(source, &format!("INSERT INTO t {LASTING}"));
+    source.put("/v1/db/stuck/file?timeout=2s", &parked).expect(504);
+    compact(&cluster);
+    let reader = cluster.start_reader();
+    wait_until("the transfer has started", || cluster.replica(reader).data_dir.join("incoming").exists());
+    cluster.replica(reader).pause();
+
+    let source = cluster.replica_mut(1);
+    source.stop();
+    source.set_environment(PAUSE_VARIABLE, "");
+    source.start_ready();
+    wait_until("the upload is applied", || source.try_sql("stuck", "SELECT 1 FROM t", json!([])).status == 200);
+    source.put("/v1/db/later/file", &later).expect(201);
+    source.put("/v1/db/other/media/cat", b"a cat").expect(201);
+    source.delete("/v1/db/other/media/cat").expect(200);
+    wait_until("unused files are deleted", || !source.blob(&Digest::of(b"a cat")).exists());
+    assert_eq!([&parked, &later].map(|file| source.blob(&Digest::of(file)).exists()), [true, true]);
+
+    let replica = cluster.replica(reader);
+    replica.resume();
+    for (db, row) in [("stuck", "parked"), ("later", "later")] {
+        let is_served = || replica.try_sql(db, "SELECT 1 FROM t", json!([])).status == 200;
+        wait_until("the read replica has caught up", || replica.is_ready() && is_served());
+        assert_eq!(rows(replica, db), row);
+    }
+    cluster.assert_same_everywhere();
 }
 
 /// A new leader re-proposes every entry that it does not know to be chosen, and no election survives hundreds of megabytes of them.
@@ -396,9 +435,7 @@ fn void_may_race_with_a_drop_replacement_or_rename() {
     for replica in cluster.ids().into_iter().map(|id| cluster.replica(id)) {
         wait_until("all databases are in service", || {
             let is_served = |db: &str| replica.try_sql(db, "SELECT 1 FROM sqlite_schema", json!([])).status == 200;
-            // A replica relays the reads of a database that it does not serve.
             replica.databases().iter().all(|database| is_served(&database.name))
-                && replica.cluster_info().corrupt.is_empty()
         });
     }
     cluster.assert_same_everywhere();
