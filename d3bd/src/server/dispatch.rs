@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, Effect};
 use d3b_replica::client::{self, ClientRequest};
 use futures_util::FutureExt as _;
 use hyper::body::Body as _;
@@ -109,7 +109,8 @@ impl Dispatcher {
                 return response;
             }
             let response = run(endpoint, &mut ctx).await;
-            if may_relay && error::code(&response) == Some(Code::DatabaseFenced) {
+            let is_refused = |error: &ApiError| error.code == Code::DatabaseFenced && error.effect != Effect::Kept;
+            if may_relay && error::attached(&response).is_some_and(is_refused) {
                 return Box::pin(self.relay_after_corruption(route, &ctx)).await.unwrap_or(response);
             }
             match response.body().size_hint().exact() {

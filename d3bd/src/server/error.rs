@@ -15,9 +15,9 @@ pub(crate) fn response(error: ApiError) -> Response {
     response
 }
 
-/// Returns the attached error's code, if any.
-pub(crate) fn code(response: &Response) -> Option<Code> {
-    response.extensions().get::<ApiError>().map(|error| error.code)
+/// Returns the attached error, if any.
+pub(crate) fn attached(response: &Response) -> Option<&ApiError> {
+    response.extensions().get()
 }
 
 /// Serializes the attached error, if any, into the response's status, headers and body.

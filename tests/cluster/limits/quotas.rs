@@ -8,7 +8,7 @@ use d3b_tests::{Cluster, ClusterOptions, TestReplica, TestResponse};
 use serde_json::{Value, json};
 
 use crate::backup::continuous::ctl;
-use crate::limits::slow_queries::{PAUSE, PAUSE_VARIABLE};
+use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
 use crate::security::access::AuthCluster;
 
 fn usage(replica: &TestReplica, db: &str) -> Usage {
@@ -99,9 +99,8 @@ fn owner_cannot_shed_its_quota() {
     assert_eq!(quota("c"), Some(1_000));
 }
 
-#[test]
-fn quota_change_succeeds_on_a_replica_that_lags_behind_a_rename() {
-    let mut cluster = Cluster::with(ClusterOptions::default());
+/// Sets the quota of a renamed database on a replica that is still inserting the result of `rows` into it.
+fn set_quota_behind_a_rename(cluster: &mut Cluster, rows: &str, timeout: &str) -> TestResponse {
     cluster.create_with("old", "t(x)");
     let leader = cluster.leader();
     let slow = cluster.others(leader)[0];
@@ -109,13 +108,30 @@ fn quota_change_succeeds_on_a_replica_that_lags_behind_a_rename() {
     replica.stop();
     replica.set_environment(PAUSE_VARIABLE, PAUSE);
     replica.start_ready();
-    let write =
-        "INSERT INTO t WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 40000) SELECT count(*) FROM n";
-    cluster.replica(leader).run("old", write);
+    cluster.replica(leader).run("old", &format!("INSERT INTO t {rows}"));
     cluster.replica(leader).post("/v1/db/old/rename", &json!({ "name": "new" })).expect(200);
-    let url = cluster.replica(slow).url("/v1/db/new/quota?timeout=60s");
-    let response = cluster.http.send("PUT", &url, &[("content-type", "application/json")], &br#"{"size":5000}"#[..]);
+    cluster.http.send(
+        "PUT",
+        &cluster.replica(slow).url(&format!("/v1/db/new/quota?timeout={timeout}")),
+        &[("content-type", "application/json")],
+        &br#"{"size":5000}"#[..],
+    )
+}
+
+#[test]
+fn quota_change_succeeds_on_a_replica_that_lags_behind_a_rename() {
+    let rows = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 40000) SELECT count(*) FROM n";
+    let response = set_quota_behind_a_rename(&mut Cluster::start(), rows, "60s");
     assert_eq!(response.expect(200).json::<QuotaInfo>().size, Some(5_000));
+}
+
+#[test]
+fn quota_change_that_cannot_be_read_back_reports_its_effect() {
+    let mut cluster = Cluster::start();
+    let response = set_quota_behind_a_rename(&mut cluster, LASTING, "10s");
+    assert_eq!(response.json::<Value>()["effect"], "kept", "{}", response.text());
+    let stored = cluster.replica(cluster.leader()).get("/v1/db/new/quota");
+    assert_eq!(stored.expect(200).json::<QuotaInfo>().size, Some(5_000));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/quota` and `/v1/quota`: the storage quota of a database, and the cluster default.
 
 use d3b::api::usage::{Quota, QuotaInfo, QuotaSetting};
-use d3b::{CatalogueOperation, DatabaseName, Operation};
+use d3b::{ApiError, CatalogueOperation, DatabaseName, Effect, Operation};
 use warp::reply::Response;
 
 use crate::Result;
@@ -39,7 +39,8 @@ async fn set(db: DatabaseName, setting: QuotaSetting, ctx: &mut RequestContext) 
     let options = ctx.write_options(&DatabaseName::catalogue(), &[request.as_bytes()])?;
     let operation = Operation::Catalogue(CatalogueOperation::Quota { db: Some(db.clone()), setting });
     let slot = ctx.services().writes.write(operation, options).await.map_err(|error| error.with_db(db.as_str()))?.slot;
-    let quota = ctx.services().quotas.quota_after(db.clone(), slot, ctx.deadline()).await?;
+    let quota = ctx.services().quotas.quota_after(db.clone(), slot, ctx.deadline()).await;
+    let quota = quota.map_err(|error| ApiError { effect: Effect::Kept, ..error })?;
     Ok(ctx.read_response(&db, quota).await)
 }
 
