@@ -4,6 +4,7 @@
 
 pub(crate) mod formation;
 pub(crate) mod join;
+mod pace;
 pub(crate) mod sqlite_upgrade;
 pub(crate) mod starts;
 
@@ -17,6 +18,7 @@ use crate::event::list_ids;
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage, Requester};
 use crate::requests::deadlines::Deadlines;
 use crate::{DurabilityProof, Effect, Local, Stage, StartState};
+use pace::Pace;
 
 /// The maximum number of pending membership requests.
 const PENDING_MAX: usize = 64;
@@ -44,6 +46,8 @@ pub(crate) struct Members {
     last_connected: Option<Configuration>,
     /// Leader only: the voids since the last other automatic change.
     voids_in_a_row: u32,
+    /// Leader only.
+    pace: Pace,
 }
 
 impl Members {
@@ -214,9 +218,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     pub(crate) fn propose_automatic_change(&mut self) -> Result<(), StorageError> {
         let Some(replica) = self.local.stage.core() else { return Ok(()) };
         let status = replica.status();
-        if status.role != d3b_paxos::Role::Leader || !status.barrier_chosen || status.changing {
+        if status.role != d3b_paxos::Role::Leader {
+            self.members.pace = Pace::default();
             return Ok(());
         }
+        if !status.barrier_chosen || status.changing {
+            return Ok(());
+        }
+        self.members.pace.advance(status.last, self.local.now.ticks);
         if self.local.upgrade.strands_best(status.base) {
             return self.local.step(Input::Transfer(None));
         }
@@ -224,7 +233,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let void = self.local.next_void(replica);
         let urgent = void.clone().filter(|_| self.members.voids_in_a_row < VOIDS_IN_A_ROW_MAX);
         let change = urgent.or_else(|| self.next_change(replica, void.is_some()));
-        let upgrade = || self.local.upgrade.next_change(replica.configuration(), last, self.local.now.ticks);
+        let upgrade =
+            || self.local.upgrade.next_change(replica.configuration(), last, &self.members.pace, self.local.now.ticks);
         let change = change.or_else(upgrade).or(void);
         let is_void = matches!(change, Some(Change::Void(_)));
         self.members.voids_in_a_row = if is_void { self.members.voids_in_a_row.saturating_add(1) } else { 0 };
@@ -298,11 +308,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         }
         let is_recent = |slot: Slot| slot.0 + PROMOTION_LAG_MAX >= status.commit.0;
         let applied = peer.applied.max(self.local.peers.applied(id).unwrap_or(Slot::ZERO));
+        // Next to a slow database, the applied slot only advances with checkpoints, so it may never be recent.
+        let keeps_up = is_recent(applied) || self.members.pace.due.is_some_and(|due| applied >= due);
         if configuration.is_reader(id) {
-            return is_recent(applied) && applied >= self.local.members_since(configuration);
+            return keeps_up && applied >= self.local.members_since(configuration);
         }
         // With a short log, even a member that has applied nothing is within the lag limit.
-        is_recent(peer.upto) && is_recent(applied) && self.has_all_files(id, configuration)
+        is_recent(peer.upto) && keeps_up && self.has_all_files(id, configuration)
     }
 
     /// Returns whether a member has applied the last change of members and has no missing files. Files for the last entries
@@ -467,6 +479,39 @@ mod tests {
     }
 
     #[test]
+    fn learner_is_promoted_although_a_slow_database_holds_back_its_applied_slot() {
+        let id = ReplicaId(2);
+        let add = Change::Add { id, disk: DiskId([2; 16]), peer: String::new(), replaces: None };
+        for (upto, applied, ticks, is_promoted) in [
+            (9_900, 9_900, 0, true),
+            (9_900, 5_000, 9_999, false),
+            (9_900, 5_000, 10_000, true),
+            (9_900, 4_999, 10_000, false),
+            (9_000, 9_000, 10_000, false),
+        ] {
+            let mut start = start(1, Repair::default());
+            let configuration = start.configuration.unwrap().changed(&add, Slot(5)).unwrap();
+            start.configuration = Some(configuration.clone());
+            start.last = Slot(5);
+            let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
+            let sqlite = SqliteUpgrade::new(id, SqliteVersion::FIRST, UpgradeMarker::FIRST, Slot(applied)).standing();
+            let about = About { execution: 1, missing_files: Some(0), unserved: Some(0), disk: None, sqlite };
+            driver.handle(now(0), Event::Peer { from: id, message: PeerMessage::About(about) }).unwrap();
+            let peer = d3b_paxos::PeerStatus { upto: Slot(upto), applied: Slot(applied), reachable: true };
+            let status =
+                Status { commit: Slot(10_000), peers: [(id, peer)].into(), ..driver.local.core().unwrap().status() };
+            driver.members.pace.advance(Slot(5_000), Ticks(0));
+            driver.members.pace.advance(status.commit, Ticks(ticks));
+            let change = driver.membership().next_change_for(id, &configuration, &status);
+            assert_eq!(
+                change,
+                is_promoted.then_some(Change::Promote { id }),
+                "log {upto}, applied {applied}, after {ticks} ms"
+            );
+        }
+    }
+
+    #[test]
     fn unverified_replica_keeps_the_entries_that_an_authoritative_one_can_lose() {
         let unverified = UpgradeMarker { doubts: true, ..UpgradeMarker::FIRST };
         let mut here = SqliteUpgrade::new(ReplicaId(1), SqliteVersion::FIRST, unverified, Slot(30));
@@ -502,7 +547,12 @@ mod tests {
                     Ticks(0),
                 );
             }
-            (0..30).find(|second| upgrade.next_change(&configuration, Slot(9), Ticks(second * 1_000)).is_some())
+            let mut pace = Pace::default();
+            (0..30).find(|second| {
+                let now = Ticks(second * 1_000);
+                pace.advance(Slot(9), now);
+                upgrade.next_change(&configuration, Slot(9), &pace, now).is_some()
+            })
         };
         assert_eq!(switches_at(None), Some(10));
         assert_eq!(switches_at(Some(Slot(3))), Some(10));

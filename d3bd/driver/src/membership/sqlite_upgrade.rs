@@ -21,6 +21,7 @@ use d3b::entry::FingerprintRead;
 use d3b::{DatabaseId, ReplicaId, Slot, SqliteVersion};
 use d3b_paxos::types::{ActiveSqlite, Change, Configuration, Ticks};
 
+use super::pace::Pace;
 use crate::event::{ApplyReport, Effect, UpgradeMarker};
 use crate::health::fingerprints::Fingerprints;
 use crate::message::{PeerMessage, UpgradeStatus};
@@ -34,8 +35,6 @@ const ROUND_MAX: usize = 512;
 const PAUSE: (Ticks, Ticks) = (Ticks(2_000), Ticks(64_000));
 /// After an unsuccessful pause, clients are served for this multiple of its length.
 const PAUSE_COOLDOWN_FACTOR: u64 = 3;
-/// An upgrade proceeds without a read replica that is unresponsive or lagging for this long.
-const READER_TIMEOUT: Ticks = Ticks(10_000);
 
 /// Tracks whether this replica is authoritative, and drives its verification.
 #[derive(Debug)]
@@ -65,17 +64,6 @@ pub(crate) struct SqliteUpgrade {
     pause_for: Option<SqliteVersion>,
     /// The leader's progress in activating another version.
     switch: Option<Switch>,
-    /// `None` unless this replica is the leader.
-    reader_pace: Option<ReaderPace>,
-}
-
-/// Tracks how far a read replica must have applied the log for an upgrade to wait for it.
-#[derive(Debug)]
-struct ReaderPace {
-    /// The end of the log at least [`READER_TIMEOUT`] ago, or `None` if the leader is newer than that.
-    due: Option<Slot>,
-    /// The next value for `due`, and when the log ended there.
-    next: (Slot, Ticks),
 }
 
 #[derive(Debug, Default)]
@@ -133,7 +121,6 @@ impl SqliteUpgrade {
             peer_states: BTreeMap::new(),
             pause_for: None,
             switch: None,
-            reader_pace: None,
         }
     }
 
@@ -217,7 +204,6 @@ impl SqliteUpgrade {
         } else {
             self.pause_for = leader.and_then(|id| self.status_of(id)?.pause_for);
             self.switch = None;
-            self.reader_pace = None;
         }
         if self.mark.doubts && self.next_deadline().is_none_or(|at| at <= now) {
             self.compare(configuration, now, effects);
@@ -392,8 +378,9 @@ impl SqliteUpgrade {
         }
     }
 
-    /// Returns whether an unverified snapshot may replace the log up to `base`. As in [`Self::limit_compaction`], an
-    /// authoritative voter must be able to catch up from what remains.
+    /// Returns whether an unverified snapshot may replace the log up to `base`. If other voters are authoritative, one of
+    /// them must be able to catch up from what remains. Unlike in [`Self::limit_compaction`], a read replica does not count,
+    /// and neither does this replica.
     pub(crate) fn may_start_log_at(&self, base: Slot, configuration: &Configuration) -> bool {
         let others = configuration.voters().filter_map(|id| Some(self.peer_states.get(&id)?.0));
         others.filter(|it| it.is_authoritative).map(|it| it.durable).max().is_none_or(|durable| durable >= base)
@@ -440,21 +427,22 @@ impl SqliteUpgrade {
         best.is_some_and(|best| best.exact > self.standing().exact && best.applied.next() < base)
     }
 
-    /// Returns the members that an upgrade waits for: all except lagging read replicas. `last` is the end of the log.
-    fn awaited(&mut self, configuration: &Configuration, last: Slot, now: Ticks) -> Vec<ReplicaId> {
-        let pace = self.reader_pace.get_or_insert(ReaderPace { due: None, next: (last, now) });
-        if now.0 >= pace.next.1.0 + READER_TIMEOUT.0 {
-            *pace = ReaderPace { due: Some(pace.next.0), next: (last, now) };
-        }
-        let due = pace.due;
-        let keeps_up = |id| self.status_of(id).map(|standing| standing.applied) >= due;
+    /// Returns the members that an upgrade waits for: all except lagging read replicas.
+    fn awaited(&self, configuration: &Configuration, pace: &Pace) -> Vec<ReplicaId> {
+        let keeps_up = |id| self.status_of(id).map(|standing| standing.applied) >= pace.due;
         configuration.members.keys().copied().filter(|id| !configuration.is_reader(*id) || keeps_up(*id)).collect()
     }
 
     /// Returns the change that activates a version, if one is due. `last` is the slot just before the one that the
     /// change would occupy.
-    pub(crate) fn next_change(&mut self, configuration: &Configuration, last: Slot, now: Ticks) -> Option<Change> {
-        let awaited = self.awaited(configuration, last, now);
+    pub(crate) fn next_change(
+        &mut self,
+        configuration: &Configuration,
+        last: Slot,
+        pace: &Pace,
+        now: Ticks,
+    ) -> Option<Change> {
+        let awaited = self.awaited(configuration, pace);
         let known = awaited.iter().filter_map(|id| Some((*id, self.status_of(*id)?)));
         let known: Vec<(ReplicaId, UpgradeStatus)> = known.collect();
         let wanted = self.of_majority(configuration);
