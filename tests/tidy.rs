@@ -521,5 +521,6 @@ fn functions_referenced_in_docs_exist() {
     check_functions("docs/internals/failure-modes.md", 50);
     check_functions("docs/internals/code-tour.md", 30);
     check_functions("docs/internals/invariants.md", 20);
+    check_functions("docs/internals/bounded-work.md", 20);
     check_functions("docs/reference/consistency.md", 30);
 }

@@ -50,3 +50,22 @@ pub(crate) fn holding(permit: Permit, length: u64, response: Response) -> Respon
     parts.headers.insert(CONTENT_LENGTH, length.into());
     Response::from_parts(parts, self::response(chunks).into_body())
 }
+
+#[cfg(test)]
+mod tests {
+    use d3b::Client;
+    use d3b_replica::PermitPool;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn queued_chunk_holds_the_permit_after_its_body_is_dropped() {
+        let pool = PermitPool::new("KiB of memory", 512);
+        let mut body = holding(pool.take(&Client::Host, 8).unwrap(), 4, "rows".into_response()).into_body();
+        let chunk = body.frame().await.unwrap().unwrap();
+        drop(body);
+        assert_eq!(pool.taken(), 8);
+        drop(chunk);
+        assert_eq!(pool.taken(), 0);
+    }
+}

@@ -178,6 +178,7 @@ fn watchdog_lets_a_slow_upload_and_a_slow_branch_finish() {
         });
     });
     assert_eq!(replica.value("branch", "SELECT x FROM t WHERE x + x = 14"), 7);
+    assert_eq!(replica.output().lines().find(|line| line.contains("out of service")), None);
 }
 
 #[test]
