@@ -10,12 +10,15 @@ pub struct Exclusion {
 }
 
 pub const EXCLUSIONS: &[Exclusion] = &[
-    // Snapshots and backups first copy every database locally, so they fail on a disk that is half full.
+    // Snapshots, backups and downloads first copy databases locally, so they fail on a disk that is half full.
     Exclusion {
         name: "copies-need-free-space",
         covers: |setup, step| {
             setup.disk_mib == Some(SMALL_DISK_MIB)
-                && matches!(step, Step::Wipe { .. } | Step::Join | Step::Restore { .. } | Step::Fault { .. })
+                && matches!(
+                    step,
+                    Step::Wipe { .. } | Step::Join | Step::Restore { .. } | Step::Download { .. } | Step::Fault { .. }
+                )
         },
     },
     // `last_insert_rowid()`, `changes()` and `total_changes()` can differ from SQLite's.
