@@ -222,10 +222,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             self.members.pace = Pace::default();
             return Ok(());
         }
+        self.members.pace.advance(status.last, self.local.now.ticks);
         if !status.barrier_chosen || status.changing {
             return Ok(());
         }
-        self.members.pace.advance(status.last, self.local.now.ticks);
         if self.local.upgrade.strands_best(status.base) {
             return self.local.step(Input::Transfer(None));
         }
@@ -509,6 +509,26 @@ mod tests {
                 "log {upto}, applied {applied}, after {ticks} ms"
             );
         }
+    }
+
+    /// Only the promise becomes durable, so the leader's barrier is never chosen.
+    #[test]
+    fn leader_records_its_pace_while_it_cannot_propose_changes() {
+        let mut driver: Driver<Empty, Written> = Driver::new(start(1, Repair::default()), Empty, now(0)).unwrap();
+        let mut promise = Some(Written);
+        for now in (0..30_000).step_by(100).map(now) {
+            for effect in driver.decide(now).unwrap() {
+                let done = match effect {
+                    Effect::PersistStarts(starts) => Some(Event::StartsPersisted(starts)),
+                    Effect::Persist(_) => promise.take().map(Event::Durable),
+                    _ => None,
+                };
+                done.into_iter().for_each(|event| driver.handle(now, event).unwrap());
+            }
+        }
+        let status = driver.local.core().unwrap().status();
+        assert_eq!((status.role, status.barrier_chosen), (d3b_paxos::Role::Leader, false));
+        assert_eq!(driver.members.pace.due, Some(status.last));
     }
 
     #[test]
