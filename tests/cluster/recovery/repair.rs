@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::Ordering;
 
-use d3b::api::LogEntryInfo;
+use d3b::api::{DatabaseInfo, DatabaseList, LogEntryInfo};
 use d3b::{Code, Digest};
 use d3b_tests::cluster::d3bd;
 use d3b_tests::replica::reseal;
@@ -43,8 +43,7 @@ fn increment(cluster: &Cluster, id: u32) {
 
 /// Checkpoints and returns the `shop` database file of a stopped replica, so that no data remains in the WAL.
 fn shop_file(cluster: &Cluster, id: u32) -> PathBuf {
-    let info: d3b::api::DatabaseInfo =
-        cluster.replica(cluster.live()[0]).get("/v1/db/shop?level=stale").expect(200).json();
+    let info: DatabaseInfo = cluster.replica(cluster.live()[0]).get("/v1/db/shop?level=stale").expect(200).json();
     let file = cluster.replica(id).database_file(&info.id);
     let connection = rusqlite::Connection::open(&file).expect("database operation failed");
     connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).expect("checkpoint failed");
@@ -230,7 +229,7 @@ fn only_voter_is_rebuilt_from_a_read_replica() {
     });
     cluster.replica(1).wait_for_log("restarting to install");
     cluster.replica_mut(1).wait_ready();
-    let info: d3b::api::DatabaseInfo = cluster.replica(1).get("/v1/db/shop").expect(200).json();
+    let info: DatabaseInfo = cluster.replica(1).get("/v1/db/shop").expect(200).json();
     assert_ne!(info.owner, "eve");
     increment(&cluster, reader);
     cluster.assert_same_everywhere();
@@ -371,9 +370,22 @@ fn requests_are_relayed_during_repair() {
     let replica = cluster.replica(corrupt);
     let is_corrupt = || !replica.cluster_info().corrupt.is_empty();
     wait_until("the corruption is detected", is_corrupt);
+    let listed = |query: &str| {
+        let list: DatabaseList = replica.get(&format!("/v1/db{query}")).expect(200).json();
+        list.databases.into_iter().find(|info| info.name == "shop").expect("the database is not listed")
+    };
+    wait_until("the database is out of service", || listed("").fingerprint.is_empty());
 
     increment(&cluster, corrupt);
     assert_eq!(replica.value("shop", "SELECT n FROM counter"), 11);
+    for query in ["", "?level=stale", "?level=linearizable"] {
+        let relayed: DatabaseInfo = replica.get(&format!("/v1/db/shop{query}")).expect(200).json();
+        assert_ne!(relayed.fingerprint, "");
+        // Lists are not relayed.
+        let listed = listed(query);
+        assert_eq!((listed.id, listed.owner, listed.created), (relayed.id, relayed.owner, relayed.created));
+        assert_eq!((listed.slot, listed.size, listed.fingerprint.as_str()), (0, 0, ""));
+    }
     assert!(replica.get("/v1/db/shop/file").expect(200).body.starts_with(b"SQLite format 3"));
     let cat = Noise::new(1, 300_000).bytes();
     replica.put("/v1/db/shop/media/cat", &cat).expect(201);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use d3b::Digest;
-use d3b::api::{Compacted, LogPage};
+use d3b::api::{Compacted, DatabaseInfo, LogPage};
 use d3b_tests::http::Http;
 use d3b_tests::sample::database_bytes;
 use d3b_tests::workers::{WorkerControl, Workers};
@@ -192,8 +192,16 @@ fn poison_entry_stops_only_its_database() {
     let mut cluster = start(deadly(ClusterOptions::default()));
     cluster.replica_mut(3).kill();
     cluster.leader_among(&[1, 2]);
+    let listed = || {
+        let stuck = cluster.replica(1).databases().into_iter().find(|info| info.name == "stuck");
+        stuck.map(|info| (info.slot, info.fingerprint)).expect("the database is not listed")
+    };
+    let before = listed();
     let slot = log_write(cluster.replica(1), "INSERT INTO t VALUES('poison that panics')");
     compact(&cluster);
+    assert_eq!(listed(), before);
+    let local: DatabaseInfo = cluster.replica(1).get("/v1/db/stuck?level=stale").expect(200).json();
+    assert_eq!((local.slot, local.fingerprint), before);
     ctl(&cluster, &["backup"], Some(&archive)).unwrap();
 
     cluster.replica_mut(2).kill();
