@@ -71,11 +71,12 @@ pub fn listen(mut on_signal: impl FnMut(i32) + Send + 'static) {
     let set = Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP;
     // If this fails, the default signal actions apply.
     if set.thread_block().is_ok() {
-        std::thread::spawn(move || {
+        let listen = move || {
             while let Ok(signal) = set.wait() {
                 on_signal(signal as i32);
             }
-        });
+        };
+        d3b::thread::Builder::new("d3bctl-signals").spawn(listen).expect("failed to spawn the signal thread");
     }
 }
 

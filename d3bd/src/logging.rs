@@ -147,7 +147,7 @@ impl Printer {
                 is_stuck.store(false, Ordering::Relaxed);
             }
         };
-        std::thread::Builder::new().name("d3bd-print".to_owned()).spawn(print_all)?;
+        d3b::thread::Builder::new("d3bd-print").spawn(print_all)?;
         Ok(printer)
     }
 

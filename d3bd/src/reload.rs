@@ -43,7 +43,7 @@ pub(crate) fn start(certificates: Vec<Arc<Certificates>>) -> io::Result<()> {
             watchers.iter_mut().for_each(Watcher::report_expiry);
         }
     };
-    std::thread::Builder::new().name("d3bd-reload".to_owned()).spawn(watch).map(drop)
+    d3b::thread::Builder::new("d3bd-reload").spawn(watch).map(drop)
 }
 
 struct Watcher {

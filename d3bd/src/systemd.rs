@@ -16,7 +16,7 @@ static QUEUE: LazyLock<Option<SyncSender<String>>> = LazyLock::new(|| {
     let (sender, queue) = sync_channel::<String>(QUEUE_CAPACITY);
     // Sending fails if systemd has closed its socket, which is harmless.
     let send_all = move || queue.iter().for_each(|text| drop(sd_notify::notify(&[NotifyState::Custom(&text)])));
-    let thread = std::thread::Builder::new().name("d3bd-systemd".to_owned()).spawn(send_all);
+    let thread = d3b::thread::Builder::new("d3bd-systemd").spawn(send_all);
     thread.inspect_err(|error| tracing::warn!(%error, "cannot start the systemd notification thread")).ok()?;
     Some(sender)
 });

@@ -1,6 +1,6 @@
 //! Types shared by the d3b daemon, CLI and tests: IDs, operations and their outcomes, HTTP API bodies, and error codes.
 //!
-//! Only [`fs`], [`backoff`], [`client`], [`marker`] and [`tls`] do I/O or wait. The last three require the `client` feature.
+//! Only [`fs`], [`backoff`], [`thread`], [`client`], [`marker`] and [`tls`] do I/O or wait. The last three require the `client` feature.
 
 #![warn(missing_docs)]
 
@@ -25,7 +25,7 @@ pub use api::shape;
 pub use client::{marker, tls};
 pub use ids::position;
 pub use operation::{access, command, entry, lineage, restore, sink};
-pub use util::{backoff, effort, fair_share, fs, sync, time};
+pub use util::{backoff, effort, fair_share, fs, sync, thread, time};
 pub use values::{csv, functions, json};
 
 pub use error::rejection::{Effect, Reason, Rejection};

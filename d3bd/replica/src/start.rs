@@ -11,11 +11,11 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::sync::mpsc::{channel, sync_channel};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::fs::{is_disk_full, sync_directory};
+use d3b::thread::JoinHandle;
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_driver::entries::chosen_entry;
 use d3b_driver::{Driver, DriverStatus, Event, Phase, Process, Repair, Stall, Start, UpgradeMarker};

@@ -9,4 +9,5 @@ pub(crate) mod splitmix;
 pub mod sync;
 pub(crate) mod test_override;
 pub(crate) mod text;
+pub mod thread;
 pub mod time;

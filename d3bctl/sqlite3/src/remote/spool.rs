@@ -51,7 +51,7 @@ impl Spool {
         };
         // The thread inherits this mask, and so leaves all signals to the program's threads.
         let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
-        let spawned = std::thread::Builder::new().name("d3b-spool".to_owned()).spawn(fill);
+        let spawned = d3b::thread::Builder::new("d3b-spool").spawn(fill);
         mask.thread_set_mask()?;
         spawned.map(|_| Spool { ring, client, process: std::process::id() })
     }
@@ -139,7 +139,8 @@ mod tests {
             Ok(())
         };
         std::thread::scope(|scope| {
-            scope.spawn(|| ring.fill(Observed { input: body.as_slice(), observe }).unwrap());
+            let fill = || ring.fill(Observed { input: body.as_slice(), observe }).unwrap();
+            d3b::thread::Builder::new("fill").spawn_scoped(scope, fill).unwrap();
             (0..4 * CHUNK_BYTES).for_each(|_| ring.update(|progress| progress.read += 1));
         });
         ring.update(|progress| progress.read = START);

@@ -48,7 +48,7 @@ static DELETIONS: LazyLock<Sender<PathBuf>> = LazyLock::new(|| {
         }
     };
     // If the spawn fails, the receiver is dropped and every `send` fails.
-    let _ = std::thread::Builder::new().name("d3bd-delete".to_owned()).spawn(delete);
+    let _ = d3b::thread::Builder::new("d3bd-delete").spawn(delete);
     paths
 });
 

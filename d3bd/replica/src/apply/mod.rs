@@ -15,10 +15,10 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, channel};
 use std::sync::{Arc, Weak};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use d3b::entry::FailedEntry;
+use d3b::thread::JoinHandle;
 use d3b::{ApiError, BlobReference, Code, DatabaseId, Operation, Slot};
 use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
 use d3b_driver::{ApplyRange, ApplyReport, DriverStatus, Event, Process, Retention};
@@ -212,7 +212,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
     // Durable promises must be reported to the driver before any voided entry.
     applier.report_failures();
     let run = move || pool::run(applier, inbox).into_iter().for_each(Applier::finish);
-    Ok((work, std::thread::Builder::new().name("d3bd-apply-pool".to_owned()).spawn(run)?))
+    Ok((work, d3b::thread::Builder::new("d3bd-apply-pool").spawn(run)?))
 }
 
 /// State shared by the threads of the [pool].

@@ -98,7 +98,7 @@ pub(super) fn run(applier: Applier, inbox: Receiver<Work>) -> Option<Applier> {
 impl ApplyPool {
     /// Spawns a thread for a seat. Returns `false` on failure.
     fn fill<'s>(&'s self, scope: &'s Scope<'s, '_>, seat: usize) -> bool {
-        let thread = thread::Builder::new().name("d3bd-apply".to_owned()).stack_size(d3b_engine::STACK_BYTES);
+        let thread = d3b::thread::Builder::new("d3bd-apply").stack_size(d3b_engine::STACK_BYTES);
         thread.spawn_scoped(scope, move || self.work(seat)).is_ok()
     }
 

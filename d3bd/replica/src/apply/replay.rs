@@ -101,7 +101,7 @@ fn spawn(database: DatabaseId, mut replay: LocalRepair, parts: &ApplierParts, wa
         drop(sender.send(copy));
         waker.wake();
     };
-    let thread = std::thread::Builder::new().name("d3bd-replay".to_owned()).stack_size(d3b_engine::STACK_BYTES);
+    let thread = d3b::thread::Builder::new("d3bd-replay").stack_size(d3b_engine::STACK_BYTES);
     // A failure drops the sender, which `poll` reports.
     drop(thread.spawn(work));
     RunningReplay { database, last, result }

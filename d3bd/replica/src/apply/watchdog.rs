@@ -7,10 +7,10 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use d3b::entry::WriteLimits;
+use d3b::thread::JoinHandle;
 use d3b::{DatabaseId, lock};
 use d3b_engine::TimeSlice;
 use d3b_paxos::types::Ticks;

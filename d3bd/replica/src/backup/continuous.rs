@@ -81,7 +81,7 @@ pub(crate) async fn watch(backups: Arc<Backups>, published: PublishedSnapshot, m
                 found_corruption: AtomicBool::new(false),
                 incidents: AtomicU64::new(0),
             });
-            let thread = std::thread::Builder::new().name("d3bd-backup".to_owned());
+            let thread = d3b::thread::Builder::new("d3bd-backup");
             thread.spawn(move || term.run()).map_err(|error| format!("cannot spawn a thread: {error}"))?;
             led = Some(status.ballot);
         }
@@ -178,7 +178,7 @@ impl Term {
     fn run(self: Arc<Term>) {
         d3b_engine::ThreadPriority::of_this_thread().lower(2);
         let term = Arc::clone(&self);
-        let thread = std::thread::Builder::new().name("d3bd-retention".to_owned()).stack_size(d3b_engine::STACK_BYTES);
+        let thread = d3b::thread::Builder::new("d3bd-retention").stack_size(d3b_engine::STACK_BYTES);
         if let Err(error) = thread.spawn(move || term.keep()) {
             self.report(RETENTION, Some(&io_error(error).into()));
         }

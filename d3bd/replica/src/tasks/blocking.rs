@@ -68,7 +68,7 @@ pub async fn blocking_future<T: Send + 'static>(
 pub(crate) fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
     let (sender, result) = oneshot::channel();
     let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(LOWERED.with(|()| work()))));
-    if let Err(error) = std::thread::Builder::new().name("d3bd-bucket".to_owned()).spawn(work) {
+    if let Err(error) = d3b::thread::Builder::new("d3bd-bucket").spawn(work) {
         tracing::error!(%error, "cannot spawn a thread");
     }
     result.map_err(|_| NoResult)

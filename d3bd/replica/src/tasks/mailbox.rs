@@ -10,10 +10,11 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
-use std::thread::{JoinHandle, Thread};
+use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use d3b::lock;
+use d3b::thread::JoinHandle;
 
 /// Maximum number of handler calls that a sender makes per event.
 const CALLS_MAX: u32 = 4;
@@ -105,7 +106,7 @@ impl<E: Send + 'static> Mailbox<E> {
         let running = RunningHandler { handler: Box::new(handler), wakes_at: Instant::now() };
         *self.running.lock().expect("no handler has run yet") = Some(running);
         let mailbox = Arc::clone(self);
-        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let thread = d3b::thread::Builder::new(name).spawn(move || {
             let handler: Box<dyn Any> = mailbox.run(&is_over)?;
             handler.downcast().ok().map(|handler| *handler)
         })?;

@@ -5,12 +5,12 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use d3b::ApiError;
 use d3b::backoff::Backoff;
+use d3b::thread::JoinHandle;
 use futures_util::FutureExt as _;
 
 use crate::tasks::process::Stop;
@@ -150,7 +150,7 @@ impl Worker {
         step: impl FnMut() -> Step + Send + 'static,
     ) -> io::Result<JoinHandle<()>> {
         let stop = Arc::clone(stop);
-        let thread = std::thread::Builder::new().name(format!("d3bd-{}", self.name));
+        let thread = d3b::thread::Builder::new(&format!("d3bd-{}", self.name));
         thread.spawn(move || self.run_blocking(step, |pause| stop.sleep(pause)))
     }
 

@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use d3b::thread::JoinHandle;
 use d3b::{Author, BlobReference, DatabaseId, DatabaseName, DatabaseOperation, Digest, Slot, lock};
 use d3b_driver::{ComparisonPlanner, Event, Phase, ScrubAction};
 use d3b_engine::reader::{PinnedSnapshot, Readers};
@@ -91,7 +91,7 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<Vec<JoinHandle<()>>> {
     let comparer = round.clone();
     Ok(vec![
         Worker::new("suspects").spawn(&stop, check_suspects)?,
-        std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn(move || comparer.scrub_pinned(&snapshots))?,
+        d3b::thread::Builder::new("d3bd-compare").spawn(move || comparer.scrub_pinned(&snapshots))?,
         Worker::new("scrub").spawn(&stop, move || Ok(Next::After(round.run())))?,
     ])
 }
@@ -295,7 +295,7 @@ impl ScrubRound {
                 let id = snapshot.database;
                 lock(&self.planner).note_compared(id, snapshot.image.slot());
                 let scrub = move || report(&driver.events, id, readers.scrubber.scrub_pinned(snapshot, pace));
-                let thread = std::thread::Builder::new().name("d3bd-compare".to_owned());
+                let thread = d3b::thread::Builder::new("d3bd-compare");
                 if let Err(error) = thread.spawn_scoped(scope, scrub) {
                     tracing::warn!(%error, "skipping a content comparison: cannot spawn a thread");
                 }

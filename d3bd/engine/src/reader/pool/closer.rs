@@ -2,7 +2,8 @@
 
 use std::sync::OnceLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::thread::JoinHandle;
+
+use d3b::thread::JoinHandle;
 
 /// Connections that retain at most this many bytes together are closed at once.
 const INLINE_BYTES_MAX: usize = 1 << 20;
@@ -24,7 +25,7 @@ impl Closer {
         }
         let (queue, _) = self.0.get_or_init(|| {
             let (queue, batches) = sync_channel(QUEUE_MAX);
-            let thread = std::thread::Builder::new().name("d3bd-close".to_owned()).stack_size(crate::STACK_BYTES);
+            let thread = d3b::thread::Builder::new("d3bd-close").stack_size(crate::STACK_BYTES);
             (queue, thread.spawn(move || batches.into_iter().for_each(drop)).ok())
         });
         drop(queue.try_send(Box::new(connections)));

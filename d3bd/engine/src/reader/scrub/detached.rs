@@ -8,10 +8,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use d3b::lock;
+use d3b::thread::JoinHandle;
 use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::time_slice::TimeSlice;
 
@@ -99,7 +99,7 @@ impl Detached {
         slice.limit_cpu(Some(time_max));
         let (sender, result) = channel();
         let own_slice = Arc::clone(&slice);
-        let thread = thread::Builder::new().name("d3bd-check".to_owned()).stack_size(STACK_BYTES).spawn(move || {
+        let thread = d3b::thread::Builder::new("d3bd-check").stack_size(STACK_BYTES).spawn(move || {
             let context = OperationContext { slice: Some(&own_slice), ..OperationContext::default() };
             drop(sender.send(context.run(work).0));
         })?;
@@ -177,7 +177,7 @@ mod tests {
             assert_eq!([!detached.is_available(), detached.marker.exists()], [may_continue; 2]);
             drop(release);
             assert!((0..100_000_000).any(|_| {
-                thread::yield_now();
+                std::thread::yield_now();
                 detached.is_available()
             }));
         }

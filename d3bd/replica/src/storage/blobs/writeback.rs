@@ -3,7 +3,8 @@
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
-use std::thread::JoinHandle;
+
+use d3b::thread::JoinHandle;
 
 /// Number of bytes between background syncs. Each sync also commits the file system journal, so more frequent ones cost
 /// more than they save.
@@ -40,7 +41,7 @@ impl Writeback {
         self.unsynced = 0;
         // Use a separate descriptor, so that a failure is also reported to the writer's final sync.
         let file = File::open(&self.path)?;
-        let thread = std::thread::Builder::new().name("d3bd-writeback".to_owned());
+        let thread = d3b::thread::Builder::new("d3bd-writeback");
         assert!(self.in_flight.is_none(), "the failure of an earlier sync would be lost");
         self.in_flight = Some(thread.spawn(move || file.sync_data())?);
         Ok(())
@@ -64,7 +65,7 @@ mod tests {
     #[test]
     fn reports_failed_sync_on_next_call() {
         let failing = || {
-            let sync = std::thread::spawn(|| Err(io::Error::other("disk error")));
+            let sync = d3b::thread::Builder::new("sync").spawn(|| Err(io::Error::other("disk error"))).unwrap();
             while !sync.is_finished() {
                 std::thread::yield_now();
             }

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use d3b::Slot;
 use d3b::backoff::Backoff;
+use d3b::thread::JoinHandle;
 use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::Configuration;
@@ -114,7 +114,7 @@ impl Log {
         let bytes_max =
             if store.preallocate_wal(WAL_BYTES)? { PREALLOCATED_CHECKPOINT_BYTES } else { CHECKPOINT_BYTES };
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
-            std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(io(&path, "spawning a thread"))
+            d3b::thread::Builder::new(name).spawn(work).map_err(io(&path, "spawning a thread"))
         };
         let checkpointed = path.clone();
         let shared = Arc::clone(&wal);

@@ -163,7 +163,7 @@ impl Snapshotter {
             }
             snapshotter.respond(to, result);
         };
-        if let Err(error) = std::thread::Builder::new().name("d3bd-snapshot".to_owned()).spawn(work) {
+        if let Err(error) = d3b::thread::Builder::new("d3bd-snapshot").spawn(work) {
             self.respond(to, Err(format!("cannot spawn a thread: {error}")));
         }
         Ok(())
