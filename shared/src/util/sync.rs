@@ -28,7 +28,9 @@ pub fn parallel_map<T, R: Send>(
     let run = || Vec::from_iter(std::iter::from_fn(|| lock(&queue).next()).map(|(at, item)| (at, work(item))));
     let mut results: Vec<_> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|_| scope.spawn(run)).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("worker thread panicked")).collect()
+        // Join them all even after a panic: see `crate::thread`.
+        let ended: Vec<_> = threads.into_iter().map(|thread| thread.join()).collect();
+        ended.into_iter().flat_map(|results| results.expect("worker thread panicked")).collect()
     });
     results.sort_by_key(|(at, _)| *at);
     results.into_iter().map(|(_, result)| result).collect()
