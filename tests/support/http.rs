@@ -6,27 +6,12 @@ use std::time::Duration;
 use d3b::{ApiError, Code, Hasher};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use ureq::config::Config;
-use ureq::http::{HeaderMap, Request, Uri};
+use ureq::http::{HeaderMap, Request};
 use ureq::tls::TlsConfig;
-use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
-use ureq::unversioned::transport::{DefaultConnector, NextTimeout, time};
 use ureq::{Agent, AsSendBody, Body, SendBody};
 
 /// Request timeout. The daemon always responds sooner, even if only with an error.
 const TIMEOUT: Duration = Duration::from_secs(90);
-
-/// Resolves on the calling thread, without a timeout: test servers have local addresses.
-///
-/// With a timeout, ureq starts a thread for every request. A test process has crashed while glibc 2.36 detached a thread.
-#[derive(Debug)]
-struct InlineResolver;
-
-impl Resolver for InlineResolver {
-    fn resolve(&self, uri: &Uri, config: &Config, timeout: NextTimeout) -> Result<ResolvedSocketAddrs, ureq::Error> {
-        DefaultResolver::default().resolve(uri, config, NextTimeout { after: time::Duration::NotHappening, ..timeout })
-    }
-}
 
 #[derive(Debug, Clone)]
 pub struct Http {
@@ -66,7 +51,7 @@ impl Http {
             .allow_non_standard_methods(true)
             .tls_config(tls)
             .build();
-        Http { agent: Agent::with_parts(config, DefaultConnector::new(), InlineResolver) }
+        Http { agent: d3b::client::new_agent(config) }
     }
 
     /// Sends a request and reads the whole response.

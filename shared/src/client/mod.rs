@@ -5,8 +5,8 @@
 //!
 //! | failure | action |
 //! |---|---|
-//! | not sent: connection refused, unknown host, TLS handshake failed | try the next endpoint; give up if all fail this way |
-//! | sent, but no response: connection reset, timeout | try the next endpoint, in repeated rounds until the timeout |
+//! | not sent: connection refused, TLS handshake failed | try the next endpoint; give up if all fail this way |
+//! | possibly sent, but no response: connection reset, timeout, other I/O errors such as a failed DNS lookup | try the next endpoint, in repeated rounds until the timeout |
 //! | transient error: `no-quorum`, `not-ready`, `overloaded`, `outcome-unknown` | same as above |
 //! | replica-specific error: `quarantined`, `database-fenced`, `disk-full` | try each other endpoint once |
 //! | a long read timed out on a healthy replica | give up |
@@ -34,11 +34,11 @@ use crate::client::tls::ClientTls;
 use crate::{ApiError, Code, InvalidId, Retry};
 
 use error::{AttemptError, FailedAttempt};
-use resolver::new_agent;
 
 pub use endpoint::Endpoint;
 pub use error::{ClientError, EndpointFailure};
 pub use request::{Body, Method, Request, WriteKey};
+pub use resolver::new_agent;
 pub use response::Response;
 
 /// Connect timeout per endpoint.

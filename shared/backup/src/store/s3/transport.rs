@@ -47,7 +47,7 @@ impl S3Transport {
             .timeout_resolve(Some(Duration::from_secs(15)))
             .timeout_per_write(Some(Duration::from_secs(60)))
             .timeout_global(Some(ATTEMPT_MAX));
-        Ok(S3Transport(config.build().new_agent()))
+        Ok(S3Transport(d3b::client::new_agent(config.build())))
     }
 
     fn send(&self, head: &request::Parts, body: &[u8]) -> Result<Response<Bytes>, ApiError> {
