@@ -21,9 +21,13 @@ impl SourceFile {
         lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
     }
 
-    /// The non-test code, which ends at the file's `#[cfg(test)]` section.
+    /// The non-test code, which ends at the file's inline test module.
     fn shipped(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.code().take_while(|(_, line)| !line.starts_with("#[cfg(test)]"))
+        let items = self.code().zip(self.code().skip(1));
+        let mut test_items = items.filter(|((_, attribute), _)| attribute.starts_with("#[cfg(test)]"));
+        let tests = test_items.find(|(_, (_, item))| has_word(item, "mod") && item.ends_with('{'));
+        let end = tests.map_or(usize::MAX, |((number, _), _)| number);
+        self.code().take_while(move |(number, _)| *number < end)
     }
 
     /// Whether the whole file is test code.
@@ -159,6 +163,24 @@ fn engine_is_independent_of_consensus_and_networking() {
     check_depends_on_none_of("d3bd/engine/Cargo.toml", &[RUNTIMES, &["d3b-paxos", "d3bd"]].concat());
     let words = ["ballot", "Ballot", "quorum", "Quorum", "leader", "tokio", "d3b_paxos", "TcpStream", "TcpListener"];
     check_forbidden_words("d3bd/engine/src", &words, &[]);
+}
+
+/// See `d3b::thread` for the reason. ureq's own resolver starts threads too.
+#[test]
+fn threads_start_through_one_module() {
+    let forbidden = ["thread::spawn", "thread::Builder", "Agent::new_with_config", "Agent::new_with_defaults"];
+    let shortcuts =
+        ["agent", "run", "get", "post", "put", "delete", "head", "patch"].map(|name| format!("ureq::{name}"));
+    let mut violations = Vec::new();
+    for source in rust("").iter().filter(|source| !source.is_test() && source.path != "shared/src/util/thread.rs") {
+        let code: String = source.shipped().map(|(_, line)| format!("{line}\n")).collect();
+        let is_own = |path: &String| path.starts_with("d3b::") || path.starts_with("crate::");
+        let used = paths(&code).into_iter().filter(|path| !is_own(path));
+        let wrong = used.filter(|path| shortcuts.contains(path) || forbidden.iter().any(|name| has_word(path, name)));
+        let wrong = wrong.chain(code.matches(".new_agent()").map(str::to_owned));
+        violations.extend(wrong.map(|path| format!("{}: {path} is not allowed here", source.path)));
+    }
+    check(violations);
 }
 
 /// Mutants must never be compiled into a release, either through a dependency or as a default feature.
