@@ -82,7 +82,8 @@ impl DatabaseError {
 
     /// Counts an error that does not come from this machine as corruption, so that it fails only this database. `context` says
     /// what could not be done.
-    pub(crate) fn blame_file(self, context: &str) -> DatabaseError {
+    #[must_use]
+    pub fn blame_file(self, context: &str) -> DatabaseError {
         match self {
             DatabaseError::Failed(cause) if FailureKind::of(&cause) == FailureKind::Unexpected => {
                 DatabaseError::corrupt(format!("{context}: {cause}"))

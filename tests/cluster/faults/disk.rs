@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use d3b::{Code, Digest};
+use d3b::{ApiError, Code, Digest};
 use d3b_tests::faults::mounts::{Mount, unshare_mounts};
 use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
@@ -244,6 +244,39 @@ fn upload_with_failed_fsync_is_not_acknowledged() {
     let bytes = Noise::new(9, 100_000).bytes();
     cluster.replica(1).put("/v1/db/shop/media/film.mp4", &bytes).expect(201);
     cluster.assert_same_everywhere();
+}
+
+/// An operator who is told that an intact backup is corrupt may restore an older one. Rollbacks use the same code.
+#[test]
+fn restore_does_not_blame_the_backup_for_a_failing_disk() {
+    if !are_met(&[needs::PRELOAD]) {
+        return;
+    }
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    let faults = Faults::of(cluster.replica_mut(1));
+    cluster.start_all();
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    let archive = replica.get("/v1/backup").expect(200).body;
+    for (errno, code) in [(libc::ENOSPC, Code::DiskFull), (libc::EIO, Code::NotReady)] {
+        let url = replica.url(&format!("/v1/restore?db=shop&as=copy-{errno}"));
+        let mut errors = Vec::new();
+        // Fails ever later writes in the restore's working directory, until there is none left.
+        let skips = std::iter::successors(Some(0), |skip| Some(skip + 1 + skip / d3b::effort::size(8, 80)));
+        let is_restored = skips.take_while(|skip| *skip < 10_000).any(|skip| {
+            let fault = CallFault::Fail(errno);
+            faults.set(FaultRule { call: SystemCall::Write, path: "/restore-", skip, count: 0, fault });
+            let response = cluster.http.send("POST", &url, &[], archive.as_slice());
+            let error = ApiError::from_json(&response.body).filter(|_| response.status >= 400);
+            errors.extend(error.map(|error| (error.code, error.detail)));
+            response.status < 400
+        });
+        errors.dedup();
+        assert!(is_restored && errors.iter().any(|(found, _)| *found == code), "{errors:#?}");
+        // A write that is part of a sync is reported as a failed sync, whatever its cause.
+        assert!(errors.iter().all(|(found, _)| [code, Code::NotReady].contains(found)), "{errors:#?}");
+        assert_eq!(replica.value(&format!("copy-{errno}"), "SELECT count(*) FROM t"), 0);
+    }
 }
 
 /// First slows down the leader's disk, then makes syncs no-ops on all replicas. Without a power failure this loses

@@ -19,6 +19,7 @@ use super::records::{self, ArchivedRecord};
 use super::unpack::Unpacked;
 use crate::error::io_error;
 use crate::storage::blobs::BlobPin;
+use crate::storage::copies;
 use d3b_driver::entries::chosen_entry;
 
 /// What to restore.
@@ -97,6 +98,7 @@ fn unusable(fatal: Fatal) -> ApiError {
         )
         .with_hint("restore it with the d3b version that created it"),
         Fatal::Io { source, .. } => io_error(source),
+        Fatal::Sqlite { source, .. } => copy_error(source.into()),
         other => {
             let text = crate::error::with_causes(&other);
             ApiError::new(Code::DigestMismatch, format!("the backup cannot be used: {text}"))
@@ -109,6 +111,7 @@ fn not_replayed(error: ReplayError) -> ApiError {
     let detail = format!("cannot replay the backup's log: {error}");
     match error {
         ReplayError::Apply(fatal) => unusable(fatal),
+        ReplayError::Database(error) => copy_error(error),
         ReplayError::DiskFull => ApiError::new(Code::DiskFull, detail)
             .with_hint("nothing was restored; free up disk space on this replica; see d3b-recovery(7)"),
         ReplayError::MissingFile(slot, _) => {
@@ -365,6 +368,8 @@ fn store_database(
     }
     check_restorable(&path, listed.id).map_err(|error| match error {
         CheckError::Rejected(rejection) => DatabaseError::Corrupt(rejection.detail.into()),
+        CheckError::Io(error) => DatabaseError::Io(error),
+        CheckError::Sqlite(error) => DatabaseError::Failed(error),
         local => std::io::Error::other(local).into(),
     })?;
     let stored = match unchanged {
@@ -377,9 +382,28 @@ fn store_database(
     Ok(stored)
 }
 
+/// Blames the backup only if the error does not come from this machine.
 fn copy_error(error: DatabaseError) -> ApiError {
-    match error {
-        DatabaseError::Io(source) => io_error(source),
-        other => corrupt(&crate::error::with_causes(&other)),
+    match error.blame_file("a database cannot be read") {
+        DatabaseError::Corrupt(corruption) => corrupt(&corruption.reason),
+        // The restore has just created these files, so only their headers can make them read-only.
+        DatabaseError::Failed(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::ReadOnly) => {
+            corrupt(&error.to_string())
+        }
+        local => copies::copy_error(local),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_that_the_files_cause_blame_the_backup() {
+        let connection = rusqlite::Connection::open_in_memory().unwrap();
+        for sql in ["SELECT * FROM missing", "PRAGMA query_only = ON; CREATE TABLE t(x)"] {
+            let error = connection.execute_batch(sql).unwrap_err();
+            assert_eq!(copy_error(error.into()).code, Code::DigestMismatch, "{sql}");
+        }
     }
 }

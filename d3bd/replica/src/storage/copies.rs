@@ -82,6 +82,7 @@ impl Drop for TempFile {
 pub(crate) fn copy_error(error: DatabaseError) -> ApiError {
     match error {
         DatabaseError::Corrupt(corruption) => ApiError::new(Code::DatabaseFenced, corruption.reason),
+        DatabaseError::Failed(error) if d3b_engine::is_full(&error) => io_error(io::ErrorKind::StorageFull.into()),
         DatabaseError::Failed(error) => {
             ApiError::new(Code::NotReady, format!("cannot copy a database: {error}")).with_hint("use another replica")
         }
