@@ -246,7 +246,7 @@ fn upload_with_failed_fsync_is_not_acknowledged() {
     cluster.assert_same_everywhere();
 }
 
-/// An operator who is told that an intact backup is corrupt may restore an older one. Rollbacks use the same code.
+/// If an intact backup is reported as corrupt, the operator may restore an older one. Rollbacks use the same code.
 #[test]
 fn restore_does_not_blame_the_backup_for_a_failing_disk() {
     if !are_met(&[needs::PRELOAD]) {
