@@ -177,7 +177,8 @@ fn threads_start_through_one_module() {
         let is_own = |path: &String| path.starts_with("d3b::") || path.starts_with("crate::");
         let used = paths(&code).into_iter().filter(|path| !is_own(path));
         let wrong = used.filter(|path| shortcuts.contains(path) || forbidden.iter().any(|name| has_word(path, name)));
-        let wrong = wrong.chain(code.matches(".new_agent()").map(str::to_owned));
+        let calls = [".new_agent()", ".shutdown_background()"].into_iter().flat_map(|call| code.matches(call));
+        let wrong = wrong.chain(calls.map(str::to_owned));
         violations.extend(wrong.map(|path| format!("{}: {path} is not allowed here", source.path)));
     }
     check(violations);

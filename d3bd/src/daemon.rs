@@ -112,8 +112,8 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     let replica = opened.start(&host)?;
     let served = runtime.block_on(serve(settings, &replica, listener, signals));
     let ended = replica.stop(&mut settings.replica);
-    runtime.shutdown_timeout(Duration::from_secs(1));
-    peer_runtime.shutdown_timeout(Duration::from_secs(1));
+    shut_down(runtime);
+    shut_down(peer_runtime);
     let cause = served?;
     let ended = ended?;
     Ok(if cause == StopCause::Signal { ReplicaEnd::Stopped } else { ended })
@@ -129,6 +129,11 @@ fn multi_threaded_runtime(thread_name: &str) -> Result<tokio::runtime::Runtime, 
 
 pub(crate) fn single_threaded_runtime() -> Result<tokio::runtime::Runtime, DaemonError> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system_error("threads"))
+}
+
+/// Gives up on blocking work that hangs, such as a DNS lookup, but waits for idle threads: see [`d3b::thread`].
+pub(crate) fn shut_down(runtime: tokio::runtime::Runtime) {
+    runtime.shutdown_timeout(Duration::from_secs(1));
 }
 
 /// Sleeps between start attempts and returns whether a stop signal arrived. Before the first start no handlers are

@@ -17,7 +17,7 @@ use d3b_replica::membership::MembershipClient;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::config::{DaemonSettings, Flags};
-use crate::daemon::{DaemonError, single_threaded_runtime};
+use crate::daemon::{DaemonError, shut_down, single_threaded_runtime};
 
 /// Where Kubernetes mounts the pod's API credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -196,8 +196,7 @@ pub fn pre_stop(settings: &DaemonSettings) -> Result<(), KubernetesError> {
         let Next::After(pause) = next.map_err(KubernetesError::Api)? else { break };
         std::thread::sleep(pause);
     }
-    // Do not wait for DNS lookups that have timed out.
-    runtime.shutdown_background();
+    shut_down(runtime);
     Ok(())
 }
 

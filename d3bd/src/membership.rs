@@ -9,7 +9,7 @@ use d3b_replica::{ReplicaSettings, is_wildcard};
 
 use crate::config::Flags;
 use crate::config::parse::{parse_duration, parse_seed};
-use crate::daemon::{DaemonError, single_threaded_runtime, use_default_key};
+use crate::daemon::{DaemonError, shut_down, single_threaded_runtime, use_default_key};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -127,7 +127,6 @@ fn retry(
         Err(error) if error.reason == Some(Reason::LastVoter) => Ok(Err(MembershipError::LastVoter(error.detail))),
         result => result.map(Ok),
     });
-    // Do not wait for DNS lookups that have timed out.
-    runtime.shutdown_background();
+    shut_down(runtime);
     result.map_err(|error| MembershipError::TimedOut(Box::new(error)))?
 }

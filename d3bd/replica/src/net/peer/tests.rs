@@ -115,7 +115,7 @@ fn delivers_messages_and_detects_peer_exit() {
         assert_eq!(first.peers.http_of(ReplicaId(2)).as_deref(), Some("http://h2"));
     });
     drop(second);
-    other.shutdown_background();
+    drop(other);
     runtime.block_on(async {
         while !matches!(first.received.recv().await.unwrap(), PeerEvent::Reset { replica: ReplicaId(2) }) {}
     });
