@@ -25,7 +25,7 @@ use rusqlite::{Connection, ErrorCode};
 
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::integrity::{self, Cause};
-use crate::error::DatabaseError;
+use crate::error::{DatabaseError, FailureKind};
 use crate::reader::{CancelToken, STEPS_PER_CALL};
 use crate::{catalogue, database};
 
@@ -268,7 +268,13 @@ impl CheckError {
                 .with_hint("nothing was changed; a file with fewer or smaller indexes validates faster"),
             CheckError::Overloaded => Rejection::new(Code::Overloaded, self.to_string())
                 .with_hint("nothing was changed; wait for other reads to finish"),
-            CheckError::Io(_) | CheckError::Sqlite(_) => Rejection::new(Code::Internal, self.to_string()),
+            CheckError::Sqlite(ref error) if FailureKind::of(error) == FailureKind::Unexpected => {
+                Rejection::new(Code::Internal, self.to_string())
+            }
+            CheckError::Io(_) | CheckError::Sqlite(_) => {
+                tracing::error!(error = %self, recurring = true, "cannot validate a database file");
+                Rejection::new(Code::NotReady, self.to_string()).with_hint("nothing was changed; use another replica")
+            }
         }
     }
 }
@@ -556,6 +562,12 @@ mod tests {
         for error in [of(ffi::SQLITE_FULL), io::Error::from(io::ErrorKind::StorageFull).into()] {
             assert_eq!(error.into_rejection().code, Code::DiskFull);
         }
+    }
+
+    #[test]
+    fn only_a_failure_of_this_machine_is_retried() {
+        let errors = [of(ffi::SQLITE_IOERR), io::Error::other("disk error").into(), of(ffi::SQLITE_MISUSE)];
+        assert_eq!(errors.map(|error| error.into_rejection().code), [Code::NotReady, Code::NotReady, Code::Internal]);
     }
 
     #[test]
