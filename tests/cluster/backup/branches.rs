@@ -3,6 +3,8 @@
 use d3b::Code;
 use d3b::api::branches::LineageInfo;
 use d3b::api::{DatabaseInfo, LogEntryInfo};
+use d3b_tests::faults::needs::{self, are_met};
+use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::{Cluster, ClusterOptions, TestReplica, TestResponse};
 use serde_json::{Value, json};
 
@@ -240,6 +242,40 @@ fn falsify_fingerprint(bucket: &TestBucket, replica: &TestReplica, db: &str) {
         return std::fs::write(path.with_extension(object.len().to_string()), object).expect("file I/O failed");
     }
     panic!("the backup has no fingerprint for {db}");
+}
+
+/// The remedies for a mismatch would lose rows that the backup has.
+#[test]
+fn io_error_during_a_replay_is_not_a_fingerprint_mismatch() {
+    if !are_met(&[needs::PRELOAD]) {
+        return;
+    }
+    let bucket = TestBucket::new();
+    let cluster = with_backup(&bucket);
+    let replica = cluster.replica(1);
+    cluster.create_with("other", "t(x)");
+    cluster.create_with("shop", "t(x)");
+    insert(replica, "other", 1);
+    let last = insert(replica, "shop", 2);
+    wait_for_backup(&cluster, |backup| backup.slot >= Some(last));
+    let shop: DatabaseInfo = replica.get("/v1/db/shop").expect(200).json();
+
+    let mut fresh = Cluster::prepare(ClusterOptions::replicas(1));
+    let faults = Faults::of(fresh.replica_mut(1));
+    fresh.start_all();
+    let path = &format!("{}.sqlite3-wal", shop.id);
+    faults.set(FaultRule { call: SystemCall::Write, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) });
+    let all = format!("restore {}", bucket.url());
+    let one = format!("{all} --db shop");
+    for (command, status) in [(&all, 9), (&one, 10)] {
+        let error = ctl(&fresh, status, command);
+        assert!(error.contains("disk I/O error") && error.contains("the backup may be intact"), "{error}");
+        fresh.replica(1).get("/v1/db/shop").expect_error(Code::DatabaseNotFound);
+    }
+    fresh.replica(1).wait_for_log("cannot replay a backup");
+    faults.clear();
+    ctl(&fresh, 0, &one);
+    assert_eq!(["other", "shop"].map(|db| rows(fresh.replica(1), db)), ["1", "2"]);
 }
 
 #[test]

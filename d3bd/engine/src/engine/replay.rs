@@ -14,7 +14,7 @@ use d3b::entry::{Applied, ChosenEntry, RecordedState};
 use d3b::{BlobReference, DatabaseId, DatabaseName, Slot};
 
 use super::Engine;
-use crate::error::{DatabaseError, Fatal};
+use crate::error::{DatabaseError, FailureKind, Fatal};
 use crate::schedule::ReplayScope;
 use crate::{Blobs, Options, catalogue};
 
@@ -27,6 +27,9 @@ pub enum ReplayError {
     Mismatch(Slot),
     #[error("slot {0} cannot be applied")]
     Failed(Slot),
+    /// An I/O error or a lack of resources, so another attempt or another machine may succeed.
+    #[error("the replay failed on this replica: {0}")]
+    Local(String),
     #[error("slot {0} requires a file that is missing ({size} bytes, SHA-256 {digest})", size = .1.size, digest = .1.digest)]
     MissingFile(Slot, BlobReference),
     #[error("not enough disk space to replay the log")]
@@ -49,8 +52,8 @@ pub struct Replay {
     pub engine: Engine,
     /// The databases whose state differs from the recorded one, each with the first slot that differed.
     pub mismatches: BTreeMap<DatabaseId, Slot>,
-    /// The entries that have stopped their database because the backup does not have their file.
-    pub missing_files: BTreeMap<Slot, BlobReference>,
+    /// The entries that have stopped their database, each with the cause.
+    pub stops: BTreeMap<Slot, ReplayError>,
     /// The dropped and replaced databases that still have files.
     ended: Vec<(DatabaseId, DatabaseName)>,
 }
@@ -65,7 +68,7 @@ impl Replay {
         let options = Options { is_replay: true, open_entries_max: 0, defers_on: None, ..options };
         let mut engine = Engine::open(directory, options)?;
         engine.scheduler.scope = scope;
-        Ok(Replay { engine, mismatches: BTreeMap::new(), missing_files: BTreeMap::new(), ended: Vec::new() })
+        Ok(Replay { engine, mismatches: BTreeMap::new(), stops: BTreeMap::new(), ended: Vec::new() })
     }
 
     /// Applies and commits the next entries, which must be in slot order. Writes outside the scope may be omitted. `recorded` returns
@@ -121,9 +124,10 @@ impl Replay {
             if let Some((slot, blob)) = scheduler.needed_file() {
                 return Err(ReplayError::MissingFile(slot, blob));
             }
-            let known = self.missing_files.len();
-            self.missing_files.extend(missing_files);
-            let has_ended = progress.applied.is_empty() && self.missing_files.len() == known;
+            let known = self.stops.len();
+            self.stops
+                .extend(missing_files.into_iter().map(|(slot, blob)| (slot, ReplayError::MissingFile(slot, blob))));
+            let has_ended = progress.applied.is_empty() && self.stops.len() == known;
             let is_stuck = has_ended && entries.last().is_some_and(|last| self.engine.queued() < last.slot);
             if is_stuck || load.suspended > self.stopped().len() {
                 let failed = self.engine.scheduler.failures.entries().first().map(|entry| entry.slot);
@@ -163,7 +167,14 @@ impl Replay {
         while let Some((database, slot)) = self.stopped().pop() {
             let successors = self.engine.router.handovers.creating();
             self.mismatches.extend(successors.chain([database]).map(|id| (id, slot)));
-            self.engine.scheduler.discard_if_failing(database);
+            let scheduler = &mut self.engine.scheduler;
+            self.stops.entry(slot).or_insert_with(|| match scheduler.failures.by_database[&database].kind {
+                FailureKind::Environment | FailureKind::Sync | FailureKind::DiskFull => {
+                    ReplayError::Local(scheduler.readers.pool.fenced(database).unwrap_or_default())
+                }
+                FailureKind::Corruption | FailureKind::Unexpected => ReplayError::Failed(slot),
+            });
+            scheduler.discard_if_failing(database);
             self.apply(&[], |_| None, blobs)?;
         }
         let committed = self.engine.committed();

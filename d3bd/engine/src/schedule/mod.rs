@@ -615,7 +615,8 @@ impl Scheduler {
             while self.bytes >= QUEUED_BYTES_MAX
                 && let Some((_, id)) = large.pop_last()
             {
-                self.fence(id, "too many writes arrived while it was out of service".to_owned().into());
+                let cause = self.readers.pool.fenced(id).map(|cause| format!(": {cause}")).unwrap_or_default();
+                self.fence(id, format!("too many writes arrived while it was out of service{cause}").into());
             }
             self.fenced.clone().into_keys().for_each(|id| self.end_repair(id));
         }

@@ -332,5 +332,6 @@ fn replay_continues_without_a_database_that_has_io_errors() {
     fs::create_dir(crate::database::path(directory.path(), shop).with_extension("vacuum.tmp")).unwrap();
     replay.apply(&entries, |_| None, &lab.files).unwrap();
     replay.finish(&lab.files).unwrap();
+    assert!(matches!(replay.stops[&vacuum], crate::ReplayError::Local(_)), "{:?}", replay.stops);
     assert_eq!((replay.mismatches, replay.engine.committed()), ([(shop, vacuum)].into(), last));
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use d3b::access::Accounts;
 use d3b::api::CorruptDatabase;
 use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
-use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Slot};
+use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Retry, Slot};
 use d3b_backup::archive::ArchivedDatabase;
 use d3b_engine::snapshot::{Listed, leave_out};
 use d3b_engine::{
@@ -56,13 +56,23 @@ pub(crate) struct RestoredFiles {
 /// # Errors
 ///
 /// Fails if the archive does not cover the recovery point, is missing a required file or is corrupt, or if the disk is
-/// full. A database that cannot be restored is not an error, but is listed in [`RestoredFiles::left_out`].
+/// full or faulty. A database that cannot be restored is not an error, but is listed in [`RestoredFiles::left_out`].
 pub(crate) fn replay(unpacked: &Unpacked, target: &RestoreTarget) -> Result<RestoredFiles, ApiError> {
-    let (slot, time_ms) = unpacked.resolve(target.point)?;
     // A single-database restore does not have the other databases' files, which the engine would log as local
     // corruption.
-    let _quiet =
+    let quiet =
         target.database.as_ref().map(|_| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new()));
+    let restored = apply_log(unpacked, target);
+    drop(quiet);
+    // A client that retries does not show the error until its timeout.
+    if let Some(error) = restored.as_ref().err().filter(|error| error.code.retry() != Retry::Never) {
+        tracing::warn!(error = error.detail, recurring = true, "cannot replay a backup");
+    }
+    restored
+}
+
+fn apply_log(unpacked: &Unpacked, target: &RestoreTarget) -> Result<RestoredFiles, ApiError> {
+    let (slot, time_ms) = unpacked.resolve(target.point)?;
     let mut replay =
         Replay::open(&unpacked.databases(), unpacked.scope.clone(), Options::default()).map_err(unusable)?;
     if replay.engine.resume_after().0 != unpacked.header.from {
@@ -229,10 +239,11 @@ fn collect(
     time_ms: u64,
 ) -> Result<RestoredFiles, ApiError> {
     let Unpacked { header, store, .. } = unpacked;
-    let Replay { mut engine, mismatches, missing_files, .. } = replay;
+    let Replay { mut engine, mismatches, stops, .. } = replay;
+    let stop = |id: DatabaseId| stops.get(mismatches.get(&id)?);
     let mismatch = |id: DatabaseId| {
         let slot = *mismatches.get(&id)?;
-        Some(missing_files.get(&slot).map_or(ReplayError::Mismatch(slot), |file| ReplayError::MissingFile(slot, *file)))
+        Some(stop(id).unwrap_or(&ReplayError::Mismatch(slot)).to_string())
     };
     let only = target.database.as_ref().map(|(name, _)| name);
     let slot = engine.applied();
@@ -241,7 +252,7 @@ fn collect(
     })?;
     let owner = described.map(|database| database.owner).unwrap_or_default();
     let refusal =
-        |cause: &ReplayError| format!("{cause}; an admin can accept the result with d3bctl restore --accept-mismatch");
+        |cause: &str| format!("{cause}; an admin can accept the result with d3bctl restore --accept-mismatch");
     // The restore of one database does not use the catalogue, and may not have replayed all of its entries.
     if let Some(cause) = mismatch(DatabaseId::catalogue()).filter(|_| only.is_none() && !target.accepts_mismatch) {
         let detail = format!("the catalogue cannot be restored: {}", refusal(&cause));
@@ -271,18 +282,23 @@ fn collect(
     let mut media = BTreeMap::new();
     for (listed, image) in images.filter(|(listed, _)| only.is_none_or(|name| *name == listed.name)) {
         let id = listed.id.to_string();
-        let stored = match (image, mismatch(listed.id)) {
-            // Without its upload, the database was never built.
-            (Err(_), Some(cause @ ReplayError::MissingFile(..))) => {
-                Err(DatabaseError::Corrupt(cause.to_string().into()))
+        let stored = match (image, stop(listed.id), mismatch(listed.id)) {
+            (image, Some(cause @ ReplayError::Local(_)), _) if image.is_err() || !target.accepts_mismatch => {
+                let hint = "the backup may be intact, so retry this database on another replica";
+                if only.is_some() {
+                    return Err(ApiError::new(Code::DatabaseFenced, cause.to_string()).with_hint(hint));
+                }
+                Err(DatabaseError::Corrupt(format!("{cause}; {hint}").into()))
             }
-            (Err(error), _) => Err(error),
-            (Ok(_), Some(cause)) if !target.accepts_mismatch => Err(DatabaseError::Corrupt(refusal(&cause).into())),
-            (Ok(image), _) => image.media().and_then(|media| {
+            // Without its upload, the database was never built.
+            (Err(DatabaseError::Corrupt(_)), Some(cause), _) => Err(DatabaseError::Corrupt(cause.to_string().into())),
+            (Err(error), ..) => Err(error),
+            (Ok(_), _, Some(cause)) if !target.accepts_mismatch => Err(DatabaseError::Corrupt(refusal(&cause).into())),
+            (Ok(image), ..) => image.media().and_then(|media| {
                 Ok((media, store_database(unpacked, &source, &listed, image, staged.get(&id).copied())?))
             }),
         };
-        match stored {
+        match stored.map_err(blame_backup) {
             Ok((mut files, file)) => {
                 // The rows are worth restoring without the media files that the cluster had lost. And those that were
                 // deleted between two archives must not fail the restore of other databases.
@@ -335,7 +351,7 @@ fn collect(
     let restored = databases.iter().map(|it| (it.id, &it.name));
     let restored = restored.chain(only.is_none().then(|| (DatabaseId::catalogue(), &catalogue_name)));
     let accepted = restored.filter_map(|(id, name)| {
-        let problem = mismatch(id)?.to_string();
+        let problem = mismatch(id)?;
         Some(CorruptDatabase { problem, id: id.to_string(), name: name.to_string() })
     });
     let mut unverified: Vec<_> = marked.filter(|it| is_restored(&it.id)).chain(accepted).collect();
@@ -382,14 +398,20 @@ fn store_database(
     Ok(stored)
 }
 
-/// Blames the backup only if the error does not come from this machine.
-fn copy_error(error: DatabaseError) -> ApiError {
-    match error.blame_file("a database cannot be read") {
-        DatabaseError::Corrupt(corruption) => corrupt(&corruption.reason),
+/// Counts an error as corruption of the backup, unless it comes from this machine.
+fn blame_backup(error: DatabaseError) -> DatabaseError {
+    match error {
         // The restore has just created these files, so only their headers can make them read-only.
         DatabaseError::Failed(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::ReadOnly) => {
-            corrupt(&error.to_string())
+            DatabaseError::Corrupt(error.to_string().into())
         }
+        error => error.blame_file("a database cannot be read"),
+    }
+}
+
+fn copy_error(error: DatabaseError) -> ApiError {
+    match blame_backup(error) {
+        DatabaseError::Corrupt(corruption) => corrupt(&corruption.reason),
         local => copies::copy_error(local),
     }
 }
@@ -399,11 +421,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_that_the_files_cause_blame_the_backup() {
-        let connection = rusqlite::Connection::open_in_memory().unwrap();
-        for sql in ["SELECT * FROM missing", "PRAGMA query_only = ON; CREATE TABLE t(x)"] {
+    fn only_errors_that_the_files_cause_blame_the_backup() {
+        for (sql, code) in [
+            ("SELECT * FROM missing", Code::DigestMismatch),
+            ("PRAGMA query_only = ON; CREATE TABLE t(x)", Code::DigestMismatch),
+            ("PRAGMA max_page_count = 1; CREATE TABLE t(x)", Code::DiskFull),
+        ] {
+            let connection = rusqlite::Connection::open_in_memory().unwrap();
             let error = connection.execute_batch(sql).unwrap_err();
-            assert_eq!(copy_error(error.into()).code, Code::DigestMismatch, "{sql}");
+            assert_eq!(copy_error(error.into()).code, code, "{sql}");
         }
     }
 }
