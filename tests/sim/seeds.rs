@@ -252,20 +252,21 @@ fn regression_seeds() {
 /// Starting seeds for mutants that are slow to catch from seed 0. Outdated values only make the search slower;
 /// `--nocapture` prints the current ones.
 const FIRST_SEEDS: &[(&str, u64)] = &[
-    ("AnyValueInPhaseOne", 184),
+    ("AnyValueInPhaseOne", 205),
     ("ApplyBeyondDurableUpto", 42),
     ("BallotReusedAfterRestart", 467),
     ("CarelessManifest", 282),
     ("CarelessQuarantine", 71),
     ("CommitRepeated", 118),
+    ("InactiveVersionOutvotes", 890),
     ("NoPromiseCheck", 113),
     ("OldDiskVotes", 24),
-    ("ProposalsAfterConfiguration", 332),
+    ("ProposalsAfterConfiguration", 545),
     ("QuarantinedServesReads", 16),
     ("QuarantinedServesSnapshots", 230),
     ("ReadIndexWithoutQuorum", 1_121),
     ("ReadWithoutRound", 46),
-    ("VoidByMajority", 9),
+    ("VoidByMajority", 63),
 ];
 
 /// Tries seeds until the mutant is caught.
@@ -312,7 +313,7 @@ fn catches_transaction_mutants() {
     for (mutant, first, expected) in [
         (Mutant::WriteLockGrantedTwice, 0, "while its lease held"),
         (Mutant::GrantOmitsPredecessor, 1, "while its lease held"),
-        (Mutant::SnapshotWithoutReadIndex, 18, "not strictly serializable"),
+        (Mutant::SnapshotWithoutReadIndex, 22, "not strictly serializable"),
         (Mutant::LockHolderKeepsSnapshot, 0, "while its lease held"),
         (Mutant::RollbackIgnoresCommit, 9, "(Refused) took effect 1 times"),
         (Mutant::RowidReservedTwice, 0, "reserved twice"),
@@ -343,7 +344,7 @@ fn catches_identity_mutants() {
         (Mutant::SilentFromStart, 3, "that responds"),
         (Mutant::ReplacedBeforeCatchUp, 2, "ends before slot"),
         (Mutant::ReplacedWithoutFiles, 2, "is missing file"),
-        (Mutant::StaleFileCount, 97, "is missing file"),
+        (Mutant::StaleFileCount, 107, "is missing file"),
         (Mutant::PromotedBeforeRemoval, 2, "two voters have the address"),
         (Mutant::LostLearnerKept, 11, "one member per address"),
         (Mutant::BootstrapIgnoresSilence, 0, "second cluster"),
@@ -410,13 +411,13 @@ fn run_with_engine_mutant(mutant: Mutant, scale: Scale, seed: u64) -> Option<Str
 #[test]
 fn catches_engine_mutants() {
     for (mutant, scale, first) in [
-        (Mutant::ResultsNotCompared, Scale::Short, 0),
+        (Mutant::ResultsNotCompared, Scale::Short, 3),
         (Mutant::ReadsNotReplayed, Scale::Short, 3),
         (Mutant::SerialsIgnored, Scale::Short, 11),
-        (Mutant::WatermarkPassesDeferred, Scale::Short, 26),
+        (Mutant::WatermarkPassesDeferred, Scale::Short, 54),
         (Mutant::DeferredNotAwaited, Scale::Short, 0),
         (Mutant::OpenTransactionNotAwaited, Scale::Short, 0),
-        (Mutant::NamesResolvedAsOfNow, Scale::Tenants, 4),
+        (Mutant::NamesResolvedAsOfNow, Scale::Tenants, 12),
         (Mutant::KeysLostOnReplace, Scale::Tenants, 2),
         (Mutant::BoundWriteFollowsName, Scale::Tenants, 12),
     ] {
