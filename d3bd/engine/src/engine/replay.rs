@@ -27,7 +27,7 @@ pub enum ReplayError {
     Mismatch(Slot),
     #[error("slot {0} cannot be applied")]
     Failed(Slot),
-    /// An I/O error or a lack of resources, so another attempt or another machine may succeed.
+    /// An I/O error or resource exhaustion, so another attempt or another machine may succeed.
     #[error("the replay failed on this replica: {0}")]
     Local(String),
     #[error("slot {0} requires a file that is missing ({size} bytes, SHA-256 {digest})", size = .1.size, digest = .1.digest)]
