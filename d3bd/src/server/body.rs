@@ -3,16 +3,17 @@
 use std::borrow::Cow;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use d3b::{ApiError, Code, Digest};
+use d3b::{ApiError, Code, Digest, lock};
 use futures_util::{Stream, TryStreamExt as _};
 use http_body_util::BodyExt as _;
 use http_body_util::combinators::BoxBody;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderName};
+use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderName};
 use hyper::{HeaderMap, Version};
 use tokio::time::{Instant, Sleep};
 
@@ -31,13 +32,17 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Minimum average transfer rate, enforced once the gaps add up to [`PAUSE_MAX`].
 const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
 
+/// Limits for discarding an unread HTTP/1 body, which delays the response. A chunked one is limited only by time.
+const DISCARD_BYTES_MAX: u64 = 64 << 10;
+const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// Maximum length of a media type.
 const MEDIA_TYPE_MAX: usize = 255;
 
 /// A body that times out if the client is too slow. Only time spent waiting for the client is counted.
 pub(crate) struct TimeoutBody {
-    /// `None` only during `drop`.
-    body: Option<Incoming>,
+    /// `None` after the end.
+    body: Option<(Incoming, UnreadBody)>,
     is_http2: bool,
     /// Whether the time allowance grows with the bytes received.
     is_long: bool,
@@ -48,9 +53,10 @@ pub(crate) struct TimeoutBody {
 
 impl TimeoutBody {
     /// With `is_long`, larger bodies get more time. Otherwise the whole body must arrive within [`PAUSE_MAX`].
-    pub(crate) fn new(body: Incoming, version: Version, is_long: bool) -> TimeoutBody {
+    pub(crate) fn new(body: Incoming, version: Version, is_long: bool, unread: &UnreadBody) -> TimeoutBody {
+        let body = (!body.is_end_stream()).then(|| (body, unread.clone()));
         let is_http2 = version == Version::HTTP_2;
-        TimeoutBody { body: Some(body), is_http2, is_long, received: 0, waited: Duration::ZERO, waiting: None }
+        TimeoutBody { body, is_http2, is_long, received: 0, waited: Duration::ZERO, waiting: None }
     }
 
     /// Returns the timeout for the next chunk.
@@ -65,7 +71,7 @@ impl Body for TimeoutBody {
     type Error = ApiError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>>>> {
-        match self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx)) {
+        match self.body.as_mut().map_or(Poll::Ready(None), |(body, _)| Pin::new(body).poll_frame(cx)) {
             // hyper reports a clean end of body even if the client reset the stream with NO_ERROR.
             Poll::Ready(None) if self.is_http2 && !self.is_end_stream() => {
                 Poll::Ready(Some(Err(bad_request("the client reset the stream before the request body was complete"))))
@@ -77,6 +83,7 @@ impl Body for TimeoutBody {
                 let frame =
                     frame.transpose().map_err(|error| bad_request(format!("request body was truncated: {error}")))?;
                 self.received += frame.as_ref().and_then(Frame::data_ref).map_or(0, |data| data.len() as u64);
+                self.body.take_if(|_| frame.is_none());
                 Poll::Ready(frame.map(Ok))
             }
             Poll::Pending => {
@@ -90,11 +97,11 @@ impl Body for TimeoutBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(Body::is_end_stream)
+        self.body.as_ref().is_none_or(|(body, _)| body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map(Body::size_hint).unwrap_or_default()
+        self.body.as_ref().map_or(SizeHint::with_exact(0), |(body, _)| body.size_hint())
     }
 }
 
@@ -104,13 +111,40 @@ fn too_slow() -> ApiError {
     ApiError::new(Code::RequestTimeout, format!("request body timed out: {limits}"))
 }
 
-/// Drains an unread HTTP/2 body. Dropping it would reset the stream, and curl would then discard the error response.
 impl Drop for TimeoutBody {
     fn drop(&mut self) {
-        if let Some(mut body) = self.body.take().filter(|body| self.is_http2 && !body.is_end_stream()) {
-            tokio::spawn(tokio::time::timeout(LINGER, async move { while let Some(Ok(_)) = body.frame().await {} }));
+        let Some((body, unread)) = self.body.take().filter(|(body, _)| !body.is_end_stream()) else { return };
+        if self.is_http2 {
+            // Dropping it would reset the stream, and curl would then discard the error response.
+            tokio::spawn(drain(body, LINGER));
+        } else {
+            *lock(&unread.0) = Some(body);
         }
     }
+}
+
+/// Receives the rest of an HTTP/1 body that its handler did not read, which precedes the connection's next request.
+#[derive(Clone, Default)]
+pub(crate) struct UnreadBody(Arc<Mutex<Option<Incoming>>>);
+
+impl UnreadBody {
+    /// Discards the rest if that is quick. Returns whether the connection can carry another request.
+    pub(crate) async fn discard(&self, headers: &HeaderMap) -> bool {
+        // A relay may still be sending it.
+        if Arc::strong_count(&self.0) > 1 {
+            return false;
+        }
+        let Some(body) = lock(&self.0).take() else { return true };
+        // With `Expect`, reading would ask the client for the body.
+        let is_quick = !headers.contains_key(EXPECT) && body.size_hint().lower() <= DISCARD_BYTES_MAX;
+        is_quick && Box::pin(drain(body, DISCARD_TIMEOUT)).await
+    }
+}
+
+/// Returns whether the body ended in time.
+async fn drain(body: Incoming, timeout: Duration) -> bool {
+    let drained = body.into_data_stream().try_for_each(|_| std::future::ready(Ok(())));
+    matches!(tokio::time::timeout(timeout, drained).await, Ok(Ok(())))
 }
 
 /// A request body that can still be relayed to another replica. Reading fails with `request-timeout` if the client is too

@@ -63,6 +63,7 @@ impl Dispatcher {
         if let (Some(route), None) = (route, address_error) {
             inbound.route.get_or_init(|| route.index);
         }
+        let (body, link) = inbound.take(route.is_some_and(|route| route.permission != Permission::Nothing));
         // CORS takes precedence over routing errors. A browser can reach the Unix socket only through a proxy.
         if let Source::Client { sender, uri, .. } = &inbound.source
             && !sender.is_on_socket()
@@ -73,7 +74,6 @@ impl Dispatcher {
                 return response;
             }
         }
-        let (body, link) = inbound.take(route.is_some_and(|route| route.permission != Permission::Nothing));
         if let Some(error) = address_error {
             return error::response((**error).clone());
         }

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Uri, Version};
 
-use super::body::{RelayedBody, TimeoutBody};
+use super::body::{RelayedBody, TimeoutBody, UnreadBody};
 use crate::api::context::Head;
 use crate::auth::access::Sender;
 
@@ -20,6 +20,7 @@ pub(super) struct Inbound {
     pub(super) version: Version,
     /// Extensions must be `Clone`, so the parts that are not are taken out of a mutex.
     pub(super) payload: Mutex<Option<(InboundBody, ClientLink)>>,
+    pub(super) unread: UnreadBody,
     /// The index of the matched route, for metrics.
     pub(super) route: OnceLock<usize>,
 }
@@ -45,7 +46,9 @@ impl Inbound {
     pub(super) fn take(&self, is_long: bool) -> (RelayedBody, ClientLink) {
         let payload = lock(&self.payload).take();
         match payload.expect("a request is dispatched only once") {
-            (InboundBody::Streamed(body), link) => (TimeoutBody::new(body, self.version, is_long).boxed(), link),
+            (InboundBody::Streamed(body), link) => {
+                (TimeoutBody::new(body, self.version, is_long, &self.unread).boxed(), link)
+            }
             (InboundBody::Complete(body), link) => (complete(body), link),
         }
     }

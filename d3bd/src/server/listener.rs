@@ -10,7 +10,6 @@ use d3b::sink::StoredSink;
 use d3b::{ApiError, Client, Code, Identity};
 use hyper::Request;
 use hyper::body::Incoming;
-use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -27,7 +26,7 @@ use super::http2;
 use super::idle::{Connections, LINGER, REQUEST_GRACE, STALL_MAX};
 use super::metrics::RequestCounters;
 use super::options::HttpOptions;
-use super::service::{AcceptedClient, HEADER_BYTES_MAX, HttpService};
+use super::service::{AcceptedClient, HEADER_BYTES_MAX, HttpService, close_after};
 use super::tls::{Negotiated, TlsAcceptor};
 use super::upgrade::Upgrade;
 use crate::api::context::Shared;
@@ -257,6 +256,7 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Arc<A
     let upgrade = &OnceLock::<Upgrade>::new();
     let hyper_service = service_fn(move |request: Request<Incoming>| async move {
         state.begin();
+        let version = request.version();
         let link = ClientLink::new(*socket);
         let mut response = if is_replica {
             Box::pin(service.handle_peer(request, link)).await
@@ -266,7 +266,7 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Arc<A
         if let Some(accepted) = response.extensions().get::<Upgrade>() {
             upgrade.get_or_init(|| accepted.clone());
         } else if service.shared.lame_duck.is_cancelled() {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            close_after(&mut response, version);
         }
         state.end();
         Ok::<_, Infallible>(response)

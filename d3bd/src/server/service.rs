@@ -13,13 +13,14 @@ use d3b_replica::client::ClientLink;
 use futures_util::FutureExt as _;
 use http_body_util::Empty;
 use hyper::body::Incoming;
-use hyper::header::{HeaderName, HeaderValue, LOCATION, WWW_AUTHENTICATE};
+use hyper::header::{CONNECTION, HeaderName, HeaderValue, LOCATION, WWW_AUTHENTICATE};
 use hyper::http::request::Parts;
 use hyper::{Request, StatusCode, Version};
 use tower_service::Service as _;
 use warp::filters::BoxedFilter;
 use warp::reply::{Reply as _, Response};
 
+use super::body::UnreadBody;
 use super::idle::Connection;
 use super::inbound::{Inbound, InboundBody, Source};
 use super::relay::{RELAYED_FOR, RelayedFor};
@@ -158,7 +159,9 @@ impl HttpService {
         body: InboundBody,
     ) -> (Response, Option<usize>) {
         let payload = Mutex::new(Some((body, link)));
-        let inbound = Arc::new(Inbound { head: Arc::clone(head), source, version, payload, route: OnceLock::new() });
+        let unread = UnreadBody::default();
+        let inbound =
+            Arc::new(Inbound { head: Arc::clone(head), source, version, payload, unread, route: OnceLock::new() });
         let mut request = Request::new(Empty::<Bytes>::new());
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = head.uri.clone();
@@ -166,13 +169,24 @@ impl HttpService {
         let mut call = warp::service(self.filter.clone()).call(request);
         let poll_small =
             |cx: &mut Context<'_>| if head.is_large() { Poll::Ready(None) } else { call.poll_unpin(cx).map(Some) };
-        let Ok(response) = match poll_fn(poll_small).await {
+        let Ok(mut response) = match poll_fn(poll_small).await {
             Some(response) => response,
             // Parsing and copying a large body would delay heartbeats and other clients.
             None => Box::pin(blocking_future(call)).await.unwrap_or_else(|lost| Ok(error::response(lost.into()))),
         };
+        // hyper would close the connection without notice, and lose a request that the client or its proxy sends next.
+        if version != Version::HTTP_2 && !inbound.unread.discard(&head.headers).await {
+            close_after(&mut response, version);
+        }
         (response, inbound.route.get().copied())
     }
+}
+
+/// Makes this the last response on its HTTP/1 connection, unless it is an upgrade. `version` is the request's.
+pub(super) fn close_after(response: &mut Response, version: Version) {
+    response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
+    // hyper would otherwise add `keep-alive` for an HTTP/1.0 client that asked for it.
+    *response.version_mut() = version;
 }
 
 /// Serializes the response's error, if any, in the format that the client expects.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use d3b::effort;
 use d3b_tests::measure::allow_files;
 use d3b_tests::raw::{RawResponse, connect, exchange, read_to_end};
+use d3b_tests::wait::wait_until;
 use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 
@@ -110,4 +111,42 @@ fn burst_of_idle_connections_is_evicted_and_never_rejected() {
     for mut stream in burst {
         assert_eq!(stream.read(&mut [0]).unwrap_or(0), 0, "an idle connection got an error response");
     }
+}
+
+/// A proxy may send another client's request on the same connection, and cannot repeat it if it is lost.
+#[test]
+fn early_response_keeps_the_connection_or_announces_its_end() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let next = "GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    // The end of the headers, the part of the body that is sent, and whether that is all of it.
+    let bodies = [
+        ("Content-Length: 2", "{}", true),
+        ("Transfer-Encoding: chunked", "1\r\n{\r\n1\r\n}\r\n0\r\n\r\n", true),
+        ("Content-Length: 2", "", false),
+        ("Content-Length: 1000000", "{", false),
+        ("Content-Length: 2\r\nExpect: 100-continue", "", false),
+        ("Transfer-Encoding: chunked", "1\r\n{\r\n", false),
+    ];
+    for (start, status) in [
+        ("POST /v1/missing HTTP/1.1\r\nHost: localhost", 404),
+        ("POST /v1/db/shop/query HTTP/1.1\r\nHost: localhost\r\nOrigin: http://other.example", 403),
+        ("GET /livez HTTP/1.1\r\nHost: localhost", 200),
+    ] {
+        for (framing, body, is_complete) in bodies {
+            let request = format!("{start}\r\n{framing}\r\n\r\n{body}{}", if is_complete { next } else { "" });
+            // A busy server may give up on a complete body too.
+            wait_until(&format!("the request after {request:?} is served"), || {
+                let response = exchange(cluster.replica(1).address(), request.as_bytes(), false, LIMIT);
+                let text = String::from_utf8_lossy(&response.bytes);
+                assert_eq!(response.status(), Some(status), "{request:?}: {text}");
+                let (head, rest) = text.split_once("\r\n\r\n").unwrap();
+                let is_reused = rest.contains("HTTP/1.1 200");
+                assert_ne!(is_reused, head.contains("connection: close"), "{request:?}: {text}");
+                is_reused == is_complete
+            });
+        }
+    }
+    let request = b"GET /livez HTTP/1.0\r\nHost: localhost\r\nConnection: keep-alive\r\nContent-Length: 2\r\n\r\n";
+    let text = String::from_utf8(exchange(cluster.replica(1).address(), request, false, LIMIT).bytes).unwrap();
+    assert!(text.contains("connection: close") && !text.contains("keep-alive"), "{text}");
 }
