@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering;
 use d3b::api::{DatabaseInfo, DatabaseList, LogEntryInfo};
 use d3b::{Code, Digest};
 use d3b_tests::cluster::d3bd;
+use d3b_tests::faults::needs::{self, are_met};
+use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::replica::reseal;
 use d3b_tests::sample::Noise;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
@@ -353,20 +355,52 @@ fn repair_does_not_disturb_other_databases() {
     }
 }
 
-/// The snapshot rate limit makes the repair take several seconds.
-#[test]
-fn requests_are_relayed_during_repair() {
-    let options = with_fast_scrubber().flag("--snapshot-bytes-per-second", "1MiB");
-    let mut options = options.flag("--trusted-proxies", "127.0.0.0/8").flag("--blob-grace", "1s");
-    options.flags.push("--insecure".to_owned());
+/// Starts a cluster in which a follower's repair has obtained a peer's copy, but stalls before fetching it until the
+/// fault is cleared. Returns that follower's ID.
+fn with_stalled_repair(options: ClusterOptions) -> (Cluster, u32, Faults) {
     let mut cluster = counter_cluster(options);
     fill(&cluster);
-    let wide = "INSERT INTO wide WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 4000) SELECT zeroblob(4000) FROM n";
-    ["CREATE TABLE wide(x)", wide].iter().for_each(|sql| drop(cluster.replica(1).run("shop", sql)));
     let corrupt = cluster.follower();
+    cluster.replica(corrupt).run("shop", "CREATE TABLE wide AS SELECT zeroblob(1000000)");
     cluster.replica_mut(corrupt).stop();
     corrupt_page(&shop_file(&cluster, corrupt));
+    let faults = Faults::of(cluster.replica_mut(corrupt));
+    faults.set(FaultRule { call: SystemCall::Open, path: "tmp/fetch-", skip: 0, count: 1, fault: CallFault::Stall });
     cluster.replica_mut(corrupt).start_ready();
+    faults.wait_for_hit();
+    (cluster, corrupt, faults)
+}
+
+#[test]
+fn copy_for_a_repair_is_kept_until_it_is_fetched() {
+    if !are_met(&[needs::PRELOAD]) {
+        return;
+    }
+    // At this rate, keepalives precede the peer's response.
+    let options = with_fast_scrubber().flag("--blob-grace", "1s").flag("--snapshot-bytes-per-second", "1MiB");
+    let (cluster, corrupt, faults) = with_stalled_repair(options);
+    let is_blob = |file: &PathBuf| file.file_name().is_some_and(|it| it.to_string_lossy().parse::<Digest>().is_ok());
+    let blobs = || cluster.ids().into_iter().flat_map(|id| cluster.replica(id).files()).filter(is_blob).count();
+    for id in cluster.ids_except(corrupt) {
+        let newer = cluster.replica(id).blob(&Digest::of(b""));
+        std::fs::create_dir_all(newer.parent().unwrap()).unwrap();
+        std::fs::write(&newer, b"").unwrap();
+        wait_until("a file that is newer than the copy is collected", || !newer.exists());
+    }
+    assert_eq!(blobs(), 1);
+    faults.clear();
+    wait_repaired(&cluster, corrupt);
+    wait_until("the copy is collected", || blobs() == 0);
+}
+
+#[test]
+fn requests_are_relayed_during_repair() {
+    if !are_met(&[needs::PRELOAD]) {
+        return;
+    }
+    let mut options = with_fast_scrubber().flag("--trusted-proxies", "127.0.0.0/8");
+    options.flags.push("--insecure".to_owned());
+    let (cluster, corrupt, faults) = with_stalled_repair(options);
     let replica = cluster.replica(corrupt);
     let is_corrupt = || !replica.cluster_info().corrupt.is_empty();
     wait_until("the corruption is detected", is_corrupt);
@@ -421,7 +455,10 @@ fn requests_are_relayed_during_repair() {
     let entry: LogEntryInfo = replica.get(&path).expect(200).json();
     assert_eq!(entry.address.as_deref(), Some("203.0.113.9"));
     assert!(is_corrupt(), "the repair finished before the test did");
-    // The fenced copy did not list the file, so garbage collection may have deleted it.
+    // The fenced copy does not list the file, so garbage collection may delete it like this.
+    replica.wait_for_blob(&Digest::of(&cat));
+    std::fs::remove_file(replica.blob(&Digest::of(&cat))).unwrap();
+    faults.clear();
     wait_until("the database is repaired", || !is_corrupt());
     replica.wait_for_blob(&Digest::of(&cat));
 }

@@ -35,6 +35,8 @@ pub enum CallFault {
     TearAndKill,
     /// Delays the call by the given number of microseconds.
     Delay(u32),
+    /// Blocks the call until the fault is cleared.
+    Stall,
 }
 
 /// Selects which calls fail and how.
@@ -97,6 +99,7 @@ impl Faults {
             CallFault::Tear(error) => (3, i64::from(error)),
             CallFault::TearAndKill => (4, 0),
             CallFault::Delay(microseconds) => (5, i64::from(microseconds)),
+            CallFault::Stall => (6, 0),
         };
         self.clear();
         let mut path = rule.path.as_bytes().to_vec();

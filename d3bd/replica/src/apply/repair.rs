@@ -1,7 +1,8 @@
 //! Repairs a corrupt database with a copy from a peer.
 //!
 //! `POST /databases/ID/SLOT` on a peer connection requests a copy that contains every entry up to `SLOT`. The response
-//! is a [`CopyResponse`] in JSON, preceded by spaces that serve as keepalives while the copy is being made.
+//! is a [`CopyResponse`] as a line of JSON, surrounded by spaces that serve as keepalives. The copy stays pinned until
+//! the requester closes the connection.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,18 +14,20 @@ use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot, SqliteVersion};
 use d3b_driver::{Event, RepairFailure};
 use d3b_engine::release;
 use d3b_engine::{DatabaseError, Fingerprint, Readers, checksum};
+use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Empty, StreamBody};
-use hyper::body::Frame;
+use hyper::body::{Frame, Incoming};
 use hyper::header::HOST;
 use hyper::{Request, Response, StatusCode};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::error::with_causes;
-use crate::storage::blobs::{self, BlobStore, Fetcher};
+use crate::storage::blobs::{self, BlobPin, BlobStore, Fetcher};
 use crate::storage::copies::{OneAtATime, TempFile};
 use crate::storage::events::Events;
 use crate::storage::markers;
-use crate::tasks::blocking::{BlockingTask, blocking};
+use crate::tasks::blocking::blocking;
 use crate::tasks::throttle::RateLimiter;
 
 /// Path prefix for copy requests.
@@ -41,6 +44,10 @@ type CopyResponse = Result<(BlobReference, SqliteVersion), RepairFailure>;
 
 fn failed(cause: impl ToString) -> RepairFailure {
     RepairFailure::Other(cause.to_string())
+}
+
+fn timed_out(_: tokio::time::error::Elapsed) -> RepairFailure {
+    failed("request timed out")
 }
 
 /// Copies databases for other replicas, one at a time.
@@ -66,20 +73,26 @@ impl Copier {
         let copying = blocking(move || {
             let copied = self.copy(id, after);
             drop(busy);
-            serde_json::to_vec(&copied).expect("the response serializes to JSON")
+            copied
         });
-        let next = |copying: Option<BlockingTask<Vec<u8>>>| async {
-            let mut copying = copying?;
-            Some(match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut copying).await {
-                Err(_) => (Ok(Frame::data(Bytes::from_static(b" "))), Some(copying)),
-                Ok(response) => (response.map(|response| Frame::data(response.into())).map_err(io::Error::from), None),
-            })
-        };
-        Response::new(StreamBody::new(futures_util::stream::unfold(Some(copying), next)).boxed_unsync())
+        let mut pin = None;
+        let line = stream::once(copying).map(move |copied| {
+            let response: CopyResponse = copied?.map(|(blob, pinned)| {
+                // The stream owns this closure, and so holds the pin until it is dropped.
+                pin.replace(pinned);
+                (blob, release::own())
+            });
+            Ok(Frame::data(Bytes::from(serde_json::to_string(&response)? + "\n")))
+        });
+        let keepalives = stream::iter(0..RESPONSE_BYTES_MAX).then(|_| async {
+            tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+            Ok(Frame::data(Bytes::from_static(b" ")))
+        });
+        Response::new(StreamBody::new(stream::select(line, keepalives)).boxed_unsync())
     }
 
-    /// Copies a database into the blob store, which keeps the copy for its grace period.
-    fn copy(&self, id: DatabaseId, after: Slot) -> CopyResponse {
+    /// Copies a database into the blob store.
+    fn copy(&self, id: DatabaseId, after: Slot) -> Result<(BlobReference, BlobPin), RepairFailure> {
         if !matches!(markers::QUARANTINED.read(&self.data_dir), Ok(None)) {
             return Err(failed("this replica is quarantined"));
         }
@@ -91,7 +104,7 @@ impl Copier {
         };
         match self.readers.images.copy_database(id, after, &to.0, &mut pace) {
             Ok(None) => Err(failed(format!("database {id} is not available for copying"))),
-            Ok(Some(_)) => Ok((self.blobs.import_database(&to.0, &mut pace).map_err(failed)?.0, release::own())),
+            Ok(Some(_)) => self.blobs.import_database(&to.0, &mut pace).map_err(failed),
             Err(DatabaseError::Corrupt(corrupt)) => Err(RepairFailure::Corrupt(corrupt.to_string())),
             Err(error) => Err(failed(with_causes(&error))),
         }
@@ -138,9 +151,13 @@ impl Repairer {
 
     /// Fetches a copy into the database directory.
     async fn fetch(&self, database: DatabaseId, after: Slot, from: ReplicaId) -> Result<PathBuf, RepairFailure> {
-        let (reference, version) = self.ask_for_copy(database, after, from).await?;
+        let mut body = self.ask_for_copy(database, after, from).await?;
+        let (reference, version) = read_response(&mut body).await?;
         let _pin = self.blobs.pin(&reference.digest);
+        // The peer would abort a connection whose keepalives are not read.
+        let keepalives = AbortOnDropHandle::new(tokio::spawn(body.into_data_stream().count()));
         self.fetcher.fetch(reference, &[from]).await.map_err(failed)?;
+        drop(keepalives);
         let blobs = self.blobs.clone();
         let copy = self.directory.join(format!("{database}.copy.tmp"));
         let take = move || {
@@ -159,24 +176,32 @@ impl Repairer {
         blocking(take).await.map_err(failed)?.map_err(|error| failed(format!("cannot use the copy: {error}")))
     }
 
-    async fn ask_for_copy(&self, database: DatabaseId, after: Slot, from: ReplicaId) -> CopyResponse {
+    async fn ask_for_copy(
+        &self,
+        database: DatabaseId,
+        after: Slot,
+        from: ReplicaId,
+    ) -> Result<Incoming, RepairFailure> {
         let request =
             Request::post(format!("{PATH}{database}/{after}")).header(HOST, "peer").body(Empty::<Bytes>::new());
-        let timed_out = |_| failed("request timed out");
         let sent = self.fetcher.peers.send(from, request.map_err(failed)?);
         let response = tokio::time::timeout(IDLE_TIMEOUT, sent).await.map_err(timed_out)?.map_err(failed)?;
         if response.status() != StatusCode::OK {
             return Err(failed(format!("unexpected HTTP status {}", response.status())));
         }
-        let mut body = response.into_body();
-        let mut json = Vec::new();
-        while let Some(frame) = tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await.map_err(timed_out)? {
-            let frame = frame.map_err(failed)?;
-            json.extend_from_slice(frame.data_ref().map_or(&[], |bytes| bytes));
-            if json.len() > RESPONSE_BYTES_MAX {
-                return Err(failed("the response is too large"));
-            }
-        }
-        serde_json::from_slice(&json).map_err(failed)?
+        Ok(response.into_body())
     }
+}
+
+async fn read_response(body: &mut Incoming) -> CopyResponse {
+    let mut json = Vec::new();
+    while !json.contains(&b'\n') {
+        let frame = tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await.map_err(timed_out)?;
+        let frame = frame.ok_or_else(|| failed("the response is incomplete"))?.map_err(failed)?;
+        json.extend_from_slice(frame.data_ref().map_or(&[], |bytes| bytes));
+        if json.len() > RESPONSE_BYTES_MAX {
+            return Err(failed("the response is too large"));
+        }
+    }
+    serde_json::from_slice(&json).map_err(failed)?
 }

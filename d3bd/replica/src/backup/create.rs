@@ -18,9 +18,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use super::api::Backups;
 use super::records;
 use crate::apply::ApplierRequest;
-use crate::storage::blobs::{BlobPin, FetchError};
+use crate::storage::blobs::{BlobPin, ChunkHasher, FetchError};
 use crate::storage::copies::{self, TempFile, copy_error};
-use crate::storage::disk::hash_database;
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::LogError;
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
@@ -301,8 +300,7 @@ impl BackupJob {
         }
         let to = TempFile::new(&self.backups.blobs);
         let damage = self.checkpoint.source.copy(listed, image, &to.0, &mut pace)?;
-        let hasher = hash_database(&to.0, &mut |_| pace(0))?;
-        let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
+        let file = ChunkHasher::of_database(&to.0, &mut |_| pace(0))?.reference().into();
         let database = ArchivedDatabase { name, id, slot, fingerprint, contents, damage, file };
         Ok(BackupCopy { database, file: Some(to), media, pins })
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::fs::{if_exists, sync_directory};
-use d3b::{Hasher, lock};
+use d3b::lock;
 use d3b_driver::{Blocked, DiskReport};
 use d3b_engine::Sizes;
 
@@ -31,16 +31,6 @@ const SCARCE: u64 = 4 << 30;
 #[must_use]
 pub fn is_out_of_space(data_dir: &Path) -> bool {
     DiskSpace::of(data_dir).is_ok_and(|space| !space.suffices_for_entries())
-}
-
-/// Like [`d3b::fs::hash_file`], for a closed database copy. Verifies each page, so that corrupt data never gets a valid digest.
-pub(crate) fn hash_database(path: &Path, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
-    let mut hasher = Hasher::new();
-    d3b_engine::checksum::VerifiedFile::open(path)?.read_all(&mut |bytes| {
-        hasher.update(bytes);
-        pace(bytes.len() as u64)
-    })?;
-    Ok(hasher)
 }
 
 /// Appends a checksum to the content of a small file.

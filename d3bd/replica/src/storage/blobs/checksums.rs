@@ -4,13 +4,16 @@
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
 use std::io::{self, Read as _};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use d3b::{Digest, Hasher, lock};
+use d3b::{BlobReference, Digest, Hasher, lock};
+use d3b_engine::checksum::VerifiedFile;
 use tokio::sync::OwnedMutexGuard;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Chunk size in bytes: large enough to amortize system calls, and small enough to stay in the CPU cache.
+/// It must divide the size of the parts from [`VerifiedFile::read_all`].
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
 /// The size of the cache in bytes, which covers up to 256 GiB of blobs.
@@ -23,7 +26,7 @@ pub(super) type ChunkSums = Arc<[u64]>;
 
 /// Computes a blob's digest and chunk checksums.
 #[derive(Debug, Default)]
-pub(super) struct ChunkHasher {
+pub(crate) struct ChunkHasher {
     hasher: Hasher,
     sums: Vec<u64>,
 }
@@ -41,6 +44,17 @@ impl ChunkHasher {
         Ok(hasher)
     }
 
+    /// Like [`ChunkHasher::of`], for a closed database copy. Verifies each page, so that corrupt data never gets a valid
+    /// digest.
+    pub(crate) fn of_database(path: &Path, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<ChunkHasher> {
+        let mut hasher = ChunkHasher::default();
+        VerifiedFile::open(path)?.read_all(&mut |bytes| {
+            bytes.chunks(CHUNK_BYTES).for_each(|chunk| hasher.update(chunk));
+            pace(bytes.len() as u64)
+        })?;
+        Ok(hasher)
+    }
+
     /// Only the last chunk may be shorter than [`CHUNK_BYTES`].
     pub(super) fn update(&mut self, chunk: &[u8]) {
         debug_assert_eq!(self.length(), (self.sums.len() * CHUNK_BYTES) as u64, "an earlier chunk was short");
@@ -51,6 +65,10 @@ impl ChunkHasher {
 
     pub(super) fn length(&self) -> u64 {
         self.hasher.length()
+    }
+
+    pub(crate) fn reference(&self) -> BlobReference {
+        BlobReference { digest: self.hasher.clone().finish(), size: self.length() }
     }
 }
 

@@ -17,6 +17,7 @@ mod writeback;
 mod writer;
 
 pub(crate) use bucket::{Census, MediaBucket};
+pub(crate) use checksums::ChunkHasher;
 pub use fetcher::{FetchError, Fetcher};
 pub use prefetch::Prefetcher;
 pub use server::{BlobBody, OnServed, handle_request, status};

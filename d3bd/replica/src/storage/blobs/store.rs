@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use d3b::fs::{hash_file, if_exists, sync_directory};
-use d3b::{ApiError, BlobReference, Code, Digest, Hasher, lock};
+use d3b::fs::{if_exists, sync_directory};
+use d3b::{ApiError, BlobReference, Code, Digest, lock};
 
 use super::BlobWriter;
 use super::MediaBucket;
 use super::checksums::{ChunkCache, ChunkHasher};
-use crate::storage::disk::{DiskSpace, hash_database};
+use crate::storage::disk::DiskSpace;
 
 /// The directory for files that are being written.
 const TEMPORARY: &str = "tmp";
@@ -249,7 +249,7 @@ impl BlobStore {
     }
 
     /// Reads a whole blob and verifies its digest. Returns its size and whether it is intact. `pace` is as in
-    /// [`hash_file`].
+    /// [`ChunkHasher::of`].
     ///
     /// # Errors
     ///
@@ -366,7 +366,7 @@ impl BlobStore {
         path: &Path,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(BlobReference, BlobPin)> {
-        self.import_hashed(path, hash_file(&File::open(path)?, pace)?)
+        self.import_hashed(path, ChunkHasher::of(&File::open(path)?, pace)?)
     }
 
     /// Like [`BlobStore::import`], for a database copy. Verifies its page checksums and leaves the checksum file in
@@ -376,16 +376,17 @@ impl BlobStore {
         path: &Path,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(BlobReference, BlobPin)> {
-        self.import_hashed(path, hash_database(path, pace)?)
+        self.import_hashed(path, ChunkHasher::of_database(path, pace)?)
     }
 
-    fn import_hashed(&self, path: &Path, hasher: Hasher) -> io::Result<(BlobReference, BlobPin)> {
+    fn import_hashed(&self, path: &Path, hashed: ChunkHasher) -> io::Result<(BlobReference, BlobPin)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        let size = hasher.length();
-        let digest = hasher.finish();
-        let pin = self.pin(&digest);
-        self.install(&file, path, &digest)?;
-        Ok((BlobReference { digest, size }, pin))
+        let blob = hashed.reference();
+        let pin = self.pin(&blob.digest);
+        self.install(&file, path, &blob.digest)?;
+        // A peer's first request would otherwise wait for a second pass over the file, and may time out.
+        self.chunks().verify(&blob.digest, hashed);
+        Ok((blob, pin))
     }
 
     /// Durably moves a blob out of the store. Returns `false` if it is not in the store.
@@ -442,6 +443,18 @@ mod tests {
         assert_eq!(put(&store, b"a cat"), reference);
         assert_eq!(std::fs::read(store.path(&reference.digest).unwrap()).unwrap(), b"a cat");
         assert_eq!(temporary_files(&store), 0);
+    }
+
+    #[test]
+    fn imported_database_is_served_without_hashing_it_again() {
+        let (_directory, store) = store();
+        let path = store.temporary_path("copy");
+        let create = "CREATE TABLE t AS SELECT randomblob(1000000)";
+        rusqlite::Connection::open(&path).unwrap().execute_batch(create).unwrap();
+        d3b_engine::checksum::seal_unverified(&path).unwrap();
+        let digest = store.import_database(&path, &mut |_| Ok(())).unwrap().0.digest;
+        let hashed = ChunkHasher::of(&store.open_file(&digest).unwrap(), &mut |_| Ok(())).unwrap();
+        assert_eq!(store.chunks().get(&digest).unwrap(), ChunkCache::default().verify(&digest, hashed).unwrap());
     }
 
     #[test]

@@ -195,7 +195,7 @@ impl VerifiedFile {
         self.sums.flush()
     }
 
-    /// Passes the file's contents to `visit`, in order.
+    /// Passes the file's contents to `visit`, in order. Every part but the last has 256 KiB.
     ///
     /// # Errors
     ///
