@@ -240,11 +240,9 @@ fn collect(
 ) -> Result<RestoredFiles, ApiError> {
     let Unpacked { header, store, .. } = unpacked;
     let Replay { mut engine, mismatches, stops, .. } = replay;
-    let stop = |id: DatabaseId| stops.get(mismatches.get(&id)?);
-    let mismatch = |id: DatabaseId| {
-        let slot = *mismatches.get(&id)?;
-        Some(stop(id).unwrap_or(&ReplayError::Mismatch(slot)).to_string())
-    };
+    let mut causes: BTreeMap<_, _> = mismatches.values().map(|slot| (*slot, ReplayError::Mismatch(*slot))).collect();
+    causes.extend(stops);
+    let mismatch = |id: DatabaseId| causes.get(mismatches.get(&id)?);
     let only = target.database.as_ref().map(|(name, _)| name);
     let slot = engine.applied();
     let described = only.map(|name| engine.readers().metadata.database(name)).transpose().map_err(|rejection| {
@@ -252,10 +250,10 @@ fn collect(
     })?;
     let owner = described.map(|database| database.owner).unwrap_or_default();
     let refusal =
-        |cause: &str| format!("{cause}; an admin can accept the result with d3bctl restore --accept-mismatch");
+        |cause: &ReplayError| format!("{cause}; an admin can accept the result with d3bctl restore --accept-mismatch");
     // The restore of one database does not use the catalogue, and may not have replayed all of its entries.
     if let Some(cause) = mismatch(DatabaseId::catalogue()).filter(|_| only.is_none() && !target.accepts_mismatch) {
-        let detail = format!("the catalogue cannot be restored: {}", refusal(&cause));
+        let detail = format!("the catalogue cannot be restored: {}", refusal(cause));
         return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was restored"));
     }
     let accounts = engine.readers().catalogue.accounts()?;
@@ -282,8 +280,8 @@ fn collect(
     let mut media = BTreeMap::new();
     for (listed, image) in images.filter(|(listed, _)| only.is_none_or(|name| *name == listed.name)) {
         let id = listed.id.to_string();
-        let stored = match (image, stop(listed.id), mismatch(listed.id)) {
-            (image, Some(cause @ ReplayError::Local(_)), _) if image.is_err() || !target.accepts_mismatch => {
+        let stored = match (image, mismatch(listed.id)) {
+            (image, Some(cause @ ReplayError::Local(_))) if image.is_err() || !target.accepts_mismatch => {
                 let hint = "the backup may be intact, so retry this database on another replica";
                 if only.is_some() {
                     return Err(ApiError::new(Code::DatabaseFenced, cause.to_string()).with_hint(hint));
@@ -291,10 +289,12 @@ fn collect(
                 Err(DatabaseError::Corrupt(format!("{cause}; {hint}").into()))
             }
             // Without its upload, the database was never built.
-            (Err(DatabaseError::Corrupt(_)), Some(cause), _) => Err(DatabaseError::Corrupt(cause.to_string().into())),
-            (Err(error), ..) => Err(error),
-            (Ok(_), _, Some(cause)) if !target.accepts_mismatch => Err(DatabaseError::Corrupt(refusal(&cause).into())),
-            (Ok(image), ..) => image.media().and_then(|media| {
+            (Err(DatabaseError::Corrupt(_)), Some(cause @ (ReplayError::MissingFile(..) | ReplayError::Failed(_)))) => {
+                Err(DatabaseError::Corrupt(cause.to_string().into()))
+            }
+            (Err(error), _) => Err(error),
+            (Ok(_), Some(cause)) if !target.accepts_mismatch => Err(DatabaseError::Corrupt(refusal(cause).into())),
+            (Ok(image), _) => image.media().and_then(|media| {
                 Ok((media, store_database(unpacked, &source, &listed, image, staged.get(&id).copied())?))
             }),
         };
@@ -320,7 +320,7 @@ fn collect(
                 left_out.push(CorruptDatabase { problem, id, name: listed.name.to_string() });
                 ids.push(listed.id);
             }
-            Err(error) => return Err(copy_error(error)),
+            Err(local) => return Err(copies::copy_error(local)),
         }
     }
     if !ids.is_empty() {
@@ -351,7 +351,7 @@ fn collect(
     let restored = databases.iter().map(|it| (it.id, &it.name));
     let restored = restored.chain(only.is_none().then(|| (DatabaseId::catalogue(), &catalogue_name)));
     let accepted = restored.filter_map(|(id, name)| {
-        let problem = mismatch(id)?;
+        let problem = mismatch(id)?.to_string();
         Some(CorruptDatabase { problem, id: id.to_string(), name: name.to_string() })
     });
     let mut unverified: Vec<_> = marked.filter(|it| is_restored(&it.id)).chain(accepted).collect();
