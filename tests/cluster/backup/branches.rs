@@ -251,7 +251,7 @@ fn io_error_during_a_replay_is_not_a_fingerprint_mismatch() {
         return;
     }
     let bucket = TestBucket::new();
-    let cluster = with_backup(&bucket);
+    let mut cluster = with_backup(&bucket);
     let replica = cluster.replica(1);
     cluster.create_with("other", "t(x)");
     cluster.create_with("shop", "t(x)");
@@ -264,7 +264,8 @@ fn io_error_during_a_replay_is_not_a_fingerprint_mismatch() {
     let faults = Faults::of(fresh.replica_mut(1));
     fresh.start_all();
     let path = &format!("{}.sqlite3-wal", shop.id);
-    faults.set(FaultRule { call: SystemCall::Write, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) });
+    let rule = FaultRule { call: SystemCall::Write, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) };
+    faults.set(rule);
     let all = format!("restore {}", bucket.url());
     let one = format!("{all} --db shop");
     for (command, status) in [(&all, 9), (&one, 10)] {
@@ -273,9 +274,28 @@ fn io_error_during_a_replay_is_not_a_fingerprint_mismatch() {
         fresh.replica(1).get("/v1/db/shop").expect_error(Code::DatabaseNotFound);
     }
     fresh.replica(1).wait_for_log("cannot replay a backup");
+    let accepted = ctl(&fresh, 9, &format!("{one} --as partial --accept-mismatch"));
+    assert!(accepted.contains("disk I/O error") && accepted.contains("rows may be wrong"), "{accepted}");
     faults.clear();
     ctl(&fresh, 0, &one);
     assert_eq!(["other", "shop"].map(|db| rows(fresh.replica(1), db)), ["1", "2"]);
+
+    // After the restart, only replays write to a WAL with this name.
+    insert(replica, "shop", 3);
+    cluster.replica_mut(1).stop();
+    let faults = Faults::of(cluster.replica_mut(1));
+    cluster.replica_mut(1).start_ready();
+    assert_eq!(rows(cluster.replica(1), "shop"), "2,3");
+    faults.set(rule);
+    let commands = ["branch shop copy", "rollback shop --yes"].map(|it| format!("{it} --at-slot {last}"));
+    for command in &commands {
+        let error = ctl(&cluster, 10, command);
+        assert!(error.contains("disk I/O error") && error.contains("the backup may be intact"), "{error}");
+    }
+    faults.clear();
+    assert_eq!(rows(cluster.replica(1), "shop"), "2,3");
+    commands.iter().for_each(|command| drop(ctl(&cluster, 0, command)));
+    assert_eq!(["copy", "shop"].map(|db| rows(cluster.replica(1), db)), ["2", "2"]);
 }
 
 #[test]

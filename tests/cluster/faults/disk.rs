@@ -12,7 +12,7 @@ use d3b_tests::faults::with_seeds;
 use d3b_tests::process::copy_directory;
 use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::rng::Random;
-use d3b_tests::sample::Noise;
+use d3b_tests::sample::{Noise, database_bytes};
 use d3b_tests::wait::{wait_for, wait_until};
 use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::json;
@@ -678,6 +678,22 @@ fn corrupt_database_is_not_served_but_others_are() {
         cluster.replica(healthy).run("other", "UPDATE t SET filling = 'x'");
         assert_eq!(cluster.replica(healthy).value("shop", sum), "2000 2000");
     });
+}
+
+#[test]
+fn upload_that_cannot_be_validated_succeeds_on_another_replica() {
+    if !are_met(&[needs::PRELOAD]) {
+        return;
+    }
+    let (cluster, faults) = start();
+    let file = database_bytes("CREATE TABLE t AS SELECT 7 AS n");
+    for call in [SystemCall::Open, SystemCall::Write] {
+        let fault = CallFault::Fail(libc::EIO);
+        faults_of(&faults, 1).set(FaultRule { call, path: "tmp/check-", skip: 1, count: 0, fault });
+        cluster.replica(1).put("/v1/db/shop/file", &file).expect_error(Code::NotReady);
+    }
+    cluster.replica(2).put("/v1/db/shop/file", &file).expect(201);
+    assert_eq!(cluster.replica(1).value("shop", "SELECT n FROM t"), 7);
 }
 
 #[test]
