@@ -46,6 +46,7 @@ pub(crate) struct TimeoutBody {
     is_http2: bool,
     /// Whether the time allowance grows with the bytes received.
     is_long: bool,
+    has_failed: bool,
     received: u64,
     waited: Duration,
     waiting: Option<(Instant, Pin<Box<Sleep>>)>,
@@ -56,7 +57,7 @@ impl TimeoutBody {
     pub(crate) fn new(body: Incoming, version: Version, is_long: bool, unread: &UnreadBody) -> TimeoutBody {
         let body = (!body.is_end_stream()).then(|| (body, unread.clone()));
         let is_http2 = version == Version::HTTP_2;
-        TimeoutBody { body, is_http2, is_long, received: 0, waited: Duration::ZERO, waiting: None }
+        TimeoutBody { body, is_http2, is_long, has_failed: false, received: 0, waited: Duration::ZERO, waiting: None }
     }
 
     /// Returns the timeout for the next chunk.
@@ -80,10 +81,12 @@ impl Body for TimeoutBody {
                 if let Some((since, _)) = self.waiting.take() {
                     self.waited += since.elapsed();
                 }
+                self.has_failed |= matches!(frame, Some(Err(_)));
                 let frame =
                     frame.transpose().map_err(|error| bad_request(format!("request body was truncated: {error}")))?;
                 self.received += frame.as_ref().and_then(Frame::data_ref).map_or(0, |data| data.len() as u64);
-                self.body.take_if(|_| frame.is_none());
+                let is_complete = frame.is_none() && !self.has_failed;
+                self.body.take_if(|_| is_complete);
                 Poll::Ready(frame.map(Ok))
             }
             Poll::Pending => {
@@ -118,14 +121,20 @@ impl Drop for TimeoutBody {
             // Dropping it would reset the stream, and curl would then discard the error response.
             tokio::spawn(drain(body, LINGER));
         } else {
-            *lock(&unread.0) = Some(body);
+            *lock(&unread.0) = Some(if self.has_failed { Remainder::Malformed } else { Remainder::Unread(body) });
         }
     }
 }
 
 /// Receives the rest of an HTTP/1 body that its handler did not read, which precedes the connection's next request.
 #[derive(Clone, Default)]
-pub(crate) struct UnreadBody(Arc<Mutex<Option<Incoming>>>);
+pub(crate) struct UnreadBody(Arc<Mutex<Option<Remainder>>>);
+
+enum Remainder {
+    Unread(Incoming),
+    /// The start of the next request is unknown.
+    Malformed,
+}
 
 impl UnreadBody {
     /// Discards the rest if that is quick. Returns whether the connection can carry another request.
@@ -134,7 +143,11 @@ impl UnreadBody {
         if Arc::strong_count(&self.0) > 1 {
             return false;
         }
-        let Some(body) = lock(&self.0).take() else { return true };
+        let body = match lock(&self.0).take() {
+            None => return true,
+            Some(Remainder::Malformed) => return false,
+            Some(Remainder::Unread(body)) => body,
+        };
         // With `Expect`, reading would ask the client for the body.
         let is_quick = !headers.contains_key(EXPECT) && body.size_hint().lower() <= DISCARD_BYTES_MAX;
         is_quick && Box::pin(drain(body, DISCARD_TIMEOUT)).await

@@ -146,7 +146,12 @@ fn early_response_keeps_the_connection_or_announces_its_end() {
             });
         }
     }
-    let request = b"GET /livez HTTP/1.0\r\nHost: localhost\r\nConnection: keep-alive\r\nContent-Length: 2\r\n\r\n";
-    let text = String::from_utf8(exchange(cluster.replica(1).address(), request, false, LIMIT).bytes).unwrap();
-    assert!(text.contains("connection: close") && !text.contains("keep-alive"), "{text}");
+    for request in [
+        "GET /livez HTTP/1.0\r\nHost: localhost\r\nConnection: keep-alive\r\nContent-Length: 2\r\n\r\n",
+        "POST /v1/db/shop/query HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\nZZ\r\n",
+    ] {
+        let response = exchange(cluster.replica(1).address(), request.as_bytes(), false, LIMIT);
+        let text = String::from_utf8(response.bytes).unwrap();
+        assert!(text.contains("connection: close") && !text.contains("keep-alive"), "{text}");
+    }
 }
