@@ -185,11 +185,16 @@ impl ReadPool {
 
     /// Charges `size` bytes to a client. Returns false if that exceeds its fair share of `total_max`.
     pub fn claim(&self, client: ReadingClient, size: u64, total_max: u64) -> bool {
-        let held = self.clients[client.0].fetch_add(size, Ordering::Relaxed);
-        let free = total_max.saturating_sub(self.total.fetch_add(size, Ordering::Relaxed));
-        let is_allowed = may_take(held, size, free, total_max);
+        let fits = |held, total| may_take(held, size, total_max.saturating_sub(total), total_max);
+        // Checking after the addition would let a refused claim fail concurrent reads.
+        let add_if = |bytes: &AtomicU64, fits: &dyn Fn(u64) -> bool| {
+            bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |old| fits(old).then(|| old + size))
+        };
+        let held = add_if(&self.clients[client.0], &|held| fits(held, self.total.load(Ordering::Relaxed)));
+        let Ok(held) = held else { return false };
+        let is_allowed = add_if(&self.total, &|total| fits(held, total)).is_ok();
         if !is_allowed {
-            self.release(client, size);
+            self.clients[client.0].fetch_sub(size, Ordering::Relaxed);
         }
         is_allowed
     }
@@ -732,4 +737,22 @@ extern "C" fn d3b_call() {
 #[unsafe(no_mangle)]
 extern "C" fn d3b_walk(bytes: u64) -> c_int {
     c_int::from(spend(bytes) || with_meter(|meter| meter.owner) != Some(QUICK))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_claims_do_not_affect_concurrent_ones() {
+        let pool = ReadPool::new();
+        let granted = |size| {
+            let claims = (0..1_000_000).filter(|_| pool.claim(ReadingClient(0), size, 1_000));
+            claims.inspect(|_| pool.release(ReadingClient(0), size)).count()
+        };
+        std::thread::scope(|scope| {
+            let greedy = scope.spawn(|| granted(2_000));
+            assert_eq!((granted(1), greedy.join().unwrap()), (1_000_000, 0));
+        });
+    }
 }
