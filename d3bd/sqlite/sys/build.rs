@@ -38,6 +38,9 @@ const OPTIONS: &[&str] = &[
     // Thousands of databases may be open, so connections preallocate little memory.
     "SQLITE_DEFAULT_PCACHE_INITSZ=0",
     "SQLITE_DEFAULT_LOOKASIDE=512,16",
+    // These statistics would take a process-wide mutex for every allocation. See `d3bCount` in `d3b_hooks.h`.
+    "SQLITE_DEFAULT_MEMSTATUS=0",
+    "SQLITE_DISABLE_PAGECACHE_OVERFLOW_STATS",
     "HAVE_ISNAN",
     "HAVE_LOCALTIME_R",
     "HAVE_USLEEP=1",

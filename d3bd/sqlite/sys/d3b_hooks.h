@@ -169,10 +169,34 @@ static _Thread_local struct {
   int64_t allocations;  /* Since the last check */
   int64_t held;         /* Bytes allocated minus bytes freed, small and large */
   uintptr_t stack_top;  /* The highest frame that has allocated. The stack grows down. */
+  int64_t *shard;       /* This thread's counter in d3bHeap.shards, once it has one */
 } d3bFootprint;
 
 int64_t d3b_held(void){
   return d3bFootprint.held;
+}
+
+/*
+** The bytes that SQLite holds in the whole process, for the soft heap limit. So that threads rarely share a cache line,
+** each adds to a shard, which moves to the total once it reaches D3B_SHARD_BYTES. The total is thus off by at most
+** 512 KiB. Thread-local counters would lose their remainder with each thread that ends.
+*/
+#define D3B_SHARDS 32
+#define D3B_SHARD_BYTES (16 * 1024)
+static struct {
+  int64_t total;
+  unsigned threads;
+  struct { _Alignas(128) int64_t bytes; } shards[D3B_SHARDS];
+} d3bHeap;
+
+static inline void d3bCount(int64_t bytes){
+  d3bFootprint.held += bytes;
+  if( d3bFootprint.shard==0 ){
+    d3bFootprint.shard = &d3bHeap.shards[__atomic_fetch_add(&d3bHeap.threads, 1, __ATOMIC_RELAXED) % D3B_SHARDS].bytes;
+  }
+  if( llabs(__atomic_add_fetch(d3bFootprint.shard, bytes, __ATOMIC_RELAXED))>=D3B_SHARD_BYTES ){
+    __atomic_fetch_add(&d3bHeap.total, __atomic_exchange_n(d3bFootprint.shard, 0, __ATOMIC_RELAXED), __ATOMIC_RELAXED);
+  }
 }
 
 static inline int d3bPermitSmall(void){
@@ -200,12 +224,12 @@ static inline void *d3bMalloc(size_t size){
     new = malloc(size);
     if( new==0 ) d3b_memory_failed();
   }
-  if( new ) d3bFootprint.held += size;
+  if( new ) d3bCount((int64_t)size);
   return new;
 }
 static inline void d3bFree(void *old){
   size_t old_size = d3bSizeOf(old);
-  d3bFootprint.held -= old_size;
+  d3bCount(-(int64_t)old_size);
   if( old_size>D3B_LARGE ){
     d3b_free(old, old_size);
   }else{
@@ -224,7 +248,7 @@ static inline void *d3bRealloc(void *old, size_t size){
     new = realloc(old, size);
     if( new==0 ) d3b_memory_failed();
   }
-  if( new ) d3bFootprint.held += (int64_t)size - (int64_t)old_size;
+  if( new ) d3bCount((int64_t)size - (int64_t)old_size);
   return new;
 }
 
