@@ -4,8 +4,8 @@ use d3b::functions::{CallOutcome, CallResult, CallValue, MissingResults, RESULTS
 use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::{Value, json};
 
-/// A stream that sends each request to the next replica. `twice`, `abs` and `sha256` double a number, and fail for 13.
-/// `add_up` sums, `next` counts its calls, and `padding` returns text of the given length.
+/// A stream that sends each request to the next replica. `twice`, `abs`, `sign` and `sha256` double a number, and fail
+/// for 13. `add_up` sums, `next` counts its calls, and `padding` returns text of the given length.
 struct Client<'c> {
     cluster: &'c Cluster,
     baton: Value,
@@ -23,6 +23,7 @@ impl Client<'_> {
             {"name": "next", "arity": 0},
             {"name": "sha256", "arity": 1, "deterministic": true},
             {"name": "padding", "arity": 1, "deterministic": true},
+            {"name": "sign", "arity": 1},
         ]);
         let mut results = Vec::new();
         let mut context = None;
@@ -133,6 +134,8 @@ fn overrides_last_one_statement_and_never_change_the_schema() {
     client.fails("INSERT INTO checked VALUES(1)", "CHECK constraint");
     // Plain SQLite has no `sha256`, so programs bring their own.
     client.check("INSERT INTO hashed VALUES(1) RETURNING x", "1", 3);
+    client.fails("ALTER TABLE t ADD CONSTRAINT k CHECK(twice(x))", "twice");
+    client.fails("ALTER TABLE t ADD COLUMN y CHECK(twice(y))", "twice");
     client.fails("INSERT INTO computed VALUES(1)", "generated column");
     client.fails("DELETE FROM t", "trigger");
     client.fails("CREATE INDEX j ON t(twice(x))", "index");
@@ -142,6 +145,36 @@ fn overrides_last_one_statement_and_never_change_the_schema() {
     assert_eq!(replica.value("shop", "INSERT INTO partial VALUES('a' LIKE 'A') RETURNING x"), 1);
     client.check("PRAGMA case_sensitive_like = OFF", "", 1);
     client.check("SELECT 'a' LIKE 'A'", "1", 1);
+}
+
+#[test]
+fn views_and_triggers_are_checked_and_described_with_the_functions() {
+    let cluster = Cluster::start();
+    let mut client = fill(&cluster, 1);
+    for sql in [
+        "CREATE TABLE u(a, b, c CHECK(abs(c)))",
+        "CREATE INDEX overridden ON u(abs(a), sign(a))",
+        "CREATE VIRTUAL TABLE words USING fts5(x)",
+        "CREATE VIEW doubled AS SELECT twice(x) AS y FROM t",
+        "CREATE VIEW nested AS SELECT * FROM doubled",
+        "CREATE VIEW summed AS SELECT add_up(x) FROM t HAVING add_up(x) > 0",
+        "CREATE TRIGGER g AFTER DELETE ON u BEGIN SELECT abs(y) FROM doubled; END",
+    ] {
+        cluster.replica(1).run("shop", sql);
+    }
+    client.check("ALTER TABLE u DROP COLUMN b", "", 1);
+    client.fails("ALTER TABLE u DROP COLUMN a", "error in index overridden");
+    client.check("ALTER TABLE t RENAME COLUMN x TO z", "", 1);
+    client.check("ALTER TABLE t RENAME TO numbers", "", 1);
+    client.check("ALTER TABLE words RENAME TO terms", "", 1);
+    client.check("SELECT y FROM nested", "2000002", 2);
+    client.check("SELECT name FROM pragma_table_info('nested')", "y", 1);
+    client.check("SELECT ncol FROM pragma_table_list('nested')", "1", 1);
+    // Other clients could not open this table.
+    client.fails("CREATE VIRTUAL TABLE indexed_view USING fts4(content=doubled)", "no such function: twice");
+    let without_functions = json!({"sql": "ALTER TABLE numbers RENAME TO t"});
+    cluster.replica(1).post("/v1/db/shop/query", &without_functions).expect(400);
+    cluster.assert_same_everywhere();
 }
 
 #[test]

@@ -31,6 +31,11 @@ fn translates_the_messages_of_the_bundled_sqlite() {
         ("CREATE TABLE [a b](x)", Reason::ObjectExists, Some("a b")),
         ("CREATE INDEX i ON t(x)", Reason::ObjectExists, Some("i")),
         ("SELECT * FROM t INDEXED BY i", Reason::NoQueryPlan, None),
+        (
+            "CREATE VIEW v AS SELECT f(); CREATE VIEW w AS SELECT * FROM v; ALTER TABLE t RENAME TO u",
+            Reason::NoSuchFunction,
+            Some("f"),
+        ),
     ] {
         let error = connection.execute_batch(sql).unwrap_err();
         assert_eq!(message(&error).and_then(translate), Some((reason, name)), "{sql}: {error}");

@@ -242,6 +242,21 @@ impl Generator {
         statements
     }
 
+    /// Puts an expression under two views, and runs statements that resolve them in a parse of their own.
+    pub fn nested_views(&mut self, schema: &Schema, expression: &str) -> Vec<String> {
+        let (table, columns) = self.table(schema);
+        let column = self.fill("{c}", Scope::definition(&columns), 0);
+        vec![
+            format!("CREATE VIEW inner_view AS SELECT {expression} AS p"),
+            "CREATE VIEW outer_view AS SELECT * FROM inner_view".to_owned(),
+            format!("ALTER TABLE {table} RENAME {column} TO {column}"),
+            self.definition(schema),
+            "INSERT INTO found SELECT name || p FROM pragma_table_info('outer_view'), outer_view".to_owned(),
+            "DROP VIEW outer_view".to_owned(),
+            "DROP VIEW inner_view".to_owned(),
+        ]
+    }
+
     /// Gives a full-text table buffered work, and changes the schema around it. Ordinary tables may take its shadow tables' names.
     pub fn module_with_pending_work(&mut self, schema: &Schema) -> Vec<String> {
         let (module, setting, shadows) = match self.rng.below(2) {

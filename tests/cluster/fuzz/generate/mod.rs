@@ -463,8 +463,16 @@ impl<'a> Planner<'a> {
         functions.push("own".to_owned());
         functions.sort();
         functions.dedup();
-        let call = format!("INSERT INTO found VALUES(\"{}\"(own(1)))", self.random.pick(&functions));
-        let statements = vec![call, self.sql.any(&target.schema), self.sql.any(&target.schema)];
+        let call = format!("\"{}\"(own(1))", self.random.pick(&functions));
+        let statements = if self.random.percent(25) {
+            self.sql.nested_views(&target.schema, &call)
+        } else {
+            vec![
+                format!("INSERT INTO found VALUES({call})"),
+                self.sql.any(&target.schema),
+                self.sql.any(&target.schema),
+            ]
+        };
         self.stream(target, functions, statements)
     }
 

@@ -91,6 +91,14 @@ reopened = connect()
 reopened.create_function("upper", 1, lambda _: "redefined")
 assert reopened.execute("SELECT * FROM shouted").fetchall() == [("redefined",)]
 
+# ALTER TABLE checks another client's views with the program's functions.
+migrating = connect()
+migrating.create_function("answer", 0, lambda: 42)
+migrating.execute("CREATE TABLE draft(x)")
+connect().executescript("CREATE VIEW answers AS SELECT answer(); CREATE VIEW nested AS SELECT * FROM answers")
+migrating.execute("ALTER TABLE draft RENAME TO final")
+migrating.executescript("DROP VIEW nested; DROP VIEW answers; DROP TABLE final")
+
 # In a transaction, or with a user-defined function, a result is limited to 64 MiB.
 for start, column in [("BEGIN", "1"), ("", "one()")]:
     limited = connect()
