@@ -2,6 +2,7 @@
 //! sent, including for range requests. They are computed along with the digest and cached in memory.
 
 use std::collections::{HashMap, VecDeque};
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
@@ -10,10 +11,9 @@ use std::sync::{Arc, Mutex};
 use d3b::{BlobReference, Digest, Hasher, lock};
 use d3b_engine::checksum::VerifiedFile;
 use tokio::sync::OwnedMutexGuard;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::Xxh3Default;
 
 /// Chunk size in bytes: large enough to amortize system calls, and small enough to stay in the CPU cache.
-/// It must divide the size of the parts from [`VerifiedFile::read_all`].
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
 /// The size of the cache in bytes, which covers up to 256 GiB of blobs.
@@ -25,10 +25,18 @@ const ENTRY_BYTES: usize = 128;
 pub(super) type ChunkSums = Arc<[u64]>;
 
 /// Computes a blob's digest and chunk checksums.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct ChunkHasher {
     hasher: Hasher,
+    /// The checksums of the complete chunks.
     sums: Vec<u64>,
+    last_chunk: Xxh3Default,
+}
+
+impl fmt::Debug for ChunkHasher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ChunkHasher").field("length", &self.length()).finish_non_exhaustive()
+    }
 }
 
 impl ChunkHasher {
@@ -49,18 +57,31 @@ impl ChunkHasher {
     pub(crate) fn of_database(path: &Path, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<ChunkHasher> {
         let mut hasher = ChunkHasher::default();
         VerifiedFile::open(path)?.read_all(&mut |bytes| {
-            bytes.chunks(CHUNK_BYTES).for_each(|chunk| hasher.update(chunk));
+            hasher.update(bytes);
             pace(bytes.len() as u64)
         })?;
         Ok(hasher)
     }
 
-    /// Only the last chunk may be shorter than [`CHUNK_BYTES`].
-    pub(super) fn update(&mut self, chunk: &[u8]) {
-        debug_assert_eq!(self.length(), (self.sums.len() * CHUNK_BYTES) as u64, "an earlier chunk was short");
-        debug_assert!(chunk.len() <= CHUNK_BYTES, "a checksum covers one chunk");
-        self.hasher.update(chunk);
-        self.sums.push(xxh3_64(chunk));
+    pub(super) fn update(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let (part, rest) = bytes.split_at(bytes.len().min(CHUNK_BYTES - self.offset_in_chunk()));
+            self.hasher.update(part);
+            self.last_chunk.update(part);
+            if self.offset_in_chunk() == 0 {
+                self.sums.push(std::mem::take(&mut self.last_chunk).digest());
+            }
+            bytes = rest;
+        }
+    }
+
+    fn offset_in_chunk(&self) -> usize {
+        (self.length() % CHUNK_BYTES as u64) as usize
+    }
+
+    fn sums(&self) -> ChunkSums {
+        let last = (self.offset_in_chunk() > 0).then(|| self.last_chunk.digest());
+        self.sums.iter().copied().chain(last).collect()
     }
 
     pub(super) fn length(&self) -> u64 {
@@ -96,14 +117,16 @@ impl ChunkCache {
     }
 
     /// Caches and returns the checksums, or returns `None` if the digest does not match.
-    pub(super) fn verify(&self, digest: &Digest, hashed: ChunkHasher) -> Option<ChunkSums> {
-        if hashed.hasher.finish() != *digest {
-            return None;
-        }
-        let sums = ChunkSums::from(hashed.sums);
+    pub(super) fn verify(&self, digest: &Digest, hashed: &ChunkHasher) -> Option<ChunkSums> {
+        (hashed.reference().digest == *digest).then(|| self.insert(hashed))
+    }
+
+    pub(super) fn insert(&self, hashed: &ChunkHasher) -> ChunkSums {
+        let digest = hashed.reference().digest;
+        let sums = hashed.sums();
         let mut state = lock(&self.state);
-        if state.sums.insert(*digest, Arc::clone(&sums)).is_none() {
-            state.oldest_first.push_back(*digest);
+        if state.sums.insert(digest, Arc::clone(&sums)).is_none() {
+            state.oldest_first.push_back(digest);
             state.bytes += entry_bytes(&sums);
         }
         while state.bytes > CACHE_BYTES
@@ -112,7 +135,7 @@ impl ChunkCache {
             state.bytes -= state.sums.remove(&oldest).map_or(0, |sums| entry_bytes(&sums));
         }
         debug_assert_eq!(state.sums.len(), state.oldest_first.len(), "every cached blob can be evicted");
-        Some(sums)
+        sums
     }
 
     /// Returns a lock to hold while hashing a blob, so that concurrent requests hash it only once.
@@ -126,6 +149,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn checksums_do_not_depend_on_the_size_of_writes() {
+        for length in [0, 1, CHUNK_BYTES, 2 * CHUNK_BYTES + 1] {
+            let bytes: Vec<u8> = (0..251).cycle().take(length).collect();
+            let expected: ChunkSums = bytes.chunks(CHUNK_BYTES).map(xxhash_rust::xxh3::xxh3_64).collect();
+            for size in [1000, CHUNK_BYTES, 3 * CHUNK_BYTES] {
+                let mut hasher = ChunkHasher::default();
+                bytes.chunks(size).for_each(|part| hasher.update(part));
+                assert_eq!(hasher.sums(), expected, "{length} bytes in writes of {size}");
+            }
+        }
+    }
+
+    #[test]
     fn memory_is_bounded() {
         let cache = ChunkCache::default();
         let digest = |n: usize| Digest::of(&n.to_le_bytes());
@@ -133,7 +169,7 @@ mod tests {
         for n in 0..fitting + 10 {
             let mut hasher = ChunkHasher::default();
             hasher.update(&n.to_le_bytes());
-            cache.verify(&digest(n), hasher).unwrap();
+            cache.verify(&digest(n), &hasher).unwrap();
         }
         assert!(cache.get(&digest(9)).is_none() && cache.get(&digest(10)).is_some());
     }

@@ -260,7 +260,7 @@ impl BlobStore {
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(u64, bool)> {
         let hashed = ChunkHasher::of(&self.open_file(digest)?, pace)?;
-        Ok((hashed.length(), self.chunks().verify(digest, hashed).is_some()))
+        Ok((hashed.length(), self.chunks().verify(digest, &hashed).is_some()))
     }
 
     /// Durably restarts a blob's grace period. Returns `false` if the blob is not in the store.
@@ -344,10 +344,12 @@ impl BlobStore {
     }
 
     /// Durably installs a complete, hashed file: syncs the file, renames it, then syncs its directory.
-    pub(super) fn install(&self, file: &File, path: &Path, digest: &Digest) -> io::Result<()> {
+    pub(super) fn install(&self, file: &File, path: &Path, hashed: &ChunkHasher) -> io::Result<()> {
         file.set_modified(SystemTime::now())?;
         file.sync_all()?;
-        let location = self.location(digest);
+        // A peer's first request would otherwise wait for a second pass over the file, and may time out.
+        self.chunks().insert(hashed);
+        let location = self.location(&hashed.reference().digest);
         let parent = location.parent().expect("a blob path has a parent");
         if !parent.exists() {
             std::fs::create_dir_all(parent)?;
@@ -366,7 +368,7 @@ impl BlobStore {
         path: &Path,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(BlobReference, BlobPin)> {
-        self.import_hashed(path, ChunkHasher::of(&File::open(path)?, pace)?)
+        self.import_hashed(path, &ChunkHasher::of(&File::open(path)?, pace)?)
     }
 
     /// Like [`BlobStore::import`], for a database copy. Verifies its page checksums and leaves the checksum file in
@@ -376,16 +378,14 @@ impl BlobStore {
         path: &Path,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(BlobReference, BlobPin)> {
-        self.import_hashed(path, ChunkHasher::of_database(path, pace)?)
+        self.import_hashed(path, &ChunkHasher::of_database(path, pace)?)
     }
 
-    fn import_hashed(&self, path: &Path, hashed: ChunkHasher) -> io::Result<(BlobReference, BlobPin)> {
+    fn import_hashed(&self, path: &Path, hashed: &ChunkHasher) -> io::Result<(BlobReference, BlobPin)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let blob = hashed.reference();
         let pin = self.pin(&blob.digest);
-        self.install(&file, path, &blob.digest)?;
-        // A peer's first request would otherwise wait for a second pass over the file, and may time out.
-        self.chunks().verify(&blob.digest, hashed);
+        self.install(&file, path, hashed)?;
         Ok((blob, pin))
     }
 
@@ -446,15 +446,17 @@ mod tests {
     }
 
     #[test]
-    fn imported_database_is_served_without_hashing_it_again() {
+    fn new_blobs_are_served_without_hashing_them_again() {
         let (_directory, store) = store();
         let path = store.temporary_path("copy");
         let create = "CREATE TABLE t AS SELECT randomblob(1000000)";
         rusqlite::Connection::open(&path).unwrap().execute_batch(create).unwrap();
         d3b_engine::checksum::seal_unverified(&path).unwrap();
-        let digest = store.import_database(&path, &mut |_| Ok(())).unwrap().0.digest;
-        let hashed = ChunkHasher::of(&store.open_file(&digest).unwrap(), &mut |_| Ok(())).unwrap();
-        assert_eq!(store.chunks().get(&digest).unwrap(), ChunkCache::default().verify(&digest, hashed).unwrap());
+        let imported = store.import_database(&path, &mut |_| Ok(())).unwrap().0;
+        for digest in [imported.digest, put(&store, b"a cat").digest] {
+            let hashed = ChunkHasher::of(&store.open_file(&digest).unwrap(), &mut |_| Ok(())).unwrap();
+            assert_eq!(store.chunks().get(&digest).unwrap(), ChunkCache::default().insert(&hashed));
+        }
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub async fn blob_stream(
     length: u64,
 ) -> io::Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>> {
     let file = Arc::new(async_file(file, blob.size));
-    let method = match store.chunks().get(&blob.digest) {
+    let method = match cached_sums(store, blob) {
         Some(sums) => Method::Chunks(sums),
         None if length == blob.size && length > HASHED_FIRST_BYTES_MAX => Method::Digest(Box::default()),
         None => Method::Chunks(hash_first(store, &file, blob).await?),
@@ -54,9 +54,14 @@ pub async fn blob_stream(
     Ok(stream::iter(first.map(Ok)).chain(rest))
 }
 
+/// The size may be that of a truncated file. If whole chunks are missing, only its digest reveals that.
+fn cached_sums(store: &BlobStore, blob: BlobReference) -> Option<ChunkSums> {
+    store.chunks().get(&blob.digest).filter(|sums| sums.len() as u64 == blob.size.div_ceil(CHUNK_BYTES as u64))
+}
+
 async fn hash_first(store: &BlobStore, file: &Arc<AsyncFile<File>>, blob: BlobReference) -> io::Result<ChunkSums> {
     let guard = store.chunks().lock_for_hashing(&blob.digest).await;
-    if let Some(sums) = store.chunks().get(&blob.digest) {
+    if let Some(sums) = cached_sums(store, blob) {
         return Ok(sums);
     }
     let store = store.clone();
@@ -65,7 +70,7 @@ async fn hash_first(store: &BlobStore, file: &Arc<AsyncFile<File>>, blob: BlobRe
     let hash = move || {
         let _guard = guard;
         let hashed = ChunkHasher::of(&file, &mut |_| Ok(()))?;
-        store.chunks().verify(&blob.digest, hashed).ok_or_else(|| corrupt(&store, blob))
+        store.chunks().verify(&blob.digest, &hashed).ok_or_else(|| corrupt(&store, blob))
     };
     blocking(hash).await?
 }
@@ -166,8 +171,7 @@ impl BlobReader {
             Method::Digest(hasher) => {
                 debug_assert_eq!(hasher.length(), start, "a digest covers the chunks in order");
                 hasher.update(chunk);
-                hasher.length() < self.blob.size
-                    || self.store.chunks().verify(&self.blob.digest, std::mem::take(hasher)).is_some()
+                hasher.length() < self.blob.size || self.store.chunks().verify(&self.blob.digest, hasher).is_some()
             }
         };
         if !is_intact {
@@ -224,12 +228,22 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     }
 
+    #[tokio::test]
+    async fn detects_truncation_between_chunks() {
+        let (_directory, store, blob) = stored(&vec![7; 2 * CHUNK_BYTES]);
+        read(&store, blob, 0, 1).await.unwrap();
+        std::fs::write(store.path(&blob.digest).unwrap(), vec![7; CHUNK_BYTES]).unwrap();
+        let truncated = BlobReference { size: CHUNK_BYTES as u64, ..blob };
+        assert_eq!(read(&store, truncated, 0, truncated.size).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert!(!store.contains(&blob.digest));
+    }
+
+    /// Reopens the store, so that no checksums are cached.
     fn stored(bytes: &[u8]) -> (tempfile::TempDir, BlobStore, BlobReference) {
         let directory = tempfile::tempdir().unwrap();
         let store = BlobStore::open(directory.path()).unwrap();
-        let mut writer = store.writer(1 << 21).unwrap();
-        writer.write(bytes).unwrap();
-        let blob = writer.finish().unwrap();
+        let (blob, _) = store.put(bytes).unwrap();
+        let store = BlobStore::open(directory.path()).unwrap();
         (directory, store, blob)
     }
 

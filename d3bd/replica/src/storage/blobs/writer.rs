@@ -5,11 +5,11 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::BytesMut;
-use d3b::fs::{hash_file, if_exists};
-use d3b::{BlobReference, Hasher};
+use d3b::BlobReference;
+use d3b::fs::if_exists;
 
-use super::BlobStore;
 use super::writeback::Writeback;
+use super::{BlobStore, ChunkHasher};
 use crate::tasks::blocking::{BlockingTask, blocking};
 
 /// Number of bytes that an [`AsyncBlobWriter`] hashes and writes at a time.
@@ -25,7 +25,7 @@ pub struct BlobWriter {
     file: File,
     path: PartialPath,
     writeback: Writeback,
-    hasher: Hasher,
+    hasher: ChunkHasher,
 }
 
 /// Deletes the file on drop, unless it is named after its digest so that a later fetch can resume it.
@@ -52,7 +52,7 @@ impl BlobWriter {
         if file.metadata()?.len() > reference.size {
             file.set_len(0)?;
         }
-        let hasher = hash_file(&file, &mut |_| Ok(()))?;
+        let hasher = ChunkHasher::of(&file, &mut |_| Ok(()))?;
         let writeback = Writeback::of(path.clone());
         let path = PartialPath { path, is_named: true };
         Ok(BlobWriter { store, size_max: reference.size, file, path, writeback, hasher })
@@ -63,7 +63,7 @@ impl BlobWriter {
         let file = File::create_new(&path)?;
         let writeback = Writeback::of(path.clone());
         let path = PartialPath { path, is_named: false };
-        Ok(BlobWriter { store, size_max, file, path, writeback, hasher: Hasher::new() })
+        Ok(BlobWriter { store, size_max, file, path, writeback, hasher: ChunkHasher::default() })
     }
 
     /// Returns the number of bytes received.
@@ -73,7 +73,7 @@ impl BlobWriter {
 
     /// Returns the digest and size of the bytes received so far.
     pub(super) fn reference(&self) -> BlobReference {
-        BlobReference { digest: self.hasher.clone().finish(), size: self.length() }
+        self.hasher.reference()
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -116,7 +116,7 @@ impl BlobWriter {
         self.settle()?;
         let reference = self.reference();
         assert!(reference.size <= self.size_max, "every write checks the size limit");
-        self.store.install(&self.file, self.path(), &reference.digest).map_err(|error| self.discard(error))?;
+        self.store.install(&self.file, self.path(), &self.hasher).map_err(|error| self.discard(error))?;
         self.path.is_named = true;
         Ok(reference)
     }
