@@ -268,7 +268,9 @@ fn single_replica_returns_error_or_correct_value() {
         |sql: &str| cluster.replica(1).post("/v1/db/idle/query?level=stale&timeout=200ms", &json!({ "sql": sql }));
     let check = || {
         let response = stale(SELECT);
-        assert!(response.status >= 500 || response.rows()[0][0] == rows(IDLE_ROWS));
+        // On a busy machine, the read may time out before it reaches the page.
+        let is_refused = matches!(response.status, 408 | 500..);
+        assert!(is_refused || response.rows()[0][0] == rows(IDLE_ROWS), "{} {}", response.status, response.text());
     };
     check();
     wait_until("the corruption is reported", || cluster.replica(1).output().contains("checksum mismatch in page"));

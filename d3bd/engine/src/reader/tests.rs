@@ -193,6 +193,21 @@ fn read_cannot_write_and_times_out() {
 }
 
 #[test]
+fn deadline_during_compilation_is_a_timeout() {
+    let (_lab, readers) = shop();
+    let shop = name("shop");
+    let long = statement(&format!("SELECT 1 IN ({})", vec!["(SELECT x FROM t)"; 5000].join(", ")), vec![]);
+    let expired = CancelToken::until(Instant::now());
+    let errors = [
+        readers.queries.classify(&shop, &long.sql, &expired).err(),
+        readers.queries.inspect(&shop, &long.sql, &expired).err(),
+        readers.queries.query(&shop, &long, &expired, None, &mut CollectedRows::default()).err(),
+        readers.queries.batch(&shop, &[long], &expired).err(),
+    ];
+    assert_eq!(errors.map(|error| error.map(|it| it.code)), [Some(Code::RequestTimeout); 4]);
+}
+
+#[test]
 fn cancellation_does_not_affect_the_next_read() {
     let (_lab, readers) = shop();
     let long = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000000) SELECT i FROM n";

@@ -12,8 +12,8 @@ use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, FileControl, Statement};
 
 use super::cancel_token::CancelToken;
-use super::filter_functions;
 use super::quick::{QuickStatements, VALUE_BYTES_MAX};
+use super::{filter_functions, timed_out};
 use crate::database::InternalSql;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::watermarks::Watermarks;
@@ -128,7 +128,13 @@ impl ReadConnection {
         let (result, _) = token.meter().context().run(|| read(self));
         drop(running);
         self.connection.progress_handler(0, None::<fn() -> bool>)?;
-        result
+        match result {
+            // The compiler and modules report an interrupt as an exceeded limit or another error.
+            Err(OperationError::Rejected(Rejection { statement, .. })) if token.is_cancelled() => {
+                Err(Rejection { statement, ..timed_out() }.into())
+            }
+            result => result,
+        }
     }
 
     /// Runs a read on a thread that must not block: few steps, small values, and already prepared statements only. An

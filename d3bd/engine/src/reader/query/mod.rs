@@ -11,7 +11,7 @@ use d3b::{DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
 use d3b_sqlite::error::OperationError;
 
 use super::activity::{Activity, CpuTimer};
-use super::{CancelToken, CatalogueReader, CommitProgress, Inspection, Pool, ReadConnection, timed_out};
+use super::{CancelToken, CatalogueReader, CommitProgress, Inspection, Pool, ReadConnection};
 use cache::{Kind, StatementCache};
 
 /// Maximum result size of a non-blocking read, in bytes of values.
@@ -43,8 +43,7 @@ impl Queries {
             return Ok(kind);
         }
         let kind = self.pool.read(id, token.deadline(), |connection| {
-            let kind = connection.run_cancellable(token, |connection| run::classify(connection, sql));
-            if token.is_cancelled() { Err(timed_out().into()) } else { kind }
+            connection.run_cancellable(token, |connection| run::classify(connection, sql))
         })?;
         self.cache.set_kind(id, sql, kind);
         Ok(kind)
