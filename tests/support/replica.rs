@@ -344,6 +344,12 @@ impl TestReplica {
         self.data_dir.join("blobs").join(&name[..2]).join(name)
     }
 
+    /// Paths of all files in the blob store, including temporary ones.
+    pub fn blob_files(&self) -> Vec<PathBuf> {
+        let root = self.data_dir.join("blobs");
+        self.files().into_iter().filter(|path| path.starts_with(&root)).collect()
+    }
+
     #[track_caller]
     pub fn wait_for_blob(&self, digest: &Digest) {
         wait_until(&format!("replica {} has blob {digest}", self.id), || self.blob(digest).exists());

@@ -357,11 +357,11 @@ fn repair_does_not_disturb_other_databases() {
 
 /// Starts a cluster in which a follower's repair has obtained a peer's copy, but stalls before fetching it until the
 /// fault is cleared. Returns that follower's ID.
-fn with_stalled_repair(options: ClusterOptions) -> (Cluster, u32, Faults) {
+fn with_stalled_repair(options: ClusterOptions, bytes: u64) -> (Cluster, u32, Faults) {
     let mut cluster = counter_cluster(options);
     fill(&cluster);
     let corrupt = cluster.follower();
-    cluster.replica(corrupt).run("shop", "CREATE TABLE wide AS SELECT zeroblob(1000000)");
+    cluster.replica(corrupt).run("shop", &format!("CREATE TABLE wide AS SELECT zeroblob({bytes})"));
     cluster.replica_mut(corrupt).stop();
     corrupt_page(&shop_file(&cluster, corrupt));
     let faults = Faults::of(cluster.replica_mut(corrupt));
@@ -376,11 +376,10 @@ fn copy_for_a_repair_is_kept_until_it_is_fetched() {
     if !are_met(&[needs::PRELOAD]) {
         return;
     }
-    // At this rate, keepalives precede the peer's response.
+    // At this rate, copying and hashing take longer than the idle timeout, so the peer must send keepalives.
     let options = with_fast_scrubber().flag("--blob-grace", "1s").flag("--snapshot-bytes-per-second", "1MiB");
-    let (cluster, corrupt, faults) = with_stalled_repair(options);
-    let is_blob = |file: &PathBuf| file.file_name().is_some_and(|it| it.to_string_lossy().parse::<Digest>().is_ok());
-    let blobs = || cluster.ids().into_iter().flat_map(|id| cluster.replica(id).files()).filter(is_blob).count();
+    let (cluster, corrupt, faults) = with_stalled_repair(options, 7 << 20);
+    let blobs = || cluster.ids_except(corrupt).into_iter().flat_map(|id| cluster.replica(id).blob_files()).count();
     for id in cluster.ids_except(corrupt) {
         let newer = cluster.replica(id).blob(&Digest::of(b""));
         std::fs::create_dir_all(newer.parent().unwrap()).unwrap();
@@ -400,7 +399,7 @@ fn requests_are_relayed_during_repair() {
     }
     let mut options = with_fast_scrubber().flag("--trusted-proxies", "127.0.0.0/8");
     options.flags.push("--insecure".to_owned());
-    let (cluster, corrupt, faults) = with_stalled_repair(options);
+    let (cluster, corrupt, faults) = with_stalled_repair(options, 1_000_000);
     let replica = cluster.replica(corrupt);
     let is_corrupt = || !replica.cluster_info().corrupt.is_empty();
     wait_until("the corruption is detected", is_corrupt);

@@ -35,7 +35,7 @@ pub enum CallFault {
     TearAndKill,
     /// Delays the call by the given number of microseconds.
     Delay(u32),
-    /// Blocks the call until the fault is cleared.
+    /// Blocks the call until the fault is cleared, for at most ten minutes.
     Stall,
 }
 

@@ -91,12 +91,6 @@ fn visible_state(replica: &TestReplica) -> VisibleState {
     seen
 }
 
-fn blobs(replica: &TestReplica) -> Vec<String> {
-    let root = replica.data_dir.join("blobs");
-    let files = replica.files().into_iter().filter(|path| path.starts_with(&root));
-    files.map(|path| path.strip_prefix(&root).expect("path is under the root").to_string_lossy().into_owned()).collect()
-}
-
 #[test]
 fn bad_input_changes_nothing() {
     let cluster = Cluster::with(
@@ -114,7 +108,7 @@ fn bad_input_changes_nothing() {
         for id in cluster.ids() {
             wait_until(
                 &format!("replica {id} has exactly one blob ({what})"),
-                || matches!(blobs(cluster.replica(id)).as_slice(), [one] if one.ends_with(&cat)),
+                || matches!(cluster.replica(id).blob_files().as_slice(), [one] if one.ends_with(&cat)),
             );
         }
     };
