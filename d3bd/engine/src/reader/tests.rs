@@ -203,8 +203,9 @@ fn deadline_during_compilation_is_a_timeout() {
         readers.queries.inspect(&shop, &long.sql, &expired).err(),
         readers.queries.query(&shop, &long, &expired, None, &mut CollectedRows::default()).err(),
         readers.queries.batch(&shop, &[long], &expired).err(),
+        readers.metadata.missing(&shop, &expired).err(),
     ];
-    assert_eq!(errors.map(|error| error.map(|it| it.code)), [Some(Code::RequestTimeout); 4]);
+    assert_eq!(errors.map(|error| error.map(|it| it.code)), [Some(Code::RequestTimeout); 5]);
 }
 
 #[test]
