@@ -2,7 +2,6 @@
 //! sent, including for range requests. They are computed along with the digest and cached in memory.
 
 use std::collections::{HashMap, VecDeque};
-use std::fmt;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
@@ -25,18 +24,13 @@ const ENTRY_BYTES: usize = 128;
 pub(super) type ChunkSums = Arc<[u64]>;
 
 /// Computes a blob's digest and chunk checksums.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
 pub(crate) struct ChunkHasher {
     hasher: Hasher,
     /// The checksums of the complete chunks.
     sums: Vec<u64>,
+    #[debug(skip)]
     last_chunk: Xxh3Default,
-}
-
-impl fmt::Debug for ChunkHasher {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChunkHasher").field("length", &self.length()).finish_non_exhaustive()
-    }
 }
 
 impl ChunkHasher {
