@@ -379,7 +379,7 @@ fn copy_for_a_repair_is_kept_until_it_is_fetched() {
     // At this rate, copying and hashing take longer than the idle timeout, so the peer must send keepalives.
     let options = with_fast_scrubber().flag("--blob-grace", "1s").flag("--snapshot-bytes-per-second", "1MiB");
     let (cluster, corrupt, faults) = with_stalled_repair(options, 7 << 20);
-    let blobs = || cluster.ids_except(corrupt).into_iter().flat_map(|id| cluster.replica(id).blob_files()).count();
+    let blobs = || cluster.ids().into_iter().flat_map(|id| cluster.replica(id).blob_files()).count();
     for id in cluster.ids_except(corrupt) {
         let newer = cluster.replica(id).blob(&Digest::of(b""));
         std::fs::create_dir_all(newer.parent().unwrap()).unwrap();

@@ -455,7 +455,7 @@ mod tests {
         let imported = store.import_database(&path, &mut |_| Ok(())).unwrap().0;
         for digest in [imported.digest, put(&store, b"a cat").digest] {
             let hashed = ChunkHasher::of(&store.open_file(&digest).unwrap(), &mut |_| Ok(())).unwrap();
-            assert_eq!(store.chunks().get(&digest).unwrap(), ChunkCache::default().insert(&hashed));
+            assert_eq!(store.chunks().get(&digest).unwrap(), ChunkCache::default().verify(&digest, &hashed).unwrap());
         }
     }
 
