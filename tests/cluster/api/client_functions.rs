@@ -4,8 +4,8 @@ use d3b::functions::{CallOutcome, CallResult, CallValue, MissingResults, RESULTS
 use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::{Value, json};
 
-/// A stream that sends each request to the next replica. `twice`, `abs`, `sign` and `sha256` double a number, and fail
-/// for 13. `add_up` sums, `next` counts its calls, and `padding` returns text of the given length.
+/// A stream that sends each request to the next replica. `add_up` sums, `next` counts its calls, and `padding` returns
+/// text of the given length. The other functions double a number, and fail for 13.
 struct Client<'c> {
     cluster: &'c Cluster,
     baton: Value,
@@ -24,6 +24,7 @@ impl Client<'_> {
             {"name": "sha256", "arity": 1, "deterministic": true},
             {"name": "padding", "arity": 1, "deterministic": true},
             {"name": "sign", "arity": 1},
+            {"name": "likely", "arity": -1},
         ]);
         let mut results = Vec::new();
         let mut context = None;
@@ -175,6 +176,26 @@ fn views_and_triggers_are_checked_and_described_with_the_functions() {
     let without_functions = json!({"sql": "ALTER TABLE numbers RENAME TO t"});
     cluster.replica(1).post("/v1/db/shop/query", &without_functions).expect(400);
     cluster.assert_same_everywhere();
+}
+
+#[test]
+fn override_cannot_rename_the_columns_of_a_view() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let mut client = fill(&cluster, 1);
+    let replica = cluster.replica(1);
+    for sql in [
+        "CREATE TABLE unrelated(a, b)",
+        "CREATE VIEW hinted AS SELECT likely(x) FROM t",
+        r#"CREATE VIEW quoted AS SELECT "x" FROM hinted"#,
+    ] {
+        replica.run("shop", sql);
+    }
+    client.fails("ALTER TABLE unrelated DROP COLUMN b", "planner hint");
+    client.fails("SELECT name FROM pragma_table_info('hinted')", "planner hint");
+    client.fails("SELECT LIKELY(1)", "planner hint");
+    client.check("SELECT likely(1, 2)", "6", 2);
+    replica.run("shop", "ALTER TABLE unrelated DROP COLUMN b");
+    assert_eq!(replica.value("shop", "SELECT * FROM quoted"), replica.value("shop", "SELECT x FROM t"));
 }
 
 #[test]
