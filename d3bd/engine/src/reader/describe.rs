@@ -134,8 +134,8 @@ impl Describer {
         self.catalogue.read_database(db, token.deadline(), |pooled| {
             let mut probe = connection::open_probe(&self.pool.watermarks.path(pooled.id))?;
             probe.progress_handler(super::STEPS_PER_CALL, Some(token.probe()))?;
-            let (found, _) = token.meter().context().run(|| missing::find(&probe, || !token.is_cancelled()));
-            if token.is_cancelled() { Err(timed_out().into()) } else { Ok(found?) }
+            let found = token.meter().context().run(|| missing::find(&probe, || !token.is_cancelled())).0?;
+            if token.is_cancelled() { Err(timed_out().into()) } else { Ok(found) }
         })
     }
 

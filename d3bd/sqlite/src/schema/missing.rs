@@ -10,12 +10,13 @@ use std::sync::Arc;
 use d3b::Reason;
 use d3b::sql::message::translate;
 use d3b::sql::quoted_name;
-use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::types::{FromSql, Null};
+use rusqlite::{Connection, ErrorCode};
 
 use crate::context;
-use crate::error::{message, sql_error, sqlite_error};
+use crate::error::{has_code, message, sql_error, sqlite_error, sqlite_failure};
+use crate::limits::Failure;
 use crate::prepare::prepare_first;
 
 /// Maximum number of stub functions registered for one statement.
@@ -133,7 +134,7 @@ fn is_built_in(collation: &str) -> bool {
 pub fn deactivate(connection: &Connection, indexes: &[UnorderedIndex]) -> rusqlite::Result<()> {
     for index in indexes {
         if let Err(error) = connection.prepare(&format!("REINDEX main.{}", quoted_name(&index.name)))
-            && sqlite_error(&error).is_none_or(|error| error.code != rusqlite::ErrorCode::Unknown)
+            && sqlite_error(&error).is_none_or(|error| error.code != ErrorCode::Unknown)
         {
             return Err(error);
         }
@@ -186,16 +187,27 @@ pub fn check_comparisons() -> rusqlite::Result<()> {
     missing.map_or(Ok(()), |name| Err(sql_error(format!("no such collation sequence: {name}"))))
 }
 
+/// Separates this replica's failures, in the outer result, from errors that follow from the schema.
+fn unless_local<T>(result: rusqlite::Result<T>) -> rusqlite::Result<rusqlite::Result<T>> {
+    // A module's constructor may report a failed allocation as any error.
+    let allocation_failure = context::with_report(|report| report.allocation_failure).flatten();
+    match (result, allocation_failure) {
+        (Err(_), Some(Failure::System | Failure::Reads)) => Err(sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)),
+        (Err(error), _) if has_code(&error, ErrorCode::SystemIoFailure) => Err(error),
+        (result, _) => Ok(result),
+    }
+}
+
 /// Registers a stub for each missing function that a statement uses. Stubs return NULL, so the connection must not
 /// serve user queries. Returns everything found missing.
 ///
 /// # Errors
 ///
-/// Fails if a stub cannot be registered.
+/// Fails if a stub cannot be registered, on an I/O error, or if the replica is out of memory.
 pub fn add_functions(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<Missing>> {
     let mut missing = Vec::new();
     while missing.len() < STUBS_MAX
-        && let Err(error) = prepare_first(connection, sql)
+        && let Err(error) = unless_local(prepare_first(connection, sql))?
         && let Some(found) = of(&error)
     {
         let Missing::Function(name) = missing.push_mut(found) else { break };
@@ -238,7 +250,7 @@ pub fn find(connection: &Connection, should_continue: impl Fn() -> bool) -> rusq
     for table in tables.iter().take_while(|_| should_continue()) {
         missing.extend(add_functions(connection, &format!("SELECT * FROM {table}"))?);
         // A view that refers to a dropped table has no columns.
-        let columns = names(&format!("PRAGMA table_info({table})")).unwrap_or_default().join(", ");
+        let columns = unless_local(names(&format!("PRAGMA table_info({table})")))?.unwrap_or_default().join(", ");
         for sql in [
             format!("INSERT INTO {table} DEFAULT VALUES"),
             format!("UPDATE {table} SET ({columns}) = ({columns})"),

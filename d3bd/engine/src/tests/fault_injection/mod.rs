@@ -315,6 +315,31 @@ fn read_error_in_preupdate_hook_does_not_change_the_fingerprint() {
 }
 
 #[test]
+fn missing_features_are_listed_completely_or_not_at_all() {
+    let mut lab = Lab::in_memory(Options::default());
+    catalogue_result(&lab.one(create("shop")));
+    results(&lab.one(sql("shop", &["CREATE VIEW v AS SELECT own()", "CREATE VIRTUAL TABLE words USING fts5(x)"])));
+    results(&lab.one(sql("shop", &["CREATE VIEW w AS SELECT other() FROM words"])));
+    settled_content(&mut lab);
+    lab.restart();
+    let readers = lab.engine().readers().clone();
+    for (fault, stride) in [(Fault::Allocation, 7), (Fault::Io, 1)] {
+        let run = |at| {
+            injector::arm(fault, at, false);
+            let found = injector::counting(|| readers.metadata.missing(&name("shop"), &soon()));
+            (injector::disarm(), found)
+        };
+        assert_eq!(run(u64::MAX).1.unwrap(), ["function other", "function own"]);
+        let (calls, expected) = run(u64::MAX);
+        assert!(calls > 0, "{fault:?}: no call was intercepted");
+        for at in (0..calls).step_by(d3b::effort::size(stride, 1)) {
+            let found = run(at).1;
+            assert!(found.is_err() || found == expected, "{fault:?} at call {at}: {found:?}");
+        }
+    }
+}
+
+#[test]
 fn replacing_or_dropping_failing_database_preserves_its_keys() {
     for fault in [Fault::DiskFull, Fault::Allocation] {
         for removal in [vec![upload("busy", None, InsertMode::Replace)], vec![delete("busy"), create("busy")]] {
