@@ -153,8 +153,8 @@ pub fn open_reader(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
 /// # Errors
 ///
 /// Fails if the file cannot be opened or is not a database.
-pub fn open_probe(path: &Path) -> rusqlite::Result<Connection> {
-    Ok(open_for_reading(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?.0)
+pub fn open_probe(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
+    open_for_reading(path, OpenFlags::SQLITE_OPEN_READ_WRITE)
 }
 
 fn open_for_reading(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connection, Guard)> {

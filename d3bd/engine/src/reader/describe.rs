@@ -129,12 +129,13 @@ impl Describer {
     ///
     /// # Errors
     ///
-    /// Fails with `db-not-found`, with `request-timeout` if cancelled, or if the database cannot be read.
+    /// Fails with `db-not-found`, with `request-timeout` if cancelled, at a memory limit, or if the database cannot be read.
     pub fn missing(&self, db: &DatabaseName, token: &CancelToken) -> Result<Vec<String>, Rejection> {
         self.catalogue.read_database(db, token.deadline(), |pooled| {
-            let mut probe = connection::open_probe(&self.pool.watermarks.path(pooled.id))?;
+            let (mut probe, guard) = connection::open_probe(&self.pool.watermarks.path(pooled.id))?;
             probe.progress_handler(super::STEPS_PER_CALL, Some(token.probe()))?;
-            let found = token.meter().context().run(|| missing::find(&probe, || !token.is_cancelled())).0?;
+            let find = || missing::find(&probe, || !token.is_cancelled()).map_err(|error| guard.limit_failure(error));
+            let found = token.meter().context().run(find).0?;
             if token.is_cancelled() { Err(timed_out().into()) } else { Ok(found) }
         })
     }
