@@ -318,23 +318,34 @@ fn read_error_in_preupdate_hook_does_not_change_the_fingerprint() {
 fn missing_features_are_listed_completely_or_not_at_all() {
     let mut lab = Lab::in_memory(Options::default());
     catalogue_result(&lab.one(create("shop")));
-    results(&lab.one(sql("shop", &["CREATE VIEW v AS SELECT own()", "CREATE VIRTUAL TABLE words USING fts5(x)"])));
-    results(&lab.one(sql("shop", &["CREATE VIEW w AS SELECT other() FROM words"])));
+    // Each function is found by only one statement.
+    for text in [
+        "CREATE TABLE t(x)",
+        "CREATE VIRTUAL TABLE words USING fts5(x)",
+        "CREATE TRIGGER a AFTER INSERT ON t BEGIN SELECT other() FROM words; END",
+        "CREATE TRIGGER b AFTER UPDATE ON t BEGIN SELECT own(); END",
+    ] {
+        results(&lab.one(sql("shop", &[text])));
+    }
     settled_content(&mut lab);
     lab.restart();
     let readers = lab.engine().readers().clone();
+    let missing = || readers.metadata.missing(&name("shop"), &soon());
+    let expected = ["function other", "function own"];
     for (fault, stride) in [(Fault::Allocation, 7), (Fault::Io, 1)] {
         let run = |at| {
+            // This also reopens the pooled connection after a failure, so that every run makes the same calls.
+            assert_eq!(missing().unwrap(), expected);
             injector::arm(fault, at, false);
-            let found = injector::counting(|| readers.metadata.missing(&name("shop"), &soon()));
-            (injector::disarm(), found)
+            if let Ok(found) = injector::counting(missing) {
+                assert_eq!(found, expected, "{fault:?} at call {at}");
+            }
+            injector::disarm()
         };
-        assert_eq!(run(u64::MAX).1.unwrap(), ["function other", "function own"]);
-        let (calls, expected) = run(u64::MAX);
+        let calls = run(u64::MAX);
         assert!(calls > 0, "{fault:?}: no call was intercepted");
         for at in (0..calls).step_by(d3b::effort::size(stride, 1)) {
-            let found = run(at).1;
-            assert!(found.is_err() || found == expected, "{fault:?} at call {at}: {found:?}");
+            run(at);
         }
     }
 }
