@@ -7,7 +7,7 @@ use d3b::api::usage::Usage;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::{connection, missing};
+use d3b_sqlite::{checksum, connection, missing};
 use rusqlite::{Row, params};
 
 use super::activity::Activity;
@@ -134,7 +134,10 @@ impl Describer {
         self.catalogue.read_database(db, token.deadline(), |pooled| {
             let (mut probe, guard) = connection::open_probe(&self.pool.watermarks.path(pooled.id))?;
             probe.progress_handler(super::STEPS_PER_CALL, Some(token.probe()))?;
-            let find = || missing::find(&probe, || !token.is_cancelled()).map_err(|error| guard.limit_failure(error));
+            let find = || {
+                let found = missing::find(&probe, || !token.is_cancelled());
+                checksum::check(&probe).and(found).map_err(|error| guard.limit_failure(error))
+            };
             let found = token.meter().context().run(find).0?;
             if token.is_cancelled() { Err(timed_out().into()) } else { Ok(found) }
         })
