@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -29,6 +30,9 @@ use crate::server::proxies::{self, Proxies};
 
 /// Name of the browser session cookie.
 pub(crate) const COOKIE_NAME: &str = "d3b_session";
+
+/// How long authentication waits for a lagging replica to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The only authenticated routes that a removed replica still serves. Operators need them to inspect its state.
 const DIAGNOSTIC_PATHS: [&str; 2] = ["/v1/cluster", "/metrics"];
@@ -281,15 +285,19 @@ impl Authenticator {
     /// Returns the current accounts. Fails if this replica is no longer a member, because its copy may be stale.
     pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>> {
         self.services.cluster.check_member()?;
+        // A joining replica has no accounts at first, and would admit clients as if the cluster had none. Check this
+        // before reading them, because it may catch up in between.
+        let is_joining = self.services.cluster.is_joining();
         let accounts = self.services.reads.accounts().await?;
-        if !accounts.by_name.is_empty() {
-            return Ok(accounts);
+        if is_joining && accounts.by_name.is_empty() {
+            return Box::pin(self.latest_accounts()).await;
         }
-        self.services.cluster.wait_for_accounts().await?;
-        self.services.reads.accounts().await
+        Ok(accounts)
     }
 
     /// Authenticates a request and checks that the caller has the `need` permission.
+    ///
+    /// Credentials are refused only as of the cluster's latest accounts, because clients do not retry a refusal.
     pub(crate) async fn admit(
         &self,
         sender: Sender,
@@ -310,10 +318,46 @@ impl Authenticator {
             self.check_initial_admin(&accounts)?;
         }
         let url_token = if need == Permission::Shape { token_from_query(uri)? } else { None };
-        let has_url_token = url_token.is_some();
-        let caller = self.identify(sender, headers, url_token, &accounts).await?;
+        let url_token = url_token.as_deref();
+        let refusal = match self.authorize(sender, need, uri, headers, url_token, &accounts).await {
+            Err(error) if is_refusal(&error) => error,
+            result => return result,
+        };
+        let has_credentials = url_token.is_some() || matches!(Credentials::read(headers), Ok(Some(_)));
+        if is_diagnostic || !has_credentials {
+            return Err(refusal);
+        }
+        let latest = Box::pin(self.latest_accounts()).await?;
+        if latest.changed == accounts.changed {
+            return Err(refusal);
+        }
+        Box::pin(self.authorize(sender, need, uri, headers, url_token, &latest)).await
+    }
+
+    /// Returns the accounts as of a read index. The error gives no details, because the client is not authenticated.
+    pub(crate) async fn latest_accounts(&self) -> Result<Arc<Accounts>> {
+        match self.services.reads.read_index(Instant::now() + CATCH_UP_TIMEOUT).await {
+            // A refusal comes after catching up, if the current request has lost its rights.
+            Err(error) if !is_refusal(&error) => {
+                Err(ApiError::new(Code::NotReady, "cannot check the credentials: this replica may be out of date")
+                    .with_hint("retry, or use another replica"))
+            }
+            _ => self.services.reads.accounts().await,
+        }
+    }
+
+    async fn authorize(
+        &self,
+        sender: Sender,
+        need: Permission,
+        uri: &Uri,
+        headers: &HeaderMap,
+        url_token: Option<&str>,
+        accounts: &Arc<Accounts>,
+    ) -> Result<Caller> {
+        let caller = self.identify(sender, headers, url_token.map(str::to_owned), accounts).await?;
         if let Some(tenant) = caller.tenant() {
-            if has_url_token {
+            if url_token.is_some() {
                 return Err(not_a_shape_token());
             }
             Box::pin(self.services.reads.check_tenant(tenant)).await?;
@@ -414,6 +458,10 @@ pub(crate) fn check_signer(account: &AccountName, rights: &Rights, role: Role, d
     Err(ApiError::new(Code::Forbidden, detail).with_hint(
         "a token cannot exceed the rights of its account; an admin can raise them with `d3bctl account rights`",
     ))
+}
+
+fn is_refusal(error: &ApiError) -> bool {
+    matches!(error.code, Code::Unauthorized | Code::Forbidden)
 }
 
 fn not_a_shape_token() -> ApiError {

@@ -311,6 +311,38 @@ fn lagging_replica_rejects_revoked_credentials() {
 }
 
 #[test]
+fn lagging_replica_never_refuses_valid_credentials() {
+    let mut auth = AuthCluster::new(3);
+    let promoted = auth.account("ann", "writer", &["other"]);
+    auth.send(3, &promoted, "GET", "/v1/session", &Value::Null).expect(200);
+    auth.cluster.replica_mut(3).stop();
+    auth.send(1, &auth.root, "PATCH", "/v1/accounts/ann", &json!({"role": "writer", "databases": []})).expect(200);
+    let created = auth.account("bob", "writer", &[]);
+    // Alone, the replica cannot learn what it has missed.
+    [1, 2].into_iter().for_each(|id| auth.cluster.replica(id).pause());
+    auth.cluster.replica_mut(3).start();
+    wait_until("the replica listens", || TcpStream::connect(auth.cluster.replica(3).address()).is_ok());
+
+    let insert = json!({"sql": "INSERT INTO orders(user, total) VALUES(1, 1)"});
+    let login = json!({"account": "bob", "password": PASSWORD});
+    let status = |(token, path, body)| auth.send(3, token, "POST", path, body).status;
+    let query = "/v1/db/shop/query";
+    let requests = [(&*promoted, query, &insert), (&*created, query, &insert), ("", "/v1/session", &login)];
+    let statuses = || {
+        std::thread::scope(|scope| {
+            requests.map(|request| scope.spawn(move || status(request))).map(|it| it.join().expect("no response"))
+        })
+    };
+    assert_eq!(statuses(), [503; 3]);
+    assert_eq!(status(("", query, &insert)), 401);
+
+    [1, 2].into_iter().for_each(|id| auth.cluster.replica(id).resume());
+    let answered = || Some(statuses()).filter(|statuses| statuses.iter().all(|status| *status < 500));
+    assert_eq!(wait_for("the replica catches up", answered), [200; 3]);
+    assert_eq!(status(("unknown", query, &insert)), 401);
+}
+
+#[test]
 fn recreated_database_inherits_nothing() {
     let auth = AuthCluster::new(1);
     let ann = auth.account("ann", "writer", &["shop"]);

@@ -264,7 +264,7 @@ fn cluster_id(ctx: &RequestContext) -> String {
 
 async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
     let Login { account, password } = ctx.read_json().await?;
-    let known = ctx.services().reads.accounts().await?;
+    let known = ctx.shared.authenticator.latest_accounts().await?;
     if known.by_name.is_empty() {
         return Err(ApiError::new(
             Code::Precondition,

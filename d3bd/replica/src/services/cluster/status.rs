@@ -20,9 +20,6 @@ use crate::storage::removal::Removal;
 /// A newly started replica hears from every running member within this time.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a request to a joining replica waits for it to catch up.
-const ACCOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// This replica's view of the cluster, and of its own place in it.
 pub struct ClusterView {
     pub(crate) driver: Arc<DriverClient>,
@@ -127,23 +124,11 @@ impl ClusterView {
         Err(ApiError::new(Code::NotReady, reason).with_hint("send the request to another replica"))
     }
 
-    /// Waits until a joining replica has the cluster's accounts. Until then it has none, and would admit clients as if the
-    /// cluster had none.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the replica has not joined yet, or does not catch up in time.
-    pub async fn wait_for_accounts(&self) -> Result<(), ApiError> {
-        let me = self.driver.replica;
-        let is_behind = {
-            let status = self.driver.status.borrow();
-            let votes = status.members.iter().any(|member| member.id == me && member.votes);
-            if status.cluster.is_some() { !votes && status.applied < status.configured_at } else { self.joins }
-        };
-        if is_behind {
-            self.reads.read_index(Instant::now() + ACCOUNTS_TIMEOUT).await?;
-        }
-        Ok(())
+    /// Whether this replica is joining a cluster, and has not applied the log up to its admission yet.
+    pub fn is_joining(&self) -> bool {
+        let status = self.driver.status.borrow();
+        let votes = status.members.iter().any(|member| member.id == self.driver.replica && member.votes);
+        if status.cluster.is_some() { !votes && status.applied < status.configured_at } else { self.joins }
     }
 
     /// Checks that this replica can serve a linearizable read and can vote. Returns the read index.
