@@ -25,6 +25,8 @@ impl Client<'_> {
             {"name": "padding", "arity": 1, "deterministic": true},
             {"name": "sign", "arity": 1},
             {"name": "likely", "arity": -1},
+            {"name": "unlikely", "arity": 1},
+            {"name": "likelihood", "arity": 2},
         ]);
         let mut results = Vec::new();
         let mut context = None;
@@ -192,7 +194,12 @@ fn override_cannot_rename_the_columns_of_a_view() {
     }
     client.fails("ALTER TABLE unrelated DROP COLUMN b", "planner hint");
     client.fails("SELECT name FROM pragma_table_info('hinted')", "planner hint");
-    client.fails("SELECT LIKELY(1)", "planner hint");
+    let columns = "SELECT ncol FROM pragma_table_list('hinted')";
+    client.check(columns, "0", 1);
+    assert_eq!(replica.value("shop", columns), 1);
+    for call in ["LIKELY(1)", "unlikely(1)", "likelihood(1, 0.5)"] {
+        client.fails(&format!("SELECT {call}"), "planner hint");
+    }
     client.check("SELECT likely(1, 2)", "6", 2);
     replica.run("shop", "ALTER TABLE unrelated DROP COLUMN b");
     assert_eq!(replica.value("shop", "SELECT * FROM quoted"), replica.value("shop", "SELECT x FROM t"));
