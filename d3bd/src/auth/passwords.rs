@@ -23,7 +23,7 @@ const LENGTH_MAX: usize = 1_024;
 const CHECKS_MAX: u64 = 2;
 /// How long a request may wait for a hashing permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Capacity of the verified password cache. The cache is cleared when it is full.
+/// Capacity of a cache of attempts. It is cleared when it is full.
 const CACHE_MAX: usize = 4_096;
 /// Burst limit for failed attempts from one address.
 const ATTEMPTS_MAX: u32 = 10;
@@ -33,17 +33,40 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: usize = 10_000;
 
 pub(crate) struct Passwords {
-    /// Digests of verified (hash, password) pairs. Cached because clients send their password with every request.
-    verified: Mutex<HashSet<Digest>>,
+    /// Successful attempts. Cached because clients send their password with every request.
+    verified: AttemptCache,
+    /// Failed attempts. Repeating one reveals nothing, so it does not count again: the client may be retrying a new
+    /// password that this replica has not learned of yet.
+    refused: AttemptCache,
     permits: PermitPool,
     /// For each address, the time at which its failed attempts will have expired.
     attempts: Mutex<HashMap<IpAddr, Instant>>,
 }
 
+/// Digests of an address, an account, its stored hash and a password. A hit skips the rate limit, so an attempt must
+/// not be shared between addresses.
+#[derive(Default)]
+struct AttemptCache(Mutex<HashSet<Digest>>);
+
+impl AttemptCache {
+    fn contains(&self, attempt: &Digest) -> bool {
+        lock(&self.0).contains(attempt)
+    }
+
+    fn insert(&self, attempt: Digest) {
+        let mut attempts = lock(&self.0);
+        if attempts.len() >= CACHE_MAX {
+            attempts.clear();
+        }
+        attempts.insert(attempt);
+    }
+}
+
 impl Default for Passwords {
     fn default() -> Passwords {
         Passwords {
-            verified: Mutex::default(),
+            verified: AttemptCache::default(),
+            refused: AttemptCache::default(),
             permits: PermitPool::new("password check permits", CHECKS_MAX),
             attempts: Mutex::default(),
         }
@@ -65,31 +88,31 @@ impl Passwords {
     ) -> Result<Proof> {
         let hash = accounts.by_name.get(name).map(|account| account.password.clone());
         let proven = Proof::Password(hash.as_ref().map_or(0, PasswordHash::id));
-        let proof = hash.as_ref().map(|hash| Digest::of(format!("{}\0{password}", hash.0).as_bytes()));
-        if proof.is_some_and(|proof| lock(&self.verified).contains(&proof)) {
+        let network = address.map_or(Ipv4Addr::UNSPECIFIED.into(), network);
+        let stored = hash.as_ref().map_or("", |hash| &hash.0);
+        let attempt = Digest::of(format!("{network}\0{name}\0{stored}\0{password}").as_bytes());
+        if self.verified.contains(&attempt) {
             return Ok(proven);
         }
-        let network = address.map_or(Ipv4Addr::UNSPECIFIED.into(), network);
         let client = Client::of(&Identity::Anyone, address);
         let _permit = self.permits.wait(&client, 1, Instant::now() + PERMIT_TIMEOUT).await?;
+        let refusal =
+            || ApiError::new(Code::Unauthorized, "wrong account name or password").with_reason(Reason::WrongPassword);
+        if self.refused.contains(&attempt) {
+            return Err(refusal());
+        }
         // Count the attempt as failed up front, so that concurrent requests cannot bypass the limit.
         record_failure(&mut lock(&self.attempts), network, Instant::now())?;
         let password = password.to_owned();
-        let is_correct = blocking(move || is_correct(hash.as_ref(), &password)).await?;
-        let Some(proof) = proof.filter(|_| is_correct) else {
-            return Err(
-                ApiError::new(Code::Unauthorized, "wrong account name or password").with_reason(Reason::WrongPassword)
-            );
-        };
+        if !blocking(move || is_correct(hash.as_ref(), &password)).await? {
+            self.refused.insert(attempt);
+            return Err(refusal());
+        }
         // Refund only this attempt. Earlier failures may have been guesses for another account.
         if let Some(expiry) = lock(&self.attempts).get_mut(&network) {
             *expiry -= REFILL_INTERVAL;
         }
-        let mut verified = lock(&self.verified);
-        if verified.len() >= CACHE_MAX {
-            verified.clear();
-        }
-        verified.insert(proof);
+        self.verified.insert(attempt);
         Ok(proven)
     }
 
@@ -186,24 +209,62 @@ mod tests {
         assert_eq!(guess(address, 3_600), Err(Some(61)));
     }
 
-    #[tokio::test]
-    async fn success_does_not_reset_failed_attempts() {
-        let passwords = Passwords::default();
+    fn name(name: &str) -> AccountName {
+        AccountName::new(name).unwrap()
+    }
+
+    fn accounts_with(password: &str) -> Accounts {
         let mut accounts = Accounts::default();
-        let name = |name: &str| AccountName::new(name).unwrap();
         for account in ["ann", "eve"] {
-            let password = hash("correct horse", &[7; 16]).unwrap();
+            let password = hash(password, &[7; 16]).unwrap();
             let account_of =
                 d3b::access::Account { password, rights: d3b::Rights::ADMIN, created_ms: 0, slot: d3b::Slot::ZERO };
             accounts.by_name.insert_mut(name(account), account_of);
         }
+        accounts
+    }
+
+    #[tokio::test]
+    async fn repeated_attempt_counts_once() {
+        let passwords = Passwords::default();
+        let address = Some([10, 0, 0, 1].into());
+        for stale in [Accounts::default(), accounts_with("old password")] {
+            for _ in 0..=ATTEMPTS_MAX {
+                let result = passwords.check(&stale, &name("ann"), "new password", address).await;
+                assert_eq!(result.unwrap_err().code, Code::Unauthorized);
+            }
+        }
+        passwords.check(&accounts_with("new password"), &name("ann"), "new password", address).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn limited_address_learns_nothing_from_the_attempts_of_others() {
+        let passwords = Passwords::default();
+        let accounts = accounts_with("correct horse");
+        let ann = name("ann");
+        let limited: IpAddr = [10, 0, 0, 1].into();
+        for _ in 0..ATTEMPTS_MAX {
+            record_failure(&mut lock(&passwords.attempts), network(limited), Instant::now()).unwrap();
+        }
+        for password in ["correct horse", "correct horsf"] {
+            let other = passwords.check(&accounts, &ann, password, Some([10, 0, 0, 2].into())).await;
+            assert_eq!(other.is_ok(), password == "correct horse");
+            let result = passwords.check(&accounts, &ann, password, Some(limited)).await;
+            assert_eq!(result.unwrap_err().code, Code::Overloaded);
+        }
+    }
+
+    #[tokio::test]
+    async fn success_does_not_reset_failed_attempts() {
+        let passwords = Passwords::default();
+        let accounts = accounts_with("correct horse");
         let address = Some([10, 0, 0, 1].into());
         let mut limited = 0;
         for guess in 0..ATTEMPTS_MAX + 1 {
             let result = passwords.check(&accounts, &name("ann"), &format!("guess {guess}"), address).await;
             limited += u32::from(result.unwrap_err().code == Code::Overloaded);
             // Simulate a password change, which forces a new check.
-            lock(&passwords.verified).clear();
+            lock(&passwords.verified.0).clear();
             let own = passwords.check(&accounts, &name("eve"), "correct horse", address).await;
             assert_eq!(own.is_ok(), guess + 1 < ATTEMPTS_MAX);
         }
