@@ -288,7 +288,7 @@ impl Authenticator {
         // A joining replica has no accounts at first, and would admit clients as if the cluster had none. Check this
         // before reading them, because it may catch up in between.
         let is_joining = self.services.cluster.is_joining();
-        let accounts = self.services.reads.accounts().await?;
+        let accounts = self.services.reads.local_accounts().await?;
         if is_joining && accounts.by_name.is_empty() {
             return Box::pin(self.latest_accounts()).await;
         }
@@ -297,7 +297,8 @@ impl Authenticator {
 
     /// Authenticates a request and checks that the caller has the `need` permission.
     ///
-    /// Credentials are refused only as of the cluster's latest accounts, because clients do not retry a refusal.
+    /// Credentials are refused only as of the cluster's latest accounts, because clients do not retry a refusal. The
+    /// exceptions are the [`DIAGNOSTIC_PATHS`], which must work without a quorum, and checks that a handler makes later.
     pub(crate) async fn admit(
         &self,
         sender: Sender,
@@ -313,17 +314,18 @@ impl Authenticator {
             return Ok(Caller { author, rights, sender, grants: None });
         }
         let is_diagnostic = DIAGNOSTIC_PATHS.contains(&uri.path());
-        let accounts = if is_diagnostic { self.services.reads.accounts().await? } else { self.accounts().await? };
+        let accounts =
+            if is_diagnostic { self.services.reads.local_accounts().await? } else { self.accounts().await? };
         if !is_diagnostic {
             self.check_initial_admin(&accounts)?;
         }
         let url_token = if need == Permission::Shape { token_from_query(uri)? } else { None };
         let url_token = url_token.as_deref();
         let refusal = match self.authorize(sender, need, uri, headers, url_token, &accounts).await {
-            Err(error) if is_refusal(&error) => error,
+            Err(error) if matches!(error.code, Code::Unauthorized | Code::Forbidden) => error,
             result => return result,
         };
-        let has_credentials = url_token.is_some() || matches!(Credentials::read(headers), Ok(Some(_)));
+        let has_credentials = matches!(Credentials::read(url_token, headers), Ok(Some(_)));
         if is_diagnostic || !has_credentials {
             return Err(refusal);
         }
@@ -336,14 +338,10 @@ impl Authenticator {
 
     /// Returns the accounts as of a read index. The error gives no details, because the client is not authenticated.
     pub(crate) async fn latest_accounts(&self) -> Result<Arc<Accounts>> {
-        match self.services.reads.read_index(Instant::now() + CATCH_UP_TIMEOUT).await {
-            // A refusal comes after catching up, if the current request has lost its rights.
-            Err(error) if !is_refusal(&error) => {
-                Err(ApiError::new(Code::NotReady, "cannot check the credentials: this replica may be out of date")
-                    .with_hint("retry, or use another replica"))
-            }
-            _ => self.services.reads.accounts().await,
-        }
+        self.services.reads.latest_accounts(Instant::now() + CATCH_UP_TIMEOUT).await.map_err(|_| {
+            ApiError::new(Code::NotReady, "cannot check the credentials: this replica may be out of date")
+                .with_hint("retry, or use another replica")
+        })
     }
 
     async fn authorize(
@@ -355,7 +353,7 @@ impl Authenticator {
         url_token: Option<&str>,
         accounts: &Arc<Accounts>,
     ) -> Result<Caller> {
-        let caller = self.identify(sender, headers, url_token.map(str::to_owned), accounts).await?;
+        let caller = self.identify(sender, headers, url_token, accounts).await?;
         if let Some(tenant) = caller.tenant() {
             if url_token.is_some() {
                 return Err(not_a_shape_token());
@@ -394,7 +392,7 @@ impl Authenticator {
         &self,
         sender: Sender,
         headers: &HeaderMap,
-        url_token: Option<String>,
+        url_token: Option<&str>,
         accounts: &Arc<Accounts>,
     ) -> Result<Caller> {
         let caller = |identity, proof, rights, grants| {
@@ -410,18 +408,17 @@ impl Authenticator {
             return Err(ApiError::new(Code::Forbidden, detail)
                 .with_hint("create the first account on a replica's machine: d3bctl account create NAME"));
         }
-        let sent = url_token.map_or_else(|| Credentials::read(headers), |token| Ok(Some(Credentials::Token(token))));
-        let (name, proof, grant) = match sent? {
+        let (name, proof, grant) = match Credentials::read(url_token, headers)? {
             Some(Credentials::Password(name, password)) => {
                 let proof = self.passwords.check(accounts, &name, &password, sender.address).await?;
                 (name, proof, None)
             }
-            Some(Credentials::Token(token)) if jwt::is_jwt(&token) => {
-                let (key, proof, grant) = jwt::verify(&token, accounts, now_ms())?;
+            Some(Credentials::Token(token)) if jwt::is_jwt(token) => {
+                let (key, proof, grant) = jwt::verify(token, accounts, now_ms())?;
                 (key.account.clone(), proof, Some(grant))
             }
             Some(Credentials::Token(secret)) => {
-                let token = accounts.token(&secret, now_ms());
+                let token = accounts.token(secret, now_ms());
                 let token = token.ok_or_else(|| ApiError::new(Code::Unauthorized, "invalid or expired token"))?;
                 (token.account.clone(), token.proof(), None)
             }
@@ -460,10 +457,6 @@ pub(crate) fn check_signer(account: &AccountName, rights: &Rights, role: Role, d
     ))
 }
 
-fn is_refusal(error: &ApiError) -> bool {
-    matches!(error.code, Code::Unauthorized | Code::Forbidden)
-}
-
 fn not_a_shape_token() -> ApiError {
     bad_request("the token parameter only accepts shape tokens").with_hint("send other tokens as Authorization: Bearer")
 }
@@ -489,16 +482,16 @@ pub(crate) fn challenge(headers: &HeaderMap) -> HeaderValue {
     HeaderValue::from_static(if is_script { "Bearer realm=\"d3b\"" } else { "Basic realm=\"d3b\", charset=\"UTF-8\"" })
 }
 
-enum Credentials {
+enum Credentials<'a> {
     Password(AccountName, String),
-    Token(String),
+    Token(&'a str),
 }
 
-impl Credentials {
-    /// Reads the `Authorization` header, falling back to the session cookie.
-    fn read(headers: &HeaderMap) -> Result<Option<Credentials>> {
-        let Some(value) = headers.get(AUTHORIZATION) else {
-            return Ok(session_secret(headers).map(|secret| Credentials::Token(secret.to_owned())));
+impl<'a> Credentials<'a> {
+    /// Reads the first of the URL's token, the `Authorization` header and the session cookie.
+    fn read(url_token: Option<&'a str>, headers: &'a HeaderMap) -> Result<Option<Credentials<'a>>> {
+        let (None, Some(value)) = (url_token, headers.get(AUTHORIZATION)) else {
+            return Ok(url_token.or_else(|| session_secret(headers)).map(Credentials::Token));
         };
         let malformed = || {
             bad_request("malformed Authorization header")
@@ -507,7 +500,7 @@ impl Credentials {
         let (scheme, value) = value.to_str().map_err(|_| malformed())?.trim().split_once(' ').unwrap_or_default();
         let value = value.trim();
         if scheme.eq_ignore_ascii_case("bearer") {
-            return Ok((!value.is_empty()).then(|| Credentials::Token(value.to_owned())));
+            return Ok((!value.is_empty()).then_some(Credentials::Token(value)));
         }
         if !scheme.eq_ignore_ascii_case("basic") {
             // Some clients send the header without a value.
@@ -535,7 +528,7 @@ mod tests {
         let read = |name: hyper::header::HeaderName, value: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_static(value));
-            match Credentials::read(&headers) {
+            match Credentials::read(None, &headers) {
                 Ok(None) => "none".to_owned(),
                 Ok(Some(Credentials::Token(token))) => format!("token {token}"),
                 Ok(Some(Credentials::Password(name, password))) => format!("{name} {password}"),

@@ -48,7 +48,7 @@ impl InitialAdmin {
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
         // A replica that is catching up may not have applied the first account yet.
         services.reads.read_index(deadline).await?;
-        if !services.reads.accounts().await?.by_name.is_empty() {
+        if !services.reads.local_accounts().await?.by_name.is_empty() {
             return Ok(());
         }
         let password = Passwords::default().hash(&Client::of(&Identity::Anyone, None), self.password.clone()).await?;

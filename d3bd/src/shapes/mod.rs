@@ -246,7 +246,7 @@ async fn read_with_capture<T, F: Future<Output = Result<T>>>(
 
 /// Validates the shapes for a new shape token and enables change data capture on their databases.
 pub(crate) async fn prepare(ctx: &RequestContext, account: &AccountName, grants: &[ShapeGrant]) -> Result<()> {
-    let accounts = ctx.services().reads.accounts().await?;
+    let accounts = ctx.services().reads.accounts(ctx.deadline()).await?;
     let databases = &ctx.services().databases;
     for (count, grant @ ShapeGrant { db, table, .. }) in grants.iter().enumerate() {
         ctx.caller.check(Role::Reader, db)?;

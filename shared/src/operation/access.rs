@@ -82,9 +82,42 @@ impl Rights {
 /// Formats as, for example, "writer of shop, blog".
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<&str> = self.databases.iter().map(DatabaseName::as_str).collect();
-        let names = if names.is_empty() { "all databases".to_owned() } else { names.join(", ") };
-        write!(f, "{} of {names}", self.role)
+        write!(f, "{} of {}", self.role, describe_databases(&self.databases))
+    }
+}
+
+fn describe_databases(databases: &[DatabaseName]) -> String {
+    let names: Vec<&str> = databases.iter().map(DatabaseName::as_str).collect();
+    if names.is_empty() { "all databases".to_owned() } else { names.join(", ") }
+}
+
+/// A change to an account's [`Rights`]. Fields that are `None` keep the value they have when the entry is applied.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RightsChange {
+    /// The new role.
+    pub role: Option<Role>,
+    /// The databases the role now applies to. Empty means all databases.
+    pub databases: Option<Vec<DatabaseName>>,
+}
+
+impl RightsChange {
+    /// Returns true if it sets neither field.
+    pub fn is_empty(&self) -> bool {
+        self.role.is_none() && self.databases.is_none()
+    }
+
+    /// Returns the rights after this change.
+    pub fn applied_to(&self, before: &Rights) -> Rights {
+        let databases = self.databases.as_ref().unwrap_or(&before.databases).clone();
+        Rights { role: self.role.unwrap_or(before.role), databases }
+    }
+}
+
+impl fmt::Display for RightsChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let role = self.role.map_or_else(|| "same role".to_owned(), |role| role.to_string());
+        let databases = self.databases.as_deref().map_or_else(|| "the same databases".to_owned(), describe_databases);
+        write!(f, "{role} of {databases}")
     }
 }
 
@@ -305,16 +338,16 @@ pub enum AccessChange {
         /// Role and databases.
         rights: Rights,
     },
-    /// Updates an account. Fields that are `None` are unchanged.
+    /// Updates an account.
     ChangeAccount {
         /// Account name.
         name: AccountName,
-        /// New password. Revokes all of the account's tokens except those in `keep_tokens`.
+        /// New password, if any. Revokes all of the account's tokens except those in `keep_tokens`.
         password: Option<PasswordHash>,
         /// IDs of tokens that survive a password change.
         keep_tokens: Vec<String>,
-        /// New rights.
-        rights: Option<Rights>,
+        /// The change to its rights, which may be empty.
+        rights: RightsChange,
     },
     /// Deletes an account and its tokens.
     DeleteAccount {

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Output, Stdio};
 
 use d3b::Code;
-use d3b::api::access::{CreatedToken, SessionInfo, TokenList};
+use d3b::api::access::{AccountList, CreatedToken, SessionInfo, TokenList};
 use d3b::api::{DatabaseInfo, DatabaseList, LogPage, RequestList};
 use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_for, wait_until};
@@ -314,7 +314,8 @@ fn lagging_replica_rejects_revoked_credentials() {
 fn lagging_replica_never_refuses_valid_credentials() {
     let mut auth = AuthCluster::new(3);
     let promoted = auth.account("ann", "writer", &["other"]);
-    auth.send(3, &promoted, "GET", "/v1/session", &Value::Null).expect(200);
+    let reader = auth.account("eve", "reader", &[]);
+    auth.send(3, &reader, "GET", "/v1/session", &Value::Null).expect(200);
     auth.cluster.replica_mut(3).stop();
     auth.send(1, &auth.root, "PATCH", "/v1/accounts/ann", &json!({"role": "writer", "databases": []})).expect(200);
     let created = auth.account("bob", "writer", &[]);
@@ -335,11 +336,66 @@ fn lagging_replica_never_refuses_valid_credentials() {
     };
     assert_eq!(statuses(), [503; 3]);
     assert_eq!(status(("", query, &insert)), 401);
+    // Operators need these routes without a quorum.
+    for path in ["/v1/cluster", "/metrics"] {
+        auth.send(3, &auth.root, "GET", path, &Value::Null).expect(200);
+        auth.send(3, &created, "GET", path, &Value::Null).expect(401);
+    }
+    assert_eq!(status((&reader, query, &insert)), 403, "the statement is checked against the known role");
 
     [1, 2].into_iter().for_each(|id| auth.cluster.replica(id).resume());
     let answered = || Some(statuses()).filter(|statuses| statuses.iter().all(|status| *status < 500));
     assert_eq!(wait_for("the replica catches up", answered), [200; 3]);
     assert_eq!(status(("unknown", query, &insert)), 401);
+}
+
+#[test]
+fn lagging_replica_manages_the_latest_accounts_and_tokens() {
+    let mut auth = AuthCluster::new(3);
+    auth.account("ann", "writer", &["other"]);
+    auth.account("bob", "admin", &[]);
+    let revoked = auth.account("eve", "admin", &[]);
+    auth.send(3, &revoked, "GET", "/v1/session", &Value::Null).expect(200);
+    auth.cluster.replica_mut(3).stop();
+    auth.send(1, &auth.root, "PATCH", "/v1/accounts/ann", &json!({"databases": ["shop"]})).expect(200);
+    auth.send(1, &auth.root, "PATCH", "/v1/accounts/bob", &json!({"role": "reader"})).expect(200);
+    auth.send(1, &auth.root, "DELETE", "/v1/accounts/eve", &Value::Null).expect(200);
+    let create = |body| auth.send(1, &auth.root, "POST", "/v1/tokens", &body).expect(201).json::<CreatedToken>();
+    let token = create(json!({}));
+    let key = create(json!({"signing_key": true}));
+    let login = auth.send(1, "", "POST", "/v1/session", &json!({"account": "ann", "password": PASSWORD})).expect(200);
+    let cookie = login.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
+    [1, 2].into_iter().for_each(|id| auth.cluster.replica(id).pause());
+    auth.cluster.replica_mut(3).start();
+    wait_until("the replica listens", || TcpStream::connect(auth.cluster.replica(3).address()).is_ok());
+
+    let session = |method| {
+        let url = auth.cluster.replica(3).url("/v1/session");
+        auth.cluster.http.send(method, &url, &[("cookie", &cookie)], SendBody::none())
+    };
+    let as_root = |method, path: &str, body| auth.send(3, &auth.root, method, path, &body);
+    let requests: [(&(dyn Fn() -> TestResponse + Sync), u16); 7] = [
+        (&|| as_root("PATCH", "/v1/accounts/ann", json!({"role": "reader"})), 200),
+        (&|| as_root("PATCH", "/v1/accounts/bob", json!({"databases": ["shop"]})), 200),
+        (&|| as_root("DELETE", &format!("/v1/tokens/{}", token.id), Value::Null), 200),
+        (&|| as_root("POST", &format!("/v1/tokens/{}/rotate", key.id), json!({})), 201),
+        (&|| session("DELETE"), 204),
+        (&|| auth.send(3, &revoked, "GET", "/v1/accounts", &Value::Null), 401),
+        (&|| auth.send(3, &revoked, "GET", "/v1/tokens", &Value::Null), 401),
+    ];
+    std::thread::scope(|scope| {
+        for (send, expected) in requests {
+            let finished = move || Some(send()).filter(|response| response.status < 500);
+            scope.spawn(move || wait_for("the replica catches up", finished).expect(expected));
+        }
+        // Gives the other requests time to arrive while the replica still lags.
+        session("GET").expect(503);
+        [1, 2].into_iter().for_each(|id| auth.cluster.replica(id).resume());
+    });
+    session("GET").expect(401);
+    let list: AccountList = as_root("GET", "/v1/accounts", Value::Null).expect(200).json();
+    let rights: Vec<String> = list.accounts.iter().map(|it| format!("{}: {}", it.account, it.rights)).collect();
+    assert_eq!(rights, ["ann: reader of shop", "bob: reader of shop", "root: admin of all databases"]);
 }
 
 #[test]

@@ -73,9 +73,10 @@ pub(crate) fn change(
             insert_account(catalogue, name, &account)?;
         }
         AccessChange::ChangeAccount { name, password, keep_tokens, rights } => {
-            existing(catalogue, name)?;
+            let before = existing(catalogue, name)?;
             journal(catalogue, Some(name), None)?;
-            if let Some(rights) = rights {
+            if !rights.is_empty() {
+                let rights = &rights.applied_to(&before);
                 let is_admin = rights.include_everywhere(Role::Admin);
                 if !is_admin {
                     check_not_last_admin(catalogue, name)?;
@@ -311,15 +312,12 @@ fn check_credential(catalogue: &Database, entry: Entry<'_>, change: &AccessChang
             Err(Rejection::new(Code::Forbidden, detail).with_hint(PASSWORD_HINT).into())
         }
         AccessChange::ChangeAccount { password: Some(_), .. } => check_not_expiring(entry, "set a password"),
-        AccessChange::ChangeAccount { name, rights: Some(rights), .. }
-            if !existing(catalogue, name)?.include_all_of(rights) =>
-        {
-            check_not_expiring(entry, "raise an account's rights")
+        AccessChange::ChangeAccount { name, password: None, rights, .. } => {
+            let before = existing(catalogue, name)?;
+            let is_raised = !before.include_all_of(&rights.applied_to(&before));
+            if is_raised { check_not_expiring(entry, "raise an account's rights") } else { Ok(()) }
         }
-        AccessChange::ChangeAccount { .. }
-        | AccessChange::DeleteAccount { .. }
-        | AccessChange::CreateToken(_)
-        | AccessChange::DeleteToken { .. } => Ok(()),
+        AccessChange::DeleteAccount { .. } | AccessChange::CreateToken(_) | AccessChange::DeleteToken { .. } => Ok(()),
     }
 }
 
@@ -401,7 +399,7 @@ pub(crate) fn auth_failure(
 /// Authorizes an account change. Any account may change its own password and tokens.
 fn check_author(catalogue: &Database, author: Option<&Author>, change: &AccessChange) -> Result<(), OperationError> {
     let own = match change {
-        AccessChange::ChangeAccount { name, rights: None, .. } => Some(name),
+        AccessChange::ChangeAccount { name, rights, .. } if rights.is_empty() => Some(name),
         AccessChange::CreateToken(NewToken { account, .. }) | AccessChange::DeleteToken { account, .. } => {
             Some(account)
         }

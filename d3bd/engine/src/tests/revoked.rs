@@ -1,6 +1,6 @@
 //! Tests of entries whose authors lost their rights after a replica admitted the request.
 
-use d3b::access::{NewToken, PasswordHash, Proof, Tenant};
+use d3b::access::{NewToken, PasswordHash, Proof, RightsChange, Tenant};
 use d3b::{AccessChange, AccountName, Author, Identity, Rights, Role};
 
 use super::*;
@@ -71,7 +71,8 @@ fn by_root(lab: &mut Lab, change: AccessChange) {
     lab.append_by("root", password("root"), known, Operation::from(change));
 }
 
-fn change(password: Option<&str>, rights: Option<Rights>) -> AccessChange {
+fn change(password: Option<&str>, role: Option<Role>) -> AccessChange {
+    let rights = RightsChange { role, databases: None };
     AccessChange::ChangeAccount { name: account("ann"), password: password.map(hash), keep_tokens: Vec::new(), rights }
 }
 
@@ -84,8 +85,8 @@ fn revocation_applies_from_the_next_entry() {
         (delete, token("t"), Some(Code::Unauthorized)),
         (change(Some("new"), None), token("t"), Some(Code::Unauthorized)),
         (change(Some("new"), None), old.clone(), Some(Code::Unauthorized)),
-        (change(None, Some(rights(Role::Reader))), token("t"), Some(Code::Forbidden)),
-        (change(None, Some(rights(Role::Admin))), token("t"), None),
+        (change(None, Some(Role::Reader)), token("t"), Some(Code::Forbidden)),
+        (change(None, Some(Role::Admin)), token("t"), None),
         (drop, old, Some(Code::Unauthorized)),
     ] {
         let mut lab = guarded();
@@ -170,7 +171,7 @@ fn password_change_revokes_tokens_except_listed_ones() {
             name: account("ann"),
             password: Some(hash("new")),
             keep_tokens: keep_ids,
-            rights: None,
+            rights: RightsChange::default(),
         };
         let known = lab.last();
         lab.append_by(author, proof, known, Operation::from(change));
@@ -206,9 +207,9 @@ fn reapplied_entries_get_the_same_authorization_verdict() {
     copy_directory(&lab.databases(), earlier.path());
     let known = lab.last();
     lab.append_by("ann", token("t"), known, sql("shop", &["INSERT INTO t VALUES('before')"]));
-    by_root(&mut lab, change(None, Some(rights(Role::Reader))));
+    by_root(&mut lab, change(None, Some(Role::Reader)));
     lab.append_by("ann", token("t"), known, sql("shop", &["INSERT INTO t VALUES('refused')"]));
-    by_root(&mut lab, change(None, Some(rights(Role::Writer))));
+    by_root(&mut lab, change(None, Some(Role::Writer)));
     lab.append_by("ann", token("t"), known, sql("shop", &["INSERT INTO t VALUES('again')"]));
     by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned(), account: account("ann") });
     lab.append_by("ann", token("t"), known, sql("shop", &["INSERT INTO t VALUES('late')"]));

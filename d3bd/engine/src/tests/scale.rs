@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::ffi::{c_char, c_int, c_uint, c_void};
 
-use d3b::access::{NewToken, PasswordHash, Proof};
+use d3b::access::{NewToken, PasswordHash, Proof, RightsChange};
 use d3b::api::usage::QuotaSetting;
 use d3b::lineage::{Parent, RestoreOrigin};
 use d3b::{AccessChange, AccountName, Author, Identity, Rights, Role};
@@ -70,7 +70,7 @@ fn change_account(text: &str, password: Option<&str>, role: Option<Role>) -> Ope
         name: account(text),
         password: password.map(|password| PasswordHash(password.to_owned())),
         keep_tokens: Vec::new(),
-        rights: role.map(|role| Rights { role, databases: Vec::new() }),
+        rights: RightsChange { role, databases: None },
     })
 }
 

@@ -260,7 +260,7 @@ impl Restores {
             (None, _) => CatalogueOperation::Restore { manifest: reference },
             (Some(name), Some(only)) => {
                 // Another account with the old owner's name must not become the owner.
-                let is_same_owner = self.reads.accounts().await?.agree_on(&accounts, &owner);
+                let is_same_owner = self.reads.local_accounts().await?.agree_on(&accounts, &owner);
                 let owner = if is_same_owner { owner } else { String::new() };
                 let change = restore_database(name, owner, only.file, &manifest.media, RestoreOrigin::Backup);
                 CatalogueOperation::Databases(
@@ -289,7 +289,7 @@ impl Restores {
         *self.staged.lock().expect("mutex poisoned") = StagedFiles::default();
         let (revived, skipped) = if is_whole_cluster {
             self.reads.wait(Demand::Accounts, write.slot, deadline).await?;
-            list_credentials(&accounts, &*self.reads.accounts().await?, write.slot)
+            list_credentials(&accounts, &*self.reads.local_accounts().await?, write.slot)
         } else {
             Default::default()
         };

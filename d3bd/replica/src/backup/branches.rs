@@ -84,7 +84,7 @@ impl Branches {
             let author = author_of(&options)?;
             let source = match self.find_owned(db, &author, deadline).await {
                 Err(error) if error.code == Code::DatabaseNotFound && point != RestorePoint::End => {
-                    let rights = self.reads.accounts().await?.rights_of(&author, now_ms());
+                    let rights = self.reads.local_accounts().await?.rights_of(&author, now_ms());
                     if !rights.is_some_and(|rights| rights.include_everywhere(Role::Admin)) {
                         return Err(error);
                     }

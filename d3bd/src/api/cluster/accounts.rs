@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use d3b::access::{Accounts, NewToken, Proof, SIGNING_KEY_PREFIX, SINGLE_JWT_PREFIX, Token};
+use d3b::access::{Accounts, NewToken, Proof, RightsChange, SIGNING_KEY_PREFIX, SINGLE_JWT_PREFIX, Token};
 use d3b::api::access::{
     AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, KeyRotation, Login, NewAccount, SessionInfo,
     TokenInfo, TokenList, TokenRequest,
@@ -60,7 +60,7 @@ pub(crate) fn routes(api: &mut Router) {
 }
 
 async fn list_accounts(ctx: &mut RequestContext) -> Result<Response> {
-    let known = ctx.services().reads.accounts().await?;
+    let known = ctx.services().reads.accounts(ctx.deadline()).await?;
     let is_visible = |name: &AccountName| ctx.caller.is_admin() || ctx.caller.account() == Some(name);
     let visible = known.by_name.iter().filter(|(name, _)| is_visible(name));
     let mut accounts: Vec<AccountInfo> = visible.map(|(name, account)| AccountInfo::new(name, account)).collect();
@@ -79,22 +79,15 @@ async fn create_account(ctx: &mut RequestContext) -> Result<Response> {
 
 async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response> {
     let AccountChanges { password, role, databases, keep_tokens } = ctx.read_json().await?;
-    let rights = if role.is_some() || databases.is_some() {
-        let known = ctx.services().reads.accounts().await?;
-        let before = known.by_name.get(&name).map(|account| account.rights.clone());
-        let before = before.ok_or_else(|| ApiError::new(Code::NotFound, format!("account {name} does not exist")))?;
-        Some(Rights { role: role.unwrap_or(before.role), databases: databases.unwrap_or(before.databases) })
-    } else if password.is_none() {
+    let rights = RightsChange { role, databases };
+    if password.is_none() && rights.is_empty() {
         return Err(bad_request("nothing to update: specify password, role or databases"));
-    } else {
-        None
-    };
-    let rights_text = rights.as_ref().map(Rights::to_string).unwrap_or_default();
+    }
     let password = match password {
         Some(password) => Some(ctx.shared.authenticator.passwords.hash(&ctx.caller.client(), password).await?),
         None => None,
     };
-    let options = options(ctx, &["change", name.as_str(), &rights_text, &keep_tokens.join(",")])?;
+    let options = options(ctx, &["change", name.as_str(), &rights.to_string(), &keep_tokens.join(",")])?;
     apply(ctx, AccessChange::ChangeAccount { name, password, keep_tokens, rights }, options).await
 }
 
@@ -104,7 +97,7 @@ async fn delete_account(name: AccountName, ctx: &mut RequestContext) -> Result<R
 }
 
 async fn list_tokens(ctx: &mut RequestContext) -> Result<Response> {
-    let known = ctx.services().reads.accounts().await?;
+    let known = ctx.services().reads.accounts(ctx.deadline()).await?;
     let mut visible: Vec<&Token> = known.tokens.values().filter(|token| may_manage(ctx, token)).collect();
     visible.sort_by_key(|token| (&token.new.account, token.created_ms, &token.new.id));
     Ok(json(&TokenList { tokens: visible.into_iter().map(TokenInfo::from).collect() }))
@@ -161,7 +154,7 @@ async fn check_tenant_grant(ctx: &RequestContext, account: &AccountName, role: R
         return Err(bad_request(format!("a tenant token cannot grant access to the catalogue, {db}")));
     }
     ctx.caller.check(role, db)?;
-    let known = ctx.services().reads.accounts().await?;
+    let known = ctx.services().reads.accounts(ctx.deadline()).await?;
     // Only an admin may learn the rights of another account.
     let visible = known.by_name.get(account).filter(|_| ctx.caller.is_admin());
     visible.map_or(Ok(()), |found| check_signer(account, &found.rights, role, db))
@@ -186,7 +179,7 @@ async fn issue(ctx: &RequestContext, new: NewToken, token: String) -> Result<Res
 /// Creates a signing key with the same account, note and lifetime as `id`, and then deletes `id`.
 async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let KeyRotation { public_key } = ctx.read_json().await?;
-    let known = ctx.services().reads.accounts().await?;
+    let known = ctx.services().reads.accounts(ctx.deadline()).await?;
     let old = known.tokens.by_id(&id).filter(|key| key.new.algorithm().is_some() && may_manage(ctx, key));
     let old = old.ok_or_else(|| {
         ApiError::new(Code::NotFound, format!("signing key {id} does not exist"))
@@ -228,7 +221,7 @@ async fn create_token(ctx: &RequestContext, new: NewToken, author: Author) -> Re
 }
 
 async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response> {
-    let known = ctx.services().reads.accounts().await?;
+    let known = ctx.services().reads.accounts(ctx.deadline()).await?;
     let token = known.tokens.by_id(&id).filter(|token| may_manage(ctx, token));
     let token = token.ok_or_else(|| ApiError::new(Code::NotFound, format!("token {id} does not exist")))?;
     remove(ctx, &known, token).await
@@ -284,11 +277,11 @@ async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn log_out(ctx: &mut RequestContext) -> Result<Response> {
-    let known = ctx.services().reads.accounts().await?;
-    if let Some(token) =
-        session_secret(&ctx.headers).and_then(|secret| known.tokens.get(&Digest::of(secret.as_bytes())))
-    {
-        remove(ctx, &known, token).await?;
+    if let Some(secret) = session_secret(&ctx.headers) {
+        let known = ctx.shared.authenticator.latest_accounts().await?;
+        if let Some(token) = known.tokens.get(&Digest::of(secret.as_bytes())) {
+            remove(ctx, &known, token).await?;
+        }
     }
     let mut response = StatusCode::NO_CONTENT.into_response();
     set_cookie(&mut response, ctx, "", 0);

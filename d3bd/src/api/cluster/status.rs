@@ -49,7 +49,7 @@ async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response>
         return Err(ApiError::new(Code::NotReady, "this replica is shutting down").with_hint("use another replica"));
     }
     let slot = ctx.services().cluster.ready().await?;
-    ctx.shared.authenticator.check_initial_admin(&*ctx.services().reads.accounts().await?)?;
+    ctx.shared.authenticator.check_initial_admin(&*ctx.services().reads.local_accounts().await?)?;
     if !query.verbose.0 {
         return Ok(with_slot(respond("text/plain", "ok\n"), slot));
     }

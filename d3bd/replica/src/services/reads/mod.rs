@@ -256,11 +256,16 @@ impl Reads {
     /// Returns `no-quorum`, `not-ready` or `overloaded`. Returns `unauthorized` or `forbidden` if the client has lost
     /// its rights since the request arrived.
     pub async fn read_index(&self, deadline: Instant) -> Result<Slot, ApiError> {
+        let slot = self.catch_up(deadline).await?;
+        // This replica may have been lagging when it authorized the request.
+        client::check_rights(client::current().as_deref(), &*self.local_accounts().await?)?;
+        Ok(slot)
+    }
+
+    async fn catch_up(&self, deadline: Instant) -> Result<Slot, ApiError> {
         let request = |ticket| Event::Read(ReadRequest { ticket, deadline: self.driver.clock.ticks(deadline) });
         let slot = self.driver.ask(|replies| &replies.reads, request).await?.map_err(unavailable)?;
         self.wait(Demand::Accounts, slot, deadline).await?;
-        // This replica may have been lagging when it authorized the request.
-        client::check_rights(client::current().as_deref(), &*self.accounts().await?)?;
         Ok(slot)
     }
 }

@@ -11,16 +11,36 @@ use crate::services::request::client;
 use crate::services::request::options::ReadOptions;
 
 impl Reads {
-    /// Returns the accounts and tokens as of this replica's last applied entry.
+    /// Returns the accounts and tokens as of a read index.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`Self::read_index`] does, or if the catalogue cannot be read.
+    pub async fn accounts(&self, deadline: Instant) -> Result<Arc<Accounts>, ApiError> {
+        self.read_index(deadline).await?;
+        self.local_accounts().await
+    }
+
+    /// Returns the accounts and tokens as of this replica's last applied entry, which may be arbitrarily old.
     ///
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub async fn accounts(&self) -> Result<Arc<Accounts>, ApiError> {
+    pub async fn local_accounts(&self) -> Result<Arc<Accounts>, ApiError> {
         match self.readers.catalogue.known_accounts() {
             Some(accounts) => Ok(accounts),
             None => Ok(self.look_up(|readers| readers.catalogue.accounts()).await?),
         }
+    }
+
+    /// Like [`Self::accounts`], but does not check the rights of the current request. Only for authenticating it.
+    ///
+    /// # Errors
+    ///
+    /// Returns `no-quorum`, `not-ready` or `overloaded`. Also fails if the catalogue cannot be read.
+    pub async fn latest_accounts(&self, deadline: Instant) -> Result<Arc<Accounts>, ApiError> {
+        self.catch_up(deadline).await?;
+        self.local_accounts().await
     }
 
     pub(crate) async fn is_owner_or_admin(
@@ -30,7 +50,7 @@ impl Reads {
         author: &Author,
     ) -> Result<bool, ApiError> {
         let is_owner = matches!(&author.identity, d3b::Identity::Account(name) if name.as_str() == owner);
-        let rights = self.accounts().await?.rights_of(author, d3b::time::now_ms());
+        let rights = self.local_accounts().await?.rights_of(author, d3b::time::now_ms());
         Ok(is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)))
     }
 

@@ -13,7 +13,7 @@ use d3b::sink::SinkChange;
 use d3b::time::rfc3339;
 use d3b::{
     AccessChange, Arguments, CatalogueChange, CatalogueOperation, DatabaseOperation, InsertMode, MediaChange,
-    Operation, Rights, Statement, Value,
+    Operation, Statement, Value,
 };
 use d3b_paxos::types::{Configuration, Payload, Record};
 
@@ -344,7 +344,8 @@ fn describe_access_change(change: &AccessChange) -> String {
         AccessChange::CreateAccount { name, rights, .. } => format!("create account {name}, {rights}"),
         AccessChange::ChangeAccount { name, password, rights, .. } => {
             let password = password.as_ref().map(|_| "new password".to_owned());
-            let changed: Vec<String> = password.into_iter().chain(rights.as_ref().map(Rights::to_string)).collect();
+            let rights = (!rights.is_empty()).then(|| rights.to_string());
+            let changed: Vec<String> = password.into_iter().chain(rights).collect();
             format!("change account {name}: {}", changed.join(", "))
         }
         AccessChange::DeleteAccount { name } => format!("delete account {name}"),
