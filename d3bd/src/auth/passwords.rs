@@ -35,16 +35,16 @@ const ADDRESSES_MAX: usize = 10_000;
 pub(crate) struct Passwords {
     /// Successful attempts. Cached because clients send their password with every request.
     verified: AttemptCache,
-    /// Failed attempts. Repeating one reveals nothing, so it does not count again: the client may be retrying a new
-    /// password that this replica has not learned of yet.
+    /// Failed attempts. Repeating one does not count again: the client may be retrying a new password that this replica
+    /// has not learned of yet.
     refused: AttemptCache,
     permits: PermitPool,
     /// For each address, the time at which its failed attempts will have expired.
     attempts: Mutex<HashMap<IpAddr, Instant>>,
 }
 
-/// Digests of an address, an account, its stored hash and a password. A hit skips the rate limit, so an attempt must
-/// not be shared between addresses.
+/// Digests of an address, an account, its stored hash and a password. A hit is not counted as an attempt, so addresses
+/// share none.
 #[derive(Default)]
 struct AttemptCache(Mutex<HashSet<Digest>>);
 
@@ -91,6 +91,8 @@ impl Passwords {
         let network = address.map_or(Ipv4Addr::UNSPECIFIED.into(), network);
         let stored = hash.as_ref().map_or("", |hash| &hash.0);
         let attempt = Digest::of(format!("{network}\0{name}\0{stored}\0{password}").as_bytes());
+        // Before the caches, which would otherwise confirm any number of guesses.
+        check_limit(&lock(&self.attempts), network, Instant::now())?;
         if self.verified.contains(&attempt) {
             return Ok(proven);
         }
@@ -163,16 +165,21 @@ fn record_failure(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now:
             attempts.clear();
         }
     }
-    let expiry = attempts.entry(network).or_insert(now);
-    let next = (*expiry).max(now) + REFILL_INTERVAL;
+    let expiry = check_limit(attempts, network, now)?;
+    attempts.insert(network, expiry);
+    Ok(())
+}
+
+/// Returns the expiry after one more failed attempt, or `overloaded` if the address has no attempt left.
+fn check_limit(attempts: &HashMap<IpAddr, Instant>, network: IpAddr, now: Instant) -> Result<Instant> {
+    let next = attempts.get(&network).map_or(now, |expiry| now.max(*expiry)) + REFILL_INTERVAL;
     let early = next.duration_since(now).saturating_sub(REFILL_INTERVAL * ATTEMPTS_MAX);
     if !early.is_zero() {
         let mut error = ApiError::new(Code::Overloaded, "too many failed login attempts from this address");
         error.retry_after = Some(u32::try_from(early.as_secs()).unwrap_or(u32::MAX).saturating_add(1));
         return Err(error.with_hint("retry later, or use a token"));
     }
-    *expiry = next;
-    Ok(())
+    Ok(next)
 }
 
 #[cfg(test)]
@@ -238,20 +245,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn limited_address_learns_nothing_from_the_attempts_of_others() {
+    async fn limit_covers_cached_attempts() {
         let passwords = Passwords::default();
         let accounts = accounts_with("correct horse");
         let ann = name("ann");
-        let limited: IpAddr = [10, 0, 0, 1].into();
-        for _ in 0..ATTEMPTS_MAX {
-            record_failure(&mut lock(&passwords.attempts), network(limited), Instant::now()).unwrap();
+        let check = async |password: &str, host| {
+            let result = passwords.check(&accounts, &ann, password, Some([10, 0, 0, host].into())).await;
+            result.err().map(|error| error.code)
+        };
+        assert_eq!(check("correct horse", 1).await, None);
+        for guess in 0..ATTEMPTS_MAX {
+            assert_eq!(check(&format!("guess {guess}"), 1).await, Some(Code::Unauthorized));
         }
-        for password in ["correct horse", "correct horsf"] {
-            let other = passwords.check(&accounts, &ann, password, Some([10, 0, 0, 2].into())).await;
-            assert_eq!(other.is_ok(), password == "correct horse");
-            let result = passwords.check(&accounts, &ann, password, Some(limited)).await;
-            assert_eq!(result.unwrap_err().code, Code::Overloaded);
+        for password in ["correct horse", "guess 0", "another guess"] {
+            assert_eq!(check(password, 1).await, Some(Code::Overloaded));
         }
+        assert_eq!(check("correct horse", 2).await, None);
     }
 
     #[tokio::test]
