@@ -150,7 +150,8 @@ impl CliError {
 
     /// Returns a suggested fix.
     pub fn hint(&self) -> Option<String> {
-        let no_quorum = "d3bctl cluster status shows which replicas are down; --level stale reads without a majority";
+        let no_quorum =
+            "d3bctl cluster status shows which replicas are down; --level stale runs queries without a majority";
         match self {
             // The server's hints refer to HTTP, so substitute d3bctl equivalents.
             _ if self.is(Code::NoQuorum) => Some(no_quorum.to_owned()),

@@ -86,7 +86,7 @@ impl Session {
         }
     }
 
-    /// Builds a read of a replica's local state, with no consistency level.
+    /// Builds a read that takes no consistency level, such as one of a replica's local state.
     pub fn local(&self, segments: &[&str]) -> Request {
         Request::get(segments).waiting(self.settings.wait(), false)
     }
