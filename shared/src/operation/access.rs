@@ -360,8 +360,6 @@ pub enum AccessChange {
     DeleteToken {
         /// Token ID.
         id: String,
-        /// The account the token belongs to.
-        account: AccountName,
     },
 }
 

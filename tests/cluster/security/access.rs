@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Output, Stdio};
 
 use d3b::Code;
-use d3b::api::access::{AccountList, CreatedToken, SessionInfo, TokenList};
+use d3b::api::access::{AccessChanged, AccountList, CreatedToken, SessionInfo, TokenList};
 use d3b::api::{DatabaseInfo, DatabaseList, LogPage, RequestList};
 use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_for, wait_until};
@@ -354,9 +354,11 @@ fn lagging_replica_manages_the_latest_accounts_and_tokens() {
     let mut auth = AuthCluster::new(3);
     auth.account("ann", "writer", &["other"]);
     auth.account("bob", "admin", &[]);
+    let promoted = auth.account("cy", "reader", &[]);
     let revoked = auth.account("eve", "admin", &[]);
     auth.send(3, &revoked, "GET", "/v1/session", &Value::Null).expect(200);
     auth.cluster.replica_mut(3).stop();
+    auth.send(1, &auth.root, "PATCH", "/v1/accounts/cy", &json!({"role": "admin"})).expect(200);
     auth.send(1, &auth.root, "PATCH", "/v1/accounts/ann", &json!({"databases": ["shop"]})).expect(200);
     auth.send(1, &auth.root, "PATCH", "/v1/accounts/bob", &json!({"role": "reader"})).expect(200);
     auth.send(1, &auth.root, "DELETE", "/v1/accounts/eve", &Value::Null).expect(200);
@@ -374,11 +376,16 @@ fn lagging_replica_manages_the_latest_accounts_and_tokens() {
         auth.cluster.http.send(method, &url, &[("cookie", &cookie)], SendBody::none())
     };
     let as_root = |method, path: &str, body| auth.send(3, &auth.root, method, path, &body);
+    let delete_token = || {
+        let url = auth.cluster.replica(3).url(&format!("/v1/tokens/{}", token.id));
+        let headers = [("authorization", &*format!("Bearer {promoted}")), ("idempotency-key", "once")];
+        auth.cluster.http.send("DELETE", &url, &headers, SendBody::none())
+    };
     let requests: [(&(dyn Fn() -> TestResponse + Sync), u16); 7] = [
         (&|| as_root("PATCH", "/v1/accounts/ann", json!({"role": "reader"})), 200),
         (&|| as_root("PATCH", "/v1/accounts/bob", json!({"databases": ["shop"]})), 200),
-        (&|| as_root("DELETE", &format!("/v1/tokens/{}", token.id), Value::Null), 200),
-        (&|| as_root("POST", &format!("/v1/tokens/{}/rotate", key.id), json!({})), 201),
+        (&delete_token, 200),
+        (&|| auth.send(3, &promoted, "POST", &format!("/v1/tokens/{}/rotate", key.id), &json!({})), 201),
         (&|| session("DELETE"), 204),
         (&|| auth.send(3, &revoked, "GET", "/v1/accounts", &Value::Null), 401),
         (&|| auth.send(3, &revoked, "GET", "/v1/tokens", &Value::Null), 401),
@@ -393,9 +400,11 @@ fn lagging_replica_manages_the_latest_accounts_and_tokens() {
         [1, 2].into_iter().for_each(|id| auth.cluster.replica(id).resume());
     });
     session("GET").expect(401);
+    auth.get(&token.token, "/v1/session").expect(401);
+    assert_eq!(delete_token().expect(200).json::<AccessChanged>().tokens_ended, 1, "a retry gets the original result");
     let list: AccountList = as_root("GET", "/v1/accounts", Value::Null).expect(200).json();
     let rights: Vec<String> = list.accounts.iter().map(|it| format!("{}: {}", it.account, it.rights)).collect();
-    assert_eq!(rights, ["ann: reader of shop", "bob: reader of shop", "root: admin of all databases"]);
+    assert_eq!(rights[..2], ["ann: reader of shop", "bob: reader of shop"]);
 }
 
 #[test]

@@ -113,11 +113,14 @@ pub(crate) fn change(
             journal(catalogue, Some(name), None)?;
         }
         AccessChange::CreateToken(token) => create_token(catalogue, token, entry)?,
-        AccessChange::DeleteToken { id, account } => {
-            if !has_token(catalogue, account, id)? {
-                return reject(Code::NotFound, format!("token {id} not found for account {account}"));
+        AccessChange::DeleteToken { id } => {
+            let is_own = account_of(entry.author).map_or(Ok(false), |account| has_token(catalogue, account, id))?;
+            if is_own || author_rights(catalogue, entry.author)?.include_everywhere(Role::Admin) {
+                revoked = revoke(catalogue, vec![id.clone()])?;
             }
-            revoked = revoke(catalogue, vec![id.clone()])?;
+            if revoked.is_empty() {
+                return reject(Code::NotFound, format!("token {id} does not exist"));
+            }
         }
     }
     released::prune(catalogue)?;
@@ -400,9 +403,9 @@ pub(crate) fn auth_failure(
 fn check_author(catalogue: &Database, author: Option<&Author>, change: &AccessChange) -> Result<(), OperationError> {
     let own = match change {
         AccessChange::ChangeAccount { name, rights, .. } if rights.is_empty() => Some(name),
-        AccessChange::CreateToken(NewToken { account, .. }) | AccessChange::DeleteToken { account, .. } => {
-            Some(account)
-        }
+        AccessChange::CreateToken(NewToken { account, .. }) => Some(account),
+        // Another account's token is reported as missing, so that its existence stays secret.
+        AccessChange::DeleteToken { .. } => return Ok(()),
         AccessChange::CreateAccount { .. }
         | AccessChange::ChangeAccount { .. }
         | AccessChange::DeleteAccount { .. } => None,

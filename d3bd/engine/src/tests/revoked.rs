@@ -78,7 +78,7 @@ fn change(password: Option<&str>, role: Option<Role>) -> AccessChange {
 
 #[test]
 fn revocation_applies_from_the_next_entry() {
-    let delete = AccessChange::DeleteToken { id: "t".to_owned(), account: account("ann") };
+    let delete = AccessChange::DeleteToken { id: "t".to_owned() };
     let drop = AccessChange::DeleteAccount { name: account("ann") };
     let old = password("ann");
     for (revocation, proof, expected) in [
@@ -120,7 +120,7 @@ fn revocation_applies_from_the_next_entry() {
 fn deleted_token_cannot_create_tokens() {
     let mut lab = guarded();
     let known = lab.last();
-    by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned(), account: account("ann") });
+    by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned() });
     let id = "t2".to_owned();
     let secret = Digest::of(b"t2");
     let note = String::new();
@@ -148,7 +148,7 @@ fn token_expires_by_log_time() {
 fn denied_request_can_be_retried_with_other_credentials() {
     let mut lab = guarded();
     let known = lab.last();
-    by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned(), account: account("ann") });
+    by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned() });
     lab.append_by("ann", token("t"), known, sql("shop", INSERT));
     let rejected = lab.log.last().unwrap().command.clone().unwrap();
     lab.catch_up(10);
@@ -211,7 +211,7 @@ fn reapplied_entries_get_the_same_authorization_verdict() {
     lab.append_by("ann", token("t"), known, sql("shop", &["INSERT INTO t VALUES('refused')"]));
     by_root(&mut lab, change(None, Some(Role::Writer)));
     lab.append_by("ann", token("t"), known, sql("shop", &["INSERT INTO t VALUES('again')"]));
-    by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned(), account: account("ann") });
+    by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned() });
     lab.append_by("ann", token("t"), known, sql("shop", &["INSERT INTO t VALUES('late')"]));
     let applied = lab.catch_up(100);
     check_code(&applied[2], Code::Forbidden);
@@ -258,7 +258,7 @@ fn reapplied_entries_of_an_earlier_tenant_stay_rejected() {
     copy_directory(&lab.databases(), earlier.path());
     insert(&mut lab, old_ms);
     insert(&mut lab, new_ms);
-    by_root(&mut lab, AccessChange::DeleteToken { id: id.clone(), account: account("ann") });
+    by_root(&mut lab, AccessChange::DeleteToken { id: id.clone() });
     let applied = lab.catch_up(100);
     check_code(&applied[0], Code::Unauthorized);
     results(&applied[1]);

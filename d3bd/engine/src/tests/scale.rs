@@ -89,8 +89,8 @@ fn create_token(id: &str, owner: &str) -> Operation {
     Operation::from(AccessChange::CreateToken(new))
 }
 
-fn delete_token(id: &str, owner: &str) -> Operation {
-    Operation::from(AccessChange::DeleteToken { id: id.to_owned(), account: account(owner) })
+fn delete_token(id: &str) -> Operation {
+    Operation::from(AccessChange::DeleteToken { id: id.to_owned() })
 }
 
 fn set_quota(db: Option<&str>) -> Operation {
@@ -188,7 +188,7 @@ fn work_among(count: u32) -> Vec<(String, Work)> {
         create_account("ann", Role::Admin),
         create_token("a", "ann"),
         create_token("b", "ann"),
-        delete_token("a", "ann"),
+        delete_token("a"),
         change_account("ann", None, Some(Role::Writer)),
         change_account("ann", Some("new"), None),
         Operation::from(AccessChange::DeleteAccount { name: account("ann") }),
@@ -233,7 +233,7 @@ fn cached_accounts_follow_every_change() {
         (Some(("b", "ann")), create_token("c", "zoe"), 0),
         (Some(("c", "zoe")), create_token("d", "ann"), 0),
         (None, change_account("ann", None, Some(Role::Writer)), 2),
-        (None, delete_token("a", "ann"), 2),
+        (None, delete_token("a"), 2),
         (None, create_token("a", "zoe"), 0),
     ];
     changes.extend((0..70).map(|n| (None, create_token(&format!("t{n}"), "ann"), 0)));

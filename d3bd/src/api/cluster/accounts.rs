@@ -61,8 +61,8 @@ pub(crate) fn routes(api: &mut Router) {
 
 async fn list_accounts(ctx: &mut RequestContext) -> Result<Response> {
     let known = ctx.services().reads.accounts(ctx.deadline()).await?;
-    let is_visible = |name: &AccountName| ctx.caller.is_admin() || ctx.caller.account() == Some(name);
-    let visible = known.by_name.iter().filter(|(name, _)| is_visible(name));
+    let may_manage = may_manage(ctx, &known);
+    let visible = known.by_name.iter().filter(|(name, _)| may_manage(name));
     let mut accounts: Vec<AccountInfo> = visible.map(|(name, account)| AccountInfo::new(name, account)).collect();
     accounts.sort_by(|one, other| one.account.cmp(&other.account));
     Ok(json(&AccountList { accounts }))
@@ -98,13 +98,17 @@ async fn delete_account(name: AccountName, ctx: &mut RequestContext) -> Result<R
 
 async fn list_tokens(ctx: &mut RequestContext) -> Result<Response> {
     let known = ctx.services().reads.accounts(ctx.deadline()).await?;
-    let mut visible: Vec<&Token> = known.tokens.values().filter(|token| may_manage(ctx, token)).collect();
+    let may_manage = may_manage(ctx, &known);
+    let mut visible: Vec<&Token> = known.tokens.values().filter(|token| may_manage(&token.new.account)).collect();
     visible.sort_by_key(|token| (&token.new.account, token.created_ms, &token.new.id));
     Ok(json(&TokenList { tokens: visible.into_iter().map(TokenInfo::from).collect() }))
 }
 
-fn may_manage(ctx: &RequestContext, token: &Token) -> bool {
-    ctx.caller.is_admin() || ctx.caller.account() == Some(&token.new.account)
+/// Returns a predicate for the accounts that the caller may manage. `known` may be newer than the caller's own rights.
+fn may_manage<'a>(ctx: &'a RequestContext, known: &Accounts) -> impl Fn(&AccountName) -> bool + use<'a> {
+    let rights = known.rights_of(&ctx.caller.author(), now_ms());
+    let is_admin = rights.is_some_and(|rights| rights.include_everywhere(Role::Admin));
+    move |account| is_admin || ctx.caller.account() == Some(account)
 }
 
 async fn post_token(ctx: &mut RequestContext) -> Result<Response> {
@@ -180,7 +184,8 @@ async fn issue(ctx: &RequestContext, new: NewToken, token: String) -> Result<Res
 async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let KeyRotation { public_key } = ctx.read_json().await?;
     let known = ctx.services().reads.accounts(ctx.deadline()).await?;
-    let old = known.tokens.by_id(&id).filter(|key| key.new.algorithm().is_some() && may_manage(ctx, key));
+    let may_manage = may_manage(ctx, &known);
+    let old = known.tokens.by_id(&id).filter(|key| key.new.algorithm().is_some() && may_manage(&key.new.account));
     let old = old.ok_or_else(|| {
         ApiError::new(Code::NotFound, format!("signing key {id} does not exist"))
             .with_hint("in d3bctl token list, signing keys are the rows with an algorithm")
@@ -194,7 +199,7 @@ async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let secret = make_signing_key(&mut new, public_key.as_deref())?;
     let new_id = new.id.clone();
     let response = issue(ctx, new, secret).await?;
-    remove(ctx, &known, old).await.map_err(|error| {
+    revoke(ctx, id.clone(), ctx.caller.author()).await.map_err(|error| {
         error.with_hint(format!("key {id} may still be valid; delete the unused key {new_id} and try again"))
     })?;
     Ok(response)
@@ -221,20 +226,13 @@ async fn create_token(ctx: &RequestContext, new: NewToken, author: Author) -> Re
 }
 
 async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response> {
-    let known = ctx.services().reads.accounts(ctx.deadline()).await?;
-    let token = known.tokens.by_id(&id).filter(|token| may_manage(ctx, token));
-    let token = token.ok_or_else(|| ApiError::new(Code::NotFound, format!("token {id} does not exist")))?;
-    remove(ctx, &known, token).await
+    revoke(ctx, id, ctx.caller.author()).await
 }
 
-async fn remove(ctx: &RequestContext, known: &Accounts, token: &Token) -> Result<Response> {
-    let NewToken { id, account, .. } = token.new.clone();
-    let mut options = options(ctx, &["delete token", &id])?;
-    // A logout request has no authenticated caller, so the cookie serves as proof of ownership.
-    if session_secret(&ctx.headers).is_some_and(|secret| Digest::of(secret.as_bytes()) == token.new.secret) {
-        options.author = Ok(author(ctx, known, &account, token.new.proof()));
-    }
-    apply(ctx, AccessChange::DeleteToken { id, account }, options).await
+/// Deletes a token. Like [`create_token`], it takes the `author` because a logout request has no authenticated caller.
+async fn revoke(ctx: &RequestContext, id: String, author: Author) -> Result<Response> {
+    let options = WriteOptions { author: Ok(author), ..options(ctx, &["delete token", &id])? };
+    apply(ctx, AccessChange::DeleteToken { id }, options).await
 }
 
 /// Builds the author for a login or logout, where the handler itself has verified the credentials.
@@ -280,7 +278,7 @@ async fn log_out(ctx: &mut RequestContext) -> Result<Response> {
     if let Some(secret) = session_secret(&ctx.headers) {
         let known = ctx.shared.authenticator.latest_accounts().await?;
         if let Some(token) = known.tokens.get(&Digest::of(secret.as_bytes())) {
-            remove(ctx, &known, token).await?;
+            revoke(ctx, token.new.id.clone(), author(ctx, &known, &token.new.account, token.new.proof())).await?;
         }
     }
     let mut response = StatusCode::NO_CONTENT.into_response();

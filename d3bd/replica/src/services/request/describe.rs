@@ -353,7 +353,7 @@ fn describe_access_change(change: &AccessChange) -> String {
             format!("log {account} in, session {id}")
         }
         AccessChange::CreateToken(NewToken { id, account, .. }) => format!("create token {id} of {account}"),
-        AccessChange::DeleteToken { id, account } => format!("delete token {id} of {account}"),
+        AccessChange::DeleteToken { id } => format!("delete token {id}"),
     }
 }
 
