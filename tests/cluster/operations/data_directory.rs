@@ -13,10 +13,10 @@ use rusqlite::Connection;
 use serde_json::{Value, json};
 use ureq::SendBody;
 
-/// `root:correct horse battery`, the only account.
+/// `root:correct horse battery`, the first account.
 const ROOT: (&str, &str) = ("authorization", "Basic cm9vdDpjb3JyZWN0IGhvcnNlIGJhdHRlcnk=");
 
-/// Writes one of every kind of entry. The account is created last because it enables authentication.
+/// Writes one of every kind of entry. Accounts are created last because they enable authentication.
 fn fill(cluster: &Cluster) {
     let replica = cluster.replica(1);
     cluster.create_with("gone", "t(x)");
@@ -35,6 +35,19 @@ fn fill(cluster: &Cluster) {
     replica.put("/v1/db/shop/media/cat.txt", b"purr").expect(201);
     let account = json!({"account": "root", "password": "correct horse battery", "role": "admin"});
     replica.post("/v1/accounts", &account).expect(201);
+    let send = |method, path: &str, body: Value| {
+        cluster.http.send(method, &replica.url(path), &[ROOT], body.to_string().as_bytes())
+    };
+    let delete = |path: &str| cluster.http.send("DELETE", &replica.url(path), &[ROOT], SendBody::none()).expect(200);
+    for name in ["ann", "bob"] {
+        let account = json!({"account": name, "password": "first password", "role": "writer", "databases": ["shop"]});
+        send("POST", "/v1/accounts", account).expect(201);
+    }
+    send("PATCH", "/v1/accounts/ann", json!({"role": "reader", "password": "second password"})).expect(200);
+    delete("/v1/accounts/bob");
+    send("POST", "/v1/tokens", json!({"account": "ann", "note": "kept"})).expect(201);
+    let token: Value = send("POST", "/v1/tokens", json!({})).expect(201).json();
+    delete(&format!("/v1/tokens/{}", token["id"].as_str().expect("missing ID")));
 }
 
 /// The client-visible data, which must be identical in every version.
@@ -61,6 +74,7 @@ fn visible_data(cluster: &Cluster) -> Value {
         "changes": changes.lines().filter(|line| line.contains("\"table\"")).collect::<Vec<_>>(),
         "outcome": get("/v1/db/shop/requests/once").json::<Value>(),
         "accounts": get("/v1/accounts").json::<Value>(),
+        "tokens": get("/v1/tokens").json::<Value>(),
         "log": log,
     })
 }
