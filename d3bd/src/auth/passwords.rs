@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use argon2::password_hash::{self, PasswordHasher as _, PasswordVerifier as _, SaltString};
@@ -21,8 +21,8 @@ const LENGTH_MIN: usize = 8;
 const LENGTH_MAX: usize = 1_024;
 /// Maximum number of concurrent hash computations. Each takes about 20 ms of CPU time and 19 MiB of memory.
 const CHECKS_MAX: u64 = 2;
-/// How long a request may wait for a hashing permit.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request may wait for earlier attempts from its address, and for a hashing permit.
+const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Capacity of a cache of attempts. It is cleared when it is full.
 const CACHE_MAX: usize = 4_096;
 /// Burst limit for failed attempts from one address.
@@ -31,6 +31,7 @@ const ATTEMPTS_MAX: u32 = 10;
 const REFILL_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of addresses tracked by the rate limiter.
 const ADDRESSES_MAX: usize = 10_000;
+const LIMIT_HINT: &str = "retry later, or use a token";
 
 pub(crate) struct Passwords {
     /// Successful attempts. Cached because clients send their password with every request.
@@ -39,12 +40,11 @@ pub(crate) struct Passwords {
     /// has not learned of yet.
     refused: AttemptCache,
     permits: PermitPool,
-    /// For each address, the time at which its failed attempts will have expired.
-    attempts: Mutex<HashMap<IpAddr, Instant>>,
+    /// An attempt holds its address's lock throughout, so that concurrent guesses cannot bypass the limit.
+    limits: Mutex<HashMap<IpAddr, Arc<tokio::sync::Mutex<RateLimit>>>>,
 }
 
-/// Digests of an address, an account, its stored hash and a password. A hit is not counted as an attempt, so addresses
-/// share none.
+/// Digests of an account name, its stored hash and a password.
 #[derive(Default)]
 struct AttemptCache(Mutex<HashSet<Digest>>);
 
@@ -68,7 +68,7 @@ impl Default for Passwords {
             verified: AttemptCache::default(),
             refused: AttemptCache::default(),
             permits: PermitPool::new("password check permits", CHECKS_MAX),
-            attempts: Mutex::default(),
+            limits: Mutex::default(),
         }
     }
 }
@@ -88,34 +88,51 @@ impl Passwords {
     ) -> Result<Proof> {
         let hash = accounts.by_name.get(name).map(|account| account.password.clone());
         let proven = Proof::Password(hash.as_ref().map_or(0, PasswordHash::id));
-        let network = address.map_or(Ipv4Addr::UNSPECIFIED.into(), network);
         let stored = hash.as_ref().map_or("", |hash| &hash.0);
-        let attempt = Digest::of(format!("{network}\0{name}\0{stored}\0{password}").as_bytes());
+        let attempt = Digest::of(format!("{name}\0{stored}\0{password}").as_bytes());
+        let refusal =
+            || ApiError::new(Code::Unauthorized, "wrong account name or password").with_reason(Reason::WrongPassword);
+
+        let now = Instant::now();
+        let deadline = now + WAIT_MAX;
+        let limit = self.limit_of(address, now);
+        let mut limit = tokio::time::timeout_at(deadline.into(), limit.lock()).await.map_err(|_| {
+            ApiError::new(Code::Overloaded, "too many concurrent login attempts from this address")
+                .with_hint(LIMIT_HINT)
+        })?;
         // Before the caches, which would otherwise confirm any number of guesses.
-        check_limit(&lock(&self.attempts), network, Instant::now())?;
+        limit.check(Instant::now())?;
         if self.verified.contains(&attempt) {
             return Ok(proven);
         }
-        let client = Client::of(&Identity::Anyone, address);
-        let _permit = self.permits.wait(&client, 1, Instant::now() + PERMIT_TIMEOUT).await?;
-        let refusal =
-            || ApiError::new(Code::Unauthorized, "wrong account name or password").with_reason(Reason::WrongPassword);
         if self.refused.contains(&attempt) {
             return Err(refusal());
         }
-        // Count the attempt as failed up front, so that concurrent requests cannot bypass the limit.
-        record_failure(&mut lock(&self.attempts), network, Instant::now())?;
+        // Up front, because a client can tell a cache miss from the delay, and disconnect.
+        limit.count_failure(Instant::now());
+        let _permit = self.permits.wait(&Client::of(&Identity::Anyone, address), 1, deadline).await?;
         let password = password.to_owned();
         if !blocking(move || is_correct(hash.as_ref(), &password)).await? {
             self.refused.insert(attempt);
             return Err(refusal());
         }
         // Refund only this attempt. Earlier failures may have been guesses for another account.
-        if let Some(expiry) = lock(&self.attempts).get_mut(&network) {
-            *expiry -= REFILL_INTERVAL;
-        }
+        limit.expiry -= REFILL_INTERVAL;
         self.verified.insert(attempt);
         Ok(proven)
+    }
+
+    fn limit_of(&self, address: Option<IpAddr>, now: Instant) -> Arc<tokio::sync::Mutex<RateLimit>> {
+        let network = address.map_or(Ipv4Addr::UNSPECIFIED.into(), network);
+        let mut limits = lock(&self.limits);
+        if limits.len() >= ADDRESSES_MAX && !limits.contains_key(&network) {
+            // A limit that is shared is in use.
+            limits.retain(|_, limit| Arc::get_mut(limit).is_none_or(|limit| limit.get_mut().expiry > now));
+            if limits.len() >= ADDRESSES_MAX {
+                limits.clear();
+            }
+        }
+        Arc::clone(limits.entry(network).or_insert_with(|| Arc::new(RateLimit { expiry: now }.into())))
     }
 
     /// Hashes a new password.
@@ -125,7 +142,7 @@ impl Passwords {
     /// Fails if the password is too short or too long.
     pub(crate) async fn hash(&self, client: &Client, password: String) -> Result<PasswordHash> {
         check_length(&password)?;
-        let _permit = self.permits.wait(client, 1, Instant::now() + PERMIT_TIMEOUT).await?;
+        let _permit = self.permits.wait(client, 1, Instant::now() + WAIT_MAX).await?;
         let salt: [u8; 16] = d3b::random_bytes();
         blocking(move || hash(&password, &salt))
             .await?
@@ -157,29 +174,27 @@ fn is_correct(hash: Option<&PasswordHash>, password: &str) -> bool {
     hash.is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
 }
 
-/// Records a failed attempt, or returns `overloaded` if the address has exceeded its limit.
-fn record_failure(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now: Instant) -> Result<()> {
-    if attempts.len() >= ADDRESSES_MAX && !attempts.contains_key(&network) {
-        attempts.retain(|_, expiry| *expiry > now);
-        if attempts.len() >= ADDRESSES_MAX {
-            attempts.clear();
-        }
-    }
-    let expiry = check_limit(attempts, network, now)?;
-    attempts.insert(network, expiry);
-    Ok(())
+/// The failed attempts of one address.
+struct RateLimit {
+    /// The time at which all of them will have expired.
+    expiry: Instant,
 }
 
-/// Returns the expiry after one more failed attempt, or `overloaded` if the address has no attempt left.
-fn check_limit(attempts: &HashMap<IpAddr, Instant>, network: IpAddr, now: Instant) -> Result<Instant> {
-    let next = attempts.get(&network).map_or(now, |expiry| now.max(*expiry)) + REFILL_INTERVAL;
-    let early = next.duration_since(now).saturating_sub(REFILL_INTERVAL * ATTEMPTS_MAX);
-    if !early.is_zero() {
+impl RateLimit {
+    /// Returns `overloaded` if no attempt is left.
+    fn check(&self, now: Instant) -> Result<()> {
+        let early = self.expiry.saturating_duration_since(now).saturating_sub(REFILL_INTERVAL * (ATTEMPTS_MAX - 1));
+        if early.is_zero() {
+            return Ok(());
+        }
         let mut error = ApiError::new(Code::Overloaded, "too many failed login attempts from this address");
         error.retry_after = Some(u32::try_from(early.as_secs()).unwrap_or(u32::MAX).saturating_add(1));
-        return Err(error.with_hint("retry later, or use a token"));
+        Err(error.with_hint(LIMIT_HINT))
     }
-    Ok(next)
+
+    fn count_failure(&mut self, now: Instant) {
+        self.expiry = self.expiry.max(now) + REFILL_INTERVAL;
+    }
 }
 
 #[cfg(test)]
@@ -195,11 +210,14 @@ mod tests {
 
     #[test]
     fn rate_limits_failed_attempts() {
-        let mut attempts = HashMap::new();
+        let passwords = Passwords::default();
         let start = Instant::now();
         let address: IpAddr = [10, 0, 0, 1].into();
-        let mut guess = |address: IpAddr, seconds: u64| {
-            let counted = record_failure(&mut attempts, address, start + Duration::from_secs(seconds));
+        let guess = |address: IpAddr, seconds: u64| {
+            let now = start + Duration::from_secs(seconds);
+            let limit = passwords.limit_of(Some(address), now);
+            let mut limit = limit.blocking_lock();
+            let counted = limit.check(now).map(|()| limit.count_failure(now));
             counted.map_err(|error| error.retry_after)
         };
         for _ in 0..ATTEMPTS_MAX {
@@ -245,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn limit_covers_cached_attempts() {
+    async fn limit_covers_cached_and_concurrent_attempts() {
         let passwords = Passwords::default();
         let accounts = accounts_with("correct horse");
         let ann = name("ann");
@@ -254,12 +272,12 @@ mod tests {
             result.err().map(|error| error.code)
         };
         assert_eq!(check("correct horse", 1).await, None);
-        for guess in 0..ATTEMPTS_MAX {
-            assert_eq!(check(&format!("guess {guess}"), 1).await, Some(Code::Unauthorized));
-        }
-        for password in ["correct horse", "guess 0", "another guess"] {
-            assert_eq!(check(password, 1).await, Some(Code::Overloaded));
-        }
+        let guesses = (0..ATTEMPTS_MAX).map(|guess| format!("guess {guess}"));
+        let guesses = Vec::from_iter(guesses.chain(["correct horse", "guess 0", "another guess"].map(str::to_owned)));
+        let results = futures_util::future::join_all(guesses.iter().map(|guess| check(guess, 1))).await;
+        let (counted, limited) = results.split_at(ATTEMPTS_MAX as usize);
+        assert_eq!(counted, [Some(Code::Unauthorized); ATTEMPTS_MAX as usize]);
+        assert_eq!(limited, [Some(Code::Overloaded); 3]);
         assert_eq!(check("correct horse", 2).await, None);
     }
 
