@@ -23,6 +23,8 @@ use crate::{Result, shapes};
 
 /// Lifetime of a browser session.
 const SESSION_SECONDS: u64 = 12 * 3_600;
+/// Number of random bytes in a token ID.
+const ID_BYTES: usize = 6;
 /// Maximum length of a token's note, in characters.
 const NOTE_MAX: usize = 200;
 /// Maximum lifetime of an expiring token, in days.
@@ -207,8 +209,8 @@ async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
 
 /// Generates a token. Returns the record to store and the secret.
 fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> (NewToken, String) {
-    let bytes: [u8; 38] = d3b::random_bytes();
-    let (id, secret) = bytes.split_at(6);
+    let bytes: [u8; ID_BYTES + 32] = d3b::random_bytes();
+    let (id, secret) = bytes.split_at(ID_BYTES);
     let id = data_encoding::HEXLOWER.encode(id);
     let token = format!("d3b_{}", URL_SAFE_NO_PAD.encode(secret));
     let secret = Digest::of(token.as_bytes());
@@ -226,7 +228,17 @@ async fn create_token(ctx: &RequestContext, new: NewToken, author: Author) -> Re
 }
 
 async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response> {
+    // A secret that was passed by mistake must not reach the log.
+    if !is_token_id(&id) {
+        return Err(ApiError::new(Code::NotFound, "token does not exist: the value is not a token ID")
+            .with_hint("pass the token's ID, not its secret; d3bctl token list shows it"));
+    }
     revoke(ctx, id, ctx.caller.author()).await
+}
+
+fn is_token_id(id: &str) -> bool {
+    let digits = id.strip_prefix(SIGNING_KEY_PREFIX).or_else(|| id.strip_prefix(SINGLE_JWT_PREFIX)).unwrap_or(id);
+    data_encoding::HEXLOWER.decode(digits.as_bytes()).is_ok_and(|bytes| bytes.len() == ID_BYTES)
 }
 
 /// Deletes a token. Like [`create_token`], it takes the `author` because a logout request has no authenticated caller.
