@@ -108,7 +108,7 @@ impl Passwords {
         if self.refused.contains(&attempt) {
             return Err(refusal());
         }
-        // Up front, because a client can tell a cache miss from the delay, and disconnect.
+        // Up front, because failing to get a permit also reveals a cache miss.
         limit.count_failure(Instant::now());
         let _permit = self.permits.wait(&Client::of(&Identity::Anyone, address), 1, deadline).await?;
         let password = password.to_owned();

@@ -127,7 +127,7 @@ fn change_of_an_account_is_bounded_before_it_is_logged() {
         .post("/v1/accounts", &json!({ "account": "root", "password": "a long password", "role": "admin" }))
         .expect(201);
     let login = [("Authorization", "Basic cm9vdDphIGxvbmcgcGFzc3dvcmQ=")];
-    let change = json!({ "password": "another password", "keep_tokens": vec![""; 300_000] }).to_string();
+    let change = json!({ "password": "another password", "keep_tokens": vec!["0123456789ab"; 25_000] }).to_string();
     cluster
         .http
         .send("PATCH", &replica.url("/v1/accounts/root"), &login, change.as_bytes())

@@ -408,14 +408,21 @@ fn lagging_replica_manages_the_latest_accounts_and_tokens() {
 }
 
 #[test]
-fn deleting_a_token_needs_its_id_and_reveals_nothing() {
+fn token_requests_reveal_no_secret_and_no_token_of_others() {
     let auth = AuthCluster::new(1);
     let ann = auth.account("ann", "admin", &["shop"]);
     let token: CreatedToken = auth.send(1, &auth.root, "POST", "/v1/tokens", &json!({})).expect(201).json();
     let delete = |caller: &str, id: &str| auth.send(1, caller, "DELETE", &format!("/v1/tokens/{id}"), &Value::Null);
     delete(&ann, &token.id).expect(404);
     delete(&auth.root, "0123456789ab").expect(404);
-    delete(&auth.root, &token.token).expect(404);
+    let keep = json!({"password": "another password", "keep_tokens": [token.token]});
+    for response in [
+        delete(&auth.root, &token.token),
+        auth.send(1, &auth.root, "POST", &format!("/v1/tokens/{}/rotate", token.token), &json!({})),
+        auth.send(1, &auth.root, "PATCH", "/v1/accounts/ann", &keep),
+    ] {
+        assert!(!response.expect(400).text().contains(&token.token));
+    }
     let log = auth.get(&token.token, "/v1/log?from=1&limit=100").expect(200).text();
     assert!(log.contains(&format!("delete token {}", token.id)) && !log.contains(&token.token), "{log}");
     delete(&auth.root, &token.id).expect(200);

@@ -81,6 +81,7 @@ async fn create_account(ctx: &mut RequestContext) -> Result<Response> {
 
 async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response> {
     let AccountChanges { password, role, databases, keep_tokens } = ctx.read_json().await?;
+    keep_tokens.iter().try_for_each(|id| check_token_id(id))?;
     let rights = RightsChange { role, databases };
     if password.is_none() && rights.is_empty() {
         return Err(bad_request("nothing to update: specify password, role or databases"));
@@ -185,6 +186,7 @@ async fn issue(ctx: &RequestContext, new: NewToken, token: String) -> Result<Res
 /// Creates a signing key with the same account, note and lifetime as `id`, and then deletes `id`.
 async fn rotate_key(id: String, ctx: &mut RequestContext) -> Result<Response> {
     let KeyRotation { public_key } = ctx.read_json().await?;
+    check_token_id(&id)?;
     let known = ctx.services().reads.accounts(ctx.deadline()).await?;
     let may_manage = may_manage(ctx, &known);
     let old = known.tokens.by_id(&id).filter(|key| key.new.algorithm().is_some() && may_manage(&key.new.account));
@@ -228,17 +230,17 @@ async fn create_token(ctx: &RequestContext, new: NewToken, author: Author) -> Re
 }
 
 async fn delete_token(id: String, ctx: &mut RequestContext) -> Result<Response> {
-    // A secret that was passed by mistake must not reach the log.
-    if !is_token_id(&id) {
-        return Err(ApiError::new(Code::NotFound, "token does not exist: the value is not a token ID")
-            .with_hint("pass the token's ID, not its secret; d3bctl token list shows it"));
-    }
+    check_token_id(&id)?;
     revoke(ctx, id, ctx.caller.author()).await
 }
 
-fn is_token_id(id: &str) -> bool {
+/// Keeps a secret that was passed by mistake out of the log and of error messages.
+fn check_token_id(id: &str) -> Result<()> {
     let digits = id.strip_prefix(SIGNING_KEY_PREFIX).or_else(|| id.strip_prefix(SINGLE_JWT_PREFIX)).unwrap_or(id);
-    data_encoding::HEXLOWER.decode(digits.as_bytes()).is_ok_and(|bytes| bytes.len() == ID_BYTES)
+    if data_encoding::HEXLOWER.decode(digits.as_bytes()).is_ok_and(|bytes| bytes.len() == ID_BYTES) {
+        return Ok(());
+    }
+    Err(bad_request("malformed token ID").with_hint("pass the token's ID, not its secret; d3bctl token list shows it"))
 }
 
 /// Deletes a token. Like [`create_token`], it takes the `author` because a logout request has no authenticated caller.
