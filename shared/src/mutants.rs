@@ -114,6 +114,10 @@ define_mutants! {
         ExecutionUpgradeByMajority,
         /// The execution version is not raised while a read replica is unreachable.
         ExecutionWaitsForReaders,
+        /// A process adds its start before any member has checked its disk.
+        StartAddedUnchecked,
+        /// A process that no member has reached sends every kind of message.
+        CopySpeaksForOriginal,
         /// A quarantined replica serves reads.
         QuarantinedServesReads,
         /// A quarantined replica serves snapshots.
@@ -218,8 +222,6 @@ define_mutants! {
         DroppedFilesRemovedUnderSnapshot,
         /// The catalogue in a snapshot keeps its own durable watermark instead of the snapshot's slot.
         StaleWatermarkInSnapshot,
-        /// A database copy has a different schema version than the original.
-        CopyChangesSchemaVersion,
         /// The outcome of a rejected request is not stored under its idempotency key.
         RejectionsNotStored,
         /// A transaction commits even though its statements return different results than the client saw.

@@ -29,7 +29,7 @@ pub enum Event<D> {
         peer: ReplicaId,
         address: String,
         /// The error, or `None` on success.
-        failure: Option<String>,
+        failure: Option<DialFailure>,
     },
     /// A log batch is durable.
     Durable(D),
@@ -126,6 +126,14 @@ pub enum Event<D> {
     CompactionDue(Slot),
     /// Every entry up to this slot is durable in every local database.
     Checkpointed(Slot),
+}
+
+/// Why a connection to a peer could not be opened.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DialFailure {
+    pub reason: String,
+    /// Whether the peer has refused it, because it is connected to another process at this replica's address.
+    pub is_duplicate: bool,
 }
 
 #[derive(Debug)]

@@ -38,8 +38,8 @@ use d3b_paxos::{CoreSettings, Input, Ready, Replica, Reply, Restored, Storage, S
 
 pub use apply::batching::CLIENT_ACTIVITY_WINDOW;
 pub use event::{
-    ApplyRange, ApplyReport, Effect, Event, LockFailure, LockRequest, OwnOutcome, Process, ReadRequest, RepairFailure,
-    Unavailable, UpgradeMarker, WriteFailure, WriteRequest,
+    ApplyRange, ApplyReport, DialFailure, Effect, Event, LockFailure, LockRequest, OwnOutcome, Process, ReadRequest,
+    RepairFailure, Unavailable, UpgradeMarker, WriteFailure, WriteRequest,
 };
 pub use health::crash_loop::{CrashEvidence, CrashHistory, Stall};
 pub use health::disk_space::{Blocked, DiskReport, Need, need};
@@ -198,6 +198,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 applied: start.applied,
                 failed: Vec::new(),
                 unserved: 0,
+                has_heard: false,
                 start,
             },
         };
@@ -290,7 +291,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.local.with_active(|active, _| active.note_transfer(peer, now.ticks));
                 self.local.step(Input::Receiving(peer))?;
             }
-            Event::Dialed { peer, address, failure } => self.local.links.record_dial(peer, address, failure, now.ticks),
+            Event::Dialed { peer, address, failure } => {
+                self.local.links.record_dial(peer, address, failure, now.ticks);
+                self.start_exchange().review_start()?;
+            }
             Event::Durable(proof) => {
                 // A new configuration may add members that also need to record the start ID.
                 if self.local.try_with_active(|active, ctx| active.handle_durable(ctx, proof))? {
@@ -401,7 +405,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             // The engine stops before a poison entry, and can resume if the cluster has since voided it.
             active.apply_next(ctx);
         });
-        Ok(std::mem::take(&mut self.local.effects))
+        Ok(self.local.take_effects())
     }
 
     /// Returns when [`Driver::decide`] is next due, assuming no further events.
@@ -460,7 +464,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         if now.ticks >= self.timers.gossip_at {
             self.timers.gossip_at = Ticks(now.ticks.0 + GOSSIP_INTERVAL.0);
             self.local.upgrade.expire_peers(now.ticks);
-            self.health().gossip();
+            // Peers remember how far a replica has come, and would hold that against the disk that is put back.
+            let applied_max = if self.starts.is_unchecked() { self.local.start.last } else { Slot(u64::MAX) };
+            self.health().gossip(applied_max);
             self.health().repair_next();
             self.local.update_limiting_disk();
             self.local.broadcast_about();
@@ -489,6 +495,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 
     /// Records that data has arrived from a peer.
     fn hear_from(&mut self, from: ReplicaId) {
+        self.local.has_heard = true;
         self.local.links.record_message(from, self.local.now.ticks);
         if self.local.peers.observe(from, self.local.now.ticks) {
             self.local.send_about(from);

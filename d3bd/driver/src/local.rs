@@ -29,6 +29,8 @@ pub(crate) struct Local<S, D> {
     pub(crate) failed: Vec<FailedEntry>,
     /// See [`About::unserved`].
     pub(crate) unserved: u64,
+    /// Whether any peer has sent something to this process.
+    pub(crate) has_heard: bool,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
@@ -73,6 +75,28 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
                 }
             }
         });
+    }
+
+    /// Returns whether this process may run on a copy of a member's disk, at another address. Peers send to the member's
+    /// address, so any message proves otherwise.
+    pub(crate) fn may_be_copy(&self) -> bool {
+        !self.has_heard && self.start.configuration.is_some()
+    }
+
+    /// Takes the pending effects. While it [may be a copy](Local::may_be_copy), a process only introduces itself: peers would take
+    /// anything else for the original's word.
+    pub(crate) fn take_effects(&mut self) -> Vec<Effect<D>> {
+        let mut effects = std::mem::take(&mut self.effects);
+        if self.may_be_copy() && !mutant!(CopySpeaksForOriginal) {
+            effects.retain(|effect| match effect {
+                Effect::Send { message, .. } => {
+                    matches!(message, PeerMessage::Start { .. } | PeerMessage::Formation(_))
+                }
+                Effect::SendDependent { .. } => false,
+                _ => true,
+            });
+        }
+        effects
     }
 
     /// Returns whether `id` is a read replica. For the local replica, the disk ID decides even before it joins.

@@ -72,7 +72,14 @@ pub enum DatabaseError {
     Failed(rusqlite::Error),
     /// A copy could not be written, or its [`Pace`](crate::Pace) callback abandoned it.
     #[error(transparent)]
-    Io(#[from] io::Error),
+    Io(io::Error),
+}
+
+impl From<io::Error> for DatabaseError {
+    /// Unwraps the error of a read from [`Contents`](crate::Contents).
+    fn from(error: io::Error) -> DatabaseError {
+        error.downcast().unwrap_or_else(DatabaseError::Io)
+    }
 }
 
 impl DatabaseError {

@@ -5,6 +5,10 @@
 //! persists it, and announces it to the other members, which persist it too. A member rejects the announcement if it
 //! does not include the last start ID that the member recorded for that replica, because the disk must then be stale. A
 //! replica votes only once its start ID is durable on a quorum, including itself.
+//!
+//! A recorded start makes every other copy of the disk stale. So a process first announces the history that it found on its
+//! disk, and only adds a start once a quorum has responded without objection. Members respond to the replica's address, which a
+//! copy that runs elsewhere does not have.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,6 +51,12 @@ impl OwnStarts {
         self.ids.last().copied()
     }
 
+    /// Returns the ID that stands for this history in messages: its last start, or one derived from its disk's ID.
+    #[must_use]
+    pub fn id(&self, disk: DiskId) -> StartId {
+        self.last().unwrap_or(StartId(u128::from_le_bytes(disk.0) as u64))
+    }
+
     /// Returns whether the history contains `start`, or no longer reaches back that far.
     fn contains(&self, start: &RecordedStart) -> bool {
         let Some(index) = start.number.checked_sub(self.dropped + 1) else { return true };
@@ -55,7 +65,9 @@ impl OwnStarts {
 
     /// Returns whether the history is within the limits that a correct replica observes.
     fn is_valid(&self) -> bool {
-        self.ids.len() <= OwnStarts::RETAINED_MAX && self.dropped <= OwnStarts::NUMBER_MAX
+        self.ids.len() <= OwnStarts::RETAINED_MAX
+            && self.dropped <= OwnStarts::NUMBER_MAX
+            && (self.dropped == 0 || !self.ids.is_empty())
     }
 }
 
@@ -66,7 +78,7 @@ pub enum StartMessage {
     Started {
         /// The sender's disk ID.
         disk: DiskId,
-        /// The sender's start history, ending with the current start.
+        /// The sender's start history. It ends with the current start, unless that has not been added yet.
         starts: OwnStarts,
         /// The epoch of the sender's configuration. A newer configuration may have different members.
         epoch: Epoch,
@@ -121,8 +133,10 @@ pub struct Starts {
 impl Starts {
     /// Checks another replica's start history, and records its latest start if the history is valid.
     pub fn hear(&mut self, from: ReplicaId, disk: DiskId, history: &OwnStarts) -> StartCheck {
-        let Some(id) = history.last().filter(|_| history.is_valid()) else { return StartCheck::Invalid };
-        let start = RecordedStart { disk, number: history.dropped + history.ids.len() as u64, id };
+        if !history.is_valid() {
+            return StartCheck::Invalid;
+        }
+        let start = RecordedStart { disk, number: history.dropped + history.ids.len() as u64, id: history.id(disk) };
         match self.noted.get(&from) {
             Some(known) if *known == start => StartCheck::Known,
             Some(known) if known.disk == disk && !history.contains(known) => StartCheck::RolledBack,

@@ -1,5 +1,5 @@
-//! Serves the streams that peers open: membership requests, relayed requests, and HTTP for blobs, locally hosted
-//! transactions, database copies, the backup status and log, and metrics history.
+//! Serves the streams that peers open: membership requests, relayed requests, databases, and HTTP for blobs, locally
+//! hosted transactions, the backup status and log, and metrics history.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
-use crate::apply::repair::{self, Copier};
 use crate::membership::enroll::Enroller;
 use crate::net::peer::{ConnectionPurpose, PeerStream};
 use crate::services::cluster::backup_status::{BackupState, LOG_PATH, STATUS_PATH};
@@ -22,6 +21,7 @@ use crate::services::cluster::metrics::Monitor;
 use crate::services::transactions::executor::Executor;
 use crate::services::transactions::remote;
 use crate::storage::blobs::{self, BlobStore, OnServed};
+use crate::storage::snapshot::transfer::DatabaseSender;
 use crate::tasks::blocking::blocking;
 
 /// Timeout for receiving a request's headers.
@@ -31,7 +31,7 @@ pub(crate) struct PeerService {
     pub blobs: BlobStore,
     pub on_served: OnServed,
     pub transactions: Arc<Executor>,
-    pub copier: Copier,
+    pub databases: DatabaseSender,
     pub backup: Arc<BackupState>,
     pub monitor: Arc<Monitor>,
     pub enroller: Arc<Enroller>,
@@ -41,8 +41,9 @@ pub(crate) struct PeerService {
 
 impl PeerService {
     /// Serves a stream until the peer closes it.
-    pub async fn serve(self: Arc<Self>, purpose: ConnectionPurpose, stream: PeerStream) {
+    pub async fn serve(self: Arc<Self>, purpose: ConnectionPurpose, peer: d3b::ReplicaId, stream: PeerStream) {
         match purpose {
+            ConnectionPurpose::Database => self.databases.serve(peer, stream).await,
             ConnectionPurpose::Http => serve_http(stream, |request| Arc::clone(&self).handle_request(request)).await,
             ConnectionPurpose::Membership => crate::membership::server::serve(&self.enroller, stream).await,
             // If the queue is full, the stream is closed and the peer tries another replica.
@@ -55,9 +56,6 @@ impl PeerService {
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> Result<Response<blobs::BlobBody>, StatusCode> {
-        if let Some(copy) = request.uri().path().strip_prefix(repair::PATH) {
-            return Ok(self.copier.clone().respond(copy));
-        }
         let body = match request.uri().path() {
             remote::PATH => remote::handle_request(request, &self.transactions).await,
             STATUS_PATH => Ok(serde_json::json!(self.backup.status()).to_string().into()),

@@ -25,7 +25,7 @@ use d3b_paxos::types::Ticks;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::apply::crash_marker::{self, CrashMarker};
-use crate::apply::repair::{Copier, Repairer};
+use crate::apply::repair::Repairer;
 use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
 use crate::backup::continuous;
@@ -54,6 +54,7 @@ use crate::storage::log::{self, LogError};
 use crate::storage::markers;
 use crate::storage::removal::Removal;
 use crate::storage::snapshot::exchange::{LocalDatabases, SnapshotFetcher, Snapshotter};
+use crate::storage::snapshot::transfer::{DatabaseFetcher, DatabaseSender, SENDING_MAX};
 use crate::storage::snapshot::{self, PublishedSnapshot};
 use crate::tasks::fair_share::PermitPool;
 use crate::tasks::mailbox::Mailbox;
@@ -234,16 +235,7 @@ impl OpenReplica {
         if let Some(media) = settings.media.clone() {
             blobs.set_bucket(MediaBucket::new(media, settings.blob_grace, cluster_watch.clone()));
         }
-        // All snapshot work shares this rate limit.
-        let rate = Arc::new(RateLimiter::new(settings.snapshot_bytes_per_second));
         d3b_engine::overlay::set_page_memory(settings.transaction_memory);
-        let copier = Copier {
-            data_dir: settings.data_dir.clone(),
-            readers: engine.readers(),
-            blobs: blobs.clone(),
-            rate: Arc::clone(&rate),
-            busy: OneAtATime::default(),
-        };
         let backup = Arc::new(BackupState::new(settings.backup.clone(), reader.clone(), engine.readers()));
         // Retain the entire log until the leader has reported the backup's progress.
         let held = settings.backup.as_ref().map(|_| (published.clone(), published.reserve(Slot::ZERO)));
@@ -262,7 +254,7 @@ impl OpenReplica {
         let peers = peer::start(config, peer_events(&events, Arc::clone(&removal)), host.runtime);
         let members = configuration.as_ref().map(|formed| addresses(formed, &settings.given_addresses, settings.id));
         let fetcher = Fetcher::new(blobs.clone(), peers.connector(ConnectionPurpose::Http));
-        let on_served = snapshot_pacing(published.clone(), Arc::clone(&rate));
+        let databases = DatabaseFetcher { connect: peers.connector(ConnectionPurpose::Database), blobs: blobs.clone() };
         let snapshotter = Snapshotter {
             log: reader.clone(),
             blobs: blobs.clone(),
@@ -271,8 +263,6 @@ impl OpenReplica {
             stop: Arc::clone(&stop),
             configuration: configuration.clone(),
             busy: OneAtATime::default(),
-            rate,
-            refused: Arc::default(),
         };
         let joins = !matches!(settings.enrollment, Enrollment::Configured | Enrollment::Founder);
         let start = Start {
@@ -354,9 +344,8 @@ impl OpenReplica {
         let applier_requests = ApplierRequests { requests: ask_applier, waker: ApplierWaker(Arc::downgrade(&applier)) };
         let repairer = Repairer {
             readers: readers.clone(),
-            fetcher: fetcher.clone(),
-            directory: settings.data_dir.join("databases"),
-            blobs: blobs.clone(),
+            fetcher: databases.clone(),
+            data_dir: settings.data_dir.clone(),
             applier_requests: applier_requests.clone(),
             events: events.clone(),
         };
@@ -406,6 +395,7 @@ impl OpenReplica {
                 data_dir: settings.data_dir.clone(),
                 blobs: blobs.clone(),
                 fetcher: fetcher.clone(),
+                databases,
                 events: events.clone(),
                 local: Some(LocalDatabases {
                     readers: repairer.readers.clone(),
@@ -422,7 +412,7 @@ impl OpenReplica {
             runtime: host.runtime.clone(),
             stop: Arc::clone(&stop),
         };
-        let services = Arc::new(Services::new(&settings, &view, &effects, published, relayed));
+        let services = Arc::new(Services::new(&settings, &view, &effects, published.clone(), relayed));
         let enroller = Arc::new(Enroller {
             driver: Arc::clone(&services.driver),
             cluster: view,
@@ -437,9 +427,16 @@ impl OpenReplica {
         });
         let peer_service = Arc::new(PeerService {
             blobs: blobs.clone(),
-            on_served,
             transactions: Arc::clone(&services.transactions.executor),
-            copier,
+            databases: DatabaseSender {
+                readers: readers.clone(),
+                blobs: blobs.clone(),
+                published: published.clone(),
+                status: status_watch,
+                rate: RateLimiter::new(settings.snapshot_bytes_per_second),
+                permits: Arc::new(Semaphore::new(SENDING_MAX)),
+            },
+            on_served: Arc::new(move |digest| published.fetched(digest, Instant::now())),
             backup: Arc::clone(&backup),
             monitor: Arc::clone(&services.monitor),
             enroller: Arc::clone(&enroller),
@@ -448,7 +445,7 @@ impl OpenReplica {
         peers.connect_with(members.as_ref().unwrap_or(&settings.replicas));
         peers.listen(
             self.peers,
-            Arc::new(move |purpose, stream| Box::pin(Arc::clone(&peer_service).serve(purpose, stream))),
+            Arc::new(move |purpose, peer, stream| Box::pin(Arc::clone(&peer_service).serve(purpose, peer, stream))),
         );
         disk_monitor::watch(&settings.data_dir, disk_pressure, events.clone(), &stop)
             .map_err(ReplicaError::no_thread)?;
@@ -688,11 +685,6 @@ fn peer_events(events: &Events, removal: Arc<Removal>) -> peer::OnEvent {
         };
         let _ = events.try_send(event);
     })
-}
-
-/// Fetches from the published snapshot extend its lifetime and are rate-limited.
-fn snapshot_pacing(published: PublishedSnapshot, rate: Arc<RateLimiter>) -> blobs::OnServed {
-    Arc::new(move |digest| published.fetched(digest, Instant::now()).then(|| Arc::clone(&rate)))
 }
 
 /// Returns the URL to advertise to clients. For a wildcard HTTP listener, the host is taken from the peer address.

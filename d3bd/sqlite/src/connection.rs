@@ -22,6 +22,9 @@ const LOW_SPACE_WAL_SIZES: (u32, u32) = (256, 1 << 20);
 /// Disk space is considered low below this many free bytes.
 const LOW_SPACE_BYTES: u64 = 4 << 30;
 
+/// The file name of an overlay. No file is opened. A relative name would depend on the working directory.
+const OVERLAY: &str = "/d3b-overlay";
+
 /// Busy timeout.
 pub const BUSY_MAX: Duration = Duration::from_secs(5);
 
@@ -108,16 +111,23 @@ pub fn open_unfinished(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     Ok((connection, guard))
 }
 
-/// Creates the destination of a page-by-page copy. It has no journal and is never synced, and its schema version can be set.
+/// Like [`open_overlay`], for changes that are no client's. There is no authorizer, and the schema can be edited.
 ///
 /// # Errors
 ///
-/// Fails if the file cannot be created.
-pub fn open_copy(path: &Path) -> rusqlite::Result<Connection> {
-    let copy = open_untrusted(path, vfs::VFS, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE)?;
-    copy.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
-    copy.execute_batch("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA cache_size=-2048")?;
-    Ok(copy)
+/// Fails if the overlay's pages cannot be read.
+pub fn open_editable_overlay(vfs: &CStr) -> rusqlite::Result<Connection> {
+    let overlay = open_untrusted(Path::new(OVERLAY), vfs, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    overlay.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
+    overlay.execute_batch("PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF; PRAGMA cache_size=-2048")?;
+    Ok(overlay)
+}
+
+/// Drops the virtual table modules of a connection, except the one that reads pages.
+pub fn drop_modules(connection: &Connection) {
+    let mut kept = [c"sqlite_dbpage".as_ptr(), std::ptr::null()];
+    // SAFETY: the handle belongs to an open connection, and the list ends with a null pointer.
+    unsafe { rusqlite::ffi::sqlite3_drop_modules(connection.handle(), kept.as_mut_ptr()) };
 }
 
 /// Whether the connection's file has been replaced or deleted since it was opened.
@@ -172,8 +182,7 @@ fn open_for_reading(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connecti
 ///
 /// Fails if the overlay's pages cannot be read.
 pub fn open_overlay(vfs: &CStr) -> rusqlite::Result<(Connection, Guard)> {
-    // No file is opened. A relative name would depend on the working directory.
-    let (mut connection, guard) = open(Path::new("/d3b-overlay"), vfs, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    let (mut connection, guard) = open(Path::new(OVERLAY), vfs, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.execute_batch("PRAGMA secure_delete=FAST; PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF")?;
     guard.limit_steps(&mut connection)?;
     Ok((connection, guard))

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use d3b::{ReplicaId, Slot};
 use d3b_driver::Event;
 use d3b_engine::EXECUTION;
-use d3b_paxos::starts::{StartCheck, StartId};
+use d3b_paxos::starts::StartCheck;
 
 use super::disk::Disk;
 use super::identity::Hosts;
@@ -28,7 +28,8 @@ impl<M: Machine> World<M> {
         let victim = *self.random.pick(&ids);
         let register = Register::Row(self.random.below(self.scenario.registers));
         self.check_stale(victim, register)?;
-        if self.scenario.faults.is_empty() {
+        // A restarted peer could not recognize a mistaken copy.
+        if self.scenario.faults.is_empty() || self.nodes.values().any(|node| node.set_aside.is_some()) {
             return Ok(());
         }
         let faults = self.scenario.faults.clone();
@@ -57,14 +58,12 @@ impl<M: Machine> World<M> {
     /// Whether every other member would recognize the saved copy of the replica's disk as stale, so that any majority
     /// would detect it. A replica that was the only voter contacts no peers and finds out only if they reach it in
     /// time, which network faults may prevent (see d3b-recovery(7)).
-    fn would_detect_stale_disk(&self, victim: ReplicaId) -> bool {
+    pub(super) fn would_detect_stale_disk(&self, victim: ReplicaId) -> bool {
         let Some((copy, _)) = &self.nodes[&victim].copy else { return false };
         if copy.log.get().configuration().is_none_or(|configuration| configuration.voters().eq([victim])) {
             return false;
         }
-        let next = StartId(self.random.clone().word());
-        let mut own = copy.starts.own.clone();
-        own.begin(next);
+        let own = copy.starts.own.clone();
         let recognises =
             |id: &ReplicaId| self.nodes[id].disk.starts.clone().hear(victim, copy.id, &own) == StartCheck::RolledBack;
         let members = self.oracle.core.last_configuration().members.keys();
@@ -176,9 +175,7 @@ impl<M: Machine> World<M> {
                 let node = self.node(victim);
                 node.disk = Disk::blank(disk_id(victim, 1));
                 node.image = M::blank();
-                node.offered = None;
-                node.staged = None;
-                node.install = None;
+                node.forget_snapshots();
                 node.wiped = true;
                 self.oracle.core.wiped(victim);
                 self.after(duration, SimEvent::Start { at: victim });
@@ -192,13 +189,13 @@ impl<M: Machine> World<M> {
                 let Some((disk, image)) = node.copy.take() else { return Ok(false) };
                 node.disk = disk;
                 node.image = image;
-                node.offered = None;
-                node.staged = None;
-                node.install = None;
+                node.forget_snapshots();
                 node.outdated = true;
                 self.oracle.core.wiped(victim);
                 self.after(duration, SimEvent::Start { at: victim });
             }
+            Fault::Clone => return self.run_clone(victim, duration),
+            Fault::MistakenCopy => return self.start_mistaken_copy(victim, duration),
             Fault::FlippedRecord => {
                 if !self.may_lose(victim) {
                     return Ok(false);

@@ -73,6 +73,7 @@ impl<M: Machine> World<M> {
         self.ambush = false;
         self.network.become_reliable();
         self.oracle.core.check_log_time()?;
+        self.ids().into_iter().try_for_each(|id| self.put_back(id))?;
         for node in self.nodes.values_mut() {
             // Discard partially fetched corrupt snapshots. From here on, corruption must not spread.
             node.staged.take_if(|staged| staged.snapshot.diverged);

@@ -7,7 +7,7 @@
 //! [`healing`](super::healing) checks the resulting membership changes.
 
 use d3b::{DiskId, ReplicaId, Ticket};
-use d3b_driver::{DiskState, Event, JoinRequest, MemberRequest, MemberStatus, Phase, bootstrap_target};
+use d3b_driver::{DialFailure, DiskState, Event, JoinRequest, MemberRequest, MemberStatus, Phase, bootstrap_target};
 use d3b_paxos::types::Ticks;
 
 use super::machine::Machine;
@@ -97,7 +97,8 @@ impl<'a, M: Machine> Hosts<'a, M> {
         if !node.process.as_mut().is_some_and(|process| process.contacts.dials(peer, connects, time)) {
             return;
         }
-        let failure = (!connects).then(|| "the connection failed".to_owned());
+        let failure =
+            (!connects).then(|| DialFailure { reason: "the connection failed".to_owned(), is_duplicate: false });
         let event = Event::Dialed { peer, address: String::new(), failure };
         self.world.after(0, SimEvent::Late { at: from, start, event });
         if !self.world.network.is_addressable(peer) {

@@ -27,6 +27,7 @@
 pub mod backups;
 mod blobs;
 mod clients;
+mod copies;
 pub mod disk;
 mod engine;
 mod faults;

@@ -74,6 +74,8 @@ pub struct Node<M: Machine> {
     pub wiped: bool,
     /// Whether the disk was replaced with a stale copy. The replica must never vote again.
     pub outdated: bool,
+    /// The current disk, while the replica runs on an old copy by mistake.
+    pub set_aside: Option<(Disk, M::Image)>,
     /// Whether a log record is corrupt. The replica must stop when it reads that record.
     pub corrupt: bool,
     /// Whether the databases contain data that no entry wrote.
@@ -174,6 +176,7 @@ impl<M: Machine> Node<M> {
             free_space: UNLIMITED_SPACE,
             wiped: false,
             outdated: false,
+            set_aside: None,
             corrupt: false,
             diverged: false,
             quarantined: None,
@@ -189,6 +192,13 @@ impl<M: Machine> Node<M> {
         let writes = if self.full { 0 } else { self.free_space };
         let waits = if self.full { Blocked::Everything } else { Blocked::Nothing };
         DiskReport { writes, deletions: writes, database: 0, waits }
+    }
+
+    /// Discards the snapshots that were on a disk that has been swapped.
+    pub fn forget_snapshots(&mut self) {
+        self.offered = None;
+        self.staged = None;
+        self.install = None;
     }
 
     /// Whether the replica is permanently lost.

@@ -7,10 +7,11 @@ use d3b_driver::{Driver, Event, Phase, Process, Repair, SerialCounter, Start};
 use d3b_paxos::CoreSettings;
 use d3b_paxos::types::Ticks;
 
+use super::disk::Disk;
 use super::healing::Contacts;
 use super::host::SimHost;
 use super::machine::Machine;
-use super::node::{SimDriver, SimProcess};
+use super::node::{Node, SimDriver, SimProcess};
 use super::oracle::{Violation, ensure};
 use super::poison::OPERATOR_DELAY_US;
 use super::world::{SimEvent, World};
@@ -28,11 +29,8 @@ impl<M: Machine> World<M> {
     pub(super) fn start(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let seed = self.random.word();
         let incarnation = self.random.word();
-        let message_bytes_max = self.scenario.message_bytes_max;
-        let inflight_bytes_max = self.scenario.inflight_bytes_max;
         let time = self.time;
         let mutant = self.mutant;
-        let auto = self.scenario.auto_rebuild;
         let node = self.node(id);
         if node.process.is_some() || node.stopped {
             return Ok(());
@@ -54,37 +52,10 @@ impl<M: Machine> World<M> {
         let lane_order = u64::from(id.0) << 32 | start;
         let mut machine = M::open(&mut node.image, id, node.execution, lane_order, mutant).map_err(Violation)?;
         let stall = node.find_stall(&mut machine);
-        let settings = CoreSettings {
-            id,
-            disk: node.disk.id,
-            heartbeat: Ticks(50),
-            election_timeout_min: Ticks(300),
-            election_timeout_max: Ticks(600),
-            seed,
-            inflight_bytes_max,
-            message_bytes_max,
-            clock_ahead_ms_max: 10_000,
-        };
         let last = node.disk.log.get().last();
-        let startup = Start {
-            settings,
-            execution: node.execution,
-            sqlite: node.release,
-            upgrade_marker: node.upgrade_marker,
-            joins: node.joins,
-            repair: Repair { quarantined: node.quarantined.clone(), auto },
-            replicas: node.seed_peers.clone(),
-            configuration: node.disk.log.get().configuration(),
-            commit_durable: node.disk.log.get().held(),
-            promised: node.disk.log.get().promised(),
-            base: node.disk.log.get().base(),
-            last,
-            applied: machine.resume_after(),
-            durable: machine.resume_after(),
-            starts: node.disk.starts.clone(),
-            start_lifetime: Ticks(2_000),
-            stall,
-        };
+        let applied = machine.resume_after();
+        let startup = Start { stall, ..self.startup(&self.nodes[&id], &self.nodes[&id].disk, applied, seed) };
+        let node = self.node(id);
         // As in `d3bd`, a reply to an earlier process must not match a new ticket. Only a request that waits for a write
         // lock gets such a late reply.
         let next_ticket = if has_locks { start << 32 } else { 0 };
@@ -144,6 +115,40 @@ impl<M: Machine> World<M> {
             self.complete(id, Event::Corrupt(corrupt))?;
         }
         self.settle(id)
+    }
+
+    /// Returns what a driver finds at startup on `disk`, whose state machine has applied this much.
+    pub(super) fn startup(&self, node: &Node<M>, disk: &Disk, applied: Slot, seed: u64) -> Start {
+        let settings = CoreSettings {
+            id: node.id,
+            disk: disk.id,
+            heartbeat: Ticks(50),
+            election_timeout_min: Ticks(300),
+            election_timeout_max: Ticks(600),
+            seed,
+            inflight_bytes_max: self.scenario.inflight_bytes_max,
+            message_bytes_max: self.scenario.message_bytes_max,
+            clock_ahead_ms_max: 10_000,
+        };
+        Start {
+            settings,
+            execution: node.execution,
+            sqlite: node.release,
+            upgrade_marker: node.upgrade_marker,
+            joins: node.joins,
+            repair: Repair { quarantined: node.quarantined.clone(), auto: self.scenario.auto_rebuild },
+            replicas: node.seed_peers.clone(),
+            configuration: disk.log.get().configuration(),
+            commit_durable: disk.log.get().held(),
+            promised: disk.log.get().promised(),
+            base: disk.log.get().base(),
+            last: disk.log.get().last(),
+            applied,
+            durable: applied,
+            starts: disk.starts.clone(),
+            start_lifetime: Ticks(2_000),
+            stall: None,
+        }
     }
 
     /// Kills a process. The in-flight log batch may or may not reach the disk. A power failure may also lose the state

@@ -43,6 +43,10 @@ pub enum Fault {
     Wipe,
     /// A disk is rolled back to an earlier copy.
     OldDisk,
+    /// A copy of a disk is started at another address, where it can send but not receive.
+    Clone,
+    /// A replica is started on an old copy of its disk, and the current disk is put back later.
+    MistakenCopy,
     /// A bit flips in a log record.
     FlippedRecord,
     /// Blobs are corrupted in transit.
@@ -98,10 +102,10 @@ impl Fault {
         Fault::Release,
     ];
 
-    /// Whether the fault permanently loses a replica, and so may only affect a minority.
+    /// Whether the fault takes a replica's data away, and so may only affect a minority.
     #[must_use]
     pub fn is_permanent(self) -> bool {
-        matches!(self, Fault::Wipe | Fault::OldDisk | Fault::FlippedRecord)
+        matches!(self, Fault::Wipe | Fault::OldDisk | Fault::MistakenCopy | Fault::FlippedRecord)
     }
 
     #[must_use]
@@ -125,6 +129,8 @@ impl Fault {
             Fault::LowDiskSpace => "low disk space",
             Fault::Wipe => "wiped disk",
             Fault::OldDisk => "old disk",
+            Fault::Clone => "clone",
+            Fault::MistakenCopy => "mistaken copy",
             Fault::FlippedRecord => "flipped record",
             Fault::FlippedBlob => "flipped blob",
             Fault::Reset => "connection reset",
@@ -254,12 +260,14 @@ impl Scenario {
         // These use separate generators so that existing regression seeds keep producing the same runs.
         let poison = random.clone().fork().percent(chance);
         let low_disk_space = random.clone().fork().fork().fork().percent(chance);
+        let mut forked = random.clone().fork().fork().fork().fork().fork().fork();
+        let copies = [Fault::Clone, Fault::MistakenCopy].map(|fault| forked.percent(chance).then_some(fault));
         let is_drawn = |fault: &Fault| {
             !matches!(fault, Fault::Poison | Fault::LowDiskSpace | Fault::Release) && random.percent(chance)
         };
         let others: Vec<Fault> = Fault::COMMON.into_iter().filter(is_drawn).collect();
         let own = [poison.then_some(Fault::Poison), low_disk_space.then_some(Fault::LowDiskSpace)];
-        let faults: Vec<Fault> = others.into_iter().chain(own.into_iter().flatten()).collect();
+        let faults: Vec<Fault> = others.into_iter().chain(own.into_iter().chain(copies).flatten()).collect();
         let quiet = random.percent(5);
         let delay_min_us = *random.pick(&[20, 100, 100, 1_000, 10_000]);
         let lossy = random.percent(40);

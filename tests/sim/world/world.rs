@@ -88,6 +88,8 @@ pub enum SimEvent {
     Fault,
     /// A process starts.
     Start { at: ReplicaId },
+    /// The operator stops a mistaken copy, and puts the current disk back.
+    PutBack { at: ReplicaId },
     /// A paused process resumes.
     Resume { at: ReplicaId },
     /// All links are restored.
@@ -294,6 +296,7 @@ impl<M: Machine> World<M> {
             SimEvent::OperatorCheck { .. } => Ok(()),
             SimEvent::Fault => self.next_fault(),
             SimEvent::Start { at } => self.start(at),
+            SimEvent::PutBack { at } => self.put_back(at),
             SimEvent::Resume { at } => self.resume(at),
             SimEvent::Heal => {
                 self.network.heal();
@@ -447,6 +450,8 @@ impl<M: Machine> World<M> {
                 self.complete(id, Event::ConfigurationPersisted(configuration))
             }
             Effect::PersistStarts(starts) => {
+                let is_intact = !self.node(id).outdated;
+                ensure!(!is_intact || starts.outdated.is_none(), "{id} was evicted with its current disk: {starts:?}");
                 self.node(id).disk.starts = (*starts).clone();
                 self.complete(id, Event::StartsPersisted(starts))
             }

@@ -36,7 +36,7 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
             Exit::Usage.with_hint("cannot write a backup to a terminal", "specify a file, or redirect the output")
         );
     }
-    let progress = progress::waiting(&session.settings, "waiting for copies of all databases");
+    let progress = progress::waiting(&session.settings, "waiting for the replica to check its databases");
     let wait = session.settings.timeout.unwrap_or(TIMEOUT_MAX);
     let request =
         || Request::get(&["v1", "backup"]).waiting(wait, session.settings.timeout.is_some()).probing("readyz");
@@ -101,13 +101,12 @@ fn verify(file: &Path, session: &Session) -> Result<()> {
     report_corruption(&header)
 }
 
-/// Verifies an archive and shows progress. The total size is known once the header has been read.
+/// Verifies an archive and shows progress.
 fn read_archive(from: &mut dyn Read, message: &str, session: &Session) -> Result<Header, ArchiveError> {
     let mut progress = None;
-    let mut show = |header: &Header, bytes: u64| {
-        let new = || progress::bytes(&session.settings, message, Some(header.bytes()));
-        // The header's total excludes the log, which comes last.
-        progress.get_or_insert_with(new).set_position(bytes.min(header.bytes()));
+    let mut show = |bytes: u64, total: u64| {
+        let new = || progress::bytes(&session.settings, message, Some(total));
+        progress.get_or_insert_with(new).set_position(bytes.min(total));
     };
     archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, from), &mut show)
 }

@@ -141,16 +141,17 @@ pub(crate) struct Health<'a, S, D> {
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
-    /// Gossips the applied slot and a subset of fingerprints, and compares the same subset with those received from
+    /// Gossips the applied slot, up to `applied_max`, and a subset of fingerprints, and compares the same subset with those received from
     /// other members.
-    pub(crate) fn gossip(&mut self) {
+    pub(crate) fn gossip(&mut self, applied_max: Slot) {
+        let applied = self.local.applied.min(applied_max);
         if !matches!(self.local.stage, Stage::Active(_)) || self.local.is_removed() {
             return;
         }
         let sends_fingerprints = self.local.upgrade.is_authoritative() || mutant!(InactiveVersionOutvotes);
         if !sends_fingerprints {
             // A majority on a new SQLite version must not outvote the replica whose results clients received.
-            let message = PeerMessage::Gossip { applied: self.local.applied, fingerprints: Vec::new() };
+            let message = PeerMessage::Gossip { applied, fingerprints: Vec::new() };
             return self.local.send_to_members(&message);
         }
         self.review_corrupt();
@@ -162,7 +163,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
             if self.local.is_reader(self.local.me()) { Default::default() } else { (chains.clone(), contents.clone()) };
         digests.extend(self.fingerprints.corrupt.iter().map(|(database, (slot, _))| (*database, *slot, CORRUPT)));
         digests.extend(self.repairs.corrupt().map(|database| (database, Slot::ZERO, CORRUPT)));
-        self.local.send_to_members(&PeerMessage::Gossip { applied: self.local.applied, fingerprints });
+        self.local.send_to_members(&PeerMessage::Gossip { applied, fingerprints });
         if !digests.is_empty() {
             self.local.send_to_members(&PeerMessage::Contents { digests });
         }
@@ -496,7 +497,7 @@ pub(crate) mod tests {
             let message = PeerMessage::Contents { digests: vec![(shop(), *slot, *digest)] };
             driver.handle(now(1), Event::Peer { from: ReplicaId(*from), message }).unwrap();
         }
-        driver.health().gossip();
+        driver.health().gossip(SLOT);
         assert!(!is_quarantined(&driver));
         let effects = std::mem::take(&mut driver.local.effects);
         effects.iter().any(|effect| matches!(effect, Effect::StopServing { database, .. } if *database == shop()))

@@ -36,6 +36,8 @@ pub(crate) struct CatchUp {
     rebuild: bool,
     /// See [`PeerMessage::SnapshotReady`].
     vouched: Option<SqliteVersion>,
+    /// Whether the catch-up has failed, and only waits for its deadline.
+    has_failed: bool,
 }
 
 /// Serves snapshots to peers, and obtains them for this replica.
@@ -62,7 +64,16 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         tracing::info!(peer = %from, "requesting a snapshot");
         let deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
         let progress = CatchingUp { from: from.0, bytes: 0, of: 0 };
-        *self.catch_up = Some(CatchUp { from, progress, deadline, request_at, manifest: None, rebuild, vouched: None });
+        *self.catch_up = Some(CatchUp {
+            from,
+            progress,
+            deadline,
+            request_at,
+            manifest: None,
+            rebuild,
+            vouched: None,
+            has_failed: false,
+        });
         self.local.send(from, PeerMessage::SnapshotRequest);
     }
 
@@ -167,6 +178,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.manifest = None;
             catch_up.deadline = catch_up.request_at;
+            catch_up.has_failed = true;
         }
     }
 
@@ -177,6 +189,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.deadline = until;
             catch_up.request_at = until;
+            catch_up.has_failed = true;
         }
     }
 
@@ -221,11 +234,36 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
     }
 
-    /// Aborts a catch-up that has timed out. A lagging replica starts another when the leader next reports that it is
-    /// behind; a rebuild moves on to the next peer.
+    /// Repeats a rebuild's request, and aborts a catch-up that has timed out. A lagging replica asks again when the leader next
+    /// reports that it is behind; a rebuild moves on to the next peer.
     pub(crate) fn expire_catch_up(&mut self) {
-        let expired = self.catch_up.take_if(|it| self.local.now.ticks >= it.deadline);
-        if let Some(CatchUp { from, rebuild: true, .. }) = expired {
+        let Some(CatchUp { from, rebuild, deadline, has_failed, .. }) = self.catch_up.clone() else { return };
+        if self.local.now.ticks < deadline {
+            // A rebuild begins at startup, before it is known which peers are up.
+            if rebuild && !has_failed {
+                self.repeat_rebuild_request(from);
+            }
+            return;
+        }
+        *self.catch_up = None;
+        if !has_failed {
+            tracing::warn!(peer = %from, recurring = true, "no progress with a snapshot for {} ms", SNAPSHOT_TIMEOUT.0);
+        }
+        if rebuild {
+            self.rebuild_from_after(from);
+        }
+    }
+
+    /// Asks the same peer again, or another one if it is not among the healthy members.
+    fn repeat_rebuild_request(&mut self, from: ReplicaId) {
+        let now = self.local.now.ticks;
+        if !self.catch_up.as_ref().is_some_and(|it| it.manifest.is_none() && now >= it.request_at) {
+            return;
+        }
+        if self.healthy_members().contains(&from) {
+            self.begin_catch_up(from, true);
+        } else {
+            *self.catch_up = None;
             self.rebuild_from_after(from);
         }
     }

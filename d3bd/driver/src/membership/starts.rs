@@ -15,11 +15,13 @@ use crate::{DurabilityProof, Effect, Local, Stage};
 /// This process's start ID, and the members that have recorded it.
 #[derive(Debug, Default)]
 struct CurrentStart {
-    /// The latest start ID of this process.
+    /// The latest start ID of this process. Until `is_checked`, that of the history on its disk.
     id: StartId,
-    /// When that ID was generated.
+    /// Whether a quorum has responded to that history without objection, so that this process has added a start.
+    is_checked: bool,
+    /// When the ID was generated, or the process started.
     began: Ticks,
-    /// The members that have persisted any start ID from this process.
+    /// The members that have persisted any start ID from this process. Until `is_checked`, those that have responded.
     recorded_by: BTreeSet<ReplicaId>,
     /// The members that have persisted the latest start ID and have stayed connected since. The announcement is resent
     /// to all others.
@@ -60,6 +62,11 @@ impl StartState {
     /// Returns whether this replica is still waiting for enough members to record its start ID.
     pub(crate) fn is_waiting(&self) -> bool {
         self.current.as_ref().is_some_and(|current| !current.votes)
+    }
+
+    /// Returns whether this process may still turn out to run on a stale disk without having harmed the current one.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        self.current.as_ref().is_some_and(|current| !current.is_checked)
     }
 
     /// Records a configuration that is newer than the adopted one.
@@ -120,10 +127,14 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
 
     // The local start ID.
 
-    /// Generates this process's first start ID, and disables voting until enough members have recorded it.
+    /// Announces the disk's history, and disables voting until enough members have checked it and recorded a new start.
     pub(crate) fn begin_start(&mut self) -> Result<(), StorageError> {
-        let id = self.generate_start_id();
+        let id = self.starts.known.own.id(self.local.start.settings.disk);
         self.starts.current = Some(CurrentStart { id, began: self.local.now.ticks, ..CurrentStart::default() });
+        if mutant!(StartAddedUnchecked) {
+            self.add_start();
+        }
+        self.announce_start();
         self.local.step(Input::Vote(false))
     }
 
@@ -133,24 +144,23 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         let now = self.local.now.ticks.0;
         let lifetime = self.local.start.start_lifetime.0;
         let is_old = |current: &CurrentStart| current.votes && now >= current.began.0 + lifetime;
-        if !self.starts.current.as_ref().is_some_and(is_old) {
-            return;
-        }
-        let id = self.generate_start_id();
-        if let Some(current) = &mut self.starts.current {
-            current.id = id;
-            current.began = self.local.now.ticks;
-            current.latest_recorded_by.clear();
+        if self.starts.current.as_ref().is_some_and(is_old) {
+            self.add_start();
         }
     }
 
     /// Generates a new start ID and persists it.
-    fn generate_start_id(&mut self) -> StartId {
+    fn add_start(&mut self) {
+        let Some(current) = &mut self.starts.current else { return };
         let mut seed = self.local.start.settings.seed ^ self.local.now.ticks.0;
-        let id = StartId(d3b::splitmix64(&mut seed));
-        self.starts.known.own.begin(id);
+        current.id = StartId(d3b::splitmix64(&mut seed));
+        current.began = self.local.now.ticks;
+        current.latest_recorded_by.clear();
+        if !std::mem::replace(&mut current.is_checked, true) {
+            current.recorded_by.clear();
+        }
+        self.starts.known.own.begin(current.id);
         self.local.effects.push(Effect::PersistStarts(Box::new(self.starts.known.clone())));
-        id
     }
 
     /// Handles persisted start IDs: acknowledges the waiting members, and announces the local ID.
@@ -167,7 +177,8 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     pub(crate) fn announce_start(&mut self) {
         let Some(current) = &self.starts.current else { return };
         let own = &self.starts.durable.own;
-        if own.last() != Some(current.id) {
+        // A sole voter needs no response to add a start, but it may still be a copy.
+        if own.id(self.local.start.settings.disk) != current.id || current.is_checked && self.local.may_be_copy() && !mutant!(StartAddedUnchecked) {
             return;
         }
         let Some(core) = self.local.stage.core() else { return };
@@ -181,11 +192,13 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         }
     }
 
-    /// Enables or disables voting, depending on whether a quorum has recorded the start ID.
+    /// Adds this process's start once a quorum has checked the disk's history, and enables or disables voting, depending on
+    /// whether a quorum has recorded that start.
     ///
-    /// The first time, this waits briefly for all reachable members, since only one of them may be able to detect a
-    /// rollback. A sole voter also waits: its disk may be a copy from before other members joined, in which case their
-    /// leader will contact it. That cannot happen in a cluster that this process has just formed.
+    /// The check waits briefly for all reachable members, since only one of them may be able to detect a rollback. A sole voter
+    /// also waits, for members that it does not know: its disk may be a copy from before they joined, or may replace a lost one.
+    ///
+    /// Neither is done while a member reaches another process at this replica's address.
     pub(crate) fn review_start(&mut self) -> Result<(), StorageError> {
         let me = self.local.me();
         let now = self.local.now.ticks;
@@ -194,14 +207,19 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         let Some(current) = &mut self.starts.current else { return Ok(()) };
         let missing =
             |id: ReplicaId| id != me && !current.recorded_by.contains(&id) && !current.unreachable.contains(&id);
-        let is_alone = self.local.start.last > Slot::ZERO && configuration.voters().eq([me]);
+        let is_alone = configuration.voters().eq([me]);
         let CoreSettings { election_timeout_min, election_timeout_max, .. } = &self.local.start.settings;
         let timeout = if is_alone { election_timeout_max } else { election_timeout_min };
         let before_timeout = now.0 < current.began.0 + timeout.0;
-        let must_wait =
-            !current.has_voted && before_timeout && (is_alone || configuration.without_readers().any(missing));
-        let is_written = current.has_voted || self.starts.durable.own.last() == Some(current.id);
-        let votes = is_written && is_known(&configuration, me, &current.recorded_by) && !must_wait;
+        let is_accepted = is_known(&configuration, me, &current.recorded_by) && !self.local.links.has_duplicate();
+        if !current.is_checked {
+            let must_wait = before_timeout && (is_alone || configuration.without_readers().any(missing));
+            if is_accepted && !must_wait {
+                self.add_start();
+            }
+            return Ok(());
+        }
+        let votes = is_accepted && (current.has_voted || self.starts.durable.own.last() == Some(current.id));
         if votes == current.votes {
             return Ok(());
         }
@@ -222,7 +240,8 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         let Some(core) = self.local.core() else { return Ok(()) };
         let configuration = self.starts.target_configuration(core.configuration());
         let is_member = configuration.members.get(&from).is_some_and(|member| member.disk == disk);
-        let last = core.last();
+        // Entries that have arrived since would hide what the disk has lost.
+        let last = if self.starts.is_unchecked() { self.local.start.last } else { core.last() };
         let is_new_ack = |current: &&mut CurrentStart| {
             is_member && current.id == start && !current.latest_recorded_by.contains(&from)
         };
@@ -254,8 +273,8 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
             return self.local.step(Input::Vote(true));
         }
         let reason = format!(
-            "the disk of replica {} was rolled back: {what}; the replica has lost its consensus state and \
-             cannot vote again; restore the newer data directory or replace the replica (see d3b-recovery(7))",
+            "the disk of replica {} was rolled back: {what}; this copy must never vote again; put the newest data \
+             directory back, or run d3bd rejoin (see d3b-recovery(7))",
             self.local.me()
         );
         self.starts.known.outdated = Some(reason.clone());
@@ -291,7 +310,10 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
             Some(configuration) => configuration.members.get(&from).is_some_and(|member| member.disk == disk),
             None => self.local.start.replicas.contains_key(&from),
         };
-        let Some(id) = starts.last().filter(|_| is_member) else { return };
+        if !is_member {
+            return;
+        }
+        let id = starts.id(disk);
         match self.starts.known.hear(from, disk, starts) {
             StartCheck::Known => self.acknowledge_start(from, id),
             StartCheck::New => {
@@ -334,7 +356,7 @@ mod tests {
 
     use super::*;
     use crate::health::quarantine::tests::{DISK, Empty, Written, now, start};
-    use crate::{Driver, Event, Phase, Repair, Start};
+    use crate::{DialFailure, Driver, Event, Phase, Repair, Start};
 
     type Tested = Driver<Empty, Written>;
 
@@ -365,7 +387,7 @@ mod tests {
 
     fn announced_id(sent: &[(ReplicaId, PeerMessage)]) -> StartId {
         let starts = sent.iter().rev().find_map(|(_, message)| match message {
-            PeerMessage::Start { message: StartMessage::Started { starts, .. }, .. } => starts.last(),
+            PeerMessage::Start { message: StartMessage::Started { starts, disk, .. }, .. } => Some(starts.id(*disk)),
             _ => None,
         });
         starts.expect("a start ID was announced")
@@ -405,31 +427,38 @@ mod tests {
         sent.iter().any(|(_, message)| is_vote(message))
     }
 
+    fn has_added_start(driver: &Tested) -> bool {
+        driver.starts.known.own.last().is_some()
+    }
+
     #[test]
-    fn does_not_vote_until_start_is_recorded() {
+    fn does_not_vote_until_history_is_checked_and_start_is_recorded() {
         let mut driver = driver(3, Starts::default());
-        let start = announced_id(&write_starts(&mut driver, 0));
+        let found = announced_id(&write_starts(&mut driver, 0));
         let beat = heartbeat(&driver, 1);
         assert!(!acknowledges(&receive(&mut driver, 1, 2, beat)));
-        // Replica 3 appears to be reachable, so the driver waits for it.
-        assert!(!acknowledges(&receive(&mut driver, 2, 2, noted(2, start, 0))));
-        assert!(!acknowledges(&receive(&mut driver, 3, 3, noted(9, start, 0))), "the disk ID does not match");
-        assert!(acknowledges(&receive(&mut driver, 4, 3, noted(3, start, 0))), "the deferred acknowledgement is sent");
+        receive(&mut driver, 2, 2, noted(2, found, 0));
+        assert!(!has_added_start(&driver), "replica 3 appears to be reachable");
+        receive(&mut driver, 3, 3, noted(9, found, 0));
+        assert!(!has_added_start(&driver), "the disk ID does not match");
+        let sent = receive(&mut driver, 4, 3, noted(3, found, 0));
+        assert!(has_added_start(&driver) && !acknowledges(&sent));
+        assert!(!acknowledges(&receive(&mut driver, 5, 2, noted(2, found, 0))), "that is not the new start");
+        let recorded = noted(2, announced_id(&sent), 0);
+        assert!(acknowledges(&receive(&mut driver, 6, 2, recorded)), "the deferred acknowledgement is sent");
     }
 
     #[test]
     fn does_not_wait_for_unreachable_member() {
         let check = |is_refused: bool, at: u64| {
             let mut driver = driver(3, Starts::default());
-            let start = announced_id(&write_starts(&mut driver, 0));
-            let beat = heartbeat(&driver, 1);
-            receive(&mut driver, 1, 2, beat);
+            let found = announced_id(&write_starts(&mut driver, 0));
             if is_refused {
                 driver.handle(now(1), Event::ConnectionReset(ReplicaId(3))).unwrap();
             }
-            let mut votes = acknowledges(&receive(&mut driver, 2, 2, noted(2, start, 0)));
-            votes |= acknowledges(&write_starts(&mut driver, at));
-            votes
+            receive(&mut driver, 2, 2, noted(2, found, 0));
+            write_starts(&mut driver, at);
+            has_added_start(&driver)
         };
         assert!(check(true, 2));
         assert!(!check(false, 299));
@@ -438,17 +467,33 @@ mod tests {
 
     #[test]
     fn sole_voter_waits_for_unknown_members() {
-        let votes = |last: u64, at: u64| {
+        let votes = |at: u64| {
             let mut driver = driver(1, Starts::default());
-            driver.local.start.last = Slot(last);
             write_starts(&mut driver, 0);
-            driver.local.now = now(at);
-            driver.start_exchange().review_start().unwrap();
+            write_starts(&mut driver, at);
             !driver.starts.is_waiting()
         };
-        assert!(votes(0, 0), "the cluster is new");
-        assert!(!votes(1, 599));
-        assert!(votes(1, 600));
+        assert!(!votes(599));
+        assert!(votes(600));
+    }
+
+    #[test]
+    fn does_not_vote_next_to_another_process_with_its_id() {
+        let mut driver = driver(3, Starts::default());
+        let dial = |driver: &mut Tested, at, is_duplicate: bool| {
+            let failure = is_duplicate.then(|| DialFailure { reason: "refused".to_owned(), is_duplicate });
+            driver.handle(now(at), Event::Dialed { peer: ReplicaId(3), address: String::new(), failure }).unwrap();
+            write_starts(driver, at)
+        };
+        let found = announced_id(&dial(&mut driver, 0, true));
+        receive(&mut driver, 1, 2, noted(2, found, 0));
+        write_starts(&mut driver, 5_000);
+        assert!(!has_added_start(&driver));
+        let start = announced_id(&dial(&mut driver, 5_001, false));
+        receive(&mut driver, 5_002, 2, noted(2, start, 0));
+        assert!(!driver.starts.is_waiting());
+        dial(&mut driver, 5_003, true);
+        assert!(driver.starts.is_waiting());
     }
 
     #[test]
@@ -458,6 +503,7 @@ mod tests {
             let start = announced_id(&write_starts(&mut tested, 0));
             tested.handle(now(1), Event::Peer { from: ReplicaId(3), message: response(start) }).unwrap();
             assert!(matches!(tested.status().phase, Phase::Evicted { .. }));
+            assert!(!has_added_start(&tested), "the newer disk is still valid");
             let written = std::mem::take(&mut tested.local.effects).into_iter().find_map(|effect| match effect {
                 Effect::PersistStarts(starts) => Some(*starts),
                 _ => None,
@@ -497,7 +543,7 @@ mod tests {
     #[test]
     fn keeps_voting_while_renewing_start_id() {
         let mut driver = driver(1, Starts::default());
-        write_starts(&mut driver, 0);
+        write_starts(&mut driver, 600);
         assert_eq!(driver.status().phase, Phase::Leader);
         let first = driver.starts.durable.own.last();
         driver.local.now = now(20_000);

@@ -9,6 +9,7 @@ use d3b::ReplicaId;
 use d3b::api::LinkProblem;
 use d3b_paxos::types::{Configuration, Ticks};
 
+use crate::DialFailure;
 use crate::peers::is_recent;
 
 /// The links to every peer that this replica has tried to connect to.
@@ -24,7 +25,7 @@ struct PeerLink {
     /// The address used in the last connection attempt.
     address: String,
     /// The error from that attempt, or `None` if it succeeded.
-    failure: Option<String>,
+    failure: Option<DialFailure>,
     /// Whether messages were arriving from the peer at the time of that attempt.
     was_receiving: bool,
     /// The start of the current streak of failed or successful attempts.
@@ -43,6 +44,8 @@ enum LinkFault {
     OutboundDown,
     /// This replica can connect to the peer, but receives no messages from it.
     InboundDown,
+    /// The peer reaches another process at this replica's address.
+    Duplicate,
 }
 
 impl PeerLinks {
@@ -50,7 +53,7 @@ impl PeerLinks {
         PeerLinks { me, links: BTreeMap::new() }
     }
 
-    pub(crate) fn record_dial(&mut self, peer: ReplicaId, address: String, failure: Option<String>, now: Ticks) {
+    pub(crate) fn record_dial(&mut self, peer: ReplicaId, address: String, failure: Option<DialFailure>, now: Ticks) {
         let last = self.links.get(&peer);
         let (message_at, reported) = last.map_or((None, None), |last| (last.message_at, last.reported));
         let since = last.filter(|last| last.failure.is_some() == failure.is_some()).map_or(now, |last| last.since);
@@ -73,13 +76,18 @@ impl PeerLinks {
         self.links.get(&peer).is_some_and(|link| link.failure.is_some())
     }
 
+    /// Returns whether a peer is connected to another process with this replica's ID.
+    pub(crate) fn has_duplicate(&self) -> bool {
+        self.links.values().any(|link| link.failure.as_ref().is_some_and(|failure| failure.is_duplicate))
+    }
+
     /// Describes the connectivity problem with a peer, if any. Messages from members are expected only if this replica
     /// `is_active`.
     pub(crate) fn link_error(&self, peer: ReplicaId, is_active: bool, now: Ticks) -> Option<LinkProblem> {
         let me = self.me;
         let link = self.links.get(&peer)?;
         let address = &link.address;
-        let cause = link.failure.as_deref().unwrap_or_default();
+        let cause = link.failure.as_ref().map_or("", |failure| &failure.reason);
         let moved_hint = |moved: ReplicaId, other: ReplicaId| {
             format!(
                 "if replica {moved} has moved, update its address in peer.replicas on replica {other} and \
@@ -100,6 +108,10 @@ impl PeerLinks {
                     "{}; otherwise check the peer.listen setting, certificate and firewall on replica {peer}",
                     moved_hint(peer, me)
                 ),
+            ),
+            LinkFault::Duplicate => (
+                format!("this process is a copy of replica {me}: {cause}"),
+                "stop it; to test a restore or to add a replica, see COPIES OF A DISK in d3b-recovery(7)".to_owned(),
             ),
             LinkFault::InboundDown => (
                 format!("replica {me} can connect to replica {peer}, but receives no messages from it"),
@@ -134,6 +146,7 @@ impl PeerLink {
     fn fault(&self, is_active: bool, now: Ticks) -> Option<LinkFault> {
         match self.failure {
             _ if is_recent(Some(self.since), now) => None,
+            Some(DialFailure { is_duplicate: true, .. }) => Some(LinkFault::Duplicate),
             Some(_) if self.was_receiving => Some(LinkFault::OutboundDown),
             Some(_) => Some(LinkFault::Down),
             None => (is_active && !is_recent(self.message_at, now)).then_some(LinkFault::InboundDown),
@@ -148,7 +161,8 @@ mod tests {
     const PEER: ReplicaId = ReplicaId(3);
 
     fn dial(links: &mut PeerLinks, failure: Option<&str>, at: u64) {
-        links.record_dial(PEER, "db3:8124".to_owned(), failure.map(str::to_owned), Ticks(at));
+        let failure = failure.map(|reason| DialFailure { reason: reason.to_owned(), is_duplicate: false });
+        links.record_dial(PEER, "db3:8124".to_owned(), failure, Ticks(at));
     }
 
     fn fault(links: &PeerLinks, at: u64) -> Option<LinkFault> {

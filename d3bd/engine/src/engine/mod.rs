@@ -532,7 +532,7 @@ impl Engine {
     }
 
     /// Starts repairing an out-of-service database; its entries are held back from now on. Returns the slot up to which
-    /// a peer's copy must contain every entry ([`crate::snapshot::Images::copy_database`]), or `None` if the database is in service,
+    /// a peer's copy must contain every entry ([`crate::snapshot::Images::source`]), or `None` if the database is in service,
     /// was dropped, or is still in use.
     ///
     /// # Errors
@@ -556,6 +556,17 @@ impl Engine {
         assert!(!is_open, "the writer must be closed before its file is replaced");
         self.scheduler.change(id, |record| record.state = RecordState::Repairing { after });
         Ok(Some(after))
+    }
+
+    /// Deletes the file of a corrupt database, to make room for its replacement. Does nothing to any other database.
+    pub fn discard_corrupt(&mut self, id: DatabaseId) {
+        let is_idle = self.scheduler.record(id).is_none_or(|record| record.state == RecordState::Idle);
+        let Some(corruption) = self.scheduler.fenced.get(&id).filter(|_| is_idle) else { return };
+        // Ends the reads of its remains, which keep the file open.
+        self.readers.fence(id, crate::reader::Fence::Corrupt, &corruption.reason);
+        if let Err(error) = install::remove(&self.readers.watermarks.path(id)) {
+            tracing::warn!(database = %id, %error, "failed to delete a corrupt database");
+        }
     }
 
     /// Ends the repair for which [`Engine::begin_repair`] returned `after`, and installs the file `copy`, which must be

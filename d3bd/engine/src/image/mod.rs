@@ -1,26 +1,28 @@
 //! Whole database files. Snapshots, repairs, backups, downloads, branches and rollbacks all start from a [`DatabaseImage`].
 //!
+//! * [`Contents`] streams an image's bytes, to a peer, a backup or a local file.
 //! * [`snapshot`] takes images of all databases, and `export` turns one into a plain SQLite file.
 //! * `digest` and `check` verify contents, and files that come from outside the cluster.
 //! * [`Replay`](crate::Replay) advances copies along a log.
 //! * `install` creates and replaces the files that the engine serves.
 
 pub(crate) mod check;
+mod contents;
 pub(crate) mod digest;
 mod export;
 pub(crate) mod install;
 pub mod snapshot;
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io;
-use std::path::Path;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
 
-use d3b::{BlobReference, DatabaseId, Slot, mutant};
+use d3b::{BlobReference, DatabaseId, Slot};
+use d3b_sqlite::checksum::VerifiedFile;
+use d3b_sqlite::connection::WAL_MARKS;
 use d3b_sqlite::wal::log_path;
 use d3b_sqlite::{checksum, connection};
 use rusqlite::Connection;
-use rusqlite::backup::{Backup, StepResult};
 
 use crate::catalogue::parked;
 use crate::database::fingerprint::Fingerprint;
@@ -28,6 +30,8 @@ use crate::database::storage::integrity::find_corruption;
 use crate::database::storage::watermarks::Watermarks;
 use crate::database::{self, State, media};
 use crate::error::DatabaseError;
+pub use contents::Contents;
+pub use export::Export;
 
 /// Bytes copied between calls to the [`Pace`] callback. Smaller in tests, whose databases are small.
 const STEP_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 1 << 20 };
@@ -67,18 +71,7 @@ impl DatabaseImage {
     }
 
     fn new(id: DatabaseId, state: State, connection: Connection) -> Result<DatabaseImage, DatabaseError> {
-        let image = DatabaseImage { id, state, connection };
-        image.check_held().map(|()| image)
-    }
-
-    /// A read error ends the transaction even if it is ignored, as SQLite does while it loads statistics. Later reads could then
-    /// see another state.
-    fn check_held(&self) -> Result<(), DatabaseError> {
-        checksum::check(&self.connection)?;
-        if self.connection.is_autocommit() {
-            return Err(io::Error::other("a read error has ended the database's snapshot").into());
-        }
-        Ok(())
+        check_held(&connection).map(|()| DatabaseImage { id, state, connection })
     }
 
     /// Ends the read transaction, for a caller that reads only now and then.
@@ -125,55 +118,81 @@ impl DatabaseImage {
         digest::digest(&self.connection, &mut should_continue).ok()
     }
 
+    /// The size of its file, in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the header cannot be read.
+    pub fn size(&self) -> Result<u64, DatabaseError> {
+        let read = |pragma| self.connection.query_row(pragma, [], |row| row.get::<_, u64>(0));
+        Ok(read("PRAGMA page_count")? * read("PRAGMA page_size")?)
+    }
+
+    /// Checks the structure of all pages and records, so that undetected corruption does not spread. Returns the finding.
+    fn find_corruption(&self) -> Result<Option<String>, DatabaseError> {
+        let corruption = find_corruption(&self.connection);
+        checksum::check(&self.connection)?;
+        Ok(corruption?)
+    }
+
+    /// Returns its bytes, as a standalone file in WAL mode. Only their checksums are verified.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the header cannot be read.
+    pub fn into_contents(self) -> Result<Contents, DatabaseError> {
+        let wal = self.wal();
+        // Otherwise the first writer would have to wait for all readers to convert the file.
+        let set_wal_mode = |number, page: &mut [u8]| {
+            if number == 1 {
+                page[WAL_MARKS].fill(2);
+            }
+        };
+        Contents::new(self.connection, wal, Box::new(set_wal_mode))
+    }
+
+    fn wal(&self) -> PathBuf {
+        log_path(Path::new(self.connection.path().unwrap_or_default()))
+    }
+
     /// Durably writes a verified copy to a new, standalone file in WAL mode.
     ///
     /// # Errors
     ///
     /// Fails if the database is corrupt or the copy cannot be written. An incomplete file is left behind.
     pub fn copy(self, to: &Path, pace: Pace<'_>) -> Result<(), DatabaseError> {
-        self.copy_as_is(to, pace)?.map_or(Ok(()), |reason| Err(DatabaseError::corrupt(reason)))
+        self.find_corruption()?.map_or(Ok(()), |reason| Err(DatabaseError::corrupt(reason)))?;
+        self.copy_as_is(to, pace)
     }
 
-    /// Like [`DatabaseImage::copy`], but only describes structural corruption.
-    fn copy_as_is(self, to: &Path, pace: Pace<'_>) -> Result<Option<String>, DatabaseError> {
-        // Keep the file open until the end: closing it would release SQLite's POSIX locks on it.
-        let file = File::create_new(to)?;
-        let mut unsynced = 0;
-        let copy = self.copy_pages(to, &mut |bytes| {
-            unsynced = unsynced % SYNC_BYTES + bytes;
-            if unsynced >= SYNC_BYTES {
-                file.sync_data()?;
+    /// Like [`DatabaseImage::copy`], without checking the structure.
+    fn copy_as_is(self, to: &Path, pace: Pace<'_>) -> Result<(), DatabaseError> {
+        let mut contents = self.into_contents()?;
+        let file = VerifiedFile::create(to)?;
+        let mut page = vec![0; contents.page_bytes()];
+        let step = STEP_BYTES.max(page.len() as u64);
+        for offset in (0..contents.size()).step_by(page.len()) {
+            if offset > 0 && offset.is_multiple_of(step) {
+                if offset.is_multiple_of(SYNC_BYTES) {
+                    file.sync()?;
+                }
+                pace(step)?;
             }
-            pace(bytes)
-        })?;
-        // Undetected corruption must not spread.
-        let corruption = find_corruption(&copy)?;
-        checksum::check(&copy)?;
-        copy.close().map_err(|(_, error)| error)?;
-        finish_file(to)?;
-        file.sync_all()?;
-        Ok(corruption)
+            contents.read_exact(&mut page)?;
+            file.write_page(&page, offset)?;
+        }
+        Ok(file.flush().and_then(|()| file.sync())?)
     }
+}
 
-    /// Copies every page. Returns a connection to the copy, which is in rollback journal mode and is never synced.
-    fn copy_pages(self, to: &Path, pace: Pace<'_>) -> Result<Connection, DatabaseError> {
-        self.check_held()?;
-        let mut copy = connection::open_copy(to)?;
-        let page_size: u64 = self.connection.query_row("PRAGMA page_size", [], |row| row.get(0))?;
-        let pages = STEP_BYTES.div_ceil(page_size.max(1));
-        let backup = Backup::new(&self.connection, &mut copy)?;
-        while backup.step(pages as i32)? != StepResult::Done {
-            pace(pages * page_size)?;
-        }
-        drop(backup);
-        copy.execute_batch("PRAGMA journal_mode=DELETE; PRAGMA journal_mode=MEMORY")?;
-        if !mutant!(CopyChangesSchemaVersion) {
-            // The backup API changes the schema version, which is visible to SQL.
-            let version: i64 = self.connection.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
-            copy.execute_batch(&format!("PRAGMA schema_version={version}"))?;
-        }
-        Ok(copy)
+/// A read error ends the transaction even if it is ignored, as SQLite does while it loads statistics. Later reads could then
+/// see another state.
+fn check_held(connection: &Connection) -> Result<(), DatabaseError> {
+    checksum::check(connection)?;
+    if connection.is_autocommit() {
+        return Err(io::Error::other("a read error has ended the database's snapshot").into());
     }
+    Ok(())
 }
 
 /// Marks a new, closed file as WAL mode. Otherwise its first writer would have to wait for all readers to convert it.

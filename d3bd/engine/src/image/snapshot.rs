@@ -8,7 +8,8 @@
 //! yet are rebuilt from the log. And while a [`SnapshotSource`] exists, the engine does not delete the files of dropped
 //! databases, which the copied catalogue may still list.
 //!
-//! A replica with a single corrupt database receives a copy of just that database.
+//! Only the catalogue is copied to the local disk. The other databases are [streamed](super::Contents) one at a time. A replica
+//! with a single corrupt database receives just that database.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,7 +20,7 @@ use d3b::{BlobReference, DatabaseId, DatabaseName, Rejection, Slot, mutant};
 use d3b_sqlite::checksum;
 use rusqlite::Connection;
 
-use super::{DatabaseImage, Pace, edit_file, finish_file};
+use super::{DatabaseImage, Export, Pace, edit_file, finish_file};
 use crate::catalogue;
 use crate::database::fingerprint::Fingerprint;
 use crate::error::DatabaseError;
@@ -62,7 +63,8 @@ impl Listed {
     }
 
     /// Adds the name to a report of corruption.
-    fn blame(&self, error: DatabaseError) -> DatabaseError {
+    #[must_use]
+    pub fn blame(&self, error: DatabaseError) -> DatabaseError {
         let mut error = error.blame_file("it cannot be copied");
         if let DatabaseError::Corrupt(corruption) = &mut error {
             corruption.reason = format!("database {} is corrupt on this replica: {corruption}", self.name);
@@ -103,7 +105,12 @@ impl SnapshotSource {
         Ok(std::iter::once((Listed::catalogue(), Ok(catalogue))).chain(others))
     }
 
-    pub(crate) fn image(&self, listed: &Listed) -> Result<DatabaseImage, DatabaseError> {
+    /// Takes an image of a database in its current state. Any state since the start of the snapshot will do.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is corrupt or cannot be opened.
+    pub fn image(&self, listed: &Listed) -> Result<DatabaseImage, DatabaseError> {
         self.check_trusted(listed)?;
         DatabaseImage::open(&self.pool.watermarks, listed.id).map_err(|error| listed.blame(error))
     }
@@ -129,7 +136,21 @@ impl SnapshotSource {
         id != DatabaseId::catalogue() && self.accepts_corrupt
     }
 
-    /// Copies one of the [images](SnapshotSource::images) to a new file. Returns the reason if the copy cannot be trusted.
+    /// Checks the structure of one of the [images](SnapshotSource::images). Returns the reason if its bytes can be used, but
+    /// not trusted. Call [`SnapshotSource::check_trusted`] once they have been read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read, or is corrupt and that is not accepted.
+    pub fn verify(&self, listed: &Listed, image: &DatabaseImage) -> Result<Option<String>, DatabaseError> {
+        match image.find_corruption().map_err(|error| listed.blame(error))? {
+            Some(reason) if !self.accepts_corrupt => Err(listed.blame(DatabaseError::corrupt(reason))),
+            corruption => Ok(corruption.or_else(|| self.disputed.contains(&listed.id).then(|| DISPUTED.to_owned()))),
+        }
+    }
+
+    /// [Verifies](SnapshotSource::verify) an image and copies it to a new file. The catalogue can only be used this way, because
+    /// its copy is changed.
     ///
     /// # Errors
     ///
@@ -141,15 +162,13 @@ impl SnapshotSource {
         to: &Path,
         pace: Pace<'_>,
     ) -> Result<Option<String>, DatabaseError> {
-        let copied =
-            if self.accepts_corrupt { image.copy_as_is(to, pace) } else { image.copy(to, pace).map(|()| None) };
-        let corruption = copied.map_err(|error| listed.blame(error))?;
-        // The engine may have detected corruption during the copy.
+        let distrust = self.verify(listed, &image)?;
+        image.copy_as_is(to, pace).map_err(|error| listed.blame(error))?;
         self.check_trusted(listed)?;
         if listed.id == DatabaseId::catalogue() {
             edit_copy(to, |copy| self.reset_local_state(copy))?;
         }
-        Ok(corruption.or_else(|| self.disputed.contains(&listed.id).then(|| DISPUTED.to_owned())))
+        Ok(distrust)
     }
 
     /// Moves the durable mark in a copy of the catalogue to the snapshot's slot, and removes this replica's fences and promises.
@@ -164,8 +183,13 @@ impl SnapshotSource {
         copy.execute_batch("DELETE FROM sqlite_d3b_fenced; DELETE FROM sqlite_d3b_poisoned")
     }
 
-    /// A corrupt database is never copied, because its latest entries were discarded.
-    fn check_trusted(&self, listed: &Listed) -> Result<(), DatabaseError> {
+    /// Checks that no corruption has been detected in a database. It is then never copied, because its latest entries were
+    /// discarded.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DatabaseError::Corrupt`].
+    pub fn check_trusted(&self, listed: &Listed) -> Result<(), DatabaseError> {
         let dispute = (self.disputed.contains(&listed.id) && !self.accepts_corrupt).then(|| DISPUTED.to_owned());
         self.pool
             .distrusted(listed.id)
@@ -181,8 +205,16 @@ pub struct Images {
 }
 
 impl Images {
-    /// Copies one database to a new file, for a branch or to repair another replica. The copy contains every entry up to `after`.
-    /// Returns its media files, or `None` if the database does not exist or has not applied enough entries yet.
+    /// Returns a source for images of one database that contain every entry up to `after`, or `None` if the database does not
+    /// exist or has not applied enough entries yet.
+    #[must_use]
+    pub fn source(&self, id: DatabaseId, after: Slot) -> Option<(SnapshotSource, Listed)> {
+        let name = self.catalogue.wait_committed(id, after)?;
+        let source = SnapshotSource::new(after, after, Vec::new(), Arc::clone(&self.pool), Arc::default());
+        Some((source, Listed { id, name }))
+    }
+
+    /// Copies a database from its [source](Images::source) to a new file, and returns its media files.
     ///
     /// # Errors
     ///
@@ -194,27 +226,22 @@ impl Images {
         to: &Path,
         pace: Pace<'_>,
     ) -> Result<Option<Vec<BlobReference>>, DatabaseError> {
-        let Some(listed) = self.catalogue.wait_committed(id, after).map(|name| Listed { id, name }) else {
-            return Ok(None);
-        };
-        let source = SnapshotSource::new(after, after, Vec::new(), Arc::clone(&self.pool), Arc::default());
+        let Some((source, listed)) = self.source(id, after) else { return Ok(None) };
         let image = source.image(&listed)?;
         let media = image.media()?;
         image.copy(to, pace).map_err(|error| listed.blame(error))?;
         source.check_trusted(&listed).map(|()| Some(media))
     }
 
-    /// Exports a consistent snapshot of a database to a standalone file in rollback journal mode, without d3b's
-    /// internal tables. Rowids are preserved. Returns the indexes that are [suspended](d3b_sqlite::indexes) in the
-    /// copy.
+    /// Exports a consistent snapshot of a database. Rowids are preserved.
     ///
     /// # Errors
     ///
-    /// Fails with `db-not-found`, `request-timeout` if cancelled, or `disk-full`, or if the copy cannot be written.
-    pub fn export(&self, db: &DatabaseName, to: &Path, token: &CancelToken) -> Result<Vec<String>, Rejection> {
+    /// Fails with `db-not-found`, `request-timeout` if cancelled, or if the database cannot be read.
+    pub fn export(&self, db: &DatabaseName, token: &CancelToken) -> Result<Export, Rejection> {
         self.catalogue.read_database(db, token.deadline(), |connection| {
             let image = DatabaseImage::open(&self.pool.watermarks, connection.id);
-            let exported = image.and_then(|image| image.export(to, token.clone()));
+            let exported = image.and_then(|image| image.export(token.clone()));
             Ok(exported.map_err(|error| if token.is_cancelled() { timed_out() } else { Rejection::from(error) })?)
         })
     }

@@ -168,6 +168,11 @@ impl Overlays {
     }
 }
 
+/// Opens a copy-on-write view of what the read-only connection `snapshot` sees now, for changes that are no client's.
+pub(crate) fn open_editable(snapshot: rusqlite::Connection) -> rusqlite::Result<rusqlite::Connection> {
+    vfs::with_pages(pages::Pages::new(snapshot)?, || d3b_sqlite::connection::open_editable_overlay(vfs::VFS))
+}
+
 impl Overlay {
     fn new(
         overlays: &Overlays,

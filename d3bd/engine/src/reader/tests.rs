@@ -496,7 +496,7 @@ fn export_is_a_plain_sqlite_database() {
     results(&lab.one(sql("shop", &["DELETE FROM t WHERE id = 2"])));
     let to = lab.directory.path().join("export.sqlite3");
     fs::write(&to, b"").unwrap();
-    readers.images.export(&name("shop"), &to, &soon()).unwrap();
+    crate::tests::download(&readers, "shop", &to, &soon()).unwrap();
     assert_eq!(fs::read(&to).unwrap()[18..20], [1, 1], "a rollback-mode header");
     assert!(!lab.directory.path().join("export.sqlite3-wal").exists());
     check_upload(&to, &soon()).unwrap();
@@ -510,7 +510,7 @@ fn export_is_a_plain_sqlite_database() {
     catalogue_result(&lab.one(upload("copy", Some(blob), InsertMode::CreateOnly)));
     let past = CancelToken::until(Instant::now());
     let big = lab.directory.path().join("late.sqlite3");
-    assert!(readers.images.export(&name("nowhere"), &big, &past).is_err());
+    assert!(crate::tests::download(&readers, "nowhere", &big, &past).is_err());
 }
 
 #[test]
@@ -526,7 +526,7 @@ fn export_contains_no_expired_results() {
     }
     lab.catch_up(10);
     let to = lab.directory.path().join("export.sqlite3");
-    readers.images.export(&name("shop"), &to, &soon()).unwrap();
+    crate::tests::download(&readers, "shop", &to, &soon()).unwrap();
     let bytes = fs::read(&to).unwrap();
     assert!(!bytes.windows(secret.len()).any(|window| window == secret.as_bytes()));
     check_upload(&to, &soon()).unwrap();

@@ -70,7 +70,7 @@ fn missing_features_fail_only_when_used() {
     assert!(matches!(scrubbed, Scrubbed::Intact { .. }), "{scrubbed:?}");
     assert_eq!(readers.warnings.by_name(), [].into());
     let download = lab.directory.path().join("download");
-    readers.images.export(&name("shop"), &download, &soon()).unwrap();
+    crate::tests::download(&readers, "shop", &download, &soon()).unwrap();
     upload_file(&mut lab, &download);
 
     // Missing functions must not hide corruption from the check. The third page holds the table `checked`.
@@ -97,7 +97,7 @@ fn computed_indexes_are_valid_after_upload_and_download() {
         SELECT sql FROM sqlite_schema WHERE name = 'digits' => CREATE INDEX digits ON t('EUR ' || x)";
     play(&mut lab, script);
     assert_eq!(
-        lab.engine().readers().images.export(&name("shop"), &download, &soon()).unwrap(),
+        crate::tests::download(&lab.engine().readers(), "shop", &download, &soon()).unwrap(),
         ["digits", "sine", "long"]
     );
     let sql = "SELECT * FROM pragma_integrity_check, t WHERE sin(x) = sin(2) AND x > 0";

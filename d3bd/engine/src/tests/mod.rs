@@ -624,3 +624,15 @@ fn play(lab: &mut Lab, script: &str) {
     }
     assert_eq!(lab.replica(1_000).fingerprints(), lab.fingerprints());
 }
+
+/// Downloads a database to a file, and returns the suspended indexes.
+pub(crate) fn download(
+    readers: &crate::Readers,
+    db: &str,
+    to: &std::path::Path,
+    token: &crate::reader::CancelToken,
+) -> Result<Vec<String>, d3b::Rejection> {
+    let mut export = readers.images.export(&name(db), token)?;
+    std::io::copy(&mut export.contents, &mut std::fs::File::create(to).unwrap()).unwrap();
+    Ok(export.suspended_indexes)
+}

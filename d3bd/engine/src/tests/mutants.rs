@@ -36,9 +36,9 @@ fn finder(mutant: Mutant) -> &'static str {
         }
         Mutant::StepCounterNotReset => "tests::hostile::cached_statement_counts_steps_from_zero",
         Mutant::MaxRowidAllowed => "tests::operations::rejects_autoincrement_reaching_max_rowid",
-        Mutant::DroppedFilesRemovedUnderSnapshot
-        | Mutant::StaleWatermarkInSnapshot
-        | Mutant::CopyChangesSchemaVersion => "tests::snapshot::replica_from_snapshot_converges",
+        Mutant::DroppedFilesRemovedUnderSnapshot | Mutant::StaleWatermarkInSnapshot => {
+            "tests::snapshot::replica_from_snapshot_converges"
+        }
         Mutant::WatermarkPassesJob => "tests::slow::slow_operation_is_applied_exactly_once_across_crash",
         Mutant::PendingChangeOvertaken | Mutant::ReplacedBeforeItsEntries => {
             "tests::slow::drops_and_replaces_busy_database"

@@ -215,7 +215,7 @@ fn maintain(lab: &mut Lab) -> Lab {
     assert!(matches!(scrub::scrub(lab, true)[1], Scrubbed::Intact { .. }));
     let directory = directory_in_memory();
     let token = CancelToken::until(std::time::Instant::now() + 10 * TIME_MAX);
-    lab.engine().readers().images.export(&name("shop"), &directory.path().join("download"), &token).unwrap();
+    crate::tests::download(&lab.engine().readers(), "shop", &directory.path().join("download"), &token).unwrap();
     let mut restored = Lab::new();
     let manifest = restore::back_up(lab, &mut restored);
     catalogue_result(&restored.one_keyed("restore", restore::restore(manifest)));

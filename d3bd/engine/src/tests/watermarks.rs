@@ -99,7 +99,7 @@ fn regressed_file_serves_nothing() {
         let db = name("shop");
         let to = lab.directory.path().join("copy");
         check_unreadable(&mut lab);
-        assert_eq!(readers.images.export(&db, &to, &soon()).unwrap_err().code, Code::DatabaseFenced);
+        assert_eq!(crate::tests::download(&readers, "shop", &to, &soon()).unwrap_err().code, Code::DatabaseFenced);
         let overlay = readers.overlays.begin(&db, true, Counters::default(), EXECUTION);
         assert_eq!(overlay.err().map(|rejection| rejection.code), Some(Code::DatabaseFenced));
         let copied = readers.images.copy_database(id, Slot::ZERO, &to, &mut |_| Ok(()));

@@ -97,6 +97,8 @@ pub(crate) enum ApplierRequest {
     /// Suspend the entries for a corrupt database. The reply is the last slot that a replacement copy must contain, or
     /// `None` if the database needs no repair or cannot be repaired now.
     BeginRepair { database: DatabaseId, reply: oneshot::Sender<Option<Slot>> },
+    /// See [`Engine::discard_corrupt`].
+    DiscardCorrupt(DatabaseId),
     /// Finish the repair that started at `after`. See [`Engine::end_repair`].
     EndRepair {
         database: DatabaseId,
@@ -557,7 +559,9 @@ impl Applier {
             && let Ok(request) = self.parts.requests.try_recv()
         {
             match request {
-                ApplierRequest::BeginRepair { .. } | ApplierRequest::EndRepair { .. } => self.execute(request)?,
+                ApplierRequest::BeginRepair { .. }
+                | ApplierRequest::DiscardCorrupt(_)
+                | ApplierRequest::EndRepair { .. } => self.execute(request)?,
                 ApplierRequest::Checkpoint(_) | ApplierRequest::Cut { .. } | ApplierRequest::Copy(_) => {
                     self.checkpoints.asked.push(request);
                 }
@@ -602,8 +606,8 @@ impl Applier {
         let parts = &mut self.parts;
         match request {
             ApplierRequest::Copy(purpose) => {
-                let disputed = parts.status.borrow().disputed.clone();
-                parts.snapshotter.begin_copy(purpose, &parts.engine, disputed)?;
+                let status = Arc::clone(&parts.status.borrow());
+                parts.snapshotter.begin_copy(purpose, &parts.engine, &status)?;
             }
             ApplierRequest::Checkpoint(reply) => _ = reply.send(parts.retention.durable()),
             ApplierRequest::Cut { upto, reply } => {
@@ -611,6 +615,7 @@ impl Applier {
                 let _ = reply.send(parts.retention.base());
             }
             ApplierRequest::BeginRepair { database, reply } => _ = reply.send(parts.engine.begin_repair(database)?),
+            ApplierRequest::DiscardCorrupt(database) => parts.engine.discard_corrupt(database),
             ApplierRequest::EndRepair { database, after, copy, reply } => {
                 let repaired = parts.engine.end_repair(database, after, copy.as_deref())?;
                 if repaired.is_some() {
@@ -635,9 +640,6 @@ impl Applier {
     fn report_failures(&mut self) {
         let corrupt = self.parts.engine.in_need_of_repair();
         if corrupt != self.reported_corrupt {
-            // A join must not start again for other corruption. If a copy has it at all, the receiver finds it too.
-            let fenced = self.parts.engine.scheduler.corrupt();
-            self.parts.published.withdraw_if_contains(|id| fenced.get(id).is_some_and(Corruption::is_divergence));
             self.reported_corrupt = corrupt.clone();
             self.parts.events.send(Event::Corrupt(corrupt));
         }

@@ -15,7 +15,7 @@ use d3b_engine::{Fatal, LocalRepair};
 use super::{ApplierParts, ApplierWaker, CHUNK_BYTES};
 use crate::error::with_causes;
 use crate::storage::copies;
-use crate::tasks::throttle::RateLimiter;
+use crate::storage::snapshot::database_file;
 
 /// Initial and maximum backoff after a failed replay of a database.
 const BACKOFF_MIN: Duration = Duration::from_secs(5);
@@ -80,9 +80,10 @@ fn spawn(database: DatabaseId, mut replay: LocalRepair, parts: &ApplierParts, wa
     let voided = parts.status.borrow().voided.clone();
     let blobs = parts.blobs.clone();
     let stop = Arc::clone(&parts.stop);
+    let original = database_file(&parts.data_dir, database);
     let feed = move || -> Result<_, Box<dyn std::error::Error>> {
-        let unlimited = RateLimiter::new(0);
-        let mut pace = copies::pace(&blobs, &unlimited, || stop.asked());
+        let mut pace = copies::pace(&blobs, || stop.asked());
+        pace(original.metadata().map_or(0, |file| file.len()))?;
         let mut next = replay.start(base, &mut pace)?;
         while next <= last {
             pace(0)?;

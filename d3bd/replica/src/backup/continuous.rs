@@ -3,8 +3,7 @@
 //! new leader would need.
 
 use std::cell::Cell;
-use std::fs::File;
-use std::io::{self, Read};
+use std::io::Read;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
@@ -433,12 +432,8 @@ impl DatabaseSource for Term {
         let previous = upload.previous.into_iter().flat_map(|list| &list.header.databases);
         let intact = previous.filter(|it| it.damage.is_none() && upload.find(it.file.into()).is_some());
         let earlier = intact.map(|it| (it.id.as_str(), it)).collect();
-        // Each copy is uploaded immediately, so that only one is on disk at a time.
-        let header = job.copy_all(&|| self.has_ended(), Some(&earlier), &mut |copy| {
-            let content: &mut dyn Read = match &copy.file {
-                Some(file) => &mut File::open(&file.0).map_err(io_error)?,
-                None => &mut io::empty(),
-            };
+        let header = job.copy_all(&|| self.has_ended(), Some(&earlier), &mut |mut copy| {
+            let content = &mut *copy.contents.open().map_err(io_error)?;
             let db = Some(&*copy.database.name).filter(|name| *name != d3b::DatabaseName::CATALOGUE);
             upload.add(db, copy.database.file.into(), content, &copy.media)
         });

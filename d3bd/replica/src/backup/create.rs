@@ -1,14 +1,17 @@
-//! Creates a backup: copies all databases, then streams them with the blobs and the log as one archive.
+//! Creates a backup. Only the catalogue is copied to the local disk; the other databases are streamed one at a time.
+//!
+//! An archive takes two passes. The first checks every database, while the client can still be told to use another replica. The
+//! second sends each in its latest state, followed by the blobs and the log.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::{ClusterInfo, CorruptDatabase};
-use d3b::{ApiError, BlobReference, Code, Digest, Slot};
+use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Digest, Hasher, Slot};
 use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, ArchivedMember, Header, LogRange};
 use d3b_engine::snapshot::Listed;
 use d3b_engine::{Corruption, DatabaseError, DatabaseImage};
@@ -19,12 +22,11 @@ use super::api::Backups;
 use super::records;
 use crate::apply::ApplierRequest;
 use crate::storage::blobs::{BlobPin, ChunkHasher, FetchError};
-use crate::storage::copies::{self, TempFile, copy_error};
+use crate::storage::copies::{self, Streamed, TempFile, copy_error};
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::LogError;
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
 use crate::tasks::blocking::{blocking, wait_for_task};
-use crate::tasks::throttle::RateLimiter;
 
 /// Size of one log part in the archive, in bytes, unless a single record is larger.
 const LOG_BYTES: usize = 4 << 20;
@@ -45,10 +47,13 @@ pub(super) struct BackupJob {
 
 /// A backup that is ready to be sent to a client. Pins its files until dropped.
 pub struct BackupStream {
+    /// The result of the first pass. The archive's slots may be later.
     pub header: Header,
     job: BackupJob,
-    files: Vec<TempFile>,
-    _pins: Vec<BlobPin>,
+    catalogue: TempFile,
+    /// The size and the purpose of each blob that belongs in the archive.
+    needed: BTreeMap<Digest, (u64, BlobNeed)>,
+    pins: Vec<BlobPin>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -66,11 +71,28 @@ enum BlobNeed {
 /// A database of a backup.
 pub(crate) struct BackupCopy {
     pub(crate) database: ArchivedDatabase,
-    /// `None` if the earlier copy is still current.
-    pub(crate) file: Option<TempFile>,
+    pub(crate) contents: CopyContents,
     pub(crate) media: Vec<BlobReference>,
     /// Keeps the media files, even if they are deleted during the copy.
     pub(crate) pins: Vec<BlobPin>,
+}
+
+/// The bytes of a [`BackupCopy`].
+pub(crate) enum CopyContents {
+    /// The earlier copy is still current.
+    Unchanged,
+    Catalogue(TempFile),
+    Streamed(Box<Streamed>),
+}
+
+impl CopyContents {
+    pub(crate) fn open(&mut self) -> io::Result<Box<dyn Read + '_>> {
+        Ok(match self {
+            CopyContents::Unchanged => Box::new(io::empty()),
+            CopyContents::Catalogue(file) => Box::new(File::open(&file.0)?),
+            CopyContents::Streamed(contents) => Box::new(contents),
+        })
+    }
 }
 
 /// The copies that an incremental backup already has, by database ID.
@@ -109,8 +131,8 @@ impl BackupJob {
         Ok(BackupJob { cluster: backups.cluster.describe(), backups, checkpoint, runtime, time })
     }
 
-    /// Copies all databases, and determines the blobs and log range that belong in the backup. A corrupt database is copied
-    /// as is or omitted. Blocks.
+    /// Makes the first pass over the databases, and secures their media files. A corrupt database is accepted as is or omitted.
+    /// Blocks.
     ///
     /// # Errors
     ///
@@ -120,13 +142,15 @@ impl BackupJob {
         abandoned: &dyn Fn() -> bool,
         permit: OwnedSemaphorePermit,
     ) -> Result<BackupStream, ApiError> {
-        let mut files = Vec::new();
+        let mut catalogue = None;
         let mut needed: BTreeMap<Digest, (u64, BlobNeed)> = BTreeMap::new();
         let mut pins = Vec::new();
         let check_client =
             || if abandoned() { Err(internal("the client has disconnected".to_owned())) } else { Ok(()) };
         let header = self.copy_all(abandoned, None, &mut |copy| {
-            files.extend(copy.file);
+            if let CopyContents::Catalogue(file) = copy.contents {
+                catalogue = Some(file);
+            }
             pins.extend(copy.pins);
             let mut lost = Vec::new();
             for blob in copy.media {
@@ -139,24 +163,8 @@ impl BackupJob {
             }
             Ok(lost)
         })?;
-        let first = self.scan(Slot(header.from), Slot(header.slot), |slot, BlobReference { digest, size }| {
-            let need = if slot.0 > header.from { BlobNeed::ReplayedEntry } else { BlobNeed::EarlierEntry };
-            let (_, known) = needed.entry(digest).or_insert_with(|| {
-                pins.push(self.backups.blobs.pin(&digest));
-                (size, need)
-            });
-            *known = need.max(*known);
-        })?;
-        let mut blobs = Vec::new();
-        for (digest, (size, need)) in needed {
-            check_client()?;
-            let blob = BlobReference { digest, size };
-            if need == BlobNeed::Media || self.secure(blob, need)? {
-                blobs.push(archive::File::from(blob));
-            }
-        }
-        let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
-        Ok(BackupStream { header, job: self, files, _pins: pins, _permit: permit })
+        let catalogue = catalogue.expect("a backup never omits the catalogue");
+        Ok(BackupStream { header, job: self, catalogue, needed, pins, _permit: permit })
     }
 
     /// Makes a blob available for the archive, if possible. Returns whether it is.
@@ -224,16 +232,22 @@ impl BackupJob {
                     }
                 }
                 Err(DatabaseError::Corrupt(Corruption { reason: problem, .. })) if source.may_omit(listed.id) => {
-                    tracing::warn!(error = problem, "database omitted from the backup");
-                    left_out.push(CorruptDatabase {
-                        id: listed.id.to_string(),
-                        name: listed.name.to_string(),
-                        problem,
-                    });
+                    left_out.push(omit(&listed, problem));
                 }
                 Err(error) => return Err(not_copied(error)),
             }
         }
+        self.header(databases, left_out, lost)
+    }
+
+    /// Returns the header for copies that have been taken, without blobs.
+    fn header(
+        &self,
+        databases: Vec<ArchivedDatabase>,
+        left_out: Vec<CorruptDatabase>,
+        lost: BTreeSet<Digest>,
+    ) -> Result<Header, ApiError> {
+        let source = &self.checkpoint.source;
         // No copy contains an entry above `slot`, and the log holds every entry up to there.
         let from = source.slot();
         let slot = self.backups.reads.readers.progress.queued().max(from);
@@ -271,7 +285,7 @@ impl BackupJob {
         Err(DatabaseError::Corrupt(format!("database {name} is at slot {slot}, ahead of this replica's log").into()))
     }
 
-    /// Copies one database, unless its earlier copy has the same contents.
+    /// Checks and hashes one database, unless its earlier copy has the same contents.
     fn copy_one(
         &self,
         listed: &Listed,
@@ -279,8 +293,9 @@ impl BackupJob {
         abandoned: &dyn Fn() -> bool,
         earlier: Option<&EarlierCopies<'_>>,
     ) -> Result<BackupCopy, DatabaseError> {
-        let unlimited = RateLimiter::new(0);
-        let mut pace = copies::pace(&self.backups.blobs, &unlimited, abandoned);
+        let source = &self.checkpoint.source;
+        let blobs = &self.backups.blobs;
+        let mut rest = copies::rest(abandoned);
         let id = listed.id.to_string();
         let name = listed.name.to_string();
         let slot = image.slot().0;
@@ -289,20 +304,31 @@ impl BackupJob {
         let pins = media.iter().map(|blob| self.backups.blobs.pin(&blob.digest)).collect();
         // The earlier copy may have come from a replica that has since been repaired.
         let contents =
-            earlier.and_then(|_| image.digest(&mut pace)).map(|it| format!("{:032x}", u128::from_be_bytes(it)));
+            earlier.and_then(|_| image.digest(&mut |_| rest())).map(|it| format!("{:032x}", u128::from_be_bytes(it)));
         if let Some(&earlier) = earlier.and_then(|earlier| earlier.get(id.as_str()))
-            && self.checkpoint.source.may_reuse(listed.id)
+            && source.may_reuse(listed.id)
             && contents.is_some()
             && (earlier.slot, &earlier.fingerprint, &earlier.contents) == (slot, &fingerprint, &contents)
         {
             // The file may have been renamed before the earlier copy, but after that snapshot's catalogue.
-            return Ok(BackupCopy { database: ArchivedDatabase { name, ..earlier.clone() }, file: None, media, pins });
+            let database = ArchivedDatabase { name, ..earlier.clone() };
+            return Ok(BackupCopy { database, contents: CopyContents::Unchanged, media, pins });
         }
-        let to = TempFile::new(&self.backups.blobs);
-        let damage = self.checkpoint.source.copy(listed, image, &to.0, &mut pace)?;
-        let file = ChunkHasher::of_database(&to.0, &mut |_| pace(0))?.reference().into();
+        let (damage, file, copy) = if listed.id == DatabaseId::catalogue() {
+            let to = TempFile::new(blobs);
+            let damage = source.copy(listed, image, &to.0, &mut copies::pace_catalogue(blobs, abandoned))?;
+            let file = ChunkHasher::of_database(&to.0, &mut |_| Ok(()))?.reference().into();
+            (damage, file, CopyContents::Catalogue(to))
+        } else {
+            let damage = source.verify(listed, &image)?;
+            let mut streamed = Streamed::new(image.into_contents()?, blobs.clone());
+            let file = hash(&mut streamed, &mut rest).map_err(|error| listed.blame(error.into()))?;
+            source.check_trusted(listed)?;
+            streamed.rewind();
+            (damage, file, CopyContents::Streamed(Box::new(streamed)))
+        };
         let database = ArchivedDatabase { name, id, slot, fingerprint, contents, damage, file };
-        Ok(BackupCopy { database, file: Some(to), media, pins })
+        Ok(BackupCopy { database, contents: copy, media, pins })
     }
 
     /// Reads the log up to `slot` and calls `visit` for each referenced file. Returns the first slot of the log.
@@ -329,6 +355,22 @@ impl BackupJob {
         }
         Ok(first)
     }
+}
+
+fn omit(listed: &Listed, problem: String) -> CorruptDatabase {
+    tracing::warn!(error = problem, "database omitted from the backup");
+    CorruptDatabase { id: listed.id.to_string(), name: listed.name.to_string(), problem }
+}
+
+/// Reads a file to its end, and calls `rest` after each chunk.
+fn hash(from: &mut Streamed, rest: &mut dyn FnMut() -> io::Result<()>) -> io::Result<archive::File> {
+    let mut hasher = Hasher::new();
+    let mut chunk = vec![0; (4 * CHUNK_BYTES).min(from.size() as usize)];
+    while let read @ 1.. = from.read(&mut chunk)? {
+        hasher.update(&chunk[..read]);
+        rest()?;
+    }
+    Ok(archive::File { size: hasher.length(), sha256: hasher.finish() })
 }
 
 fn internal(detail: String) -> ApiError {
@@ -361,11 +403,11 @@ impl BackupStream {
     /// Fails if a file or the log cannot be read, or if writing to `to` fails. The archive is then incomplete, which
     /// readers detect.
     fn write(mut self, to: impl Write) -> io::Result<()> {
-        let mut writer = ArchiveWriter::begin(to, &self.header)?;
-        // Each copy is deleted as soon as it is sent.
-        for (database, file) in self.header.databases.iter().zip(self.files.drain(..)) {
-            writer.database(database, &mut File::open(&file.0)?)?;
-        }
+        let media: u64 = self.needed.values().map(|(size, _)| size).sum();
+        let mut writer = ArchiveWriter::begin(to, self.header.bytes() + media)?;
+        self.write_databases(&mut writer)?;
+        self.list_blobs().map_err(|error| io::Error::other(error.detail))?;
+        writer.header(&self.header)?;
         for file in &self.header.blobs {
             self.blob(&mut writer, file)?;
         }
@@ -382,6 +424,67 @@ impl BackupStream {
             next = end.next();
         }
         writer.finish()?.flush()
+    }
+
+    /// Makes the second pass, and updates the header. The log has the entries for what has changed since the first.
+    fn write_databases(&mut self, writer: &mut ArchiveWriter<impl Write>) -> io::Result<()> {
+        let source = &self.job.checkpoint.source;
+        let Header { databases, mut left_out, lost, .. } = self.header.clone();
+        let mut written = Vec::new();
+        for database in databases {
+            let id: DatabaseId = database.id.parse().map_err(io::Error::other)?;
+            if id == DatabaseId::catalogue() {
+                if writer.database(&database.id, database.file.size, &mut File::open(&self.catalogue.0)?)?
+                    != database.file
+                {
+                    return Err(io::Error::other("the local copy of the catalogue is corrupt"));
+                }
+                written.push(database);
+                continue;
+            }
+            let listed = Listed { id, name: DatabaseName::new(&database.name).map_err(io::Error::other)? };
+            let image = match source.image(&listed) {
+                Err(DatabaseError::Corrupt(corruption)) if source.may_omit(id) => {
+                    left_out.push(omit(&listed, corruption.reason));
+                    continue;
+                }
+                image => image.map_err(io::Error::other)?,
+            };
+            let database =
+                ArchivedDatabase { slot: image.slot().0, fingerprint: image.fingerprint().to_string(), ..database };
+            self.job.check_slot(&database).map_err(io::Error::other)?;
+            let contents = image.into_contents().map_err(io::Error::other)?;
+            let mut contents = Streamed::new(contents, self.job.backups.blobs.clone());
+            let file = writer.database(&database.id, contents.size(), &mut contents)?;
+            let damage = match source.check_trusted(&listed) {
+                Err(error) if source.may_omit(id) => Some(error.to_string()),
+                checked => checked.map(|()| database.damage).map_err(io::Error::other)?,
+            };
+            written.push(ArchivedDatabase { file, damage, ..database });
+        }
+        self.header = self.job.header(written, left_out, lost).map_err(|error| io::Error::other(error.detail))?;
+        Ok(())
+    }
+
+    /// Completes the header with the blobs and the range of the log.
+    fn list_blobs(&mut self) -> Result<(), ApiError> {
+        let BackupStream { header, job, needed, pins, .. } = self;
+        let first = job.scan(Slot(header.from), Slot(header.slot), |slot, BlobReference { digest, size }| {
+            let need = if slot.0 > header.from { BlobNeed::ReplayedEntry } else { BlobNeed::EarlierEntry };
+            let (_, known) = needed.entry(digest).or_insert_with(|| {
+                pins.push(job.backups.blobs.pin(&digest));
+                (size, need)
+            });
+            *known = need.max(*known);
+        })?;
+        header.log.first = first.0;
+        for (digest, (size, need)) in std::mem::take(needed) {
+            let blob = BlobReference { digest, size };
+            if need == BlobNeed::Media || job.secure(blob, need)? {
+                header.blobs.push(archive::File::from(blob));
+            }
+        }
+        Ok(())
     }
 
     fn blob(&self, writer: &mut ArchiveWriter<impl Write>, file: &archive::File) -> io::Result<()> {

@@ -41,7 +41,8 @@ impl Unpacked {
     /// Fails if an archive is corrupt or does not continue the earlier ones, or if the disk is full. No files are left behind.
     pub(crate) fn archives(from: &mut dyn BufRead, mut more: bool, store: &BlobStore) -> Result<Unpacked, ApiError> {
         let directory = make_directory(store).map_err(io_error)?;
-        let mut unpacker = Unpacker { directory: directory.path(), store, before: None, log: LogParts::new() };
+        let mut unpacker =
+            Unpacker { directory: directory.path(), store, before: None, covered: 0, log: LogParts::new() };
         let header = unpacker.unpack(from)?;
         let mut taken_ms = time_of(&header);
         while more {
@@ -170,15 +171,19 @@ struct Unpacker<'a> {
     /// For a later archive: the first archive's cluster, and the last slot unpacked so far. Only the log and blobs of a
     /// later archive are unpacked.
     before: Option<(String, u64)>,
+    /// The current archive's log is only needed after this slot.
+    covered: u64,
     log: LogParts,
 }
 
 impl Unpacker<'_> {
     fn unpack(&mut self, from: &mut dyn BufRead) -> Result<Header, ApiError> {
         let mut file = None;
-        let mut visit = |header: &Header, item: Item<'_>| match item {
-            Item::Header => self.check(header),
-            Item::Begin(part, length) => self.create(header, part, length).map(|new| file = new).map_err(io_error),
+        let mut visit = |item: Item<'_>| match item {
+            Item::Preface(_) if self.before.is_some() => Ok(()),
+            Item::Preface(bytes) => self.store.space().and_then(|space| space.for_file(bytes)).map_err(io_error),
+            Item::Header(header) => self.check(header),
+            Item::Begin(part, length) => self.create(part, length).map(|new| file = new).map_err(io_error),
             Item::Bytes(bytes) => file.as_mut().map_or(Ok(()), |file| file.write_all(bytes)).map_err(io_error),
             Item::End => file.take().map_or(Ok(()), |file| file.sync_all()).map_err(io_error),
         };
@@ -188,8 +193,9 @@ impl Unpacker<'_> {
         Ok(header)
     }
 
-    /// Checks that an archive continues the earlier ones, and fits on the disk.
-    fn check(&self, header: &Header) -> Result<(), ApiError> {
+    /// Checks that an archive continues the earlier ones.
+    fn check(&mut self, header: &Header) -> Result<(), ApiError> {
+        self.covered = self.before.as_ref().map_or(header.from, |(_, last)| *last);
         let first = header.log.first;
         let detail = match &self.before {
             Some((cluster, _)) if header.cluster != *cluster => {
@@ -199,27 +205,24 @@ impl Unpacker<'_> {
                 "the later backup's log starts at slot {first}, but the preceding one ends at slot {last}; \
                  also provide the backups in between, oldest first"
             ),
-            _ => return self.store.space().and_then(|space| space.for_file(header.bytes())).map_err(io_error),
+            _ => return Ok(()),
         };
         Err(ApiError::new(Code::BadRequest, detail))
     }
 
     /// Creates the file for a part, unless the restore does not need it.
-    fn create(&mut self, header: &Header, part: Part<'_>, length: u64) -> io::Result<Option<File>> {
-        self.store.space()?.for_file(length)?;
-        let covered = self.before.as_ref().map_or(header.from, |(_, last)| *last);
+    fn create(&mut self, part: Part<'_>, length: u64) -> io::Result<Option<File>> {
         let path = match part {
-            Part::Database(database) if self.before.is_none() => {
-                self.directory.join(archive::database_name(&database.id))
-            }
+            Part::Database(id) if self.before.is_none() => self.directory.join(archive::database_name(&id.to_string())),
             Part::Blob(file) => self.directory.join(format!("blobs/{}", file.sha256)),
-            Part::Log(LogRange { first, last }) if last > covered => {
+            Part::Log(LogRange { first, last }) if last > self.covered => {
                 let path = self.directory.join(format!("log/{first}-{last}"));
                 self.log.insert(first, (last, path.clone()));
                 path
             }
             Part::Database(_) | Part::Log(_) => return Ok(None),
         };
+        self.store.space()?.for_file(length)?;
         // An earlier archive may have had the same blob.
         (!path.exists()).then(|| File::create_new(path)).transpose()
     }

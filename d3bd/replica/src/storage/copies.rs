@@ -1,42 +1,94 @@
-//! Helpers for snapshots, backups and repairs, which copy databases to temporary files, throttled and one at a time.
+//! Helpers for snapshots, backups and repairs, which read whole databases.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use d3b::api::ByteSize;
 use d3b::{ApiError, Code};
-use d3b_engine::DatabaseError;
+use d3b_engine::{Contents, DatabaseError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{Abandoned, io_error};
 use crate::storage::blobs::BlobStore;
-use crate::tasks::throttle::RateLimiter;
 
 /// To give clients priority, the copying thread sleeps after each chunk for as long as the chunk took, up to this
 /// limit.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
+/// A stream may let the WAL of its database grow by this many bytes, or by the size of the database if that is more.
+const WAL_GROWTH_BYTES: u64 = 1 << 30;
+/// Once less than the reserve is free, the limit is this many bytes.
+const SCARCE_WAL_GROWTH_BYTES: u64 = 1 << 20;
+/// A stream checks those limits every this many bytes.
+const CHECK_BYTES: u64 = 256 << 10;
+
 /// Returns a throttling callback to call with the byte count after each chunk. It fails if disk space is low or the
 /// copy was abandoned.
-pub(crate) fn pace(
-    blobs: &BlobStore,
-    rate: &RateLimiter,
-    is_abandoned: impl Fn() -> bool,
-) -> impl FnMut(u64) -> io::Result<()> {
+pub(crate) fn pace(blobs: &BlobStore, is_abandoned: impl Fn() -> bool) -> impl FnMut(u64) -> io::Result<()> {
+    let mut rest = rest(is_abandoned);
+    move |bytes| blobs.space()?.for_file(bytes).and_then(|()| rest())
+}
+
+/// Like [`pace`], for a copy of the catalogue.
+pub(crate) fn pace_catalogue(blobs: &BlobStore, is_abandoned: impl Fn() -> bool) -> impl FnMut(u64) -> io::Result<()> {
+    move |bytes| if is_abandoned() { Err(io::Error::other(Abandoned)) } else { blobs.space()?.for_catalogue(bytes) }
+}
+
+/// Like [`pace`], for work that writes nothing.
+pub(crate) fn rest(is_abandoned: impl Fn() -> bool) -> impl FnMut() -> io::Result<()> {
     let mut since = Instant::now();
-    move |bytes| {
-        blobs.space()?.for_file(bytes)?;
-        let mut left = rate.wait(bytes, Instant::now()).max(since.elapsed().min(PAUSE_MAX));
-        while !is_abandoned() {
-            if left.is_zero() {
-                since = Instant::now();
-                return Ok(());
-            }
-            std::thread::sleep(left.min(PAUSE_MAX));
-            left = left.saturating_sub(PAUSE_MAX);
+    move || {
+        std::thread::sleep(since.elapsed().min(PAUSE_MAX));
+        since = Instant::now();
+        if is_abandoned() { Err(io::Error::other(Abandoned)) } else { Ok(()) }
+    }
+}
+
+/// A database on its way to a peer or a client, who may be slow. All writes to it accumulate in its WAL meanwhile, so a read
+/// fails rather than let that fill the disk.
+#[derive(Debug)]
+pub(crate) struct Streamed {
+    contents: Contents,
+    blobs: BlobStore,
+    unchecked: u64,
+}
+
+impl Streamed {
+    pub(crate) fn new(contents: Contents, blobs: BlobStore) -> Streamed {
+        Streamed { contents, blobs, unchecked: 0 }
+    }
+
+    /// The size of the file, in bytes.
+    pub(crate) fn size(&self) -> u64 {
+        self.contents.size()
+    }
+
+    pub(crate) fn rewind(&mut self) {
+        self.contents.rewind();
+    }
+
+    fn check_wal(&self) -> io::Result<()> {
+        let growth = self.contents.wal_growth();
+        let is_scarce = || self.blobs.space().and_then(|space| space.for_file(0)).is_err();
+        if growth <= SCARCE_WAL_GROWTH_BYTES || growth <= WAL_GROWTH_BYTES.max(self.size()) && !is_scarce() {
+            return Ok(());
         }
-        Err(io::Error::other(Abandoned))
+        let hint = "free disk space, use a faster connection, or retry when the database has fewer writes";
+        let cause = format!("the WAL of a database grew by {} while it was being sent", ByteSize(growth));
+        tracing::warn!(hint, recurring = true, "transfer aborted: {cause}");
+        Err(io::Error::other(cause))
+    }
+}
+
+impl Read for Streamed {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unchecked >= CHECK_BYTES {
+            self.unchecked = 0;
+            self.check_wal()?;
+        }
+        self.contents.read(buffer).inspect(|read| self.unchecked += *read as u64)
     }
 }
 

@@ -190,6 +190,17 @@ impl DiskSpace {
         self.check(bytes.saturating_add(self.reserve()))
     }
 
+    /// Returns how many more bytes must be free for [`DiskSpace::for_file`] to succeed.
+    pub(crate) fn shortage(self, bytes: u64) -> u64 {
+        if self.total == 0 { 0 } else { bytes.saturating_add(self.reserve()).saturating_sub(self.available) }
+    }
+
+    /// Like [`DiskSpace::for_file`], for a copy of the catalogue. It may use most of the reserve, so that a backup is still
+    /// possible when writes are rejected.
+    pub(crate) fn for_catalogue(self, bytes: u64) -> io::Result<()> {
+        self.check(bytes.saturating_add(self.database_reserve()))
+    }
+
     /// Returns whether there is free space for optional data, such as cached files.
     pub(crate) fn has_surplus(self) -> bool {
         self.check(self.reserve().saturating_mul(4)).is_ok()

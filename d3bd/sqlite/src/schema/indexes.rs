@@ -166,8 +166,8 @@ pub fn suspend(copy: &Metered<'_>) -> rusqlite::Result<Vec<String>> {
     // d3b never wrote the entries of an index that it cannot compute.
     indexes.retain(|it| !it.sql.is_empty() && copy.prepare(&format!("REINDEX main.{}", quoted_name(&it.name))).is_ok());
     missing::add_collations(copy)?;
-    // SAFETY: the connection is open. A null list drops all modules, so no virtual table is checked.
-    unsafe { ffi::sqlite3_drop_modules(copy.handle(), std::ptr::null_mut()) };
+    // No virtual table is checked.
+    crate::connection::drop_modules(copy);
     // Convert REALs to text with 15 digits, like older versions. Since 3.55, only a test control can change this.
     let digits = ffi::SQLITE_TESTCTRL_FP_DIGITS;
     // SAFETY: the connection is open. This control takes a connection, an integer and a nullable pointer.

@@ -1,14 +1,16 @@
 //! The single-file backup format: a zstd-compressed tar stream with these entries, in order:
 //!
 //! ```text
-//! d3b-backup.json             header: lists the following files with their sizes and digests
+//! d3b-backup.begin.json       the format version, and the approximate size
 //! databases/<id>.sqlite3      a copy of each database, each at its own slot; the catalogue comes first
+//! d3b-backup.json             header: lists the databases and the following files, with their sizes and digests
 //! blobs/<sha256>              media files, and database files uploaded by log entries
 //! log/<first>-<last>          log records that bring all copies to the same slot
 //! d3b-backup.end.json         trailer: SHA-256 of the name, length and content of all preceding entries
 //! ```
 //!
-//! Files appear in header order, so an archive can be read in one pass. A truncated archive has no trailer.
+//! The header follows the databases, because they are streamed from the running replica and their digests are not known in
+//! advance. Files appear in header order, so an archive can be read in one pass. A truncated archive has no trailer.
 
 mod read;
 #[cfg(test)]
@@ -26,10 +28,11 @@ pub use read::{ArchiveError, Item, Part, read, verify};
 pub use write::ArchiveWriter;
 
 /// Archive format version.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
 /// The media type of an archive.
 pub const MEDIA_TYPE: &str = "application/vnd.d3b.backup";
 
+const PREFACE: &str = "d3b-backup.begin.json";
 const HEADER: &str = "d3b-backup.json";
 const TRAILER: &str = "d3b-backup.end.json";
 /// Maximum header size. Large enough for more than a million files.
@@ -173,6 +176,15 @@ pub const LOG_VERSION: u8 = 2;
 /// [`RecordedState`](d3b::entry::RecordedState), encoded with postcard.
 pub(crate) fn log_part(count: u64, records: &[u8]) -> Vec<u8> {
     [&postcard::to_extend(&count, vec![LOG_VERSION]).expect("serializing an integer cannot fail"), records].concat()
+}
+
+/// The first entry in an archive.
+#[derive(Debug, Serialize, Deserialize)]
+struct Preface {
+    format: u32,
+    /// An estimate of [`Header::bytes`], for showing progress.
+    #[serde(default)]
+    bytes: u64,
 }
 
 /// The last entry in an archive.

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
 
 use super::{
-    ArchivedDatabase, BUFFER_BYTES, Checksum, FORMAT, File, HEADER, HEADER_BYTES_MAX, Header, LOG_BYTES_MAX, LogRange,
+    BUFFER_BYTES, Checksum, FORMAT, File, HEADER, HEADER_BYTES_MAX, Header, LOG_BYTES_MAX, LogRange, PREFACE, Preface,
     TRAILER, Trailer, blob_name, database_name,
 };
-use d3b::{ApiError, Digest, Hasher};
+use d3b::{ApiError, DatabaseId, Digest, Hasher};
 
-/// Maximum trailer size.
+/// Maximum size of the preface and of the trailer.
 const TRAILER_BYTES_MAX: u64 = 4 << 10;
+/// No header can list more databases.
+const DATABASES_MAX: u64 = HEADER_BYTES_MAX / 128;
 /// Maximum zero padding after the last entry. tar writes two zero blocks and pads the final record.
 const TAIL_BYTES_MAX: u64 = 64 << 10;
 
@@ -40,7 +42,8 @@ pub enum ArchiveError {
 /// An archive entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part<'a> {
-    Database(&'a ArchivedDatabase),
+    /// Verified once [`Item::Header`] follows.
+    Database(DatabaseId),
     Blob(&'a File),
     Log(LogRange),
 }
@@ -48,18 +51,20 @@ pub enum Part<'a> {
 /// A step in reading an archive.
 #[derive(Debug, Clone, Copy)]
 pub enum Item<'a> {
-    /// The header has been checked. This comes first.
-    Header,
+    /// This comes first, with the approximate size of the databases and blobs in bytes.
+    Preface(u64),
+    /// The header has been checked. This comes after the databases.
+    Header(&'a Header),
     /// The start of a part, with its length in bytes.
     Begin(Part<'a>, u64),
     /// A chunk of the current part.
     Bytes(&'a [u8]),
-    /// The end of the part. The digest of a database or blob has been verified.
+    /// The end of the part. The digest of a blob has been verified.
     End,
 }
 
 /// Receives the contents of an archive. Reading stops at the first error.
-type Visitor<'a> = &'a mut dyn FnMut(&Header, Item<'_>) -> Result<(), ApiError>;
+type Visitor<'a> = &'a mut dyn FnMut(Item<'_>) -> Result<(), ApiError>;
 
 /// Reads one archive without consuming any input past its end.
 ///
@@ -78,18 +83,22 @@ pub fn read(from: &mut dyn BufRead, visitor: Visitor<'_>) -> Result<Header, Arch
     decoder.get_mut().failed.take().map_or(result, |error| Err(ArchiveError::Source(error)))
 }
 
-/// Verifies that `from` contains exactly one intact archive. Calls `progress` with the number of bytes verified so far.
+/// Verifies that `from` contains exactly one intact archive. Calls `progress` with the number of bytes read so far and the
+/// approximate total, which excludes the log.
 ///
 /// # Errors
 ///
 /// Fails like [`read`], and with [`ArchiveError::Corrupt`] if data follows the archive.
-pub fn verify(from: &mut dyn BufRead, progress: &mut dyn FnMut(&Header, u64)) -> Result<Header, ArchiveError> {
+pub fn verify(from: &mut dyn BufRead, progress: &mut dyn FnMut(u64, u64)) -> Result<Header, ArchiveError> {
     let mut verified = 0;
-    let header = read(from, &mut |header, item| {
-        if let Item::Bytes(bytes) = item {
-            verified += bytes.len() as u64;
-            progress(header, verified);
+    let mut total = 0;
+    let header = read(from, &mut |item| {
+        match item {
+            Item::Preface(bytes) => total = bytes,
+            Item::Bytes(bytes) => verified += bytes.len() as u64,
+            Item::Header(_) | Item::Begin(..) | Item::End => {}
         }
+        progress(verified, total);
         Ok(())
     })?;
     if from.fill_buf().map_err(ArchiveError::Source)?.is_empty() { Ok(header) } else { Err(data_after_end()) }
@@ -160,21 +169,38 @@ impl ArchiveReader<'_> {
     fn read<R: Read>(mut self, archive: &mut tar::Archive<R>) -> Result<Header, ArchiveError> {
         let entries = archive.entries().map_err(decoding_error)?;
         let mut entries = entries.map(|entry| entry.map_err(decoding_error));
-        let header = match entries.next() {
-            Some(Ok(entry)) => self.read_header(entry)?,
+        let preface = match entries.next() {
+            Some(Ok(entry)) => self.read_preface(entry)?,
             // If even the first entry is unreadable, the file is not an archive.
             Some(Err(ArchiveError::Corrupt(reason))) => return Err(ArchiveError::NotAnArchive(reason)),
             Some(Err(error)) => return Err(error),
             None => return Err(ArchiveError::NotAnArchive("the file is empty".to_owned())),
         };
-        (self.visitor)(&header, Item::Header)?;
+        (self.visitor)(Item::Preface(preface.bytes))?;
         let mut next =
             || entries.next().unwrap_or_else(|| Err(ArchiveError::Truncated("the trailer is missing".to_owned())));
-        for database in &header.databases {
-            self.read_part(next()?, &header, Part::Database(database))?;
+        let mut databases = Vec::new();
+        let header = loop {
+            let entry = next()?;
+            let name = name_of(&entry)?;
+            if name == HEADER {
+                break self.read_header(entry)?;
+            }
+            let id = name.strip_prefix("databases/").and_then(|name| name.strip_suffix(".sqlite3")?.parse().ok());
+            let Some(id) = id.filter(|_| (databases.len() as u64) < DATABASES_MAX) else {
+                return Err(ArchiveError::Corrupt(format!("expected a database or the header, found {name}")));
+            };
+            databases.push(self.read_part(entry, Part::Database(id))?);
+        };
+        if databases.len() != header.databases.len() {
+            return Err(ArchiveError::Corrupt("the header lists other databases than the archive has".to_owned()));
         }
+        for (found, listed) in databases.iter().zip(&header.databases) {
+            found.check(&database_name(&listed.id), &listed.file)?;
+        }
+        (self.visitor)(Item::Header(&header))?;
         for file in &header.blobs {
-            self.read_part(next()?, &header, Part::Blob(file))?;
+            self.read_part(next()?, Part::Blob(file))?;
         }
         let mut slot = header.log.first;
         while slot <= header.log.last {
@@ -187,7 +213,7 @@ impl ArchiveReader<'_> {
             if entry.size() > LOG_BYTES_MAX {
                 return Err(ArchiveError::Corrupt(format!("{name} is too large ({} bytes)", entry.size())));
             }
-            self.read_part(entry, &header, Part::Log(LogRange { first: slot, last }))?;
+            self.read_part(entry, Part::Log(LogRange { first: slot, last }))?;
             slot = last + 1;
         }
         self.read_trailer(next()?)?;
@@ -197,66 +223,57 @@ impl ArchiveReader<'_> {
         }
     }
 
-    fn read_header<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<Header, ArchiveError> {
+    fn read_preface<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<Preface, ArchiveError> {
         let name = name_of(&entry)?;
-        let length = entry.size();
-        if name != HEADER || length > HEADER_BYTES_MAX {
+        if name != PREFACE || entry.size() > TRAILER_BYTES_MAX {
             return Err(ArchiveError::NotAnArchive(format!("unexpected first entry {name}")));
         }
-        self.checksum.begin(&name, length);
-        let bytes = read_all(&mut entry, length)?;
+        let preface: Preface = self.read_json(&name, &mut entry)?;
+        if preface.format == FORMAT { Ok(preface) } else { Err(ArchiveError::Format(preface.format)) }
+    }
+
+    fn read_json<R: Read, T: serde::de::DeserializeOwned>(
+        &mut self,
+        name: &str,
+        entry: &mut tar::Entry<'_, R>,
+    ) -> Result<T, ArchiveError> {
+        let length = entry.size();
+        self.checksum.begin(name, length);
+        let bytes = read_all(entry, length)?;
         self.checksum.hasher.update(&bytes);
-        #[derive(serde::Deserialize)]
-        struct FormatField {
-            format: u32,
+        serde_json::from_slice(&bytes).map_err(|error| ArchiveError::Corrupt(format!("malformed {name}: {error}")))
+    }
+
+    fn read_header<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<Header, ArchiveError> {
+        if entry.size() > HEADER_BYTES_MAX {
+            return Err(ArchiveError::Corrupt(format!("the header is too large ({} bytes)", entry.size())));
         }
-        let malformed = |error: serde_json::Error| ArchiveError::Corrupt(format!("malformed header: {error}"));
-        let FormatField { format } = serde_json::from_slice(&bytes).map_err(malformed)?;
-        if format != FORMAT {
-            return Err(ArchiveError::Format(format));
-        }
-        let header: Header = serde_json::from_slice(&bytes).map_err(malformed)?;
+        let header: Header = self.read_json(HEADER, &mut entry)?;
         check(&header).map_err(|reason| ArchiveError::Corrupt(format!("inconsistent header: {reason}")))?;
         Ok(header)
     }
 
-    fn read_part<R: Read>(
-        &mut self,
-        mut entry: tar::Entry<'_, R>,
-        header: &Header,
-        part: Part<'_>,
-    ) -> Result<(), ArchiveError> {
-        let found = name_of(&entry)?;
-        let (name, file) = match part {
-            Part::Database(database) => (database_name(&database.id), Some(&database.file)),
-            Part::Blob(file) => (blob_name(file), Some(file)),
-            // The range was parsed from the name.
-            Part::Log(_) => (found.clone(), None),
-        };
-        let length = entry.size();
-        if found != name {
-            return Err(ArchiveError::Corrupt(format!("expected {name}, found {found}")));
-        }
-        if let Some(file) = file.filter(|file| file.size != length) {
-            return Err(ArchiveError::Corrupt(format!("{name} has {length} bytes, expected {}", file.size)));
-        }
-        self.checksum.begin(&name, length);
-        (self.visitor)(header, Item::Begin(part, length))?;
+    fn read_part<R: Read>(&mut self, mut entry: tar::Entry<'_, R>, part: Part<'_>) -> Result<Found, ArchiveError> {
+        let name = name_of(&entry)?;
+        let size = entry.size();
+        self.checksum.begin(&name, size);
+        (self.visitor)(Item::Begin(part, size))?;
         let mut hasher = Hasher::new();
         while let read @ 1.. = entry.read(&mut self.buffer).map_err(decoding_error)? {
             let bytes = &self.buffer[..read];
             self.checksum.hasher.update(bytes);
             hasher.update(bytes);
-            (self.visitor)(header, Item::Bytes(bytes))?;
+            (self.visitor)(Item::Bytes(bytes))?;
         }
-        if hasher.length() != length {
+        if hasher.length() != size {
             return Err(ArchiveError::Truncated(format!("unexpected end of file in {name}")));
         }
-        let found: Digest = hasher.finish();
-        if let Some(file) = file.filter(|file| file.sha256 != found) {
-            return Err(ArchiveError::Corrupt(format!("{name} has SHA-256 {found}, expected {}", file.sha256)));
+        let found = Found { name, file: File { sha256: hasher.finish(), size } };
+        if let Part::Blob(file) = part {
+            found.check(&blob_name(file), file)?;
         }
-        Ok((self.visitor)(header, Item::End)?)
+        (self.visitor)(Item::End)?;
+        Ok(found)
     }
 
     fn read_trailer<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<(), ArchiveError> {
@@ -274,6 +291,25 @@ impl ArchiveReader<'_> {
             return Err(ArchiveError::Corrupt(text));
         }
         Ok(())
+    }
+}
+
+/// An entry that has been read.
+struct Found {
+    name: String,
+    file: File,
+}
+
+impl Found {
+    /// Compares it with what the header lists.
+    fn check(&self, name: &str, listed: &File) -> Result<(), ArchiveError> {
+        let File { sha256, size } = self.file;
+        Err(ArchiveError::Corrupt(match () {
+            () if self.name != name => format!("expected {name}, found {}", self.name),
+            () if size != listed.size => format!("{name} has {size} bytes, expected {}", listed.size),
+            () if sha256 != listed.sha256 => format!("{name} has SHA-256 {sha256}, expected {}", listed.sha256),
+            () => return Ok(()),
+        }))
     }
 }
 
@@ -307,7 +343,7 @@ fn check(header: &Header) -> Result<(), String> {
     if let Some(twice) = header.blobs.iter().find(|file| !blobs.insert(file.sha256)) {
         return Err(format!("file {} is listed twice", twice.sha256));
     }
-    let catalogue = d3b::DatabaseId::catalogue().to_string();
+    let catalogue = DatabaseId::catalogue().to_string();
     if header.databases.first().is_none_or(|database| database.id != catalogue) {
         return Err("the first database is not the catalogue".to_owned());
     }

@@ -44,10 +44,18 @@ fn header() -> Header {
     }
 }
 
+/// Writes the databases under the IDs of [`header`], followed by `listed`.
+fn begin(listed: &Header) -> ArchiveWriter<Vec<u8>> {
+    let mut writer = ArchiveWriter::begin(Vec::new(), listed.bytes()).unwrap();
+    for (database, mut bytes) in header().databases.iter().zip([CATALOGUE, IMAGE]) {
+        assert_eq!(writer.database(&database.id, bytes.len() as u64, &mut bytes).unwrap(), database.file);
+    }
+    writer.header(listed).unwrap();
+    writer
+}
+
 fn archive(header: &Header) -> Vec<u8> {
-    let mut writer = ArchiveWriter::begin(Vec::new(), header).unwrap();
-    writer.database(&header.databases[0], &mut &*CATALOGUE).unwrap();
-    writer.database(&header.databases[1], &mut &*IMAGE).unwrap();
+    let mut writer = begin(header);
     writer.blob(&header.blobs[0], &mut &*CAT).unwrap();
     writer.log(8, 12, b"five records").unwrap();
     writer.log(13, 14, b"two records").unwrap();
@@ -61,13 +69,13 @@ fn check(bytes: &[u8]) -> Result<Header, ArchiveError> {
 /// Returns the header, and the name and content of each part.
 fn read_parts(from: &mut &[u8]) -> Result<(Header, Vec<(String, Vec<u8>)>), ArchiveError> {
     let mut parts = Vec::new();
-    let header = read(from, &mut |_, item| {
+    let header = read(from, &mut |item| {
         match item {
-            Item::Begin(Part::Database(database), _) => parts.push((database.name.clone(), Vec::new())),
+            Item::Begin(Part::Database(id), _) => parts.push((id.to_string(), Vec::new())),
             Item::Begin(Part::Blob(file), _) => parts.push((file.size.to_string(), Vec::new())),
             Item::Begin(Part::Log(log), _) => parts.push((format!("{} to {}", log.first, log.last), Vec::new())),
             Item::Bytes(bytes) => parts.last_mut().unwrap().1.extend_from_slice(bytes),
-            Item::Header | Item::End => {}
+            Item::Preface(_) | Item::Header(_) | Item::End => {}
         }
         Ok(())
     })?;
@@ -80,7 +88,7 @@ fn round_trip() {
     let (found, seen) = read_parts(&mut bytes.as_slice()).unwrap();
     assert_eq!(found, header());
     let names: Vec<&str> = seen.iter().map(|(name, _)| name.as_str()).collect();
-    assert_eq!(names, ["schemas", "shop", "5", "8 to 12", "13 to 14"]);
+    assert_eq!(names, [&found.databases[0].id, &found.databases[1].id, "5", "8 to 12", "13 to 14"]);
     assert!(seen[1].1 == IMAGE && seen[2].1 == CAT);
     assert_eq!((header().slot_min(), header().bytes()), (11, 70_026));
 }
@@ -129,26 +137,35 @@ fn bit_flips_are_detected_or_harmless() {
 fn rejects_other_files_and_formats() {
     assert!(matches!(check(b"SQLite format 3\0"), Err(ArchiveError::NotAnArchive(_) | ArchiveError::Corrupt(_))));
     assert!(check(b"").is_err());
-    let newer = Header { format: 9, ..header() };
-    assert!(matches!(check(&archive(&newer)), Err(ArchiveError::Format(9))));
+    assert!(matches!(check(&ending_with_header_of(9, 0)), Err(ArchiveError::Format(9))));
+}
+
+/// Returns the start of an archive, up to the tar header that announces a backup header of `length` bytes.
+fn ending_with_header_of(format: u32, length: u64) -> Vec<u8> {
+    let entry = |name, length| {
+        let mut entry = tar::Header::new_ustar();
+        entry.set_path(name).unwrap();
+        entry.set_size(length);
+        entry.set_cksum();
+        entry.as_bytes().to_vec()
+    };
+    let preface = format!("{:512}", serde_json::to_string(&Preface { format, bytes: 0 }).unwrap());
+    zstd::encode_all([entry(PREFACE, 512), preface.into_bytes(), entry(HEADER, length)].concat().as_slice(), 0).unwrap()
 }
 
 #[test]
 fn rejects_oversized_header_without_reading_it() {
-    let without_content = |length: u64| {
-        let mut entry = tar::Header::new_ustar();
-        entry.set_path(HEADER).unwrap();
-        entry.set_size(length);
-        entry.set_cksum();
-        check(&zstd::encode_all(entry.as_bytes().as_slice(), 0).unwrap())
-    };
+    let without_content = |length| check(&ending_with_header_of(FORMAT, length));
     assert!(matches!(without_content(HEADER_BYTES_MAX), Err(ArchiveError::Truncated(_))));
-    assert!(matches!(without_content(HEADER_BYTES_MAX + 1), Err(ArchiveError::NotAnArchive(_))));
+    assert!(matches!(without_content(HEADER_BYTES_MAX + 1), Err(ArchiveError::Corrupt(_))));
 }
 
 #[test]
 fn rejects_inconsistent_headers() {
-    let bad: [&dyn Fn(&mut Header); 6] = [
+    let bad: [&dyn Fn(&mut Header); 9] = [
+        &|it| it.databases[1].file.size += 1,
+        &|it| it.databases[1].file.sha256 = Digest::of(b""),
+        &|it| it.databases.truncate(1),
         &|it| it.databases[1].id = it.databases[0].id.clone(),
         &|it| it.databases[1].slot = 15,
         &|it| it.databases[1].id = "../../etc/passwd".to_owned(),
@@ -159,16 +176,14 @@ fn rejects_inconsistent_headers() {
     for (number, change) in bad.into_iter().enumerate() {
         let mut header = header();
         change(&mut header);
-        let mut writer = ArchiveWriter::begin(Vec::new(), &header).unwrap();
-        let _ = writer.log(8, 14, b"");
-        assert!(matches!(check(&writer.finish().unwrap()), Err(ArchiveError::Corrupt(_))), "{number}");
+        assert!(matches!(check(&archive(&header)), Err(ArchiveError::Corrupt(_))), "{number}");
     }
 }
 
 #[test]
 fn writer_rejects_file_that_does_not_match_header() {
     let header = header();
-    let mut writer = ArchiveWriter::begin(Vec::new(), &header).unwrap();
-    assert!(writer.database(&header.databases[0], &mut &b"not really a databasE"[..]).is_err());
+    let mut writer = begin(&header);
+    assert!(writer.blob(&header.blobs[0], &mut &b"a bat"[..]).is_err());
     assert!(writer.blob(&header.blobs[0], &mut &b"a"[..]).is_err());
 }

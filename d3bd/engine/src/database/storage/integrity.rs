@@ -105,7 +105,7 @@ pub(crate) fn find(
     // A virtual table's tokenizer or backing table may be missing. Without the modules, SQLite checks everything else.
     if let Some(error) = checked.as_ref().err().filter(|error| is_sql_error(error)) {
         worst = worst.or_else(|| missing::of(error).is_none().then(|| (Cause::Contents, error.to_string())));
-        drop_modules(connection);
+        d3b_sqlite::connection::drop_modules(connection);
         checked = run_check(&mut worst);
     }
     match checked {
@@ -116,12 +116,6 @@ pub(crate) fn find(
         }
         result => result.map(|()| worst),
     }
-}
-
-/// Drops all virtual table modules from a connection.
-fn drop_modules(connection: &Connection) {
-    // SAFETY: the handle belongs to an open connection. A null list keeps no module.
-    unsafe { ffi::sqlite3_drop_modules(connection.handle(), std::ptr::null_mut()) };
 }
 
 /// Describes a finding for the database's users, with a hint on how to fix it.

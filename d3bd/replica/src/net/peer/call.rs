@@ -36,6 +36,7 @@ pub(crate) async fn call<Q: Serialize, R: DeserializeOwned>(
     };
     let myself = LocalIdentity {
         replica: ReplicaId::UNASSIGNED,
+        process: 0,
         version: VERSION,
         cluster: None,
         http: String::new(),

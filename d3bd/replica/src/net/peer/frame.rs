@@ -42,7 +42,7 @@ pub enum FrameError {
 }
 
 /// Encodes a value as a frame.
-pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let mut frame = Vec::new();
     encode_to(&mut frame, value, FrameVersion::Plain);
     frame
@@ -74,7 +74,7 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FrameError> 
 }
 
 /// Reads one frame. `body` is a buffer reused across calls.
-pub(super) async fn read<T: DeserializeOwned>(
+pub(crate) async fn read<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
     body_max: usize,
     body: &mut Vec<u8>,

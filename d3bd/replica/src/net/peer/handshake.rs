@@ -30,12 +30,18 @@ pub(crate) enum ConnectionPurpose {
     Relay,
     /// One membership request. The dialer need not be a replica.
     Membership,
+    /// One request for a database, from a snapshot or for a repair.
+    Database,
 }
+
+/// A random number that tells apart two processes with the same replica ID, such as a copy and its original.
+pub(super) type ProcessId = u64;
 
 /// This replica's identity and cluster key.
 #[derive(Debug, Clone)]
 pub(super) struct LocalIdentity {
     pub(super) replica: ReplicaId,
+    pub(super) process: ProcessId,
     /// The highest supported protocol version.
     pub(super) version: u8,
     pub(super) cluster: Option<ClusterId>,
@@ -47,6 +53,7 @@ pub(super) struct LocalIdentity {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VerifiedPeer {
     pub(super) replica: ReplicaId,
+    pub(super) process: ProcessId,
     pub(super) http: String,
     /// Whether the accepting side reports that the dialer was removed from the cluster.
     pub(super) dialer_removed: bool,
@@ -80,6 +87,9 @@ pub enum HandshakeError {
     /// The accepting side has no ID yet.
     #[error("the replica at this address has an empty disk and is waiting to join the cluster")]
     Unassigned,
+    /// The accepting side is connected to another process with the dialer's ID, at this address.
+    #[error("another process responds as that replica at its address, {0}")]
+    Duplicate(String),
     #[error("rejected by the peer: {0}")]
     Refused(String),
     /// The accepting side closed this handshake because too many were pending.
@@ -138,6 +148,7 @@ struct HandshakeHello {
     version: u8,
     purpose: ConnectionPurpose,
     replica: ReplicaId,
+    process: ProcessId,
     cluster: Option<ClusterId>,
     http: String,
     nonce: [u8; 32],
@@ -147,6 +158,7 @@ struct HandshakeHello {
 enum HandshakeResponse {
     Hello {
         replica: ReplicaId,
+        process: ProcessId,
         cluster: Option<ClusterId>,
         http: String,
         nonce: [u8; 32],
@@ -169,12 +181,15 @@ enum HandshakeVerdict {
     },
     /// The connection is accepted, but the connecting replica is no longer a member.
     WelcomeRemoved,
+    /// See [`HandshakeError::Duplicate`].
+    Duplicate(String),
 }
 
 /// The handshake data that both proofs cover.
 struct Transcript<'a> {
     hello: &'a HandshakeHello,
     replica: ReplicaId,
+    process: ProcessId,
     cluster: Option<ClusterId>,
     nonce: &'a [u8; 32],
 }
@@ -184,7 +199,7 @@ impl Transcript<'_> {
         let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).expect("HMAC accepts keys of any length");
         mac.update(b"d3b peer handshake v1\0");
         mac.update(side);
-        let fields = (self.hello, self.replica, self.cluster, self.nonce);
+        let fields = (self.hello, self.replica, self.process, self.cluster, self.nonce);
         mac.update(&postcard::to_allocvec(&fields).expect("serialization cannot fail"));
         mac
     }
@@ -224,18 +239,29 @@ pub(super) async fn connect(
 ) -> Result<VerifiedPeer, HandshakeError> {
     debug_assert!(version <= myself.version, "negotiation never raises the version");
     within(limit, async {
-        let LocalIdentity { replica, cluster, http, key, .. } = myself.clone();
-        let hello =
-            HandshakeHello { magic: MAGIC, version, purpose, replica, cluster, http, nonce: d3b::random_bytes() };
+        let LocalIdentity { replica, process, cluster, http, key, .. } = myself.clone();
+        let hello = HandshakeHello {
+            magic: MAGIC,
+            version,
+            purpose,
+            replica,
+            process,
+            cluster,
+            http,
+            nonce: d3b::random_bytes(),
+        };
         stream.write_all(&frame::encode(&hello)).await?;
         let mut body = Vec::new();
-        let (replica, cluster, http, nonce, proof) = match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
-            HandshakeResponse::Hello { replica, cluster, http, nonce, proof } => (replica, cluster, http, nonce, proof),
-            HandshakeResponse::Refused { reason } => return Err(HandshakeError::Refused(reason)),
-            HandshakeResponse::Unassigned => return Err(HandshakeError::Unassigned),
-            HandshakeResponse::Newest(theirs) => return Err(HandshakeError::Version { theirs, ours: version }),
-        };
-        let transcript = Transcript { hello: &hello, replica, cluster, nonce: &nonce };
+        let (replica, process, cluster, http, nonce, proof) =
+            match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
+                HandshakeResponse::Hello { replica, process, cluster, http, nonce, proof } => {
+                    (replica, process, cluster, http, nonce, proof)
+                }
+                HandshakeResponse::Refused { reason } => return Err(HandshakeError::Refused(reason)),
+                HandshakeResponse::Unassigned => return Err(HandshakeError::Unassigned),
+                HandshakeResponse::Newest(theirs) => return Err(HandshakeError::Version { theirs, ours: version }),
+            };
+        let transcript = Transcript { hello: &hello, replica, process, cluster, nonce: &nonce };
         transcript.check(&key, b"accepts", &proof)?;
         if expected.is_some_and(|expected| replica != expected) {
             return Err(HandshakeError::Unexpected(replica));
@@ -244,20 +270,23 @@ pub(super) async fn connect(
         let proof = transcript.proof(&key, b"connects");
         stream.write_all(&frame::encode(&proof)).await?;
         match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
-            HandshakeVerdict::Welcome => Ok(VerifiedPeer { replica, http, dialer_removed: false }),
-            HandshakeVerdict::WelcomeRemoved => Ok(VerifiedPeer { replica, http, dialer_removed: true }),
+            HandshakeVerdict::Welcome => Ok(VerifiedPeer { replica, process, http, dialer_removed: false }),
+            HandshakeVerdict::WelcomeRemoved => Ok(VerifiedPeer { replica, process, http, dialer_removed: true }),
             HandshakeVerdict::Refused { reason } => Err(HandshakeError::Refused(reason)),
+            HandshakeVerdict::Duplicate(address) => Err(HandshakeError::Duplicate(address)),
         }
     })
     .await
 }
 
-/// Performs the accepting side of the handshake. On rejection, the reason is sent to the dialer.
+/// Performs the accepting side of the handshake. On rejection, the reason is sent to the dialer. `original` returns the
+/// address at which another process has the dialer's ID.
 pub(super) async fn accept(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     myself: &LocalIdentity,
     expected: impl Fn(ReplicaId, Option<ClusterId>) -> bool,
     is_removed: impl Fn(ReplicaId) -> bool,
+    original: impl Fn(ReplicaId, ProcessId) -> Option<String>,
 ) -> Result<(VerifiedPeer, ConnectionPurpose), HandshakeError> {
     within(TIMEOUT, async {
         let mut body = Vec::new();
@@ -285,19 +314,28 @@ pub(super) async fn accept(
             return Err(error);
         }
         let nonce = d3b::random_bytes();
-        let LocalIdentity { replica, cluster, http, key, .. } = myself.clone();
-        let transcript = Transcript { hello: &hello, replica, cluster, nonce: &nonce };
+        let LocalIdentity { replica, process, cluster, http, key, .. } = myself.clone();
+        let transcript = Transcript { hello: &hello, replica, process, cluster, nonce: &nonce };
         let proof = transcript.proof(&key, b"accepts");
-        stream.write_all(&frame::encode(&HandshakeResponse::Hello { replica, cluster, http, nonce, proof })).await?;
+        stream
+            .write_all(&frame::encode(&HandshakeResponse::Hello { replica, process, cluster, http, nonce, proof }))
+            .await?;
         let proof = frame::read(stream, HANDSHAKE_MAX, &mut body).await?;
         if let Err(error) = transcript.check(&key, b"connects", &proof) {
             stream.write_all(&frame::encode(&HandshakeVerdict::Refused { reason: error.to_string() })).await?;
             return Err(error);
         }
+        if let Some(address) = original(hello.replica, hello.process) {
+            stream.write_all(&frame::encode(&HandshakeVerdict::Duplicate(address.clone()))).await?;
+            return Err(HandshakeError::Duplicate(address));
+        }
         let dialer_removed = is_removed(hello.replica);
         let verdict = if dialer_removed { HandshakeVerdict::WelcomeRemoved } else { HandshakeVerdict::Welcome };
         stream.write_all(&frame::encode(&verdict)).await?;
-        Ok((VerifiedPeer { replica: hello.replica, http: hello.http, dialer_removed }, hello.purpose))
+        Ok((
+            VerifiedPeer { replica: hello.replica, process: hello.process, http: hello.http, dialer_removed },
+            hello.purpose,
+        ))
     })
     .await
 }
@@ -310,6 +348,7 @@ mod tests {
 
     fn myself(replica: u32, cluster: u8, key: &[u8]) -> LocalIdentity {
         LocalIdentity {
+            process: 1,
             replica: ReplicaId(replica),
             version: 1,
             cluster: (cluster > 0).then_some(ClusterId([cluster; 16])),
@@ -327,7 +366,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let accepting = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            accept(&mut stream, &other, |id, _| id.0 < 4, |_| false).await
+            accept(&mut stream, &other, |id, _| id.0 < 4, |_| false, |_, _| None).await
         };
         let connecting = async {
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -368,7 +407,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let accepting = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            accept(&mut stream, &myself(2, 7, b"key"), |_, _| true, |_| false).await
+            accept(&mut stream, &myself(2, 7, b"key"), |_, _| true, |_| false, |_, _| None).await
         };
         let connecting = async {
             let mut stream = TcpStream::connect(address).await.unwrap();

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use d3b::ReplicaId;
 use d3b::backoff::Backoff;
+use d3b_driver::DialFailure;
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::either::Either;
 
 use super::handshake::{ConnectionPurpose, HandshakeError};
 use super::rejections::{Subject, warn};
-use super::{FrameSink, NetworkState, PeerEvent, PeerStream};
+use super::{FrameSink, NetworkState, PeerEvent, PeerStream, Reached};
 
 /// Maximum number of messages, and approximate number of bytes, per write. The backlog for a peer that was unreachable
 /// can be much larger and must not be copied all at once.
@@ -31,6 +32,8 @@ pub(super) struct QueueReceiver {
     pub(super) waiting: mpsc::UnboundedReceiver<Vec<u8>>,
     pub(super) bytes: Arc<AtomicUsize>,
     pub(super) line: Arc<Mutex<FrameSink>>,
+    pub(super) reached: watch::Sender<Option<Reached>>,
+    pub(super) doubted: Arc<Notify>,
 }
 
 impl QueueReceiver {
@@ -62,17 +65,22 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
         // informative.
         if !end.waiting.is_closed() && !matches!(connected, Err(HandshakeError::Version { .. })) {
             // The text may be peer-controlled and ends up on terminals.
-            let failure = connected.as_ref().err().map(|error| error.to_string().replace(char::is_control, " "));
+            let failure = connected.as_ref().err().map(|error| DialFailure {
+                reason: error.to_string().replace(char::is_control, " "),
+                is_duplicate: matches!(error, HandshakeError::Duplicate(_)),
+            });
             (shared.events)(PeerEvent::Dialed { peer: to, address: address.clone(), failure });
         }
         match connected {
-            Ok(stream) => {
+            Ok((stream, reached)) => {
                 tracing::debug!(peer = %to, "connected");
                 backoff.reset();
                 // Messages queued while disconnected are stale. The driver resends what is still needed.
                 end.drain();
                 end.open(Some(&stream));
+                end.reached.send_replace(Some(reached));
                 let is_open = write_queued(stream, &mut end).await;
+                end.reached.send_replace(None);
                 end.open(None);
                 if !is_open {
                     return;
@@ -85,8 +93,8 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
             Err(error) => {
                 match &error {
                     HandshakeError::Frame(error) => tracing::debug!(peer = %to, %error, "cannot connect"),
-                    // A new replica has the address. The driver reports this once if it lasts.
-                    HandshakeError::Unassigned | HandshakeError::Unexpected(_) => {}
+                    // Another process has one of the two addresses. The driver reports this once if it lasts.
+                    HandshakeError::Unassigned | HandshakeError::Unexpected(_) | HandshakeError::Duplicate(_) => {}
                     error => warn(Subject::Replica(to), error),
                 }
                 if !error.is_silence() {
@@ -119,6 +127,7 @@ async fn write_queued(mut stream: PeerStream, end: &mut QueueReceiver) -> bool {
             }
             // The peer never writes on this connection, so the read completes only when it disconnects.
             _ = stream.read(&mut nothing) => return true,
+            () = end.doubted.notified() => return true,
         }
         let mut taken = frames.drain(..).peekable();
         while let Some(frame) = taken.next() {

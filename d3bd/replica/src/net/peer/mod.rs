@@ -3,9 +3,12 @@
 //! Each replica opens one connection to every other replica for sending messages, and receives on the connections that
 //! the others open. Every connection starts with a handshake that authenticates both sides with the cluster key. If
 //! certificates are configured, all traffic runs over TLS.
+//!
+//! A replica is the process that responds at its address. While there is one, connections from any other process with that ID,
+//! such as a copy of its disk, are refused.
 
 mod call;
-mod frame;
+pub(crate) mod frame;
 mod handshake;
 mod key;
 mod link;
@@ -20,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::{ClusterId, ReplicaId};
-use d3b_driver::{DurabilityProof, PeerMessage};
+use d3b_driver::{DialFailure, DurabilityProof, PeerMessage};
 use d3b_paxos::types::Configuration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -36,7 +39,7 @@ use crate::net::tls::Certificates;
 pub(crate) use call::{call, respond};
 use frame::FrameVersion;
 pub(crate) use handshake::ConnectionPurpose;
-use handshake::{HandshakeError, LocalIdentity, VerifiedPeer};
+use handshake::{HandshakeError, LocalIdentity, ProcessId, VerifiedPeer};
 pub use key::{ClusterKey, KeyTooShort};
 use rejections::{Subject, warn};
 
@@ -124,7 +127,7 @@ pub enum PeerEvent {
         peer: ReplicaId,
         address: String,
         /// The error, or `None` on success.
-        failure: Option<String>,
+        failure: Option<DialFailure>,
     },
     /// A peer reports that this replica was removed from the cluster.
     Removed,
@@ -134,7 +137,8 @@ pub enum PeerEvent {
 pub type PeerStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// Serves an incoming stream that does not carry messages, until the stream ends.
-pub(crate) type OnStream = Arc<dyn Fn(ConnectionPurpose, PeerStream) -> BoxFuture<'static, ()> + Send + Sync>;
+pub(crate) type OnStream =
+    Arc<dyn Fn(ConnectionPurpose, ReplicaId, PeerStream) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// Opens an authenticated HTTP stream to a peer.
 pub type Connect = Arc<dyn Fn(ReplicaId) -> BoxFuture<'static, std::io::Result<PeerStream>> + Send + Sync>;
@@ -150,6 +154,7 @@ pub struct PeerNetwork {
 
 struct NetworkState {
     config: PeerConfig,
+    process: ProcessId,
     /// Links to all other members, and to the replicas configured at startup.
     outgoing: Mutex<BTreeMap<ReplicaId, Arc<Outgoing>>>,
     runtime: tokio::runtime::Handle,
@@ -177,6 +182,24 @@ struct Outgoing {
     line: Arc<Mutex<FrameSink>>,
     /// Notified when the peer connects to this replica, which proves it reachable and cuts the reconnect backoff short.
     came: Notify,
+    /// The process at the other end of the message connection, while there is one.
+    reached: watch::Sender<Option<Reached>>,
+    /// Notified when another process with the peer's ID connects, although `reached` is only a guess.
+    doubted: Arc<Notify>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Reached {
+    process: ProcessId,
+    /// Whether it responded at the peer's address, and not only at an observed one.
+    is_at_address: bool,
+}
+
+impl Reached {
+    /// Returns whether this proves that `process` is not the replica.
+    fn excludes(self, process: ProcessId) -> bool {
+        self.is_at_address && self.process != process
+    }
 }
 
 /// The write side of a connection.
@@ -226,6 +249,7 @@ impl Outgoing {
 pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Handle) -> PeerNetwork {
     let shared = Arc::new(NetworkState {
         config,
+        process: ProcessId::from_le_bytes(d3b::random_bytes()),
         outgoing: Mutex::default(),
         runtime: runtime.clone(),
         https: Mutex::default(),
@@ -274,9 +298,16 @@ impl PeerNetwork {
                 bytes: Arc::default(),
                 line: Arc::default(),
                 came: Notify::new(),
+                reached: watch::Sender::new(None),
+                doubted: Arc::default(),
             };
-            let link_end =
-                link::QueueReceiver { waiting, bytes: Arc::clone(&link.bytes), line: Arc::clone(&link.line) };
+            let link_end = link::QueueReceiver {
+                waiting,
+                bytes: Arc::clone(&link.bytes),
+                line: Arc::clone(&link.line),
+                reached: link.reached.clone(),
+                doubted: Arc::clone(&link.doubted),
+            };
             outgoing.insert(*id, Arc::new(link));
             self.shared.runtime.spawn(link::keep_connected(Arc::clone(&self.shared), *id, address.clone(), link_end));
         }
@@ -337,7 +368,7 @@ impl PeerNetwork {
         let shared = Arc::clone(&self.shared);
         Arc::new(move |to| {
             let shared = Arc::clone(&shared);
-            Box::pin(async move { shared.connect(to, purpose).await.map_err(std::io::Error::other) })
+            Box::pin(async move { Ok(shared.connect(to, purpose).await.map_err(std::io::Error::other)?.0) })
         })
     }
 }
@@ -346,6 +377,7 @@ impl NetworkState {
     fn myself(&self) -> LocalIdentity {
         LocalIdentity {
             replica: self.config.replica,
+            process: self.process,
             version: self.config.version,
             cluster: *self.config.cluster.borrow(),
             http: self.config.http_address.clone(),
@@ -353,7 +385,11 @@ impl NetworkState {
         }
     }
 
-    async fn connect(&self, to: ReplicaId, purpose: ConnectionPurpose) -> Result<PeerStream, HandshakeError> {
+    async fn connect(
+        &self,
+        to: ReplicaId,
+        purpose: ConnectionPurpose,
+    ) -> Result<(PeerStream, Reached), HandshakeError> {
         let link = self.link(to).ok_or(HandshakeError::Unexpected(to))?;
         let observed = self.observed.lock().expect("mutex poisoned").get(&to).copied();
         let port = link.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
@@ -385,7 +421,7 @@ impl NetworkState {
         purpose: ConnectionPurpose,
         link: &Outgoing,
         target: &str,
-    ) -> Result<PeerStream, HandshakeError> {
+    ) -> Result<(PeerStream, Reached), HandshakeError> {
         let Timeouts { dial, silence, .. } = self.config.timeouts;
         let stream = loop {
             tokio::select! {
@@ -422,7 +458,19 @@ impl NetworkState {
             (self.events)(PeerEvent::Removed);
         }
         self.https.lock().expect("mutex poisoned").insert(peer.replica, peer.http);
-        Ok(stream)
+        Ok((stream, Reached { process: peer.process, is_at_address: target == link.address }))
+    }
+
+    /// Returns the address of a replica if another process than `process` responds there.
+    fn original(&self, replica: ReplicaId, process: ProcessId) -> Option<String> {
+        let link = self.link(replica)?;
+        let reached = (*link.reached.borrow())?;
+        if reached.process != process && !reached.is_at_address {
+            // The original may be back at its address.
+            link.prefers_observed.store(false, Ordering::Relaxed);
+            link.doubted.notify_waiters();
+        }
+        reached.excludes(process).then(|| link.address.clone())
     }
 
     /// Records the HTTP address advertised by an incoming connection. Two new replicas may briefly claim the same ID,
@@ -539,7 +587,8 @@ async fn accept_one(
             && (shared.link(id).is_some() || (ours.is_some() && theirs.is_none_or(|it| ours == Some(it))))
     };
     let is_removed = |id| was_removed(shared.configuration.borrow().as_ref(), id);
-    let (peer, purpose) = match handshake::accept(&mut stream, &shared.myself(), expected, is_removed).await {
+    let original = |id, process| shared.original(id, process);
+    let (peer, purpose) = match handshake::accept(&mut stream, &shared.myself(), expected, is_removed, original).await {
         Ok(known) => known,
         // Members keep dialing the replica that had this address.
         Err(HandshakeError::Unassigned) => return,
@@ -557,13 +606,13 @@ async fn accept_one(
             );
         }
         // These have their own limit.
-        ConnectionPurpose::Membership => drop(tokio::spawn(on_stream(purpose, stream))),
-        ConnectionPurpose::Http | ConnectionPurpose::Relay => {
+        ConnectionPurpose::Membership => drop(tokio::spawn(on_stream(purpose, peer.replica, stream))),
+        ConnectionPurpose::Http | ConnectionPurpose::Relay | ConnectionPurpose::Database => {
             let Ok(permit) = permits.try_acquire_owned() else {
                 return warn(subject, &HandshakeError::TooManyConnections);
             };
             shared.note_claimed_address(peer.replica, peer.http);
-            tokio::spawn(on_stream(purpose, stream).map(|()| drop(permit)));
+            tokio::spawn(on_stream(purpose, peer.replica, stream).map(|()| drop(permit)));
         }
     }
 }
@@ -582,8 +631,15 @@ async fn serve_messages(shared: &NetworkState, stream: PeerStream, peer: Verifie
     }
     let mut configuration = shared.configuration.subscribe();
     let removed = async { configuration.wait_for(|it| was_removed(it.as_ref(), peer.replica)).await.is_ok() };
+    let reached = shared.link(peer.replica).map(|link| link.reached.subscribe());
+    let is_duplicate = async {
+        let Some(mut reached) = reached else { return false };
+        reached.wait_for(|it| it.is_some_and(|it| it.excludes(peer.process))).await.is_ok()
+    };
     let result = tokio::select! {
         biased;
+        // This says nothing about the process that has the address.
+        true = is_duplicate => return Ok(()),
         result = receive_messages(shared, peer.replica, stream) => result,
         // Close the connection, so that the peer reconnects and learns of its removal in the handshake.
         _ = removed, if !peer.dialer_removed => Ok(()),

@@ -32,6 +32,9 @@ fn hint(error: &HandshakeError) -> Option<&'static str> {
             "every replica needs an unexpired peer.tls.cert that is valid for its peer address and signed by a CA in \
              the others' peer.tls.ca",
         ),
+        HandshakeError::Duplicate(_) => {
+            Some("unless that replica has just restarted, this host runs a copy of its disk, which should be stopped")
+        }
         HandshakeError::Cluster { .. } => {
             Some("check the peer addresses, and that replica.data_dir is the right directory")
         }

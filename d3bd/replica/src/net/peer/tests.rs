@@ -57,7 +57,7 @@ fn side_with(
         PeerEvent::Message { .. } | PeerEvent::Reset { .. } => drop(sender.send(event)),
     };
     let network = start(config, Arc::new(on_event), on);
-    network.listen(listener, Arc::new(|_, _| Box::pin(std::future::ready(()))));
+    network.listen(listener, Arc::new(|_, _, _| Box::pin(std::future::ready(()))));
     network.connect_with(peers);
     Side { peers: network, received }
 }
@@ -154,6 +154,7 @@ fn closing_superseded_connection_is_not_a_reset() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut first = side(1, one, &peers, runtime.handle());
     let identity = LocalIdentity {
+        process: 1,
         replica: ReplicaId(2),
         version: VERSION,
         cluster: None,

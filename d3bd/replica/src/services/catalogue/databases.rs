@@ -1,5 +1,6 @@
 //! Operations on whole databases: list, describe, export, create, replace and drop.
 
+use std::io::Read as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,9 +11,8 @@ use d3b::{
     ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
     Operation, Rejection, Slot, Statement,
 };
-use d3b_engine::CheckedUpload;
-use d3b_engine::checksum::VerifiedFile;
 use d3b_engine::reader::{ChangesPage, DatabasePage, StoredRequest};
+use d3b_engine::{CheckedUpload, Export};
 use d3b_shapes::{ShapePage, ShapePlan, ShapeReader};
 use futures_util::Stream;
 
@@ -24,7 +24,7 @@ use crate::services::request::errors::about;
 use crate::services::request::options::{ReadOptions, WriteOptions};
 use crate::services::writes::{WriteResponse, Writes};
 use crate::storage::blobs::BlobStore;
-use crate::storage::copies::TempFile;
+use crate::storage::copies::Streamed;
 use crate::tasks::blocking::{AsyncFile, async_file};
 use crate::tasks::fair_share::{Permit, PermitPool};
 
@@ -43,7 +43,7 @@ pub struct Databases {
     pub(crate) writes: Arc<Writes>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) blobs: BlobStore,
-    /// Database copies being created or sent. Each uses as much disk space as its database.
+    /// Databases that are being downloaded or branched.
     pub(crate) exports: PermitPool,
     /// Validations of uploaded databases. Each keeps one CPU busy.
     pub(crate) checks: PermitPool,
@@ -145,24 +145,20 @@ impl Databases {
         })
     }
 
-    /// Creates a consistent copy of a database, excluding d3b's internal tables.
+    /// Prepares to send a consistent copy of a database, excluding d3b's internal tables.
     ///
     /// # Errors
     ///
-    /// Returns `db-not-found` or `disk-full`, or fails if the cluster is unavailable.
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn export(&self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, ApiError> {
         let permit = acquire_permit(&self.exports, Some(options.deadline)).await?;
         let blobs = self.blobs.clone();
         self.reads
             .on_database(db, options, move |readers, db, token| {
-                let size = readers.metadata.database(db)?.size;
-                blobs.space().and_then(|space| space.for_file(size)).map_err(io_error)?;
-                let copy = TempFile::new(&blobs);
                 let slot = readers.progress.committed(db);
-                let suspended_indexes = readers.images.export(db, &copy.0, token)?;
-                // Dropping `copy` unlinks the file. The open handle keeps it readable until the download finishes.
-                let file = VerifiedFile::open(&copy.0).map_err(io_error)?;
-                let size = file.size();
+                let Export { contents, suspended_indexes } = readers.images.export(db, token)?;
+                let size = contents.size();
+                let file = async_file(Streamed::new(contents, blobs.clone()), size);
                 Ok(ExportedFile { file, size, slot, suspended_indexes, permit })
             })
             .await
@@ -326,7 +322,7 @@ impl Databases {
 /// A database copy being sent to a client. The file is already unlinked, so closing it frees its space.
 #[derive(Debug)]
 pub struct ExportedFile {
-    file: VerifiedFile,
+    file: AsyncFile<Streamed>,
     /// File size in bytes.
     pub size: u64,
     /// The copy contains every entry up to this slot.
@@ -339,18 +335,18 @@ pub struct ExportedFile {
 impl ExportedFile {
     /// Streams the file's contents.
     pub fn into_stream(self) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
-        let next = |(file, offset): (AsyncFile<VerifiedFile>, u64)| async move {
+        let next = |(mut file, offset): (AsyncFile<Streamed>, u64)| async move {
             if offset >= file.size() {
                 return Ok(None);
             }
             let read = move || {
                 let mut chunk = vec![0; (file.size() - offset).min(EXPORT_CHUNK_BYTES) as usize];
-                file.read_pages(&mut chunk, offset)?;
+                file.read_exact(&mut chunk)?;
                 Ok(Some((chunk.into(), (file, offset + EXPORT_CHUNK_BYTES))))
             };
             crate::tasks::blocking::blocking(read).await?
         };
-        holding(self.permit, futures_util::stream::try_unfold((async_file(self.file, self.size), 0), next))
+        holding(self.permit, futures_util::stream::try_unfold((self.file, 0), next))
     }
 }
 

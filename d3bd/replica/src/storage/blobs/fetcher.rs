@@ -291,11 +291,10 @@ mod tests {
     use super::*;
     use crate::net::peer::PeerStream;
     use crate::peer_service::serve_http;
-    use crate::tasks::throttle::RateLimiter;
 
     /// Starts a peer that serves `store`. Also returns its connection count.
     async fn peer(store: BlobStore) -> (Connect, Arc<AtomicUsize>) {
-        peer_that(store, Arc::new(|_| None)).await
+        peer_that(store, Arc::new(|_| ())).await
     }
 
     async fn peer_that(store: BlobStore, on_served: super::super::OnServed) -> (Connect, Arc<AtomicUsize>) {
@@ -347,20 +346,6 @@ mod tests {
         let asked = (0..8).map(|_| fetcher.fetch(reference, SOURCE));
         assert!(futures_util::future::join_all(asked).await.iter().all(Result::is_ok));
         assert_eq!(connections.load(Ordering::Relaxed), 1);
-        assert!(std::fs::read(local_store.path(&reference.digest).unwrap()).unwrap() == bytes());
-    }
-
-    #[tokio::test]
-    async fn honors_rate_limit() {
-        let (_remote_dir, remote_store) = store();
-        let (_local_dir, local_store) = store();
-        let reference = put(&remote_store, &bytes());
-        let rate = Arc::new(RateLimiter::new(16 << 20));
-        let (connect, _) = peer_that(remote_store, Arc::new(move |_| Some(Arc::clone(&rate)))).await;
-        let started_at = std::time::Instant::now();
-        Fetcher::new(local_store.clone(), connect).fetch(reference, SOURCE).await.unwrap();
-        // A lower bound only, so that a slow machine cannot fail this test.
-        assert!(started_at.elapsed() >= Duration::from_millis(600), "{:?}", started_at.elapsed());
         assert!(std::fs::read(local_store.path(&reference.digest).unwrap()).unwrap() == bytes());
     }
 

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::{BlobReference, Digest};
@@ -15,12 +14,11 @@ use hyper::{Method, Request, Response, StatusCode};
 
 use super::{BlobStore, blob_stream};
 use crate::tasks::blocking::blocking;
-use crate::tasks::throttle::RateLimiter;
 
 pub type BlobBody = UnsyncBoxBody<Bytes, io::Error>;
 
-/// Called when a peer requests a blob and for each chunk sent. Returns the rate limit for the transfer, if any.
-pub type OnServed = Arc<dyn Fn(&Digest) -> Option<Arc<RateLimiter>> + Send + Sync>;
+/// Called when a peer requests a blob.
+pub type OnServed = Arc<dyn Fn(&Digest) + Send + Sync>;
 
 pub fn status(status: StatusCode) -> Response<BlobBody> {
     let body = Empty::new().map_err(|never| match never {}).boxed_unsync();
@@ -52,16 +50,7 @@ pub async fn handle_request(
     let (from, length) = range(&request, size).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?;
     assert!(from + length <= size, "reading past the end would set an intact blob aside");
     let stream = blob_stream(&store, file, BlobReference { digest, size }, from, length).await.map_err(failed)?;
-    let paced = stream.and_then(move |chunk| {
-        let wait = on_served(&digest).map_or(Duration::ZERO, |rate| rate.wait(chunk.len() as u64, Instant::now()));
-        async move {
-            if !wait.is_zero() {
-                tokio::time::sleep(wait).await;
-            }
-            Ok(Frame::data(chunk))
-        }
-    });
-    let body = StreamBody::new(paced).boxed_unsync();
+    let body = StreamBody::new(stream.map_ok(Frame::data)).boxed_unsync();
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_LENGTH, length.into());
     if length < size {

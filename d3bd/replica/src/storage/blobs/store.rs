@@ -170,14 +170,9 @@ impl BlobStore {
         self.shared.directory.join(&name[..2]).join(name)
     }
 
-    pub(super) fn partial_path(&self, digest: &Digest) -> PathBuf {
+    /// Returns where an interrupted fetch keeps its bytes, until the grace period ends.
+    pub(crate) fn partial_path(&self, digest: &Digest) -> PathBuf {
         self.shared.temporary.join(format!("{PARTIAL}{digest}"))
-    }
-
-    /// Returns the number of bytes that a partial fetch has received.
-    #[must_use]
-    pub fn partial_length(&self, digest: &Digest) -> u64 {
-        std::fs::metadata(self.partial_path(digest)).map_or(0, |metadata| metadata.len())
     }
 
     /// Starts writing a blob of at most `size_max` bytes. This method and all of the writer's methods block.

@@ -1,9 +1,9 @@
-//! Snapshot creation: the engine copies its databases, and the copies are stored as blobs.
+//! Snapshot creation: the catalogue is copied into a blob, and the other databases are listed.
 
-use std::collections::HashMap;
 use std::io;
 
-use d3b::{BlobReference, DatabaseId, Slot};
+use d3b::{BlobReference, Slot};
+use d3b_engine::snapshot::Listed;
 use d3b_engine::{DatabaseError, Pace, SnapshotSource};
 use d3b_paxos::types::{Configuration, Record};
 
@@ -19,12 +19,9 @@ pub enum TakeError {
     /// The caller passed the record for a different slot.
     #[error("the log record does not belong to slot {0}")]
     WrongRecord(Slot),
-    /// The database may have been copied before that was detected.
-    #[error("a database was found to have diverged while the snapshot was being taken")]
-    Diverged,
     #[error(transparent)]
     Copy(#[from] DatabaseError),
-    #[error("cannot write the manifest to the blob store")]
+    #[error("cannot write to the blob store")]
     Blobs(#[source] io::Error),
 }
 
@@ -34,22 +31,21 @@ pub struct Taken {
     pub manifest: Manifest,
     /// The blob that holds the manifest.
     pub reference: BlobReference,
-    /// Pins the manifest and every file.
+    /// Pins the manifest, the catalogue, and the files of its parked entries.
     pub(super) pins: Vec<BlobPin>,
 }
 
-/// Takes a snapshot, reusing the copies in `earlier` for unchanged databases. Blocks until done. `pace` is called after
-/// each chunk and may sleep.
+/// Takes a snapshot. Its databases can be sent for as long as `source` exists. Blocks. `pace` is called after each chunk of
+/// the catalogue.
 ///
 /// # Errors
 ///
-/// See [`TakeError`]. Copies already made are left to garbage collection.
+/// See [`TakeError`].
 pub fn make_snapshot(
     source: &SnapshotSource,
     record: Record,
     configuration: Configuration,
     blobs: &BlobStore,
-    earlier: Option<&Manifest>,
     pace: Pace<'_>,
 ) -> Result<Taken, TakeError> {
     let slot = source.slot();
@@ -59,40 +55,46 @@ pub fn make_snapshot(
     if record.slot != slot {
         return Err(TakeError::WrongRecord(slot));
     }
-    let known = earlier.into_iter().flat_map(|manifest| &manifest.databases);
-    let known: HashMap<(DatabaseId, Slot), BlobReference> =
-        known.map(|database| ((database.id, database.slot), database.file)).collect();
-    let mut pins = Vec::new();
+    let mut images = source.images()?;
+    let (listed, image) = images.next().expect("the catalogue comes first");
+    let image = image?;
+    let catalogue_slot = image.slot();
+    // The receiver needs the files of the parked entries, even if every member has applied them by then.
+    let mut pins: Vec<BlobPin> = image.media()?.iter().map(|file| blobs.pin(&file.digest)).collect();
+    let to = TempFile::new(blobs);
+    source.copy(&listed, image, &to.0, pace)?;
+    let (catalogue, pin) = blobs.import_database(&to.0, pace).map_err(TakeError::Blobs)?;
+    pins.push(pin);
     let mut databases = Vec::new();
-    for (listed, image) in source.images()? {
-        let id = listed.id;
-        let copied = image.and_then(|image| {
-            if id == DatabaseId::catalogue() {
-                // The receiver needs the files of the parked entries, even if every member has applied them by then.
-                pins.extend(image.media()?.iter().map(|file| blobs.pin(&file.digest)));
-            }
-            let slot = image.slot();
-            let fingerprint = image.fingerprint().0;
-            let earlier = known.get(&(id, slot)).map(|file| (*file, blobs.pin(&file.digest)));
-            let (file, pin) = match earlier.filter(|(file, _)| source.may_reuse(id) && blobs.contains(&file.digest)) {
-                Some(earlier) => earlier,
-                None => {
-                    let to = TempFile::new(blobs);
-                    source.copy(&listed, image, &to.0, pace)?;
-                    blobs.import_database(&to.0, pace)?
-                }
-            };
-            pins.push(pin);
-            Ok(ManifestDatabase { id, name: listed.name, slot, fingerprint, file })
+    for (Listed { id, name }, image) in images {
+        pace(0).map_err(DatabaseError::Io)?;
+        let described = image.and_then(|image| {
+            Ok(ManifestDatabase {
+                id,
+                name,
+                slot: image.slot(),
+                fingerprint: image.fingerprint().0,
+                size: image.size()?,
+            })
         });
-        match copied {
+        match described {
             Err(DatabaseError::Corrupt(reason)) if source.may_omit(id) => {
                 tracing::warn!(%reason, "database omitted from the snapshot");
             }
-            copied => databases.push(copied?),
+            described => databases.push(described?),
         }
     }
-    let manifest = Manifest { slot, record, configuration, databases };
+    databases.sort_by_key(|database| database.id);
+    let manifest = Manifest {
+        nonce: d3b::random_bytes(),
+        slot,
+        record,
+        configuration,
+        catalogue,
+        catalogue_slot,
+        databases,
+        accepts_corrupt: source.accepts_corrupt,
+    };
     let (reference, pin) = blobs.put(&manifest.encode()).map_err(TakeError::Blobs)?;
     pins.push(pin);
     Ok(Taken { manifest, reference, pins })

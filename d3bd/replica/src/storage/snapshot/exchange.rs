@@ -1,7 +1,8 @@
 //! Takes snapshots for peers on a background thread, and fetches snapshots from peers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -11,20 +12,18 @@ use d3b_paxos::Storage as _;
 use d3b_paxos::types::{Configuration, Payload, Record};
 use tokio::sync::watch;
 
+use super::published::{OFFERED_MAX, Offer, Origin};
+use super::staging::{Staged, StagingError};
+use super::transfer::{DatabaseFetcher, TransferError, Wanted};
 use crate::error::{Failure, with_causes};
 use crate::storage::blobs::{BlobStore, Fetcher};
 use crate::storage::copies::{self, OneAtATime};
 use crate::storage::events::Events;
 use crate::storage::log::LogReader;
-use crate::storage::snapshot::{self, Manifest, PublishedSnapshot, Reservation, Staging, TakeError};
+use crate::storage::snapshot::{self, Manifest, ManifestDatabase, PublishedSnapshot, Reservation, Staging, TakeError};
 use crate::tasks::blocking::blocking;
 use crate::tasks::process::Stop;
-use crate::tasks::throttle::RateLimiter;
 use d3b_driver::{DriverStatus, Event};
-
-/// If a peer was denied a snapshot because of a corrupt database and asks again within this time, it has found no
-/// better source. It then gets a snapshot without that database.
-const REFUSAL_VALID: Duration = Duration::from_secs(300);
 
 /// How often a fetch reports its progress, so that the driver does not time out on a large file.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,10 +62,6 @@ pub(crate) struct Snapshotter {
     /// The latest known adopted configuration, or `None` before the cluster has formed.
     pub(crate) configuration: Option<Configuration>,
     pub(crate) busy: OneAtATime,
-    /// The rate limit shared by all snapshot work.
-    pub(crate) rate: Arc<RateLimiter>,
-    /// When each peer was last denied a snapshot because of a corrupt database.
-    pub(crate) refused: Arc<Mutex<BTreeMap<ReplicaId, Instant>>>,
 }
 
 impl Snapshotter {
@@ -83,7 +78,7 @@ impl Snapshotter {
         }
     }
 
-    /// Starts copying all databases on another thread, so the engine can resume as soon as this returns. For a peer,
+    /// Starts a snapshot or a backup on another thread, so the engine can resume as soon as this returns. For a peer,
     /// reuses the published snapshot if it is recent enough.
     ///
     /// # Errors
@@ -93,11 +88,10 @@ impl Snapshotter {
         &mut self,
         purpose: CopyPurpose,
         engine: &Engine,
-        disputed: BTreeSet<DatabaseId>,
+        status: &DriverStatus,
     ) -> Result<(), Failure> {
-        self.published.withdraw_if_contains(|id| disputed.contains(id));
         let mut source = engine.snapshot_at_mark();
-        source.disputed = disputed;
+        source.disputed = status.disputed.clone();
         let (to, configuration, above) = match purpose {
             CopyPurpose::Snapshot { to, configuration, above } => (to, configuration, above),
             CopyPurpose::Backup(reply) => {
@@ -114,12 +108,11 @@ impl Snapshotter {
             self.published.needed(Instant::now());
         }
         // One of the snapshot's blobs may have been set aside as corrupt, and no peer has a copy.
-        let is_complete = |(reference, manifest): &(BlobReference, Arc<Manifest>)| {
-            manifest.files().chain([reference]).all(|file| self.blobs.contains(&file.digest))
-        };
-        if let Some((reference, manifest)) =
-            self.published.current().filter(|(_, manifest)| manifest.slot > above).filter(is_complete)
-        {
+        let is_complete =
+            |it: &Offer| [it.reference, it.manifest.catalogue].iter().all(|file| self.blobs.contains(&file.digest));
+        let offer = self.published.offer(status, &engine.readers()).filter(|offer| offer.manifest.slot > above);
+        if let Some(Offer { reference, manifest, .. }) = offer.filter(is_complete) {
+            self.published.fetched(&reference.digest, Instant::now());
             self.respond(to, Ok((manifest.slot, reference)));
             return Ok(());
         }
@@ -127,9 +120,7 @@ impl Snapshotter {
             self.respond(to, Err("another snapshot is in progress".to_owned()));
             return Ok(());
         };
-        if self.refused.lock().expect("mutex poisoned").get(&to).is_some_and(|at| at.elapsed() < REFUSAL_VALID) {
-            source.accepts_corrupt = true;
-        }
+        source.accepts_corrupt = self.published.has_refused(to);
         let slot = source.slot();
         let reservation = self.published.reserve(slot);
         // The configuration may be newer than the snapshot's slot. The peer then merely learns it earlier than it would
@@ -144,18 +135,14 @@ impl Snapshotter {
             return Ok(());
         };
         let snapshotter = self.clone();
-        let readers = engine.readers();
+        let origin = Origin::new(source, status);
         let work = move || {
             let started_at = Instant::now();
-            let mut result = snapshotter.copy_and_publish(&source, record, configuration);
-            if result.is_ok() && readers.pool.diverged_at().is_some_and(|at| at >= started_at) {
-                snapshotter.published.withdraw_if_contains(|_| true);
-                result = Err(TakeError::Diverged);
-            }
+            let result = snapshotter.take_and_publish(origin, record, configuration);
             if matches!(result, Err(TakeError::Copy(d3b_engine::DatabaseError::Corrupt(_)))) {
-                snapshotter.refused.lock().expect("mutex poisoned").insert(to, Instant::now());
+                snapshotter.published.refuse(to, None);
             }
-            drop((source, reservation, permit));
+            drop((reservation, permit));
             let result = result.map_err(|error| with_causes(&error));
             match &result {
                 Ok((slot, _)) => tracing::info!(%slot, peer = %to, took = ?started_at.elapsed(), "took a snapshot"),
@@ -169,17 +156,16 @@ impl Snapshotter {
         Ok(())
     }
 
-    fn copy_and_publish(
+    fn take_and_publish(
         &self,
-        source: &d3b_engine::SnapshotSource,
+        origin: Origin,
         record: Record,
         configuration: Configuration,
     ) -> Result<(Slot, BlobReference), TakeError> {
-        let earlier = self.published.current().map(|(_, manifest)| manifest);
-        let mut pace = copies::pace(&self.blobs, &self.rate, || self.stop.asked());
-        let taken = snapshot::make_snapshot(source, record, configuration, &self.blobs, earlier.as_deref(), &mut pace)?;
+        let mut pace = copies::pace_catalogue(&self.blobs, || self.stop.asked());
+        let taken = snapshot::make_snapshot(&origin.source, record, configuration, &self.blobs, &mut pace)?;
         let published = (taken.manifest.slot, taken.reference);
-        self.published.publish(taken, Instant::now()).map_err(TakeError::Blobs)?;
+        self.published.publish(taken, Some(origin), Instant::now()).map_err(TakeError::Blobs)?;
         Ok(published)
     }
 
@@ -198,15 +184,14 @@ pub(crate) struct LocalDatabases {
 
 impl LocalDatabases {
     /// Marks the missing databases that this replica already has as reused. Reads every local file whose state matches.
-    fn reuse_unchanged(&self, mut staging: Staging) -> Staging {
-        let missing = staging.missing();
-        let unchanged = missing.iter().filter_map(|file| staging.find(&file.digest)).filter(|database| {
+    fn reuse_unchanged(&self, staging: &mut Staging) {
+        let unchanged = staging.missing().filter(|database| {
             !self.stop.asked()
                 && self.is_trusted(database.id)
                 && self.readers.images.has_durable_copy(database.id, database.slot, Fingerprint(database.fingerprint))
         });
-        staging.reused = unchanged.map(|database| database.id).collect();
-        staging
+        let unchanged: BTreeSet<DatabaseId> = unchanged.map(|database| database.id).collect();
+        staging.staged.extend(unchanged.into_iter().map(|id| (id, Staged::Reused)));
     }
 
     fn is_trusted(&self, id: DatabaseId) -> bool {
@@ -220,75 +205,136 @@ pub(crate) struct SnapshotFetcher {
     pub(crate) data_dir: PathBuf,
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,
+    pub(crate) databases: DatabaseFetcher,
     pub(crate) events: Events,
     /// `None` to fetch every database.
     pub(crate) local: Option<LocalDatabases>,
-    /// The fully fetched snapshot that is ready to install, with its manifest digest.
-    pub(crate) staged: Arc<Mutex<Option<(Digest, Staging)>>>,
+    /// What the last fetch has staged, and whether it is ready to install.
+    pub(crate) staged: Arc<Mutex<Option<(Staging, bool)>>>,
     pub(crate) busy: OneAtATime,
 }
 
 impl SnapshotFetcher {
-    /// Fetches a snapshot file by file, skipping unchanged databases and files fetched by earlier attempts.
+    /// Fetches a snapshot database by database, skipping those that are unchanged or were fetched by an earlier attempt.
     pub(crate) async fn run(self, from: ReplicaId, manifest: BlobReference) {
         let Some(permit) = self.busy.begin() else { return };
-        let result = self.fetch(from, manifest).await;
+        let progress = Progress::default();
+        let report = async {
+            loop {
+                let [here, of] = [&progress.here, &progress.of].map(|bytes| bytes.load(Ordering::Relaxed));
+                let _ = self.events.try_send(Event::SnapshotProgress { manifest: manifest.digest, here, of });
+                tokio::time::sleep(PROGRESS_INTERVAL).await;
+            }
+        };
+        // The peer must keep offering the databases while this replica verifies a large one.
+        let renew = async {
+            loop {
+                tokio::time::sleep(OFFERED_MAX / 5).await;
+                let _ = self.fetcher.length(manifest.digest, &[from]).await;
+            }
+        };
+        let result = tokio::select! {
+            result = self.fetch(from, manifest, &progress) => result,
+            never = report => never,
+            never = renew => never,
+        };
         drop(permit);
-        let _ = self.events.try_send(Event::SnapshotStaged { manifest: manifest.digest, result });
+        self.events.send(Event::SnapshotStaged { manifest: manifest.digest, result });
     }
 
-    async fn fetch(&self, from: ReplicaId, manifest: BlobReference) -> Result<Slot, String> {
+    async fn fetch(&self, from: ReplicaId, manifest: BlobReference, progress: &Progress) -> Result<Slot, String> {
+        let earlier = d3b::lock(&self.staged).take().filter(|(staging, _)| staging.digest == manifest.digest);
+        let staging = match earlier {
+            Some((staging, _)) => staging,
+            None => self.begin(from, manifest).await?,
+        };
+        let slot = staging.manifest().slot;
+        let staging = Arc::new(Mutex::new(staging));
+        let result = self.fetch_databases(from, &staging, progress).await;
+        let staging = Arc::into_inner(staging).and_then(|staging| staging.into_inner().ok());
+        *d3b::lock(&self.staged) = staging.map(|staging| (staging, result.is_ok()));
+        result.map(|()| slot)
+    }
+
+    /// Fetches the manifest and the catalogue.
+    async fn begin(&self, from: ReplicaId, manifest: BlobReference) -> Result<Staging, String> {
         Manifest::check_size(&manifest).map_err(|error| error.to_string())?;
         let _pin = self.blobs.pin(&manifest.digest);
         self.fetcher.fetch(manifest, &[from]).await.map_err(|error| error.to_string())?;
         let data_dir = self.data_dir.clone();
         let blobs = self.blobs.clone();
         let mut staging = on_blocking_thread(move || Staging::begin(&data_dir, &manifest, &blobs)).await?;
-        let of = total_size(staging.manifest().files());
-        let slot = staging.manifest().slot;
-        let report = |here| _ = self.events.try_send(Event::SnapshotProgress { manifest: manifest.digest, here, of });
-        if let Some(local) = self.local.clone() {
-            staging = with_progress(blocking(move || local.reuse_unchanged(staging)), || report(0)).await?;
-        }
-        loop {
-            // A database may have turned out to be corrupt while the others were fetched.
-            staging.reused.retain(|id| self.local.as_ref().is_some_and(|local| local.is_trusted(*id)));
-            let missing;
-            (missing, staging) = blocking(move || (staging.missing(), staging)).await?;
-            let wanted = total_size(&missing);
-            let mut here = of.saturating_sub(wanted);
-            report(here);
-            if missing.is_empty() {
-                break;
-            }
-            // Fail early rather than after nearly filling the disk.
-            self.blobs.space().and_then(|space| space.for_file(wanted)).map_err(|error| {
-                format!("not enough disk space for the remaining {wanted} bytes of the snapshot: {error}")
-            })?;
-            for file in missing {
-                let _pin = self.blobs.pin(&file.digest);
-                self.fetch_file(file, from, |more| report(here + more)).await?;
-                let blobs = self.blobs.clone();
-                staging = on_blocking_thread(move || staging.stage(&file.digest, &blobs).map(|()| staging)).await?;
-                here += file.size;
-                report(here);
-            }
-        }
-        *self.staged.lock().expect("mutex poisoned") = Some((manifest.digest, staging));
-        Ok(slot)
+        let catalogue = staging.manifest().catalogue;
+        let _pin = self.blobs.pin(&catalogue.digest);
+        let space = self.blobs.space().and_then(|space| space.for_catalogue(catalogue.size));
+        space.map_err(|error| format!("not enough disk space for the catalogue of the snapshot: {error}"))?;
+        self.fetcher.fetch(catalogue, &[from]).await.map_err(|error| error.to_string())?;
+        let blobs = self.blobs.clone();
+        let local = self.local.clone();
+        on_blocking_thread(move || {
+            local.iter().for_each(|local| local.reuse_unchanged(&mut staging));
+            staging.stage_catalogue(&blobs).map(|()| staging)
+        })
+        .await
     }
 
-    /// Fetches one file, reporting the number of bytes received so far.
-    async fn fetch_file(&self, file: BlobReference, from: ReplicaId, report: impl Fn(u64)) -> Result<(), String> {
-        let mut known = 0;
-        let report_growth = || {
-            let grown = self.blobs.partial_length(&file.digest);
-            if grown > known {
-                known = grown;
-                report(grown);
+    async fn fetch_databases(
+        &self,
+        from: ReplicaId,
+        staging: &Arc<Mutex<Staging>>,
+        progress: &Progress,
+    ) -> Result<(), String> {
+        loop {
+            let local = self.local.clone();
+            let (missing, of) = with_staging(staging, move |staging| {
+                // A database may have turned out to be corrupt while the others were fetched.
+                let is_trusted = |id| local.as_ref().is_some_and(|local| local.is_trusted(id));
+                staging.staged.retain(|id, staged| *staged != Staged::Reused || is_trusted(*id));
+                let missing: Vec<ManifestDatabase> = staging.missing().cloned().collect();
+                if missing.is_empty() { staging.finish() } else { staging.check_space() }?;
+                Ok((missing, staging.manifest().bytes()))
+            })
+            .await?;
+            let mut here = of - missing.iter().map(|database| database.size).sum::<u64>();
+            progress.of.store(of, Ordering::Relaxed);
+            progress.here.store(here, Ordering::Relaxed);
+            if missing.is_empty() {
+                return Ok(());
             }
+            for database in missing {
+                let report = |bytes: u64| progress.here.store(here + bytes.min(database.size), Ordering::Relaxed);
+                self.fetch_database(from, &database, staging, report).await?;
+                here += database.size;
+            }
+        }
+    }
+
+    async fn fetch_database(
+        &self,
+        from: ReplicaId,
+        ManifestDatabase { id, name, .. }: &ManifestDatabase,
+        staging: &Arc<Mutex<Staging>>,
+        progress: impl Fn(u64),
+    ) -> Result<(), String> {
+        let id = *id;
+        let (wanted, file, accepts_corrupt) = {
+            let staging = d3b::lock(staging);
+            (Wanted::InSnapshot(staging.digest), staging.file(id), staging.manifest().accepts_corrupt)
         };
-        with_progress(self.fetcher.fetch(file, &[from]), report_growth).await.map_err(|error| error.to_string())
+        match self.databases.fetch(from, id, wanted, file, progress).await {
+            Ok(file) => return with_staging(staging, move |staging| staging.stage(id, &file.digest, file.slot)).await,
+            Err(TransferError::Corrupt(reason)) if accepts_corrupt => {
+                tracing::warn!(reason, "database omitted from the snapshot");
+            }
+            Err(TransferError::NoSpace(_)) => tracing::warn!(
+                recurring = true,
+                db = %name,
+                "a database does not fit next to its old copy; it will be reported as missing, and fetched once that is deleted"
+            ),
+            Err(error) => return Err(format!("cannot fetch database {name}: {error}")),
+        }
+        d3b::lock(staging).staged.insert(id, Staged::Omitted);
+        Ok(())
     }
 
     /// Schedules the fetched snapshot for installation at the next startup.
@@ -298,24 +344,25 @@ impl SnapshotFetcher {
     /// Fails if this snapshot is not staged, or on a file system error.
     pub(crate) fn schedule_install(&self, manifest: Digest) -> Result<(), String> {
         let staged = self.staged.lock().expect("mutex poisoned").take();
-        let (_, staging) = staged.filter(|(digest, _)| *digest == manifest).ok_or("the snapshot is not staged")?;
+        let staged = staged.filter(|(staging, is_finished)| staging.digest == manifest && *is_finished);
+        let (staging, _) = staged.ok_or("the snapshot is not staged")?;
         staging.schedule_install().map_err(|error| with_causes(&error))
     }
 }
 
-/// Awaits `work`, calling `report` periodically.
-async fn with_progress<T>(work: impl Future<Output = T>, mut report: impl FnMut()) -> T {
-    let mut work = std::pin::pin!(work);
-    loop {
-        report();
-        if let Ok(output) = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
-            return output;
-        }
-    }
+/// The bytes of a snapshot that are staged, and the total.
+#[derive(Default)]
+struct Progress {
+    here: AtomicU64,
+    of: AtomicU64,
 }
 
-fn total_size<'a>(files: impl IntoIterator<Item = &'a BlobReference>) -> u64 {
-    files.into_iter().map(|file| file.size).fold(0, u64::saturating_add)
+async fn with_staging<T: Send + 'static>(
+    staging: &Arc<Mutex<Staging>>,
+    work: impl FnOnce(&mut Staging) -> Result<T, StagingError> + Send + 'static,
+) -> Result<T, String> {
+    let staging = Arc::clone(staging);
+    on_blocking_thread(move || work(&mut d3b::lock(&staging))).await
 }
 
 async fn on_blocking_thread<T: Send + 'static, E: std::error::Error + Send + 'static>(

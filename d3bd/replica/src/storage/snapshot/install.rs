@@ -71,7 +71,7 @@ pub(super) fn install_by_steps(
             crate::storage::markers::QUARANTINED.remove(&data).map_err(failed)?;
             move_databases(&data, &path, &reused, step).map_err(failed)?;
             installed = Some(manifest.slot);
-            let databases = manifest.databases.len();
+            let databases = manifest.databases.len() + 1;
             tracing::info!(slot = %manifest.slot, databases, reused = reused.len(), "installed a snapshot");
         } else {
             tracing::warn!(slot = %manifest.slot, "deleting a fetched snapshot that is older than the log base");

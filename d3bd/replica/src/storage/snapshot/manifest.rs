@@ -1,6 +1,5 @@
 //! The snapshot manifest.
 
-use std::collections::BTreeSet;
 use std::io::Read as _;
 
 use d3b::{BlobReference, DatabaseId, DatabaseName, Digest, Slot};
@@ -11,38 +10,46 @@ use crate::storage::blobs::BlobStore;
 use crate::storage::log::LogStart;
 
 /// The encoding version, stored in the first byte.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// Maximum manifest size, enough for over 100,000 databases.
 const BYTES_MAX: u64 = 64 << 20;
 
 /// Describes a snapshot's log position and files.
 ///
-/// Invariants, checked on decoding: `record` is the record at `slot`, the catalogue is among the databases, and no
-/// database or file is listed twice.
+/// Invariants, checked on decoding: `record` is the record at `slot`, and the databases are in ID order, without the
+/// catalogue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
+    /// Makes the manifest's digest unique, because it does not cover the contents of the databases.
+    pub nonce: [u8; 16],
     /// The files contain every entry up to this slot. The receiver needs the log after it.
     pub slot: Slot,
     /// The record at that slot, which becomes the first record of the receiver's log.
     pub record: Record,
     /// The latest adopted configuration known to the sender.
     pub configuration: Configuration,
-    /// Every database that exists at that slot, the catalogue first.
+    pub catalogue: BlobReference,
+    /// The last slot applied to the catalogue.
+    pub catalogue_slot: Slot,
+    /// The databases that the catalogue lists.
     pub databases: Vec<ManifestDatabase>,
+    /// Whether the receiver should do without a database that turns out to be corrupt. It has found no better source.
+    pub accepts_corrupt: bool,
 }
 
-/// One database of a snapshot.
+/// One database of a snapshot, as it was when the snapshot was taken. It may be sent in any later state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestDatabase {
     pub id: DatabaseId,
     /// For display only. The ID identifies the database.
     pub name: DatabaseName,
     /// The last slot applied to this file. It is below the snapshot's slot if the latest entries were for other
-    /// databases, and above it if the database applied more entries before it was copied.
+    /// databases, and above it if the database has applied more entries.
     pub slot: Slot,
     /// The database's fingerprint at that slot.
     pub fingerprint: [u8; 16],
-    pub file: BlobReference,
+    /// The size of its file, in bytes.
+    pub size: u64,
 }
 
 /// An error loading a manifest.
@@ -118,32 +125,38 @@ impl Manifest {
         Manifest::decode(&bytes)
     }
 
-    fn check(&self) -> Result<(), &'static str> {
-        let slots = [self.slot, self.record.slot, self.configuration.slot];
+    pub(super) fn check(&self) -> Result<(), &'static str> {
+        let slots = [self.slot, self.record.slot, self.configuration.slot, self.catalogue_slot];
         let slots = slots.into_iter().chain(self.databases.iter().map(|database| database.slot));
-        let ids: BTreeSet<DatabaseId> = self.databases.iter().map(|database| database.id).collect();
-        let files: BTreeSet<Digest> = self.files().map(|file| file.digest).collect();
         match () {
             () if self.slot == Slot::ZERO || self.record.slot != self.slot => Err("the record does not match the slot"),
             // The log is stored in SQLite, whose integers are signed.
             () if slots.into_iter().any(|slot| i64::try_from(slot.0).is_err()) => Err("a slot is out of range"),
             () if !self.configuration.is_valid() => Err("the configuration is invalid"),
-            () if !ids.contains(&DatabaseId::catalogue()) => Err("the catalogue is missing"),
-            () if ids.len() != self.databases.len() => Err("a database is listed twice"),
-            () if files.len() != self.databases.len() => Err("a file is listed twice"),
+            () if !self.databases.is_sorted_by(|a, b| a.id < b.id) => Err("the databases are not in order"),
+            () if self.database(DatabaseId::catalogue()).is_some() => Err("the catalogue is listed twice"),
+            () if self.databases.iter().try_fold(0_u64, |sum, it| sum.checked_add(it.size)).is_none() => {
+                Err("a size is out of range")
+            }
             () => Ok(()),
         }
     }
 
-    /// Returns the databases' files.
-    pub fn files(&self) -> impl Iterator<Item = &BlobReference> {
-        self.databases.iter().map(|database| &database.file)
+    #[must_use]
+    pub fn database(&self, id: DatabaseId) -> Option<&ManifestDatabase> {
+        self.databases.binary_search_by_key(&id, |database| database.id).ok().map(|at| &self.databases[at])
+    }
+
+    /// Returns the total size of the databases, without the catalogue, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.databases.iter().map(|database| database.size).sum()
     }
 
     /// Returns the start of the log for a replica that installs this snapshot.
     #[must_use]
     pub fn beginning(&self) -> LogStart {
-        let snapshot_applied_max = self.databases.iter().map(|database| database.slot).max().unwrap_or(self.slot);
+        let snapshot_applied_max = self.databases.iter().map(|it| it.slot).fold(self.catalogue_slot, Slot::max);
         LogStart { record: self.record.clone(), configuration: self.configuration.clone(), snapshot_applied_max }
     }
 }

@@ -1,16 +1,19 @@
 //! The snapshot that this replica offers to lagging replicas.
 //!
 //! There is at most one. It is deleted after an hour without fetches, or earlier if no voter or learner needs it and it
-//! holds back too much of the log.
+//! holds back too much of the log. Its databases are only [offered](Offer) while a replica keeps fetching. After that, it
+//! just retains the log for the replicas that have them.
 
-use std::collections::HashSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use d3b::fs::if_exists;
-use d3b::{BlobReference, DatabaseId, Digest, Slot};
+use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot, SqliteVersion};
+use d3b_driver::DriverStatus;
+use d3b_engine::{Readers, SnapshotSource};
 
 use super::{Manifest, Taken};
 use crate::storage::blobs::{BlobPin, BlobStore};
@@ -22,6 +25,11 @@ const PUBLISHED: &str = "snapshot";
 
 /// How long a snapshot is kept after the last fetch of one of its blobs.
 const UNUSED_MAX: Duration = Duration::from_secs(3600);
+/// How long its databases are offered after that fetch. The files of dropped databases are not deleted meanwhile.
+pub(super) const OFFERED_MAX: Duration = Duration::from_secs(10);
+/// If a peer was denied a snapshot because of a corrupt database and asks again within this time, it has found no
+/// better source. It then gets a snapshot without that database.
+const REFUSAL_VALID: Duration = Duration::from_secs(300);
 /// How long a voter or learner is assumed to need a snapshot after requesting it.
 const NEEDED_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -41,6 +49,8 @@ struct PublishedState {
     /// When a voter or learner last requested a snapshot. `None` if only read replicas have done so since the last
     /// withdrawal.
     needed_at: Option<Instant>,
+    /// When each peer was last denied a snapshot because of a corrupt database.
+    refused: BTreeMap<ReplicaId, Instant>,
 }
 
 /// A guard that retains the log from a given slot, for a snapshot or backup in progress.
@@ -53,11 +63,45 @@ pub struct Reservation {
 struct CurrentSnapshot {
     reference: BlobReference,
     manifest: Arc<Manifest>,
-    /// The digests of the manifest and of all files.
-    digests: HashSet<Digest>,
-    /// When a replica last fetched one of these blobs.
+    /// `None` once its databases are no longer offered.
+    origin: Option<Origin>,
+    /// When a replica last fetched the manifest or the catalogue.
     used: Instant,
     pins: Vec<BlobPin>,
+}
+
+/// Where a snapshot's databases come from, and what was true of them when it was taken.
+#[derive(Debug)]
+pub struct Origin {
+    pub source: Arc<SnapshotSource>,
+    taken_at: Instant,
+    authority: (bool, SqliteVersion),
+}
+
+impl Origin {
+    #[must_use]
+    pub fn new(source: SnapshotSource, status: &DriverStatus) -> Origin {
+        Origin { source: Arc::new(source), taken_at: Instant::now(), authority: authority(status) }
+    }
+
+    /// A receiver trusts all databases as far as this replica vouched for them at first, and none may have diverged since.
+    fn holds(&self, status: &DriverStatus, readers: &Readers) -> bool {
+        self.authority == authority(status)
+            && status.disputed.is_subset(&self.source.disputed)
+            && readers.pool.diverged_at().is_none_or(|at| at < self.taken_at)
+    }
+}
+
+fn authority(status: &DriverStatus) -> (bool, SqliteVersion) {
+    (status.sqlite.is_authoritative, status.release)
+}
+
+/// A published snapshot whose databases can be sent.
+#[derive(Debug)]
+pub struct Offer {
+    pub reference: BlobReference,
+    pub manifest: Arc<Manifest>,
+    pub source: Arc<SnapshotSource>,
 }
 
 /// Withdraws the published snapshot when another is installed. It was made from the old databases, which may be the
@@ -106,10 +150,10 @@ impl PublishedSnapshot {
     /// # Errors
     ///
     /// Fails if the pointer file cannot be written. The previous snapshot then stays published.
-    pub fn publish(&self, taken: Taken, now: Instant) -> io::Result<()> {
+    pub fn publish(&self, taken: Taken, origin: Option<Origin>, now: Instant) -> io::Result<()> {
         let Taken { manifest, reference, pins } = taken;
-        let current = CurrentSnapshot::new(manifest, reference, pins, now);
-        let parked = current.pins.iter().map(BlobPin::digest).filter(|digest| !current.digests.contains(digest));
+        let current = CurrentSnapshot { reference, manifest: Arc::new(manifest), origin, used: now, pins };
+        let parked = current.pins.iter().map(BlobPin::digest).filter(|digest| !current.has(digest));
         let mut text = format!("{} {}\n", reference.digest, reference.size);
         text.extend(parked.map(|digest| format!("{digest}\n")));
         let mut state = self.lock();
@@ -125,6 +169,35 @@ impl PublishedSnapshot {
         state.current.as_ref().map(|current| (current.reference, Arc::clone(&current.manifest)))
     }
 
+    /// Returns the published snapshot, if its databases can still be sent.
+    #[must_use]
+    pub fn offer(&self, status: &DriverStatus, readers: &Readers) -> Option<Offer> {
+        let mut state = self.lock();
+        let CurrentSnapshot { reference, manifest, origin, .. } = state.current.as_mut()?;
+        origin.take_if(|origin| !origin.holds(status, readers));
+        Some(Offer {
+            reference: *reference,
+            manifest: Arc::clone(manifest),
+            source: Arc::clone(&origin.as_ref()?.source),
+        })
+    }
+
+    /// Records that a peer is denied a snapshot because of a corrupt database, and stops offering the one with this manifest.
+    pub fn refuse(&self, peer: ReplicaId, manifest: Option<&Digest>) {
+        let mut state = self.lock();
+        state.refused.retain(|_, at| at.elapsed() < REFUSAL_VALID);
+        state.refused.insert(peer, Instant::now());
+        let is_strict =
+            |it: &&mut CurrentSnapshot| Some(&it.reference.digest) == manifest && !it.manifest.accepts_corrupt;
+        state.current.as_mut().filter(is_strict).into_iter().for_each(|current| current.origin = None);
+    }
+
+    /// Returns whether a peer was [refused](PublishedSnapshot::refuse) recently.
+    #[must_use]
+    pub fn has_refused(&self, peer: ReplicaId) -> bool {
+        self.lock().refused.get(&peer).is_some_and(|at| at.elapsed() < REFUSAL_VALID)
+    }
+
     /// Returns the lowest slot of the published snapshot and any in progress. The log must not be compacted past it,
     /// because a replica that installs the snapshot needs the entries that follow, and their files.
     #[must_use]
@@ -133,22 +206,22 @@ impl PublishedSnapshot {
         self.reserved().into_iter().chain(self.current().map(|(_, manifest)| manifest.slot)).min()
     }
 
-    /// Records a blob fetch. Returns whether the blob belongs to the published snapshot.
-    pub fn fetched(&self, digest: &Digest, now: Instant) -> bool {
-        let mut state = self.lock();
-        let current = state.current.as_mut().filter(|current| current.digests.contains(digest));
-        current.map(|current| current.used = now).is_some()
+    /// Records a blob fetch.
+    pub fn fetched(&self, digest: &Digest, now: Instant) {
+        self.lock().current.as_mut().filter(|it| it.has(digest)).into_iter().for_each(|current| current.used = now);
     }
 
-    /// Withdraws the snapshot if it has not been fetched from for [`UNUSED_MAX`].
+    /// Withdraws the snapshot if it has not been fetched from for [`UNUSED_MAX`], and its databases after [`OFFERED_MAX`].
     ///
     /// # Errors
     ///
     /// Fails if the pointer file cannot be removed.
     pub fn expire(&self, now: Instant) -> io::Result<()> {
         let mut state = self.lock();
-        let unused = |current: &CurrentSnapshot| now.saturating_duration_since(current.used) >= UNUSED_MAX;
-        if state.current.as_ref().is_some_and(unused) {
+        let Some(current) = &mut state.current else { return Ok(()) };
+        let unused = now.saturating_duration_since(current.used);
+        current.origin.take_if(|_| unused >= OFFERED_MAX);
+        if unused >= UNUSED_MAX {
             // Remove the pointer first: the files must exist as long as it does.
             self.forget()?;
             state.current = None;
@@ -157,10 +230,12 @@ impl PublishedSnapshot {
         Ok(())
     }
 
-    /// Withdraws the snapshot if it has a copy of a suspect database, so that neither a peer nor the next snapshot uses that copy.
+    /// Withdraws the snapshot if it has a suspect database.
     pub fn withdraw_if_contains(&self, is_suspect: impl Fn(&DatabaseId) -> bool) {
         let mut state = self.lock();
-        let withdrawn = state.current.take_if(|current| current.manifest.databases.iter().any(|it| is_suspect(&it.id)));
+        let withdrawn = state.current.take_if(|current| {
+            is_suspect(&DatabaseId::catalogue()) || current.manifest.databases.iter().any(|it| is_suspect(&it.id))
+        });
         if withdrawn.is_some()
             && let Err(error) = self.forget()
         {
@@ -190,7 +265,7 @@ impl PublishedSnapshot {
         let is_needed = state.needed_at.is_some_and(|at| now.saturating_duration_since(at) < NEEDED_MAX);
         let Some(CurrentSnapshot { manifest, .. }) = &state.current else { return Ok(()) };
         let is_costly = |base| manifest.slot < base && (!is_needed || base <= applied);
-        if cut_due(manifest.files().map(|file| file.size).sum()).is_some_and(is_costly) {
+        if cut_due(manifest.bytes()).is_some_and(is_costly) {
             self.forget()?;
             state.current = None;
         }
@@ -207,9 +282,8 @@ impl PublishedSnapshot {
 }
 
 impl CurrentSnapshot {
-    fn new(manifest: Manifest, reference: BlobReference, pins: Vec<BlobPin>, now: Instant) -> CurrentSnapshot {
-        let digests = manifest.files().chain([&reference]).map(|file| file.digest).collect();
-        CurrentSnapshot { reference, manifest: Arc::new(manifest), digests, used: now, pins }
+    fn has(&self, digest: &Digest) -> bool {
+        [self.reference.digest, self.manifest.catalogue.digest].contains(digest)
     }
 }
 
@@ -219,8 +293,8 @@ fn load(text: &str, blobs: &BlobStore, now: Instant) -> Option<CurrentSnapshot> 
     let (digest, size) = lines.next()?.split_once(' ')?;
     let reference = BlobReference { digest: digest.parse().ok()?, size: size.parse().ok()? };
     let manifest = Manifest::load(blobs, &reference).ok()?;
-    let listed = manifest.files().chain([&reference]).map(|file| blobs.pin_uploaded(file).ok());
+    let listed = [manifest.catalogue, reference].into_iter().map(|file| blobs.pin_uploaded(&file).ok());
     let parked = lines.map(|line| Some(blobs.pin(&line.parse().ok()?)));
     let pins = listed.chain(parked).collect::<Option<_>>()?;
-    Some(CurrentSnapshot::new(manifest, reference, pins, now))
+    Some(CurrentSnapshot { reference, manifest: Arc::new(manifest), origin: None, used: now, pins })
 }

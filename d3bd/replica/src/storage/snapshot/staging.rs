@@ -1,19 +1,20 @@
 //! Stages a snapshot's files as they are fetched.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use d3b::api::ByteSize;
 use d3b::fs::{if_exists, sync_directory};
-use d3b::{BlobReference, DatabaseId, Digest};
+use d3b::{BlobReference, DatabaseId, Digest, Slot};
 use d3b_engine::checksum;
 
-use super::{Manifest, ManifestDatabase, ManifestError};
+use super::{Manifest, ManifestDatabase, ManifestError, transfer};
 use crate::storage::blobs::BlobStore;
-use crate::storage::disk::{remove_directory, with_checksum, without_checksum, write_atomically};
+use crate::storage::disk::{DiskSpace, with_checksum, without_checksum, write_atomically};
 use crate::storage::markers;
 
-/// Directory for staged snapshots.
+/// Directory of the snapshot that is being fetched.
 const INCOMING: &str = "incoming";
 /// Directory of the snapshot to install at the next startup.
 pub(super) const INSTALL: &str = "install";
@@ -31,13 +32,8 @@ pub enum StagingError {
     Manifest(#[from] ManifestError),
     #[error("cannot write {}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    #[error("the file for database {} is {found} bytes, but the manifest says {}", .database.id, .database.file.size)]
-    Size {
-        /// The manifest's entry for the database.
-        database: Box<ManifestDatabase>,
-        /// The size of the fetched file, in bytes.
-        found: u64,
-    },
+    #[error("the disk is too small for the snapshot: {} more must be free", ByteSize(*.0))]
+    NoSpace(u64),
     #[error("{0} snapshot files are missing")]
     Incomplete(usize),
     #[error("another snapshot is already scheduled for installation")]
@@ -46,22 +42,31 @@ pub enum StagingError {
     Quarantined,
 }
 
-/// A snapshot being staged. `DATA/incoming/DIGEST/` holds its manifest and, under `databases/`, the files fetched so
-/// far. [`Staging::begin`] resumes after a crash at any point.
+/// What the installation does about a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Staged {
+    /// It installs the fetched file, which has this last applied slot.
+    Fetched(Slot),
+    /// It keeps this replica's file, which is in the snapshot's state.
+    Reused,
+    /// The replica starts without a file, and repairs the database.
+    Omitted,
+}
+
+/// A snapshot being staged in `DATA/incoming/`. Which of its files are complete is only known in memory. After a crash, or for
+/// another snapshot, they are fetched again, which [only sends the blocks that differ](transfer).
 #[derive(Debug)]
 pub struct Staging {
     data_directory: PathBuf,
     path: PathBuf,
+    /// The digest of the manifest.
+    pub(super) digest: Digest,
     manifest: Manifest,
-    /// Indexes into the manifest's databases.
-    by_digest: HashMap<Digest, usize>,
-    /// The databases that need not be fetched, because this replica has them in the snapshot's state.
-    pub(super) reused: BTreeSet<DatabaseId>,
+    pub(super) staged: BTreeMap<DatabaseId, Staged>,
 }
 
 impl Staging {
-    /// Starts or resumes staging a snapshot whose manifest is in the blob store. Reuses identical files from other
-    /// staged snapshots, and deletes the rest of them.
+    /// Starts staging a snapshot whose manifest is in the blob store. Deletes the leftovers that it has no use for.
     ///
     /// # Errors
     ///
@@ -71,48 +76,38 @@ impl Staging {
         if data_directory.join(INSTALL).exists() {
             return Err(StagingError::Scheduled);
         }
-        let manifest = Manifest::load(blobs, reference)?;
-        let incoming = data_directory.join(INCOMING);
-        let path = incoming.join(reference.digest.to_string());
-        let by_digest = manifest.databases.iter().map(|database| database.file.digest).zip(0..).collect();
-        let staging =
-            Staging { data_directory: data_directory.to_owned(), path, manifest, by_digest, reused: BTreeSet::new() };
-        staging.make(&incoming).map_err(|source| StagingError::Io { path: staging.path.clone(), source })?;
+        let staging = Staging {
+            data_directory: data_directory.to_owned(),
+            path: data_directory.join(INCOMING),
+            digest: reference.digest,
+            manifest: Manifest::load(blobs, reference)?,
+            staged: BTreeMap::new(),
+        };
+        std::fs::create_dir_all(staging.path.join(DATABASES)).map_err(staging.failed())?;
+        staging.remove_unused_files()?;
         Ok(staging)
     }
 
-    fn make(&self, incoming: &Path) -> io::Result<()> {
-        std::fs::create_dir_all(self.path.join(DATABASES))?;
-        for directory in [&self.path, incoming, &self.data_directory] {
-            sync_directory(directory)?;
-        }
-        if read_manifest(&self.path).is_err() {
-            write_atomically(&self.path.join(MANIFEST), "new", &with_checksum(self.manifest.encode()))?;
-        }
-        let entries = std::fs::read_dir(incoming)?.collect::<io::Result<Vec<_>>>()?;
-        for other in entries.iter().map(std::fs::DirEntry::path).filter(|path| *path != self.path) {
-            self.inherit(&other)?;
-            remove_directory(&other)?;
-        }
-        Ok(())
+    fn failed(&self) -> impl Fn(io::Error) -> StagingError + use<> {
+        let path = self.path.clone();
+        move |source| StagingError::Io { path: path.clone(), source }
     }
 
-    /// Takes over the files that another staged snapshot has in common with this one.
-    fn inherit(&self, other: &Path) -> io::Result<()> {
-        let Ok(manifest) = read_manifest(other) else { return Ok(()) };
-        for database in manifest.databases.iter().filter(|database| self.find(&database.file.digest) == Some(database))
-        {
-            let from = file(other, database);
-            if is_staged(&from) && !file(&self.path, database).exists() {
-                checksum::rename(&from, &file(&self.path, database))?;
-            }
-        }
-        sync_directory(&self.path.join(DATABASES))
+    fn remove_unused_files(&self) -> Result<(), StagingError> {
+        let ids = self.manifest.databases.iter().map(|database| database.id).chain([DatabaseId::catalogue()]);
+        let used = ids.filter(|id| !matches!(self.staged.get(id), Some(Staged::Reused | Staged::Omitted)));
+        let used: BTreeSet<PathBuf> = used.flat_map(|id| [checksum::path(&self.file(id)), self.file(id)]).collect();
+        let remove = || {
+            let entries = std::fs::read_dir(self.path.join(DATABASES))?.collect::<io::Result<Vec<_>>>()?;
+            let paths = entries.iter().map(std::fs::DirEntry::path);
+            paths.filter(|path| !used.contains(path)).try_for_each(std::fs::remove_file)
+        };
+        remove().map_err(self.failed())
     }
 
-    /// Returns the database whose file has this digest.
-    pub(super) fn find(&self, digest: &Digest) -> Option<&ManifestDatabase> {
-        self.by_digest.get(digest).map(|index| &self.manifest.databases[*index])
+    /// Returns where a database is fetched to.
+    pub(super) fn file(&self, id: DatabaseId) -> PathBuf {
+        database_file(&self.path, id)
     }
 
     #[must_use]
@@ -120,73 +115,108 @@ impl Staging {
         &self.manifest
     }
 
-    /// Returns the files that still have to be fetched. Checks the disk for every database.
-    #[must_use]
-    pub fn missing(&self) -> Vec<BlobReference> {
-        let needed = self.manifest.databases.iter().filter(|database| !self.reused.contains(&database.id));
-        needed.filter(|database| !file(&self.path, database).exists()).map(|database| database.file).collect()
+    /// Returns the databases that still have to be fetched, except for the catalogue.
+    pub fn missing(&self) -> impl Iterator<Item = &ManifestDatabase> {
+        self.manifest.databases.iter().filter(|database| !self.staged.contains_key(&database.id))
     }
 
-    /// Moves a fetched, verified file from the blob store into the snapshot. Does nothing if the file is not in the
-    /// store or not part of the snapshot.
+    /// Checks that the disk can hold the missing databases once the installation has deleted this replica's old ones. Until
+    /// then, some may not fit, and are [omitted](Staged::Omitted). Blocks.
     ///
     /// # Errors
     ///
-    /// Fails if the file has the wrong size or cannot be moved.
-    pub fn stage(&self, digest: &Digest, blobs: &BlobStore) -> Result<(), StagingError> {
-        let (Some(database), Some(from)) = (self.find(digest), blobs.path(digest)) else { return Ok(()) };
-        let to = file(&self.path, database);
-        let failed = |source| StagingError::Io { path: to.clone(), source };
-        let found = std::fs::metadata(&from).map_err(failed)?.len();
-        if found != database.file.size {
-            return Err(StagingError::Size { database: Box::new(database.clone()), found });
+    /// Fails if the disk is too small.
+    pub(super) fn check_space(&self) -> Result<(), StagingError> {
+        self.remove_unused_files()?;
+        let size = |path: PathBuf| path.metadata().map_or(0, |file| file.len());
+        let needed: u64 = self.missing().map(|it| it.size.saturating_sub(size(self.file(it.id)))).sum();
+        let omitted = self.manifest.databases.iter().filter(|it| self.staged.get(&it.id) == Some(&Staged::Omitted));
+        let needed = needed.saturating_add(omitted.map(|it| it.size).sum());
+        let reused = self.staged.iter().filter(|(_, staged)| **staged == Staged::Reused);
+        let kept: BTreeSet<PathBuf> = reused.map(|(id, _)| database_file(&self.data_directory, *id)).collect();
+        let old = if_exists(std::fs::read_dir(self.data_directory.join(DATABASES))).map_err(self.failed())?;
+        let old = old.into_iter().flatten().flatten().map(|entry| entry.path());
+        let freed: u64 = old.filter(|path| !kept.contains(path)).map(size).sum();
+        match DiskSpace::of(&self.path).map_err(self.failed())?.shortage(needed.saturating_sub(freed)) {
+            0 => Ok(()),
+            bytes => Err(StagingError::NoSpace(bytes)),
         }
-        // Write the checksums first, because a staged file is considered complete.
-        checksum::seal(&from, &to, digest).and_then(|()| checksum::sync(&to)).map_err(|error| {
-            if error.kind() == io::ErrorKind::InvalidData {
-                blobs.set_aside(digest);
-            }
-            failed(error)
-        })?;
-        blobs.take_out(digest, &to).map(drop).map_err(failed)
     }
 
-    /// Schedules this snapshot for installation at the next startup, with a single durable rename. The replica must
-    /// then restart: further writes to its log or databases may be lost.
+    /// Moves the catalogue from the blob store into the snapshot. Blocks.
     ///
     /// # Errors
     ///
-    /// Fails if a file is missing, another snapshot is already scheduled, a quarantined replica would reuse its
-    /// databases, or on a file system error.
-    pub fn schedule_install(self) -> Result<(), StagingError> {
-        let missing = self.missing().len();
+    /// Fails if it is missing or corrupt, or cannot be moved.
+    pub fn stage_catalogue(&mut self, blobs: &BlobStore) -> Result<(), StagingError> {
+        let id = DatabaseId::catalogue();
+        let digest = self.manifest.catalogue.digest;
+        blobs.take_out(&digest, &self.file(id)).map_err(self.failed())?;
+        self.stage(id, &digest, self.manifest.catalogue_slot)
+    }
+
+    /// Verifies a fetched [file](Staging::file), whose last applied slot is `slot`. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it is corrupt or its checksums cannot be written.
+    pub fn stage(&mut self, id: DatabaseId, digest: &Digest, slot: Slot) -> Result<(), StagingError> {
+        transfer::seal(&self.file(id), digest).map_err(self.failed())?;
+        self.staged.insert(id, Staged::Fetched(slot));
+        Ok(())
+    }
+
+    /// Makes the snapshot's directory durable and ready to install. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is missing, a slot is invalid, or on a file system error.
+    pub fn finish(&self) -> Result<(), StagingError> {
+        let missing = self.missing().count() + usize::from(!self.staged.contains_key(&DatabaseId::catalogue()));
         if missing > 0 {
             return Err(StagingError::Incomplete(missing));
         }
+        self.remove_unused_files()?;
+        // A database may have applied more entries before it was sent.
+        let mut manifest = self.manifest.clone();
+        for database in &mut manifest.databases {
+            if let Staged::Fetched(slot) = self.staged[&database.id] {
+                database.slot = slot;
+            }
+        }
+        manifest.check().map_err(ManifestError::Inconsistent)?;
+        let reused: Vec<_> = self.staged.iter().filter(|(_, it)| **it == Staged::Reused).map(|(id, _)| id).collect();
+        let reused = postcard::to_allocvec(&reused).expect("serializing to a Vec cannot fail");
+        sync_directory(&self.path.join(DATABASES))
+            .and_then(|()| write_atomically(&self.path.join(MANIFEST), "new", &with_checksum(manifest.encode())))
+            .and_then(|()| write_atomically(&self.path.join(REUSED), "new", &with_checksum(reused)))
+            .map_err(self.failed())
+    }
+
+    /// Schedules the [finished](Staging::finish) snapshot for installation at the next startup, with a single durable rename.
+    /// The replica must then restart: further writes to its log or databases may be lost.
+    ///
+    /// # Errors
+    ///
+    /// Fails if another snapshot is already scheduled, a quarantined replica would reuse its databases, or on a file system
+    /// error.
+    pub fn schedule_install(self) -> Result<(), StagingError> {
         let install = self.data_directory.join(INSTALL);
         if install.exists() {
             return Err(StagingError::Scheduled);
         }
         // The installation lifts the quarantine.
-        if !self.reused.is_empty() && !matches!(markers::QUARANTINED.read(&self.data_directory), Ok(None)) {
+        let reuses = self.staged.values().any(|staged| *staged == Staged::Reused);
+        if reuses && !matches!(markers::QUARANTINED.read(&self.data_directory), Ok(None)) {
             return Err(StagingError::Quarantined);
         }
-        let reused = postcard::to_allocvec(&self.reused).expect("serializing to a Vec cannot fail");
-        write_atomically(&self.path.join(REUSED), "new", &with_checksum(reused))
-            .and_then(|()| std::fs::rename(&self.path, &install))
-            .and_then(|()| sync_directory(&self.data_directory))
-            .and_then(|()| sync_directory(&self.data_directory.join(INCOMING)))
-            .map_err(|source| StagingError::Io { path: install, source })
+        std::fs::rename(&self.path, &install).and_then(|()| sync_directory(&self.data_directory)).map_err(self.failed())
     }
 }
 
-fn file(staging: &Path, database: &ManifestDatabase) -> PathBuf {
-    staging.join(DATABASES).join(format!("{}.sqlite3", database.id))
-}
-
-/// A crash during [`checksum::rename`] leaves a database file without its checksums.
-fn is_staged(file: &Path) -> bool {
-    file.exists() && checksum::path(file).exists()
+/// Returns the path of a database in a data directory or a snapshot directory.
+pub(crate) fn database_file(directory: &Path, id: DatabaseId) -> PathBuf {
+    directory.join(DATABASES).join(format!("{id}.sqlite3"))
 }
 
 /// Reads the manifest from a snapshot directory.

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -12,21 +11,17 @@ use d3b::{
     Batch, BlobReference, CatalogueChange, ClusterId, DatabaseName, Digest, DiskId, FileId, IdempotencyKey, InsertMode,
     KeyedOperation, Operation, ReplicaId, Slot, Statement, Ticket,
 };
+use d3b_engine::snapshot::Listed;
 use d3b_engine::{EXECUTION, Engine, Options};
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::{Ballot, Configuration, Entry, Epoch, Member, Payload, PersistId, Record, Stamp};
-use futures_util::TryFutureExt as _;
 use tempfile::TempDir;
 
 use super::install::install_by_steps;
+use super::staging::Staged;
 use super::*;
-use crate::net::peer::Connect;
-use crate::net::peer::PeerStream;
-use crate::storage::blobs::{BlobStore, Fetcher, OnServed};
+use crate::storage::blobs::BlobStore;
 use crate::storage::log::{self, OpenLog};
-use crate::storage::snapshot::exchange::SnapshotFetcher;
-use crate::tasks::mailbox::Mailbox;
-use d3b_driver::Event;
 use d3b_driver::entries::chosen_entry;
 
 const DISK: DiskId = DiskId([3; 16]);
@@ -127,15 +122,21 @@ fn apply(engine: &mut Engine, records: &[Record], blobs: &BlobStore) {
     assert_eq!(progress.applied.len(), left.len());
 }
 
-/// Takes a snapshot while the replica applies the rest of the log.
-fn take_snapshot(data: &Path, earlier: Option<&Manifest>) -> Taken {
+/// Takes a snapshot. Its databases are those that the replica has once it has applied the rest of the log.
+fn take_snapshot(data: &Path) -> Taken {
     let blobs = open_blobs(data);
     let records = records();
     let mut engine = open_engine(data);
     let source = engine.begin_snapshot().unwrap();
     let record = records[usize::try_from(source.slot().0).unwrap() - 1].clone();
+    let taken = make_snapshot(&source, record, configuration(2), &blobs, &mut |_| Ok(())).unwrap();
     apply(&mut engine, &records, &blobs);
-    let taken = make_snapshot(&source, record, configuration(2), &blobs, earlier, &mut |_| Ok(())).unwrap();
+    for ManifestDatabase { id, name, .. } in &taken.manifest.databases {
+        let image = source.image(&Listed { id: *id, name: name.clone() }).unwrap();
+        std::fs::write(data.join(format!("{id}.slot")), image.slot().to_string()).unwrap();
+        let mut sent = std::fs::File::create(data.join(format!("{id}.sent"))).unwrap();
+        io::copy(&mut image.into_contents().unwrap(), &mut sent).unwrap();
+    }
     drop(source);
     engine.checkpoint().unwrap();
     taken
@@ -148,14 +149,24 @@ fn fetch(from: &BlobStore, reference: &BlobReference, to: &BlobStore) {
     assert_eq!(writer.finish().unwrap(), *reference);
 }
 
-fn stage_all(from: &BlobStore, taken: &Taken, data: &Path) -> Staging {
+/// Stages the catalogue of a snapshot that was taken in the data directory `from`.
+fn begin_staging(from: &Path, taken: &Taken, data: &Path) -> Staging {
     let blobs = open_blobs(data);
-    fetch(from, &taken.reference, &blobs);
-    let staging = Staging::begin(data, &taken.reference, &blobs).unwrap();
-    for file in staging.missing() {
-        fetch(from, &file, &blobs);
-        staging.stage(&file.digest, &blobs).unwrap();
+    [taken.reference, taken.manifest.catalogue].iter().for_each(|file| fetch(&open_blobs(from), file, &blobs));
+    let mut staging = Staging::begin(data, &taken.reference, &blobs).unwrap();
+    staging.stage_catalogue(&blobs).unwrap();
+    staging
+}
+
+fn stage_all(from: &Path, taken: &Taken, data: &Path) -> Staging {
+    let mut staging = begin_staging(from, taken, data);
+    for ManifestDatabase { id, .. } in &taken.manifest.databases {
+        let bytes = std::fs::read(from.join(format!("{id}.sent"))).unwrap();
+        let slot = std::fs::read_to_string(from.join(format!("{id}.slot"))).unwrap();
+        std::fs::write(staging.file(*id), &bytes).unwrap();
+        staging.stage(*id, &Digest::of(&bytes), Slot(slot.parse().unwrap())).unwrap();
     }
+    staging.finish().unwrap();
     staging
 }
 
@@ -239,13 +250,12 @@ fn start(data: &Path) -> (Slot, Slot, Ballot, Option<Epoch>) {
 #[test]
 fn install_recovers_from_crash_at_any_step() {
     let source = replica(20, 14);
-    let from = open_blobs(source.path());
-    let taken = take_snapshot(source.path(), None);
+    let taken = take_snapshot(source.path());
     let expected = state(source.path());
     // A new replica, a lagging one, one with a longer log, and one that has also applied more.
     for (last, applied) in [(0, 0), (9, 5), (20, 9), (20, 20)] {
         let decided = replica(last, applied);
-        stage_all(&from, &taken, decided.path()).schedule_install().unwrap();
+        stage_all(source.path(), &taken, decided.path()).schedule_install().unwrap();
         for crash in 0.. {
             let victim = tempfile::tempdir().unwrap();
             copy(decided.path(), victim.path());
@@ -264,7 +274,7 @@ fn install_recovers_from_crash_at_any_step() {
             let last = Slot(last as u64).max(taken.manifest.slot);
             assert_eq!(ends, (taken.manifest.slot, last, promised, Some(Epoch(2))), "{what}");
             assert_eq!(state(victim.path()), expected, "{what}");
-            let left = ["blobs", "databases", "incoming", "lock", "log.sqlite3"];
+            let left = ["blobs", "databases", "lock", "log.sqlite3"];
             assert_eq!(names(victim.path()), left, "{what}");
             // A second startup has nothing to install.
             let last = Slot(records().len() as u64);
@@ -281,16 +291,12 @@ fn install_recovers_from_crash_at_any_step() {
 fn reused_databases_survive_a_crash_at_any_step() {
     let all = records().len();
     let source = replica(all, all);
-    let from = open_blobs(source.path());
-    let taken = take_snapshot(source.path(), None);
+    let taken = take_snapshot(source.path());
     let decided = replica(all, all);
-    let blobs = open_blobs(decided.path());
-    let (catalogue, others) = taken.manifest.databases.split_first().unwrap();
-    [taken.reference, catalogue.file].iter().for_each(|file| fetch(&from, file, &blobs));
     let stage = || {
-        let mut staging = Staging::begin(decided.path(), &taken.reference, &blobs).unwrap();
-        staging.stage(&catalogue.file.digest, &blobs).unwrap();
-        staging.reused = others.iter().map(|database| database.id).collect();
+        let mut staging = begin_staging(source.path(), &taken, decided.path());
+        staging.staged.extend(taken.manifest.databases.iter().map(|database| (database.id, Staged::Reused)));
+        staging.finish().unwrap();
         staging
     };
     crate::storage::markers::QUARANTINED.write(decided.path(), "diverged").unwrap();
@@ -314,9 +320,9 @@ fn reused_databases_survive_a_crash_at_any_step() {
 #[test]
 fn discards_snapshot_older_than_log() {
     let source = replica(20, 14);
-    let taken = take_snapshot(source.path(), None);
+    let taken = take_snapshot(source.path());
     let later = replica(20, 20);
-    stage_all(&open_blobs(source.path()), &taken, later.path()).schedule_install().unwrap();
+    stage_all(source.path(), &taken, later.path()).schedule_install().unwrap();
     let (opened, _) = open_log(later.path());
     opened.log.cut(Slot(16));
     opened.log.close();
@@ -326,123 +332,19 @@ fn discards_snapshot_older_than_log() {
 }
 
 #[test]
-fn does_not_refetch_staged_files() {
+fn stages_only_intact_files_and_keeps_them_for_the_next_attempt() {
     let source = replica(20, 14);
-    let from = open_blobs(source.path());
-    let taken = take_snapshot(source.path(), None);
+    let taken = take_snapshot(source.path());
     let target = tempfile::tempdir().unwrap();
-    let blobs = open_blobs(target.path());
-    fetch(&from, &taken.reference, &blobs);
-    let staging = Staging::begin(target.path(), &taken.reference, &blobs).unwrap();
-    let missing = staging.missing();
-    assert_eq!(missing.len(), taken.manifest.databases.len());
-    fetch(&from, &missing[0], &blobs);
-    staging.stage(&missing[0].digest, &blobs).unwrap();
-    assert!(!blobs.contains(&missing[0].digest), "the file was moved");
-    staging.stage(&missing[1].digest, &blobs).unwrap();
-    // Simulate a crash and resume.
-    let staging = Staging::begin(target.path(), &taken.reference, &blobs).unwrap();
-    assert_eq!((staging.manifest(), staging.missing()), (&taken.manifest, missing[1..].to_vec()));
-    let incomplete = staging.schedule_install().unwrap_err();
-    assert!(matches!(incomplete, StagingError::Incomplete(count) if count == missing.len() - 1));
-    // A newer snapshot in which one database is unchanged.
-    let newer = take_snapshot(source.path(), Some(&taken.manifest));
-    fetch(&from, &newer.reference, &blobs);
-    let staging = Staging::begin(target.path(), &newer.reference, &blobs).unwrap();
-    let unchanged = newer.manifest.databases.iter().filter(|database| database.file == missing[0]).count();
-    assert_eq!(staging.missing().len(), newer.manifest.databases.len() - unchanged);
-    assert_eq!(names(&target.path().join("incoming")), [newer.reference.digest.to_string()]);
-}
-
-/// Starts a peer that serves `store`.
-async fn peer(store: BlobStore) -> Connect {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            let blobs = store.clone();
-            let on_served: OnServed = Arc::new(|_: &Digest| None);
-            tokio::spawn(crate::peer_service::serve_http(stream, move |request| {
-                crate::storage::blobs::handle_request(request, blobs.clone(), Arc::clone(&on_served))
-            }));
-        }
-    });
-    Arc::new(move |_| Box::pin(tokio::net::TcpStream::connect(address).map_ok(PeerStream::Left)))
-}
-
-#[tokio::test]
-async fn resumes_interrupted_snapshot_fetch() {
-    let source = replica(20, 14);
-    let from = open_blobs(source.path());
-    let taken = take_snapshot(source.path(), None);
-    let target = replica(3, 2);
-    let blobs = open_blobs(target.path());
-    let events = Mailbox::new(100, crate::event_loop::kind);
-    let received = events.clone();
-    let fetching = SnapshotFetcher {
-        data_dir: target.path().to_owned(),
-        blobs: blobs.clone(),
-        fetcher: Fetcher::new(blobs.clone(), peer(from.clone()).await),
-        events,
-        local: None,
-        staged: Arc::default(),
-        busy: crate::storage::copies::OneAtATime::default(),
-    };
-    let result = || {
-        received.take().into_iter().find_map(|event| match event {
-            Event::SnapshotStaged { manifest, result } if manifest == taken.reference.digest => Some(result),
-            _ => None,
-        })
-    };
-    let last = taken.manifest.databases.last().unwrap().file.digest;
-    let path = from.path(&last).unwrap();
-    let aside = source.path().join("aside");
-    std::fs::rename(&path, &aside).unwrap();
-    fetching.clone().run(ReplicaId(2), taken.reference).await;
-    assert!(matches!(result(), Some(Err(_))));
-    assert_eq!(Staging::begin(target.path(), &taken.reference, &blobs).unwrap().missing().len(), 1);
-    assert!(fetching.schedule_install(taken.reference.digest).is_err());
-    std::fs::rename(&aside, &path).unwrap();
-    fetching.clone().run(ReplicaId(2), taken.reference).await;
-    assert_eq!(result(), Some(Ok(taken.manifest.slot)));
-    fetching.schedule_install(taken.reference.digest).unwrap();
-    start(target.path());
-    assert_eq!(state(target.path()), state(source.path()));
-    // A blob that is too large for a manifest is not fetched.
-    let huge = BlobReference { size: u64::MAX, ..taken.reference };
-    fetching.run(ReplicaId(2), huge).await;
-    assert!(matches!(result(), Some(Err(reason)) if reason.contains("bytes")));
-}
-
-#[test]
-fn rejects_file_of_wrong_size() {
-    let source = replica(20, 14);
-    let from = open_blobs(source.path());
-    let mut taken = take_snapshot(source.path(), None);
-    taken.manifest.databases[1].file.size += 1;
-    let mut writer = from.writer(1 << 20).unwrap();
-    writer.write(&taken.manifest.encode()).unwrap();
-    let reference = writer.finish().unwrap();
-    let staging = Staging::begin(source.path(), &reference, &from).unwrap();
-    let error = staging.stage(&taken.manifest.databases[1].file.digest, &from).unwrap_err();
-    assert!(matches!(error, StagingError::Size { .. }), "{error}");
-}
-
-#[test]
-fn reuses_copies_of_unchanged_databases() {
-    let source = replica(20, 20);
-    // The first call applies the whole log, so the next two snapshots have the same slot.
-    drop(take_snapshot(source.path(), None));
-    let one = take_snapshot(source.path(), None);
-    // A new copy would equal the old one, so only swapped files show that none is made.
-    let mut swapped = one.manifest.clone();
-    swapped.databases[1].file = one.manifest.databases[2].file;
-    swapped.databases[2].file = one.manifest.databases[1].file;
-    let other = take_snapshot(source.path(), Some(&swapped));
-    assert_eq!(swapped.databases[1..], other.manifest.databases[1..]);
-    // Without an earlier snapshot, everything is copied again and the copies are identical.
-    let third = take_snapshot(source.path(), None);
-    assert_eq!(third.manifest.databases[1..], one.manifest.databases[1..]);
+    let file = stage_all(source.path(), &taken, target.path()).file(taken.manifest.databases[0].id);
+    let stray = file.with_file_name("dropped.sqlite3");
+    std::fs::write(&stray, b"").unwrap();
+    let mut staging = begin_staging(source.path(), &taken, target.path());
+    assert!(file.exists() && !stray.exists());
+    let count = taken.manifest.databases.len();
+    assert!(matches!(staging.finish(), Err(StagingError::Incomplete(missing)) if missing == count));
+    assert!(staging.stage(taken.manifest.databases[0].id, &Digest::of(b"another file"), Slot(1)).is_err());
+    assert!(!file.exists() && staging.missing().count() == count);
 }
 
 #[test]
@@ -452,16 +354,14 @@ fn pins_published_snapshot_until_it_expires() {
     let blobs = open_blobs(data);
     let now = Instant::now();
     let hour = Duration::from_secs(3600);
-    let taken = take_snapshot(data, None);
+    let taken = take_snapshot(data);
     let reference = taken.reference;
-    let files: Vec<PathBuf> = taken.manifest.databases.iter().filter_map(|it| blobs.path(&it.file.digest)).collect();
-    let first = taken.manifest.databases[0].file.digest;
     drop(taken);
     let published = PublishedSnapshot::open(data, &blobs, now).unwrap();
     assert_eq!((published.current(), published.slot()), (None, None));
     let reserved = published.reserve(Slot(14));
     assert_eq!(published.slot(), Some(Slot(14)));
-    published.publish(take_snapshot(data, None), now).unwrap();
+    published.publish(take_snapshot(data), None, now).unwrap();
     drop(reserved);
     let manifest = published.current().unwrap().0;
     drop(published);
@@ -472,17 +372,17 @@ fn pins_published_snapshot_until_it_expires() {
     let later = SystemTime::now() + hour;
     blobs.collect(&|_| false, Duration::from_secs(1), later).unwrap();
     let current = published.current().unwrap().1;
-    assert!(current.databases.iter().all(|database| blobs.contains(&database.file.digest)));
+    assert!(blobs.contains(&current.catalogue.digest));
     assert!(!blobs.contains(&reference.digest) || reference == manifest);
     // It is kept for an hour after the last fetch of one of its own blobs.
-    published.fetched(&current.databases[0].file.digest, now + hour / 2);
+    published.fetched(&current.catalogue.digest, now + hour / 2);
     published.fetched(&Digest::of(b"something else"), now + hour);
     published.expire(now + hour).unwrap();
     assert!(published.current().is_some());
     published.expire(now + hour + hour / 2).unwrap();
     assert!(published.current().is_none() && !data.join("snapshot").exists());
     blobs.collect(&|_| false, Duration::from_secs(1), later).unwrap();
-    assert!(files.iter().all(|file| !file.exists()) && !blobs.contains(&first));
+    assert!(!blobs.contains(&current.catalogue.digest));
 }
 
 #[test]
@@ -490,10 +390,10 @@ fn files_of_parked_entries_stay_pinned_after_a_restart() {
     let source = replica(20, 14);
     let blobs = open_blobs(source.path());
     let (file, pin) = blobs.put(b"the file of a parked upload").unwrap();
-    let mut taken = take_snapshot(source.path(), None);
+    let mut taken = take_snapshot(source.path());
     taken.pins.push(pin);
     let now = Instant::now();
-    PublishedSnapshot::open(source.path(), &blobs, now).unwrap().publish(taken, now).unwrap();
+    PublishedSnapshot::open(source.path(), &blobs, now).unwrap().publish(taken, None, now).unwrap();
     let blobs = open_blobs(source.path());
     let _published = PublishedSnapshot::open(source.path(), &blobs, now).unwrap();
     blobs.collect(&|_| false, Duration::from_secs(1), SystemTime::now() + Duration::from_secs(3600)).unwrap();
@@ -505,7 +405,7 @@ fn withdraws_read_replica_snapshot_when_log_is_too_long() {
     let source = replica(20, 14);
     let now = Instant::now();
     let published = PublishedSnapshot::open(source.path(), &open_blobs(source.path()), now).unwrap();
-    published.publish(take_snapshot(source.path(), None), now).unwrap();
+    published.publish(take_snapshot(source.path()), None, now).unwrap();
     let slot = published.slot().unwrap();
     let stays = |cut: Slot, applied| {
         published.withdraw_if_costly(now, applied, |_| Some(cut)).map(|()| published.slot().is_some()).unwrap()
@@ -513,7 +413,7 @@ fn withdraws_read_replica_snapshot_when_log_is_too_long() {
     assert!(stays(slot, Slot::ZERO));
     assert!(!stays(slot.next(), Slot::ZERO));
     published.needed(now);
-    published.publish(take_snapshot(source.path(), None), now).unwrap();
+    published.publish(take_snapshot(source.path()), None, now).unwrap();
     let slot = published.slot().unwrap();
     assert!(stays(slot.next(), slot));
     assert!(!stays(slot.next(), slot.next()), "all members have caught up");
@@ -523,10 +423,10 @@ fn withdraws_read_replica_snapshot_when_log_is_too_long() {
 fn withdraws_snapshot_with_suspect_database() {
     let data = replica(20, 14);
     let blobs = open_blobs(data.path());
-    let taken = take_snapshot(data.path(), None);
+    let taken = take_snapshot(data.path());
     let suspect = taken.manifest.databases[1].id;
     let published = PublishedSnapshot::open(data.path(), &blobs, Instant::now()).unwrap();
-    published.publish(taken, Instant::now()).unwrap();
+    published.publish(taken, None, Instant::now()).unwrap();
     published.withdraw_if_contains(|_| false);
     assert!(published.current().is_some());
     published.withdraw_if_contains(|id| *id == suspect);
@@ -539,8 +439,8 @@ fn withdraws_snapshot_with_missing_file() {
     let source = replica(20, 14);
     let blobs = open_blobs(source.path());
     let published = PublishedSnapshot::open(source.path(), &blobs, Instant::now()).unwrap();
-    published.publish(take_snapshot(source.path(), None), Instant::now()).unwrap();
-    let file = published.current().unwrap().1.databases[1].file.digest;
+    published.publish(take_snapshot(source.path()), None, Instant::now()).unwrap();
+    let file = published.current().unwrap().1.catalogue.digest;
     std::fs::remove_file(blobs.path(&file).unwrap()).unwrap();
     let published = PublishedSnapshot::open(source.path(), &blobs, Instant::now()).unwrap();
     assert!(published.current().is_none() && !source.path().join("snapshot").exists());
@@ -554,7 +454,7 @@ fn withdraws_snapshot_with_missing_file() {
 #[test]
 fn corrupt_manifest_never_decodes_to_original() {
     let source = replica(20, 14);
-    let manifest = take_snapshot(source.path(), None).manifest;
+    let manifest = take_snapshot(source.path()).manifest;
     let bytes = manifest.encode();
     assert_eq!(Manifest::decode(&bytes).as_ref(), Ok(&manifest));
     for length in 0..bytes.len() {
@@ -578,7 +478,8 @@ fn corrupt_manifest_never_decodes_to_original() {
     };
     check(&|manifest| manifest.slot = Slot(3));
     check(&|manifest| manifest.configuration.slot = Slot(u64::MAX));
-    check(&|manifest| manifest.databases.truncate(0));
+    check(&|manifest| manifest.databases.reverse());
+    check(&|manifest| manifest.databases[0].size = u64::MAX);
     check(&|manifest| manifest.databases.push(manifest.databases[0].clone()));
     check(&|manifest| manifest.databases[1].slot = Slot(u64::MAX));
 }
@@ -597,7 +498,7 @@ fn snapshot_pins_the_files_of_parked_entries() {
     engine.checkpoint().unwrap();
     engine.park(|_| false, |_| Some(d3b_engine::ParkedEntry { record: Vec::new(), blobs: vec![file] })).unwrap();
     let source = engine.snapshot_at_mark();
-    let taken = make_snapshot(&source, record, configuration(2), &blobs, None, &mut |_| Ok(())).unwrap();
+    let taken = make_snapshot(&source, record, configuration(2), &blobs, &mut |_| Ok(())).unwrap();
     let survives_collection = |hours| {
         blobs.collect(&|_| false, Duration::ZERO, SystemTime::now() + Duration::from_hours(hours)).unwrap();
         blobs.contains(&file.digest)

@@ -7,7 +7,7 @@
 //!   then SQLite reads the affected pages from the WAL, also after a crash.
 //! * **WAL frames** are compared with checksums kept in memory, or else with SQLite's own frame checksum. The checksum file records
 //!   how many frames are synced, so that recovery cannot silently drop them.
-//! * **Copies** that SQLite writes get checksums as they are written. A file that arrives as a blob gets them from [`seal`], which
+//! * **Copies** that SQLite writes get checksums as they are written. A file from elsewhere gets them from [`seal`], which
 //!   also checks its digest.
 //!
 //! Other programs do not update the checksums, so they must open these files read-only.
@@ -154,6 +154,24 @@ impl VerifiedFile {
     pub fn open(database: &Path) -> io::Result<VerifiedFile> {
         let file = File::options().read(true).write(true).open(database)?;
         Ok(VerifiedFile { length: file.metadata()?.len(), file, sums: Sums::open(database)? })
+    }
+
+    /// Creates an empty file and its checksums.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file exists or cannot be created.
+    pub fn create(database: &Path) -> io::Result<VerifiedFile> {
+        Ok(VerifiedFile { file: File::create_new(database)?, sums: Sums::create(database)?, length: 0 })
+    }
+
+    /// Makes the pages durable, but not their checksums.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error.
+    pub fn sync(&self) -> io::Result<()> {
+        self.file.sync_all()
     }
 
     /// The size of the file in bytes when it was opened.
