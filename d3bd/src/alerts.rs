@@ -77,6 +77,17 @@ const RULES: &[Rule] = &[
         resolved: "no longer waiting for a leader",
     },
     Rule {
+        check: |Observed { cluster, .. }| {
+            let members = cluster.replicas.iter().map(|replica| replica.peer.as_str());
+            cluster.lacks_seeds.then(|| format!("the members are {}", members.collect::<Vec<_>>().join(",")))
+        },
+        delay: SHORT,
+        is_error: false,
+        message: "the cluster has grown, but this replica's settings name no other member",
+        hint: "set peer.join; after losing its disk, this replica only finds the cluster while another member runs",
+        resolved: "this replica is the only member again",
+    },
+    Rule {
         check: |Observed { own, .. }| own.as_ref()?.stalled.map(|slot| format!("slot {slot}")),
         delay: SHORT,
         is_error: true,

@@ -6,7 +6,7 @@ use crate::cert::CertCommand;
 use crate::config::Flags;
 use crate::demo::DemoArguments;
 use crate::kubernetes::KubernetesCommand;
-use crate::membership::MembershipArguments;
+use crate::membership::{MembershipArguments, RejoinArguments};
 
 /// A replica of d3b, a RESTful distributed database server.
 ///
@@ -36,6 +36,8 @@ pub enum DaemonCommand {
     Init(MembershipArguments),
     /// Remove this replica from its cluster, or the members at the given peer addresses
     Leave(MembershipArguments),
+    /// Move this replica's data aside, and join the cluster as a new replica; works whether or not it is running
+    Rejoin(RejoinArguments),
     /// Generate a cluster CA and TLS certificates
     #[command(subcommand)]
     Cert(CertCommand),

@@ -182,7 +182,7 @@ settings! {
         "Maximum size of the retained replicated log; a replica that falls further behind receives a snapshot.";
     "log.retain_age", "log-retain-age", "DURATION", "168h", "Maximum age of retained log entries.";
     "snapshot.bytes_per_second", "snapshot-bytes-per-second", "SIZE", "64MiB",
-        "Rate limit for reading and sending snapshots to other replicas; 0 means unlimited.";
+        "Rate limit for sending databases to other replicas; 0 means unlimited.";
     "backup.url", "backup-url", "URL", "", "Destination for continuous backups: s3://BUCKET/PREFIX or file:///DIRECTORY.";
     "backup.endpoint", "backup-endpoint", "URL", "", "S3 endpoint, for providers other than AWS; defaults to AWS_ENDPOINT_URL.";
     "backup.region", "backup-region", "NAME", "", "Bucket region; defaults to AWS_REGION.";

@@ -67,6 +67,9 @@ fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
         DaemonCommand::Demo(arguments) => demo::run(&arguments)?,
         DaemonCommand::Init(arguments) => print(&membership::init(&arguments, settings(&arguments.flags)?.replica)?)?,
         DaemonCommand::Leave(arguments) => print(&membership::leave(&arguments, settings(&arguments.flags)?.replica)?)?,
+        DaemonCommand::Rejoin(arguments) => {
+            print(&membership::rejoin(&arguments, settings(&arguments.flags)?.replica)?)?
+        }
         DaemonCommand::Cert(command) => print(&cert::run(&command)?)?,
         DaemonCommand::CheckConfig(flags) => print(settings(&flags).map(|_| "the configuration is valid\n")?)?,
         DaemonCommand::PrintConfig(flags) => print(&settings(&flags)?.http.settings)?,
@@ -80,7 +83,7 @@ fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
             let mut input = std::io::stdin().lock();
             let input = input.is_terminal().then_some(&mut input as &mut dyn BufRead);
             let confirmation = Confirmation { yes, input, out: &mut std::io::stdout() };
-            offline::recover(&settings(&flags)?.replica.data_dir, confirmation)?;
+            offline::recover(&settings(&flags)?.replica, confirmation)?;
         }
         DaemonCommand::Kubernetes(KubernetesCommand::PreStop(flags)) => {
             let settings = settings(&flags)?;

@@ -1,10 +1,10 @@
-//! `d3bd init` and `d3bd leave`. They contact running replicas on the peer port, with a replica's credentials.
+//! `d3bd init`, `d3bd leave` and `d3bd rejoin`. They contact running replicas on the peer port, with a replica's credentials.
 
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::{ApiError, Code, Reason};
-use d3b_replica::membership::{Initialized, MembershipClient};
+use d3b_replica::membership::{Initialized, MembershipClient, request_rejoin};
 use d3b_replica::{ReplicaSettings, is_wildcard};
 
 use crate::config::Flags;
@@ -27,7 +27,21 @@ pub struct MembershipArguments {
     pub flags: Flags,
 }
 
-/// An error from [`init`] or [`leave`].
+/// The arguments of `d3bd rejoin`.
+#[derive(Debug, clap::Args)]
+pub struct RejoinArguments {
+    /// Peer addresses of the cluster; defaults to those in the settings and the data directory
+    #[arg(value_name = "HOST:PORT", value_parser = parse_seed)]
+    addresses: Vec<String>,
+    /// Delete the old data instead of keeping it in a subdirectory
+    #[arg(long)]
+    discard: bool,
+    /// The replica's settings.
+    #[command(flatten)]
+    pub flags: Flags,
+}
+
+/// An error from [`init`], [`leave`] or [`rejoin`].
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
     #[error(transparent)]
@@ -35,10 +49,38 @@ pub enum MembershipError {
     #[error("no address given (hint: pass peer addresses as arguments, or set {0})")]
     NoAddress(&'static str),
     /// The last attempt before the timeout failed with this error.
-    #[error("timed out: {}{}", .0.detail, .0.hint.as_ref().map(|hint| format!(" (hint: {hint})")).unwrap_or_default())]
+    #[error("timed out: {}", with_hint(.0))]
     TimedOut(Box<ApiError>),
+    #[error("nothing was changed: {}", with_hint(.0))]
+    Refused(Box<ApiError>),
     #[error("{0} (hint: add another replica and wait until it votes, or stop this one to end the cluster)")]
     LastVoter(String),
+}
+
+fn with_hint(error: &ApiError) -> String {
+    format!("{}{}", error.detail, error.hint.as_ref().map(|hint| format!(" (hint: {hint})")).unwrap_or_default())
+}
+
+/// Makes a replica give up its data and its ID, and join as a new one. Returns a message for the user.
+///
+/// # Errors
+///
+/// Fails if the cluster needs this disk, or if the old data is to be kept and does not fit.
+pub fn rejoin(arguments: &RejoinArguments, mut settings: ReplicaSettings) -> Result<String, MembershipError> {
+    use_default_key(&mut settings)?;
+    let client = MembershipClient::new(&settings).map_err(DaemonError::from)?;
+    let runtime = single_threaded_runtime()?;
+    let requested = runtime.block_on(request_rejoin(&client, &settings, &arguments.addresses, arguments.discard));
+    shut_down(runtime);
+    let cluster = requested.map_err(|error| MembershipError::Refused(Box::new(error)))?;
+    let fate = if arguments.discard {
+        "is deleted".to_owned()
+    } else {
+        format!("is kept in {}", settings.data_dir.join("removed-TIME").display())
+    };
+    Ok(format!(
+        "this replica joins cluster {cluster} with a new ID; start it unless it is running\nits old data {fate}\n"
+    ))
 }
 
 /// Forms a cluster if all replicas are empty, and waits until they vote. Returns a message for the user.

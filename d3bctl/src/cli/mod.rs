@@ -140,11 +140,11 @@ pub enum RemoteCommand {
     /// Collect diagnostics for a bug report
     #[command(subcommand)]
     Debug(DebugCommand),
-    /// Show the health of each endpoint
+    /// Check the health of the cluster, and show the next command for each problem
     Status,
-    /// Wait for a leader, or until a replica has applied a slot
+    /// Wait for a leader, for a healthy cluster, or until a replica has applied a slot
     Wait {
-        /// leader: until a linearizable read succeeds; slot=N: until a replica has applied slot N
+        /// leader: until a linearizable read succeeds; healthy: until status succeeds; slot=N: until a replica has applied slot N
         #[arg(long = "for", value_parser = WaitCondition::parse)]
         condition: WaitCondition,
         /// With slot=N: the database whose response contained N; required if it was restored
@@ -574,17 +574,21 @@ pub struct TokenCreate {
 pub enum WaitCondition {
     /// A linearizable read succeeds.
     Leader,
+    /// `status` succeeds.
+    Healthy,
     /// A replica has applied this slot.
     Slot(u64),
 }
 
 impl WaitCondition {
     fn parse(text: &str) -> Result<WaitCondition, String> {
-        if text == "leader" {
-            return Ok(WaitCondition::Leader);
+        match text {
+            "leader" => return Ok(WaitCondition::Leader),
+            "healthy" => return Ok(WaitCondition::Healthy),
+            _ => {}
         }
         let slot = text.strip_prefix("slot=").and_then(|slot| slot.parse().ok());
-        slot.map(WaitCondition::Slot).ok_or_else(|| "expected leader or slot=N".to_owned())
+        slot.map(WaitCondition::Slot).ok_or_else(|| "expected leader, healthy or slot=N".to_owned())
     }
 }
 

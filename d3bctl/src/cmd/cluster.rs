@@ -5,10 +5,10 @@ use d3b::client::{Endpoint, Request};
 use d3b::sync::parallel_map;
 use serde::Serialize;
 
-use super::status::{EndpointStatus, endpoint_status};
-use super::{FAN_OUT, all_agree, all_serve};
-use crate::cli::Format;
-use crate::error::Result;
+use super::status::{Health, state_of};
+use super::{FAN_OUT, all_agree};
+use crate::cli::{Format, TIMEOUT_MAX};
+use crate::error::{Exit, Result};
 use crate::output::{Column, Output, cell, columns, fields, json, text};
 use crate::session::{Session, print_error};
 
@@ -143,7 +143,7 @@ struct Comparison {
     state: Option<String>,
     applied: Option<u64>,
     databases: Option<u64>,
-    /// The number of databases known to match on every peer it has heard from.
+    /// The number of databases that it has compared with every peer.
     compared: Option<u64>,
     /// IDs of databases that differ from another replica's.
     divergent: Vec<String>,
@@ -158,19 +158,33 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     let comparisons = parallel_map(FAN_OUT, &replicas, |replica| compare(replica, session));
     output.list(&json(&comparisons), COMPARISON_COLUMNS, &comparisons)?;
     all_agree(comparisons.iter().any(|it| !it.divergent.is_empty()))?;
-    all_serve(replicas.iter().zip(&comparisons).filter(|(of, it)| !of.is_reader() && it.problem.is_some()).count())
+    let is_incomplete = replicas.iter().zip(&comparisons).any(|(of, it)| !of.is_reader() && it.problem.is_some());
+    Health::check(session).report()?;
+    if is_incomplete {
+        let hint = "run d3bctl cluster verify again, with a route to the HTTP address of every replica";
+        return Err(Exit::Unhealthy.with_hint("not all databases were compared", hint));
+    }
+    Ok(())
 }
 
 fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
-    match session.ask::<Verified>(replica, Request::post(&["v1", "admin", "verify"])) {
+    let request = Request::post(&["v1", "admin", "verify"]);
+    let request = request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), false).probing("livez").once();
+    match session.member(replica).and_then(|member| Ok(member.send(&request)?.json::<Verified>()?)) {
         Ok(verified) => Comparison {
             id: replica.id,
             applied: Some(verified.applied),
             databases: Some(verified.databases),
-            compared: verified.compared.iter().map(|compared| compared.databases).min(),
+            compared: verified.compared.iter().map(|compared| compared.databases).min().or(Some(verified.databases)),
             divergent: verified.divergent.into_iter().map(|divergence| divergence.id).collect(),
             problem: matches!(verified.state.as_str(), "quarantined" | "evicted")
-                .then(|| format!("replica is {}", verified.state)),
+                .then(|| format!("replica is {}", verified.state))
+                .or_else(|| {
+                    let mut peers = verified.compared.iter();
+                    peers.find_map(|it| {
+                        Some(format!("not compared with replica {}: {}", it.replica, it.problem.as_ref()?))
+                    })
+                }),
             state: Some(verified.state),
         },
         Err(error) => Comparison { id: replica.id, problem: Some(error.to_string()), ..Comparison::default() },
@@ -180,8 +194,8 @@ fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
 /// Rebuilds every quarantined endpoint.
 pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<()> {
     let endpoints = session.client.endpoints();
-    let statuses = parallel_map(FAN_OUT, endpoints, |endpoint| endpoint_status(session, endpoint));
-    let is_quarantined = |(_, status): &(&Endpoint, &EndpointStatus)| status.state.as_deref() == Some("quarantined");
+    let statuses = parallel_map(FAN_OUT, endpoints, |endpoint| state_of(session, endpoint));
+    let is_quarantined = |(_, state): &(&Endpoint, &Option<String>)| state.as_deref() == Some("quarantined");
     let mut chosen: Vec<&Endpoint> =
         endpoints.iter().zip(&statuses).filter(is_quarantined).map(|(endpoint, _)| endpoint).collect();
     if chosen.is_empty() {

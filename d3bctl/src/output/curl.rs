@@ -33,7 +33,7 @@ pub fn command(endpoint: &Endpoint, settings: &Settings, request: &Request, body
 }
 
 /// Shell-quotes a word if necessary.
-fn quoted(word: &str) -> String {
+pub fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | ':' | '@' | '%' | '+' | ',');
     if !word.is_empty() && word.chars().all(plain) {
         word.to_owned()

@@ -199,6 +199,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 failed: Vec::new(),
                 unserved: 0,
                 has_heard: false,
+                snapshot_failure: None,
                 start,
             },
         };

@@ -31,6 +31,8 @@ pub(crate) struct Local<S, D> {
     pub(crate) unserved: u64,
     /// Whether any peer has sent something to this process.
     pub(crate) has_heard: bool,
+    /// See [`DriverStatus::snapshot_failure`](crate::DriverStatus::snapshot_failure).
+    pub(crate) snapshot_failure: Option<String>,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {

@@ -66,8 +66,8 @@ pub struct MemberStatus {
     pub missing_files: Option<u64>,
     /// The member's last known applied slot.
     pub applied: Option<Slot>,
-    /// A lower bound on the number of databases that match the local copies.
-    pub compared: usize,
+    /// Whether the member has reported databases that are out of service.
+    pub has_unserved: bool,
     /// Whether the member was heard from recently and accepts connections.
     pub reachable: bool,
     pub link: Option<LinkProblem>,
@@ -121,6 +121,8 @@ pub struct DriverStatus {
     pub disk: DiskId,
     /// The snapshot that this replica has requested or is downloading.
     pub catch_up: Option<CatchingUp>,
+    /// Why this process last failed to get a snapshot.
+    pub snapshot_failure: Option<String>,
     /// The current leader, if known.
     pub leader: Option<ReplicaId>,
     /// The highest promised ballot.
@@ -342,6 +344,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             voided: configuration.map(|it| it.voided.clone()).unwrap_or_default(),
             disk: start.settings.disk,
             catch_up: self.catch_up.as_ref().map(|catch_up| catch_up.progress),
+            snapshot_failure: self.local.snapshot_failure.clone(),
             leader,
             ballot,
             commit,
@@ -388,7 +391,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             replaces: None,
             missing_files: self.local.about_member(id).and_then(|about| about.missing_files),
             applied: self.local.peers.applied(id),
-            compared: self.fingerprints.agreed(id),
+            has_unserved: self.local.about_member(id).and_then(|about| about.unserved).is_some_and(|hash| hash != 0),
             reachable: self.local.is_reachable(id),
             link: self.local.links.link_error(id, self.local.unavailable().is_none(), self.local.now.ticks),
             stalled: self.local.stall_of(id).map(|stall| stall.slot),

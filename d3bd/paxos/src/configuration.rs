@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use d3b::{ClusterId, DiskId, ReplicaId, Slot, SqliteVersion, mutant};
 use serde::{Deserialize, Serialize};
 
-use crate::voided::VOIDED_MAX;
-pub use crate::voided::{Void, Voided};
+pub use crate::voided::{VOIDED_MAX, Void, Voided};
 
 /// The maximum number of voters.
 pub const REPLICAS_MAX: usize = 9;

@@ -214,7 +214,7 @@ mod tests {
         let mut starts = Starts::default();
         let endless = OwnStarts { dropped: u64::MAX, ids: vec![StartId(1)] };
         let long = OwnStarts { dropped: 0, ids: vec![StartId(1); OwnStarts::RETAINED_MAX + 1] };
-        for history in [OwnStarts::default(), endless, long] {
+        for history in [OwnStarts { dropped: 1, ids: Vec::new() }, endless, long] {
             assert_eq!(starts.hear(OF, DISK, &history), StartCheck::Invalid);
         }
         assert_eq!(starts, Starts::default());

@@ -7,7 +7,9 @@ use d3b::entry::WriteBudget;
 use d3b::{ReplicaId, Slot};
 use serde::{Deserialize, Serialize};
 
-pub use crate::configuration::{ActiveSqlite, Change, ChangeError, Configuration, Epoch, Member, Void, Voided};
+pub use crate::configuration::{
+    ActiveSqlite, Change, ChangeError, Configuration, Epoch, Member, VOIDED_MAX, Void, Voided,
+};
 
 /// A Paxos proposal number. Ballots are ordered by round and then by replica ID, so no two replicas share one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum number of voided slots in a configuration. The oldest void is dropped first: every member has handled it
 /// by then, and the engine remembers it for as long as the entry is parked.
-pub(crate) const VOIDED_MAX: usize = 256;
+pub const VOIDED_MAX: usize = 256;
 
 /// The decision to reject one entry.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]

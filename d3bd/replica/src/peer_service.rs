@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, TryFutureExt as _};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -16,8 +16,10 @@ use tokio::sync::mpsc;
 use crate::membership::enroll::Enroller;
 use crate::net::peer::{ConnectionPurpose, PeerStream};
 use crate::services::cluster::backup_status::{BackupState, LOG_PATH, STATUS_PATH};
+use crate::services::cluster::comparison;
 use crate::services::cluster::history::HISTORY_PATH;
 use crate::services::cluster::metrics::Monitor;
+use crate::services::reads::Reads;
 use crate::services::transactions::executor::Executor;
 use crate::services::transactions::remote;
 use crate::storage::blobs::{self, BlobStore, OnServed};
@@ -32,6 +34,7 @@ pub(crate) struct PeerService {
     pub on_served: OnServed,
     pub transactions: Arc<Executor>,
     pub databases: DatabaseSender,
+    pub reads: Arc<Reads>,
     pub backup: Arc<BackupState>,
     pub monitor: Arc<Monitor>,
     pub enroller: Arc<Enroller>,
@@ -58,6 +61,12 @@ impl PeerService {
     ) -> Result<Response<blobs::BlobBody>, StatusCode> {
         let body = match request.uri().path() {
             remote::PATH => remote::handle_request(request, &self.transactions).await,
+            comparison::PATH => {
+                let body = Limited::new(request.into_body(), comparison::BYTES_MAX).collect();
+                let body = tokio::time::timeout(HEADER_TIMEOUT, body).await.ok().and_then(Result::ok);
+                let body = body.ok_or(StatusCode::BAD_REQUEST)?.to_bytes();
+                comparison::fingerprints_at(&self.reads, &body).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+            }
             STATUS_PATH => Ok(serde_json::json!(self.backup.status()).to_string().into()),
             path if path.starts_with(LOG_PATH) => {
                 let slot = path[LOG_PATH.len()..].parse().ok();

@@ -54,7 +54,7 @@ pub struct ReplicaSettings {
     pub log_retain_bytes: u64,
     /// Approximate age after which entries are compacted.
     pub log_retain_age: Duration,
-    /// Combined rate limit for reading and sending snapshots. 0 means unlimited.
+    /// Combined rate limit for sending databases to peers. 0 means unlimited.
     pub snapshot_bytes_per_second: u64,
     /// Approximate memory budget for all open databases, in bytes.
     pub database_memory: u64,

@@ -56,12 +56,13 @@ use crate::storage::removal::Removal;
 use crate::storage::snapshot::exchange::{LocalDatabases, SnapshotFetcher, Snapshotter};
 use crate::storage::snapshot::transfer::{DatabaseFetcher, DatabaseSender, SENDING_MAX};
 use crate::storage::snapshot::{self, PublishedSnapshot};
+use crate::storage::vacancies::Vacancies;
 use crate::tasks::fair_share::PermitPool;
 use crate::tasks::mailbox::Mailbox;
 use crate::tasks::process::{Clock, Stop};
 use crate::tasks::throttle::RateLimiter;
 use crate::workers::scrub::{self, Scrubber};
-use crate::workers::{disk_monitor, media_mover, sampler};
+use crate::workers::{disk_monitor, lost_media, media_mover, sampler};
 use services::Services;
 
 /// Capacity of the driver's event queue. When it is full, clients get `overloaded` and peer messages are dropped.
@@ -142,6 +143,9 @@ impl OpenReplica {
     /// Fails if the data directory is in use, belongs to another replica or is corrupt, or if the listen address cannot
     /// be bound.
     pub fn open(given: &mut ReplicaSettings) -> Result<OpenReplica, ReplicaError> {
+        if membership::rejoin::move_aside_if_requested(&given.data_dir)? {
+            given.enrollment = Enrollment::Unassigned;
+        }
         log::corruption::check_marker(&given.data_dir)?;
         let opened = OpenReplica::open_files(given);
         log::corruption::check_reports(&given.data_dir)?;
@@ -163,6 +167,12 @@ impl OpenReplica {
         log.meta.configuration.as_ref().map_or(Ok(()), |formed| identity::check_cluster(formed, &settings))?;
         if settings.enrollment == Enrollment::Founder {
             markers::FOUNDER.write(&settings.data_dir, "chosen by d3bd init").map_err(directory)?;
+        }
+        // This may fail on a full disk, which must not keep the replica from starting.
+        match (markers::BUCKET.read(&settings.data_dir), &settings.media) {
+            (Ok(None), Some(_)) => drop(markers::BUCKET.write(&settings.data_dir, "media.url is set")),
+            (Ok(Some(_)), None) => drop(markers::BUCKET.remove(&settings.data_dir)),
+            _ => {}
         }
         given.is_reader = identity::is_reader(&log, &settings)?;
         let connections_max = connections_max(settings.database_memory, raise_file_limit());
@@ -340,6 +350,7 @@ impl OpenReplica {
             spare: log::Reserve::of(&settings.data_dir),
             stop: Arc::clone(&stop),
         };
+        let lost_files = applier.prefetcher.lost();
         let (applier, applier_thread) = apply::spawn(applier).map_err(ReplicaError::no_thread)?;
         let applier_requests = ApplierRequests { requests: ask_applier, waker: ApplierWaker(Arc::downgrade(&applier)) };
         let repairer = Repairer {
@@ -375,7 +386,15 @@ impl OpenReplica {
             peers: peers.clone(),
             given_addresses: settings.given_addresses.clone(),
             certificates: host.tls.iter().chain(&settings.peer_tls).cloned().collect(),
+            address: peer_address.clone(),
+            has_seeds: !settings.join.is_empty() || settings.given_addresses.len() > 1,
             removal,
+            vacancies: Vacancies::open(&settings.data_dir).map_err(directory)?,
+            claim: Mutex::default(),
+            found_disks: Mutex::default(),
+            recovered_from: markers::RECOVERED.read(&settings.data_dir).map_err(directory)?,
+            data_dir: std::path::absolute(&settings.data_dir).map_err(directory)?.display().to_string(),
+            lost_media: Mutex::default(),
             joins,
             join_error: Mutex::default(),
         });
@@ -412,6 +431,7 @@ impl OpenReplica {
             runtime: host.runtime.clone(),
             stop: Arc::clone(&stop),
         };
+        host.runtime.spawn(stop.cancels(effects.snapshots.clone().clean_up(status_watch.clone())));
         let services = Arc::new(Services::new(&settings, &view, &effects, published.clone(), relayed));
         let enroller = Arc::new(Enroller {
             driver: Arc::clone(&services.driver),
@@ -421,6 +441,7 @@ impl OpenReplica {
             address: peer_address,
             settings: settings.clone(),
             disk,
+            log: reader.clone(),
             client: MembershipClient::new(&settings)?,
             sees_cluster: true.into(),
             requests: Semaphore::new(membership::server::REQUESTS_MAX),
@@ -437,6 +458,7 @@ impl OpenReplica {
                 permits: Arc::new(Semaphore::new(SENDING_MAX)),
             },
             on_served: Arc::new(move |digest| published.fetched(digest, Instant::now())),
+            reads: Arc::clone(&services.reads),
             backup: Arc::clone(&backup),
             monitor: Arc::clone(&services.monitor),
             enroller: Arc::clone(&enroller),
@@ -454,6 +476,8 @@ impl OpenReplica {
             EventLoop { driver, effects, watchdog, clock, status, alive: host.alive, alive_at: now, published_at: now };
         let ended = Arc::clone(&stop);
         let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
+        host.runtime.spawn(stop.cancels(lost_media::run(Arc::clone(&enroller.cluster), lost_files)));
+        host.runtime.spawn(stop.cancels(Arc::clone(&enroller).watch_addresses()));
         host.runtime.spawn(stop.cancels(enroller.run(is_new)));
         host.runtime.spawn(stop.cancels(sampler::run(Arc::clone(&services.monitor), backup, fetcher.peers.clone())));
         if let Some((published, held)) = held {

@@ -239,6 +239,7 @@ mod tests {
 
     fn sample(state: &str, requests: &RequestCounters) -> String {
         let cluster: ClusterInfo = serde_json::from_value(serde_json::json!({
+            "peer": "p:0", "last": 9,
             "cluster": "c", "replica": 1, "leader": 1, "ballot": "1.1", "epoch": 3, "commit": 9, "applied": 8,
             "state": state, "divergent": [], "damaged": [], "next_id": 3, "disk": "d", "execution": 1, "sqlite": "3",
             "replicas": [{ "id": 2, "peer": "p:1", "role": "voter", "applied": 7, "lag": 2, "reachable": true,

@@ -301,6 +301,8 @@ pub struct ClusterInfo {
     pub cluster: String,
     /// The ID of the responding replica.
     pub replica: u32,
+    /// Its peer address.
+    pub peer: String,
     /// The leader's ID, if known.
     pub leader: Option<u32>,
     /// The highest ballot that the replica has promised.
@@ -317,6 +319,11 @@ pub struct ClusterInfo {
     pub sqlite: String,
     /// Snapshot transfer progress, if the replica needs a snapshot.
     pub catching_up: Option<CatchingUp>,
+    /// Why the last snapshot transfer failed, if the replica still needs one. Only admins see the cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_problem: Option<String>,
+    /// The last slot in the replica's log.
+    pub last: u64,
     /// The replica's highest known chosen slot.
     pub commit: u64,
     /// The last slot that the replica has applied.
@@ -345,6 +352,45 @@ pub struct ClusterInfo {
     /// Why the replica cannot use the media bucket. Only admins see the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub media_problem: Option<String>,
+    /// Why the replica cannot create a backup archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_problem: Option<String>,
+    /// Some of the media files that no replica has. Limited to databases the caller can read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_media: Vec<LostMedia>,
+    /// The voters that `d3bd recover` gave up on this replica, until as many have joined.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vacancies: Vec<Vacancy>,
+    /// The ID of the cluster that `d3bd recover` has replaced on this replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovered_from: Option<String>,
+    /// The path of the replica's data directory. Only admins see it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_dir: Option<String>,
+    /// The peer address of a member of another cluster that expects one of its own members at this replica's address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claimed_by: Option<String>,
+    /// Whether the cluster has other members, but the replica's settings name none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_seeds: bool,
+}
+
+/// A media file whose contents are lost.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LostMedia {
+    /// The database name.
+    pub db: String,
+    /// The file ID.
+    pub file: String,
+}
+
+/// A former voter that has not been replaced.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Vacancy {
+    /// Its replica ID.
+    pub id: u32,
+    /// Its peer address.
+    pub peer: String,
 }
 
 /// The expiry of one of the responding replica's certificates.
@@ -363,6 +409,11 @@ pub struct Certificate {
 pub struct OutOfServiceDatabase {
     /// The database ID.
     pub id: String,
+    /// The database name, if the caller can read it. Only the first 100 have one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Whether the replica cannot repair it without a copy from elsewhere.
+    pub needs_copy: bool,
     /// A human-readable description of the corruption.
     pub problem: String,
 }
@@ -401,6 +452,12 @@ pub struct ReplicaInfo {
     /// there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<u64>,
+    /// Whether the process at the member's address has a disk that can never vote for it, such as an empty one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_lost: bool,
+    /// Whether any database is out of service on the member, as last reported.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub out_of_service: bool,
     /// Whether the member is rejecting or delaying writes because its disk is full.
     pub disk_full: bool,
     /// The member's SQLite version, as last reported.
@@ -411,6 +468,12 @@ pub struct ReplicaInfo {
 }
 
 impl ReplicaInfo {
+    /// Returns true for a member that counts toward a quorum.
+    #[must_use]
+    pub fn is_voter(&self) -> bool {
+        self.role == "voter"
+    }
+
     /// Returns true for a read replica, which the cluster does not depend on.
     #[must_use]
     pub fn is_reader(&self) -> bool {
@@ -565,7 +628,7 @@ pub struct Verified {
     pub applied: u64,
     /// The number of databases on the replica, including the catalogue.
     pub databases: u64,
-    /// The number of matching databases for each peer.
+    /// The number of compared databases for each peer, except read replicas.
     pub compared: Vec<Compared>,
     /// Databases found to differ. Normally empty.
     pub divergent: Vec<Divergence>,
@@ -574,14 +637,16 @@ pub struct Verified {
     pub log: Option<LogVerified>,
 }
 
-/// The number of databases that match between two replicas.
+/// How many databases two replicas have compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Compared {
     /// The ID of the other replica.
     pub replica: u32,
-    /// A lower bound on the databases found to have the same fingerprint at the same slot since the responding replica
-    /// started.
+    /// The number of databases whose fingerprints were compared at the same slot.
     pub databases: u64,
+    /// Why the others were not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
 }
 
 /// The result of scanning the entire log.

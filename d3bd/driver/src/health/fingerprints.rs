@@ -293,7 +293,8 @@ impl Fingerprints {
     }
 
     /// Returns the number of databases whose last comparable fingerprint matched the peer's.
-    pub(crate) fn agreed(&self, replica: ReplicaId) -> usize {
+    #[cfg(test)]
+    fn agreed(&self, replica: ReplicaId) -> usize {
         self.agreed.get(&replica).map_or(0, BTreeSet::len)
     }
 

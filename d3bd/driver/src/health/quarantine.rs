@@ -119,11 +119,6 @@ impl FingerprintStore {
         self.chains.disputed(me, voters).chain(self.contents.disputed(me, voters)).collect()
     }
 
-    /// Returns a lower bound on the number of databases that match the peer's.
-    pub(crate) fn agreed(&self, replica: ReplicaId) -> usize {
-        self.chains.agreed(replica).max(self.contents.agreed(replica))
-    }
-
     fn of(&mut self, kind: FingerprintKind) -> &mut Fingerprints {
         match kind {
             FingerprintKind::Chain => &mut self.chains,

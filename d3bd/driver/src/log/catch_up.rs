@@ -163,6 +163,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             return;
         };
         tracing::warn!(peer = %from, reason, recurring = true, "peer cannot provide a snapshot");
+        self.local.snapshot_failure = Some(format!("replica {from}: {reason}"));
         // An ordinary catch-up needs no action: the leader keeps reporting that this replica is behind, which triggers
         // a retry.
         if rejected.rebuild {
@@ -196,6 +197,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     pub(crate) fn handle_snapshot_progress(&mut self, manifest: Digest, bytes: u64, of: u64) {
         let now = self.local.now.ticks;
         if let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.manifest == Some(manifest)) {
+            self.local.snapshot_failure.take_if(|_| bytes > catch_up.progress.bytes);
             catch_up.progress = CatchingUp { bytes, of, ..catch_up.progress };
             catch_up.deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
         }
@@ -219,6 +221,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             Ok(_) => *self.catch_up = None,
             Err(reason) => {
                 tracing::warn!(peer = %catch_up.from, reason, recurring = true, "failed to download a snapshot");
+                self.local.snapshot_failure = Some(reason);
                 self.local.upgrade.cancel_install();
                 if catch_up.rebuild { self.fail_rebuild() } else { self.pause_catch_up() }
             }
@@ -248,6 +251,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         *self.catch_up = None;
         if !has_failed {
             tracing::warn!(peer = %from, recurring = true, "no progress with a snapshot for {} ms", SNAPSHOT_TIMEOUT.0);
+            self.local.snapshot_failure = Some(format!("replica {from} has not responded"));
         }
         if rebuild {
             self.rebuild_from_after(from);

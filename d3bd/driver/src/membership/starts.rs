@@ -19,6 +19,8 @@ struct CurrentStart {
     id: StartId,
     /// Whether a quorum has responded to that history without objection, so that this process has added a start.
     is_checked: bool,
+    /// Whether that history was empty. The disk has then never voted, unless a member knows of a start.
+    is_first: bool,
     /// When the ID was generated, or the process started.
     began: Ticks,
     /// The members that have persisted any start ID from this process. Until `is_checked`, those that have responded.
@@ -130,7 +132,9 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     /// Announces the disk's history, and disables voting until enough members have checked it and recorded a new start.
     pub(crate) fn begin_start(&mut self) -> Result<(), StorageError> {
         let id = self.starts.known.own.id(self.local.start.settings.disk);
-        self.starts.current = Some(CurrentStart { id, began: self.local.now.ticks, ..CurrentStart::default() });
+        let is_first = self.starts.known.own.last().is_none();
+        self.starts.current =
+            Some(CurrentStart { id, is_first, began: self.local.now.ticks, ..CurrentStart::default() });
         if mutant!(StartAddedUnchecked) {
             self.add_start();
         }
@@ -178,7 +182,9 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         let Some(current) = &self.starts.current else { return };
         let own = &self.starts.durable.own;
         // A sole voter needs no response to add a start, but it may still be a copy.
-        if own.id(self.local.start.settings.disk) != current.id || current.is_checked && self.local.may_be_copy() && !mutant!(StartAddedUnchecked) {
+        if own.id(self.local.start.settings.disk) != current.id
+            || current.is_checked && self.local.may_be_copy() && !mutant!(StartAddedUnchecked)
+        {
             return;
         }
         let Some(core) = self.local.stage.core() else { return };
@@ -246,7 +252,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
             is_member && current.id == start && !current.latest_recorded_by.contains(&from)
         };
         let Some(current) = self.starts.current.as_mut().filter(is_new_ack) else { return Ok(()) };
-        if held > last {
+        if held > last && (current.has_voted || !current.is_first) {
             let what = format!("its log ends at slot {last}, but replica {from} reports that it once held slot {held}");
             return self.evict_stale_disk(&what);
         }

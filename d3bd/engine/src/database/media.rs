@@ -68,3 +68,11 @@ pub(crate) fn visit(connection: &Connection, visit: &mut dyn FnMut(BlobReference
     }
     Ok(())
 }
+
+/// Returns the ID and the blob of every media file.
+pub(crate) fn list(connection: &Connection) -> rusqlite::Result<Vec<(FileId, BlobReference)>> {
+    connection.list("/*d3b*/SELECT file_id, sha256, size FROM sqlite_d3b_media", [], |row| {
+        let file = FileId::new(row.get::<_, String>(0)?).map_err(|_| rusqlite::types::FromSqlError::InvalidType)?;
+        Ok((file, BlobReference { digest: Digest(row.get(1)?), size: row.get::<_, i64>(2)?.unsigned_abs() }))
+    })
+}

@@ -558,15 +558,25 @@ impl Engine {
         Ok(Some(after))
     }
 
-    /// Deletes the file of a corrupt database, to make room for its replacement. Does nothing to any other database.
-    pub fn discard_corrupt(&mut self, id: DatabaseId) {
+    /// Deletes the file of a database that is corrupt or keeps failing, to make room for its replacement. Does nothing to any
+    /// other database.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Engine::set_corrupt`].
+    pub fn discard_corrupt(&mut self, id: DatabaseId) -> Result<(), Fatal> {
+        let is_suspended = self.scheduler.record(id).is_some_and(|record| record.state == RecordState::Suspended);
+        if is_suspended && self.scheduler.failures.is_out_of_service(id) {
+            self.set_corrupt(id, "its file kept failing, and was deleted to make room for a peer's copy".to_owned())?;
+        }
         let is_idle = self.scheduler.record(id).is_none_or(|record| record.state == RecordState::Idle);
-        let Some(corruption) = self.scheduler.fenced.get(&id).filter(|_| is_idle) else { return };
+        let Some(corruption) = self.scheduler.fenced.get(&id).filter(|_| is_idle) else { return Ok(()) };
         // Ends the reads of its remains, which keep the file open.
         self.readers.fence(id, crate::reader::Fence::Corrupt, &corruption.reason);
         if let Err(error) = install::remove(&self.readers.watermarks.path(id)) {
             tracing::warn!(database = %id, %error, "failed to delete a corrupt database");
         }
+        Ok(())
     }
 
     /// Ends the repair for which [`Engine::begin_repair`] returned `after`, and installs the file `copy`, which must be

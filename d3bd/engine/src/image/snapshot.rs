@@ -16,13 +16,14 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use d3b::{BlobReference, DatabaseId, DatabaseName, Rejection, Slot, mutant};
+use d3b::{BlobReference, DatabaseId, DatabaseName, FileId, Rejection, Slot, mutant};
 use d3b_sqlite::checksum;
 use rusqlite::Connection;
 
 use super::{DatabaseImage, Export, Pace, edit_file, finish_file};
 use crate::catalogue;
 use crate::database::fingerprint::Fingerprint;
+use crate::database::media;
 use crate::error::DatabaseError;
 use crate::reader::catalogue::CatalogueReader;
 use crate::reader::pool::cancel_token::CancelToken;
@@ -231,6 +232,16 @@ impl Images {
         let media = image.media()?;
         image.copy(to, pace).map_err(|error| listed.blame(error))?;
         source.check_trusted(&listed).map(|()| Some(media))
+    }
+
+    /// Lists the media files of a database.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is corrupt or cannot be read.
+    pub fn media_files(&self, id: DatabaseId) -> Result<Vec<(FileId, BlobReference)>, DatabaseError> {
+        self.pool.distrusted(id).map_or(Ok(()), |reason| Err(DatabaseError::corrupt(reason)))?;
+        Ok(media::list(&DatabaseImage::open(&self.pool.watermarks, id)?.connection)?)
     }
 
     /// Exports a consistent snapshot of a database. Rowids are preserved.

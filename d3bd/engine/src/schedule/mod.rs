@@ -259,7 +259,10 @@ impl Scheduler {
     /// Resumes the databases whose blob has arrived or whose backoff has expired. Call it frequently while any are
     /// waiting.
     pub fn retry(&mut self, blobs: &dyn Blobs) {
-        let arrived = self.without_file.iter().filter(|(_, (_, blob))| blobs.path(&blob.digest).is_some());
+        let arrived = self
+            .without_file
+            .iter()
+            .filter(|(_, (slot, blob))| blobs.path(&blob.digest).is_some() || self.failures.voided.contains(slot));
         for id in arrived.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.change(id, |record| record.state = RecordState::Idle);
         }
@@ -518,6 +521,17 @@ impl Scheduler {
     /// The first entry that waits for a file.
     pub(crate) fn needed_file(&self) -> Option<(Slot, BlobReference)> {
         self.without_file.values().copied().min_by_key(|(slot, _)| *slot)
+    }
+
+    /// Describes the entry in `slot` as failed, if it waits for a file and has not been voided.
+    #[must_use]
+    pub fn without_file(&self, slot: Slot) -> Option<d3b::entry::FailedEntry> {
+        let (&database, _) = self.without_file.iter().find(|(_, (waiting, _))| *waiting == slot)?;
+        (!self.failures.voided.contains(&slot)).then_some(d3b::entry::FailedEntry {
+            database,
+            slot,
+            is_promised: false,
+        })
     }
 
     /// Treats the entries that wait for a file as failing, except the catalogue's. Returns them.

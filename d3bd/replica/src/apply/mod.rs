@@ -12,7 +12,7 @@ pub(crate) mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -202,6 +202,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         is_maintenance_due: false,
         unmarked: None,
         fetching: None,
+        lost_file: Arc::default(),
         reported_corrupt: BTreeSet::new(),
         reported_failed: Vec::new(),
         reported_accounts: Slot::ZERO,
@@ -239,6 +240,8 @@ struct Applier {
     unmarked: Option<Slot>,
     /// The entry that is waiting for a file, that file, and the task that fetches it.
     fetching: Option<((Slot, BlobReference), AbortOnDropHandle<()>)>,
+    /// The slot of the last entry whose file the cluster turned out not to have, or zero.
+    lost_file: Arc<AtomicU64>,
     /// The out-of-service databases last reported to the driver.
     reported_corrupt: BTreeSet<DatabaseId>,
     /// The last reported values of [`d3b_engine::Failures::entries`] and [`Engine::accounts_changed`].
@@ -494,7 +497,10 @@ impl Applier {
 
     /// Fetches a database file that an entry needs before it can be applied. Retries until the handle is dropped.
     fn fetch(&self, slot: Slot, reference: BlobReference) -> AbortOnDropHandle<()> {
-        let ApplierParts { fetcher, sources, events, runtime, .. } = &self.parts;
+        let ApplierParts { fetcher, sources, events, runtime, status, process, .. } = &self.parts;
+        let status = status.clone();
+        let me = process.replica;
+        let lost_file = Arc::clone(&self.lost_file);
         let fetcher = fetcher.clone();
         let sources = sources.clone();
         let events = events.clone();
@@ -502,8 +508,11 @@ impl Applier {
         let step = async move || {
             if let Err(error) = fetcher.fetch(reference, &sources()).await {
                 events.send(Event::FileUnavailable(slot));
+                let voters = status.borrow().other_voters(me);
+                let is_lost = error.may_be_lost() && fetcher.is_missing_on_majority(reference.digest, &voters).await;
+                lost_file.store(if is_lost { slot.0 } else { 0 }, Ordering::Relaxed);
                 let detail = format!("failed to fetch file {}, which slot {slot} requires: {error}", reference.digest);
-                let hint = "start a replica that has the file, and check this replica's free disk space";
+                let hint = "start a replica that has the file, and check the free disk space; d3bctl status shows if it is lost";
                 return Err(StepFailure { hint: Some(hint.to_owned()), ..detail.into() });
             }
             waker.wake();
@@ -615,7 +624,7 @@ impl Applier {
                 let _ = reply.send(parts.retention.base());
             }
             ApplierRequest::BeginRepair { database, reply } => _ = reply.send(parts.engine.begin_repair(database)?),
-            ApplierRequest::DiscardCorrupt(database) => parts.engine.discard_corrupt(database),
+            ApplierRequest::DiscardCorrupt(database) => parts.engine.discard_corrupt(database)?,
             ApplierRequest::EndRepair { database, after, copy, reply } => {
                 let repaired = parts.engine.end_repair(database, after, copy.as_deref())?;
                 if repaired.is_some() {
@@ -636,6 +645,14 @@ impl Applier {
         self.missing_files.invalidate();
     }
 
+    /// Returns the entry whose file is lost, which an operator can then void. If a member has applied it, its snapshot helps instead.
+    fn entry_without_file(&self) -> Option<FailedEntry> {
+        let entry = self.parts.engine.scheduler.without_file(Slot(self.lost_file.load(Ordering::Relaxed)))?;
+        let status = self.parts.status.borrow();
+        let has_applied = |it: &d3b_driver::MemberStatus| it.reachable && it.applied >= Some(entry.slot);
+        (!status.members.iter().any(has_applied)).then_some(entry)
+    }
+
     /// Reports changes in out-of-service databases and failed entries to the driver.
     fn report_failures(&mut self) {
         let corrupt = self.parts.engine.in_need_of_repair();
@@ -643,7 +660,12 @@ impl Applier {
             self.reported_corrupt = corrupt.clone();
             self.parts.events.send(Event::Corrupt(corrupt));
         }
-        let failed = self.parts.engine.scheduler.failures.entries();
+        let mut failed = self.parts.engine.scheduler.failures.entries();
+        if let Some(entry) = self.entry_without_file()
+            && let Err(at) = failed.binary_search_by_key(&entry.slot, |other| other.slot)
+        {
+            failed.insert(at, entry);
+        }
         if failed != self.reported_failed {
             self.reported_failed = failed.clone();
             self.parts.events.send(Event::FailedEntries(failed));

@@ -1,7 +1,7 @@
 //! Repairs a corrupt database with a copy from a peer.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_driver::{Event, RepairFailure};
@@ -15,6 +15,12 @@ use crate::tasks::blocking::blocking;
 
 fn failed(cause: impl ToString) -> RepairFailure {
     RepairFailure::Other(cause.to_string())
+}
+
+/// The next attempt then only fetches the blocks that have changed. On failure, the copy is removed at the next startup.
+fn keep_for_next_attempt(copy: &Path, partial: &Path) {
+    let _ = std::fs::rename(copy, partial);
+    checksum::discard(copy);
 }
 
 /// Replaces corrupt databases with copies from peers.
@@ -53,8 +59,8 @@ impl Repairer {
             TransferError::Other(reason) => RepairFailure::Other(reason),
         })?;
         let Some((slot, Fingerprint(chain))) = repaired else {
-            // On failure, the file is removed at the next startup.
-            let _ = blocking(move || checksum::discard(&copy)).await;
+            let partial = self.partial_path(database);
+            let _ = blocking(move || keep_for_next_attempt(&copy, &partial)).await;
             return Err(failed("the copy arrived too late"));
         };
         tracing::info!(%database, %after, "repaired a database from another replica");
@@ -70,22 +76,26 @@ impl Repairer {
         }
     }
 
+    /// The blob store keeps this file for the next attempt, but not forever.
+    fn partial_path(&self, database: DatabaseId) -> PathBuf {
+        self.fetcher.blobs.partial_path(&database.0)
+    }
+
     /// Fetches a copy into the database directory.
     async fn fetch(&self, database: DatabaseId, after: Slot, from: ReplicaId) -> Result<PathBuf, TransferError> {
-        // The blob store keeps it for the next attempt, but not forever.
-        let partial = self.fetcher.blobs.partial_path(&database.0);
+        let partial = self.partial_path(database);
         let received = self.fetcher.fetch(from, database, Wanted::After(after), partial.clone(), |_| ()).await?;
         let copy = database_file(&self.data_dir, database).with_extension("copy.tmp");
         let take = move || {
             // SQLite would apply the WAL of an earlier attempt to the new copy.
             d3b::fs::if_exists(std::fs::remove_file(copy.with_extension("tmp-wal")))?;
-            std::fs::rename(partial, &copy)?;
-            transfer::seal(&copy, &received.digest)?;
+            std::fs::rename(&partial, &copy)?;
+            let mut taken = transfer::seal(&copy, &received.digest);
             // With the same version, the indexes must stay exactly like those of the peers.
-            if received.sqlite != release::own() {
-                release::reindex_file(&copy)?;
+            if taken.is_ok() && received.sqlite != release::own() {
+                taken = release::reindex_file(&copy).map(drop).map_err(io::Error::other);
             }
-            io::Result::Ok(copy)
+            taken.inspect_err(|_| keep_for_next_attempt(&copy, &partial)).map(|()| copy)
         };
         blocking(take).await?.map_err(|error| TransferError::Other(format!("cannot use the copy: {error}")))
     }

@@ -41,6 +41,10 @@ impl Replays {
         let mut is_installed = false;
         let regressed = parts.engine.fence_regressed()?;
         self.failed.retain(|database, _| regressed.contains(database));
+        if !regressed.is_empty() {
+            let untried = regressed.iter().filter(|database| !self.failed.contains_key(database));
+            *d3b::lock(&parts.engine.readers().pool.replayable) = untried.copied().collect();
+        }
         if let Some(RunningReplay { database, last, result }) = &self.running {
             let result = match result.try_recv() {
                 Ok(result) => result,
@@ -58,6 +62,7 @@ impl Replays {
                 let (due, backoff) = self.failed.entry(*database).or_insert(first);
                 *due = Instant::now() + backoff.next_delay();
             }
+            d3b::lock(&parts.engine.readers().pool.replayable).retain(|other| other != database);
             self.running = None;
         }
         for database in regressed {

@@ -16,13 +16,13 @@ use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, ArchivedMember,
 use d3b_engine::snapshot::Listed;
 use d3b_engine::{Corruption, DatabaseError, DatabaseImage};
 use futures_util::Stream;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::api::Backups;
 use super::records;
 use crate::apply::ApplierRequest;
 use crate::storage::blobs::{BlobPin, ChunkHasher, FetchError};
-use crate::storage::copies::{self, Streamed, TempFile, copy_error};
+use crate::storage::copies::{self, CHUNK_BYTES, Streamed, TempFile, copy_error};
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::LogError;
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
@@ -30,10 +30,6 @@ use crate::tasks::blocking::{blocking, wait_for_task};
 
 /// Size of one log part in the archive, in bytes, unless a single record is larger.
 const LOG_BYTES: usize = 4 << 20;
-/// Number of archive bytes to send at a time.
-const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum number of chunks buffered for the client.
-const CHUNKS_MAX: usize = 4;
 
 /// A backup in progress. Pins the log until dropped.
 pub(super) struct BackupJob {
@@ -145,26 +141,57 @@ impl BackupJob {
         let mut catalogue = None;
         let mut needed: BTreeMap<Digest, (u64, BlobNeed)> = BTreeMap::new();
         let mut pins = Vec::new();
-        let check_client =
-            || if abandoned() { Err(internal("the client has disconnected".to_owned())) } else { Ok(()) };
         let header = self.copy_all(abandoned, None, &mut |copy| {
             if let CopyContents::Catalogue(file) = copy.contents {
                 catalogue = Some(file);
             }
             pins.extend(copy.pins);
-            let mut lost = Vec::new();
-            for blob in copy.media {
-                check_client()?;
-                if needed.contains_key(&blob.digest) || self.secure(blob, BlobNeed::Media)? {
-                    needed.insert(blob.digest, (blob.size, BlobNeed::Media));
-                } else {
-                    lost.push(blob.digest);
-                }
-            }
-            Ok(lost)
+            self.secure_media(copy.media, &mut needed, abandoned)
         })?;
         let catalogue = catalogue.expect("a backup never omits the catalogue");
         Ok(BackupStream { header, job: self, catalogue, needed, pins, _permit: permit })
+    }
+
+    /// Makes the media files of a database available, and adds them to `needed`. Returns those that it could not get.
+    fn secure_media(
+        &self,
+        media: Vec<BlobReference>,
+        needed: &mut BTreeMap<Digest, (u64, BlobNeed)>,
+        abandoned: &dyn Fn() -> bool,
+    ) -> Result<Vec<Digest>, ApiError> {
+        let mut missing = Vec::new();
+        for blob in media {
+            if abandoned() {
+                return Err(internal("the client has disconnected".to_owned()));
+            } else if needed.contains_key(&blob.digest) || self.secure(blob, BlobNeed::Media)? {
+                needed.insert(blob.digest, (blob.size, BlobNeed::Media));
+            } else {
+                missing.push(blob.digest);
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Records that the copy of a database lacks media files. Fails unless they are lost, and the backup may be incomplete.
+    fn note_missing(
+        &self,
+        listed: &Listed,
+        missing: Vec<Digest>,
+        damage: &mut Option<String>,
+        lost: &mut BTreeSet<Digest>,
+    ) -> Result<(), ApiError> {
+        if missing.is_empty() {
+            return Ok(());
+        }
+        missing.iter().try_for_each(|digest| self.check_lost(*digest))?;
+        let problem = format!("no replica has {} of its media files", missing.len());
+        if !self.checkpoint.source.may_omit(listed.id) {
+            let reason = format!("database {} is incomplete: {problem}", listed.name);
+            return Err(not_copied(DatabaseError::Corrupt(reason.into())));
+        }
+        damage.get_or_insert(problem);
+        lost.extend(missing);
+        Ok(())
     }
 
     /// Makes a blob available for the archive, if possible. Returns whether it is.
@@ -193,7 +220,7 @@ impl BackupJob {
         let backups = Arc::clone(&self.backups);
         let is_lost = wait_for_task(&self.runtime, async move {
             let voters = backups.driver.status.borrow().other_voters(backups.driver.replica);
-            voters.is_empty() || backups.fetcher.is_missing_on_majority(digest, &voters).await
+            backups.fetcher.is_missing_on_majority(digest, &voters).await
         });
         if is_lost? {
             return Ok(());
@@ -219,17 +246,7 @@ impl BackupJob {
             match copied.and_then(|copy| self.check_slot(&copy.database).map(|()| copy)) {
                 Ok(copy) => {
                     let database = databases.push_mut(copy.database.clone());
-                    let missing = add(copy)?;
-                    if !missing.is_empty() {
-                        missing.iter().try_for_each(|digest| self.check_lost(*digest))?;
-                        let problem = format!("no replica has {} of its media files", missing.len());
-                        if !source.may_omit(listed.id) {
-                            let reason = format!("database {} is incomplete: {problem}", listed.name);
-                            return Err(not_copied(DatabaseError::Corrupt(reason.into())));
-                        }
-                        database.damage.get_or_insert(problem);
-                        lost.extend(missing);
-                    }
+                    self.note_missing(&listed, add(copy)?, &mut database.damage, &mut lost)?;
                 }
                 Err(DatabaseError::Corrupt(Corruption { reason: problem, .. })) if source.may_omit(listed.id) => {
                     left_out.push(omit(&listed, problem));
@@ -385,15 +402,7 @@ fn not_copied(error: DatabaseError) -> ApiError {
 impl BackupStream {
     /// Streams the archive. An error ends the stream and leaves the archive incomplete.
     pub fn into_stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send {
-        let (sender, mut receiver) = mpsc::channel(CHUNKS_MAX);
-        drop(blocking(move || {
-            if let Err(error) = self.write(io::BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(sender.clone()))) {
-                tracing::warn!(%error, "backup stream aborted");
-                // The client may have disconnected.
-                drop(sender.blocking_send(Err(error)));
-            }
-        }));
-        futures_util::stream::poll_fn(move |context| receiver.poll_recv(context))
+        copies::stream(|to| self.write(to).inspect_err(|error| tracing::warn!(%error, "backup stream aborted")))
     }
 
     /// Writes the archive. Blocks.
@@ -429,7 +438,7 @@ impl BackupStream {
     /// Makes the second pass, and updates the header. The log has the entries for what has changed since the first.
     fn write_databases(&mut self, writer: &mut ArchiveWriter<impl Write>) -> io::Result<()> {
         let source = &self.job.checkpoint.source;
-        let Header { databases, mut left_out, lost, .. } = self.header.clone();
+        let Header { databases, mut left_out, mut lost, .. } = self.header.clone();
         let mut written = Vec::new();
         for database in databases {
             let id: DatabaseId = database.id.parse().map_err(io::Error::other)?;
@@ -453,13 +462,20 @@ impl BackupStream {
             let database =
                 ArchivedDatabase { slot: image.slot().0, fingerprint: image.fingerprint().to_string(), ..database };
             self.job.check_slot(&database).map_err(io::Error::other)?;
+            let media = image.media().map_err(io::Error::other)?;
+            let added: Vec<_> = media.into_iter().filter(|blob| !self.needed.contains_key(&blob.digest)).collect();
+            self.pins.extend(added.iter().map(|blob| self.job.backups.blobs.pin(&blob.digest)));
             let contents = image.into_contents().map_err(io::Error::other)?;
             let mut contents = Streamed::new(contents, self.job.backups.blobs.clone());
             let file = writer.database(&database.id, contents.size(), &mut contents)?;
-            let damage = match source.check_trusted(&listed) {
+            drop(contents);
+            let mut damage = match source.check_trusted(&listed) {
                 Err(error) if source.may_omit(id) => Some(error.to_string()),
                 checked => checked.map(|()| database.damage).map_err(io::Error::other)?,
             };
+            let missing = self.job.secure_media(added, &mut self.needed, &|| false);
+            let checked = missing.and_then(|missing| self.job.note_missing(&listed, missing, &mut damage, &mut lost));
+            checked.map_err(|error| io::Error::other(error.detail))?;
             written.push(ArchivedDatabase { file, damage, ..database });
         }
         self.header = self.job.header(written, left_out, lost).map_err(|error| io::Error::other(error.detail))?;
@@ -501,19 +517,5 @@ impl BackupStream {
             blobs.set_aside(&digest);
         }
         written
-    }
-}
-
-/// A writer that sends its bytes to a channel.
-struct ChannelWriter(mpsc::Sender<io::Result<Bytes>>);
-
-impl Write for ChannelWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }

@@ -11,7 +11,7 @@ use d3b_driver::{DiskState, JoinRequest, bootstrap_target};
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 
-use super::protocol::{CHANGE_TIMEOUT, Description, MembershipRequest};
+use super::protocol::{CHANGE_TIMEOUT, Description, Invitation, MembershipRequest};
 use crate::fatal::ReplicaError;
 use crate::net::peer::{self, ClusterKey};
 use crate::net::tls::Certificates;
@@ -108,6 +108,11 @@ impl MembershipClient {
 
     pub(super) async fn join(&self, seed: &str, request: JoinRequest) -> Result<ReplicaId, ApiError> {
         self.call(seed, &MembershipRequest::Join(request), CHANGE_TIMEOUT + REQUEST_TIMEOUT).await
+    }
+
+    pub(super) async fn invite(&self, invitation: Invitation) -> Result<Option<d3b::DiskId>, ApiError> {
+        let address = invitation.address.clone();
+        self.call(&address, &MembershipRequest::Invite(invitation), REQUEST_TIMEOUT).await
     }
 
     async fn call<T: DeserializeOwned>(

@@ -14,10 +14,13 @@ use tokio::sync::Semaphore;
 
 use super::client::MembershipClient;
 use super::protocol::Description;
+use super::rejoin::stored_seeds;
 use crate::services::cluster::members::Members;
 use crate::services::cluster::status::ClusterView;
 use crate::services::driver::DriverClient;
 use crate::settings::{Enrollment, ReplicaSettings};
+use crate::storage::log::LogReader;
+use crate::storage::markers;
 use crate::tasks::process::Stop;
 use crate::tasks::worker::{Next, StepFailure, Worker};
 
@@ -36,6 +39,7 @@ pub(crate) struct Enroller {
     pub(crate) address: String,
     pub(crate) settings: ReplicaSettings,
     pub(crate) disk: DiskId,
+    pub(crate) log: LogReader,
     pub(crate) client: MembershipClient,
     /// Whether a seed reported a cluster in the last round. True until the first round has finished.
     pub(crate) sees_cluster: AtomicBool,
@@ -53,7 +57,10 @@ struct MembershipCheck {
 impl Enroller {
     pub(super) fn disk_state(&self) -> DiskState {
         match self.settings.enrollment {
-            _ if self.driver.cluster_id().is_some() || self.sees_cluster.load(Ordering::Acquire) => {
+            _ if self.driver.cluster_id().is_some()
+                || self.sees_cluster.load(Ordering::Acquire)
+                || self.cluster.invited_by().is_some() =>
+            {
                 DiskState::InCluster
             }
             Enrollment::Unassigned => DiskState::Empty(self.disk),
@@ -66,6 +73,10 @@ impl Enroller {
     pub(crate) async fn run(self: Arc<Enroller>, is_empty: bool) {
         if is_empty {
             Arc::clone(&self).obtain_id().await;
+        }
+        if self.settings.enrollment != Enrollment::Configured && self.driver.status().members.len() > 1 {
+            // If this fails, the file only lists more addresses than are needed.
+            let _ = markers::SEEDS.remove(&self.settings.data_dir);
         }
         let mut check = MembershipCheck { started: Instant::now(), is_confirmed: is_empty };
         tokio::time::sleep(RETRY_DELAY).await;
@@ -86,7 +97,12 @@ impl Enroller {
             if self.driver.cluster_id().is_some() {
                 return Ok(Next::Done);
             }
-            self.try_join(&seeds).await?;
+            let mut result = self.try_join(&seeds).await;
+            // What the operator has configured comes first.
+            if let Some(seed) = self.cluster.invited_by().filter(|_| !self.sees_cluster.load(Ordering::Acquire)) {
+                result = self.try_join(&[seed]).await;
+            }
+            result?;
             Ok(Next::After(RETRY_DELAY))
         };
         worker.run(step).await;
@@ -167,7 +183,7 @@ impl Enroller {
                 }
             } else if own.is_some() {
                 tracing::error!(
-                    hint = "correct peer.join, or move the data directory aside to join that cluster",
+                    hint = format!("correct peer.join, or run d3bd rejoin {} to join that cluster", report.peer),
                     recurring = true,
                     "the replica at {} belongs to another cluster, {}",
                     report.peer,
@@ -183,6 +199,7 @@ impl Enroller {
         let members = self.cluster.describe().replicas.into_iter().filter(|member| !member.is_reader());
         let mut seeds = self.settings.join.clone();
         seeds.extend(self.settings.given_addresses.values().cloned().chain(members.map(|member| member.peer)));
+        seeds.extend(stored_seeds(&self.settings.data_dir).into_iter().flatten());
         seeds.retain(|seed| *seed != self.address);
         seeds.sort_unstable();
         seeds.dedup();

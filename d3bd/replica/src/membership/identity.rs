@@ -6,6 +6,7 @@ use d3b::ReplicaId;
 use d3b::client::Endpoint;
 use d3b_paxos::types::Configuration;
 
+use super::rejoin::stored_seeds;
 use crate::fatal::ReplicaError;
 use crate::net::peer::ClusterKey;
 use crate::settings::{Enrollment, ReplicaSettings, is_wildcard};
@@ -29,7 +30,7 @@ pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError
                 settings.id = *id;
             }
         }
-        (None, Enrollment::Configured) if settings.join.is_empty() => {
+        (None, Enrollment::Configured) if settings.join.is_empty() && stored_seeds(&settings.data_dir).is_none() => {
             if settings.is_reader && settings.replicas.len() < 2 {
                 let hint = "add --join with the peer address of any member";
                 return Err(ReplicaError::Reader { reason: "no cluster to follow is configured", hint });
@@ -61,7 +62,8 @@ pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError
 pub(crate) fn own_address(settings: &ReplicaSettings, formed: Option<&Configuration>, bound: SocketAddr) -> String {
     let recorded = formed.and_then(|formed| formed.members.get(&settings.id)).filter(|_| bound.ip().is_unspecified());
     let known = settings.advertise.clone().or_else(|| recorded.map(|member| member.peer.clone()));
-    let address = known.unwrap_or_else(|| route_to(bound, &settings.join).to_string());
+    let seeds = [settings.join.clone(), stored_seeds(&settings.data_dir).unwrap_or_default()].concat();
+    let address = known.unwrap_or_else(|| route_to(bound, &seeds).to_string());
     if is_wildcard(&address) {
         tracing::warn!(peers = address, "other replicas cannot connect to a wildcard address; set peer.advertise");
     }

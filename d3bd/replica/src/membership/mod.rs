@@ -6,8 +6,11 @@
 mod client;
 pub(crate) mod enroll;
 pub(crate) mod identity;
+mod invitations;
 mod protocol;
+pub(crate) mod rejoin;
 pub(crate) mod server;
 
 pub use client::{Initialized, MembershipClient};
 pub use protocol::Description;
+pub use rejoin::request_rejoin;

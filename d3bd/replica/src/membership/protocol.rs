@@ -22,6 +22,21 @@ pub(super) enum MembershipRequest {
     Join(JoinRequest),
     /// Removes the members at a peer address. Returns their IDs.
     Leave(String),
+    /// Tells the replica that its address belongs to a cluster. Returns its [`DiskId`], or `None` if it is evicted.
+    Invite(Invitation),
+}
+
+/// See [`super::invitations`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Invitation {
+    /// The cluster ID.
+    pub cluster: String,
+    /// The peer address of the missing member.
+    pub address: String,
+    /// The sender's peer address.
+    pub seed: String,
+    /// Whether the sender knows a leader.
+    pub has_quorum: bool,
 }
 
 /// A replica's report on itself and its cluster.

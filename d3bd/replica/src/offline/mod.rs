@@ -1,6 +1,7 @@
 //! Commands that operate directly on a data directory: printing the log and disaster recovery.
 
 mod log;
+mod losses;
 mod recover;
 
 pub use log::{OfflineError, print_log};

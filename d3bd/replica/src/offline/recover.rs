@@ -3,13 +3,20 @@
 use std::io::{BufRead, Write};
 use std::path::Path;
 
-use d3b::{ClusterId, ReplicaId, Slot};
-use d3b_engine::Engine;
-
-use crate::apply::crash_marker;
-use crate::storage::log::{LogError, LogMeta, Survivor};
-use crate::storage::markers;
+use d3b::api::Vacancy;
+use d3b::command::{self, Command, Origin};
 use d3b::time::rfc3339;
+use d3b::{Batch, ClusterId, Digest, DiskId, IdempotencyKey, KeyedOperation, MediaChange, ReplicaId, Slot, Ticket};
+use d3b_engine::Engine;
+use d3b_paxos::types::{Change, Configuration, Payload, VOIDED_MAX, Void};
+
+use super::losses::{Losses, LostMedia};
+use crate::apply::crash_marker;
+use crate::settings::ReplicaSettings;
+use crate::storage::blobs::{BlobStore, MediaBucket};
+use crate::storage::log::{self, LogError, LogMeta, Survivor};
+use crate::storage::vacancies::Vacancies;
+use crate::storage::{markers, snapshot};
 
 /// An error from [`recover`].
 #[derive(Debug, thiserror::Error)]
@@ -18,7 +25,13 @@ pub enum RecoverError {
     Log(#[from] LogError),
     #[error("cannot open the databases")]
     Engine(#[from] d3b_engine::Fatal),
-    /// A database has applied entries that are missing from the log.
+    #[error("cannot install the snapshot that this replica has fetched")]
+    Snapshot(#[from] snapshot::SnapshotInstallError),
+    #[error(
+        "cannot check which media files are in the bucket: {0} (hint: run this with the media.* settings of the replica)"
+    )]
+    Bucket(String),
+    /// A database has applied entries that are missing from the log, which new replicas would replay from its start.
     #[error(
         "a database has applied slot {newest}, but the log ends at slot {last} (hint: use another surviving \
          replica, or restore a backup)"
@@ -56,12 +69,14 @@ pub struct Confirmation<'a> {
     pub out: &'a mut dyn Write,
 }
 
-/// Turns the replica in `data_dir` into a new single-replica cluster. The replica must not be running.
+/// Turns the replica with these settings into a new single-replica cluster. The replica must not be running.
 ///
 /// # Errors
 ///
 /// Fails if the data directory is unusable for recovery or the operator does not confirm. See [`RecoverError`].
-pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), RecoverError> {
+pub fn recover(settings: &ReplicaSettings, mut prompt: Confirmation<'_>) -> Result<(), RecoverError> {
+    let data_dir = &settings.data_dir;
+    finish_install(data_dir)?;
     let survivor = Survivor::open(data_dir)?;
     let mut engine = Engine::open(&data_dir.join("databases"), d3b_engine::Options::default())?;
     let applied = engine.resume_after();
@@ -69,32 +84,109 @@ pub fn recover(data_dir: &Path, mut prompt: Confirmation<'_>) -> Result<(), Reco
         return Err(RecoverError::Regressed(reason));
     }
     let newest = engine.newest_slot()?;
-    // The new cluster will choose different entries for the slots past the end of the log. A database that is already
-    // beyond those slots would skip them.
+    // A database skips the slots that it has applied, so the new cluster must not use them. New replicas get its state from a
+    // snapshot, unless the log is complete.
     let newest = newest.max(survivor.meta.snapshot_applied_max);
-    if newest > survivor.last {
+    if newest > survivor.last && survivor.meta.base <= Slot(1) {
         return Err(RecoverError::Ahead { newest, last: survivor.last });
     }
+    let losses = Losses::find(&survivor, &mut engine, &open_blobs(settings, &survivor)?)?;
     let quarantined = markers::QUARANTINED.read(data_dir)?;
-    let reached = crash_marker::reached(data_dir)?;
+    let reached = crash_marker::reached(data_dir)?.max(newest);
     print_summary(&survivor, applied, reached, quarantined.as_deref(), prompt.out)?;
+    losses.print(prompt.out)?;
     confirm(&mut prompt)?;
-    let configuration = survivor.alone(ClusterId(d3b::random_bytes()), applied)?;
-    survivor.adopt(&configuration)?;
+    let configuration = with_voids(survivor.alone(ClusterId(d3b::random_bytes()), applied)?, &losses);
+    let vacancies = record_vacancies(settings, &survivor)?;
+    markers::RECOVERED.write(data_dir, &survivor.configuration.cluster.to_string())?;
+    let padding = (survivor.last.0..newest.0).map(|_| Payload::Noop);
+    let deleted = losses.media.iter().filter(|lost| !lost.may_change);
+    survivor.adopt(&configuration, padding.chain(deleted.map(|lost| deletion(&survivor, lost))).collect())?;
     markers::LOG_CORRUPT.remove(data_dir)?;
     engine.end_log_at(survivor.last)?;
     crash_marker::forget(data_dir)?;
-    // The majority that this replica diverged from no longer exists.
-    markers::QUARANTINED.remove(data_dir)?;
-    markers::REMOVED.remove(data_dir)?;
+    // The majority that this replica diverged from, or was to rejoin, no longer exists.
+    for marker in [markers::QUARANTINED, markers::REMOVED, markers::REJOIN, markers::SEEDS] {
+        marker.remove(data_dir)?;
+    }
     let change = if survivor.configuration.is_reader(survivor.meta.replica) { ", but without --reader" } else { "" };
     writeln!(
         prompt.out,
-        "Replica {} is now the only member of cluster {}. Start it as before{change}, then start the other \
-         replicas with empty data directories.",
+        "Replica {} is now the only member of cluster {}. Start it as before{change}.",
         survivor.meta.replica, configuration.cluster
     )?;
+    if vacancies > 0 {
+        writeln!(
+            prompt.out,
+            "Then start {vacancies} more with empty data directories. d3bctl status shows what is left to do."
+        )?;
+    }
     Ok(())
+}
+
+/// Installs a fetched snapshot, as the next start would. It must not replace the new cluster's state then.
+fn finish_install(data_dir: &Path) -> Result<(), RecoverError> {
+    if let Some((replica, _)) = log::membership_of(data_dir)?.filter(|_| snapshot::is_scheduled(data_dir)) {
+        snapshot::install(&mut log::lock(data_dir, replica, DiskId(d3b::random_bytes()))?)?;
+    }
+    Ok(())
+}
+
+fn open_blobs(settings: &ReplicaSettings, survivor: &Survivor) -> Result<BlobStore, RecoverError> {
+    let blobs = BlobStore::open(&settings.data_dir.join("blobs"))?;
+    let (_, cluster) = tokio::sync::watch::channel(Some(survivor.configuration.cluster));
+    match settings.media.clone() {
+        Some(media) => blobs.set_bucket(MediaBucket::new(media, settings.blob_grace, cluster)),
+        None if markers::BUCKET.read(&settings.data_dir)?.is_some() => {
+            return Err(RecoverError::Bucket("media.url is not set".to_owned()));
+        }
+        None => {}
+    }
+    Ok(blobs)
+}
+
+/// Voids the first lost entries. If a configuration cannot hold all of them, the running cluster reports the others.
+fn with_voids(configuration: Configuration, losses: &Losses) -> Configuration {
+    let room = VOIDED_MAX - configuration.voided.slots().filter(|slot| *slot > configuration.slot).count();
+    losses.entries.keys().take(room).fold(configuration, |configuration, slot| {
+        let void = Change::Void(Void { slot: *slot, unpromised: Vec::new() });
+        // An entry in the log may have voided it already.
+        configuration.changed(&void, configuration.slot).unwrap_or(configuration)
+    })
+}
+
+/// Remembers the other voters, and returns their number.
+fn record_vacancies(settings: &ReplicaSettings, survivor: &Survivor) -> std::io::Result<usize> {
+    let vacancies = Vacancies::open(&settings.data_dir)?;
+    let Survivor { configuration, meta, .. } = survivor;
+    let vacancy = |id: ReplicaId| {
+        let peer = settings.given_addresses.get(&id).unwrap_or(&configuration.members[&id].peer);
+        Vacancy { id: id.0, peer: peer.clone() }
+    };
+    let others: Vec<Vacancy> = configuration.voters().filter(|id| *id != meta.replica).map(vacancy).collect();
+    let count = configuration.voters().count() - 1;
+    // An earlier recovery may not be complete.
+    if count > vacancies.list().len() {
+        vacancies.set(others.into_iter().take(count).collect())?;
+    }
+    Ok(vacancies.list().len())
+}
+
+/// Returns the entry that deletes a lost media file.
+fn deletion(survivor: &Survivor, LostMedia { db, file, .. }: &LostMedia) -> Payload {
+    let operation =
+        Batch { media: Some(MediaChange::Delete { file_id: file.clone() }), ..Batch::default() }.on(db.clone());
+    let request = Digest::of(&d3b::random_bytes::<16>());
+    let key = IdempotencyKey::new(request.to_string()).expect("a digest is a valid key");
+    let command = Command {
+        origin: Origin { replica: survivor.meta.replica, incarnation: 0, ticket: Ticket(0) },
+        author: None,
+        serial: None,
+        counters: d3b::Counters::default(),
+        limits: None,
+        keyed: KeyedOperation { key, request, operation },
+    };
+    Payload::Command(command::encode(&command).into())
 }
 
 fn print_summary(
@@ -120,7 +212,8 @@ fn print_summary(
     if reached > survivor.last {
         writeln!(
             out,
-            "\nTHE LOG IS TRUNCATED: this replica had applied entries up to slot {reached}.\nIf another replica \
+            "\nTHE LOG IS TRUNCATED: this replica had applied entries up to slot {reached}, so some databases may \
+             have writes that others lack.\nIf another replica \
              has survived, use that one."
         )?;
     }
@@ -134,10 +227,9 @@ Consequences:
   * Acknowledged writes that did not reach this replica are lost. If several replicas have survived, use the one whose
     log has the highest last slot.
   * Writes in this log that were never acknowledged will take effect. Only slots above {applied} can hold such writes.
-  * Files that only the lost replicas have are lost.
 
 The other replicas ({others}) still belong to the old cluster. A majority of them would continue it. Make sure that
-they are never started again, and wipe their data directories before they join this cluster."
+they are never started again with their data. If a disk turns up, d3bd rejoin lets it join this cluster."
     )?;
     Ok(())
 }

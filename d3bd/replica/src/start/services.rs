@@ -178,6 +178,7 @@ impl Services {
                 steps: Arc::clone(&effects.steps),
             },
             maintenance: Maintenance {
+                peers: fetcher.peers.clone(),
                 driver: Arc::clone(driver),
                 reads: Arc::clone(reads),
                 cluster: Arc::clone(cluster),

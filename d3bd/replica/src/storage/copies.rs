@@ -1,17 +1,20 @@
 //! Helpers for snapshots, backups and repairs, which read whole databases.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use d3b::api::ByteSize;
 use d3b::{ApiError, Code};
 use d3b_engine::{Contents, DatabaseError};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use futures_util::Stream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::error::{Abandoned, io_error};
 use crate::storage::blobs::BlobStore;
+use crate::tasks::blocking::{blocking, wait_for_task};
 
 /// To give clients priority, the copying thread sleeps after each chunk for as long as the chunk took, up to this
 /// limit.
@@ -23,6 +26,13 @@ const WAL_GROWTH_BYTES: u64 = 1 << 30;
 const SCARCE_WAL_GROWTH_BYTES: u64 = 1 << 20;
 /// A stream checks those limits every this many bytes.
 const CHECK_BYTES: u64 = 256 << 10;
+
+/// Number of bytes that are sent to a client at a time.
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum number of chunks buffered for a client.
+const CHUNKS_MAX: usize = 4;
+/// How long a client may take to accept one.
+const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Returns a throttling callback to call with the byte count after each chunk. It fails if disk space is low or the
 /// copy was abandoned.
@@ -89,6 +99,44 @@ impl Read for Streamed {
             self.check_wal()?;
         }
         self.contents.read(buffer).inspect(|read| self.unchecked += *read as u64)
+    }
+}
+
+/// Runs `produce` on a blocking thread, and streams what it writes. A write fails if the client has accepted nothing for
+/// [`STALL_MAX`], so that it cannot hold a snapshot. An error ends the stream.
+pub(crate) fn stream(
+    produce: impl FnOnce(io::BufWriter<ChannelWriter>) -> io::Result<()> + Send + 'static,
+) -> impl Stream<Item = io::Result<Bytes>> + Send {
+    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
+    let writer = ChannelWriter { sender, runtime: tokio::runtime::Handle::current(), has_failed: false };
+    let result = blocking(move || produce(io::BufWriter::with_capacity(CHUNK_BYTES, writer)));
+    futures_util::stream::try_unfold((receiver, Box::pin(result)), async |(mut receiver, result)| {
+        match receiver.recv().await {
+            Some(chunk) => Ok(Some((chunk, (receiver, result)))),
+            None => result.await?.map(|()| None),
+        }
+    })
+}
+
+/// See [`stream`].
+pub(crate) struct ChannelWriter {
+    sender: mpsc::Sender<Bytes>,
+    runtime: tokio::runtime::Handle,
+    /// Buffers try to flush when they are dropped, which must not wait again.
+    has_failed: bool,
+}
+
+impl Write for ChannelWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sender = self.sender.clone();
+        let chunk = Bytes::copy_from_slice(bytes);
+        let send = async move { sender.send_timeout(chunk, STALL_MAX).await.is_ok() };
+        self.has_failed = self.has_failed || !wait_for_task(&self.runtime, send).unwrap_or(false);
+        if self.has_failed { Err(io::Error::other("the client has stopped reading")) } else { Ok(bytes.len()) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

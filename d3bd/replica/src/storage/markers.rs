@@ -6,7 +6,7 @@ use std::path::Path;
 use d3b::Slot;
 use d3b::fs::{if_exists, sync_directory};
 
-use crate::storage::disk::{remove_file, write_synced};
+use crate::storage::disk::{remove_file, write_atomically, write_synced};
 
 /// The name of a marker file.
 #[derive(Clone, Copy)]
@@ -21,6 +21,15 @@ pub(crate) const REMOVED: Marker = Marker("removed");
 pub(crate) const LOG_CORRUPT: Marker = Marker("log-corrupt");
 /// The replica formed a cluster of one on purpose, although `peer.join` is set.
 pub(crate) const FOUNDER: Marker = Marker("founder");
+/// See [`crate::membership::request_rejoin`].
+pub(crate) const REJOIN: Marker = Marker("rejoin");
+pub(crate) const SEEDS: Marker = Marker("seeds");
+/// See [`super::vacancies`].
+pub(crate) const VACANCIES: Marker = Marker("vacancies");
+/// Contains the ID of the cluster that `d3bd recover` has replaced.
+pub(crate) const RECOVERED: Marker = Marker("recovered");
+/// The replica has a media bucket, so a media file that is not on its disk need not be lost.
+pub(crate) const BUCKET: Marker = Marker("bucket");
 
 impl Marker {
     /// Returns the reason, or `None` if the marker is not set. An empty or torn file still counts, because a crash may
@@ -33,6 +42,11 @@ impl Marker {
     /// Durably sets the marker. On a full disk this fails, but may leave a durable marker without the reason.
     pub(crate) fn write(self, data_dir: &Path, reason: &str) -> io::Result<()> {
         write_synced(&data_dir.join(self.0), format!("{reason}\n").as_bytes()).and(sync_directory(data_dir))
+    }
+
+    /// Like [`Marker::write`], but leaves no marker on failure.
+    pub(crate) fn replace(self, data_dir: &Path, reason: &str) -> io::Result<()> {
+        write_atomically(&data_dir.join(self.0), "new", format!("{reason}\n").as_bytes())
     }
 
     /// Durably removes the marker.

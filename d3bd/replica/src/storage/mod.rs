@@ -10,3 +10,4 @@ pub(crate) mod markers;
 pub(crate) mod removal;
 pub(crate) mod snapshot;
 pub(crate) mod sqlite_version;
+pub(crate) mod vacancies;

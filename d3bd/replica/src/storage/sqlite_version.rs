@@ -18,8 +18,7 @@ pub(crate) fn open(data_dir: &Path) -> io::Result<UpgradeMarker> {
         None => UpgradeMarker::FIRST,
         Some(bytes) => {
             let (first, second) = bytes.split_at(bytes.len() / 2);
-            let corrupt =
-                || io::Error::other(format!("both copies in the file {FILE:?} are corrupt; replace the replica"));
+            let corrupt = || io::Error::other(format!("both copies in the file {FILE:?} are corrupt; run d3bd rejoin"));
             let mark =
                 serde_json::from_slice(without_checksum(first).or(without_checksum(second)).ok_or_else(corrupt)?)?;
             if first != second {

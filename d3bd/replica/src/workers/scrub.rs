@@ -227,7 +227,7 @@ impl ScrubRound {
         if base > slot {
             tracing::error!(%slot, reason, "corrupt log entry is no longer needed; compacting the log past it");
         } else {
-            let hint = "replace this replica; see d3b-recovery(7)";
+            let hint = "run d3bd rejoin; see d3b-recovery(7)";
             tracing::error!(%slot, reason, hint, "corrupt log entry is still needed; this replica will stop when it reads the entry");
         }
     }

@@ -43,13 +43,18 @@ pub(crate) fn cluster_with_sinks(ctx: &RequestContext) -> ClusterInfo {
 
 async fn cluster(ctx: &mut RequestContext) -> Result<Response> {
     let mut cluster = cluster_with_sinks(ctx);
+    ctx.services().cluster.add_details(&mut cluster).await;
     let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| ctx.caller.rights().include(Role::Reader, &db));
     let complaints = std::mem::take(&mut cluster.complaints);
     cluster.complaints = complaints.into_iter().filter(|(db, _)| may_read(db)).take(WARNINGS_MAX).collect();
+    cluster.lost_media.retain(|lost| may_read(&lost.db));
+    cluster.corrupt.iter_mut().for_each(|database| _ = database.name.take_if(|name| !may_read(name)));
     // Error details may name the operator's bucket and account.
     if !ctx.caller.is_admin() {
         let hidden = "details are visible to admins only";
+        cluster.data_dir = None;
         cluster.media_problem = cluster.media_problem.map(|_| hidden.to_owned());
+        cluster.snapshot_problem = cluster.snapshot_problem.map(|_| hidden.to_owned());
         if let Some(backup) = &mut cluster.backup {
             "the store".clone_into(&mut backup.url);
             backup.problem = backup.problem.take().map(|_| format!("a backup step is failing; {hidden}"));

@@ -10,7 +10,7 @@ use d3b::sql::quoted_name;
 use d3b_sqlite::error::{has_code, is_corruption};
 use d3b_sqlite::metered::Metered;
 use d3b_sqlite::{missing, records};
-use rusqlite::{Connection, ErrorCode, ffi};
+use rusqlite::{Connection, ErrorCode};
 
 use crate::image::digest::digest;
 

@@ -95,7 +95,8 @@ impl CatalogueReader {
     }
 
     /// The name of an existing database, if the catalogue can be read.
-    pub(crate) fn name_of(&self, id: DatabaseId) -> Option<DatabaseName> {
+    #[must_use]
+    pub fn name_of(&self, id: DatabaseId) -> Option<DatabaseName> {
         if id == DatabaseId::catalogue() {
             return Some(DatabaseName::catalogue());
         }

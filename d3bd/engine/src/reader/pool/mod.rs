@@ -44,6 +44,8 @@ pub struct Pool {
     /// Notified when a connection becomes idle or is closed.
     freed: Condvar,
     pub(crate) closer: Closer,
+    /// The fenced databases that a replay of the log may still repair.
+    pub replayable: Mutex<Vec<DatabaseId>>,
 }
 
 #[derive(Default)]
@@ -85,6 +87,7 @@ impl Pool {
     pub(crate) fn new(directory: &Path, connections_max: usize) -> Pool {
         Pool {
             suspects: Mutex::default(),
+            replayable: Mutex::default(),
             watermarks: Arc::new(Watermarks::new(directory)),
             connections_max: connections_max.max(1),
             state: Mutex::default(),
@@ -173,6 +176,12 @@ impl Pool {
     /// The databases that this replica has fenced, each with the reason.
     pub fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
         self.lock().fenced.iter().map(|(id, (_, reason))| (*id, reason.clone())).collect()
+    }
+
+    /// Returns whether a database is corrupt, and only a copy from elsewhere can repair it.
+    pub fn needs_copy(&self, id: DatabaseId) -> bool {
+        let is_corrupt = self.lock().fenced.get(&id).is_some_and(|(fence, _)| *fence != Fence::Behind);
+        is_corrupt && !d3b::lock(&self.replayable).contains(&id)
     }
 
     /// Forgets a dropped database.

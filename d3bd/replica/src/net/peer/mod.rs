@@ -186,6 +186,8 @@ struct Outgoing {
     reached: watch::Sender<Option<Reached>>,
     /// Notified when another process with the peer's ID connects, although `reached` is only a guess.
     doubted: Arc<Notify>,
+    /// The last process that was refused as a duplicate. It must not take over while the original restarts.
+    duplicate: Mutex<Option<ProcessId>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -293,6 +295,7 @@ impl PeerNetwork {
             let link = Outgoing {
                 address: address.clone(),
                 prefers_observed: AtomicBool::new(false),
+                duplicate: Mutex::default(),
                 version: AtomicU8::new(self.shared.config.version),
                 queue,
                 bytes: Arc::default(),
@@ -402,7 +405,9 @@ impl NetworkState {
             return Ok(stream);
         }
         let by_name = self.connect_at(to, purpose, &link, &link.address).await;
-        if by_name.is_err()
+        // A host that refuses the connection still has the name. Its replica is down, and the other process may be a copy.
+        let is_refusal = |error: &HandshakeError| matches!(error, HandshakeError::Frame(frame::FrameError::Io(it)) if it.kind() == ErrorKind::ConnectionRefused);
+        if by_name.as_ref().is_err_and(|error| !is_refusal(error))
             && !prefers_observed
             && let Ok(stream) = self.connect_at(to, purpose, &link, &observed).await
         {
@@ -458,6 +463,9 @@ impl NetworkState {
             (self.events)(PeerEvent::Removed);
         }
         self.https.lock().expect("mutex poisoned").insert(peer.replica, peer.http);
+        if target != link.address && *d3b::lock(&link.duplicate) == Some(peer.process) {
+            return Err(HandshakeError::Unexpected(to));
+        }
         Ok((stream, Reached { process: peer.process, is_at_address: target == link.address }))
     }
 
@@ -470,7 +478,10 @@ impl NetworkState {
             link.prefers_observed.store(false, Ordering::Relaxed);
             link.doubted.notify_waiters();
         }
-        reached.excludes(process).then(|| link.address.clone())
+        reached.excludes(process).then(|| {
+            *d3b::lock(&link.duplicate) = Some(process);
+            link.address.clone()
+        })
     }
 
     /// Records the HTTP address advertised by an incoming connection. Two new replicas may briefly claim the same ID,

@@ -1,6 +1,6 @@
 //! Operations on whole databases: list, describe, export, create, replace and drop.
 
-use std::io::Read as _;
+use std::io::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,20 +19,17 @@ use futures_util::Stream;
 use super::quotas::Quotas;
 use crate::error::io_error;
 use crate::services::reads::{Reads, run_cancellable};
-use crate::services::request::client::{acquire_permit, holding};
+use crate::services::request::client::acquire_permit;
 use crate::services::request::errors::about;
 use crate::services::request::options::{ReadOptions, WriteOptions};
 use crate::services::writes::{WriteResponse, Writes};
 use crate::storage::blobs::BlobStore;
-use crate::storage::copies::Streamed;
+use crate::storage::copies::{self, Streamed};
 use crate::tasks::blocking::{AsyncFile, async_file};
 use crate::tasks::fair_share::{Permit, PermitPool};
 
 /// Approximate size of one page of changes, in bytes.
 const PAGE_BYTES: usize = 1 << 20;
-
-/// Number of bytes of an export to read and verify at a time. A multiple of every SQLite page size.
-const EXPORT_CHUNK_BYTES: u64 = 256 << 10;
 
 /// Time limit for validating an uploaded database. Waiting for a permit has the same limit.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -319,7 +316,7 @@ impl Databases {
     }
 }
 
-/// A database copy being sent to a client. The file is already unlinked, so closing it frees its space.
+/// A snapshot of a database that is being sent to a client.
 #[derive(Debug)]
 pub struct ExportedFile {
     file: AsyncFile<Streamed>,
@@ -335,18 +332,11 @@ pub struct ExportedFile {
 impl ExportedFile {
     /// Streams the file's contents.
     pub fn into_stream(self) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
-        let next = |(mut file, offset): (AsyncFile<Streamed>, u64)| async move {
-            if offset >= file.size() {
-                return Ok(None);
-            }
-            let read = move || {
-                let mut chunk = vec![0; (file.size() - offset).min(EXPORT_CHUNK_BYTES) as usize];
-                file.read_exact(&mut chunk)?;
-                Ok(Some((chunk.into(), (file, offset + EXPORT_CHUNK_BYTES))))
-            };
-            crate::tasks::blocking::blocking(read).await?
-        };
-        holding(self.permit, futures_util::stream::try_unfold((self.file, 0), next))
+        let ExportedFile { mut file, permit, .. } = self;
+        copies::stream(move |mut to| {
+            let _permit = permit;
+            std::io::copy(&mut *file, &mut to).and_then(|_| to.flush())
+        })
     }
 }
 

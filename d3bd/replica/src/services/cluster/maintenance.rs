@@ -1,17 +1,20 @@
 //! Maintenance operations on a single replica: checkpoint, log compaction, verification and rebuild. A replica also
 //! performs these automatically.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::api::{ClusterInfo, Compared, LogVerified, Verified};
+use d3b::api::{ClusterInfo, LogVerified, Verified};
 use d3b::{ApiError, Code, Slot};
-use d3b_driver::{DriverStatus, Event, Phase};
+use d3b_driver::{Event, MemberStatus, Phase};
 use tokio::sync::oneshot;
 
+use super::comparison::Comparison;
 use super::status::ClusterView;
 use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::error::stopping;
+use crate::net::http_client::PeerConnector;
 use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
 use crate::storage::copies::OneAtATime;
@@ -27,6 +30,7 @@ pub struct Maintenance {
     pub(crate) driver: Arc<DriverClient>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) cluster: Arc<ClusterView>,
+    pub(crate) peers: PeerConnector,
     pub(crate) log: LogReader,
     pub(crate) applier: ApplierRequests,
     pub(crate) log_eraser: LogEraser,
@@ -81,21 +85,30 @@ impl Maintenance {
             .with_hint("retry later, with a recent slot"))
     }
 
-    /// Reports how many databases have been compared with each peer, and which ones diverge. If `log` is set, also
+    /// Compares every database with each peer's, and reports how many were compared and which ones diverge. If `log` is set, also
     /// scans the entire log for corruption.
     ///
     /// # Errors
     ///
     /// Returns `overloaded` if a log verification is already running, or `internal` if the log cannot be read.
     pub async fn verify(&self, log: bool) -> Result<Verified, ApiError> {
-        let ClusterInfo { replica, state, applied, divergent, .. } = self.cluster.describe();
-        let databases = self.reads.look_up(|readers| readers.catalogue.ids()).await?.len() as u64;
-        let status = DriverStatus::clone(&self.driver.status.borrow());
-        // Read replicas do not report fingerprints.
+        let ids = self.reads.look_up(|readers| readers.catalogue.ids()).await?;
+        let status = self.driver.status();
+        // The cluster does not depend on read replicas. They compare themselves with the others.
         let others = status.members.iter().filter(|member| member.id != self.driver.replica && !member.is_reader);
-        let compared =
-            others.map(|member| Compared { replica: member.id.0, databases: (member.compared as u64).min(databases) });
-        let compared = compared.collect();
+        let compare =
+            |member: &MemberStatus| Comparison::run(Arc::clone(&self.reads), self.peers.clone(), member.id, &ids);
+        let comparisons = futures_util::future::join_all(others.map(compare)).await;
+        let existing = BTreeSet::from_iter(self.reads.look_up(|readers| readers.catalogue.ids()).await?);
+        let ids: Vec<_> = ids.into_iter().filter(|id| existing.contains(id)).collect();
+        let databases = ids.len() as u64;
+        let compared = comparisons.iter().map(|comparison| comparison.result(&ids)).collect();
+        let ClusterInfo { replica, state, applied, mut divergent, .. } = self.cluster.describe();
+        for found in comparisons.into_iter().flat_map(|comparison| comparison.divergent) {
+            if !divergent.iter().any(|known| (&known.id, known.replica) == (&found.id, found.replica)) {
+                divergent.push(found);
+            }
+        }
         let log = if log { Some(self.verify_log().await?) } else { None };
         Ok(Verified { replica, state, applied, databases, compared, divergent, log })
     }

@@ -10,8 +10,10 @@ use d3b_driver::{DriverStatus, Event, JoinRequest, MemberFailure, MemberRequest,
 use d3b_paxos::types::{Change, ChangeError};
 
 use super::status::ClusterView;
+use crate::error::io_error;
 use crate::services::driver::DriverClient;
 use crate::services::request::errors::unavailable;
+use crate::tasks::blocking::blocking;
 
 /// Initial backoff before retrying a request that failed for a transient reason.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -64,12 +66,14 @@ impl Members {
         find(&self.driver.status()).ok_or_else(|| unavailable(Unavailable::NoQuorum))
     }
 
-    /// Permanently removes a replica. Does nothing if it is not a member.
+    /// Permanently removes a replica, or its vacancy. Does nothing if it is not a member.
     ///
     /// # Errors
     ///
     /// Returns `precondition` if too few reachable voters would remain. Also fails if the cluster is unavailable.
     pub async fn remove_replica(&self, id: ReplicaId, deadline: Instant) -> Result<MembersChanged, ApiError> {
+        let cluster = Arc::clone(&self.cluster);
+        blocking(move || cluster.vacancies.remove(id.0)).await?.map_err(io_error)?;
         let done = move |status: &DriverStatus| status.members.iter().all(|member| member.id != id);
         self.change_members(MemberRequest::Change(Change::Remove { id }), deadline, done).await
     }

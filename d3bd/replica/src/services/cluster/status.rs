@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use d3b::api::{ClusterInfo, OutOfServiceDatabase, ReplicaInfo};
-use d3b::{ApiError, Code, ReplicaId, Slot};
+use d3b::api::{ClusterInfo, LostMedia, OutOfServiceDatabase, ReplicaInfo};
+use d3b::{ApiError, Code, DatabaseId, DatabaseName, ReplicaId, Slot, lock};
 use d3b_driver::{DriverStatus, MemberStatus, Phase, Unavailable};
 
 use super::backup_status::BackupState;
@@ -16,9 +16,26 @@ use crate::services::reads::Reads;
 use crate::services::request::errors::unavailable;
 use crate::storage::blobs::BlobStore;
 use crate::storage::removal::Removal;
+use crate::storage::vacancies::Vacancies;
 
 /// A newly started replica hears from every running member within this time.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Invitations are repeated more often than this while an address is claimed.
+pub(crate) const INVITATION_VALID: Duration = Duration::from_secs(3);
+/// Maximum number of corrupt databases whose names are looked up.
+const NAMED_MAX: usize = 100;
+
+/// The last invitation from a cluster that this replica is not in.
+pub(crate) struct Claim {
+    /// The sender's peer address.
+    pub(crate) seed: String,
+    /// The ID of its cluster.
+    pub(crate) cluster: String,
+    pub(crate) at: Instant,
+    /// When an invitation last required this replica to stop serving.
+    pub(crate) displaced_at: Option<Instant>,
+}
 
 /// This replica's view of the cluster, and of its own place in it.
 pub struct ClusterView {
@@ -30,7 +47,19 @@ pub struct ClusterView {
     /// Peer addresses set by the operator. They override those in the cluster configuration.
     pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
     pub(crate) certificates: Vec<Arc<Certificates>>,
+    /// This replica's peer address.
+    pub(crate) address: String,
+    /// Whether the settings name other replicas.
+    pub(crate) has_seeds: bool,
     pub(crate) removal: Arc<Removal>,
+    pub(crate) vacancies: Vacancies,
+    pub(crate) claim: Mutex<Option<Claim>>,
+    /// The last response to an invitation from the address of each missing member, and when it came.
+    pub(crate) found_disks: Mutex<BTreeMap<String, (Option<d3b::DiskId>, Instant)>>,
+    /// The ID of the cluster that `d3bd recover` has replaced on this replica.
+    pub(crate) recovered_from: Option<String>,
+    pub(crate) data_dir: String,
+    pub(crate) lost_media: Mutex<Vec<LostMedia>>,
     /// Whether an empty disk joins a cluster instead of forming one.
     pub(crate) joins: bool,
     /// Why a replica without a cluster has not been able to join one.
@@ -46,13 +75,16 @@ impl ClusterView {
         let replicas = status.members.iter().map(|member| {
             let me = member.id == self.driver.replica;
             let applied = if me { Some(status.applied) } else { member.applied };
+            let peer = self.given_addresses.get(&member.id).unwrap_or(&member.peer).clone();
+            let found = lock(&self.found_disks).get(&peer).copied().filter(|(_, at)| at.elapsed() < INVITATION_VALID);
             ReplicaInfo {
+                disk_lost: !member.reachable && found.is_some_and(|(disk, _)| disk != member.disk),
                 replaces: member.replaces.filter(is_member).map(|id| id.0),
                 replaced: member.replaces.filter(|id| !is_member(id)).map(|id| id.0),
                 files_missing: member.missing_files,
                 id: member.id.0,
                 http: self.peers.http_of(member.id),
-                peer: self.given_addresses.get(&member.id).unwrap_or(&member.peer).clone(),
+                peer,
                 role: member.role().to_owned(),
                 applied: applied.map(|slot| slot.0),
                 lag: applied.map(|slot| status.commit.0.saturating_sub(slot.0)),
@@ -60,6 +92,7 @@ impl ClusterView {
                 link: member.link.clone(),
                 stalled: member.stalled.map(|slot| slot.0),
                 failed: member.failed.iter().map(|slot| slot.0).collect(),
+                out_of_service: member.has_unserved,
                 disk_full: member.is_disk_full,
                 sqlite: member.sqlite.map(|standing| standing.release.to_string()),
                 relays: member.sqlite.is_some_and(|standing| !standing.is_authoritative),
@@ -69,6 +102,16 @@ impl ClusterView {
         ClusterInfo {
             cluster: status.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
             replica: self.driver.replica.0,
+            peer: self.address.clone(),
+            snapshot_problem: status.snapshot_failure.clone().filter(|_| status.catch_up.is_some()),
+            last: status.last.0,
+            backup_problem: None,
+            lost_media: lock(&self.lost_media).clone(),
+            vacancies: self.vacancies.list(),
+            recovered_from: self.recovered_from.clone(),
+            data_dir: None,
+            claimed_by: self.invited_by().filter(|_| status.cluster.is_some()),
+            lacks_seeds: !self.has_seeds && status.members.len() > 1,
             leader: status.leader.map(|leader| leader.0),
             ballot: status.ballot.to_string(),
             epoch: status.epoch.0,
@@ -79,11 +122,16 @@ impl ClusterView {
             catching_up: status.catch_up,
             commit: status.commit.0,
             applied: status.applied.0,
-            state: if self.removal.is_removed() { "evicted" } else { status.phase.name() }.to_owned(),
+            state: if self.exclusion().is_some() { "evicted" } else { status.phase.name() }.to_owned(),
             replicas: replicas.collect(),
             corrupt: corrupt
                 .into_iter()
-                .map(|(id, problem)| OutOfServiceDatabase { id: id.to_string(), problem })
+                .map(|(id, problem)| OutOfServiceDatabase {
+                    id: id.to_string(),
+                    name: None,
+                    needs_copy: self.reads.readers.pool.needs_copy(id),
+                    problem,
+                })
                 .collect(),
             backup: self.backup.status(),
             sinks: None,
@@ -92,6 +140,41 @@ impl ClusterView {
             divergent: status.divergences.clone(),
             certificates: self.certificates.iter().map(|certificates| certificates.to_api()).collect(),
         }
+    }
+
+    /// Completes a description with what only clients need.
+    pub async fn add_details(&self, cluster: &mut ClusterInfo) {
+        cluster.data_dir = Some(self.data_dir.clone());
+        let ids: Vec<Option<DatabaseId>> =
+            cluster.corrupt.iter().take(NAMED_MAX).map(|it| it.id.parse().ok()).collect();
+        let read = self.reads.look_up(move |readers| {
+            let names: Vec<_> = ids.into_iter().map(|id| readers.catalogue.name_of(id?)).collect();
+            Ok((names, readers.metadata.database(&DatabaseName::catalogue()).map_or(0, |info| info.size)))
+        });
+        let Ok((names, catalogue_bytes)) = read.await else { return };
+        for (database, name) in cluster.corrupt.iter_mut().zip(names) {
+            database.name = name.map(|name| name.to_string());
+        }
+        let has_space = self.blobs.space().and_then(|space| space.for_catalogue(catalogue_bytes)).is_ok();
+        cluster.backup_problem = (!has_space).then(|| "its disk has no space for a copy of the catalogue".to_owned());
+    }
+
+    /// Returns the peer address of a replica that is claiming this one's address for a cluster that it is not in.
+    pub(crate) fn invited_by(&self) -> Option<String> {
+        let own = self.driver.cluster_id().map(|own| own.to_string());
+        let is_open = |claim: &&Claim| claim.at.elapsed() < INVITATION_VALID && own.as_ref() != Some(&claim.cluster);
+        lock(&self.claim).as_ref().filter(is_open).map(|claim| claim.seed.clone())
+    }
+
+    /// Returns why this replica serves nobody, although its own log has it as a member.
+    fn exclusion(&self) -> Option<String> {
+        if self.removal.is_removed() {
+            return Some("this replica was removed from the cluster".to_owned());
+        }
+        let claim = lock(&self.claim);
+        let Claim { seed, .. } =
+            claim.as_ref().filter(|it| it.displaced_at.is_some_and(|at| at.elapsed() < INVITATION_VALID))?;
+        Some(format!("this replica has formed a cluster of its own, but its address belongs to the cluster at {seed}"))
     }
 
     /// Describes this replica's state in one sentence.
@@ -116,9 +199,7 @@ impl ClusterView {
         self.join_error().map_or(Ok(()), Err)?;
         let reason = match &self.driver.status.borrow().phase {
             Phase::Evicted { reason } => reason.clone(),
-            _ if self.removal.is_removed() => {
-                format!("replica {} was removed from the cluster", self.driver.replica)
-            }
+            _ if let Some(reason) = self.exclusion() => reason,
             _ => return Ok(()),
         };
         Err(ApiError::new(Code::NotReady, reason).with_hint("send the request to another replica"))

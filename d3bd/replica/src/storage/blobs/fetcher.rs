@@ -50,6 +50,13 @@ pub enum FetchError {
     Aborted,
 }
 
+impl FetchError {
+    /// Returns whether the cause may be that [the cluster does not have the blob](Fetcher::is_missing_on_majority).
+    pub(crate) fn may_be_lost(&self) -> bool {
+        matches!(self, FetchError::NoSource | FetchError::Missing(_) | FetchError::Connection { .. })
+    }
+}
+
 impl From<io::Error> for FetchError {
     fn from(error: io::Error) -> FetchError {
         FetchError::Disk(error.to_string())
@@ -190,7 +197,7 @@ impl Fetcher {
         if left == 0 { Ok(()) } else { Err(FetchError::Connection { replica: source, reason }) }
     }
 
-    /// Returns whether more than half of `voters` report a blob as missing, and none has it. A majority stores each blob
+    /// Returns whether none of the other `voters` has a blob, and more than half of any report it as missing. A majority stores each blob
     /// before its entry is proposed, so it was then deleted or lost.
     pub(crate) async fn is_missing_on_majority(&self, digest: Digest, voters: &[ReplicaId]) -> bool {
         let mut missing = 0;
@@ -200,7 +207,7 @@ impl Fetcher {
                 Err(error) => missing += usize::from(matches!(error, FetchError::Missing(_))),
             }
         }
-        2 * missing > voters.len()
+        voters.is_empty() || 2 * missing > voters.len()
     }
 
     /// Returns a blob's size, from the first source that has it.

@@ -67,6 +67,12 @@ impl Prefetcher {
         lock(&self.queue).lost.get(digest).is_some_and(|at| at.elapsed() < COOLDOWN)
     }
 
+    /// Returns a function that lists the files that were ever given up for that reason. They may have been uploaded or deleted since.
+    pub(crate) fn lost(&self) -> impl Fn() -> Vec<Digest> + Send + use<> {
+        let queue = Arc::clone(&self.queue);
+        move || lock(&queue).lost.keys().copied().collect()
+    }
+
     /// Call this for the file of each new entry. Earlier failures say nothing about it.
     pub fn forget_failures(&self, digest: &Digest) {
         lock(&self.queue).forget_failures(digest);
@@ -86,7 +92,7 @@ impl Prefetcher {
             let Ok(_permit) = permits.acquire().await else { return Ok(Next::Done) };
             // Boxed, so that a waiting file needs little memory.
             let result = Box::pin(fetcher.secure(file, &sources())).await;
-            let may_be_lost = matches!(result, Err(FetchError::Missing(_) | FetchError::Connection { .. }))
+            let may_be_lost = result.as_ref().is_err_and(FetchError::may_be_lost)
                 && lock(&queue).failures[&file.digest] + 1 >= ATTEMPTS_IF_LOST;
             let is_lost = may_be_lost && Box::pin(fetcher.is_missing_on_majority(file.digest, &voters())).await;
             lock(&queue).finish(file.digest, result, is_lost)

@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use d3b::fs::sync_directory;
 use rustix::fs::FlockOperation;
@@ -14,12 +14,17 @@ const REMOVED: &str = "removed-";
 /// The subdirectory that receives that data until all of it has been moved.
 const MOVING: &str = "removed-partial";
 
+/// The files that are not moved there.
+const STAYING: [&str; 5] = ["lock", "lost+found", "rejoin", "seeds", "spare"];
+
 /// A data directory that this process has locked.
 #[derive(Debug)]
 pub(super) struct Directory {
     /// The kernel releases the lock when this file is closed, even if the process is killed.
     _lock: File,
     fresh: bool,
+    /// Where an interrupted move has just been completed.
+    moved: Option<PathBuf>,
 }
 
 impl Directory {
@@ -46,9 +51,12 @@ impl Directory {
         }
         // The PID is informational, for operators and for the error above. On a full disk the file stays empty.
         let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
-        finish_move(path).map_err(failed("moving a removed replica's data aside"))?;
+        let moved = is_moving(path)
+            .then(|| finish_move(path))
+            .transpose()
+            .map_err(failed("moving a removed replica's data aside"))?;
         // Check after locking, because another process may have formatted a log here in the meantime.
-        Ok(Directory { _lock: lock, fresh: !holds_log() })
+        Ok(Directory { _lock: lock, fresh: !holds_log(), moved })
     }
 
     pub(super) fn is_fresh(&self) -> bool {
@@ -56,16 +64,17 @@ impl Directory {
     }
 }
 
-/// Moves all data into a new subdirectory, because the data directory itself may be a mount point. A move that is
+/// Moves all data into a new subdirectory and returns that, because the data directory itself may be a mount point. A move that is
 /// interrupted by a crash is completed at the next start.
 ///
 /// # Errors
 ///
 /// Fails if the directory is locked or a file cannot be renamed.
-pub(crate) fn move_aside(path: &Path) -> Result<(), LogError> {
-    let _lock = Directory::open(path)?;
-    let moved =
-        std::fs::create_dir(path.join(MOVING)).and_then(|()| sync_directory(path)).and_then(|()| finish_move(path));
+pub(crate) fn move_aside(path: &Path) -> Result<PathBuf, LogError> {
+    let mut directory = Directory::open(path)?;
+    let begin =
+        || super::Reserve::of(path).if_needed(|| std::fs::create_dir(path.join(MOVING))).and(sync_directory(path));
+    let moved = directory.moved.take().map_or_else(|| begin().and_then(|()| finish_move(path)), Ok);
     moved.map_err(io(path, "moving a removed replica's data aside"))
 }
 
@@ -74,14 +83,11 @@ pub(super) fn is_moving(path: &Path) -> bool {
     path.join(MOVING).exists()
 }
 
-fn finish_move(path: &Path) -> std::io::Result<()> {
-    if !is_moving(path) {
-        return Ok(());
-    }
+fn finish_move(path: &Path) -> std::io::Result<PathBuf> {
     let moving = path.join(MOVING);
     for entry in std::fs::read_dir(path)?.collect::<Result<Vec<_>, _>>()? {
         let name = entry.file_name();
-        if name != "lock" && name != "lost+found" && !name.to_string_lossy().starts_with(REMOVED) {
+        if !STAYING.iter().any(|staying| name == *staying) && !name.to_string_lossy().starts_with(REMOVED) {
             std::fs::rename(entry.path(), moving.join(name))?;
         }
     }
@@ -92,9 +98,9 @@ fn finish_move(path: &Path) -> std::io::Result<()> {
     tracing::warn!(
         directory = %target.display(),
         hint = "delete that directory once you no longer need it",
-        "this replica was removed from the cluster; moved its data aside to join as a new replica"
+        "moved this replica's data aside to join as a new replica"
     );
-    sync_directory(path)
+    sync_directory(path).map(|()| target)
 }
 
 /// Rejects a directory without a log unless it contains only leftovers of an interrupted first start.
@@ -107,6 +113,9 @@ fn refuse_foreign(path: &Path) -> Result<(), LogError> {
         "databases",
         "databases.checking",
         "blobs",
+        "rejoin",
+        "rejoin.new",
+        "seeds",
         "spare",
         "sqlite",
         "sqlite.tmp",

@@ -109,8 +109,8 @@ pub enum LogError {
         reason: String,
     },
     #[error(
-        "the log is corrupt: {reason} (hint: this replica must never vote again; to replace it, move the data directory \
-         aside and start it again, see d3b-recovery(7))"
+        "the log is corrupt: {reason} (hint: this replica must never vote again; run d3bd rejoin and start it \
+         again, see d3b-recovery(7))"
     )]
     Corrupt { reason: String },
     #[error("SQLite error while {doing}: {message}")]
@@ -255,7 +255,7 @@ fn sqlite(doing: &'static str) -> impl FnOnce(rusqlite::Error) -> LogError {
 }
 
 /// Like [`sqlite`], for I/O errors.
-fn io(path: &Path, doing: &'static str) -> impl Fn(std::io::Error) -> LogError {
+pub(crate) fn io(path: &Path, doing: &'static str) -> impl Fn(std::io::Error) -> LogError {
     move |error| LogError::Io { path: path.to_owned(), doing, message: error.to_string() }
 }
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use d3b::{ClusterId, Slot};
-use d3b_paxos::types::{ActiveSqlite, Configuration, Epoch, Member, Payload};
+use d3b_paxos::types::{ActiveSqlite, Configuration, Entry, Epoch, Member, Payload, Record, Stamp};
 
 use super::directory::Directory;
 use super::store::{self, Access, Store};
@@ -54,6 +54,11 @@ impl Survivor {
         Ok(records.first().map(|record| record.entry.stamp.time_ms))
     }
 
+    /// Returns the records after a slot, in order.
+    pub fn records_after(&self, slot: Slot) -> impl Iterator<Item = Result<Record, LogError>> {
+        self.reader.scan(slot.next().max(self.meta.base), self.last)
+    }
+
     /// Builds the configuration of a new cluster with this replica as its only member.
     ///
     /// Once this replica leads, every entry above `applied` in its log will be chosen, including any changes to the old
@@ -69,7 +74,7 @@ impl Survivor {
         let mut next_id = old.next_id;
         let mut execution = old.execution;
         let mut voided = old.voided.clone();
-        for record in self.reader.scan(applied.next().max(self.meta.base), self.last) {
+        for record in self.records_after(applied) {
             if let Payload::Configuration(pending) = record?.entry.payload {
                 if pending.epoch > epoch {
                     voided = pending.voided.clone();
@@ -88,13 +93,14 @@ impl Survivor {
         Ok(Configuration { cluster, epoch, slot: applied, members, next_id, execution, sqlite, voided })
     }
 
-    /// Durably adopts a configuration, keeping the promise and the records. Clears the flag with which the old members
+    /// Durably adopts a configuration, keeping the promise and the records, and then appends entries. Clears the flag with which the old members
     /// may have marked this disk as outdated.
     ///
     /// # Errors
     ///
     /// Fails if the log cannot be opened or written.
-    pub fn adopt(&self, configuration: &Configuration) -> Result<(), LogError> {
+    pub fn adopt(&self, configuration: &Configuration, appended: Vec<Payload>) -> Result<(), LogError> {
+        let time_ms = self.last_time_ms()?.unwrap_or_default();
         assert_ne!(configuration.cluster, self.configuration.cluster, "a salvaged log must never vote in its cluster");
         // The old identity is abandoned, so a truncated log is safe to use again.
         store::salvage(&self.path)?;
@@ -103,7 +109,11 @@ impl Survivor {
         starts.outdated = None;
         // It could be past the end of a salvaged log.
         store.set_commit(Slot::ZERO)?;
-        store.persist_configuration(configuration)?;
-        store.persist_starts(&starts)
+        let record = |(payload, slot)| {
+            let stamp = Stamp { time_ms, seed: slot, execution: configuration.execution, budget: None };
+            Record { slot: Slot(slot), ballot: self.meta.promised, entry: Entry { stamp, payload } }
+        };
+        let records: Vec<_> = appended.into_iter().zip(self.last.0 + 1..).map(record).collect();
+        store.adopt(configuration, &starts, &records)
     }
 }

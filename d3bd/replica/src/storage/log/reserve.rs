@@ -53,6 +53,13 @@ impl Reserve {
         emptied.unwrap_or(false)
     }
 
+    /// Does something small, and repeats it with the reserved space if the disk is full.
+    pub(crate) fn if_needed(&self, work: impl Fn() -> std::io::Result<()>) -> std::io::Result<()> {
+        work().or_else(|error| {
+            if error.kind() == std::io::ErrorKind::StorageFull && self.release() { work() } else { Err(error) }
+        })
+    }
+
     /// Returns the number of free bytes that only the log may use because the reserve was released.
     pub(crate) fn released(&self) -> u64 {
         if self.length() == Some(0) { 2 * BYTES } else { 0 }

@@ -257,6 +257,20 @@ impl Store {
         checkpoint(&self.connection)
     }
 
+    /// Atomically becomes the log of another cluster. See [`Survivor::adopt`](super::Survivor::adopt).
+    pub(super) fn adopt(
+        &mut self,
+        configuration: &Configuration,
+        starts: &Starts,
+        records: &[Record],
+    ) -> Result<(), LogError> {
+        self.connection.execute_batch("BEGIN").map_err(sqlite("starting a recovery"))?;
+        self.persist_configuration(configuration)?;
+        self.persist_starts(starts)?;
+        insert(&self.connection, self.disk, records).map_err(sqlite("writing log records"))?;
+        self.connection.execute_batch("COMMIT").map_err(sqlite("committing a recovery"))
+    }
+
     /// Durably writes a configuration learned from a peer, if it is newer.
     pub(super) fn persist_configuration(&mut self, configuration: &Configuration) -> Result<(), LogError> {
         let known = read_meta(&self.connection)?.configuration;

@@ -470,7 +470,7 @@ fn starts_persist_and_recovery_clears_outdated_flag() {
     opened.log.close();
     let survivor = Survivor::open(directory.path()).unwrap();
     let alone = survivor.alone(ClusterId([8; 16]), Slot(0)).unwrap();
-    survivor.adopt(&alone).unwrap();
+    survivor.adopt(&alone, Vec::new()).unwrap();
     drop(survivor);
     let opened = open_at(directory.path()).0;
     assert_eq!((opened.meta.starts.own, opened.meta.starts.outdated), (starts.own, None));

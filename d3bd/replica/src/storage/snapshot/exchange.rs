@@ -13,20 +13,25 @@ use d3b_paxos::types::{Configuration, Payload, Record};
 use tokio::sync::watch;
 
 use super::published::{OFFERED_MAX, Offer, Origin};
-use super::staging::{Staged, StagingError};
+use super::staging::{INCOMING, Staged, StagingError};
 use super::transfer::{DatabaseFetcher, TransferError, Wanted};
 use crate::error::{Failure, with_causes};
 use crate::storage::blobs::{BlobStore, Fetcher};
 use crate::storage::copies::{self, OneAtATime};
+use crate::storage::disk::remove_directory;
 use crate::storage::events::Events;
 use crate::storage::log::LogReader;
 use crate::storage::snapshot::{self, Manifest, ManifestDatabase, PublishedSnapshot, Reservation, Staging, TakeError};
 use crate::tasks::blocking::blocking;
 use crate::tasks::process::Stop;
+use crate::tasks::worker::{Next, Worker};
 use d3b_driver::{DriverStatus, Event};
 
 /// How often a fetch reports its progress, so that the driver does not time out on a large file.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A partly fetched snapshot is deleted once the replica has had a leader, and no use for it, for this long.
+const UNNEEDED_MAX: Duration = Duration::from_secs(30);
 
 /// The purpose of a copy of all databases.
 #[derive(Debug)]
@@ -112,7 +117,7 @@ impl Snapshotter {
             |it: &Offer| [it.reference, it.manifest.catalogue].iter().all(|file| self.blobs.contains(&file.digest));
         let offer = self.published.offer(status, &engine.readers()).filter(|offer| offer.manifest.slot > above);
         if let Some(Offer { reference, manifest, .. }) = offer.filter(is_complete) {
-            self.published.fetched(&reference.digest, Instant::now());
+            // This does not renew the offer, or a peer that cannot use it would keep it forever.
             self.respond(to, Ok((manifest.slot, reference)));
             return Ok(());
         }
@@ -229,7 +234,7 @@ impl SnapshotFetcher {
         // The peer must keep offering the databases while this replica verifies a large one.
         let renew = async {
             loop {
-                tokio::time::sleep(OFFERED_MAX / 5).await;
+                tokio::time::sleep(OFFERED_MAX / 10).await;
                 let _ = self.fetcher.length(manifest.digest, &[from]).await;
             }
         };
@@ -335,6 +340,25 @@ impl SnapshotFetcher {
         }
         d3b::lock(staging).staged.insert(id, Staged::Omitted);
         Ok(())
+    }
+
+    /// Deletes what is left of fetches that turned out to be unnecessary. Runs until the task is cancelled.
+    pub(crate) async fn clean_up(self, status: watch::Receiver<Arc<DriverStatus>>) {
+        let mut needed_at = Instant::now();
+        let step = async move || {
+            let path = self.data_dir.join(INCOMING);
+            let may_need = |status: &DriverStatus| status.catch_up.is_some() || status.leader.is_none();
+            if may_need(&status.borrow()) || !path.exists() {
+                needed_at = Instant::now();
+            } else if needed_at.elapsed() >= UNNEEDED_MAX
+                && let Some(_permit) = self.busy.begin()
+            {
+                *d3b::lock(&self.staged) = None;
+                on_blocking_thread(move || remove_directory(&path)).await?;
+            }
+            Ok(Next::After(PROGRESS_INTERVAL))
+        };
+        Worker::new("snapshot-cleanup").run(step).await;
     }
 
     /// Schedules the fetched snapshot for installation at the next startup.

@@ -32,6 +32,12 @@ pub enum SnapshotInstallError {
     Io { path: PathBuf, source: io::Error },
 }
 
+/// Returns whether a snapshot waits to be installed.
+#[must_use]
+pub fn is_scheduled(data_directory: &Path) -> bool {
+    data_directory.join(INSTALL).exists()
+}
+
 /// Installs the snapshot in `DATA/install/`, if any, and returns its slot. Must be called before the log is started or
 /// the databases are opened.
 ///

@@ -20,7 +20,7 @@ mod tests;
 pub(crate) mod transfer;
 
 pub use create::{TakeError, Taken, make_snapshot};
-pub use install::{SnapshotInstallError, install};
+pub use install::{SnapshotInstallError, install, is_scheduled};
 pub use manifest::{Manifest, ManifestDatabase, ManifestError};
 pub use published::{PublishedSnapshot, Reservation};
 pub use staging::Staging;

@@ -15,7 +15,7 @@ use crate::storage::disk::{DiskSpace, with_checksum, without_checksum, write_ato
 use crate::storage::markers;
 
 /// Directory of the snapshot that is being fetched.
-const INCOMING: &str = "incoming";
+pub(super) const INCOMING: &str = "incoming";
 /// Directory of the snapshot to install at the next startup.
 pub(super) const INSTALL: &str = "install";
 /// The manifest file in a snapshot directory.

@@ -195,6 +195,9 @@ impl DatabaseSender {
         send(stream, &Frame::Begin { size }).await?;
         let mut hasher = Hasher::new();
         for index in 0..size.div_ceil(BLOCK_BYTES as u64) as usize {
+            if let Wanted::InSnapshot(manifest) = &request.wanted {
+                self.published.fetched(manifest, Instant::now());
+            }
             let known = request.hashes.get(index).copied();
             let read = move || {
                 let mut block = vec![0; (size - hasher.length()).min(BLOCK_BYTES as u64) as usize];

@@ -1,0 +1,220 @@
+//! The `status`, `wait` and `version` commands.
+
+mod diagnosis;
+
+use std::time::Duration;
+
+use d3b::api::{ClusterInfo, Version};
+use d3b::client::{ClientError, Endpoint, Request};
+use d3b::sync::parallel_map;
+use d3b::{ApiError, Code, ReplicaId};
+use serde::Serialize;
+
+use super::{FAN_OUT, wait_until};
+use crate::cli::WaitCondition;
+use crate::error::{CliError, Exit, Result, usage};
+use crate::output::{Column, Output, cell, columns, json, progress, text};
+use crate::session::{Session, print_error};
+use diagnosis::{Problem, Report, diagnose};
+
+/// Default timeout for `wait`.
+const WAIT_DEFAULT: Duration = Duration::from_secs(60);
+/// How long one request of `wait` waits for a slot.
+const WAIT_ATTEMPT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default, Serialize)]
+struct EndpointStatus {
+    endpoint: String,
+    reachable: bool,
+    /// Whether a linearizable read would succeed.
+    ready: bool,
+    replica: Option<u32>,
+    state: Option<String>,
+    leader: Option<u32>,
+    commit: Option<u64>,
+    applied: Option<u64>,
+    divergent: bool,
+    /// The number of corrupt databases on this replica.
+    #[serde(rename = "damaged")]
+    corrupt: usize,
+    /// Whether the replica is rejecting writes because its disk is full.
+    disk_full: bool,
+    /// Continuous backup lag, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup_age_ms: Option<u64>,
+    /// Why the replica is not ready.
+    problem: Option<String>,
+    /// The replica's error response to the status request, for example for missing credentials.
+    #[serde(skip)]
+    rejection: Option<CliError>,
+}
+
+const COLUMNS: &[Column<EndpointStatus>] = columns![endpoint, replica, state, leader, commit, applied, ready, problem,];
+
+pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
+    let mut health = Health::check(session);
+    let is_healthy = health.first_problem().is_none();
+    let document =
+        serde_json::json!({ "healthy": is_healthy, "endpoints": health.statuses, "problems": health.problems });
+    output.list(&json(&document), COLUMNS, &health.statuses)?;
+    health.statuses.iter_mut().find_map(|status| status.rejection.take()).map_or_else(|| health.report(), Err)
+}
+
+/// The state of the cluster, as far as its replicas report it.
+pub(super) struct Health {
+    statuses: Vec<EndpointStatus>,
+    problems: Vec<Problem>,
+    has_no_quorum: bool,
+}
+
+impl Health {
+    /// Asks every endpoint, and the other members that they know.
+    pub(super) fn check(session: &Session) -> Health {
+        let asked = parallel_map(FAN_OUT, session.client.endpoints(), |endpoint| endpoint_status(session, endpoint));
+        let (statuses, mut reports): (Vec<_>, Vec<_>) = asked.into_iter().unzip();
+        let has_no_quorum = reports.iter().filter_map(|it| it.unready.as_ref()).any(|it| it.code == Code::NoQuorum);
+        let views: Vec<&ClusterInfo> = reports.iter().filter_map(|report| report.view.as_ref().ok()).collect();
+        let members = views.iter().flat_map(|view| &view.replicas);
+        let others = members.filter(|member| views.iter().all(|view| view.peer != member.peer));
+        let others = others.filter_map(|it| it.http.clone()).filter(|url| reports.iter().all(|it| it.endpoint != *url));
+        let others: std::collections::BTreeSet<String> = others.collect();
+        let others: Vec<Endpoint> = others.iter().filter_map(|url| url.parse().ok()).collect();
+        let asked = parallel_map(FAN_OUT, &others, |endpoint| endpoint_status(session, endpoint).1);
+        // This client may have no route to them.
+        reports.extend(asked.into_iter().filter(|report| report.view.is_ok()));
+        Health { statuses, problems: diagnose(&reports), has_no_quorum }
+    }
+
+    fn first_problem(&self) -> Option<&Problem> {
+        self.problems.first().filter(|problem| !problem.warning)
+    }
+
+    /// Prints the problems.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the cluster is healthy.
+    pub(super) fn report(&self) -> Result<()> {
+        if self.statuses.iter().all(|status| !status.reachable) {
+            let hint = "check that d3bd is running, or set other endpoints with -e, D3B_ENDPOINTS or d3bctl context";
+            return Err(Exit::Unreachable.with_hint("cannot reach any endpoint", hint));
+        }
+        for Problem { cause, next, on, hint, warning } in &self.problems {
+            print_error(&format!("{}: {cause}", if *warning { "warning" } else { "problem" }));
+            let place = on.as_ref().map(|host| format!(", on the host of {host}")).unwrap_or_default();
+            print_error(&format!("  next{place}: {}", next.join(" && ")));
+            hint.iter().for_each(|hint| print_error(&format!("  hint: {hint}")));
+        }
+        match (self.first_problem(), self.statuses.iter().any(|status| status.ready)) {
+            (None, _) => Ok(()),
+            (Some(_), true) => Err(Exit::Unhealthy.error("the cluster is available, but not healthy")),
+            // A replica that is not a voting member says nothing about the others.
+            (Some(_), false) if !self.has_no_quorum => Err(Exit::NoQuorum.error("no endpoint is ready")),
+            (Some(_), false) => Err(Exit::NoQuorum.error("no endpoint is ready: there is no majority")),
+        }
+    }
+}
+
+/// Returns the state of the replica at an endpoint, such as `quarantined`.
+pub(super) fn state_of(session: &Session, endpoint: &Endpoint) -> Option<String> {
+    endpoint_status(session, endpoint).0.state
+}
+
+fn endpoint_status(session: &Session, endpoint: &Endpoint) -> (EndpointStatus, Report) {
+    let get = |segments: &[&str]| session.only(endpoint).send(&session.quick(Request::get(segments)));
+    let report = |view, unready| Report { endpoint: endpoint.to_string(), view, unready };
+    let failed = |error: CliError, unready: Option<ApiError>| {
+        let is_rejection = error.api_error().is_some();
+        let problem = cause(&error);
+        let status =
+            EndpointStatus { endpoint: endpoint.to_string(), reachable: is_rejection, ..EndpointStatus::default() };
+        // An empty replica refuses remote clients, whatever their credentials.
+        let may_be_empty = unready.is_some() && error.api_error().is_some_and(|it| it.code == Code::Forbidden);
+        let rejection = (is_rejection && !may_be_empty).then_some(error);
+        (EndpointStatus { problem: Some(problem.clone()), rejection, ..status }, report(Err(problem), unready))
+    };
+    // This may wait, for example for an election, so the view is taken afterwards.
+    let unready: Option<ApiError> = match get(&["readyz"]) {
+        Ok(_) => None,
+        Err(error) if error.api_error().is_none() => return failed(error, None),
+        Err(error) => error.api_error().cloned(),
+    };
+    let cluster: ClusterInfo = match get(&["v1", "cluster"]).and_then(|response| Ok(response.json()?)) {
+        Ok(cluster) => cluster,
+        Err(error) => return failed(error, unready),
+    };
+    let status = EndpointStatus {
+        endpoint: endpoint.to_string(),
+        reachable: true,
+        ready: unready.is_none(),
+        replica: Some(cluster.replica).filter(|id| *id != ReplicaId::UNASSIGNED.0),
+        state: Some(cluster.state.clone()),
+        leader: cluster.leader,
+        commit: Some(cluster.commit),
+        applied: Some(cluster.applied),
+        divergent: !cluster.divergent.is_empty(),
+        corrupt: cluster.corrupt.len(),
+        disk_full: cluster.replicas.iter().any(|replica| replica.id == cluster.replica && replica.disk_full),
+        backup_age_ms: cluster.backup.as_ref().map(|backup| backup.age_ms),
+        problem: unready.as_ref().map(|error| error.detail.clone()),
+        rejection: None,
+    };
+    (status, report(Ok(cluster), unready))
+}
+
+/// Describes an error without the endpoint, which has its own column.
+fn cause(error: &CliError) -> String {
+    match error {
+        CliError::Client(ClientError::Unreachable(failures) | ClientError::Timeout(failures)) => {
+            failures.iter().map(|failure| failure.cause.as_str()).collect::<Vec<_>>().join("; ")
+        }
+        other => other.to_string(),
+    }
+}
+
+pub(super) fn wait(condition: WaitCondition, db: Option<&str>, session: &Session) -> Result<()> {
+    let message = match condition {
+        WaitCondition::Leader | WaitCondition::Healthy if db.is_some() => {
+            return Err(usage("--db requires --for slot=N"));
+        }
+        WaitCondition::Leader => "waiting for a leader".to_owned(),
+        WaitCondition::Healthy => "waiting for a healthy cluster".to_owned(),
+        WaitCondition::Slot(slot) => format!("waiting for slot {slot}"),
+    };
+    let _progress = progress::waiting(&session.settings, message);
+    let timeout = session.settings.timeout.unwrap_or(WAIT_DEFAULT);
+    let request = match condition {
+        WaitCondition::Healthy => {
+            return wait_until(timeout, || {
+                Health::check(session).first_problem().map_or(Ok(()), |it| Err(it.cause.clone()))
+            });
+        }
+        WaitCondition::Leader => session.quick(Request::get(&["readyz"])),
+        WaitCondition::Slot(slot) => {
+            let read = match db {
+                Some(db) => Request::get(&["v1", "db", db]),
+                None => Request::get(&["v1", "db"]).parameter("limit", 1),
+            };
+            read.parameter("level", "at-least").parameter("slot", slot).waiting(timeout.min(WAIT_ATTEMPT), true).once()
+        }
+    };
+    let is_final = |code| matches!(code, Code::BadRequest | Code::SlotCompacted | Code::DatabaseNotFound);
+    wait_until(timeout, || match session.send(&request) {
+        Err(error) if !error.api_error().is_some_and(|error| is_final(error.code)) => Err(error.to_string()),
+        result => Ok(result.map(drop)),
+    })?
+}
+
+/// Prints the client and server versions. If no server responds, prints only the client's.
+pub(super) fn version(session: &Session, output: &mut Output) -> Result<()> {
+    const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
+    let server: Result<Version> = session.get(&["version"]);
+    let mut fields = vec![("d3bctl", text(CLIENT_VERSION))];
+    if let Ok(version) = &server {
+        fields.push(("d3bd", text(&version.version)));
+        fields.push(("sqlite", text(&version.sqlite)));
+        fields.push(("execution", cell(version.execution)));
+    }
+    output.object(&json(&serde_json::json!({ "d3bctl": CLIENT_VERSION, "server": server.as_ref().ok() })), fields)?;
+    server.map(|_| ())
+}
