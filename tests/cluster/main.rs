@@ -74,10 +74,15 @@ mod operations {
 }
 
 mod recovery {
+    pub mod copies;
+    pub mod free_space;
+    pub mod health;
+    pub mod losses;
     pub mod lost_commits;
     #[cfg(debug_assertions)]
     pub mod poison;
     pub mod repair;
+    pub mod second_cluster;
     pub mod stale_disk;
     pub mod stuck_database;
 }

@@ -13,10 +13,11 @@ use rusqlite::Connection;
 use serde_json::{Value, json};
 use ureq::tls::TlsConfig;
 
-use crate::cluster::{PEER_PORT, d3bd};
+use crate::build::programs;
+use crate::cluster::{PEER_PORT, without_settings};
 use crate::faults::network::NetworkHost;
 use crate::http::{Http, TestResponse};
-use crate::process::{ChildProcess, connections, last_lines};
+use crate::process::{ChildProcess, connections, copy_directory, last_lines};
 use crate::wait::wait_until;
 
 /// A daemon that can be restarted any number of times.
@@ -29,6 +30,8 @@ pub struct TestReplica {
     /// Combined stdout and stderr of all its runs.
     pub log: PathBuf,
     address: SocketAddr,
+    /// Another build of `d3bd` for the next start.
+    pub program: Option<PathBuf>,
     /// Command-line flags for the next start.
     pub flags: Vec<String>,
     host: Option<NetworkHost>,
@@ -54,6 +57,7 @@ impl TestReplica {
             data_dir: directory.join(format!("replica-{id}")),
             log: directory.join(format!("replica-{id}.log")),
             address,
+            program: None,
             flags,
             host,
             environment: Vec::new(),
@@ -65,8 +69,11 @@ impl TestReplica {
 
     // Process control.
 
-    fn command(&self) -> Command {
-        let mut command = d3bd(self.log.parent().expect("log path has a parent"));
+    /// Returns a command such as `d3bd rejoin`, with this replica's settings.
+    pub fn subcommand(&self, arguments: &[&str]) -> Command {
+        let program = Command::new(self.program.as_ref().unwrap_or(&programs().d3bd));
+        let mut command = without_settings(program, self.log.parent().expect("log path has a parent"));
+        command.args(arguments);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         if let Some(host) = self.host.clone() {
             // SAFETY: between fork and exec the closure makes one system call and allocates nothing.
@@ -92,12 +99,17 @@ impl TestReplica {
         std::mem::replace(&mut self.flags[at + 1], value.to_owned())
     }
 
+    /// The address on which it listens for peers.
+    pub fn peer(&self) -> &str {
+        &self.flags[self.flags.iter().position(|flag| flag == "--peer-listen").expect("flag is not set") + 1]
+    }
+
     /// Starts the process without waiting for it to be ready.
     #[track_caller]
     pub fn start(&mut self) {
         assert!(self.process.is_none(), "replica {} is already running", self.id);
         let log = File::options().create(true).append(true).open(&self.log).expect("failed to open log file");
-        let mut command = self.command();
+        let mut command = self.subcommand(&[]);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("failed to clone file handle")).stderr(log);
         self.process = Some(ChildProcess::spawn(&mut command));
     }
@@ -306,6 +318,30 @@ impl TestReplica {
     }
 
     // Files.
+
+    /// Kills the process and empties its data directory, which may be a mount point.
+    pub fn lose_disk(&mut self) {
+        self.kill();
+        for entry in std::fs::read_dir(&self.data_dir).expect("failed to list data directory") {
+            let path = entry.expect("failed to list data directory").path();
+            let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
+            removed.expect("failed to clear data directory");
+        }
+    }
+
+    /// Copies the data directory to a new one, like a snapshot of its volume.
+    pub fn copy_disk(&self, to: &Path) {
+        self.process.iter().for_each(ChildProcess::pause);
+        copy_directory(&self.data_dir, to);
+        self.process.iter().for_each(|process| process.signal(libc::SIGCONT));
+    }
+
+    /// Kills the process and replaces its data with such a copy.
+    pub fn restore_disk(&mut self, from: &Path) {
+        std::fs::create_dir_all(&self.data_dir).expect("failed to create data directory");
+        self.lose_disk();
+        copy_directory(&from.join("."), &self.data_dir);
+    }
 
     /// Lists all files in the data directory.
     pub fn files(&self) -> Vec<PathBuf> {

@@ -221,7 +221,7 @@ fn log_is_retained_while_store_is_unavailable() {
     let slot = cluster.replica(1).try_sql("db", "INSERT INTO t VALUES(2)", json!([])).expect(200).slot();
     cluster.replica(1).run("db", "DELETE FROM t");
     wait_for_backup(&cluster, |backup| backup.problem.is_some() && backup.age_ms > 2_000);
-    assert!(ctl(&cluster, 0, "status").contains("s old and reaches slot"));
+    assert!(ctl(&cluster, 10, "status").contains("s old and reaches slot"));
     for id in cluster.ids() {
         cluster.http.send("POST", &cluster.replica(id).url("/v1/admin/compact"), &[], "").expect(200);
     }

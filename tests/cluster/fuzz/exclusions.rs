@@ -1,6 +1,5 @@
 //! Known faults that the generator avoids. Delete a row with the fix of its fault; `--include NAME` ignores one.
 
-use crate::generate::SMALL_DISK_MIB;
 use crate::script::{Expect, Fault, Race, Rival, Setup, Step};
 
 pub struct Exclusion {
@@ -10,17 +9,6 @@ pub struct Exclusion {
 }
 
 pub const EXCLUSIONS: &[Exclusion] = &[
-    // Snapshots, backups and downloads first copy databases locally, so they fail on a disk that is half full.
-    Exclusion {
-        name: "copies-need-free-space",
-        covers: |setup, step| {
-            setup.disk_mib == Some(SMALL_DISK_MIB)
-                && matches!(
-                    step,
-                    Step::Wipe { .. } | Step::Join | Step::Restore { .. } | Step::Download { .. } | Step::Fault { .. }
-                )
-        },
-    },
     // `last_insert_rowid()`, `changes()` and `total_changes()` can differ from SQLite's.
     Exclusion { name: "counters-differ", covers: |_, step| predicts(step, &["last_insert_rowid()", "changes()"]) },
     // A pooled connection can report corruption in an intact full-text index.

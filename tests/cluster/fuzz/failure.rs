@@ -19,6 +19,8 @@ pub enum Oracle {
     Response,
     /// A tenant token reaches only the database that it was created for.
     Access,
+    /// The commands that `d3bctl status` suggests lead to a healthy cluster.
+    Operator,
     Restore,
     Subscriber,
     Bystander,

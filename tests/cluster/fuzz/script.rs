@@ -143,6 +143,11 @@ pub enum Step {
     Wipe {
         machine: u32,
     },
+    /// Strikes all machines at once. An operator then follows `d3bctl status`. Subscriptions, transactions and marks do not
+    /// survive it.
+    Disaster {
+        mishaps: [Mishap; MACHINES as usize],
+    },
     /// Adds a replica, checks it and removes it.
     Join,
     TransferLeadership,
@@ -166,6 +171,20 @@ pub enum Fault {
     Partition,
     /// Only its outgoing packets are lost.
     OneWayPartition,
+}
+
+/// What a disaster does to one machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
+#[serde(rename_all = "snake_case")]
+pub enum Mishap {
+    None,
+    Down,
+    FullDisk,
+    LostDisk,
+    /// The disk is replaced with a copy from before the last restart.
+    OldCopy,
+    CorruptLog,
+    CorruptCatalogue,
 }
 
 /// Concurrent clients of one database.

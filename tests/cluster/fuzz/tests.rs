@@ -7,7 +7,7 @@ use super::*;
 use crate::failure::{Checked, Stop};
 use crate::model::{Database, Model};
 use crate::run::Run;
-use crate::script::{Cause, Expect, Race, Request, Rival, Route, Setup, Stall, Step};
+use crate::script::{Cause, Expect, Mishap, Race, Request, Rival, Route, Setup, Stall, Step};
 use crate::system::bystander::{BYSTANDER, Bystander};
 use crate::system::client::Client;
 
@@ -107,6 +107,22 @@ fn voided_entry_stays_void_in_restores_and_rollbacks() {
     assert_eq!(counts.get("checks: rollback"), Some(&1));
 }
 
+#[test]
+fn operator_follows_status_out_of_a_disaster() {
+    let mut steps = [
+        Step::Upload { db: DB.to_owned(), like: None, statements: vec!["CREATE TABLE t AS SELECT 1".to_owned()] },
+        Step::PutMedia { db: DB.to_owned(), id: "a".to_owned(), size: 1 << 18 },
+        Step::Disaster { mishaps: [Mishap::CorruptCatalogue, Mishap::Down, Mishap::OldCopy] },
+        query("INSERT INTO t VALUES(2)"),
+        Step::Disaster { mishaps: [Mishap::CorruptLog, Mishap::LostDisk, Mishap::Down] },
+    ]
+    .into_iter();
+    let setup = Setup { continuous_backup: true, read_replica: true, accounts: true, sink: true, ..Setup::default() };
+    if let Some(failure) = play(&setup, WAIT_TIMEOUT, &mut Counts::new(), |_| steps.next()) {
+        panic!("{failure}");
+    }
+}
+
 #[track_caller]
 pub fn assert_fails(result: Checked, oracle: Oracle, symptom: &str) {
     let Err(Stop::Failed(failure)) = result else { panic!("{oracle:?} missed the fault: {result:?}") };
@@ -115,7 +131,7 @@ pub fn assert_fails(result: Checked, oracle: Oracle, symptom: &str) {
 
 /// Runs another bystander until it fails.
 fn first_complaint(endpoint: &str, patience: Duration) -> Checked {
-    let bystander = Bystander::start(&Client::new(WAIT_TIMEOUT), vec![endpoint.to_owned()], patience);
+    let bystander = Bystander::start(&Client::new(WAIT_TIMEOUT), vec![endpoint.to_owned()], patience, 0);
     Err(wait_for("the bystander fails", || bystander.check().err()))
 }
 

@@ -65,7 +65,7 @@ fn status_reports_mixed_clusters_and_missing_credentials() {
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let (code, printed) = status();
-    assert!(code == Some(10) && printed.contains("different clusters"), "{code:?} {printed}");
+    assert!(code == Some(10) && printed.contains("a different cluster"), "{code:?} {printed}");
     cluster
         .replica(1)
         .post("/v1/accounts", &json!({"account": "ann", "password": "a good password", "role": "admin"}))

@@ -2,8 +2,10 @@
 //! whole seconds.
 #![cfg(debug_assertions)]
 
-use d3b::api::LogPage;
-use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use d3b::api::{LogPage, Version};
+use d3b_tests::load::WriteLoad;
+use d3b_tests::workers::{WorkerControl, Workers};
+use d3b_tests::{Cluster, ClusterOptions, Http, wait_until};
 use serde_json::json;
 
 /// Environment variable that overrides the supported execution version.
@@ -84,5 +86,75 @@ fn raises_execution_version_once_all_replicas_support_it() {
     cluster.replica_mut(new).set_environment(EXECUTION, "3");
     cluster.replica_mut(new).start();
     cluster.wait_until_votes(new, other);
+    cluster.assert_same_everywhere();
+}
+
+/// Follows the upgrade guide. `tests/compat/upgrade/run` passes a second build. Otherwise this build simulates it.
+#[test]
+fn rolling_upgrade_changes_both_versions_under_load() {
+    const INSERT: &str = "INSERT INTO t(v, ms) VALUES(cosh(0), round(unixepoch('subsec') * 1000) % 1000)";
+    let mut cluster = Cluster::start();
+    let old = cluster.replica(1).cluster_info();
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, v INTEGER, ms INTEGER, zero DEFAULT 0)");
+    cluster.replica(1).run("shop", "CREATE INDEX computed ON t(cosh(zero))");
+    let load = WriteLoad::start(&cluster, 2);
+    let endpoints = cluster.endpoints();
+    // The results of these writes depend on both versions.
+    let sensitive = Workers::start([move |control: &WorkerControl| {
+        let mut acknowledged = 0;
+        for endpoint in endpoints.iter().cycle() {
+            let url = format!("{endpoint}/v1/db/shop/query?timeout=3s");
+            let response = Http::new().try_post(&url, Some(&format!("row-{acknowledged}")), &json!({"sql": INSERT}));
+            if let Some(response) = response.ok().filter(|response| response.status < 500) {
+                response.expect(200);
+                acknowledged += 1;
+                control.record_response();
+                if control.is_stopped() {
+                    break;
+                }
+            }
+        }
+        acknowledged
+    }]);
+    let run = |cluster: &Cluster, arguments: &[&str]| {
+        let output = cluster.d3bctl().args(arguments).output().unwrap();
+        assert!(output.status.success(), "{arguments:?}: {output:?}");
+    };
+    for id in cluster.ids() {
+        sensitive.wait_for_more(5);
+        assert_eq!(cluster.replica(id).cluster_info().execution, old.execution);
+        let replica = cluster.replica_mut(id);
+        replica.stop();
+        replica.program = std::env::var_os("D3B_NEXT_BUILD").map(Into::into);
+        if replica.program.is_none() {
+            replica.set_environment(EXECUTION, (old.execution + 1).to_string());
+            replica.set_environment("D3B_TEST_RELEASES_AHEAD", "1");
+        }
+        replica.start();
+        run(&cluster, &["wait", "--for", "healthy", "--timeout", "1m"]);
+        load.wait_for_more(5);
+    }
+    let sqlite = cluster.replica(1).get("/version").json::<Version>().sqlite;
+    assert_ne!(sqlite, old.sqlite);
+    wait_until("both versions are active everywhere", || {
+        let mut views = cluster.ids().into_iter().map(|id| cluster.replica(id).cluster_info());
+        views.all(|view| view.execution == old.execution + 1 && view.sqlite == sqlite)
+    });
+    sensitive.wait_for_more(5);
+    run(&cluster, &["cluster", "verify"]);
+    let acknowledged: u64 = sensitive.finish()[0];
+    load.finish().verify_everywhere(&cluster);
+    for replica in cluster.ids().into_iter().map(|id| cluster.replica(id)) {
+        assert_eq!(
+            replica.value("shop", "SELECT count(*) FROM t INDEXED BY computed WHERE cosh(zero) = 2"),
+            acknowledged
+        );
+        assert_eq!(replica.run("shop", "SELECT min(v), max(ms) > 0 FROM t WHERE id <= 5"), json!([[1, 1]]));
+        assert_eq!(replica.run("shop", "SELECT v, ms FROM t ORDER BY id DESC LIMIT 2"), json!([[2, 0], [2, 0]]));
+        assert_eq!(
+            replica.value("shop", "SELECT count(*) FROM t, t AS next ON next.id = t.id + 1 WHERE next.v < t.v"),
+            0
+        );
+    }
     cluster.assert_same_everywhere();
 }

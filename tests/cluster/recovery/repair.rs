@@ -355,7 +355,7 @@ fn repair_does_not_disturb_other_databases() {
     }
 }
 
-/// Starts a cluster in which a follower's repair has obtained a peer's copy, but stalls before fetching it until the
+/// Starts a cluster in which a follower's repair has begun, but stalls before fetching a peer's copy until the
 /// fault is cleared. Returns that follower's ID.
 fn with_stalled_repair(options: ClusterOptions, bytes: u64) -> (Cluster, u32, Faults) {
     let mut cluster = counter_cluster(options);
@@ -372,21 +372,14 @@ fn with_stalled_repair(options: ClusterOptions, bytes: u64) -> (Cluster, u32, Fa
 }
 
 #[test]
-fn copy_for_a_repair_is_kept_until_it_is_fetched() {
+fn slow_repair_leaves_no_copy_on_any_disk() {
     if !are_met(&[needs::PRELOAD]) {
         return;
     }
-    // At this rate, copying and hashing take longer than the idle timeout, so the peer must send keepalives.
     let options = with_fast_scrubber().flag("--blob-grace", "1s").flag("--snapshot-bytes-per-second", "1MiB");
     let (cluster, corrupt, faults) = with_stalled_repair(options, 7 << 20);
     let blobs = || cluster.ids().into_iter().flat_map(|id| cluster.replica(id).blob_files()).count();
-    for id in cluster.ids_except(corrupt) {
-        let newer = cluster.replica(id).blob(&Digest::of(b""));
-        std::fs::create_dir_all(newer.parent().unwrap()).unwrap();
-        std::fs::write(&newer, b"").unwrap();
-        wait_until("a file that is newer than the copy is collected", || !newer.exists());
-    }
-    assert_eq!(blobs(), 1);
+    assert_eq!(blobs(), 0);
     faults.clear();
     wait_repaired(&cluster, corrupt);
     wait_until("the copy is collected", || blobs() == 0);

@@ -39,11 +39,8 @@ fn write_without_third(cluster: &mut Cluster) {
 
 /// Restarts a replica on the old copy of its data directory.
 fn start_on_copy(cluster: &mut Cluster, id: u32) {
-    let data = cluster.replica(id).data_dir.clone();
     let yesterday = cluster.directory().join("yesterday");
-    cluster.replica_mut(id).kill();
-    std::fs::remove_dir_all(&data).expect("failed to delete data directory");
-    copy_directory(&yesterday, &data);
+    cluster.replica_mut(id).restore_disk(&yesterday);
     cluster.replica_mut(id).start();
 }
 

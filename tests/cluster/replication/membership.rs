@@ -193,8 +193,8 @@ fn snapshot_reports_progress_and_respects_rate_limit() {
     });
     systemd.join().expect("no progress was reported to systemd");
     cluster.replica_mut(offline).wait_ready();
-    // The snapshot is copied, verified and sent, each at this rate. A slow machine only takes longer.
-    let least = Duration::from_secs(3 * 36 * 100_000 / RATE) - Duration::from_secs(1);
+    // The database is sent at this rate. A slow machine only takes longer.
+    let least = Duration::from_secs(36 * 100_000 / RATE) - Duration::from_secs(1);
     assert!(started.elapsed() > least, "took {:?}, expected at least {least:?}", started.elapsed());
     assert_eq!(cluster.replica(offline).value("shop", "SELECT count(*) FROM t"), json!(36));
     let output = operator(&cluster, leader).args(["-o", "table", "cluster", "status"]).output();

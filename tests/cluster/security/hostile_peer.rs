@@ -43,6 +43,7 @@ struct ForgedHello {
     magic: [u8; 4],
     purpose: ForgedPurpose,
     replica: ReplicaId,
+    process: u64,
     cluster: Option<ClusterId>,
     http: String,
     nonce: [u8; 32],
@@ -50,8 +51,17 @@ struct ForgedHello {
 
 #[derive(Debug, Deserialize)]
 enum HelloResponse {
-    Hello { replica: ReplicaId, cluster: Option<ClusterId>, http: String, nonce: [u8; 32], proof: [u8; 32] },
-    Rejected { reason: String },
+    Hello {
+        replica: ReplicaId,
+        process: u64,
+        cluster: Option<ClusterId>,
+        http: String,
+        nonce: [u8; 32],
+        proof: [u8; 32],
+    },
+    Rejected {
+        reason: String,
+    },
 }
 
 #[derive(Debug, Deserialize)]
@@ -92,6 +102,7 @@ fn hello(replica: u32, cluster: Option<ClusterId>, random: &mut Random) -> Forge
         magic: *b"d3b\x01",
         purpose: ForgedPurpose::Messages,
         replica: ReplicaId(replica),
+        process: 1,
         cluster,
         http,
         nonce,
@@ -117,11 +128,11 @@ fn perform_handshake(address: SocketAddr, hello: &ForgedHello, key: &[u8]) -> Ha
     let mut stream = connect(address);
     let mut sent = encode(hello);
     send(&mut stream, &sent);
-    let (replica, cluster, nonce) = match receive(&mut stream) {
-        Some(HelloResponse::Hello { replica, cluster, nonce, http, proof }) => {
+    let (replica, process, cluster, nonce) = match receive(&mut stream) {
+        Some(HelloResponse::Hello { replica, process, cluster, nonce, http, proof }) => {
             assert!(http.starts_with("http://"), "{http}");
             assert_ne!(proof, [0; 32], "the server must prove that it has the key");
-            (replica, cluster, nonce)
+            (replica, process, cluster, nonce)
         }
         Some(HelloResponse::Rejected { reason }) => {
             return Handshake { stream, cluster: None, rejected: Some(reason), sent };
@@ -130,7 +141,7 @@ fn perform_handshake(address: SocketAddr, hello: &ForgedHello, key: &[u8]) -> Ha
     };
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts any key length");
     mac.update(b"d3b peer handshake v1\0connects");
-    mac.update(&postcard::to_allocvec(&(hello, replica, cluster, nonce)).expect("failed to serialize"));
+    mac.update(&postcard::to_allocvec(&(hello, replica, process, cluster, nonce)).expect("failed to serialize"));
     let proof: [u8; 32] = mac.finalize().into_bytes().into();
     let proof = encode(&proof);
     send(&mut stream, &proof);
@@ -278,8 +289,15 @@ fn survives_malicious_peer_traffic() {
     pids.iter().for_each(|pid| reset_peak_memory(*pid));
     let address = peer_address(&cluster, 1);
 
+    // Another process cannot pass for replica 2, even with the key. This one finds out that replica's process ID.
+    assert!(perform_handshake(address, &hello(2, None, &mut random), KEY).rejected.is_some());
+    let mut probe = connect(peer_address(&cluster, 2));
+    send(&mut probe, &encode(&hello(3, None, &mut random)));
+    let Some(HelloResponse::Hello { process, .. }) = receive(&mut probe) else { panic!("replica 2 has not responded") };
+    let as_second = |cluster, random: &mut Random| ForgedHello { process, ..hello(2, cluster, random) };
+
     // The handshake succeeds with the key, but cannot be replayed on another connection.
-    let first = perform_handshake(address, &hello(2, None, &mut random), KEY);
+    let first = perform_handshake(address, &as_second(None, &mut random), KEY);
     assert_eq!(first.rejected, None);
     let ours = first.cluster.expect("missing cluster ID");
     let mut replayed = connect(address);
@@ -296,7 +314,7 @@ fn survives_malicious_peer_traffic() {
         if random.percent(60) {
             attack_before_handshake(address, &mut random);
         } else {
-            let mut handshake = perform_handshake(address, &hello(2, Some(ours), &mut random), KEY);
+            let mut handshake = perform_handshake(address, &as_second(Some(ours), &mut random), KEY);
             assert_eq!(handshake.rejected, None, "the correct key must be accepted");
             attack_after_handshake(&mut handshake.stream, ours, &mut random);
         }

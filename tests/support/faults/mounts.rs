@@ -50,6 +50,17 @@ impl Mount {
         &self.at
     }
 
+    /// The number of bytes in use.
+    pub fn used(&self) -> u64 {
+        let output =
+            Command::new("df").args(["--output=used", "-B1"]).arg(&self.at).output().expect("failed to run df");
+        String::from_utf8_lossy(&output.stdout)
+            .split_whitespace()
+            .last()
+            .and_then(|it| it.parse().ok())
+            .expect("no size")
+    }
+
     /// Fills the file system with a single file and returns its path.
     pub fn fill(&self) -> PathBuf {
         let path = self.at.join("lost+found");

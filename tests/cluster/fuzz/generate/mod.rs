@@ -12,10 +12,13 @@ use std::collections::VecDeque;
 use d3b_tests::rng::Random;
 use grammar::{Generator, Schema};
 use relational::{TABLES, Workload};
+use strum::VariantArray as _;
 
 use crate::exclusions::EXCLUSIONS;
 use crate::model::Model;
-use crate::script::{Cause, Expect, Fault, MACHINES, Mode, READER, Race, Request, Rival, Route, Setup, Stall, Step};
+use crate::script::{
+    Cause, Expect, Fault, MACHINES, Mishap, Mode, READER, Race, Request, Rival, Route, Setup, Stall, Step,
+};
 use crate::system::SCRATCH;
 
 /// There are few names, so that they are reused. Only the last one gets unpredictable statements.
@@ -25,7 +28,7 @@ pub const DATABASES: [&str; 4] = ["tenant-1", "tenant-2", "tenant-3", "tenant-4"
 pub const MEASURED: &str = "measured";
 
 /// A disk that the databases can fill.
-pub const SMALL_DISK_MIB: u64 = 64;
+const SMALL_DISK_MIB: u64 = 64;
 
 /// A disk that only a fault fills.
 const LARGE_DISK_MIB: u64 = 256;
@@ -153,16 +156,17 @@ pub struct Planner<'a> {
     ending: VecDeque<Step>,
 }
 
-/// Whatever state a script has reached, it must be possible to restore it, to replay it and to send it to a new replica.
+/// Whatever state a script has reached, it must be possible to restore it, to replay it, to send it to a new replica
+/// and to recover from a disaster.
 fn ending(random: &mut Random) -> VecDeque<Step> {
     let mut steps = VecDeque::from([Step::Heal, Step::Check]);
     steps.extend(DATABASES.map(|db| Step::Mark { db: db.to_owned() }));
     steps.push_back(Step::Restore { continuous: random.percent(50) });
     steps.extend(DATABASES.map(|db| Step::Rollback { db: db.to_owned(), mark: 0 }));
-    // A rejoin spends seconds on timers, so most scripts of a long run leave it to `ACTIONS`.
-    if random.percent(25) {
-        steps.push_back(Step::Wipe { machine: random.between(1, MACHINES.into()) as u32 });
-    }
+    let mut mishaps = std::array::from_fn(|_| *random.pick(Mishap::VARIANTS));
+    // One disk survives.
+    mishaps[random.below(MACHINES.into()) as usize] = *random.pick(&[Mishap::None, Mishap::Down, Mishap::FullDisk]);
+    steps.push_back(Step::Disaster { mishaps });
     steps
 }
 

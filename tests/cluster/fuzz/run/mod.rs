@@ -152,6 +152,15 @@ impl<'a> Run<'a> {
             }
             Step::CrashAll => self.system.crash_all(),
             Step::Wipe { machine } => self.system.wipe(*machine),
+            Step::Disaster { mishaps } => {
+                self.system.heal()?;
+                self.check()?;
+                self.subscribers.clear();
+                self.open_transactions.clear();
+                self.model.values_mut().for_each(|database| database.marks.clear());
+                self.system.disaster(*mishaps)?;
+                self.check()
+            }
             Step::Join => {
                 let machine = self.system.join()?;
                 self.check()?;

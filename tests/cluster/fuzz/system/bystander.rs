@@ -31,10 +31,10 @@ struct Progress {
 }
 
 impl Bystander {
-    /// Starts the client. `patience` is its timeout for one write and read, including retries.
-    pub fn start(client: &Client, endpoints: Vec<String>, patience: Duration) -> Bystander {
+    /// Starts the client. `patience` is its timeout for one write and read, including retries. `rows` were written before.
+    pub fn start(client: &Client, endpoints: Vec<String>, patience: Duration, rows: u64) -> Bystander {
         let progress =
-            Arc::new(Mutex::new(Progress { avoided: None, rows: 0, last_success: Instant::now(), problem: None }));
+            Arc::new(Mutex::new(Progress { avoided: None, rows, last_success: Instant::now(), problem: None }));
         let shared = Arc::clone(&progress);
         let (wake, woken) = mpsc::sync_channel(0);
         let client = client.with_timeout(Duration::from_secs(5));
@@ -63,6 +63,14 @@ impl Bystander {
         // This fails if it is already busy.
         let _ = self.wake.try_send(());
         self.progress.lock().expect("mutex poisoned").rows
+    }
+
+    /// Stops the client. Returns the number of rows once its last request has ended.
+    pub fn stop(self) -> u64 {
+        let Bystander { progress, wake } = self;
+        drop(wake);
+        d3b_tests::wait_until("the bystander stops", || Arc::strong_count(&progress) == 1);
+        progress.lock().expect("mutex poisoned").rows
     }
 
     pub fn avoid(&self, endpoint: Option<String>) {

@@ -65,6 +65,17 @@ impl Health {
         self.logs.remove(&machine);
     }
 
+    /// Passes over what a replica has logged so far, in which only a panic is a failure.
+    pub fn skip_log(&mut self, replica: &TestReplica) -> Checked {
+        let open = || BufReader::new(File::open(&replica.log).expect("failed to open replica log"));
+        while let Some(line) = next_line(self.logs.entry(replica.id).or_insert_with(open)) {
+            if line.contains("panicked") {
+                return Oracle::Health.fail(constant_part(&line), format!("machine {} logged: {line}", replica.id));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks the process and its log, which also shows outages that are too short for the status to catch.
     pub fn check_process(&mut self, replica: &mut TestReplica) -> Checked {
         let machine = replica.id;

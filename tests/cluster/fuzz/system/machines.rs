@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use d3b_tests::faults::network::{CUT, VirtualNetwork};
 use serde_json::Value;
@@ -130,7 +130,7 @@ impl System {
 
     pub fn wipe(&mut self, machine: u32) -> Checked {
         self.impair(machine, Fault::Kill)?;
-        clear(&self.cluster.replica(machine).data_dir);
+        self.cluster.replica_mut(machine).lose_disk();
         self.faults[&machine].clear();
         // Without the start of the log, the replica needs a snapshot.
         self.compact()?;
@@ -157,11 +157,10 @@ impl System {
 
     pub fn remove(&mut self, machine: u32) -> Checked {
         let id = self.status(machine)?["replica"].take();
-        let data_dir = self.cluster.replica(machine).data_dir.clone();
+        self.cluster.replica_mut(machine).lose_disk();
         let log = self.cluster.replica(machine).log.clone();
         self.cluster.forget(machine);
         self.health.forget(machine);
-        clear(&data_dir);
         fs::remove_file(log).expect("failed to delete log file");
         self.health.epoch = None;
         self.wait("a replica is removed", |system| {
@@ -205,14 +204,5 @@ impl System {
             })?;
         }
         Ok(())
-    }
-}
-
-/// Empties a directory, which may be a mount point.
-fn clear(directory: &Path) {
-    for entry in fs::read_dir(directory).expect("failed to list data directory") {
-        let path = entry.expect("failed to list data directory").path();
-        let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-        removed.expect("failed to clear data directory");
     }
 }

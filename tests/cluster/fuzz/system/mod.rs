@@ -3,6 +3,7 @@
 mod accounts;
 pub mod bystander;
 pub mod client;
+mod disaster;
 mod health;
 mod machines;
 mod stall;
@@ -115,7 +116,7 @@ impl System {
         if setup.sink {
             system.add_sink()?;
         }
-        system.bystander = Some(Bystander::start(&system.client, system.cluster.endpoints(), patience));
+        system.bystander = Some(Bystander::start(&system.client, system.cluster.endpoints(), patience, 0));
         Ok(system)
     }
 

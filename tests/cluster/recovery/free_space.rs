@@ -1,0 +1,163 @@
+//! Joins, repairs, backups and downloads on disks that are 85 % full, mostly with one database.
+
+use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use d3b::api::DatabaseInfo;
+use d3b_tests::faults::mounts::{Mount, unshare_mounts};
+use d3b_tests::faults::needs::{self, are_met};
+use d3b_tests::operator::heal;
+use d3b_tests::wait::back_off;
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use serde_json::json;
+
+const DISK_MIB: u64 = 200;
+
+/// The free space that an operation may take, apart from the data that it fetches.
+const EXTRA_BYTES_MAX: u64 = 12 << 20;
+
+struct Crowded {
+    /// Unmounted before the cluster removes its directory.
+    disks: Vec<Mount>,
+    cluster: Cluster,
+    /// The number of rows in the database `big`.
+    rows: u64,
+}
+
+impl Crowded {
+    fn start() -> Option<Crowded> {
+        are_met(&[needs::MOUNTS]).then(unshare_mounts)?;
+        let mut cluster = Cluster::prepare(ClusterOptions::default().flag("--log-retain-bytes", "1MiB"));
+        let mount = |id| Mount::tmpfs(&cluster.replica(id).data_dir, DISK_MIB);
+        let disks: Vec<Mount> = cluster.ids().into_iter().map(mount).collect();
+        cluster.start_all();
+        cluster.create_with("small", "t(x)");
+        cluster.create_with("big", "t(x)");
+        let mut rows = 0;
+        while disks[0].used() * 100 < 85 * (DISK_MIB << 20) {
+            cluster.replica(1).run("big", "INSERT INTO t VALUES(zeroblob(1000000))");
+            rows += 1;
+        }
+        assert!(rows > 150, "the database has only {rows} MB");
+        let crowded = Crowded { disks, cluster, rows };
+        crowded.compact();
+        Some(crowded)
+    }
+
+    /// Deletes the logs of the running replicas, so that any other needs a snapshot.
+    fn compact(&self) {
+        for replica in self.cluster.live().into_iter().map(|id| self.cluster.replica(id)) {
+            let slot = replica.try_sql("small", "INSERT INTO t VALUES(1)", json!([])).expect(200).slot();
+            wait_until("the log is compacted", || {
+                replica.post("/v1/admin/snapshot", &json!({})).expect(200);
+                let compacted = replica.post("/v1/admin/compact", &json!({})).expect(200);
+                compacted.json::<serde_json::Value>()["base"].as_u64() >= Some(slot)
+            });
+        }
+    }
+
+    /// Runs `work`, and checks how much space it takes on any disk, and that every replica has the data afterwards.
+    #[track_caller]
+    fn measure(&mut self, what: &str, work: impl FnOnce(&mut Cluster)) {
+        let used = self.disks.iter().map(Mount::used).max().unwrap();
+        let is_done = AtomicBool::new(false);
+        let peak = std::thread::scope(|scope| {
+            let watcher = scope.spawn(|| {
+                let mut peak = 0;
+                while !is_done.load(Ordering::Relaxed) {
+                    peak = self.disks.iter().map(Mount::used).fold(peak, u64::max);
+                    back_off();
+                }
+                peak
+            });
+            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(&mut self.cluster)));
+            is_done.store(true, Ordering::Relaxed);
+            result.map_or_else(|panic| std::panic::resume_unwind(panic), |()| watcher.join().unwrap())
+        });
+        let extra = peak.saturating_sub(used);
+        println!("{what}: {} KiB of extra space, next to {} MiB of data", extra >> 10, used >> 20);
+        assert!(extra <= EXTRA_BYTES_MAX, "{what} took {extra} bytes");
+        for id in self.cluster.ids() {
+            assert_eq!(self.cluster.replica(id).value("big", "SELECT count(*) FROM t"), self.rows);
+        }
+        self.cluster.assert_same_everywhere();
+    }
+}
+
+#[track_caller]
+fn run(cluster: &Cluster, arguments: &[&str]) {
+    let output = cluster.d3bctl().arg("--yes").args(arguments).output().unwrap();
+    assert!(output.status.success(), "{arguments:?}: {output:?}");
+}
+
+#[test]
+fn replicas_join_and_catch_up_on_nearly_full_disks() {
+    let Some(mut crowded) = Crowded::start() else { return };
+    crowded.cluster.replica_mut(2).stop();
+    crowded.cluster.replica(1).run("big", "UPDATE t SET x = randomblob(1000000) WHERE rowid = 7");
+    crowded.compact();
+    crowded.measure("catching up", |cluster| drop(heal(cluster)));
+    assert!(crowded.cluster.replica(2).output().contains("installed a snapshot"));
+
+    crowded.cluster.replica_mut(3).lose_disk();
+    crowded.measure("joining", |cluster| drop(heal(cluster)));
+}
+
+#[test]
+fn backups_and_downloads_work_on_nearly_full_disks() {
+    let Some(mut crowded) = Crowded::start() else { return };
+    crowded.measure("a backup", |cluster| run(cluster, &["backup", "all.d3b"]));
+    crowded.measure("a download", |cluster| run(cluster, &["download", "big", "big.sqlite3"]));
+    let directory = crowded.cluster.directory().to_owned();
+    let download = rusqlite::Connection::open(directory.join("big.sqlite3")).unwrap();
+    assert_eq!(download.query_row("SELECT count(*) FROM t", [], |row| row.get(0)), Ok(crowded.rows));
+
+    let url = format!("file://{}", directory.join("bucket").display());
+    std::fs::create_dir(directory.join("bucket")).unwrap();
+    crowded.measure("a continuous backup", |cluster| {
+        for id in cluster.ids() {
+            cluster.replica_mut(id).stop();
+            cluster.replica_mut(id).flags.extend(["--backup-url".to_owned(), url.clone()]);
+            cluster.replica_mut(id).start_ready();
+        }
+        let slot = cluster.replica(1).cluster_info().commit;
+        wait_until("the bucket has a backup", || {
+            cluster.replica(1).get("/v1/cluster").json::<serde_json::Value>()["backup"]["slot"].as_u64() >= Some(slot)
+        });
+    });
+    for source in [directory.join("all.d3b").display().to_string(), url] {
+        let target = Cluster::with(ClusterOptions::replicas(1));
+        run(&target, &["restore", &source]);
+        assert_eq!(target.replica(1).value("big", "SELECT count(*) FROM t"), crowded.rows);
+    }
+}
+
+#[test]
+fn repairs_and_rebuilds_work_on_nearly_full_disks() {
+    let Some(mut crowded) = Crowded::start() else { return };
+    let big: DatabaseInfo = crowded.cluster.replica(2).get("/v1/db/big").expect(200).json();
+    crowded.measure("a repair", |cluster| {
+        let replica = cluster.replica_mut(2);
+        replica.stop();
+        let file = std::fs::File::options().write(true).open(replica.database_file(&big.id)).unwrap();
+        file.write_all_at(b"rot", 50 << 20).unwrap();
+        drop(file);
+        replica.start_ready();
+        replica.try_sql("big", "SELECT sum(length(hex(x))) FROM t", json!([]));
+        replica.wait_for_log("repaired a database from");
+    });
+    crowded.measure("a rebuild", |cluster| {
+        cluster.replica(3).post("/v1/admin/rebuild?force=true", &json!({}));
+        cluster.replica(3).wait_for_log("installed a snapshot");
+        heal(cluster);
+    });
+    crowded.measure("a rejoin", |cluster| {
+        let refusal = |cluster: &Cluster| cluster.replica(1).subcommand(&["rejoin"]).output().unwrap().stderr;
+        assert!(String::from_utf8_lossy(&refusal(cluster)).contains("running voter"));
+        cluster.replica_mut(1).stop();
+        wait_until("only the space is lacking", || String::from_utf8_lossy(&refusal(cluster)).contains("--discard"));
+        assert!(cluster.replica(1).subcommand(&["rejoin", "--discard"]).output().unwrap().status.success());
+        heal(cluster);
+        cluster.replica(1).wait_for_log("deleted the old data");
+    });
+}
