@@ -34,7 +34,7 @@ pub enum ReplicaError {
     },
     #[error(
         "the data directory {} belongs to a single-replica cluster (replica {replica}), but {setting} (hint: to \
-         discard its databases, run d3bd rejoin; to keep them, remove that setting and start the other \
+         discard its databases, empty the directory; to keep them, remove that setting and start the other \
          replicas with --join)",
         path.display()
     )]

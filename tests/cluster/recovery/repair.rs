@@ -355,7 +355,7 @@ fn repair_does_not_disturb_other_databases() {
     }
 }
 
-/// Starts a cluster in which a follower's repair has begun, but stalls before fetching a peer's copy until the
+/// Starts a cluster in which a follower's repair has started, but stalls before fetching a peer's copy until the
 /// fault is cleared. Returns that follower's ID.
 fn with_stalled_repair(options: ClusterOptions, bytes: u64) -> (Cluster, u32, Faults) {
     let mut cluster = counter_cluster(options);

@@ -85,7 +85,7 @@ fn stranger_cannot_stop_a_replica() {
     cluster.start_all();
     cluster.replica_mut(1).change_flag("--cluster-key-file", &ours);
     form_second_cluster(&mut cluster);
-    wait_until("the strangers have been turned away", || {
+    wait_until("the other cluster is rejected", || {
         let members = cluster.replica(2).cluster_info().replicas;
         members.iter().any(|member| member.link.is_some())
     });

@@ -505,11 +505,13 @@ mod tests {
     #[test]
     fn rolled_back_disk_stays_evicted_after_restart() {
         let check = |response: fn(StartId) -> PeerMessage| {
-            let mut tested = driver(3, Starts::default());
+            let mut starts = Starts::default();
+            starts.own.begin(StartId(7));
+            let mut tested = driver(3, starts.clone());
             let start = announced_id(&write_starts(&mut tested, 0));
             tested.handle(now(1), Event::Peer { from: ReplicaId(3), message: response(start) }).unwrap();
             assert!(matches!(tested.status().phase, Phase::Evicted { .. }));
-            assert!(!has_added_start(&tested), "the newer disk is still valid");
+            assert_eq!(tested.starts.known.own, starts.own, "the newer disk is still valid");
             let written = std::mem::take(&mut tested.local.effects).into_iter().find_map(|effect| match effect {
                 Effect::PersistStarts(starts) => Some(*starts),
                 _ => None,

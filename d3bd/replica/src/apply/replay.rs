@@ -24,6 +24,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 #[derive(Default)]
 pub(super) struct Replays {
     running: Option<RunningReplay>,
+    /// Whether the last poll found a database to replay.
+    has_regressed: bool,
     /// When each database whose replay failed may be replayed again.
     failed: BTreeMap<DatabaseId, (Instant, Backoff)>,
 }
@@ -41,7 +43,8 @@ impl Replays {
         let mut is_installed = false;
         let regressed = parts.engine.fence_regressed()?;
         self.failed.retain(|database, _| regressed.contains(database));
-        if !regressed.is_empty() {
+        if !regressed.is_empty() || self.has_regressed {
+            self.has_regressed = !regressed.is_empty();
             let untried = regressed.iter().filter(|database| !self.failed.contains_key(database));
             *d3b::lock(&parts.engine.readers().pool.replayable) = untried.copied().collect();
         }

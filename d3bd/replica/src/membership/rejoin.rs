@@ -60,8 +60,12 @@ pub async fn request_rejoin(
         ApiError::new(Code::Precondition, format!("cannot read {}: {error}", data_dir.display()))
             .with_hint("pass the replica's --data-dir, and run this as its user")
     })?;
-    // The log may be corrupt.
-    let stored = log::membership_of(data_dir).ok().flatten();
+    let is_corrupt = matches!(markers::LOG_CORRUPT.read(data_dir), Ok(Some(_)));
+    // Without its disk ID, a voter would pass for another replica.
+    let stored = log::membership_of(data_dir).or_else(|error| if is_corrupt { Ok(None) } else { Err(error) });
+    let stored = stored.map_err(|error| {
+        ApiError::new(Code::Precondition, error.to_string()).with_hint("start the replica, stop it, and try again")
+    })?;
     let own = stored.as_ref().and_then(|(id, configuration)| configuration.members.get(id)).map(|member| member.disk);
     let mut seeds = addresses.to_vec();
     if seeds.is_empty() {
@@ -75,8 +79,9 @@ pub async fn request_rejoin(
     let mut others =
         reports.iter().flatten().filter(|it| it.has_cluster() && member_with(it, own) != Some(it.cluster.replica));
     // A corrupt log can never vote, so nothing is lost as long as its data is kept.
-    let is_corrupt = !discards && matches!(markers::LOG_CORRUPT.read(data_dir), Ok(Some(_)));
-    let Some(report) = others.clone().find(|it| it.is_ready).or_else(|| others.next().filter(|_| is_corrupt)) else {
+    let Some(report) =
+        others.clone().find(|it| it.is_ready).or_else(|| others.next().filter(|_| is_corrupt && !discards))
+    else {
         return Err(ApiError::new(Code::NoQuorum, "no cluster was found that has a quorum without this replica").with_hint(
             "start the other replicas, or pass the peer address of one; if a majority of the disks is lost, see d3bd recover",
         ));
@@ -88,7 +93,9 @@ pub async fn request_rejoin(
             Code::Precondition,
             format!("this replica is a running voter of the cluster at {}", report.peer),
         )
-        .with_hint("stop it first, or pass the peer address of a member of another cluster"));
+        .with_hint(
+            "stop it first, or pass a peer address of another cluster; if this is a copy, empty its directory instead",
+        ));
     }
     let shortage = DiskSpace::of(data_dir).map_err(io_error)?.shortage(bytes);
     if shortage > 0 && !discards {

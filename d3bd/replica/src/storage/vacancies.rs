@@ -42,7 +42,7 @@ impl Vacancies {
         Ok(())
     }
 
-    /// Gives up one voter for good. Does nothing if it is not listed.
+    /// Gives up one voter permanently. Does nothing if it is not listed.
     pub(crate) fn remove(&self, id: u32) -> io::Result<()> {
         let (removed, others): (Vec<_>, _) = self.list().into_iter().partition(|vacancy| vacancy.id == id);
         if removed.is_empty() { Ok(()) } else { self.set(others) }

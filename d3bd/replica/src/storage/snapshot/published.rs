@@ -25,7 +25,7 @@ const PUBLISHED: &str = "snapshot";
 
 /// How long a snapshot is kept after the last fetch of one of its blobs.
 const UNUSED_MAX: Duration = Duration::from_secs(3600);
-/// How long its databases are offered after that fetch. The files of dropped databases are not deleted meanwhile.
+/// How long its databases are offered after that fetch. The files of dropped databases are not deleted until then.
 pub(super) const OFFERED_MAX: Duration = Duration::from_secs(20);
 /// If a peer was denied a snapshot because of a corrupt database and asks again within this time, it has found no
 /// better source. It then gets a snapshot without that database.

@@ -96,7 +96,7 @@ pub(crate) enum TransferError {
     /// The sender's copy is corrupt.
     #[error("{0}")]
     Corrupt(String),
-    /// The sender has an intact copy, but the receiver's disk lacks space for this many bytes.
+    /// The sender has an intact copy, but the receiver's disk has no space for this many bytes.
     #[error("not enough disk space for {} more", ByteSize(*.0))]
     NoSpace(u64),
     #[error("{0}")]
@@ -139,7 +139,7 @@ async fn receive<T: serde::de::DeserializeOwned>(stream: &mut PeerStream, max: u
     received.map_err(|_| failed(format!("the peer has sent nothing for {IDLE_TIMEOUT:?}")))?.map_err(failed)
 }
 
-/// Awaits `work`, and tells the receiver to keep waiting.
+/// Awaits `work`, and sends keepalives in the meantime.
 async fn working<T>(stream: &mut PeerStream, work: impl Future<Output = T>) -> Result<T, TransferError> {
     let mut work = std::pin::pin!(work);
     let started_at = Instant::now();
