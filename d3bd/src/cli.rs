@@ -36,7 +36,7 @@ pub enum DaemonCommand {
     Init(MembershipArguments),
     /// Remove this replica from its cluster, or the members at the given peer addresses
     Leave(MembershipArguments),
-    /// Move this replica's data aside, and join the cluster as a new replica; works whether or not it is running
+    /// Move this replica's data aside, and join the cluster as a new replica; a running voter must be stopped first
     Rejoin(RejoinArguments),
     /// Generate a cluster CA and TLS certificates
     #[command(subcommand)]

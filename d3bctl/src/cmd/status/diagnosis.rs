@@ -333,15 +333,17 @@ impl Diagnosis<'_> {
                 .as_ref()
                 .map_or_else(|| format!("{name} at {peer} is unreachable"), |it| it.problem.clone());
             let hint = if self.has_quorum() {
-                format!("if it is gone for good, run {} {id}", main.d3bctl("cluster remove", &[]))
+                format!("if it is permanently lost, run {} {id}", main.d3bctl("cluster remove", &[]))
             } else {
-                "if a majority of the disks is gone for good, see PERMANENT QUORUM LOSS in d3b-recovery(7)".to_owned()
+                "if a majority of the disks is permanently lost, see PERMANENT QUORUM LOSS in d3b-recovery(7)"
+                    .to_owned()
             };
             problems.push(Problem::new(cause, START).on(host).hint(hint));
         } else if !member.reachable {
             // Otherwise the replica at its address is reported.
             if member.disk_lost {
-                let hint = "once there is a quorum, an empty replica joins by itself, and any other after d3bd rejoin";
+                let hint =
+                    "once there is a quorum, an empty replica joins automatically, and any other after d3bd rejoin";
                 problems.push(Problem::new(format!("{name} at {peer} has lost its disk"), WAIT).hint(hint));
             } else if has_successor || self.own_report(member).is_some() {
                 problems.push(Problem::new(format!("{name} at {peer} takes no part in the cluster"), WAIT));
@@ -408,7 +410,7 @@ fn settings(replica @ Seen { endpoint, view, .. }: Seen<'_>) -> Vec<Problem> {
             |vacant| {
                 let id = vacant.id;
                 Problem::new(&cause, START).on(&vacant.peer).hint(format!(
-                    "a replica with an empty disk joins by itself; to do without it, run d3bctl -e {endpoint} cluster remove {id}"
+                    "a replica with an empty disk joins automatically; to do without it, run d3bctl -e {endpoint} cluster remove {id}"
                 ))
             },
         ));

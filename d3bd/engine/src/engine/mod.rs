@@ -558,7 +558,7 @@ impl Engine {
         Ok(Some(after))
     }
 
-    /// Deletes the file of a database that is corrupt or keeps failing, to make room for its replacement. Does nothing to any
+    /// Deletes the file of a database that is corrupt or keeps failing, to free space for its replacement. Does nothing to any
     /// other database.
     ///
     /// # Errors
@@ -567,7 +567,7 @@ impl Engine {
     pub fn discard_corrupt(&mut self, id: DatabaseId) -> Result<(), Fatal> {
         let is_suspended = self.scheduler.record(id).is_some_and(|record| record.state == RecordState::Suspended);
         if is_suspended && self.scheduler.failures.is_out_of_service(id) {
-            self.set_corrupt(id, "its file kept failing, and was deleted to make room for a peer's copy".to_owned())?;
+            self.set_corrupt(id, "its file kept failing, and was deleted to free space for a peer's copy".to_owned())?;
         }
         let is_idle = self.scheduler.record(id).is_none_or(|record| record.state == RecordState::Idle);
         let Some(corruption) = self.scheduler.fenced.get(&id).filter(|_| is_idle) else { return Ok(()) };

@@ -1,6 +1,6 @@
 //! Creates a backup. Only the catalogue is copied to the local disk; the other databases are streamed one at a time.
 //!
-//! An archive takes two passes. The first checks every database, while the client can still be told to use another replica. The
+//! An archive takes two passes. The first checks every database, while the client can still retry on another replica. The
 //! second sends each in its latest state, followed by the blobs and the log.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -172,7 +172,7 @@ impl BackupJob {
         Ok(missing)
     }
 
-    /// Records that the copy of a database lacks media files. Fails unless they are lost, and the backup may be incomplete.
+    /// Records that the copy of a database is missing media files. Fails unless they are lost, and the backup may be incomplete.
     fn note_missing(
         &self,
         listed: &Listed,

@@ -17,7 +17,7 @@ use crate::storage::log::Survivor;
 /// Everything that a recovery gives up, apart from the writes that never reached the replica.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
-    /// The entries that are not applied yet and lack a file, each with its description. They must be voided.
+    /// The entries that are not applied yet and are missing a file, each with its description. They must be voided.
     pub entries: BTreeMap<Slot, String>,
     /// The media files that a database lists. They must be deleted.
     pub media: Vec<LostMedia>,

@@ -56,7 +56,7 @@ pub(crate) fn rest(is_abandoned: impl Fn() -> bool) -> impl FnMut() -> io::Resul
     }
 }
 
-/// A database on its way to a peer or a client, who may be slow. All writes to it accumulate in its WAL meanwhile, so a read
+/// A database on its way to a peer or a client, who may be slow. All writes to it accumulate in its WAL until then, so a read
 /// fails rather than let that fill the disk.
 #[derive(Debug)]
 pub(crate) struct Streamed {
