@@ -27,8 +27,9 @@ pub struct Cluster {
     replicas: BTreeMap<u32, TestReplica>,
     directory: Option<tempfile::TempDir>,
     pub http: Http,
-    /// Command-line flags passed to every replica.
+    /// Command-line flags and environment variables passed to every replica.
     flags: Vec<String>,
+    environment: Vec<(&'static str, String)>,
     hosts: Vec<NetworkHost>,
     tls: Option<TlsConfig>,
     _permit: Permit,
@@ -153,6 +154,7 @@ impl Cluster {
             directory: Some(directory),
             http: Http::new(),
             flags: options.flags,
+            environment: options.environment,
             hosts: options.hosts,
             tls: options.tls,
             _permit: permit,
@@ -218,7 +220,8 @@ impl Cluster {
         let mut flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         flags.extend(["--peer-listen".to_owned(), peer.to_string()]);
         flags.extend(self.flags.iter().cloned());
-        let replica = TestReplica::new(id, http, flags, host, self.tls.clone(), self.directory());
+        let mut replica = TestReplica::new(id, http, flags, host, self.tls.clone(), self.directory());
+        self.environment.iter().for_each(|(name, value)| replica.set_environment(name, value));
         self.replicas.insert(id, replica);
         id
     }

@@ -391,9 +391,7 @@ fn frequent_voids_do_not_keep_a_replica_from_joining() {
         });
     }
     wait_until("entries are voided", || cluster.replica(1).output().matches("change=Void").count() > 3);
-    let id = cluster.prepare_join();
-    cluster.replica_mut(id).set_environment("D3B_TEST_DEADLY", "poison");
-    cluster.replica_mut(id).start();
+    let id = cluster.join();
     cluster.wait_until_votes(id, 1);
 }
 

@@ -248,7 +248,11 @@ impl System {
         let mut attempts = 0;
         self.wait(what, |system| {
             attempts += 1;
-            Ok(system.client.attempt(method, url, key, body).and_then(|it| conclusive(it, attempts > 1)))
+            let response = system.client.attempt(method, url, key, body).and_then(|it| conclusive(it, attempts > 1));
+            // A request for the database of a poison entry may time out before the void.
+            let is_held =
+                |it: &TestResponse| system.health.is_poisoned && crate::failure::code(it) == "request-timeout";
+            Ok(response.and_then(|it| if is_held(&it) { Err(it.text()) } else { Ok(it) }))
         })
     }
 
