@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::{ApiError, Code, Reason};
-use d3b_replica::membership::{Initialized, MembershipClient, request_rejoin};
+use d3b_replica::membership::{Initialized, MembershipClient, Rejoin, request_rejoin};
 use d3b_replica::{ReplicaSettings, is_wildcard};
 
 use crate::config::Flags;
@@ -72,15 +72,18 @@ pub fn rejoin(arguments: &RejoinArguments, mut settings: ReplicaSettings) -> Res
     let runtime = single_threaded_runtime()?;
     let requested = runtime.block_on(request_rejoin(&client, &settings, &arguments.addresses, arguments.discard));
     shut_down(runtime);
-    let cluster = requested.map_err(|error| MembershipError::Refused(Box::new(error)))?;
-    let fate = if arguments.discard {
-        "is deleted".to_owned()
+    let Rejoin { cluster, has_data } = requested.map_err(|error| MembershipError::Refused(Box::new(error)))?;
+    let fate = if !has_data {
+        format!(
+            "{} has no data; if the replica uses another directory, repeat this with that one",
+            settings.data_dir.display()
+        )
+    } else if arguments.discard {
+        "its old data is deleted".to_owned()
     } else {
-        format!("is kept in {}", settings.data_dir.join("removed-TIME").display())
+        format!("its old data is kept in {}", settings.data_dir.join("removed-TIME").display())
     };
-    Ok(format!(
-        "this replica joins cluster {cluster} with a new ID; start it unless it is running\nits old data {fate}\n"
-    ))
+    Ok(format!("this replica joins cluster {cluster} with a new ID; start it unless it is running\n{fate}\n"))
 }
 
 /// Forms a cluster if all replicas are empty, and waits until they vote. Returns a message for the user.

@@ -84,6 +84,7 @@ mod recovery {
     pub mod repair;
     pub mod second_cluster;
     pub mod stale_disk;
+    pub mod streams;
     pub mod stuck_database;
 }
 

@@ -135,6 +135,14 @@ impl Http {
         self.send("PUT", url, &[("content-length", &length)], SendBody::from_reader(&mut reader))
     }
 
+    /// Sends a GET request that must succeed, and returns its unread body.
+    #[track_caller]
+    pub fn open(&self, url: &str) -> impl Read + use<> {
+        let response = self.run("GET", url, &[], SendBody::none()).unwrap_or_else(|error| panic!("GET {url}: {error}"));
+        assert_eq!(response.status(), 200, "GET {url}");
+        response.into_body().into_reader()
+    }
+
     /// Sends a GET request and streams the body into a hasher. Returns the status and the hasher.
     #[track_caller]
     pub fn get_digest(&self, url: &str) -> (u16, Hasher) {

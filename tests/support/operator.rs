@@ -34,19 +34,19 @@ pub struct Operator<'c> {
     cluster: &'c mut Cluster,
     /// An admin's token, if the cluster has accounts.
     pub token: Option<String>,
-    pub patience: Duration,
+    pub timeout: Duration,
     /// What the operator has typed and seen.
     transcript: String,
 }
 
 impl Operator<'_> {
     pub fn of(cluster: &mut Cluster) -> Operator<'_> {
-        Operator { cluster, token: None, patience: WAIT_TIMEOUT, transcript: String::new() }
+        Operator { cluster, token: None, timeout: WAIT_TIMEOUT, transcript: String::new() }
     }
 
     /// Follows the advice until `status` succeeds. Returns the transcript, as an error if that takes too long.
     pub fn heal(mut self) -> Result<String, String> {
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.timeout;
         let mut followed: BTreeMap<Advice, Instant> = BTreeMap::new();
         let mut last_printed = None;
         loop {
@@ -123,13 +123,13 @@ impl Operator<'_> {
             "df -h" => drop(std::fs::remove_file(replica.data_dir.join("lost+found"))),
             _ => {
                 let arguments = line.strip_prefix("sudo -u d3b d3bd ").unwrap_or_else(|| panic!("unknown: {line}"));
-                let directory = format!(" --data-dir {}", replica.data_dir.display());
-                let arguments = arguments.replace(&directory, "");
+                // Real hosts have the same data directory. Here, each has its own.
+                let arguments = arguments.split(" --data-dir ").next().unwrap_or(arguments);
                 let mut command = replica.subcommand(&arguments.split(' ').collect::<Vec<_>>());
                 command.args((arguments == "recover").then_some("--yes"));
                 return self.execute(command)
                     || self.transcript.trim_end().ends_with("run d3bd rejoin --discard)")
-                        && self.run(host, &format!("{line} --discard"));
+                        && self.run(host, &line.replacen("rejoin", "rejoin --discard", 1));
             }
         }
         true

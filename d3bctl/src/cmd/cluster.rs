@@ -5,7 +5,7 @@ use d3b::client::{Endpoint, Request};
 use d3b::sync::parallel_map;
 use serde::Serialize;
 
-use super::status::{Health, state_of};
+use super::status::{Health, is_denial, state_of};
 use super::{FAN_OUT, all_agree};
 use crate::cli::{Format, TIMEOUT_MAX};
 use crate::error::{Exit, Result};
@@ -156,6 +156,7 @@ const COMPARISON_COLUMNS: &[Column<Comparison>] =
 pub(super) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     let replicas = session.cluster()?.replicas;
     let comparisons = parallel_map(FAN_OUT, &replicas, |replica| compare(replica, session));
+    let comparisons = comparisons.into_iter().collect::<Result<Vec<_>>>()?;
     output.list(&json(&comparisons), COMPARISON_COLUMNS, &comparisons)?;
     all_agree(comparisons.iter().any(|it| !it.divergent.is_empty()))?;
     let is_incomplete = replicas.iter().zip(&comparisons).any(|(of, it)| !of.is_reader() && it.problem.is_some());
@@ -167,10 +168,12 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     Ok(())
 }
 
-fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
+/// Fails only if this client may not compare.
+fn compare(replica: &ReplicaInfo, session: &Session) -> Result<Comparison> {
     let request = Request::post(&["v1", "admin", "verify"]);
     let request = request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), false).probing("livez").once();
-    match session.member(replica).and_then(|member| Ok(member.send(&request)?.json::<Verified>()?)) {
+    Ok(match session.member(replica).and_then(|member| Ok(member.send(&request)?.json::<Verified>()?)) {
+        Err(error) if is_denial(&error) => return Err(error),
         Ok(verified) => Comparison {
             id: replica.id,
             applied: Some(verified.applied),
@@ -188,7 +191,7 @@ fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
             state: Some(verified.state),
         },
         Err(error) => Comparison { id: replica.id, problem: Some(error.to_string()), ..Comparison::default() },
-    }
+    })
 }
 
 /// Rebuilds every quarantined endpoint.

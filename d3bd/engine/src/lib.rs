@@ -54,6 +54,7 @@ pub use error::{Corruption, DatabaseError, Fatal};
 pub use image::check::{CheckError, CheckedUpload, check_upload};
 pub use image::install::{check_restorable, delete_file};
 pub use image::snapshot::SnapshotSource;
+pub use image::streams::{Overgrown, Streams};
 pub use image::{Contents, DatabaseImage, Export, Pace, snapshot};
 pub use reader::Readers;
 pub use reader::scrub::{self, release};

@@ -413,7 +413,7 @@ impl OpenReplica {
             snapshots: SnapshotFetcher {
                 data_dir: settings.data_dir.clone(),
                 blobs: blobs.clone(),
-                fetcher: fetcher.clone(),
+                fetcher: fetcher.for_snapshot(),
                 databases,
                 events: events.clone(),
                 local: Some(LocalDatabases {
@@ -451,7 +451,6 @@ impl OpenReplica {
             transactions: Arc::clone(&services.transactions.executor),
             databases: DatabaseSender {
                 readers: readers.clone(),
-                blobs: blobs.clone(),
                 published: published.clone(),
                 status: status_watch,
                 rate: RateLimiter::new(settings.snapshot_bytes_per_second),
@@ -469,7 +468,7 @@ impl OpenReplica {
             self.peers,
             Arc::new(move |purpose, peer, stream| Box::pin(Arc::clone(&peer_service).serve(purpose, peer, stream))),
         );
-        disk_monitor::watch(&settings.data_dir, disk_pressure, events.clone(), &stop)
+        disk_monitor::watch(&settings.data_dir, disk_pressure, readers.clone(), events.clone(), &stop)
             .map_err(ReplicaError::no_thread)?;
         let now = clock.now().ticks;
         let event_loop =
@@ -477,7 +476,8 @@ impl OpenReplica {
         let ended = Arc::clone(&stop);
         let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
         host.runtime.spawn(stop.cancels(lost_media::run(Arc::clone(&enroller.cluster), lost_files)));
-        host.runtime.spawn(stop.cancels(Arc::clone(&enroller).watch_addresses()));
+        host.runtime.spawn(stop.cancels(Arc::clone(&enroller).invite_missing()));
+        host.runtime.spawn(stop.cancels(Arc::clone(&enroller).watch_markers()));
         host.runtime.spawn(stop.cancels(enroller.run(is_new)));
         host.runtime.spawn(stop.cancels(sampler::run(Arc::clone(&services.monitor), backup, fetcher.peers.clone())));
         if let Some((published, held)) = held {

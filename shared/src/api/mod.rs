@@ -355,9 +355,9 @@ pub struct ClusterInfo {
     /// Why the replica cannot create a backup archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_problem: Option<String>,
-    /// Some of the media files that no replica has. Limited to databases the caller can read.
+    /// Some of the media files that no replica has. Null for a file of a database that the caller cannot read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub lost_media: Vec<LostMedia>,
+    pub lost_media: Vec<Option<LostMedia>>,
     /// The voters that `d3bd recover` gave up on this replica, until as many have joined.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vacancies: Vec<Vacancy>,
@@ -414,6 +414,8 @@ pub struct OutOfServiceDatabase {
     pub name: Option<String>,
     /// Whether the replica cannot repair it without a copy from elsewhere.
     pub needs_copy: bool,
+    /// Whether its entries fail because of the replica's machine, for example with an I/O error. They are retried.
+    pub local_fault: bool,
     /// A human-readable description of the corruption.
     pub problem: String,
 }

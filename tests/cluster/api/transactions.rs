@@ -9,7 +9,7 @@ use d3b_tests::{Cluster, ClusterOptions, Http, TestResponse, wait_for, wait_unti
 use serde_json::{Value, json};
 
 /// Client handle for one transaction.
-struct TransactionClient<'c> {
+pub(crate) struct TransactionClient<'c> {
     http: &'c Http,
     id: String,
 }
@@ -19,7 +19,7 @@ impl TransactionClient<'_> {
         TransactionClient::begin_as(http, url, "deferred")
     }
 
-    fn begin_as<'c>(http: &'c Http, url: &str, mode: &str) -> Option<TransactionClient<'c>> {
+    pub(crate) fn begin_as<'c>(http: &'c Http, url: &str, mode: &str) -> Option<TransactionClient<'c>> {
         let response = http.try_post(&format!("{url}/v1/db/shop/transactions"), None, &json!({"mode": mode})).ok()?;
         let id =
             (response.status == 201).then(|| response.json::<Value>()["transaction"].as_str().unwrap().to_owned())?;
@@ -32,7 +32,7 @@ impl TransactionClient<'_> {
         self.http.try_post(&url, None, &json!({ "sql": sql, "args": args })).ok()
     }
 
-    fn value(&self, url: &str, sql: &str, args: Value) -> Option<i64> {
+    pub(crate) fn value(&self, url: &str, sql: &str, args: Value) -> Option<i64> {
         let response = self.run(url, sql, args)?;
         (response.status == 200).then(|| response.rows()[0][0].as_i64().unwrap())
     }

@@ -143,13 +143,12 @@ fn existing_files_migrate_and_survive_wrong_key_and_recovery() {
     );
 
     cluster.replica_mut(1).stop();
-    // Without the bucket, the file would seem lost.
+    // Without the settings of the bucket, the file must not be taken for lost.
     let mut recover = d3b_tests::cluster::d3bd(cluster.directory());
     let output = recover.args(["recover", "--yes", "--data-dir"]).arg(&cluster.replica(1).data_dir).output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stderr).contains("media.url is not set"), "{output:?}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && printed.contains("NOT CHECKED: media.url is not set"), "{output:?}");
     cluster.replica_mut(1).set_environment("D3BD_MEDIA_KEY_FILE", "");
-    let output = cluster.replica(1).subcommand(&["recover", "--yes"]).output();
-    assert!(output.as_ref().is_ok_and(|it| it.status.success()), "{output:?}");
     cluster.replica_mut(1).start_ready();
     assert!(cluster.replica(1).get(FILM).body == film(1));
     wait_until("the new cluster has its own copy", || bucket.objects(&digest.to_string()).len() == 2);

@@ -84,3 +84,23 @@ fn rejoin_decides_between_copies() {
         |path: &std::path::PathBuf| path.to_string_lossy().contains("/removed-") && path.ends_with("log.sqlite3");
     assert!(cluster.replica(2).files().iter().any(is_kept));
 }
+
+#[test]
+fn clone_at_the_address_of_a_lost_member_becomes_its_successor() {
+    let mut cluster = Cluster::start();
+    cluster.create_with("shop", "t AS SELECT 1 AS n");
+    let copy = cluster.directory().join("copy");
+    cluster.replica(3).copy_disk(&copy);
+    let clone = cluster.replica_mut(2);
+    clone.restore_disk(&copy);
+    clone.passes_id = false;
+    let replicas = clone.flags.iter().position(|flag| flag == "--replicas").unwrap();
+    clone.flags.drain(replicas..replicas + 2);
+    clone.start();
+    wait_until("the clone responds", || clone.try_cluster_info().is_some());
+
+    let transcript = heal(&mut cluster);
+    assert!(transcript.contains("is a copy of replica 3") && !transcript.contains("host3$"), "{transcript}");
+    assert_eq!([2, 3].map(|id| cluster.replica(id).cluster_info().replica), [4, 3]);
+    assert_eq!(cluster.replica(2).value("shop", "SELECT n FROM t"), 1);
+}

@@ -7,6 +7,7 @@ use d3b::api::DatabaseInfo;
 use d3b_tests::faults::mounts::{Mount, unshare_mounts};
 use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::operator::heal;
+use d3b_tests::sample::database_bytes;
 use d3b_tests::wait::back_off;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
@@ -103,6 +104,23 @@ fn replicas_join_and_catch_up_on_nearly_full_disks() {
     crowded.measure("joining", |cluster| drop(heal(cluster)));
 }
 
+/// Writes stop at half of the reserve, so a cluster that has filled up is in this state.
+#[test]
+fn snapshots_work_with_less_than_the_reserve() {
+    let Some(mut crowded) = Crowded::start() else { return };
+    crowded.cluster.replica_mut(2).stop();
+    crowded.disks[1].fill_except(7 << 20);
+    crowded.cluster.replica(1).delete("/v1/db/big").expect(200);
+    crowded.compact();
+    for sender in [0, 2] {
+        wait_until("the file is deleted", || crowded.disks[sender].used() < 100 << 20);
+        crowded.disks[sender].fill_except(7 << 20);
+    }
+    crowded.cluster.replica_mut(2).start_ready();
+    assert!(crowded.cluster.replica(2).output().contains("installed a snapshot"));
+    crowded.cluster.assert_same_everywhere();
+}
+
 #[test]
 fn backups_and_downloads_work_on_nearly_full_disks() {
     let Some(mut crowded) = Crowded::start() else { return };
@@ -160,4 +178,59 @@ fn repairs_and_rebuilds_work_on_nearly_full_disks() {
         heal(cluster);
         cluster.replica(1).wait_for_log("deleted the old data");
     });
+}
+
+/// The figures are those of d3b-recovery(7).
+#[test]
+fn documented_free_space_is_enough_for_new_databases() {
+    const RESERVE: u64 = 8 << 20;
+    let Some(()) = are_met(&[needs::MOUNTS]).then(unshare_mounts) else { return };
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    let disk = Mount::tmpfs(&cluster.replica(1).data_dir, 160);
+    cluster.start_all();
+    let file = database_bytes("CREATE TABLE t AS SELECT randomblob(20000000)");
+    // The log and the catalogue grow too.
+    let leave = |copies: u64| disk.fill_except(copies * file.len() as u64 + RESERVE + (2 << 20));
+    leave(3);
+    cluster.replica(1).put("/v1/db/big/file", &file).expect(201);
+    run(&cluster, &["backup", "all.d3b"]);
+    leave(2);
+    cluster.replica(1).post("/v1/db/big/branches", &json!({"name": "copy"})).expect(201);
+    assert_eq!(cluster.replica(1).value("copy", "SELECT count(*) FROM t"), 1);
+
+    cluster.replica_mut(1).lose_disk();
+    cluster.replica_mut(1).start_ready();
+    leave(3);
+    run(&cluster, &["restore", "all.d3b"]);
+    assert_eq!(cluster.replica(1).value("big", "SELECT count(*) FROM t"), 1);
+}
+
+#[test]
+fn rejoin_works_on_a_full_disk_and_after_a_crash() {
+    let Some(()) = are_met(&[needs::MOUNTS]).then(unshare_mounts) else { return };
+    let mut cluster = Cluster::prepare(ClusterOptions::default());
+    // Only a large disk has a spare file.
+    let disk = Mount::tmpfs(&cluster.replica(1).data_dir, 400);
+    cluster.start_all();
+    cluster.create_with("shop", "t AS SELECT randomblob(30000000)");
+    cluster.assert_same_everywhere();
+    cluster.replica_mut(1).stop();
+    let filler = disk.fill();
+    let rejoin = || cluster.replica(1).subcommand(&["rejoin", "--discard"]).output().unwrap();
+    wait_until("the others have a quorum", || !String::from_utf8_lossy(&rejoin().stderr).contains("running voter"));
+    cluster.leader();
+    let requested = rejoin();
+    assert!(requested.status.success(), "{requested:?}");
+
+    // The next start crashes after it has moved only the log.
+    let partial = disk.path().join("removed-partial");
+    std::fs::create_dir(&partial).unwrap();
+    std::fs::rename(disk.path().join("log.sqlite3"), partial.join("log.sqlite3")).unwrap();
+    cluster.replica_mut(1).start();
+    cluster.replica(1).wait_for_log("deleted the old data");
+    std::fs::remove_file(filler).unwrap();
+    heal(&mut cluster);
+    assert_eq!(cluster.replica(1).cluster_info().replica, 4);
+    assert!(!cluster.replica(1).files().iter().any(|path| path.to_string_lossy().contains("/removed-")));
+    cluster.assert_same_everywhere();
 }

@@ -2,10 +2,12 @@
 
 use std::process::Output;
 
-use d3b_tests::Cluster;
 use d3b_tests::load::WriteLoad;
 use d3b_tests::operator::heal;
+use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::Value;
+
+use crate::security::access::AuthCluster;
 
 fn verify(cluster: &Cluster) -> Output {
     cluster.d3bctl_at(&[1]).args(["-o", "json", "cluster", "verify"]).output().unwrap()
@@ -53,4 +55,49 @@ fn operator_recovers_from_the_loss_of_two_disks() {
     cluster.replica_mut(2).stop();
     cluster.wait_ready();
     assert_eq!(cluster.replica(1).value("shop", "SELECT n FROM t"), 1);
+}
+
+#[test]
+fn operator_may_continue_with_fewer_voters_after_a_recovery() {
+    let mut cluster = Cluster::start();
+    cluster.kill_all();
+    assert!(cluster.replica(2).subcommand(&["recover", "--yes"]).output().unwrap().status.success());
+    cluster.replica_mut(2).start_ready();
+    for id in ["1", "3"] {
+        let status = cluster.d3bctl_at(&[2]).arg("status").output().unwrap();
+        let printed = String::from_utf8_lossy(&status.stderr);
+        assert!(!status.status.success() && printed.contains(&format!("cluster remove {id}")), "{status:?}");
+        let removed = cluster.d3bctl_at(&[2]).args(["--yes", "cluster", "remove", id]).output().unwrap();
+        assert!(removed.status.success(), "{removed:?}");
+        cluster.replica_mut(2).stop();
+        cluster.replica_mut(2).start_ready();
+    }
+    assert!(cluster.d3bctl_at(&[2]).arg("status").output().unwrap().status.success());
+}
+
+/// Started as they are, the two would continue the old cluster.
+#[test]
+fn disks_that_return_after_a_recovery_form_no_second_cluster() {
+    let mut cluster = Cluster::start();
+    cluster.kill_all();
+    assert!(cluster.replica(2).subcommand(&["recover", "--yes"]).output().unwrap().status.success());
+    cluster.replica_mut(2).start_ready();
+    cluster.replica(2).put("/v1/db/later/file", b"").expect(201);
+    let transcript = heal(&mut cluster);
+    assert!(!transcript.contains("different cluster"), "{transcript}");
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn refused_credentials_are_not_taken_for_a_fault() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1));
+    let reader = auth.account("monitor", "reader", &["shop"]);
+    let run = |token: &str, words: &[&str]| auth.cluster.d3bctl().env("D3B_TOKEN", token).args(words).output().unwrap();
+    assert!(run(&reader, &["status"]).status.success());
+    for refused in
+        [run("wrong", &["status"]), run("wrong", &["wait", "--for", "healthy"]), run(&reader, &["cluster", "verify"])]
+    {
+        assert_eq!(refused.status.code(), Some(4), "{refused:?}");
+        assert!(!String::from_utf8_lossy(&refused.stderr).contains("problem:"), "{refused:?}");
+    }
 }

@@ -1,11 +1,14 @@
 //! Files that only the lost replicas had.
 
+use d3b::Digest;
 use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::operator::heal;
 use d3b_tests::sample::{Noise, database_bytes};
-use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::json;
+
+use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
 
 /// Starts a cluster in which replica 3 has the entries of an upload and of a media file, but neither file.
 fn with_unfetched_files() -> Option<(Cluster, Faults)> {
@@ -77,4 +80,68 @@ fn status_leads_past_files_that_every_replica_has_lost() {
     wait_until("the file is reported", || !cluster.replica(3).cluster_info().lost_media.is_empty());
     assert!(heal(&mut cluster).contains(" media delete shop lost.jpg"));
     check_rest_is_intact(&cluster);
+}
+
+#[test]
+fn status_leads_past_an_upload_whose_file_is_lost() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t AS SELECT 1 AS n");
+    cluster.replica_mut(1).stop();
+    let before = cluster.directory().join("before");
+    cluster.replica(1).copy_disk(&before);
+    cluster.replica_mut(1).start_ready();
+    cluster
+        .replica(1)
+        .put("/v1/db/fresh/file", &database_bytes("CREATE TABLE t AS SELECT randomblob(1000000)"))
+        .expect(201);
+    cluster.replica(1).run("shop", "INSERT INTO t VALUES(2)");
+    cluster.replica_mut(1).kill();
+    // Only the log has the upload now.
+    let databases = cluster.replica(1).data_dir.join("databases");
+    std::fs::remove_dir_all(&databases).unwrap();
+    std::fs::rename(before.join("databases"), databases).unwrap();
+    cluster.replica(1).blob_files().into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    cluster.replica_mut(1).start();
+
+    wait_until("the entry is reported", || {
+        cluster.replica(1).try_cluster_info().is_some_and(|info| !info.replicas[0].failed.is_empty())
+    });
+    let transcript = heal(&mut cluster);
+    assert!(transcript.contains(" log void "), "{transcript}");
+    assert_eq!(cluster.replica(1).value("shop", "SELECT sum(n) FROM t"), 3);
+}
+
+#[test]
+fn file_that_vanishes_is_reported_once_it_is_missed() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create("shop");
+    for (count, (file, request)) in (1..).zip([("a", "/v1/db/shop/media/a"), ("b", "/v1/backup")]) {
+        let contents = Noise::new(count as u64, 1 << 20).bytes();
+        replica.put(&format!("/v1/db/shop/media/{file}"), &contents).expect(201);
+        std::fs::remove_file(replica.blob(&Digest::of(&contents))).unwrap();
+        replica.get(request);
+        wait_until("the file is reported", || replica.cluster_info().lost_media.len() == count);
+    }
+}
+
+#[test]
+fn replaced_file_is_not_reported_by_a_replica_that_lags() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    let [old, lost] = [1, 2].map(|seed| Noise::new(seed, 100_000).bytes());
+    ["shop", "other"].into_iter().for_each(|db| cluster.create_with(db, "t(x)"));
+    cluster.replica(1).put("/v1/db/shop/media/logo", &old).expect(201);
+    cluster.replica(1).run("shop", LASTING);
+    cluster.replica(1).put("/v1/db/shop/media/logo", b"new").expect(200);
+    cluster.replica(1).put("/v1/db/other/media/lost", &lost).expect(201);
+    [old, lost].iter().for_each(|file| std::fs::remove_file(cluster.replica(1).blob(&Digest::of(file))).unwrap());
+    // The new replica does not get past the slow write.
+    let id = cluster.prepare_join();
+    cluster.replica_mut(id).set_environment(PAUSE_VARIABLE, PAUSE);
+    cluster.replica_mut(id).start();
+    let reported = wait_for("the lost file is reported", || {
+        let files = cluster.replica(id).try_cluster_info()?.lost_media.into_iter().flatten().map(|lost| lost.file);
+        Some(files.collect::<Vec<_>>()).filter(|files| !files.is_empty())
+    });
+    assert_eq!(reported, ["lost"]);
 }

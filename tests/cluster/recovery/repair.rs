@@ -238,6 +238,21 @@ fn only_voter_is_rebuilt_from_a_read_replica() {
 }
 
 #[test]
+fn only_voter_is_repaired_from_a_read_replica() {
+    let mut cluster = counter_cluster(ClusterOptions { replicas: 1, ..without_scrubber() });
+    let reader = cluster.join_reader();
+    fill(&cluster);
+    cluster.replica_mut(1).stop();
+    // The log cannot replace a missing file.
+    std::fs::remove_file(shop_file(&cluster, 1)).unwrap();
+    cluster.replica_mut(1).start_ready();
+    cluster.replica(1).try_sql("shop", "SELECT count(*) FROM big", json!([]));
+    cluster.replica(1).wait_for_log("repaired a database from");
+    increment(&cluster, reader);
+    cluster.assert_same_everywhere();
+}
+
+#[test]
 fn leader_with_divergent_catalogue_is_quarantined_and_replaced() {
     let mut cluster = counter_cluster(with_fast_scrubber());
     let divergent_id = cluster.leader();
@@ -382,7 +397,7 @@ fn slow_repair_leaves_no_copy_on_any_disk() {
     assert_eq!(blobs(), 0);
     faults.clear();
     wait_repaired(&cluster, corrupt);
-    wait_until("the copy is collected", || blobs() == 0);
+    assert_eq!(blobs(), 0);
 }
 
 #[test]

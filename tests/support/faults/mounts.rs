@@ -76,6 +76,13 @@ impl Mount {
         }
         path
     }
+
+    /// Like [`Mount::fill`], but leaves this many bytes free.
+    pub fn fill_except(&self, bytes: u64) {
+        let file = File::options().write(true).open(self.fill()).expect("failed to open filler file");
+        let length = file.metadata().expect("failed to read filler size").len();
+        file.set_len(length.checked_sub(bytes).expect("not enough free space")).expect("failed to shrink filler file");
+    }
 }
 
 impl Drop for Mount {

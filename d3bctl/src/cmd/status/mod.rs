@@ -2,6 +2,7 @@
 
 mod diagnosis;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use d3b::api::{ClusterInfo, Version};
@@ -44,20 +45,20 @@ struct EndpointStatus {
     backup_age_ms: Option<u64>,
     /// Why the replica is not ready.
     problem: Option<String>,
-    /// The replica's error response to the status request, for example for missing credentials.
+    /// Why the replica has refused this client's credentials.
     #[serde(skip)]
-    rejection: Option<CliError>,
+    denial: Option<CliError>,
 }
 
 const COLUMNS: &[Column<EndpointStatus>] = columns![endpoint, replica, state, leader, commit, applied, ready, problem,];
 
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
-    let mut health = Health::check(session);
-    let is_healthy = health.first_problem().is_none();
+    let health = Health::check(session);
+    let is_healthy = health.first_problem().is_none() && health.denial.is_none();
     let document =
         serde_json::json!({ "healthy": is_healthy, "endpoints": health.statuses, "problems": health.problems });
     output.list(&json(&document), COLUMNS, &health.statuses)?;
-    health.statuses.iter_mut().find_map(|status| status.rejection.take()).map_or_else(|| health.report(), Err)
+    health.report()
 }
 
 /// The state of the cluster, as far as its replicas report it.
@@ -65,24 +66,21 @@ pub(super) struct Health {
     statuses: Vec<EndpointStatus>,
     problems: Vec<Problem>,
     has_no_quorum: bool,
+    /// The first refusal of this client's credentials. The diagnosis is incomplete then.
+    denial: Option<CliError>,
 }
 
 impl Health {
     /// Asks every endpoint, and the other members that they know.
     pub(super) fn check(session: &Session) -> Health {
         let asked = parallel_map(FAN_OUT, session.client.endpoints(), |endpoint| endpoint_status(session, endpoint));
-        let (statuses, mut reports): (Vec<_>, Vec<_>) = asked.into_iter().unzip();
+        let (mut statuses, mut reports): (Vec<_>, Vec<_>) = asked.into_iter().unzip();
         let has_no_quorum = reports.iter().filter_map(|it| it.unready.as_ref()).any(|it| it.code == Code::NoQuorum);
-        let views: Vec<&ClusterInfo> = reports.iter().filter_map(|report| report.view.as_ref().ok()).collect();
-        let members = views.iter().flat_map(|view| &view.replicas);
-        let others = members.filter(|member| views.iter().all(|view| view.peer != member.peer));
-        let others = others.filter_map(|it| it.http.clone()).filter(|url| reports.iter().all(|it| it.endpoint != *url));
-        let others: std::collections::BTreeSet<String> = others.collect();
-        let others: Vec<Endpoint> = others.iter().filter_map(|url| url.parse().ok()).collect();
-        let asked = parallel_map(FAN_OUT, &others, |endpoint| endpoint_status(session, endpoint).1);
-        // This client may have no route to them.
-        reports.extend(asked.into_iter().filter(|report| report.view.is_ok()));
-        Health { statuses, problems: diagnose(&reports), has_no_quorum }
+        let discovered = discover(session, &reports);
+        reports.retain(|report| statuses.iter().all(|it| it.endpoint != report.endpoint || it.denial.is_none()));
+        reports.extend(discovered);
+        let denial = statuses.iter_mut().find_map(|status| status.denial.take());
+        Health { statuses, problems: diagnose(&reports), has_no_quorum, denial }
     }
 
     fn first_problem(&self) -> Option<&Problem> {
@@ -94,7 +92,7 @@ impl Health {
     /// # Errors
     ///
     /// Fails unless the cluster is healthy.
-    pub(super) fn report(&self) -> Result<()> {
+    pub(super) fn report(self) -> Result<()> {
         if self.statuses.iter().all(|status| !status.reachable) {
             let hint = "check that d3bd is running, or set other endpoints with -e, D3B_ENDPOINTS or d3bctl context";
             return Err(Exit::Unreachable.with_hint("cannot reach any endpoint", hint));
@@ -104,6 +102,9 @@ impl Health {
             let place = on.as_ref().map(|host| format!(", on the host of {host}")).unwrap_or_default();
             print_error(&format!("  next{place}: {}", next.join(" && ")));
             hint.iter().for_each(|hint| print_error(&format!("  hint: {hint}")));
+        }
+        if let Some(denial) = self.denial {
+            return Err(denial);
         }
         match (self.first_problem(), self.statuses.iter().any(|status| status.ready)) {
             (None, _) => Ok(()),
@@ -115,6 +116,28 @@ impl Health {
     }
 }
 
+/// Asks the members that are known from `reports`, but not among them.
+fn discover(session: &Session, reports: &[Report]) -> Vec<Report> {
+    let views: Vec<&ClusterInfo> = reports.iter().filter_map(|report| report.view.as_ref().ok()).collect();
+    let members = views.iter().flat_map(|view| &view.replicas);
+    let others = members.filter(|member| views.iter().all(|view| view.peer != member.peer));
+    let urls = others.clone().filter_map(|member| member.http.as_ref());
+    let urls: BTreeSet<&String> = urls.filter(|url| reports.iter().all(|it| it.endpoint != **url)).collect();
+    let endpoints: Vec<Endpoint> = urls.iter().filter_map(|url| url.parse().ok()).collect();
+    let asked = parallel_map(FAN_OUT, &endpoints, |endpoint| endpoint_status(session, endpoint).1);
+    // From this client, a URL may lead nowhere, or to an unrelated replica.
+    let is_related = |found: &ClusterInfo| {
+        views.iter().any(|view| view.cluster == found.cluster) || others.clone().any(|member| member.peer == found.peer)
+    };
+    let related = asked.into_iter().filter(|report| report.view.as_ref().is_ok_and(is_related));
+    related.map(|report| Report { is_listed: false, ..report }).collect()
+}
+
+/// Returns whether a replica has refused this client's credentials.
+pub(super) fn is_denial(error: &CliError) -> bool {
+    error.api_error().is_some_and(|error| matches!(error.code, Code::Unauthorized | Code::Forbidden))
+}
+
 /// Returns the state of the replica at an endpoint, such as `quarantined`.
 pub(super) fn state_of(session: &Session, endpoint: &Endpoint) -> Option<String> {
     endpoint_status(session, endpoint).0.state
@@ -122,7 +145,7 @@ pub(super) fn state_of(session: &Session, endpoint: &Endpoint) -> Option<String>
 
 fn endpoint_status(session: &Session, endpoint: &Endpoint) -> (EndpointStatus, Report) {
     let get = |segments: &[&str]| session.only(endpoint).send(&session.quick(Request::get(segments)));
-    let report = |view, unready| Report { endpoint: endpoint.to_string(), view, unready };
+    let report = |view, unready| Report { endpoint: endpoint.to_string(), is_listed: true, view, unready };
     let failed = |error: CliError, unready: Option<ApiError>| {
         let is_rejection = error.api_error().is_some();
         let problem = cause(&error);
@@ -130,8 +153,9 @@ fn endpoint_status(session: &Session, endpoint: &Endpoint) -> (EndpointStatus, R
             EndpointStatus { endpoint: endpoint.to_string(), reachable: is_rejection, ..EndpointStatus::default() };
         // An empty replica refuses remote clients, whatever their credentials.
         let may_be_empty = unready.is_some() && error.api_error().is_some_and(|it| it.code == Code::Forbidden);
-        let rejection = (is_rejection && !may_be_empty).then_some(error);
-        (EndpointStatus { problem: Some(problem.clone()), rejection, ..status }, report(Err(problem), unready))
+        let unready = unready.or_else(|| error.api_error().cloned());
+        let denial = (is_denial(&error) && !may_be_empty).then_some(error);
+        (EndpointStatus { problem: Some(problem.clone()), denial, ..status }, report(Err(problem), unready))
     };
     // This may wait, for example for an election, so the view is taken afterwards.
     let unready: Option<ApiError> = match get(&["readyz"]) {
@@ -157,7 +181,7 @@ fn endpoint_status(session: &Session, endpoint: &Endpoint) -> (EndpointStatus, R
         disk_full: cluster.replicas.iter().any(|replica| replica.id == cluster.replica && replica.disk_full),
         backup_age_ms: cluster.backup.as_ref().map(|backup| backup.age_ms),
         problem: unready.as_ref().map(|error| error.detail.clone()),
-        rejection: None,
+        denial: None,
     };
     (status, report(Ok(cluster), unready))
 }
@@ -186,8 +210,13 @@ pub(super) fn wait(condition: WaitCondition, db: Option<&str>, session: &Session
     let request = match condition {
         WaitCondition::Healthy => {
             return wait_until(timeout, || {
-                Health::check(session).first_problem().map_or(Ok(()), |it| Err(it.cause.clone()))
-            });
+                let mut health = Health::check(session);
+                match (health.denial.take(), health.first_problem()) {
+                    (Some(denial), _) => Ok(Err(denial)),
+                    (None, Some(problem)) => Err(problem.cause.clone()),
+                    (None, None) => Ok(Ok(())),
+                }
+            })?;
         }
         WaitCondition::Leader => session.quick(Request::get(&["readyz"])),
         WaitCondition::Slot(slot) => {

@@ -7,7 +7,7 @@
 //! 3. [`Event::DatabaseRepaired`](crate::Event::DatabaseRepaired) reports the result. After a failure, the driver tries
 //!    the next voter, with exponential backoff.
 //!
-//! If no voter has an intact copy, clients can still read whatever remains of the database.
+//! If no voter has an intact copy, the read replicas are tried too. Until one has, clients can still read whatever remains of the database.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,9 +87,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         {
             return;
         }
-        let due = |(database, Attempts { failed, next_at, .. }): (&DatabaseId, &Attempts)| {
-            let next_at = next_at.filter(|at| *at <= self.local.now.ticks)?;
-            Some((next_at, *database, self.source(*database, *failed)?))
+        let due = |(database, attempts): (&DatabaseId, &Attempts)| {
+            let next_at = attempts.next_at.filter(|at| *at <= self.local.now.ticks)?;
+            Some((next_at, *database, self.source(*database, attempts)?))
         };
         if let Some((_, database, from)) = self.repairs.corrupt.iter().filter_map(due).min() {
             tracing::info!(%database, peer = %from, "repairing a corrupt database from a peer's copy");
@@ -111,7 +111,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
 
     /// Picks the replica to copy from, rotating after each failure. A voter that disagrees with others is eligible only
     /// if a majority agrees with it.
-    fn source(&self, database: DatabaseId, failed: u32) -> Option<ReplicaId> {
+    fn source(&self, database: DatabaseId, attempts: &Attempts) -> Option<ReplicaId> {
         let voters: Vec<ReplicaId> = self.local.core()?.configuration().voters().collect();
         let others: Vec<ReplicaId> = voters.iter().copied().filter(|id| *id != self.local.me()).collect();
         let is_trusted = |id: &&ReplicaId| {
@@ -123,17 +123,17 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         let is_last =
             self.local.upgrade.is_authoritative() && others.iter().all(|id| self.local.upgrade.is_unverified(*id));
         let is_verified = |id: &&ReplicaId| is_last || !self.local.upgrade.is_unverified(**id);
-        let sources: Vec<ReplicaId> =
+        let mut sources: Vec<ReplicaId> =
             others.iter().filter(is_active).filter(is_verified).filter(is_trusted).copied().collect();
-        // If all voters were upgraded at once, a read replica may be the only authoritative one.
-        let is_needed = |id: &&ReplicaId| {
-            !self.local.upgrade.is_authoritative()
-                && self.local.is_reader(**id)
-                && !self.local.upgrade.is_unverified(**id)
-        };
-        let readers = self.local.core()?.configuration().members.keys().filter(is_needed).filter(is_active);
-        let sources = if sources.is_empty() { readers.copied().collect() } else { sources };
-        sources.get(failed as usize % sources.len().max(1)).copied()
+        // A read replica may have the only intact copy, or the only authoritative one if all voters were upgraded at once.
+        if others.iter().all(|id| attempts.corrupt_on.contains(id))
+            || sources.is_empty() && !self.local.upgrade.is_authoritative()
+        {
+            let members = self.local.core()?.configuration().members.keys();
+            let is_usable = |id: &&ReplicaId| self.local.is_reader(**id) && !self.local.upgrade.is_unverified(**id);
+            sources.extend(members.filter(|id| **id != self.local.me()).filter(is_usable).filter(is_active));
+        }
+        sources.get(attempts.failed as usize % sources.len().max(1)).copied()
     }
 
     pub(crate) fn handle_repaired(&mut self, database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure>) {

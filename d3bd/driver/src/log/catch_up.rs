@@ -242,7 +242,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     pub(crate) fn expire_catch_up(&mut self) {
         let Some(CatchUp { from, rebuild, deadline, has_failed, .. }) = self.catch_up.clone() else { return };
         if self.local.now.ticks < deadline {
-            // A rebuild begins at startup, before it is known which peers are up.
+            // A rebuild starts at startup, before it is known which peers are up.
             if rebuild && !has_failed {
                 self.repeat_rebuild_request(from);
             }

@@ -72,6 +72,11 @@ impl Host {
         true
     }
 
+    /// Replaces a measurement while another reader keeps the WAL from restarting. Its growth is not held against the transactions.
+    pub fn wal_pinned(&mut self, db: &DatabaseName) {
+        self.wals.thresholds.remove(db);
+    }
+
     /// Waits for the transactions that use a snapshot of `db`. If the WAL is too large, aborts those that remain, except for
     /// the lock holder, which keeps the WAL from growing anyway.
     pub fn drain(&mut self, now: Ticks, db: &DatabaseName) -> Drain {

@@ -520,6 +520,11 @@ impl Engine {
             .collect())
     }
 
+    /// Records which of the databases from [`Engine::fence_regressed`] a replay may still repair.
+    pub fn set_replayable(&self, ids: Vec<DatabaseId>) {
+        *d3b::lock(&self.readers.pool.replayable) = ids;
+    }
+
     /// Like [`Engine::begin_repair`], but rebuilds a database from [`Engine::fence_regressed`] from this replica's own
     /// log.
     ///

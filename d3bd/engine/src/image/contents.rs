@@ -1,15 +1,15 @@
 //! The bytes of a database file, read from a snapshot instead of a copy on disk.
 
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::sync::Arc;
 
+use d3b::lock;
 use d3b_sqlite::checksum;
 use rusqlite::Connection;
 
+use super::streams::{Held, WalPin};
 use crate::error::DatabaseError;
-
-/// Reads one page, which the VFS verifies.
-const PAGE: &str = "SELECT data FROM sqlite_dbpage WHERE pgno = ?";
+use crate::overlay::PAGE;
 
 /// Changes a page before it is returned. Pages are numbered from 1.
 type Edit = Box<dyn Fn(u32, &mut [u8]) + Send>;
@@ -19,42 +19,32 @@ type Edit = Box<dyn Fn(u32, &mut [u8]) + Send>;
 ///
 /// A read error wraps a [`DatabaseError`], which `DatabaseError::from` restores.
 #[derive(derive_more::Debug)]
-#[debug("Contents {{ pages: {pages}, .. }}")]
+#[debug("Contents {{ position: {position}, .. }}")]
 pub struct Contents {
-    /// Holds a read transaction.
-    connection: Connection,
+    pub(super) held: Arc<Held>,
     edit: Edit,
-    pages: u32,
     /// The page at `position`, unless that is the start of a page.
     page: Vec<u8>,
     position: u64,
-    wal: PathBuf,
-    wal_bytes_at_start: u64,
 }
 
 impl Contents {
     /// Reads what `connection` sees in its open transaction. `wal` is the WAL that this keeps from restarting.
-    pub(super) fn new(connection: Connection, wal: PathBuf, edit: Edit) -> Result<Contents, DatabaseError> {
-        let pages = connection.query_row("PRAGMA page_count", [], |row| row.get(0))?;
+    pub(super) fn new(connection: Connection, wal: Arc<WalPin>, edit: Edit) -> Result<Contents, DatabaseError> {
+        let pages: u32 = connection.query_row("PRAGMA page_count", [], |row| row.get(0))?;
         let page = vec![0; connection.query_row("PRAGMA page_size", [], |row| row.get(0))?];
-        let contents = Contents { connection, edit, pages, page, position: 0, wal, wal_bytes_at_start: 0 };
-        Ok(Contents { wal_bytes_at_start: contents.wal_growth(), ..contents })
+        let held = Arc::new(Held::new(connection, wal, u64::from(pages) * page.len() as u64));
+        Ok(Contents { held, edit, page, position: 0 })
     }
 
     /// The size of the file, in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
-        u64::from(self.pages) * self.page.len() as u64
+        self.held.size
     }
 
     pub(super) fn page_bytes(&self) -> usize {
         self.page.len()
-    }
-
-    /// How many bytes the database's WAL has grown by since the snapshot was taken.
-    #[must_use]
-    pub fn wal_growth(&self) -> u64 {
-        self.wal.metadata().map_or(0, |wal| wal.len()).saturating_sub(self.wal_bytes_at_start)
     }
 
     /// Starts again at the first byte. Every pass returns the same bytes.
@@ -63,8 +53,10 @@ impl Contents {
     }
 
     fn load(&mut self, number: u32) -> Result<(), DatabaseError> {
-        super::check_held(&self.connection)?;
-        read_page(&self.connection, number, &mut self.page)?;
+        let connection = lock(&self.held.connection);
+        let connection = connection.as_ref().map_err(|overgrown| io::Error::other(*overgrown))?;
+        super::check_held(connection)?;
+        read_page(connection, number, &mut self.page)?;
         (self.edit)(number, &mut self.page);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Whole database files. Snapshots, repairs, backups, downloads, branches and rollbacks all start from a [`DatabaseImage`].
 //!
-//! * [`Contents`] streams an image's bytes, to a peer, a backup or a local file.
+//! * [`Contents`] streams an image's bytes, to a peer, a backup or a local file. `streams` bounds the WAL in the meantime.
 //! * [`snapshot`] takes images of all databases, and `export` turns one into a plain SQLite file.
 //! * `digest` and `check` verify contents, and files that come from outside the cluster.
 //! * [`Replay`](crate::Replay) advances copies along a log.
@@ -12,16 +12,18 @@ pub(crate) mod digest;
 mod export;
 pub(crate) mod install;
 pub mod snapshot;
+pub(crate) mod streams;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 
 use d3b::{BlobReference, DatabaseId, Slot};
 use d3b_sqlite::checksum::VerifiedFile;
 use d3b_sqlite::connection::WAL_MARKS;
 use d3b_sqlite::wal::log_path;
-use d3b_sqlite::{checksum, connection};
+use d3b_sqlite::{checksum, connection, metered};
 use rusqlite::Connection;
 
 use crate::catalogue::parked;
@@ -32,6 +34,7 @@ use crate::database::{self, State, media};
 use crate::error::DatabaseError;
 pub use contents::Contents;
 pub use export::Export;
+use streams::WalPin;
 
 /// Bytes copied between calls to the [`Pace`] callback. Smaller in tests, whose databases are small.
 const STEP_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 1 << 20 };
@@ -50,6 +53,7 @@ pub struct DatabaseImage {
     id: DatabaseId,
     pub(crate) state: State,
     pub(crate) connection: Connection,
+    wal: Arc<WalPin>,
 }
 
 impl DatabaseImage {
@@ -71,7 +75,8 @@ impl DatabaseImage {
     }
 
     fn new(id: DatabaseId, state: State, connection: Connection) -> Result<DatabaseImage, DatabaseError> {
-        check_held(&connection).map(|()| DatabaseImage { id, state, connection })
+        let wal = Arc::new(WalPin::new(id, log_path(Path::new(connection.path().unwrap_or_default()))));
+        check_held(&connection).map(|()| DatabaseImage { id, state, connection, wal })
     }
 
     /// Ends the read transaction, for a caller that reads only now and then.
@@ -124,8 +129,7 @@ impl DatabaseImage {
     ///
     /// Fails if the header cannot be read.
     pub fn size(&self) -> Result<u64, DatabaseError> {
-        let read = |pragma| self.connection.query_row(pragma, [], |row| row.get::<_, u64>(0));
-        Ok(read("PRAGMA page_count")? * read("PRAGMA page_size")?)
+        Ok(metered::database_bytes(&self.connection)?)
     }
 
     /// Checks the structure of all pages and records, so that undetected corruption does not spread. Returns the finding.
@@ -140,19 +144,14 @@ impl DatabaseImage {
     /// # Errors
     ///
     /// Fails if the header cannot be read.
-    pub fn into_contents(self) -> Result<Contents, DatabaseError> {
-        let wal = self.wal();
+    pub(crate) fn into_contents(self) -> Result<Contents, DatabaseError> {
         // Otherwise the first writer would have to wait for all readers to convert the file.
         let set_wal_mode = |number, page: &mut [u8]| {
             if number == 1 {
                 page[WAL_MARKS].fill(2);
             }
         };
-        Contents::new(self.connection, wal, Box::new(set_wal_mode))
-    }
-
-    fn wal(&self) -> PathBuf {
-        log_path(Path::new(self.connection.path().unwrap_or_default()))
+        Contents::new(self.connection, self.wal, Box::new(set_wal_mode))
     }
 
     /// Durably writes a verified copy to a new, standalone file in WAL mode.

@@ -33,6 +33,7 @@ use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::txid::TxidSource;
 use d3b_sqlite::wal::log_path;
+pub(crate) use pages::PAGE;
 
 use crate::database::sql::rowids::RowidRecorder;
 pub use crate::database::sql::transaction::name_lost;
@@ -154,6 +155,12 @@ impl Overlays {
     pub fn log_bytes(&self, db: &DatabaseName) -> u64 {
         let log = self.catalogue.known_id(db).map(|id| log_path(&self.pool.watermarks.path(id)));
         log.and_then(|log| log.metadata().ok()).map_or(0, |log| log.len())
+    }
+
+    /// Whether a [stream](crate::Streams) keeps a database's WAL from restarting, whatever its transactions do. Does not block.
+    #[must_use]
+    pub fn is_streamed(&self, db: &DatabaseName) -> bool {
+        self.catalogue.known_id(db).is_some_and(|id| self.pool.streams.pins(id))
     }
 
     /// Checkpoints a database's WAL as far as open reads and transactions allow. Returns whether the checkpoint is

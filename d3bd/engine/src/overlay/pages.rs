@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use d3b_sqlite::connection::WAL_MARKS;
 use rusqlite::Connection;
 
+/// Reads one page, which the VFS verifies.
+pub(crate) const PAGE: &str = "SELECT data FROM sqlite_dbpage WHERE pgno = ?";
+
 /// Maximum memory of all overlays together, in bytes: their dirty pages, and what [their connections retain](Pages::set_extra).
 static BYTES_MAX: AtomicUsize = AtomicUsize::new(128 << 20);
 
 /// The current amount of that memory, in bytes.
 static BYTES: AtomicUsize = AtomicUsize::new(0);
-
-/// Reads one page of the snapshot.
-const PAGE: &str = "SELECT data FROM sqlite_dbpage WHERE pgno = ?";
 
 /// Offsets of the file change counter in the database header, and of the copy that validates the header's page count.
 const CHANGE_COUNTERS: [Range<usize>; 2] = [24..28, 92..96];

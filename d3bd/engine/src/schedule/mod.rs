@@ -493,12 +493,17 @@ impl Scheduler {
             (true, false) => self.readers.forget(id),
             (false, false) | (true, true) => tracing::debug!(database = %id, reason, "retry failed"),
         }
+        self.readers.pool.set_local_fault(id, self.has_local_fault(id));
         Ok(RecordState::Suspended)
     }
 
     fn take_out_of_service(&self, id: DatabaseId, reason: &str) {
         tracing::error!(database = %id, reason, "database taken out of service on this replica; see d3b-recovery(7)");
-        self.readers.fence(id, Fence::Behind, reason);
+        self.readers.fence(id, Fence::Behind { is_local: self.has_local_fault(id) }, reason);
+    }
+
+    fn has_local_fault(&self, id: DatabaseId) -> bool {
+        self.failures.by_database.get(&id).is_some_and(|history| history.kind != FailureKind::Unexpected)
     }
 
     /// See [`Engine::abandon_hung_jobs`](crate::Engine::abandon_hung_jobs).

@@ -100,7 +100,7 @@ impl MissingFiles {
         let waiting = prefetcher.waiting();
         let takes_role = has_role && !std::mem::replace(&mut self.had_role, has_role);
         // Becoming a voter invalidates earlier results: only a scan started afterwards proves that no file is missing.
-        if blobs.take_has_set_aside() | prefetcher.has_forgotten() || takes_role {
+        if blobs.take_has_missing() | prefetcher.has_forgotten() || takes_role {
             self.invalidate();
         }
         self.needs_scan |= !has_role;

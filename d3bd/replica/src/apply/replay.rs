@@ -24,8 +24,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 #[derive(Default)]
 pub(super) struct Replays {
     running: Option<RunningReplay>,
-    /// Whether the last poll found a database to replay.
-    has_regressed: bool,
     /// When each database whose replay failed may be replayed again.
     failed: BTreeMap<DatabaseId, (Instant, Backoff)>,
 }
@@ -43,11 +41,7 @@ impl Replays {
         let mut is_installed = false;
         let regressed = parts.engine.fence_regressed()?;
         self.failed.retain(|database, _| regressed.contains(database));
-        if !regressed.is_empty() || self.has_regressed {
-            self.has_regressed = !regressed.is_empty();
-            let untried = regressed.iter().filter(|database| !self.failed.contains_key(database));
-            *d3b::lock(&parts.engine.readers().pool.replayable) = untried.copied().collect();
-        }
+        parts.engine.set_replayable(regressed.iter().filter(|it| !self.failed.contains_key(it)).copied().collect());
         if let Some(RunningReplay { database, last, result }) = &self.running {
             let result = match result.try_recv() {
                 Ok(result) => result,
@@ -65,7 +59,6 @@ impl Replays {
                 let (due, backoff) = self.failed.entry(*database).or_insert(first);
                 *due = Instant::now() + backoff.next_delay();
             }
-            d3b::lock(&parts.engine.readers().pool.replayable).retain(|other| other != database);
             self.running = None;
         }
         for database in regressed {

@@ -14,7 +14,7 @@ use d3b::api::{ClusterInfo, CorruptDatabase};
 use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Digest, Hasher, Slot};
 use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, ArchivedMember, Header, LogRange};
 use d3b_engine::snapshot::Listed;
-use d3b_engine::{Corruption, DatabaseError, DatabaseImage};
+use d3b_engine::{Contents, Corruption, DatabaseError, DatabaseImage};
 use futures_util::Stream;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -22,7 +22,7 @@ use super::api::Backups;
 use super::records;
 use crate::apply::ApplierRequest;
 use crate::storage::blobs::{BlobPin, ChunkHasher, FetchError};
-use crate::storage::copies::{self, CHUNK_BYTES, Streamed, TempFile, copy_error};
+use crate::storage::copies::{self, CHUNK_BYTES, TempFile, copy_error};
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::LogError;
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
@@ -78,7 +78,7 @@ pub(crate) enum CopyContents {
     /// The earlier copy is still current.
     Unchanged,
     Catalogue(TempFile),
-    Streamed(Box<Streamed>),
+    Streamed(Box<Contents>),
 }
 
 impl CopyContents {
@@ -183,6 +183,7 @@ impl BackupJob {
         if missing.is_empty() {
             return Ok(());
         }
+        self.backups.blobs.report_missing();
         missing.iter().try_for_each(|digest| self.check_lost(*digest))?;
         let problem = format!("no replica has {} of its media files", missing.len());
         if !self.checkpoint.source.may_omit(listed.id) {
@@ -338,7 +339,7 @@ impl BackupJob {
             (damage, file, CopyContents::Catalogue(to))
         } else {
             let damage = source.verify(listed, &image)?;
-            let mut streamed = Streamed::new(image.into_contents()?, blobs.clone());
+            let mut streamed = source.stream(image)?;
             let file = hash(&mut streamed, &mut rest).map_err(|error| listed.blame(error.into()))?;
             source.check_trusted(listed)?;
             streamed.rewind();
@@ -380,7 +381,7 @@ fn omit(listed: &Listed, problem: String) -> CorruptDatabase {
 }
 
 /// Reads a file to its end, and calls `rest` after each chunk.
-fn hash(from: &mut Streamed, rest: &mut dyn FnMut() -> io::Result<()>) -> io::Result<archive::File> {
+fn hash(from: &mut Contents, rest: &mut dyn FnMut() -> io::Result<()>) -> io::Result<archive::File> {
     let mut hasher = Hasher::new();
     let mut chunk = vec![0; (4 * CHUNK_BYTES).min(from.size() as usize)];
     while let read @ 1.. = from.read(&mut chunk)? {
@@ -465,8 +466,7 @@ impl BackupStream {
             let media = image.media().map_err(io::Error::other)?;
             let added: Vec<_> = media.into_iter().filter(|blob| !self.needed.contains_key(&blob.digest)).collect();
             self.pins.extend(added.iter().map(|blob| self.job.backups.blobs.pin(&blob.digest)));
-            let contents = image.into_contents().map_err(io::Error::other)?;
-            let mut contents = Streamed::new(contents, self.job.backups.blobs.clone());
+            let mut contents = source.stream(image).map_err(io::Error::other)?;
             let file = writer.database(&database.id, contents.size(), &mut contents)?;
             drop(contents);
             let mut damage = match source.check_trusted(&listed) {

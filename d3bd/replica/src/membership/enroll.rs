@@ -14,13 +14,14 @@ use tokio::sync::Semaphore;
 
 use super::client::MembershipClient;
 use super::protocol::Description;
-use super::rejoin::stored_seeds;
+use super::rejoin::known_seeds;
 use crate::services::cluster::members::Members;
 use crate::services::cluster::status::ClusterView;
 use crate::services::driver::DriverClient;
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::storage::log::LogReader;
 use crate::storage::markers;
+use crate::tasks::blocking::blocking;
 use crate::tasks::process::Stop;
 use crate::tasks::worker::{Next, StepFailure, Worker};
 
@@ -81,6 +82,19 @@ impl Enroller {
         let mut check = MembershipCheck { started: Instant::now(), is_confirmed: is_empty };
         tokio::time::sleep(RETRY_DELAY).await;
         Worker::new("membership").run(async move || Ok(self.confirm_membership(&mut check).await)).await;
+    }
+
+    /// Restarts the replica after `d3bd rejoin`, and forgets the vacancies once they are filled.
+    pub(crate) async fn watch_markers(self: Arc<Enroller>) {
+        let poll = move || {
+            if matches!(markers::REJOIN.read(&self.settings.data_dir), Ok(Some(_))) {
+                self.stop.request_restart();
+                return Next::Done;
+            }
+            self.cluster.vacancies.fill(self.driver.status().members.iter().filter(|member| member.votes).count());
+            Next::After(RETRY_DELAY)
+        };
+        Worker::new("markers").run(async move || Ok(blocking(poll.clone()).await.map_err(ApiError::from)?)).await;
     }
 
     async fn obtain_id(self: Arc<Enroller>) {
@@ -197,12 +211,8 @@ impl Enroller {
     /// Returns the addresses of the other replicas that are known from the settings or the data directory.
     fn seeds(&self) -> Vec<String> {
         let members = self.cluster.describe().replicas.into_iter().filter(|member| !member.is_reader());
-        let mut seeds = self.settings.join.clone();
-        seeds.extend(self.settings.given_addresses.values().cloned().chain(members.map(|member| member.peer)));
-        seeds.extend(stored_seeds(&self.settings.data_dir).into_iter().flatten());
+        let mut seeds = known_seeds(&self.settings, members.map(|member| member.peer));
         seeds.retain(|seed| *seed != self.address);
-        seeds.sort_unstable();
-        seeds.dedup();
         seeds
     }
 }

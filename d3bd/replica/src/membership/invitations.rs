@@ -1,4 +1,4 @@
-//! Members tell whatever runs at the address of a missing member that the address belongs to their cluster.
+//! Members notify whatever runs at the address of a missing member that the address belongs to their cluster.
 //!
 //! A replica that has lost its disk, and has no `peer.join`, would otherwise form a second cluster. Like every membership
 //! request, an invitation needs the cluster key or a peer certificate.
@@ -27,14 +27,10 @@ const INTERVAL: Duration = Duration::from_millis(200);
 const UNUSED_SLOTS_MAX: u64 = 16;
 
 impl Enroller {
-    /// Invites the addresses of missing members, and notices `d3bd rejoin`.
-    pub(crate) async fn watch_addresses(self: Arc<Enroller>) {
+    /// Invites the addresses of missing members. Runs until the task is cancelled.
+    pub(crate) async fn invite_missing(self: Arc<Enroller>) {
         let mut sending: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
         let step = async move || {
-            if matches!(markers::REJOIN.read(&self.settings.data_dir), Ok(Some(_))) {
-                self.stop.request_restart();
-                return Ok(Next::Done);
-            }
             sending.retain(|_, task| !task.is_finished());
             for invitation in self.due_invitations() {
                 let enroller = Arc::clone(&self);
@@ -62,7 +58,6 @@ impl Enroller {
         let Some(cluster) = status.cluster.filter(|_| is_member && !self.cluster.removal.is_removed()) else {
             return Vec::new();
         };
-        self.cluster.vacancies.fill(status.members.iter().filter(|member| member.votes).count());
         let given = &self.settings.given_addresses;
         let (present, missing): (Vec<_>, Vec<_>) =
             status.members.iter().partition(|member| member.reachable || member.id == self.driver.replica);

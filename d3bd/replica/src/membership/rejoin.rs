@@ -3,10 +3,11 @@
 //! `DATA/rejoin` asks for that. A running replica notices it and restarts, and at startup the data is moved aside. `DATA/seeds`
 //! lists peer addresses of the cluster. It stays until the replica has joined, so that the empty directory forms no cluster of its own.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use d3b::api::ByteSize;
+use d3b::api::{ByteSize, ReplicaInfo};
 use d3b::{ApiError, Code};
 
 use super::{Description, MembershipClient};
@@ -19,9 +20,26 @@ use crate::storage::markers;
 /// The contents of [`markers::REJOIN`] if the old data is to be deleted.
 const DISCARD: &str = "discard";
 
+/// An accepted [request](request_rejoin).
+#[derive(Debug)]
+pub struct Rejoin {
+    /// The ID of the cluster to join.
+    pub cluster: String,
+    /// Whether the directory has data to give up.
+    pub has_data: bool,
+}
+
 /// Returns the addresses in `DATA/seeds`, or `None` if there is no such file.
 pub(super) fn stored_seeds(data_dir: &Path) -> Option<Vec<String>> {
     Some(markers::SEEDS.read(data_dir).ok()??.lines().map(str::to_owned).collect())
+}
+
+/// Returns the peer addresses in the settings, in `DATA/seeds` and in `members`, without duplicates.
+pub(super) fn known_seeds(settings: &ReplicaSettings, members: impl Iterator<Item = String>) -> Vec<String> {
+    let stored = stored_seeds(&settings.data_dir).unwrap_or_default();
+    let configured = settings.join.iter().chain(settings.given_addresses.values()).cloned();
+    let seeds: BTreeSet<String> = configured.chain(stored).chain(members).collect();
+    seeds.into_iter().collect()
 }
 
 /// Moves the data aside if that was requested, and returns whether it was. Must be called before the directory is opened.
@@ -43,7 +61,7 @@ pub(crate) fn move_aside_if_requested(data_dir: &Path) -> Result<bool, LogError>
 }
 
 /// Checks that a cluster at one of `addresses`, or one that the data directory or the settings know, can do without this disk,
-/// and requests the change. Returns the ID of that cluster.
+/// and requests the change.
 ///
 /// # Errors
 ///
@@ -54,7 +72,7 @@ pub async fn request_rejoin(
     settings: &ReplicaSettings,
     addresses: &[String],
     discards: bool,
-) -> Result<String, ApiError> {
+) -> Result<Rejoin, ApiError> {
     let data_dir = &settings.data_dir;
     let bytes = data_bytes(data_dir).map_err(|error| {
         ApiError::new(Code::Precondition, format!("cannot read {}: {error}", data_dir.display()))
@@ -67,49 +85,45 @@ pub async fn request_rejoin(
         ApiError::new(Code::Precondition, error.to_string()).with_hint("start the replica, stop it, and try again")
     })?;
     let own = stored.as_ref().and_then(|(id, configuration)| configuration.members.get(id)).map(|member| member.disk);
-    let mut seeds = addresses.to_vec();
-    if seeds.is_empty() {
-        seeds.extend(settings.join.iter().chain(settings.given_addresses.values()).cloned());
-        seeds.extend(stored_seeds(data_dir).into_iter().flatten());
-        seeds.extend(stored.iter().flat_map(|(_, it)| it.members.values().map(|member| member.peer.clone())));
-        seeds.sort_unstable();
-        seeds.dedup();
-    }
+    let members = stored.iter().flat_map(|(_, it)| it.members.values().map(|member| member.peer.clone()));
+    let seeds = if addresses.is_empty() { known_seeds(settings, members) } else { addresses.to_vec() };
+    let is_stopped = !log::is_locked(data_dir);
     let reports = client.describe_all(&seeds).await;
-    let mut others =
-        reports.iter().flatten().filter(|it| it.has_cluster() && member_with(it, own) != Some(it.cluster.replica));
-    // A corrupt log can never vote, so nothing is lost as long as its data is kept.
-    let Some(report) =
-        others.clone().find(|it| it.is_ready).or_else(|| others.next().filter(|_| is_corrupt && !discards))
-    else {
-        return Err(ApiError::new(Code::NoQuorum, "no cluster was found that has a quorum without this replica").with_hint(
-            "start the other replicas, or pass the peer address of one; if a majority of the disks is lost, see d3bd recover",
-        ));
+    let members = reports.iter().flatten().filter(|it| it.has_cluster());
+    let (namesakes, others): (Vec<_>, Vec<_>) =
+        members.partition(|it| member_with(it, own) == Some(it.cluster.replica));
+    // If another process works as this replica, this directory is a copy.
+    let original = namesakes.into_iter().find(|it| is_stopped && it.is_ready);
+    // A corrupt log can never vote, so the others need no quorum as long as its data is kept.
+    let other = others.iter().find(|it| it.is_ready).or(others.first().filter(|_| is_corrupt && !discards));
+    let Some(report) = original.or(other.copied()) else {
+        let hint = "start the other replicas, or pass the peer address of one; if a majority of the disks is lost, run \
+                    d3bd recover on a replica with an intact log, or restore a backup";
+        return Err(ApiError::new(Code::NoQuorum, "no cluster was found that has a quorum without this replica")
+            .with_hint(hint));
     };
     // Otherwise each of the members could rely on the others.
-    if report.cluster.replicas.iter().any(|it| it.reachable && it.is_voter() && Some(it.id) == member_with(report, own))
-    {
-        return Err(ApiError::new(
-            Code::Precondition,
-            format!("this replica is a running voter of the cluster at {}", report.peer),
-        )
-        .with_hint(
-            "stop it first, or pass a peer address of another cluster; if this is a copy, empty its directory instead",
-        ));
+    let is_this_voter = |it: &ReplicaInfo| it.reachable && it.is_voter() && Some(it.id) == member_with(report, own);
+    if original.is_none() && report.cluster.replicas.iter().any(is_this_voter) {
+        let detail = format!("this replica is a running voter of the cluster at {}", report.peer);
+        return Err(ApiError::new(Code::Precondition, detail)
+            .with_hint("stop it first, or pass a peer address of another cluster"));
     }
     let shortage = DiskSpace::of(data_dir).map_err(io_error)?.shortage(bytes);
-    if shortage > 0 && !discards {
+    // Without a quorum, keeping the data is the only choice. The operator deletes it once the cluster works again.
+    if shortage > 0 && !discards && report.is_ready {
         let detail = format!("the disk is {} too small to keep the old data next to the new", ByteSize(shortage));
         return Err(ApiError::new(Code::Precondition, detail)
             .with_hint("copy the data directory elsewhere if you need it, and run d3bd rejoin --discard"));
     }
     let members: Vec<&str> = report.cluster.replicas.iter().map(|member| member.peer.as_str()).collect();
+    let has_data = bytes > 0 || stored.is_some() || is_corrupt;
     let request = || {
         markers::SEEDS.write(data_dir, &members.join("\n"))?;
-        markers::REJOIN.replace(data_dir, if discards { DISCARD } else { "keep" })
+        if has_data { markers::REJOIN.replace(data_dir, if discards { DISCARD } else { "keep" }) } else { Ok(()) }
     };
     log::Reserve::of(data_dir).if_needed(request).map_err(io_error)?;
-    Ok(report.cluster.cluster.clone())
+    Ok(Rejoin { cluster: report.cluster.cluster.clone(), has_data })
 }
 
 /// Returns the ID of the member that has a disk.

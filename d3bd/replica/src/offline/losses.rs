@@ -23,6 +23,8 @@ pub(super) struct Losses {
     pub media: Vec<LostMedia>,
     /// The databases that cannot be read, each with the reason. The operator decides about them.
     pub databases: Vec<(DatabaseName, String)>,
+    /// Why the media bucket could not be checked. The files that may be there are kept.
+    bucket_problem: Option<String>,
 }
 
 #[derive(Debug)]
@@ -35,14 +37,28 @@ pub(super) struct LostMedia {
 }
 
 impl Losses {
-    /// Reads the unapplied entries and the list of media files of every database.
-    pub(super) fn find(survivor: &Survivor, engine: &mut Engine, blobs: &BlobStore) -> Result<Losses, RecoverError> {
-        let is_lost = |needed, blob: &BlobReference| -> Result<bool, RecoverError> {
+    /// Reads the unapplied entries and the list of media files of every database. `had_bucket` says whether the replica has run
+    /// with a media bucket.
+    pub(super) fn find(
+        survivor: &Survivor,
+        engine: &mut Engine,
+        blobs: &BlobStore,
+        had_bucket: bool,
+    ) -> Result<Losses, RecoverError> {
+        let mut bucket_problem = None;
+        let mut is_lost = |needed, blob: &BlobReference| {
             if blob.size == 0 || blobs.contains(&blob.digest) {
-                return Ok(false);
+                return false;
             }
-            let Some(bucket) = blobs.bucket().filter(|_| needed == Needed::Later) else { return Ok(true) };
-            Ok(bucket.open(*blob, 0..1).map_err(|error| RecoverError::Bucket(error.detail))?.is_none())
+            let found = match blobs.bucket() {
+                _ if needed == Needed::ToApply => return true,
+                _ if bucket_problem.is_some() => return false,
+                Some(bucket) => bucket.open(*blob, 0..1).map(|found| found.is_some()).map_err(|error| error.detail),
+                None if had_bucket => Err("media.url is not set".to_owned()),
+                None => Ok(false),
+            };
+            bucket_problem = found.clone().err();
+            found == Ok(false)
         };
         let mut losses = Losses::default();
         // The names that pending entries give to other databases or files.
@@ -60,7 +76,7 @@ impl Losses {
             let mut lost = None;
             for (needed, blob) in blobs_needed_by(&operation, blobs) {
                 // A restored database is worth having without some of its media files.
-                if (needed == Needed::ToApply || media_change(&operation).is_some()) && is_lost(needed, &blob)? {
+                if (needed == Needed::ToApply || media_change(&operation).is_some()) && is_lost(needed, &blob) {
                     lost = lost.filter(|(needed, _)| *needed == Needed::ToApply).or(Some((needed, blob)));
                 }
             }
@@ -91,7 +107,7 @@ impl Losses {
                 }
             };
             for (file, blob) in files {
-                if is_lost(Needed::Later, &blob)? {
+                if is_lost(Needed::Later, &blob) {
                     losses.media.push(LostMedia { db: db.clone(), file, size: blob.size, may_change: false });
                 } else if uploads.iter().any(|upload| upload.db == db && upload.file == file) {
                     // It stays if the upload is rejected.
@@ -104,12 +120,16 @@ impl Losses {
             lost.may_change =
                 [None, Some(lost.file.clone())].into_iter().any(|it| changing.contains(&(lost.db.clone(), it)));
         }
-        Ok(losses)
+        Ok(Losses { bucket_problem, ..losses })
     }
 
     pub(super) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
+        if let Some(problem) = &self.bucket_problem {
+            writeln!(out, "\nTHE MEDIA BUCKET WAS NOT CHECKED: {problem}")?;
+            writeln!(out, "The files that may be there are kept. d3bctl status will name any that are lost.")?;
+        }
         if self.entries.is_empty() && self.media.is_empty() && self.databases.is_empty() {
-            return writeln!(out, "\nThis replica has every file that its databases and its log refer to.");
+            return writeln!(out, "\nNo file that its databases or its log refer to is known to be lost.");
         }
         writeln!(out, "\nTHESE ARE LOST, because only the other replicas had them:")?;
         for (slot, what) in &self.entries {

@@ -12,6 +12,7 @@ use d3b_paxos::types::{Change, Configuration, Payload, VOIDED_MAX, Void};
 
 use super::losses::{Losses, LostMedia};
 use crate::apply::crash_marker;
+use crate::error::with_causes;
 use crate::settings::ReplicaSettings;
 use crate::storage::blobs::{BlobStore, MediaBucket};
 use crate::storage::log::{self, LogError, LogMeta, Survivor};
@@ -22,15 +23,9 @@ use crate::storage::{markers, snapshot};
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error(transparent)]
-    Log(#[from] LogError),
-    #[error("cannot open the databases")]
-    Engine(#[from] d3b_engine::Fatal),
+    Log(LogError),
     #[error("cannot install the snapshot that this replica has fetched")]
     Snapshot(#[from] snapshot::SnapshotInstallError),
-    #[error(
-        "cannot check which media files are in the bucket: {0} (hint: run this with the media.* settings of the replica)"
-    )]
-    Bucket(String),
     /// A database has applied entries that are missing from the log, which new replicas would replay from its start.
     #[error(
         "a database has applied slot {newest}, but the log ends at slot {last} (hint: use another surviving \
@@ -42,9 +37,12 @@ pub enum RecoverError {
         /// The last slot in the log.
         last: Slot,
     },
-    /// The catalogue needs entries that the log no longer has.
-    #[error("cannot recover from this replica: {0} (hint: use another surviving replica, or restore a backup)")]
-    Regressed(String),
+    /// The log or the catalogue is corrupt or cannot be read.
+    #[error(
+        "cannot recover from this replica: {0} (hint: use another surviving replica, or restore a backup; SQLite may \
+         still read the files in its databases directory)"
+    )]
+    Unusable(String),
     /// Confirmation is required, but stdin is not a terminal.
     #[error(
         "recovery discards data that only the lost replicas have, and stdin is not a terminal (hint: pass --yes \
@@ -52,11 +50,30 @@ pub enum RecoverError {
     )]
     NeedsYes,
     /// The operator did not confirm.
-    #[error("recovery cancelled; nothing was changed")]
+    #[error("recovery cancelled; this replica still belongs to its cluster")]
     Declined,
     /// An I/O error on the terminal or in the data directory.
     #[error("I/O error")]
     Io(#[from] std::io::Error),
+}
+
+impl From<LogError> for RecoverError {
+    fn from(error: LogError) -> RecoverError {
+        match error {
+            // Their own hints are for a replica that has a cluster to return to.
+            LogError::Corrupt { reason } => RecoverError::Unusable(format!("the log is corrupt: {reason}")),
+            LogError::InvalidRecord { location, reason } => {
+                RecoverError::Unusable(format!("the log is corrupt {location}: {reason}"))
+            }
+            error => RecoverError::Log(error),
+        }
+    }
+}
+
+impl From<d3b_engine::Fatal> for RecoverError {
+    fn from(error: d3b_engine::Fatal) -> RecoverError {
+        RecoverError::Unusable(with_causes(&error))
+    }
 }
 
 /// How the operator confirms the recovery.
@@ -76,12 +93,12 @@ pub struct Confirmation<'a> {
 /// Fails if the data directory is unusable for recovery or the operator does not confirm. See [`RecoverError`].
 pub fn recover(settings: &ReplicaSettings, mut prompt: Confirmation<'_>) -> Result<(), RecoverError> {
     let data_dir = &settings.data_dir;
-    finish_install(data_dir)?;
+    finish_install(data_dir, prompt.out)?;
     let survivor = Survivor::open(data_dir)?;
     let mut engine = Engine::open(&data_dir.join("databases"), d3b_engine::Options::default())?;
     let applied = engine.resume_after();
     if let Some(reason) = markers::catalogue_regression(applied, survivor.meta.base) {
-        return Err(RecoverError::Regressed(reason));
+        return Err(RecoverError::Unusable(reason));
     }
     let newest = engine.newest_slot()?;
     // A database skips the slots that it has applied, so the new cluster must not use them. New replicas get its state from a
@@ -90,7 +107,12 @@ pub fn recover(settings: &ReplicaSettings, mut prompt: Confirmation<'_>) -> Resu
     if newest > survivor.last && survivor.meta.base <= Slot(1) {
         return Err(RecoverError::Ahead { newest, last: survivor.last });
     }
-    let losses = Losses::find(&survivor, &mut engine, &open_blobs(settings, &survivor)?)?;
+    let losses = Losses::find(
+        &survivor,
+        &mut engine,
+        &open_blobs(settings, &survivor)?,
+        markers::BUCKET.read(data_dir)?.is_some(),
+    )?;
     let quarantined = markers::QUARANTINED.read(data_dir)?;
     let reached = crash_marker::reached(data_dir)?.max(newest);
     print_summary(&survivor, applied, reached, quarantined.as_deref(), prompt.out)?;
@@ -125,9 +147,14 @@ pub fn recover(settings: &ReplicaSettings, mut prompt: Confirmation<'_>) -> Resu
 }
 
 /// Installs a fetched snapshot, as the next start would. It must not replace the new cluster's state then.
-fn finish_install(data_dir: &Path) -> Result<(), RecoverError> {
-    if let Some((replica, _)) = log::membership_of(data_dir)?.filter(|_| snapshot::is_scheduled(data_dir)) {
-        snapshot::install(&mut log::lock(data_dir, replica, DiskId(d3b::random_bytes()))?)?;
+fn finish_install(data_dir: &Path, out: &mut dyn Write) -> Result<(), RecoverError> {
+    if let Some((replica, _)) = log::membership_of(data_dir)?.filter(|_| snapshot::is_scheduled(data_dir))
+        && let Some(slot) = snapshot::install(&mut log::lock(data_dir, replica, DiskId(d3b::random_bytes()))?)?
+    {
+        writeln!(
+            out,
+            "Installed the snapshot of slot {slot} that this replica had fetched, as its next start would.\n"
+        )?;
     }
     Ok(())
 }
@@ -135,12 +162,8 @@ fn finish_install(data_dir: &Path) -> Result<(), RecoverError> {
 fn open_blobs(settings: &ReplicaSettings, survivor: &Survivor) -> Result<BlobStore, RecoverError> {
     let blobs = BlobStore::open(&settings.data_dir.join("blobs"))?;
     let (_, cluster) = tokio::sync::watch::channel(Some(survivor.configuration.cluster));
-    match settings.media.clone() {
-        Some(media) => blobs.set_bucket(MediaBucket::new(media, settings.blob_grace, cluster)),
-        None if markers::BUCKET.read(&settings.data_dir)?.is_some() => {
-            return Err(RecoverError::Bucket("media.url is not set".to_owned()));
-        }
-        None => {}
+    if let Some(media) = settings.media.clone() {
+        blobs.set_bucket(MediaBucket::new(media, settings.blob_grace, cluster));
     }
     Ok(blobs)
 }

@@ -1,14 +1,13 @@
 //! Helpers for snapshots, backups and repairs, which read whole databases.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::api::ByteSize;
 use d3b::{ApiError, Code};
-use d3b_engine::{Contents, DatabaseError};
+use d3b_engine::DatabaseError;
 use futures_util::Stream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -20,19 +19,12 @@ use crate::tasks::blocking::{blocking, wait_for_task};
 /// limit.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// A stream may let the WAL of its database grow by this many bytes, or by the size of the database if that is more.
-const WAL_GROWTH_BYTES: u64 = 1 << 30;
-/// Once less than the reserve is free, the limit is this many bytes.
-const SCARCE_WAL_GROWTH_BYTES: u64 = 1 << 20;
-/// A stream checks those limits every this many bytes.
-const CHECK_BYTES: u64 = 256 << 10;
-
 /// Number of bytes that are sent to a client at a time.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum number of chunks buffered for a client.
 const CHUNKS_MAX: usize = 4;
-/// How long a client may take to accept one.
-const STALL_MAX: Duration = Duration::from_secs(60);
+/// How long a client may take to accept one. The listener has the same limit, but only for whole connections.
+const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// Returns a throttling callback to call with the byte count after each chunk. It fails if disk space is low or the
 /// copy was abandoned.
@@ -53,52 +45,6 @@ pub(crate) fn rest(is_abandoned: impl Fn() -> bool) -> impl FnMut() -> io::Resul
         std::thread::sleep(since.elapsed().min(PAUSE_MAX));
         since = Instant::now();
         if is_abandoned() { Err(io::Error::other(Abandoned)) } else { Ok(()) }
-    }
-}
-
-/// A database on its way to a peer or a client, who may be slow. All writes to it accumulate in its WAL until then, so a read
-/// fails rather than let that fill the disk.
-#[derive(Debug)]
-pub(crate) struct Streamed {
-    contents: Contents,
-    blobs: BlobStore,
-    unchecked: u64,
-}
-
-impl Streamed {
-    pub(crate) fn new(contents: Contents, blobs: BlobStore) -> Streamed {
-        Streamed { contents, blobs, unchecked: 0 }
-    }
-
-    /// The size of the file, in bytes.
-    pub(crate) fn size(&self) -> u64 {
-        self.contents.size()
-    }
-
-    pub(crate) fn rewind(&mut self) {
-        self.contents.rewind();
-    }
-
-    fn check_wal(&self) -> io::Result<()> {
-        let growth = self.contents.wal_growth();
-        let is_scarce = || self.blobs.space().and_then(|space| space.for_file(0)).is_err();
-        if growth <= SCARCE_WAL_GROWTH_BYTES || growth <= WAL_GROWTH_BYTES.max(self.size()) && !is_scarce() {
-            return Ok(());
-        }
-        let hint = "free disk space, use a faster connection, or retry when the database has fewer writes";
-        let cause = format!("the WAL of a database grew by {} while it was being sent", ByteSize(growth));
-        tracing::warn!(hint, recurring = true, "transfer aborted: {cause}");
-        Err(io::Error::other(cause))
-    }
-}
-
-impl Read for Streamed {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.unchecked >= CHECK_BYTES {
-            self.unchecked = 0;
-            self.check_wal()?;
-        }
-        self.contents.read(buffer).inspect(|read| self.unchecked += *read as u64)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Polls free disk space, and reports it to the driver along with what is blocked by a full disk.
+//! Polls free disk space, and reports it to the driver along with what is blocked by a full disk. Aborts streams that would
+//! fill the disk.
 
 use std::io;
 use std::path::Path;
@@ -6,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b_driver::Event;
+use d3b_engine::Readers;
 
 use crate::storage::disk::{DiskPressure, DiskSpace};
 use crate::storage::events::Events;
@@ -24,6 +26,7 @@ const PAUSE_FACTOR: u32 = 20;
 pub(crate) fn watch(
     data_dir: &Path,
     disk_pressure: Arc<DiskPressure>,
+    readers: Readers,
     events: Events,
     stop: &Arc<Stop>,
 ) -> io::Result<()> {
@@ -33,6 +36,10 @@ pub(crate) fn watch(
     let mut poll = move || {
         let started_at = Instant::now();
         let space = DiskSpace::of(&data_dir).ok();
+        for cause in readers.pool.streams.enforce_limits(space.is_some_and(|space| space.shortage(0) > 0)) {
+            let hint = "free disk space, use a faster connection, or retry when the database has fewer writes";
+            tracing::warn!(hint, recurring = true, "transfer aborted: {cause}");
+        }
         let disk = space.and_then(|space| space.report(&data_dir, spare.released(), disk_pressure.waits()));
         if let Some(disk) = disk
             && reported.replace(disk) != Some(disk)

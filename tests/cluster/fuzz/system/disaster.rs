@@ -49,7 +49,7 @@ impl System {
         }
         let mut operator = Operator::of(&mut self.cluster);
         operator.token.clone_from(&self.client.token);
-        operator.patience = 2 * self.patience;
+        operator.timeout = 2 * self.patience;
         let healed = operator.heal();
         self.cluster.ids().into_iter().try_for_each(|machine| self.health.skip_log(self.cluster.replica(machine)))?;
         if let Err(transcript) = healed {

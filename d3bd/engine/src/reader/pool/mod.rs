@@ -44,8 +44,9 @@ pub struct Pool {
     /// Notified when a connection becomes idle or is closed.
     freed: Condvar,
     pub(crate) closer: Closer,
+    pub streams: crate::Streams,
     /// The fenced databases that a replay of the log may still repair.
-    pub replayable: Mutex<Vec<DatabaseId>>,
+    pub(crate) replayable: Mutex<Vec<DatabaseId>>,
 }
 
 #[derive(Default)]
@@ -74,7 +75,10 @@ pub enum Fence {
     /// Its intact parts may be read. See [`Pool::allow_degraded_reads`].
     Degraded,
     /// Its file is intact, and may be read and copied. Its queue has entries that it cannot apply yet.
-    Behind,
+    Behind {
+        /// Whether the cause is in this machine rather than in an entry.
+        is_local: bool,
+    },
 }
 
 struct Idle {
@@ -87,6 +91,7 @@ impl Pool {
     pub(crate) fn new(directory: &Path, connections_max: usize) -> Pool {
         Pool {
             suspects: Mutex::default(),
+            streams: crate::Streams::default(),
             replayable: Mutex::default(),
             watermarks: Arc::new(Watermarks::new(directory)),
             connections_max: connections_max.max(1),
@@ -114,7 +119,11 @@ impl Pool {
 
     /// Like [`Pool::fenced`], unless the database is only [behind](Fence::Behind).
     pub(crate) fn distrusted(&self, id: DatabaseId) -> Option<String> {
-        self.lock().fenced.get(&id).filter(|(fence, _)| *fence != Fence::Behind).map(|(_, reason)| reason.clone())
+        self.lock()
+            .fenced
+            .get(&id)
+            .filter(|(fence, _)| !matches!(fence, Fence::Behind { .. }))
+            .map(|(_, reason)| reason.clone())
     }
 
     /// Returns the reason if this replica has fenced the database.
@@ -180,8 +189,20 @@ impl Pool {
 
     /// Returns whether a database is corrupt, and only a copy from elsewhere can repair it.
     pub fn needs_copy(&self, id: DatabaseId) -> bool {
-        let is_corrupt = self.lock().fenced.get(&id).is_some_and(|(fence, _)| *fence != Fence::Behind);
+        let is_corrupt = self.lock().fenced.get(&id).is_some_and(|(fence, _)| !matches!(fence, Fence::Behind { .. }));
         is_corrupt && !d3b::lock(&self.replayable).contains(&id)
+    }
+
+    /// Returns whether a database is [behind](Fence::Behind) because of this machine.
+    pub fn has_local_fault(&self, id: DatabaseId) -> bool {
+        matches!(self.lock().fenced.get(&id), Some((Fence::Behind { is_local: true }, _)))
+    }
+
+    /// Updates that after another failure.
+    pub(crate) fn set_local_fault(&self, id: DatabaseId, has_one: bool) {
+        if let Some((Fence::Behind { is_local }, _)) = self.lock().fenced.get_mut(&id) {
+            *is_local = has_one;
+        }
     }
 
     /// Forgets a dropped database.
@@ -403,7 +424,7 @@ mod tests {
     #[test]
     fn database_that_is_behind_does_not_count_as_corruption() {
         let pool = Pool::new(Path::new("unused"), 1);
-        pool.fence(DatabaseId::catalogue(), Fence::Behind, "an entry failed");
+        pool.fence(DatabaseId::catalogue(), Fence::Behind { is_local: false }, "an entry failed");
         assert!(pool.fenced_at().is_some() && pool.distrusted(DatabaseId::catalogue()).is_none());
         pool.fence(DatabaseId::catalogue(), Fence::Corrupt, "a page is corrupt");
         assert!(pool.distrusted(DatabaseId::catalogue()).is_some());

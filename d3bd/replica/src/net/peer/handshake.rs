@@ -34,7 +34,7 @@ pub(crate) enum ConnectionPurpose {
     Database,
 }
 
-/// A random number that tells apart two processes with the same replica ID, such as a copy and its original.
+/// A random number that distinguishes two processes with the same replica ID, such as a copy and its original.
 pub(super) type ProcessId = u64;
 
 /// This replica's identity and cluster key.

@@ -406,7 +406,10 @@ impl NetworkState {
         }
         let by_name = self.connect_at(to, purpose, &link, &link.address).await;
         // A host that refuses the connection still has the name. Its replica is down, and the other process may be a copy.
-        let is_refusal = |error: &HandshakeError| matches!(error, HandshakeError::Frame(frame::FrameError::Io(it)) if it.kind() == ErrorKind::ConnectionRefused);
+        let is_refusal = |error: &HandshakeError| match error {
+            HandshakeError::Frame(frame::FrameError::Io(error)) => error.kind() == ErrorKind::ConnectionRefused,
+            _ => false,
+        };
         if by_name.as_ref().is_err_and(|error| !is_refusal(error))
             && !prefers_observed
             && let Ok(stream) = self.connect_at(to, purpose, &link, &observed).await

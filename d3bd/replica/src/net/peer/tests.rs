@@ -101,6 +101,27 @@ fn negotiates_highest_common_version() {
     assert_eq!((negotiated(&newer, 2), negotiated(&older, 1)), (VERSION, VERSION));
 }
 
+/// The process at the observed IP address may be a copy, whose original is down.
+#[cfg(target_os = "linux")]
+#[test]
+fn tries_observed_address_only_if_the_named_host_does_not_refuse() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for (host, is_reached) in [("localhost", false), ("gone.invalid", true)] {
+        let (one, two, mut peers) = listeners();
+        let port = two.local_addr().unwrap().port();
+        let elsewhere = TcpListener::bind(("127.0.0.2", port)).unwrap();
+        elsewhere.set_nonblocking(true).unwrap();
+        drop(two);
+        peers.insert(ReplicaId(2), format!("{host}:{port}"));
+        let first = side(1, one, &peers, runtime.handle());
+        // It cannot connect, so the observed address stays as it is set here.
+        let _copy = side(2, elsewhere, &BTreeMap::from([(ReplicaId(1), "127.0.0.1:1".to_owned())]), runtime.handle());
+        first.peers.suggest_addresses(&BTreeMap::from([(ReplicaId(2), [127, 0, 0, 2].into())]));
+        let connected = runtime.block_on(first.peers.shared.connect(ReplicaId(2), ConnectionPurpose::Membership));
+        assert_eq!(connected.is_ok(), is_reached, "{host}");
+    }
+}
+
 #[test]
 fn delivers_messages_and_detects_peer_exit() {
     let (one, two, peers) = listeners();

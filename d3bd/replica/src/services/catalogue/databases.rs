@@ -24,7 +24,7 @@ use crate::services::request::errors::about;
 use crate::services::request::options::{ReadOptions, WriteOptions};
 use crate::services::writes::{WriteResponse, Writes};
 use crate::storage::blobs::BlobStore;
-use crate::storage::copies::{self, Streamed};
+use crate::storage::copies;
 use crate::tasks::blocking::{AsyncFile, async_file};
 use crate::tasks::fair_share::{Permit, PermitPool};
 
@@ -149,13 +149,12 @@ impl Databases {
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn export(&self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, ApiError> {
         let permit = acquire_permit(&self.exports, Some(options.deadline)).await?;
-        let blobs = self.blobs.clone();
         self.reads
             .on_database(db, options, move |readers, db, token| {
                 let slot = readers.progress.committed(db);
                 let Export { contents, suspended_indexes } = readers.images.export(db, token)?;
                 let size = contents.size();
-                let file = async_file(Streamed::new(contents, blobs.clone()), size);
+                let file = async_file(contents, size);
                 Ok(ExportedFile { file, size, slot, suspended_indexes, permit })
             })
             .await
@@ -319,7 +318,7 @@ impl Databases {
 /// A snapshot of a database that is being sent to a client.
 #[derive(Debug)]
 pub struct ExportedFile {
-    file: AsyncFile<Streamed>,
+    file: AsyncFile<d3b_engine::Contents>,
     /// File size in bytes.
     pub size: u64,
     /// The copy contains every entry up to this slot.

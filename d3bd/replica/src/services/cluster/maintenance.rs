@@ -60,7 +60,7 @@ impl Maintenance {
     pub async fn compact(&self, upto: Slot, must_erase: bool, deadline: Instant) -> Result<Slot, ApiError> {
         if must_erase {
             let published = self.published.clone();
-            blocking(move || published.withdraw_if_contains(|_| true)).await?;
+            blocking(move || published.withdraw()).await?;
         }
         let base = within(deadline, self.applier.ask(|reply| ApplierRequest::Cut { upto, reply })).await?;
         // Compaction is asynchronous: it passes through the driver and then the log writer.

@@ -106,7 +106,7 @@ impl ClusterView {
             snapshot_problem: status.snapshot_failure.clone().filter(|_| status.catch_up.is_some()),
             last: status.last.0,
             backup_problem: None,
-            lost_media: lock(&self.lost_media).clone(),
+            lost_media: lock(&self.lost_media).iter().cloned().map(Some).collect(),
             vacancies: self.vacancies.list(),
             recovered_from: self.recovered_from.clone(),
             data_dir: None,
@@ -130,6 +130,7 @@ impl ClusterView {
                     id: id.to_string(),
                     name: None,
                     needs_copy: self.reads.readers.pool.needs_copy(id),
+                    local_fault: self.reads.readers.pool.has_local_fault(id),
                     problem,
                 })
                 .collect(),

@@ -110,6 +110,9 @@ impl Media {
         let permit = acquire_permit(&self.remote, None).await?;
         let remote = self.fetcher.open_remote(blob.digest, offset, length, &self.driver.other_replicas()).await;
         let remote = remote.map_err(|error| {
+            if !self.blobs.is_in_bucket(&blob.digest) {
+                self.blobs.report_missing();
+            }
             ApiError::new(Code::NotReady, format!("no reachable replica has the file's contents: {error}"))
         })?;
         Ok(holding(permit, remote).boxed())

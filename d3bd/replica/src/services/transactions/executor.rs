@@ -324,8 +324,11 @@ impl Executor {
             this.decide(Host::tick);
             for db in this.decide(|host, _| host.wals_to_measure()) {
                 this.resolve_name(db.clone());
-                let bytes = this.reads.readers.overlays.log_bytes(&db);
-                if this.decide(|host, now| host.wal_measured(now, &db, bytes)) {
+                let overlays = &this.reads.readers.overlays;
+                let bytes = overlays.log_bytes(&db);
+                if overlays.is_streamed(&db) {
+                    this.decide(|host, _| host.wal_pinned(&db));
+                } else if this.decide(|host, now| host.wal_measured(now, &db, bytes)) {
                     tokio::spawn(Arc::clone(&this).reset_wal(db, bytes));
                 }
             }

@@ -87,6 +87,11 @@ impl Fetcher {
         Fetcher { store, peers, in_flight: Arc::default(), permits: Arc::new(Semaphore::new(CONCURRENT_MAX)) }
     }
 
+    /// See [`BlobStore::for_snapshot`].
+    pub(crate) fn for_snapshot(&self) -> Fetcher {
+        Fetcher { store: self.store.for_snapshot(), ..self.clone() }
+    }
+
     /// Ensures that a blob is on the local disk, trying each source in turn.
     ///
     /// # Errors

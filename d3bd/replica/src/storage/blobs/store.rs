@@ -29,6 +29,8 @@ const PARTIAL: &str = "fetch-";
 #[derive(Debug, Clone)]
 pub struct BlobStore {
     shared: Arc<StoreState>,
+    /// Checks that a number of bytes may be written.
+    pub(super) check_space: fn(DiskSpace, u64) -> io::Result<()>,
 }
 
 #[derive(Debug, Default)]
@@ -41,7 +43,7 @@ struct StoreState {
     /// removed right after its upload was acknowledged.
     pins: Mutex<BTreeMap<Digest, usize>>,
     chunks: ChunkCache,
-    has_set_aside: AtomicBool,
+    has_missing: AtomicBool,
     bucket: OnceLock<Arc<MediaBucket>>,
 }
 
@@ -99,7 +101,7 @@ impl BlobStore {
             sync_directory(parent)?;
         }
         let shared = StoreState { directory: directory.to_owned(), temporary, ..StoreState::default() };
-        Ok(BlobStore { shared: Arc::new(shared) })
+        Ok(BlobStore { shared: Arc::new(shared), check_space: DiskSpace::for_file })
     }
 
     pub(crate) fn set_bucket(&self, bucket: MediaBucket) {
@@ -160,9 +162,19 @@ impl BlobStore {
         &self.shared.chunks
     }
 
-    /// Whether a corrupt blob was quarantined since the last call.
-    pub(crate) fn take_has_set_aside(&self) -> bool {
-        self.shared.has_set_aside.swap(false, Ordering::Relaxed)
+    /// Returns a clone for a snapshot's manifest and catalogue, which may [use the reserve](DiskSpace::for_catalogue).
+    pub(crate) fn for_snapshot(&self) -> BlobStore {
+        BlobStore { check_space: DiskSpace::for_catalogue, ..self.clone() }
+    }
+
+    /// Records that a blob which should be here is not, so that the replica looks for missing files.
+    pub(crate) fn report_missing(&self) {
+        self.shared.has_missing.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a blob was [reported missing](BlobStore::report_missing) since the last call.
+    pub(crate) fn take_has_missing(&self) -> bool {
+        self.shared.has_missing.swap(false, Ordering::Relaxed)
     }
 
     fn location(&self, digest: &Digest) -> PathBuf {
@@ -231,7 +243,7 @@ impl BlobStore {
         let location = self.location(digest);
         let aside = location.with_extension("damaged");
         let moved = self.rename(&location, &aside);
-        self.shared.has_set_aside.store(true, Ordering::Relaxed);
+        self.report_missing();
         tracing::error!(%digest, path = %aside.display(), ?moved, "corrupt file detected and set aside");
     }
 

@@ -278,7 +278,7 @@ mod tests {
                         let sent: Vec<u8> = chunks.into_iter().flat_map(Result::unwrap).collect();
                         assert!(bytes[offset..].starts_with(&sent));
                     }
-                    assert!(!store.contains(&blob.digest) && store.take_has_set_aside());
+                    assert!(!store.contains(&blob.digest) && store.take_has_missing());
                 }
             }
         }

@@ -92,7 +92,7 @@ impl BlobWriter {
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
         self.hasher.update(bytes);
-        let space = self.store.space().and_then(|space| space.for_file(bytes.len() as u64));
+        let space = self.store.space().and_then(|space| (self.store.check_space)(space, bytes.len() as u64));
         let written = space.and_then(|()| self.file.write_all(bytes));
         written.and_then(|()| self.writeback.written(bytes.len() as u64)).map_err(|error| self.discard(error))
     }

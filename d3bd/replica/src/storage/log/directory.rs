@@ -64,6 +64,12 @@ impl Directory {
     }
 }
 
+/// Returns whether a process may be using a data directory.
+pub(crate) fn is_locked(path: &Path) -> bool {
+    File::open(path.join("lock"))
+        .map_or(true, |lock| rustix::fs::flock(&lock, FlockOperation::NonBlockingLockShared).is_err())
+}
+
 /// Moves all data into a new subdirectory and returns that, because the data directory itself may be a mount point. A move that is
 /// interrupted by a crash is completed at the next start.
 ///

@@ -26,7 +26,7 @@ use d3b::{DiskId, ReplicaId, Slot};
 use d3b_driver::DurabilityProof;
 use d3b_paxos::types::{Configuration, PersistId};
 
-pub(crate) use directory::move_aside;
+pub(crate) use directory::{is_locked, move_aside};
 pub use reader::LogReader;
 pub use recovery::Survivor;
 pub(crate) use reserve::Reserve;

@@ -95,7 +95,7 @@ pub fn make_snapshot(
         databases,
         accepts_corrupt: source.accepts_corrupt,
     };
-    let (reference, pin) = blobs.put(&manifest.encode()).map_err(TakeError::Blobs)?;
+    let (reference, pin) = blobs.for_snapshot().put(&manifest.encode()).map_err(TakeError::Blobs)?;
     pins.push(pin);
     Ok(Taken { manifest, reference, pins })
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use d3b::fs::if_exists;
-use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot, SqliteVersion};
+use d3b::{BlobReference, Digest, ReplicaId, Slot, SqliteVersion};
 use d3b_driver::DriverStatus;
 use d3b_engine::{Readers, SnapshotSource};
 
@@ -230,16 +230,13 @@ impl PublishedSnapshot {
         Ok(())
     }
 
-    /// Withdraws the snapshot if it has a suspect database.
-    pub fn withdraw_if_contains(&self, is_suspect: impl Fn(&DatabaseId) -> bool) {
+    /// Withdraws the snapshot, which may contain data that must be erased.
+    pub fn withdraw(&self) {
         let mut state = self.lock();
-        let withdrawn = state.current.take_if(|current| {
-            is_suspect(&DatabaseId::catalogue()) || current.manifest.databases.iter().any(|it| is_suspect(&it.id))
-        });
-        if withdrawn.is_some()
+        if state.current.take().is_some()
             && let Err(error) = self.forget()
         {
-            tracing::error!(%error, "cannot delete a snapshot that may contain a corrupt database");
+            tracing::error!(%error, "cannot delete the published snapshot");
         }
     }
 

@@ -9,7 +9,7 @@ use d3b::fs::{if_exists, sync_directory};
 use d3b::{BlobReference, DatabaseId, Digest, Slot};
 use d3b_engine::checksum;
 
-use super::{Manifest, ManifestDatabase, ManifestError, transfer};
+use super::{Manifest, ManifestDatabase, ManifestError, is_scheduled, transfer};
 use crate::storage::blobs::BlobStore;
 use crate::storage::disk::{DiskSpace, with_checksum, without_checksum, write_atomically};
 use crate::storage::markers;
@@ -73,7 +73,7 @@ impl Staging {
     /// Fails if the manifest is invalid, a directory cannot be created, or another snapshot is scheduled for
     /// installation.
     pub fn begin(data_directory: &Path, reference: &BlobReference, blobs: &BlobStore) -> Result<Staging, StagingError> {
-        if data_directory.join(INSTALL).exists() {
+        if is_scheduled(data_directory) {
             return Err(StagingError::Scheduled);
         }
         let staging = Staging {
@@ -137,7 +137,7 @@ impl Staging {
         let old = if_exists(std::fs::read_dir(self.data_directory.join(DATABASES))).map_err(self.failed())?;
         let old = old.into_iter().flatten().flatten().map(|entry| entry.path());
         let freed: u64 = old.filter(|path| !kept.contains(path)).map(size).sum();
-        match DiskSpace::of(&self.path).map_err(self.failed())?.shortage(needed.saturating_sub(freed)) {
+        match DiskSpace::of(&self.path).map_err(self.failed())?.shortage(needed).saturating_sub(freed) {
             0 => Ok(()),
             bytes => Err(StagingError::NoSpace(bytes)),
         }
@@ -201,8 +201,7 @@ impl Staging {
     /// Fails if another snapshot is already scheduled, a quarantined replica would reuse its databases, or on a file system
     /// error.
     pub fn schedule_install(self) -> Result<(), StagingError> {
-        let install = self.data_directory.join(INSTALL);
-        if install.exists() {
+        if is_scheduled(&self.data_directory) {
             return Err(StagingError::Scheduled);
         }
         // The installation lifts the quarantine.
@@ -210,6 +209,7 @@ impl Staging {
         if reuses && !matches!(markers::QUARANTINED.read(&self.data_directory), Ok(None)) {
             return Err(StagingError::Quarantined);
         }
+        let install = self.data_directory.join(INSTALL);
         std::fs::rename(&self.path, &install).and_then(|()| sync_directory(&self.data_directory)).map_err(self.failed())
     }
 }

@@ -135,7 +135,7 @@ fn take_snapshot(data: &Path) -> Taken {
         let image = source.image(&Listed { id: *id, name: name.clone() }).unwrap();
         std::fs::write(data.join(format!("{id}.slot")), image.slot().to_string()).unwrap();
         let mut sent = std::fs::File::create(data.join(format!("{id}.sent"))).unwrap();
-        io::copy(&mut image.into_contents().unwrap(), &mut sent).unwrap();
+        io::copy(&mut source.stream(image).unwrap(), &mut sent).unwrap();
     }
     drop(source);
     engine.checkpoint().unwrap();
@@ -420,16 +420,14 @@ fn withdraws_read_replica_snapshot_when_log_is_too_long() {
 }
 
 #[test]
-fn withdraws_snapshot_with_suspect_database() {
+fn withdrawn_snapshot_stays_withdrawn_after_a_restart() {
     let data = replica(20, 14);
     let blobs = open_blobs(data.path());
     let taken = take_snapshot(data.path());
-    let suspect = taken.manifest.databases[1].id;
     let published = PublishedSnapshot::open(data.path(), &blobs, Instant::now()).unwrap();
     published.publish(taken, None, Instant::now()).unwrap();
-    published.withdraw_if_contains(|_| false);
     assert!(published.current().is_some());
-    published.withdraw_if_contains(|id| *id == suspect);
+    published.withdraw();
     assert!(published.current().is_none());
     assert!(PublishedSnapshot::open(data.path(), &blobs, Instant::now()).unwrap().current().is_none());
 }

@@ -26,7 +26,6 @@ use super::PublishedSnapshot;
 use crate::error::with_causes;
 use crate::net::peer::{Connect, PeerStream, frame};
 use crate::storage::blobs::BlobStore;
-use crate::storage::copies::Streamed;
 use crate::tasks::blocking::{NoResult, async_file, blocking};
 use crate::tasks::throttle::RateLimiter;
 
@@ -155,7 +154,6 @@ async fn working<T>(stream: &mut PeerStream, work: impl Future<Output = T>) -> R
 /// Sends databases to other replicas.
 pub(crate) struct DatabaseSender {
     pub(crate) readers: Readers,
-    pub(crate) blobs: BlobStore,
     pub(crate) published: PublishedSnapshot,
     pub(crate) status: watch::Receiver<Arc<DriverStatus>>,
     pub(crate) rate: RateLimiter,
@@ -181,12 +179,11 @@ impl DatabaseSender {
     async fn send_database(&self, request: &Request, stream: &mut PeerStream) -> Result<Received, TransferError> {
         let permit = working(stream, Arc::clone(&self.permits).acquire_owned()).await?.map_err(failed)?;
         let (source, listed) = working(stream, self.find(request)).await??;
-        let blobs = self.blobs.clone();
         let open = move || {
             let image = source.image(&listed)?;
             source.verify(&listed, &image)?;
             let slot = image.slot();
-            let contents = Streamed::new(image.into_contents()?, blobs);
+            let contents = source.stream(image)?;
             Ok::<_, DatabaseError>((contents, slot, source, listed, permit))
         };
         let (contents, slot, source, listed, _permit) = working(stream, blocking(open)).await???;

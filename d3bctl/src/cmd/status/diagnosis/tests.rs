@@ -1,0 +1,133 @@
+//! Tests of the advice for states that are slow or hard to produce on a real cluster.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+/// What the voters 1 to 3 and the read replica 4 of a healthy cluster report. The user has named the voters.
+fn healthy() -> Vec<Report> {
+    let member = |id: u32| {
+        json!({"id": id, "http": format!("http://h{id}"), "peer": format!("h{id}:1"), "reachable": true,
+               "role": if id == 4 { "reader" } else { "voter" }, "disk_full": false, "relays": false})
+    };
+    let report = |id: u32| {
+        let view = json!({"cluster": "c", "replica": id, "peer": format!("h{id}:1"), "ballot": "1.1", "epoch": 1, "next_id": 5,
+                          "disk": "", "execution": 1, "sqlite": "", "last": 9, "commit": 9, "applied": 9, "state": "follower",
+                          "replicas": (1..=4).map(member).collect::<Vec<Value>>(), "divergent": [], "damaged": []});
+        let view = Ok(serde_json::from_value(view).unwrap());
+        Report { endpoint: format!("http://h{id}"), is_listed: id != 4, view, unready: None }
+    };
+    (1..=4).map(report).collect()
+}
+
+fn view(reports: &mut [Report], id: usize) -> &mut ClusterInfo {
+    reports[id - 1].view.as_mut().unwrap()
+}
+
+fn views(reports: &mut [Report]) -> impl Iterator<Item = &mut ClusterInfo> {
+    reports.iter_mut().filter_map(|report| report.view.as_mut().ok())
+}
+
+fn stop(reports: &mut [Report], id: usize) {
+    reports[id - 1].view = Err("connection refused".to_owned());
+    views(reports).for_each(|view| view.replicas[id - 1].reachable = false);
+}
+
+fn unready(reports: &mut [Report], id: usize) {
+    reports[id - 1].unready = Some(ApiError::new(Code::NotReady, "not ready"));
+}
+
+fn damage(reports: &mut [Report], needs_copy: bool, local_fault: bool) {
+    let name = Some("shop".to_owned());
+    let database = OutOfServiceDatabase { id: "1".to_owned(), name, needs_copy, local_fault, problem: String::new() };
+    views(reports).for_each(|view| view.corrupt = vec![database.clone()]);
+}
+
+/// Checks the most urgent problem.
+#[track_caller]
+fn check(reports: &[Report], next: &str, hint: &str) {
+    let problems = diagnose(reports);
+    let first = &problems[0];
+    let has_hint = first.hint.as_deref().unwrap_or_default().contains(hint);
+    assert!(!first.warning && first.next.join(" && ").contains(next) && has_hint, "{problems:#?}");
+}
+
+#[test]
+fn hosts_that_stay_down_have_a_way_out() {
+    let mut reports = healthy();
+    assert_eq!(diagnose(&reports), []);
+    stop(&mut reports, 3);
+    check(&reports, START, "cluster remove 3");
+    stop(&mut reports, 2);
+    [1, 4].into_iter().for_each(|id| unready(&mut reports, id));
+    check(&reports, START, "PERMANENT QUORUM LOSS");
+    reports.retain(|report| report.view.is_ok());
+    check(&reports, START, "PERMANENT QUORUM LOSS");
+}
+
+#[test]
+fn read_replica_only_causes_warnings_unless_it_is_named() {
+    let is_warning = |reports: &[Report]| diagnose(reports)[0].warning;
+    let mut reports = healthy();
+    unready(&mut reports, 4);
+    assert!(is_warning(&reports));
+    reports[3].is_listed = true;
+    assert!(!is_warning(&reports));
+    stop(&mut reports, 4);
+    reports.pop();
+    assert!(is_warning(&reports));
+}
+
+#[test]
+fn deletion_is_suggested_only_if_every_member_has_said_that_it_lacks_a_copy() {
+    let mut reports = healthy();
+    damage(&mut reports, true, false);
+    check(&reports, "delete shop", "DATABASE CORRUPTION");
+    view(&mut reports, 4).corrupt.clear();
+    check(&reports, WAIT, "intact copy");
+    stop(&mut reports, 4);
+    reports.pop();
+    check(&reports, READ_MANUAL, "replica 4 could not be asked");
+}
+
+#[test]
+fn void_is_suggested_only_if_no_machine_is_at_fault() {
+    let mut reports = healthy();
+    views(&mut reports).flat_map(|view| &mut view.replicas).for_each(|member| member.failed = vec![7]);
+    damage(&mut reports, false, false);
+    check(&reports, "log void 7", "acknowledged");
+    damage(&mut reports, false, true);
+    assert!(diagnose(&reports).iter().all(|problem| problem.next == [READ_LOG]));
+    view(&mut reports, 4).replicas[0].failed.clear();
+    damage(&mut reports, false, false);
+    check(&reports, WAIT, "");
+}
+
+#[test]
+fn removed_replica_is_not_added_again() {
+    let mut reports = healthy();
+    views(&mut reports).for_each(|view| drop(view.replicas.remove(2)));
+    unready(&mut reports, 3);
+    view(&mut reports, 3).state = "evicted".to_owned();
+    assert_eq!(diagnose(&reports)[0].next, [STOP]);
+    reports[2] =
+        Report { endpoint: "http://h3".to_owned(), is_listed: true, view: Err("refused".to_owned()), unready: None };
+    check(&reports, "http://h1,http://h2,http://h4", "drop it");
+}
+
+#[test]
+fn unreadable_catalogue_leaves_the_other_advice() {
+    let mut reports = healthy();
+    stop(&mut reports, 3);
+    reports[0].view = Err("the catalogue is corrupt".to_owned());
+    reports[0].unready = Some(ApiError::new(Code::DatabaseFenced, ""));
+    check(&reports, START, "cluster remove 3");
+    check(&reports[..1], READ_LOG, "RESTORE FROM A BACKUP");
+}
+
+#[test]
+fn lost_file_is_a_problem_for_a_caller_who_cannot_see_its_name() {
+    let mut reports = healthy();
+    view(&mut reports, 2).lost_media = vec![None];
+    check(&reports, "d3bctl status", "admin");
+}
