@@ -8,7 +8,7 @@ use d3b_tests::sample::{Noise, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::json;
 
-use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
+use crate::limits::slow_queries::PAUSE_VARIABLE;
 
 /// Starts a cluster in which replica 3 has the entries of an upload and of a media file, but neither file.
 fn with_unfetched_files() -> Option<(Cluster, Faults)> {
@@ -131,13 +131,14 @@ fn replaced_file_is_not_reported_by_a_replica_that_lags() {
     let [old, lost] = [1, 2].map(|seed| Noise::new(seed, 100_000).bytes());
     ["shop", "other"].into_iter().for_each(|db| cluster.create_with(db, "t(x)"));
     cluster.replica(1).put("/v1/db/shop/media/logo", &old).expect(201);
-    cluster.replica(1).run("shop", LASTING);
+    let slow = "INSERT INTO t WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) SELECT count(*) FROM n";
+    cluster.replica(1).run("shop", slow);
     cluster.replica(1).put("/v1/db/shop/media/logo", b"new").expect(200);
     cluster.replica(1).put("/v1/db/other/media/lost", &lost).expect(201);
     [old, lost].iter().for_each(|file| std::fs::remove_file(cluster.replica(1).blob(&Digest::of(file))).unwrap());
     // The new replica does not get past the slow write.
     let id = cluster.prepare_join();
-    cluster.replica_mut(id).set_environment(PAUSE_VARIABLE, PAUSE);
+    cluster.replica_mut(id).set_environment(PAUSE_VARIABLE, "600000");
     cluster.replica_mut(id).start();
     let reported = wait_for("the lost file is reported", || {
         let files = cluster.replica(id).try_cluster_info()?.lost_media.into_iter().flatten().map(|lost| lost.file);
