@@ -175,17 +175,6 @@ impl Diagnosis<'_> {
         }
     }
 
-    /// Starts a replica that is no member. After a recovery, it may have old data, with which a majority would continue the old cluster.
-    fn start_new(&self, cause: String, host: &str) -> Problem {
-        match self.seen.iter().find(|it| self.is_in_cluster(it) && !it.view.vacancies.is_empty()) {
-            None => Problem::new(cause, START).on(host),
-            Some(survivor) if survivor.unready.is_some() => Problem::new(cause, WAIT),
-            Some(survivor) => {
-                Problem::new(cause, survivor.d3bd(&format!("rejoin {}", survivor.view.peer))).then(START).on(host)
-            }
-        }
-    }
-
     /// Returns the problem of an endpoint that has not sent its view.
     fn unseen(&self, Report { endpoint, view, unready, .. }: &Report) -> Option<Problem> {
         const IF_EXITS: &str = "if it exits again, its last log message has the cause and the next command";
@@ -215,8 +204,11 @@ impl Diagnosis<'_> {
             let endpoints = members.map(|it| it.endpoint).collect::<Vec<_>>().join(",");
             Problem::new(unknown, format!("d3bctl -e {} status", quoted(&endpoints)))
                 .hint("no member is missing, so correct this endpoint or drop it")
+        } else if members.clone().any(|it| !it.view.vacancies.is_empty()) {
+            // It may have old data, or be a new member that restarts. The vacancy or the member has the command.
+            Problem::new(unknown, WAIT).hint("start it only with an empty data directory, or after d3bd rejoin")
         } else {
-            self.start_new(unknown, endpoint).hint(IF_EXITS)
+            Problem::new(unknown, START).on(endpoint).hint(IF_EXITS)
         })
     }
 
@@ -508,12 +500,15 @@ impl Diagnosis<'_> {
                 view.replicas.iter().any(|it| it.peer == *peer) || self.seen.iter().any(|it| it.view.peer == *peer)
             };
             problems.push(match view.vacancies.iter().find(|it| !is_taken(&it.peer)) {
-                Some(Vacancy { id, peer }) => {
+                // A majority of the old disks would continue the old cluster.
+                Some(Vacancy { id, peer }) if replica.unready.is_none() => {
                     let remove = replica.d3bctl("cluster remove", &[&id.to_string()]);
-                    self.start_new(cause, peer)
+                    Problem::new(cause, replica.d3bd(&format!("rejoin {}", view.peer)))
+                        .then(START)
+                        .on(peer)
                         .hint(format!("never start it with its old data; to do without it, run {remove}"))
                 }
-                None => Problem::new(cause, WAIT),
+                Some(_) | None => Problem::new(cause, WAIT),
             });
         }
         if let Some(seed) = &view.claimed_by {

@@ -115,6 +115,20 @@ fn removed_replica_is_not_added_again() {
     check(&reports, "http://h1,http://h2,http://h4", "drop it");
 }
 
+/// A replica restarts once it has its ID, before the survivor knows its URL.
+#[test]
+fn only_a_vacant_address_gets_a_rejoin_after_a_recovery() {
+    let mut reports = healthy();
+    [2, 3].into_iter().for_each(|id| stop(&mut reports, id));
+    reports.pop();
+    let survivor = view(&mut reports, 1);
+    survivor.replicas.truncate(2);
+    survivor.replicas[1].http = None;
+    survivor.vacancies = [2, 3].map(|id| Vacancy { id, peer: format!("h{id}:1") }).into();
+    let rejoining = diagnose(&reports).into_iter().filter(|problem| problem.next[0].contains("rejoin h1:1"));
+    assert_eq!(rejoining.filter_map(|problem| problem.on).collect::<Vec<_>>(), ["h3:1"]);
+}
+
 #[test]
 fn unreadable_catalogue_leaves_the_other_advice() {
     let mut reports = healthy();
