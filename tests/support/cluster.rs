@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread::ThreadId;
 
-use d3b::api::DatabaseInfo;
+use d3b::api::{Compacted, DatabaseInfo};
+use serde_json::json;
 use ureq::tls::TlsConfig;
 
 use crate::build::programs;
@@ -394,6 +395,20 @@ impl Cluster {
             assert_eq!(first.get_or_insert_with(|| seen.clone()), &seen, "replica {id} differs");
             let divergent = self.replica(id).cluster_info().divergent;
             assert!(divergent.is_empty(), "replica {id} reports divergence: {divergent:?}");
+        }
+    }
+
+    /// Compacts the logs of the running replicas past everything that was sent so far, so that any other needs a snapshot. The
+    /// database `db` must have a table `t(x)`.
+    #[track_caller]
+    pub fn compact_logs(&self, db: &str) {
+        for replica in self.live().into_iter().map(|id| self.replica(id)) {
+            let write = || replica.try_sql(db, "UPDATE t SET x = x WHERE false", json!([])).expect(200).slot();
+            let slot = write();
+            wait_until("the log is compacted", || {
+                write();
+                replica.post("/v1/admin/compact", &json!({})).expect(200).json::<Compacted>().base >= slot
+            });
         }
     }
 }

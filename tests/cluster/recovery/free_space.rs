@@ -12,7 +12,8 @@ use d3b_tests::wait::back_off;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
-const DISK_MIB: u64 = 200;
+/// The smallest round size at which 15 % are more than the reserve and a few writes.
+const DISK_MIB: u64 = 100;
 
 /// The free space that an operation may take, apart from the data that it fetches.
 const EXTRA_BYTES_MAX: u64 = 12 << 20;
@@ -39,22 +40,9 @@ impl Crowded {
             cluster.replica(1).run("big", "INSERT INTO t VALUES(zeroblob(1000000))");
             rows += 1;
         }
-        assert!(rows > 150, "the database has only {rows} MB");
-        let crowded = Crowded { disks, cluster, rows };
-        crowded.compact();
-        Some(crowded)
-    }
-
-    /// Deletes the logs of the running replicas, so that any other needs a snapshot.
-    fn compact(&self) {
-        for replica in self.cluster.live().into_iter().map(|id| self.cluster.replica(id)) {
-            let slot = replica.try_sql("small", "INSERT INTO t VALUES(1)", json!([])).expect(200).slot();
-            wait_until("the log is compacted", || {
-                replica.post("/v1/admin/snapshot", &json!({})).expect(200);
-                let compacted = replica.post("/v1/admin/compact", &json!({})).expect(200);
-                compacted.json::<serde_json::Value>()["base"].as_u64() >= Some(slot)
-            });
-        }
+        assert!(rows > 75, "the database has only {rows} MB");
+        cluster.compact_logs("small");
+        Some(Crowded { disks, cluster, rows })
     }
 
     /// Runs `work`, and checks how much space it takes on any disk, and that every replica has the data afterwards.
@@ -96,7 +84,7 @@ fn replicas_join_and_catch_up_on_nearly_full_disks() {
     let Some(mut crowded) = Crowded::start() else { return };
     crowded.cluster.replica_mut(2).stop();
     crowded.cluster.replica(1).run("big", "UPDATE t SET x = randomblob(1000000) WHERE rowid = 7");
-    crowded.compact();
+    crowded.cluster.compact_logs("small");
     crowded.measure("catching up", |cluster| drop(heal(cluster)));
     assert!(crowded.cluster.replica(2).output().contains("installed a snapshot"));
 
@@ -111,9 +99,9 @@ fn snapshots_work_with_less_than_the_reserve() {
     crowded.cluster.replica_mut(2).stop();
     crowded.disks[1].fill_except(7 << 20);
     crowded.cluster.replica(1).delete("/v1/db/big").expect(200);
-    crowded.compact();
+    crowded.cluster.compact_logs("small");
     for sender in [0, 2] {
-        wait_until("the file is deleted", || crowded.disks[sender].used() < 100 << 20);
+        wait_until("the file is deleted", || crowded.disks[sender].used() < (DISK_MIB / 2) << 20);
         crowded.disks[sender].fill_except(7 << 20);
     }
     crowded.cluster.replica_mut(2).start_ready();
@@ -232,5 +220,35 @@ fn rejoin_works_on_a_full_disk_and_after_a_crash() {
     heal(&mut cluster);
     assert_eq!(cluster.replica(1).cluster_info().replica, 4);
     assert!(!cluster.replica(1).files().iter().any(|path| path.to_string_lossy().contains("/removed-")));
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn corrupt_log_on_a_crowded_disk_is_only_discarded_if_the_others_have_a_quorum() {
+    let Some(()) = are_met(&[needs::MOUNTS]).then(unshare_mounts) else { return };
+    let mut cluster = Cluster::prepare(ClusterOptions::default());
+    let disk = Mount::tmpfs(&cluster.replica(1).data_dir, 100);
+    cluster.start_all();
+    cluster.create_with("shop", "t AS SELECT randomblob(5000000)");
+    cluster.assert_same_everywhere();
+    [1, 3].into_iter().for_each(|id| cluster.replica_mut(id).stop());
+    // Plain SQLite does not update the page checksums.
+    let log = rusqlite::Connection::open(disk.path().join("log.sqlite3")).unwrap();
+    log.execute_batch("PRAGMA user_version = 7").unwrap();
+    drop(log);
+    cluster.replica_mut(1).start();
+    assert!(!cluster.replica_mut(1).wait_for_exit().success());
+    disk.fill_except(9 << 20);
+    let rejoin = |cluster: &Cluster, words: &[&str]| cluster.replica(1).subcommand(words).output().unwrap();
+    let refusal = |output: std::process::Output| String::from_utf8(output.stderr).unwrap();
+
+    cluster.replica(2).wait_no_quorum();
+    assert!(refusal(rejoin(&cluster, &["rejoin", "--discard"])).contains("no cluster was found that has a quorum"));
+    let kept = rejoin(&cluster, &["rejoin"]);
+    assert!(kept.status.success(), "{kept:?}");
+    cluster.replica_mut(3).start_ready();
+    assert!(refusal(rejoin(&cluster, &["rejoin"])).contains("too small to keep the old data"));
+    assert!(rejoin(&cluster, &["rejoin", "--discard"]).status.success());
+    heal(&mut cluster);
     cluster.assert_same_everywhere();
 }

@@ -50,12 +50,8 @@ fn interrupted_transfer_resumes_although_the_database_has_changed() {
     cluster.create_with("big", "t(x)");
     (0..80).for_each(|_| _ = cluster.replica(1).run("big", "INSERT INTO t VALUES(zeroblob(1000000))"));
     let big: DatabaseInfo = cluster.replica(1).get("/v1/db/big").expect(200).json();
-    let changed = cluster.replica(1).try_sql("big", "INSERT INTO t VALUES(7)", json!([])).expect(200).slot();
-    wait_until("the log is compacted", || {
-        cluster.replica(1).post("/v1/admin/snapshot", &json!({})).expect(200);
-        let compacted = cluster.replica(1).post("/v1/admin/compact", &json!({})).expect(200);
-        compacted.json::<serde_json::Value>()["base"].as_u64() >= Some(changed)
-    });
+    cluster.replica(1).run("big", "INSERT INTO t VALUES(7)");
+    cluster.compact_logs("big");
     let id = cluster.join();
     let incoming = [1, id].map(|id| cluster.replica(id).data_dir.join("incoming"));
     let file = incoming[1].join(format!("databases/{}.sqlite3", big.id));

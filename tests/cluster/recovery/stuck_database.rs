@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use d3b::Digest;
-use d3b::api::{Compacted, DatabaseInfo, LogPage};
+use d3b::api::{DatabaseInfo, LogPage};
 use d3b_tests::http::Http;
 use d3b_tests::sample::database_bytes;
 use d3b_tests::workers::{WorkerControl, Workers};
@@ -40,18 +40,6 @@ fn wait_for_void(replica: &TestReplica, slot: u64) {
         let page: Value = replica.get("/v1/log?limit=1000").expect(200).json();
         page.to_string().contains(&format!("voided slots {slot}"))
     });
-}
-
-/// Compacts the logs of all running replicas past everything that was sent so far.
-fn compact(cluster: &Cluster) {
-    let write = |id| cluster.replica(id).try_sql("other", "UPDATE t SET x = x", json!([])).expect(200).slot();
-    let slot = write(1);
-    for id in cluster.live() {
-        wait_until("the log is compacted", || {
-            write(id);
-            cluster.replica(id).post("/v1/admin/compact", &json!({})).expect(200).json::<Compacted>().base >= slot
-        });
-    }
 }
 
 fn rows(replica: &TestReplica, db: &str) -> Value {
@@ -91,7 +79,7 @@ fn slow_database_delays_only_itself() {
     log_write(cluster.replica(1), &format!("INSERT INTO t {LASTING}"));
     assert_eq!(cluster.replica(1).put("/v1/db/stuck/media/cat?timeout=2s", b"a cat").status, 504);
     let last = log_write(cluster.replica(1), "INSERT INTO t VALUES('last')");
-    compact(&cluster);
+    cluster.compact_logs("other");
     cluster.replica(1).post(&format!("/v1/admin/compact?erase=true&to_slot={last}"), &json!({})).expect(412);
 
     for _ in 0..2 {
@@ -141,7 +129,7 @@ fn snapshot_keeps_the_files_that_its_receiver_needs() {
     source.run("other", "CREATE TABLE large AS SELECT zeroblob(1000000) FROM generate_series(1, 3)");
     log_write(source, &format!("INSERT INTO t {LASTING}"));
     source.put("/v1/db/stuck/file?timeout=2s", &parked).expect(504);
-    compact(&cluster);
+    cluster.compact_logs("other");
     let reader = cluster.start_reader();
     wait_until("the transfer has started", || cluster.replica(reader).data_dir.join("incoming").exists());
     cluster.replica(reader).pause();
@@ -198,7 +186,7 @@ fn poison_entry_stops_only_its_database() {
     };
     let before = listed();
     let slot = log_write(cluster.replica(1), "INSERT INTO t VALUES('poison that panics')");
-    compact(&cluster);
+    cluster.compact_logs("other");
     assert_eq!(listed(), before);
     let local: DatabaseInfo = cluster.replica(1).get("/v1/db/stuck?level=stale").expect(200).json();
     assert_eq!((local.slot, local.fingerprint), before);
@@ -237,7 +225,7 @@ fn nonterminating_entry_is_voided_and_stops_only_its_database() {
     let mut cluster = start(deadly(ClusterOptions::default()).environment("D3B_TEST_APPLY_MAX", "5000"));
     let slot = log_write(cluster.replica(1), "INSERT INTO t VALUES('endless poison')");
     wait_for_void(cluster.replica(1), slot);
-    compact(&cluster);
+    cluster.compact_logs("other");
     ctl(&cluster, &["backup"], Some(&archive)).unwrap();
     for id in cluster.ids() {
         let replica = cluster.replica_mut(id);
@@ -264,7 +252,7 @@ fn parked_entry_that_crashes_the_process_is_voided() {
     log_write(cluster.replica(1), &format!("INSERT INTO t {LASTING}"));
     let slot = log_write(cluster.replica(1), "INSERT INTO t VALUES('poison')");
     log_write(cluster.replica(1), "INSERT INTO t VALUES('last')");
-    compact(&cluster);
+    cluster.compact_logs("other");
     let replica = cluster.replica_mut(1);
     replica.stop();
     replica.set_environment(PAUSE_VARIABLE, "");
@@ -324,7 +312,7 @@ fn entry_that_hangs_on_one_replica_is_kept() {
     replica.wait_for_log("only a restart can interrupt it");
     replica.run("other", "UPDATE t SET x = x");
     cluster.replica(1).run("stuck", "INSERT INTO t VALUES('last')");
-    compact(&cluster);
+    cluster.compact_logs("other");
 
     let replica = cluster.replica_mut(3);
     replica.kill();
@@ -406,7 +394,7 @@ fn drop_of_a_hanging_database_finishes_after_a_restart() {
     cluster.replica(1).run("other", "UPDATE t SET x = x");
     cluster.replica(1).delete("/v1/db/stuck?timeout=2s").expect(504);
     cluster.create_with("new", "t(x)");
-    compact(&cluster);
+    cluster.compact_logs("other");
 
     cluster.kill_all();
     cluster.start_all();
@@ -472,6 +460,6 @@ fn queue_of_slow_catalogue_writes_does_not_delay_compaction() {
     };
     let clients = Workers::start(std::iter::repeat_with(client).take(4));
     clients.wait_for_more(4);
-    compact(&cluster);
+    cluster.compact_logs("other");
     clients.wait_for_more(4);
 }

@@ -52,13 +52,8 @@ impl Mount {
 
     /// The number of bytes in use.
     pub fn used(&self) -> u64 {
-        let output =
-            Command::new("df").args(["--output=used", "-B1"]).arg(&self.at).output().expect("failed to run df");
-        String::from_utf8_lossy(&output.stdout)
-            .split_whitespace()
-            .last()
-            .and_then(|it| it.parse().ok())
-            .expect("no size")
+        let usage = rustix::fs::statvfs(&self.at).expect("failed to query file system");
+        (usage.f_blocks - usage.f_bfree) * usage.f_frsize
     }
 
     /// Fills the file system with a single file and returns its path.
