@@ -1,13 +1,13 @@
 //! The bytes of a database file, read from a snapshot instead of a copy on disk.
 
 use std::io::{self, Read};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use d3b::lock;
-use d3b_sqlite::checksum;
+use d3b_sqlite::{checksum, metered};
 use rusqlite::Connection;
 
-use super::streams::{Held, WalPin};
+use super::streams::{Held, Stream};
 use crate::error::DatabaseError;
 use crate::overlay::PAGE;
 
@@ -21,7 +21,8 @@ type Edit = Box<dyn Fn(u32, &mut [u8]) + Send>;
 #[derive(derive_more::Debug)]
 #[debug("Contents {{ position: {position}, .. }}")]
 pub struct Contents {
-    pub(super) held: Arc<Held>,
+    held: Arc<Held>,
+    _stream: Option<Arc<Stream>>,
     edit: Edit,
     /// The page at `position`, unless that is the start of a page.
     page: Vec<u8>,
@@ -29,12 +30,17 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Reads what `connection` sees in its open transaction. `wal` is the WAL that this keeps from restarting.
-    pub(super) fn new(connection: Connection, wal: Arc<WalPin>, edit: Edit) -> Result<Contents, DatabaseError> {
-        let pages: u32 = connection.query_row("PRAGMA page_count", [], |row| row.get(0))?;
+    /// Reads what `connection` sees in its open transaction. The limits of `stream` apply from now on.
+    pub(super) fn new(
+        connection: Connection,
+        stream: Option<Arc<Stream>>,
+        edit: Edit,
+    ) -> Result<Contents, DatabaseError> {
+        let size = metered::database_bytes(&connection)?;
         let page = vec![0; connection.query_row("PRAGMA page_size", [], |row| row.get(0))?];
-        let held = Arc::new(Held::new(connection, wal, u64::from(pages) * page.len() as u64));
-        Ok(Contents { held, edit, page, position: 0 })
+        let held = Arc::new(Held { connection: Mutex::new(Ok(connection)), size });
+        stream.iter().for_each(|stream| _ = stream.held.set(Arc::downgrade(&held)));
+        Ok(Contents { held, _stream: stream, edit, page, position: 0 })
     }
 
     /// The size of the file, in bytes.

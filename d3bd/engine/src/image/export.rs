@@ -36,7 +36,7 @@ pub struct Export {
 impl DatabaseImage {
     /// Prepares a download. The structure is not checked, so that users can salvage a corrupt database.
     pub(crate) fn export(self, token: CancelToken) -> Result<Export, DatabaseError> {
-        let wal = std::sync::Arc::clone(&self.wal);
+        let stream = self.stream.clone();
         let mut copy = overlay::open_editable(self.into_connection()?)?;
         // Moved pages would take memory.
         let shrinks = copy.query_row("PRAGMA auto_vacuum", [], |row| row.get::<_, u8>(0))? == AUTO_VACUUM_FULL;
@@ -61,7 +61,7 @@ impl DatabaseImage {
             }
             free.erase(number, page);
         };
-        let mut contents = Contents::new(copy, wal, Box::new(edit))?;
+        let mut contents = Contents::new(copy, stream, Box::new(edit))?;
         // Once the download has started, a corrupt page could only abort it.
         let observe = |_: &[u8]| if token.is_cancelled() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) };
         io::copy(&mut Observed { input: &mut contents, observe }, &mut io::sink())?;

@@ -34,7 +34,7 @@ use crate::database::{self, State, media};
 use crate::error::DatabaseError;
 pub use contents::Contents;
 pub use export::Export;
-use streams::WalPin;
+use streams::Stream;
 
 /// Bytes copied between calls to the [`Pace`] callback. Smaller in tests, whose databases are small.
 const STEP_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 1 << 20 };
@@ -53,7 +53,7 @@ pub struct DatabaseImage {
     id: DatabaseId,
     pub(crate) state: State,
     pub(crate) connection: Connection,
-    wal: Arc<WalPin>,
+    stream: Option<Arc<Stream>>,
 }
 
 impl DatabaseImage {
@@ -75,8 +75,7 @@ impl DatabaseImage {
     }
 
     fn new(id: DatabaseId, state: State, connection: Connection) -> Result<DatabaseImage, DatabaseError> {
-        let wal = Arc::new(WalPin::new(id, log_path(Path::new(connection.path().unwrap_or_default()))));
-        check_held(&connection).map(|()| DatabaseImage { id, state, connection, wal })
+        check_held(&connection).map(|()| DatabaseImage { id, state, connection, stream: None })
     }
 
     /// Ends the read transaction, for a caller that reads only now and then.
@@ -139,19 +138,20 @@ impl DatabaseImage {
         Ok(corruption?)
     }
 
-    /// Returns its bytes, as a standalone file in WAL mode. Only their checksums are verified.
+    /// Returns its bytes, as a standalone file in WAL mode. Only their checksums are verified. The receiver may be slow; see
+    /// [`Streams`](crate::Streams).
     ///
     /// # Errors
     ///
     /// Fails if the header cannot be read.
-    pub(crate) fn into_contents(self) -> Result<Contents, DatabaseError> {
+    pub fn into_contents(self) -> Result<Contents, DatabaseError> {
         // Otherwise the first writer would have to wait for all readers to convert the file.
         let set_wal_mode = |number, page: &mut [u8]| {
             if number == 1 {
                 page[WAL_MARKS].fill(2);
             }
         };
-        Contents::new(self.connection, self.wal, Box::new(set_wal_mode))
+        Contents::new(self.connection, self.stream, Box::new(set_wal_mode))
     }
 
     /// Durably writes a verified copy to a new, standalone file in WAL mode.

@@ -20,7 +20,7 @@ use d3b::{BlobReference, DatabaseId, DatabaseName, FileId, Rejection, Slot, muta
 use d3b_sqlite::checksum;
 use rusqlite::Connection;
 
-use super::{Contents, DatabaseImage, Export, Pace, edit_file, finish_file};
+use super::{DatabaseImage, Export, Pace, edit_file, finish_file};
 use crate::catalogue;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::media;
@@ -113,8 +113,7 @@ impl SnapshotSource {
     /// Fails if the database is corrupt or cannot be opened.
     pub fn image(&self, listed: &Listed) -> Result<DatabaseImage, DatabaseError> {
         self.check_trusted(listed)?;
-        let image = DatabaseImage::open(&self.pool.watermarks, listed.id).map_err(|error| listed.blame(error));
-        image.inspect(|image| self.pool.streams.add(image))
+        self.pool.streams.open(&self.pool.watermarks, listed.id).map_err(|error| listed.blame(error))
     }
 
     /// Returns a former and the latest name for each rename that the images taken so far may be missing.
@@ -149,15 +148,6 @@ impl SnapshotSource {
             Some(reason) if !self.accepts_corrupt => Err(listed.blame(DatabaseError::corrupt(reason))),
             corruption => Ok(corruption.or_else(|| self.disputed.contains(&listed.id).then(|| DISPUTED.to_owned()))),
         }
-    }
-
-    /// Returns the bytes of one of its images, for a receiver that may be slow. See [`Streams`](crate::Streams).
-    ///
-    /// # Errors
-    ///
-    /// Fails if the header cannot be read.
-    pub fn stream(&self, image: DatabaseImage) -> Result<Contents, DatabaseError> {
-        image.into_contents().inspect(|contents| self.pool.streams.limit(contents))
     }
 
     /// [Verifies](SnapshotSource::verify) an image and copies it to a new file. The catalogue can only be used this way, because
@@ -261,10 +251,8 @@ impl Images {
     /// Fails with `db-not-found`, `request-timeout` if cancelled, or if the database cannot be read.
     pub fn export(&self, db: &DatabaseName, token: &CancelToken) -> Result<Export, Rejection> {
         self.catalogue.read_database(db, token.deadline(), |connection| {
-            let image =
-                DatabaseImage::open(&self.pool.watermarks, connection.id).inspect(|it| self.pool.streams.add(it));
+            let image = self.pool.streams.open(&self.pool.watermarks, connection.id);
             let exported = image.and_then(|image| image.export(token.clone()));
-            let exported = exported.inspect(|export| self.pool.streams.limit(&export.contents));
             Ok(exported.map_err(|error| if token.is_cancelled() { timed_out() } else { Rejection::from(error) })?)
         })
     }

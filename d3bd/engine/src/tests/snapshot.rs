@@ -263,3 +263,35 @@ fn does_not_copy_corrupt_database() {
     let taken = take(&mut lab, &mut |_, _| ());
     assert!(matches!(taken, Err(DatabaseError::Corrupt (it)) if it.reason.starts_with("database shop ")));
 }
+
+/// The figures are those of d3b-recovery(7). SQLite ignores the zeros that stand for the growth of the WAL.
+#[test]
+fn streams_are_aborted_at_the_documented_growth_of_the_wal() {
+    let mut lab = Lab::with_tables(Options::default(), ["busy", "idle"]);
+    let [busy, idle] = ["busy", "idle"].map(|db| crate::image::snapshot::Listed { id: lab.id(db), name: name(db) });
+    let source = lab.engine().begin_snapshot().unwrap();
+    let readers = lab.engine().readers();
+    let aborted = |is_space_scarce| readers.pool.streams.enforce_limits(is_space_scarce).len();
+    let wal = d3b_sqlite::wal::log_path(&crate::database::path(&lab.databases(), busy.id));
+    let grow = |bytes| {
+        let wal = std::fs::File::options().write(true).open(&wal).unwrap();
+        wal.set_len(wal.metadata().unwrap().len() + bytes).unwrap();
+    };
+    let read = |mut contents: crate::Contents| std::io::copy(&mut contents, &mut std::io::sink());
+    for (limit, is_space_scarce) in [(1 << 20, true), (1 << 30, false)] {
+        let other = source.image(&idle).unwrap().into_contents().unwrap();
+        let earlier = source.image(&busy).unwrap().into_contents().unwrap();
+        grow(limit);
+        assert_eq!(aborted(is_space_scarce), 0);
+        let image = source.image(&busy).unwrap();
+        read(earlier).unwrap();
+        grow(1);
+        assert_eq!(aborted(is_space_scarce), 0, "the check is not interrupted");
+        assert_eq!(source.verify(&busy, &image).unwrap(), None);
+        let later = image.into_contents().unwrap();
+        assert_eq!(aborted(is_space_scarce), 1);
+        assert!(!readers.pool.streams.pins(busy.id));
+        assert!(read(later).unwrap_err().to_string().contains("the WAL of a database grew"));
+        read(other).unwrap();
+    }
+}

@@ -339,7 +339,7 @@ impl BackupJob {
             (damage, file, CopyContents::Catalogue(to))
         } else {
             let damage = source.verify(listed, &image)?;
-            let mut streamed = source.stream(image)?;
+            let mut streamed = image.into_contents()?;
             let file = hash(&mut streamed, &mut rest).map_err(|error| listed.blame(error.into()))?;
             source.check_trusted(listed)?;
             streamed.rewind();
@@ -466,7 +466,7 @@ impl BackupStream {
             let media = image.media().map_err(io::Error::other)?;
             let added: Vec<_> = media.into_iter().filter(|blob| !self.needed.contains_key(&blob.digest)).collect();
             self.pins.extend(added.iter().map(|blob| self.job.backups.blobs.pin(&blob.digest)));
-            let mut contents = source.stream(image).map_err(io::Error::other)?;
+            let mut contents = image.into_contents().map_err(io::Error::other)?;
             let file = writer.database(&database.id, contents.size(), &mut contents)?;
             drop(contents);
             let mut damage = match source.check_trusted(&listed) {

@@ -135,7 +135,7 @@ fn take_snapshot(data: &Path) -> Taken {
         let image = source.image(&Listed { id: *id, name: name.clone() }).unwrap();
         std::fs::write(data.join(format!("{id}.slot")), image.slot().to_string()).unwrap();
         let mut sent = std::fs::File::create(data.join(format!("{id}.sent"))).unwrap();
-        io::copy(&mut source.stream(image).unwrap(), &mut sent).unwrap();
+        io::copy(&mut image.into_contents().unwrap(), &mut sent).unwrap();
     }
     drop(source);
     engine.checkpoint().unwrap();

@@ -183,7 +183,7 @@ impl DatabaseSender {
             let image = source.image(&listed)?;
             source.verify(&listed, &image)?;
             let slot = image.slot();
-            let contents = source.stream(image)?;
+            let contents = image.into_contents()?;
             Ok::<_, DatabaseError>((contents, slot, source, listed, permit))
         };
         let (contents, slot, source, listed, _permit) = working(stream, blocking(open)).await???;
