@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::{ApiError, Code, Reason};
-use d3b_replica::membership::{Initialized, MembershipClient, Rejoin, request_rejoin};
+use d3b_replica::membership::{Initialized, MembershipClient, Rejoin, known_seeds, request_rejoin};
 use d3b_replica::{ReplicaSettings, is_wildcard};
 
 use crate::config::Flags;
@@ -131,10 +131,7 @@ pub fn leave(arguments: &MembershipArguments, settings: ReplicaSettings) -> Resu
     if addresses.is_empty() {
         return Err(MembershipError::NoAddress("peer.advertise"));
     }
-    let mut seeds: Vec<String> =
-        settings.join.iter().chain(settings.given_addresses.values()).chain(&own).chain(addresses).cloned().collect();
-    seeds.sort_unstable();
-    seeds.dedup();
+    let seeds = known_seeds(&settings, own.iter().chain(addresses).cloned());
     let mut report = String::new();
     let mut remaining = addresses.as_slice();
     retry(arguments.timeout, settings, async |client| {

@@ -13,4 +13,4 @@ pub(crate) mod server;
 
 pub use client::{Initialized, MembershipClient};
 pub use protocol::Description;
-pub use rejoin::{Rejoin, request_rejoin};
+pub use rejoin::{Rejoin, known_seeds, request_rejoin};

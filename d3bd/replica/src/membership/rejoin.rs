@@ -35,7 +35,7 @@ pub(super) fn stored_seeds(data_dir: &Path) -> Option<Vec<String>> {
 }
 
 /// Returns the peer addresses in the settings, in `DATA/seeds` and in `members`, without duplicates.
-pub(super) fn known_seeds(settings: &ReplicaSettings, members: impl Iterator<Item = String>) -> Vec<String> {
+pub fn known_seeds(settings: &ReplicaSettings, members: impl Iterator<Item = String>) -> Vec<String> {
     let stored = stored_seeds(&settings.data_dir).unwrap_or_default();
     let configured = settings.join.iter().chain(settings.given_addresses.values()).cloned();
     let seeds: BTreeSet<String> = configured.chain(stored).chain(members).collect();
