@@ -62,7 +62,7 @@ use crate::tasks::mailbox::Mailbox;
 use crate::tasks::process::{Clock, Stop};
 use crate::tasks::throttle::RateLimiter;
 use crate::workers::scrub::{self, Scrubber};
-use crate::workers::{disk_monitor, lost_media, media_mover, sampler};
+use crate::workers::{backlog, disk_monitor, lost_media, media_mover, sampler};
 use services::Services;
 
 /// Capacity of the driver's event queue. When it is full, clients get `overloaded` and peer messages are dropped.
@@ -397,6 +397,7 @@ impl OpenReplica {
             lost_media: Mutex::default(),
             joins,
             join_error: Mutex::default(),
+            has_caught_up: watch::Sender::new(false),
         });
         let effects = EffectRunner {
             orders,
@@ -475,6 +476,7 @@ impl OpenReplica {
             EventLoop { driver, effects, watchdog, clock, status, alive: host.alive, alive_at: now, published_at: now };
         let ended = Arc::clone(&stop);
         let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
+        host.runtime.spawn(stop.cancels(backlog::run(Arc::clone(&enroller.cluster))));
         host.runtime.spawn(stop.cancels(lost_media::run(Arc::clone(&enroller.cluster), lost_files)));
         host.runtime.spawn(stop.cancels(Arc::clone(&enroller).invite_missing()));
         host.runtime.spawn(stop.cancels(Arc::clone(&enroller).watch_markers()));

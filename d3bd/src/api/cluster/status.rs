@@ -48,7 +48,7 @@ async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response>
     if ctx.shared.lame_duck.is_cancelled() {
         return Err(ApiError::new(Code::NotReady, "this replica is shutting down").with_hint("use another replica"));
     }
-    let slot = ctx.services().cluster.ready().await?;
+    let slot = ctx.services().cluster.ready_for_clients().await?;
     ctx.shared.authenticator.check_initial_admin(&*ctx.services().reads.local_accounts().await?)?;
     if !query.verbose.0 {
         return Ok(with_slot(respond("text/plain", "ok\n"), slot));

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use d3b::api::{ClusterInfo, LostMedia, OutOfServiceDatabase, ReplicaInfo};
 use d3b::{ApiError, Code, DatabaseId, DatabaseName, ReplicaId, Slot, lock};
 use d3b_driver::{DriverStatus, MemberStatus, Phase, Unavailable};
+use tokio::sync::watch;
 
 use super::backup_status::BackupState;
 use crate::net::peer::PeerNetwork;
@@ -18,6 +19,8 @@ use crate::storage::blobs::BlobStore;
 use crate::storage::removal::Removal;
 use crate::storage::vacancies::Vacancies;
 
+/// How long a readiness check waits for a condition.
+const READY_TIMEOUT: Duration = Duration::from_secs(1);
 /// A newly started replica hears from every running member within this time.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -64,6 +67,8 @@ pub struct ClusterView {
     pub(crate) joins: bool,
     /// Why a replica without a cluster has not been able to join one.
     pub(crate) join_error: Mutex<Option<ApiError>>,
+    /// Whether the databases have worked off the backlog that they had at startup.
+    pub(crate) has_caught_up: watch::Sender<bool>,
 }
 
 impl ClusterView {
@@ -221,7 +226,7 @@ impl ClusterView {
     pub async fn ready(&self) -> Result<Slot, ApiError> {
         self.check_member()?;
         self.driver.check_quarantine()?;
-        let deadline = Instant::now() + Duration::from_secs(1);
+        let deadline = Instant::now() + READY_TIMEOUT;
         let slot = self.reads.read_index(deadline).await?;
         let mut status = self.driver.status.clone();
         let has_role = |now: &DriverStatus| now.has_final_role(self.driver.replica);
@@ -252,5 +257,20 @@ impl ClusterView {
                 "this replica's restart has not been acknowledged by enough replicas yet",
             )),
         }
+    }
+
+    /// Like [`ClusterView::ready`], for those who decide where clients are sent.
+    ///
+    /// # Errors
+    ///
+    /// Also returns `not-ready` while the databases work off the backlog that they had at startup.
+    pub async fn ready_for_clients(&self) -> Result<Slot, ApiError> {
+        let slot = self.ready().await?;
+        let mut has_caught_up = self.has_caught_up.subscribe();
+        if tokio::time::timeout(READY_TIMEOUT, has_caught_up.wait_for(|it| *it)).await.is_err() {
+            return Err(ApiError::new(Code::NotReady, "this replica is still applying the writes that it has missed")
+                .with_hint("retry, or use another replica"));
+        }
+        Ok(slot)
     }
 }
