@@ -2,15 +2,29 @@
 
 use std::process::Output;
 
+use d3b_tests::faults::needs::{self, are_met};
+use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::load::WriteLoad;
 use d3b_tests::operator::heal;
-use d3b_tests::{Cluster, ClusterOptions};
-use serde_json::Value;
+use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
+use serde_json::{Value, json};
 
+use crate::limits::slow_queries::PAUSE_VARIABLE;
 use crate::security::access::AuthCluster;
 
 fn verify(cluster: &Cluster) -> Output {
     cluster.d3bctl_at(&[1]).args(["-o", "json", "cluster", "verify"]).output().unwrap()
+}
+
+/// Waits until `status` fails with a problem whose cause contains `text`, and returns that problem.
+#[track_caller]
+fn wait_for_problem(cluster: &Cluster, text: &str) -> Value {
+    wait_for(text, || {
+        let status = cluster.d3bctl().args(["-o", "json", "status"]).output().unwrap();
+        let document: Value = serde_json::from_slice(&status.stdout).unwrap();
+        let mut problems = document["problems"].as_array().unwrap().iter();
+        problems.find(|it| !status.status.success() && it["cause"].as_str().unwrap().contains(text)).cloned()
+    })
 }
 
 #[test]
@@ -45,7 +59,7 @@ fn operator_recovers_from_the_loss_of_two_disks() {
     [1, 3].into_iter().for_each(|id| cluster.replica_mut(id).lose_disk());
     [1, 3].into_iter().for_each(|id| cluster.replica_mut(id).start());
     // The survivor knows enough. Empty replicas have no accounts, so a remote client cannot ask them.
-    d3b_tests::wait_until("the survivor reports the lost disks", || {
+    wait_until("the survivor reports the lost disks", || {
         cluster.replica(2).cluster_info().replicas.iter().filter(|member| member.disk_lost).count() == 2
     });
     let transcript = heal(&mut cluster);
@@ -100,4 +114,91 @@ fn refused_credentials_are_not_taken_for_a_fault() {
         assert_eq!(refused.status.code(), Some(4), "{refused:?}");
         assert!(!String::from_utf8_lossy(&refused.stderr).contains("problem:"), "{refused:?}");
     }
+}
+
+#[test]
+fn interrupted_recovery_can_be_repeated() {
+    let mut cluster = Cluster::start();
+    cluster.create_with("shop", "t AS SELECT 1 AS n");
+    cluster.assert_same_everywhere();
+    let old = cluster.replica(2).cluster_info().cluster;
+    cluster.kill_all();
+    let recover = || cluster.replica(2).subcommand(&["recover", "--yes"]).output().unwrap();
+    // The last step cannot delete this.
+    let obstacle = cluster.replica(2).data_dir.join("seeds");
+    std::fs::create_dir(&obstacle).unwrap();
+    let failed = recover();
+    assert!(String::from_utf8_lossy(&failed.stderr).contains("run d3bd recover again"), "{failed:?}");
+    std::fs::remove_dir(obstacle).unwrap();
+    assert!(recover().status.success());
+    cluster.replica_mut(2).start_ready();
+    assert_eq!(cluster.replica(2).cluster_info().recovered_from, Some(old));
+    heal(&mut cluster);
+    assert_eq!(cluster.replica(3).value("shop", "SELECT n FROM t"), 1);
+}
+
+#[test]
+fn status_leads_past_a_host_that_is_lost_or_removed() {
+    let mut cluster = Cluster::start();
+    cluster.replica_mut(3).kill();
+    let remove = wait_for("there is a quorum", || {
+        let hint = wait_for_problem(&cluster, "replica 3")["hint"].take();
+        Some(hint.as_str()?.split_once("permanently lost, run d3bctl ")?.1.to_owned())
+    });
+    let run = |words: &str| {
+        d3b_tests::cluster::d3bctl(cluster.directory()).arg("--yes").args(words.split(' ')).output().unwrap()
+    };
+    let removed = run(&remove);
+    assert!(removed.status.success(), "{removed:?}");
+    let without = wait_for("the endpoint is known to be useless", || {
+        let next = wait_for_problem(&cluster, "does not respond")["next"][0].take();
+        Some(next.as_str()?.strip_prefix("d3bctl ")?.replace('\'', ""))
+    });
+    wait_until("the other endpoints are healthy", || run(&without).status.success());
+
+    cluster.replica_mut(3).start();
+    let problem = wait_for_problem(&cluster, "was removed from the cluster");
+    assert_eq!(problem["next"], json!(["sudo systemctl stop d3bd"]));
+}
+
+#[test]
+fn status_does_not_suggest_giving_up_data_for_an_io_error() {
+    let Some(mut cluster) = are_met(&[needs::PRELOAD]).then(|| Cluster::prepare(ClusterOptions::replicas(1))) else {
+        return;
+    };
+    let faults = Faults::of(cluster.replica_mut(1));
+    cluster.start_all();
+    cluster.create_with("shop", "t(x)");
+    let path = cluster.replica(1).get("/v1/db/shop").json::<d3b::api::DatabaseInfo>().id;
+    faults.set(FaultRule {
+        call: SystemCall::Write,
+        path: &path,
+        skip: 0,
+        count: 0,
+        fault: CallFault::Fail(libc::EIO),
+    });
+    cluster.replica(1).post("/v1/db/shop/query?timeout=2s", &json!({ "sql": "INSERT INTO t VALUES(1)" }));
+    cluster.replica(1).post("/v1/db/shop/query?timeout=2s", &json!({ "sql": "SELECT * FROM t" }));
+    for cause in ["database shop is out of service", "no replica can apply slot"] {
+        let problem = wait_for_problem(&cluster, cause);
+        assert!(problem["next"][0].as_str().unwrap().contains("journalctl"), "{problem}");
+    }
+    faults.clear();
+    heal(&mut cluster);
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 1);
+}
+
+#[test]
+fn replica_is_not_ready_while_it_works_off_a_backlog() {
+    const WRITES: u64 = 60;
+    let mut cluster = Cluster::start();
+    cluster.create_with("shop", "t(x)");
+    cluster.replica_mut(3).stop();
+    let write = "INSERT INTO t WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200) SELECT count(*) FROM n";
+    (0..WRITES).for_each(|_| _ = cluster.replica(1).run("shop", write));
+    // Each write now takes about a tenth of a second.
+    cluster.replica_mut(3).set_environment(PAUSE_VARIABLE, "30");
+    cluster.replica_mut(3).start_ready();
+    let count = cluster.replica(3).post("/v1/db/shop/query?level=stale", &json!({ "sql": "SELECT count(*) FROM t" }));
+    assert_eq!(count.expect(200).rows(), json!([[WRITES]]));
 }

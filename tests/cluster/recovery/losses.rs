@@ -9,6 +9,7 @@ use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::json;
 
 use crate::limits::slow_queries::PAUSE_VARIABLE;
+use crate::security::access::AuthCluster;
 
 /// Starts a cluster in which replica 3 has the entries of an upload and of a media file, but neither file.
 fn with_unfetched_files() -> Option<(Cluster, Faults)> {
@@ -145,4 +146,20 @@ fn replaced_file_is_not_reported_by_a_replica_that_lags() {
         Some(files.collect::<Vec<_>>()).filter(|files| !files.is_empty())
     });
     assert_eq!(reported, ["lost"]);
+}
+
+#[test]
+fn lost_file_is_only_named_to_accounts_that_may_read_its_database() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create("private");
+    cluster.replica(1).put("/v1/db/private/media/salaries", &Noise::new(1, 100_000).bytes()).expect(201);
+    cluster.replica(1).blob_files().into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    cluster.replica(1).get("/v1/db/private/media/salaries");
+    let auth = AuthCluster::on(cluster);
+    let [insider, outsider] =
+        [("insider", "private"), ("outsider", "shop")].map(|(name, db)| auth.account(name, "reader", &[db]));
+    let status = |token: &str| auth.cluster.d3bctl().env("D3B_TOKEN", token).arg("status").output().unwrap();
+    wait_until("the file is named", || String::from_utf8_lossy(&status(&insider).stderr).contains("salaries"));
+    assert_eq!(auth.get(&outsider, "/v1/cluster").json::<serde_json::Value>()["lost_media"], json!([null]));
+    assert!(String::from_utf8_lossy(&status(&outsider).stderr).contains("no replica has some media files"));
 }

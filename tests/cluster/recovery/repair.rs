@@ -253,6 +253,21 @@ fn only_voter_is_repaired_from_a_read_replica() {
 }
 
 #[test]
+fn voters_are_repaired_from_a_read_replica_if_none_has_an_intact_copy() {
+    let mut cluster = counter_cluster(without_scrubber());
+    let voters = cluster.ids();
+    let reader = cluster.join_reader();
+    fill(&cluster);
+    cluster.assert_same_everywhere();
+    voters.iter().for_each(|id| cluster.replica_mut(*id).stop());
+    voters.iter().for_each(|id| std::fs::remove_file(shop_file(&cluster, *id)).unwrap());
+    voters.iter().for_each(|id| cluster.replica_mut(*id).start());
+    voters.iter().for_each(|id| cluster.replica(*id).wait_for_log("repaired a database from"));
+    increment(&cluster, reader);
+    cluster.assert_same_everywhere();
+}
+
+#[test]
 fn leader_with_divergent_catalogue_is_quarantined_and_replaced() {
     let mut cluster = counter_cluster(with_fast_scrubber());
     let divergent_id = cluster.leader();

@@ -95,3 +95,19 @@ fn stranger_cannot_stop_a_replica() {
     cluster.replica(1).run("stray", "CREATE TABLE t(x)");
     assert_eq!(cluster.replica(1).cluster_info().claimed_by, None);
 }
+
+#[test]
+fn rejoin_in_an_empty_directory_keeps_it_from_forming_a_cluster() {
+    let mut cluster = grow(plain());
+    cluster.replica_mut(1).lose_disk();
+    std::fs::create_dir_all(&cluster.replica(1).data_dir).unwrap();
+    let rejoin = || cluster.replica(1).subcommand(&["rejoin", cluster.replica(2).peer()]).output().unwrap();
+    wait_until("the others have a quorum", || rejoin().status.success());
+    [2, 3].into_iter().for_each(|id| cluster.replica_mut(id).stop());
+    cluster.replica_mut(1).start();
+    cluster.replica(1).wait_for_state("forming");
+    cluster.replica(1).put("/v1/db/stray/file", b"").expect(503);
+    heal(&mut cluster);
+    assert_eq!(cluster.replica(1).value("shop", "SELECT n FROM t"), 1);
+    assert!(!cluster.replica(1).files().iter().any(|path| path.to_string_lossy().contains("/removed-")));
+}

@@ -43,6 +43,11 @@ pub enum RecoverError {
          still read the files in its databases directory)"
     )]
     Unusable(String),
+    /// A problem of this machine, or any failure once the log belongs to the new cluster.
+    #[error(
+        "the recovery is incomplete: {0} (hint: fix the cause, and run d3bd recover again before you start the replica)"
+    )]
+    Incomplete(String),
     /// Confirmation is required, but stdin is not a terminal.
     #[error(
         "recovery discards data that only the lost replicas have, and stdin is not a terminal (hint: pass --yes \
@@ -72,7 +77,11 @@ impl From<LogError> for RecoverError {
 
 impl From<d3b_engine::Fatal> for RecoverError {
     fn from(error: d3b_engine::Fatal) -> RecoverError {
-        RecoverError::Unusable(with_causes(&error))
+        if error.is_full() || matches!(error, d3b_engine::Fatal::Io { .. }) {
+            RecoverError::Incomplete(with_causes(&error))
+        } else {
+            RecoverError::Unusable(with_causes(&error))
+        }
     }
 }
 
@@ -120,17 +129,15 @@ pub fn recover(settings: &ReplicaSettings, mut prompt: Confirmation<'_>) -> Resu
     confirm(&mut prompt)?;
     let configuration = with_voids(survivor.alone(ClusterId(d3b::random_bytes()), applied)?, &losses);
     let vacancies = record_vacancies(settings, &survivor)?;
-    markers::RECOVERED.write(data_dir, &survivor.configuration.cluster.to_string())?;
+    // A repeated recovery replaces a cluster that no other disk knows.
+    if survivor.configuration.members.len() > 1 || markers::RECOVERED.read(data_dir)?.is_none() {
+        markers::RECOVERED.write(data_dir, &survivor.configuration.cluster.to_string())?;
+    }
     let padding = (survivor.last.0..newest.0).map(|_| Payload::Noop);
     let deleted = losses.media.iter().filter(|lost| !lost.may_change);
     survivor.adopt(&configuration, padding.chain(deleted.map(|lost| deletion(&survivor, lost))).collect())?;
-    markers::LOG_CORRUPT.remove(data_dir)?;
-    engine.end_log_at(survivor.last)?;
-    crash_marker::forget(data_dir)?;
-    // The majority that this replica diverged from, or was to rejoin, no longer exists.
-    for marker in [markers::QUARANTINED, markers::REMOVED, markers::REJOIN, markers::SEEDS] {
-        marker.remove(data_dir)?;
-    }
+    forget_old_cluster(data_dir, &mut engine, survivor.last)
+        .map_err(|error| RecoverError::Incomplete(with_causes(&*error)))?;
     let change = if survivor.configuration.is_reader(survivor.meta.replica) { ", but without --reader" } else { "" };
     writeln!(
         prompt.out,
@@ -144,6 +151,16 @@ pub fn recover(settings: &ReplicaSettings, mut prompt: Confirmation<'_>) -> Resu
         )?;
     }
     Ok(())
+}
+
+/// Discards what refers to the old cluster, or to the slots after `last`.
+fn forget_old_cluster(data_dir: &Path, engine: &mut Engine, last: Slot) -> Result<(), Box<dyn std::error::Error>> {
+    markers::LOG_CORRUPT.remove(data_dir)?;
+    engine.end_log_at(last)?;
+    crash_marker::forget(data_dir)?;
+    // The majority that this replica diverged from, or was to rejoin, no longer exists.
+    let markers = [markers::QUARANTINED, markers::REMOVED, markers::REJOIN, markers::SEEDS];
+    Ok(markers.into_iter().try_for_each(|marker| marker.remove(data_dir))?)
 }
 
 /// Installs a fetched snapshot, as the next start would. It must not replace the new cluster's state then.

@@ -177,7 +177,6 @@ impl Diagnosis<'_> {
 
     /// Returns the problem of an endpoint that has not sent its view.
     fn unseen(&self, Report { endpoint, view, unready, .. }: &Report) -> Option<Problem> {
-        const IF_EXITS: &str = "if it exits again, its last log message has the cause and the next command";
         let cause = view.as_ref().err()?;
         if let Some(ApiError { code, detail, hint, .. }) = unready {
             let cause = format!("{endpoint} is not ready: {}", if *code == Code::NotReady { detail } else { cause });
@@ -189,8 +188,14 @@ impl Diagnosis<'_> {
                 _ => Problem { hint: hint.clone(), ..Problem::new(cause, WAIT) },
             });
         }
+        Some(self.silent(endpoint, cause))
+    }
+
+    /// Returns the problem of an endpoint that does not respond at all.
+    fn silent(&self, endpoint: &str, cause: &str) -> Problem {
+        const IF_EXITS: &str = "if it exits again, its last log message has the cause and the next command";
         let member_of = |main: Seen<'_>| {
-            let member = main.view.replicas.iter().find(|it| it.http.as_ref() == Some(endpoint))?;
+            let member = main.view.replicas.iter().find(|it| it.http.as_deref() == Some(endpoint))?;
             let problem = Problem::new(format!("replica {} at {endpoint} does not respond: {cause}", member.id), START);
             Some(problem.on(endpoint).hint(format!("{IF_EXITS}; {}", self.if_lost(main, member))))
         };
@@ -198,7 +203,7 @@ impl Diagnosis<'_> {
         let is_complete =
             |it: &Seen<'_>| it.view.vacancies.is_empty() && it.view.replicas.iter().all(|member| member.reachable);
         let members = self.seen.iter().filter(|it| self.is_in_cluster(it));
-        Some(if let Some(problem) = self.main.and_then(member_of) {
+        if let Some(problem) = self.main.and_then(member_of) {
             problem
         } else if self.has_quorum() && members.clone().all(is_complete) {
             let endpoints = members.map(|it| it.endpoint).collect::<Vec<_>>().join(",");
@@ -209,7 +214,7 @@ impl Diagnosis<'_> {
             Problem::new(unknown, WAIT).hint("start it only with an empty data directory, or after d3bd rejoin")
         } else {
             Problem::new(unknown, START).on(endpoint).hint(IF_EXITS)
-        })
+        }
     }
 
     /// Returns whether a member's address has a disk that can never vote for it.
@@ -253,6 +258,21 @@ impl Diagnosis<'_> {
         Some(Problem::new(cause, STOP).then(best.d3bd("recover")).then(START).on(best.endpoint).hint(hint))
     }
 
+    /// Returns the problem of a process that runs next to the replica whose disk it has copied.
+    fn copy(&self, replica @ Seen { endpoint, view, .. }: Seen<'_>) -> Option<Problem> {
+        let is_original = |it: &&Seen<'_>| {
+            it.unready.is_none()
+                && (&it.view.cluster, it.view.replica) == (&view.cluster, view.replica)
+                && it.view.peer != view.peer
+        };
+        let original = self.seen.iter().find(is_original).filter(|_| replica.unready.is_some())?;
+        let cause =
+            format!("the process at {endpoint} is a copy of {}, which runs at {}", replica.name(), original.endpoint);
+        let problem =
+            Problem::new(cause, STOP).then(replica.d3bd(&format!("rejoin {}", original.view.peer))).then(START);
+        Some(problem.on(endpoint).hint("that makes it a new replica; if you do not need one, only stop it"))
+    }
+
     /// Returns the problem of a replica that is no working member of the cluster.
     fn outsider(&self, replica @ Seen { endpoint, view, .. }: Seen<'_>) -> Option<Problem> {
         let name = replica.name();
@@ -269,19 +289,6 @@ impl Diagnosis<'_> {
             let problem = if may_work { Problem::new(cause, command).on(endpoint) } else { Problem::new(cause, WAIT) };
             problem.hint(hint)
         };
-        let is_original = |it: &&Seen<'_>| {
-            it.unready.is_none()
-                && (&it.view.cluster, it.view.replica) == (&view.cluster, view.replica)
-                && it.view.peer != view.peer
-        };
-        if let Some(original) = self.seen.iter().find(is_original).filter(|_| replica.unready.is_some()) {
-            let cause = format!("the process at {endpoint} is a copy of {name}, which runs at {}", original.endpoint);
-            let problem =
-                Problem::new(cause, STOP).then(replica.d3bd(&format!("rejoin {}", original.view.peer))).then(START);
-            return Some(
-                problem.on(endpoint).hint("that makes it a new replica; if you do not need one, only stop it"),
-            );
-        }
         let is_unwanted = |main: Seen<'_>| {
             main.view.replicas.iter().all(|member| member.id != view.replica && member.peer != view.peer)
                 && main.view.vacancies.is_empty()
@@ -314,7 +321,7 @@ impl Diagnosis<'_> {
 
     /// Returns the problems that a replica reports about itself.
     fn replica(&self, replica @ Seen { endpoint, view, .. }: Seen<'_>) -> Vec<Problem> {
-        if let Some(problem) = self.outsider(replica) {
+        if let Some(problem) = self.copy(replica).or_else(|| self.outsider(replica)) {
             return vec![problem];
         }
         let name = replica.name();
