@@ -22,7 +22,8 @@ struct Advice {
 impl Advice {
     /// Whether following it could change anything.
     fn is_action(&self) -> bool {
-        !self.warning && !["d3bctl wait", "sudo journalctl", "man "].iter().any(|it| self.next[0].starts_with(it))
+        !self.warning
+            && !["d3bctl wait", "sudo journalctl", "sudoedit", "man "].iter().any(|it| self.next[0].starts_with(it))
     }
 }
 

@@ -365,6 +365,8 @@ pub enum RepairFailure {
     /// The peer's copy is also corrupt.
     #[error("the peer's copy is also corrupt: {0}")]
     Corrupt(String),
+    #[error("not enough disk space for the copy")]
+    NoSpace,
     #[error("{0}")]
     Other(String),
 }

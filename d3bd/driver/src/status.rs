@@ -123,6 +123,8 @@ pub struct DriverStatus {
     pub catch_up: Option<CatchingUp>,
     /// Why this process last failed to get a snapshot.
     pub snapshot_failure: Option<String>,
+    /// The databases whose last repair failed because the disk had no space.
+    pub repairs_lacking_space: Vec<DatabaseId>,
     /// The current leader, if known.
     pub leader: Option<ReplicaId>,
     /// The highest promised ballot.
@@ -345,6 +347,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             disk: start.settings.disk,
             catch_up: self.catch_up.as_ref().map(|catch_up| catch_up.progress),
             snapshot_failure: self.local.snapshot_failure.clone(),
+            repairs_lacking_space: self.repairs.lacking_space(),
             leader,
             ballot,
             commit,

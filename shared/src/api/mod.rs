@@ -349,6 +349,9 @@ pub struct ClusterInfo {
     /// Sink status, if there are any sinks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sinks: Option<sinks::SinkSummary>,
+    /// Whether the replica is configured with a media bucket.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_media_bucket: bool,
     /// Why the replica cannot use the media bucket. Only admins see the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub media_problem: Option<String>,
@@ -370,6 +373,9 @@ pub struct ClusterInfo {
     /// The peer address of a member of another cluster that expects one of its own members at this replica's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimed_by: Option<String>,
+    /// Whether that cluster has a leader.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub claim_has_quorum: bool,
     /// Whether the cluster has other members, but the replica's settings name none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_seeds: bool,
@@ -416,6 +422,8 @@ pub struct OutOfServiceDatabase {
     pub needs_copy: bool,
     /// Whether its entries fail because of the replica's machine, for example with an I/O error. They are retried.
     pub local_fault: bool,
+    /// Whether the last repair failed because the disk had no space.
+    pub lacks_space: bool,
     /// A human-readable description of the corruption.
     pub problem: String,
 }
@@ -457,6 +465,9 @@ pub struct ReplicaInfo {
     /// Whether the process at the member's address has a disk that can never vote for it, such as an empty one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_lost: bool,
+    /// Whether that process is evicted, so that it needs `d3bd rejoin`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub evicted: bool,
     /// Whether any database is out of service on the member, as last reported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub out_of_service: bool,

@@ -206,3 +206,18 @@ fn backups_include_bucket_files_and_wait_for_unavailable_bucket() {
         assert!(fresh.replica(1).get(FILM).body == film(1));
     }
 }
+
+#[test]
+fn file_is_not_taken_for_lost_because_a_replica_lacks_the_bucket() {
+    let bucket = TestBucket::new();
+    let mut cluster = with_film(options(3).flag("--media-url", &bucket.url()));
+    wait_until_evicted(&cluster, &film(1));
+    let replica = cluster.replica_mut(3);
+    replica.stop();
+    let at = replica.flags.iter().position(|flag| flag == "--media-url").unwrap();
+    replica.flags.drain(at..at + 2);
+    replica.start_ready();
+    crate::recovery::health::wait_for_problem(&cluster, "replica 3 cannot find some media files, and has no media.url");
+    let status = cluster.d3bctl().arg("status").output().unwrap();
+    assert!(!String::from_utf8_lossy(&status.stderr).contains("media delete"), "{status:?}");
+}

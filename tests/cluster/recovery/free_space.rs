@@ -6,11 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use d3b::api::DatabaseInfo;
 use d3b_tests::faults::mounts::{Mount, unshare_mounts};
 use d3b_tests::faults::needs::{self, are_met};
+use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::operator::heal;
 use d3b_tests::sample::database_bytes;
 use d3b_tests::wait::back_off;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
+
+use super::health::wait_for_problem;
 
 /// The smallest round size at which 15 % are more than the reserve and a few writes.
 const DISK_MIB: u64 = 100;
@@ -251,4 +254,91 @@ fn corrupt_log_on_a_crowded_disk_is_only_discarded_if_the_others_have_a_quorum()
     assert!(rejoin(&cluster, &["rejoin", "--discard"]).status.success());
     heal(&mut cluster);
     cluster.assert_same_everywhere();
+}
+
+/// Starts a cluster with the database `big` of 10 MB, on disks of 40 MiB. Returns the database's ID.
+fn start_on_small_disks(cluster: &mut Cluster) -> (Vec<Mount>, String) {
+    unshare_mounts();
+    let disks = cluster.ids().into_iter().map(|id| Mount::tmpfs(&cluster.replica(id).data_dir, 40)).collect();
+    cluster.start_all();
+    cluster.create_with("big", "t(x)");
+    (0..10).for_each(|_| _ = cluster.replica(1).run("big", "INSERT INTO t VALUES(zeroblob(1000000))"));
+    cluster.assert_same_everywhere();
+    cluster.compact_logs("big");
+    (disks, cluster.replica(1).get("/v1/db/big").json::<DatabaseInfo>().id)
+}
+
+#[test]
+fn dropping_a_database_lets_a_rebuild_fit() {
+    let Some(mut cluster) = are_met(&[needs::MOUNTS]).then(|| Cluster::prepare(ClusterOptions::default())) else {
+        return;
+    };
+    let (disks, big) = start_on_small_disks(&mut cluster);
+    disks[2].fill_except(5 << 20);
+    cluster.replica(3).post("/v1/admin/rebuild?force=true", &json!({}));
+    wait_for_problem(&cluster, "replica 3 cannot fetch a snapshot");
+    assert!(cluster.replica(3).get("/readyz").text().contains("a disk that is too small"));
+    cluster.replica(1).delete("/v1/db/big").expect(200);
+    wait_until("the others have deleted it", || {
+        [1, 2].iter().all(|id| !cluster.replica(*id).database_file(&big).exists())
+    });
+    cluster.replica(3).wait_for_log("installed a snapshot");
+}
+
+#[test]
+fn status_names_a_lack_of_space_for_a_repair_or_a_backup() {
+    let Some(mut cluster) = are_met(&[needs::MOUNTS]).then(|| Cluster::prepare(ClusterOptions::default())) else {
+        return;
+    };
+    let (disks, big) = start_on_small_disks(&mut cluster);
+    cluster.replica_mut(3).stop();
+    std::fs::remove_file(cluster.replica(3).database_file(&big)).unwrap();
+    disks[2].fill_except(12 << 20);
+    cluster.replica_mut(3).start();
+    assert_eq!(wait_for_problem(&cluster, "its disk has no space for a copy")["next"], json!(["df -h"]));
+    disks[2].fill_except(512 << 10);
+    wait_for_problem(&cluster, "replica 3 cannot take a backup");
+    heal(&mut cluster);
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn failing_file_is_only_deleted_for_the_copy_of_a_replica_that_serves_it() {
+    let options = ClusterOptions::replicas(2);
+    let Some(mut cluster) = are_met(&[needs::MOUNTS, needs::PRELOAD]).then(|| Cluster::prepare(options)) else {
+        return;
+    };
+    let faults = [1, 2].map(|id| Faults::of(cluster.replica_mut(id)));
+    let (disks, big) = start_on_small_disks(&mut cluster);
+    let path = format!("{big}.sqlite3");
+    let fail_syncs = |cluster: &Cluster, faults: &[Faults]| {
+        // The first write to a WAL needs a sync too.
+        cluster.replica(1).run("big", "INSERT INTO t VALUES(1)");
+        cluster.assert_same_everywhere();
+        let rule =
+            FaultRule { call: SystemCall::Sync, path: &path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) };
+        faults.iter().for_each(|faults| faults.set(rule));
+        cluster.replica(1).post("/v1/db/big/query?timeout=2s", &json!({ "sql": "DELETE FROM t WHERE x = 1" }));
+        [1, 2].into_iter().for_each(|id| _ = cluster.replica(id).post("/v1/admin/snapshot?timeout=1s", &json!({})));
+    };
+    disks[1].fill_except(12 << 20);
+    fail_syncs(&cluster, &faults[1..]);
+    cluster.replica(2).wait_for_log("deleted to free space for a peer's copy");
+    faults[1].clear();
+    cluster.assert_same_everywhere();
+
+    // Until both have failed, a copy would not fit even instead of the old file.
+    disks.iter().for_each(|disk| disk.fill_except(6 << 20));
+    fail_syncs(&cluster, &faults);
+    let replicas = [1, 2].map(|id| cluster.replica(id));
+    wait_until("both have failed", || replicas.iter().all(|it| !it.cluster_info().corrupt.is_empty()));
+    disks.iter().for_each(|disk| disk.fill_except(12 << 20));
+    let attempts = || replicas.map(|it| it.output().matches("repairing a corrupt database").count());
+    let before = attempts();
+    wait_until("another attempt has ended", || attempts().iter().zip(before).all(|(now, before)| *now >= before + 2));
+    assert!(replicas.iter().all(|it| it.database_file(&big).exists()));
+    faults.iter().for_each(Faults::clear);
+    heal(&mut cluster);
+    cluster.assert_same_everywhere();
+    assert_eq!(cluster.replica(2).value("big", "SELECT count(*) FROM t"), 10);
 }

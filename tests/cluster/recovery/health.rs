@@ -5,12 +5,16 @@ use std::process::Output;
 use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::load::WriteLoad;
-use d3b_tests::operator::heal;
+use d3b_tests::operator::{Operator, heal};
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::{Value, json};
 
 use crate::limits::slow_queries::PAUSE_VARIABLE;
 use crate::security::access::AuthCluster;
+
+/// Takes enough steps to be paused a few times.
+const COUNTING_WRITE: &str =
+    "INSERT INTO t WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200) SELECT count(*) FROM n";
 
 fn verify(cluster: &Cluster) -> Output {
     cluster.d3bctl_at(&[1]).args(["-o", "json", "cluster", "verify"]).output().unwrap()
@@ -18,7 +22,7 @@ fn verify(cluster: &Cluster) -> Output {
 
 /// Waits until `status` fails with a problem whose cause contains `text`, and returns that problem.
 #[track_caller]
-fn wait_for_problem(cluster: &Cluster, text: &str) -> Value {
+pub(crate) fn wait_for_problem(cluster: &Cluster, text: &str) -> Value {
     wait_for(text, || {
         let status = cluster.d3bctl().args(["-o", "json", "status"]).output().unwrap();
         let document: Value = serde_json::from_slice(&status.stdout).unwrap();
@@ -194,11 +198,42 @@ fn replica_is_not_ready_while_it_works_off_a_backlog() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");
     cluster.replica_mut(3).stop();
-    let write = "INSERT INTO t WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200) SELECT count(*) FROM n";
-    (0..WRITES).for_each(|_| _ = cluster.replica(1).run("shop", write));
-    // Each write now takes about a tenth of a second.
+    (0..WRITES).for_each(|_| _ = cluster.replica(1).run("shop", COUNTING_WRITE));
+    // Each write now takes about 100 ms.
     cluster.replica_mut(3).set_environment(PAUSE_VARIABLE, "30");
     cluster.replica_mut(3).start_ready();
     let count = cluster.replica(3).post("/v1/db/shop/query?level=stale", &json!({ "sql": "SELECT count(*) FROM t" }));
     assert_eq!(count.expect(200).rows(), json!([[WRITES]]));
+}
+
+#[test]
+fn verify_fails_if_a_database_cannot_be_compared() {
+    let mut cluster = Cluster::start();
+    cluster.create_with("shop", "t(x)");
+    cluster.replica_mut(3).stop();
+    cluster.replica_mut(3).set_environment(PAUSE_VARIABLE, "600000");
+    cluster.replica_mut(3).start_ready();
+    cluster.replica(1).run("shop", COUNTING_WRITE);
+    heal(&mut cluster);
+    let verified = verify(&cluster);
+    assert_eq!(verified.status.code(), Some(10), "{verified:?}");
+    assert!(String::from_utf8_lossy(&verified.stderr).contains("not all databases were compared"), "{verified:?}");
+}
+
+#[test]
+fn old_copy_that_does_not_know_the_token_is_rejoined() {
+    let mut auth = AuthCluster::with(ClusterOptions::default());
+    let old = auth.cluster.directory().join("old");
+    auth.cluster.replica_mut(3).stop();
+    auth.cluster.replica(3).copy_disk(&old);
+    auth.cluster.replica_mut(3).start_ready();
+    let token = auth.login("root");
+    auth.cluster.replica_mut(3).stop();
+    auth.cluster.replica_mut(3).restore_disk(&old);
+    auth.cluster.replica_mut(3).start();
+    auth.cluster.replica(3).wait_for_log("this replica has been evicted");
+    let mut operator = Operator::of(&mut auth.cluster);
+    operator.token = Some(token);
+    let transcript = operator.heal().unwrap();
+    assert!(transcript.contains("host3$ sudo -u d3b d3bd rejoin"), "{transcript}");
 }

@@ -163,3 +163,15 @@ fn lost_file_is_only_named_to_accounts_that_may_read_its_database() {
     assert_eq!(auth.get(&outsider, "/v1/cluster").json::<serde_json::Value>()["lost_media"], json!([null]));
     assert!(String::from_utf8_lossy(&status(&outsider).stderr).contains("no replica has some media files"));
 }
+
+#[test]
+fn recover_asks_before_it_installs_a_fetched_snapshot() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.replica_mut(1).stop();
+    // An installation would remove this.
+    let scheduled = cluster.replica(1).data_dir.join("install");
+    std::fs::create_dir(&scheduled).unwrap();
+    let refused = cluster.replica(1).subcommand(&["recover"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stdout).contains("deletes the outdated files"), "{refused:?}");
+    assert!(!refused.status.success() && scheduled.exists());
+}

@@ -100,8 +100,10 @@ fn stranger_cannot_stop_a_replica() {
 fn rejoin_in_an_empty_directory_keeps_it_from_forming_a_cluster() {
     let mut cluster = grow(plain());
     cluster.replica_mut(1).lose_disk();
-    std::fs::create_dir_all(&cluster.replica(1).data_dir).unwrap();
     let rejoin = || cluster.replica(1).subcommand(&["rejoin", cluster.replica(2).peer()]).output().unwrap();
+    let _ = std::fs::remove_dir(&cluster.replica(1).data_dir);
+    assert!(String::from_utf8_lossy(&rejoin().stderr).contains("first run sudo install -d"));
+    std::fs::create_dir(&cluster.replica(1).data_dir).unwrap();
     wait_until("the others have a quorum", || rejoin().status.success());
     [2, 3].into_iter().for_each(|id| cluster.replica_mut(id).stop());
     cluster.replica_mut(1).start();

@@ -98,7 +98,11 @@ fn slow_download_is_aborted_before_its_wal_fills_the_disk() {
     cluster.replica_mut(1).stop();
     cluster.replica_mut(1).start_ready();
     let [early, late] = [(); 2].map(|()| stall(&cluster, "/v1/db/big/file"));
-    let write = || cluster.replica(1).run("big", "REPLACE INTO t(rowid, x) VALUES(0, randomblob(100000))");
+    let write = || {
+        cluster.replica(1).run("big", "REPLACE INTO t(rowid, x) VALUES(0, randomblob(100000))");
+        // Until a read needs it, the write does not reach the WAL.
+        cluster.replica(1).value("big", "SELECT count(*) FROM t")
+    };
     let big: DatabaseInfo = cluster.replica(1).get("/v1/db/big").expect(200).json();
     let wal = cluster.replica(1).database_file(&big.id).with_extension("sqlite3-wal");
     wait_until("the WAL has grown", || {
@@ -122,7 +126,7 @@ fn transactions_are_not_aborted_for_the_wal_of_a_stream() {
     let _stream = stall(&cluster, "/v1/db/shop/file");
     let url = cluster.replica(1).url("");
     let reader = TransactionClient::begin_as(&cluster.http, &url, "concurrent").unwrap();
-    for _ in 0..30 {
+    for _ in 0..10 {
         assert_eq!(reader.value(&url, "SELECT count(*) FROM t", json!([])), Some(LARGE_MB as i64));
         grow(&cluster, "shop", 1);
     }

@@ -72,11 +72,13 @@ impl Mount {
         path
     }
 
-    /// Like [`Mount::fill`], but leaves this many bytes free.
+    /// Like [`Mount::fill`], but leaves this many bytes free at all times.
     pub fn fill_except(&self, bytes: u64) {
-        let file = File::options().write(true).open(self.fill()).expect("failed to open filler file");
-        let length = file.metadata().expect("failed to read filler size").len();
-        file.set_len(length.checked_sub(bytes).expect("not enough free space")).expect("failed to shrink filler file");
+        let file = File::create(self.at.join("lost+found")).expect("failed to create filler file");
+        let usage = rustix::fs::statvfs(&self.at).expect("failed to query file system");
+        let length = (usage.f_bavail * usage.f_frsize).checked_sub(bytes).expect("not enough free space");
+        rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, length)
+            .expect("failed to fill file system");
     }
 }
 

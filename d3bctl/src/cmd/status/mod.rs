@@ -77,6 +77,11 @@ impl Health {
         let (mut statuses, mut reports): (Vec<_>, Vec<_>) = asked.into_iter().unzip();
         let has_no_quorum = reports.iter().filter_map(|it| it.unready.as_ref()).any(|it| it.code == Code::NoQuorum);
         let discovered = discover(session, &reports);
+        // A replica that is not ready may have outdated accounts.
+        if reports.iter().any(|report| report.view.is_ok() && report.unready.is_none()) {
+            let is_unready = |report: &Report| report.unready.as_ref().is_some_and(|it| it.code == Code::NotReady);
+            statuses.iter_mut().zip(&reports).filter(|(_, it)| is_unready(it)).for_each(|(it, _)| it.denial = None);
+        }
         reports.retain(|report| statuses.iter().all(|it| it.endpoint != report.endpoint || it.denial.is_none()));
         reports.extend(discovered);
         let denial = statuses.iter_mut().find_map(|status| status.denial.take());

@@ -38,6 +38,8 @@ pub(crate) struct Repairs {
 #[derive(Debug, Clone, Default)]
 struct Attempts {
     failed: u32,
+    /// Whether the last one failed because the disk had no space.
+    lacks_space: bool,
     /// The voters whose copy is also corrupt.
     corrupt_on: BTreeSet<ReplicaId>,
     /// When the next attempt may start, or `None` until the engine has stopped serving the database.
@@ -52,6 +54,11 @@ impl Repairs {
     /// The databases that are out of service on this replica.
     pub(crate) fn corrupt(&self) -> impl Iterator<Item = DatabaseId> {
         self.corrupt.keys().copied()
+    }
+
+    /// Those of them for whose copy the disk has no space.
+    pub(crate) fn lacking_space(&self) -> Vec<DatabaseId> {
+        self.corrupt.iter().filter(|(_, attempts)| attempts.lacks_space).map(|(id, _)| *id).collect()
     }
 }
 
@@ -158,6 +165,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
                 let backoff = (first.0 << attempts.failed.min(16)).min(BACKOFF.1.0);
                 attempts.next_at = Some(Ticks(now.0 + backoff));
                 attempts.failed += 1;
+                attempts.lacks_space = failure == RepairFailure::NoSpace;
                 if matches!(failure, RepairFailure::Corrupt(_)) {
                     attempts.corrupt_on.insert(from);
                     if voters.iter().all(|id| *id == me || attempts.corrupt_on.contains(id)) {

@@ -563,19 +563,20 @@ impl Engine {
         Ok(Some(after))
     }
 
-    /// Deletes the file of a database that is corrupt or keeps failing, to free space for its replacement. Does nothing to any
-    /// other database.
+    /// Deletes the file of a database that is corrupt or keeps failing, to free space for its replacement. Does nothing unless
+    /// the repair for which [`Engine::begin_repair`] returned `after` is still running.
     ///
     /// # Errors
     ///
     /// Same as [`Engine::set_corrupt`].
-    pub fn discard_corrupt(&mut self, id: DatabaseId) -> Result<(), Fatal> {
-        let is_suspended = self.scheduler.record(id).is_some_and(|record| record.state == RecordState::Suspended);
-        if is_suspended && self.scheduler.failures.is_out_of_service(id) {
+    pub fn discard_corrupt(&mut self, id: DatabaseId, after: Slot) -> Result<(), Fatal> {
+        if !self.scheduler.has_state(id, RecordState::Repairing { after }) {
+            return Ok(());
+        }
+        if self.scheduler.failures.is_out_of_service(id) {
             self.set_corrupt(id, "its file kept failing, and was deleted to free space for a peer's copy".to_owned())?;
         }
-        let is_idle = self.scheduler.record(id).is_none_or(|record| record.state == RecordState::Idle);
-        let Some(corruption) = self.scheduler.fenced.get(&id).filter(|_| is_idle) else { return Ok(()) };
+        let Some(corruption) = self.scheduler.fenced.get(&id) else { return Ok(()) };
         // Ends the reads of its remains, which keep the file open.
         self.readers.fence(id, crate::reader::Fence::Corrupt, &corruption.reason);
         if let Err(error) = install::remove(&self.readers.watermarks.path(id)) {

@@ -97,13 +97,13 @@ pub(crate) enum ApplierRequest {
     /// Suspend the entries for a corrupt database. The reply is the last slot that a replacement copy must contain, or
     /// `None` if the database needs no repair or cannot be repaired now.
     BeginRepair { database: DatabaseId, reply: oneshot::Sender<Option<Slot>> },
-    /// See [`Engine::discard_corrupt`].
-    DiscardCorrupt(DatabaseId),
     /// Finish the repair that started at `after`. See [`Engine::end_repair`].
     EndRepair {
         database: DatabaseId,
         after: Slot,
         copy: Option<PathBuf>,
+        /// See [`Engine::discard_corrupt`].
+        discards: bool,
         reply: oneshot::Sender<Option<(Slot, Fingerprint)>>,
     },
 }
@@ -568,9 +568,7 @@ impl Applier {
             && let Ok(request) = self.parts.requests.try_recv()
         {
             match request {
-                ApplierRequest::BeginRepair { .. }
-                | ApplierRequest::DiscardCorrupt(_)
-                | ApplierRequest::EndRepair { .. } => self.execute(request)?,
+                ApplierRequest::BeginRepair { .. } | ApplierRequest::EndRepair { .. } => self.execute(request)?,
                 ApplierRequest::Checkpoint(_) | ApplierRequest::Cut { .. } | ApplierRequest::Copy(_) => {
                     self.checkpoints.asked.push(request);
                 }
@@ -624,8 +622,10 @@ impl Applier {
                 let _ = reply.send(parts.retention.base());
             }
             ApplierRequest::BeginRepair { database, reply } => _ = reply.send(parts.engine.begin_repair(database)?),
-            ApplierRequest::DiscardCorrupt(database) => parts.engine.discard_corrupt(database)?,
-            ApplierRequest::EndRepair { database, after, copy, reply } => {
+            ApplierRequest::EndRepair { database, after, copy, discards, reply } => {
+                if discards {
+                    parts.engine.discard_corrupt(database, after)?;
+                }
                 let repaired = parts.engine.end_repair(database, after, copy.as_deref())?;
                 if repaired.is_some() {
                     self.rescan_media();

@@ -48,14 +48,13 @@ impl Repairer {
         let fetched = self.fetch(database, after, from).await;
         // End the repair even without a copy, so that suspended entries resume.
         let copy = fetched.as_ref().ok().cloned();
-        let end = |reply| ApplierRequest::EndRepair { database, after, copy, reply };
+        let discards = matches!(fetched, Err(TransferError::NoSpace { bytes, is_served: true }) if self.fits_instead(database, bytes));
+        let end = |reply| ApplierRequest::EndRepair { database, after, copy, discards, reply };
         let repaired = self.applier_requests.ask(end).await.map_err(failed)?;
         let copy = fetched.map_err(|error| match error {
             TransferError::Corrupt(reason) => RepairFailure::Corrupt(reason),
-            TransferError::NoSpace(bytes) => {
-                self.make_room(database, bytes);
-                failed(error)
-            }
+            TransferError::NoSpace { is_served: true, .. } if !discards => RepairFailure::NoSpace,
+            TransferError::NoSpace { .. } => failed(error),
             TransferError::Other(reason) => RepairFailure::Other(reason),
         })?;
         let Some((slot, Fingerprint(chain))) = repaired else {
@@ -67,13 +66,10 @@ impl Repairer {
         Ok((slot, chain))
     }
 
-    /// Gives up the corrupt file if that lets the next attempt store `bytes`. A peer has just verified its copy.
-    fn make_room(&self, database: DatabaseId, bytes: u64) {
+    /// Returns whether `bytes` would fit once this replica's file of a database is deleted.
+    fn fits_instead(&self, database: DatabaseId, bytes: u64) -> bool {
         let own = database_file(&self.data_dir, database).metadata().map_or(0, |file| file.len());
-        if own > 0 && self.fetcher.blobs.space().is_ok_and(|space| space.shortage(bytes) <= own) {
-            // If the queue is full, the next attempt asks again.
-            let _ = self.applier_requests.try_send(ApplierRequest::DiscardCorrupt(database));
-        }
+        own > 0 && self.fetcher.blobs.space().is_ok_and(|space| space.shortage(bytes) <= own)
     }
 
     /// The blob store keeps this file for the next attempt, but not forever.

@@ -88,7 +88,7 @@ impl Enroller {
         let displaced_at = lock(&self.cluster.claim).as_ref().and_then(|claim| claim.displaced_at);
         let displaced_at = (is_lone && has_quorum).then_some(now).or(displaced_at);
         *lock(&self.cluster.claim) =
-            Some(Claim { seed: seed.clone(), cluster: cluster.clone(), at: now, displaced_at });
+            Some(Claim { seed: seed.clone(), cluster: cluster.clone(), has_quorum, at: now, displaced_at });
         if status.cluster.is_none() {
             return Ok(());
         }

@@ -74,10 +74,13 @@ pub async fn request_rejoin(
     discards: bool,
 ) -> Result<Rejoin, ApiError> {
     let data_dir = &settings.data_dir;
-    let bytes = data_bytes(data_dir).map_err(|error| {
-        ApiError::new(Code::Precondition, format!("cannot read {}: {error}", data_dir.display()))
-            .with_hint("pass the replica's --data-dir, and run this as its user")
-    })?;
+    let unusable = |error: io::Error| {
+        let directory = data_dir.display();
+        ApiError::new(Code::Precondition, format!("cannot use {directory}: {error}")).with_hint(format!(
+            "pass the replica's --data-dir, and run this as its user; on a new disk, first run sudo install -d -o d3b -m 700 {directory}"
+        ))
+    };
+    let bytes = data_bytes(data_dir).map_err(unusable)?;
     let is_corrupt = matches!(markers::LOG_CORRUPT.read(data_dir), Ok(Some(_)));
     // Without its disk ID, a voter would pass for another replica.
     let stored = log::membership_of(data_dir).or_else(|error| if is_corrupt { Ok(None) } else { Err(error) });
@@ -122,7 +125,10 @@ pub async fn request_rejoin(
         markers::SEEDS.write(data_dir, &members.join("\n"))?;
         if has_data { markers::REJOIN.replace(data_dir, if discards { DISCARD } else { "keep" }) } else { Ok(()) }
     };
-    log::Reserve::of(data_dir).if_needed(request).map_err(io_error)?;
+    let failed = |error: io::Error| {
+        if error.kind() == io::ErrorKind::PermissionDenied { unusable(error) } else { io_error(error) }
+    };
+    log::Reserve::of(data_dir).if_needed(request).map_err(failed)?;
     Ok(Rejoin { cluster: report.cluster.cluster.clone(), has_data })
 }
 

@@ -38,8 +38,7 @@ async fn handle_request(enroller: &Enroller, request: MembershipRequest) -> Resu
         MembershipRequest::Join(request) => Ok(json!(enroller.members.join(request, deadline).await?)),
         MembershipRequest::Invite(invitation) => {
             enroller.handle_invitation(invitation).await?;
-            let is_evicted = matches!(enroller.driver.status().phase, d3b_driver::Phase::Evicted { .. });
-            Ok(json!((!is_evicted).then_some(enroller.disk)))
+            Ok(json!((!enroller.cluster.is_evicted()).then_some(enroller.disk)))
         }
         MembershipRequest::Leave(address) => {
             // A stale member list could omit the member.

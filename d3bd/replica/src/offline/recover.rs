@@ -102,7 +102,7 @@ pub struct Confirmation<'a> {
 /// Fails if the data directory is unusable for recovery or the operator does not confirm. See [`RecoverError`].
 pub fn recover(settings: &ReplicaSettings, mut prompt: Confirmation<'_>) -> Result<(), RecoverError> {
     let data_dir = &settings.data_dir;
-    finish_install(data_dir, prompt.out)?;
+    finish_install(data_dir, &mut prompt)?;
     let survivor = Survivor::open(data_dir)?;
     let mut engine = Engine::open(&data_dir.join("databases"), d3b_engine::Options::default())?;
     let applied = engine.resume_after();
@@ -164,14 +164,19 @@ fn forget_old_cluster(data_dir: &Path, engine: &mut Engine, last: Slot) -> Resul
 }
 
 /// Installs a fetched snapshot, as the next start would. It must not replace the new cluster's state then.
-fn finish_install(data_dir: &Path, out: &mut dyn Write) -> Result<(), RecoverError> {
-    if let Some((replica, _)) = log::membership_of(data_dir)?.filter(|_| snapshot::is_scheduled(data_dir))
-        && let Some(slot) = snapshot::install(&mut log::lock(data_dir, replica, DiskId(d3b::random_bytes()))?)?
-    {
-        writeln!(
-            out,
-            "Installed the snapshot of slot {slot} that this replica had fetched, as its next start would.\n"
-        )?;
+fn finish_install(data_dir: &Path, prompt: &mut Confirmation<'_>) -> Result<(), RecoverError> {
+    let Some((replica, _)) = log::membership_of(data_dir)?.filter(|_| snapshot::is_scheduled(data_dir)) else {
+        return Ok(());
+    };
+    writeln!(
+        prompt.out,
+        "This replica has fetched a snapshot, which must be installed first. That deletes the outdated files in
+{}, even of databases that the snapshot had no space for. Copy them if you may need them.",
+        data_dir.join("databases").display()
+    )?;
+    confirm(prompt)?;
+    if let Some(slot) = snapshot::install(&mut log::lock(data_dir, replica, DiskId(d3b::random_bytes()))?)? {
+        writeln!(prompt.out, "Installed the snapshot of slot {slot}.\n")?;
     }
     Ok(())
 }

@@ -31,8 +31,8 @@ struct Progress {
 }
 
 impl Bystander {
-    /// Starts the client. `patience` is its timeout for one write and read, including retries. `rows` were written before.
-    pub fn start(client: &Client, endpoints: Vec<String>, patience: Duration, rows: u64) -> Bystander {
+    /// Starts the client. `timeout` applies to one write and read, including retries. `rows` were written before.
+    pub fn start(client: &Client, endpoints: Vec<String>, timeout: Duration, rows: u64) -> Bystander {
         let progress =
             Arc::new(Mutex::new(Progress { avoided: None, rows, last_success: Instant::now(), problem: None }));
         let shared = Arc::clone(&progress);
@@ -49,7 +49,7 @@ impl Bystander {
                 let row = shared.lock().expect("mutex poisoned").rows + 1;
                 let count = insert_and_count(&client, endpoint, row);
                 let mut progress = shared.lock().expect("mutex poisoned");
-                if let Err(problem) = count.and_then(|count| progress.record(count, patience)) {
+                if let Err(problem) = count.and_then(|count| progress.record(count, timeout)) {
                     progress.problem = Some(problem);
                     return;
                 }
@@ -83,7 +83,7 @@ impl Bystander {
 }
 
 impl Progress {
-    fn record(&mut self, count: Option<u64>, patience: Duration) -> Checked {
+    fn record(&mut self, count: Option<u64>, timeout: Duration) -> Checked {
         let detail = format!("after {} rows", self.rows);
         match count {
             Some(count) if count == self.rows + 1 => {
@@ -92,7 +92,7 @@ impl Progress {
                 Ok(())
             }
             Some(_) => Oracle::Bystander.fail("acknowledged rows are missing", detail),
-            None if self.last_success.elapsed() > patience => Oracle::Bystander.fail("no response", detail),
+            None if self.last_success.elapsed() > timeout => Oracle::Bystander.fail("no response", detail),
             None => Ok(()),
         }
     }

@@ -11,9 +11,13 @@ use crate::output::curl::quoted;
 const START: &str = "sudo systemctl start d3bd";
 const STOP: &str = "sudo systemctl stop d3bd";
 const INIT: &str = "sudo -u d3b d3bd init";
+const EDIT_SETTINGS: &str = "sudoedit /etc/d3b/d3b.toml";
 const READ_LOG: &str = "sudo journalctl -u d3bd -n 50 --no-pager";
 const READ_MANUAL: &str = "man d3b-recovery";
 const WAIT: &str = "d3bctl wait --for healthy";
+const REJOIN_EFFECT: &str = "d3bd rejoin moves its data aside, and it joins as a new replica";
+const FREE_SPACE: &str =
+    "free space outside the data directory or in its removed-* directories, enlarge the volume, or delete a database";
 
 /// A voter that is more entries behind than this could not take over soon.
 const LAG_MAX: u64 = 10_000;
@@ -240,19 +244,23 @@ impl Diagnosis<'_> {
             |member: &&ReplicaInfo| self.own_report(member).is_some_and(|it| it.view.state == "quarantined");
         // A voter that is down may have more entries, or may have been recovered already.
         let is_known = |member: &ReplicaInfo| self.has_lost_disk(member) || self.own_report(member).is_some();
+        let survivors = self.seen.iter().filter(|it| self.is_in_cluster(it));
         let cause = if self.has_quorum() || !voters.clone().all(is_known) {
             return None;
         } else if total - lost <= total / 2 {
             format!("{lost} of {total} voters have lost their disks, so there can be no quorum")
         } else if lost + voters.filter(is_quarantined).count() >= total {
+            if survivors.clone().any(Seen::is_member) {
+                let hint = "if the rebuild makes no progress, see PERMANENT QUORUM LOSS";
+                return Some(Problem::new("every remaining voter is quarantined", READ_MANUAL).hint(hint));
+            }
             "every remaining voter is quarantined, so none can be rebuilt".to_owned()
         } else {
             return None;
         };
         let votes =
             |it: &Seen<'_>| it.view.replicas.iter().any(|member| member.id == it.view.replica && member.is_voter());
-        let survivors = self.seen.iter().filter(|it| self.is_in_cluster(it));
-        let best = survivors.max_by_key(|it| (it.view.state != "quarantined", it.view.last, votes(it)))?;
+        let best = survivors.max_by_key(|it| (it.is_member(), it.view.state != "evicted", it.view.last, votes(it)))?;
         let hint =
             "if the other disks can be brought back, do that instead; otherwise writes that only they had are lost";
         Some(Problem::new(cause, STOP).then(best.d3bd("recover")).then(START).on(best.endpoint).hint(hint))
@@ -311,7 +319,7 @@ impl Diagnosis<'_> {
             _ => {
                 let cause = format!("{name} at {endpoint} belongs to a different cluster, {}", view.cluster);
                 if replica.unready.is_some() && is_replaced(self.seen, &replica) {
-                    rejoin(cause, "d3bd rejoin moves its data aside, and it joins as a new replica")
+                    rejoin(cause, REJOIN_EFFECT)
                 } else {
                     Problem::new(cause, READ_MANUAL).hint("decide which to keep; see TWO CLUSTERS")
                 }
@@ -360,6 +368,11 @@ impl Diagnosis<'_> {
     ) -> Problem {
         let db = database.name.as_ref().unwrap_or(&database.id);
         let cause = format!("database {db} is out of service on {}: {}", replica.name(), database.problem);
+        if database.lacks_space {
+            return Problem::new(format!("{cause}; its disk has no space for a copy"), "df -h")
+                .on(endpoint)
+                .hint(format!("{FREE_SPACE}; the repair is retried within five minutes"));
+        }
         if database.local_fault {
             return Problem::new(cause, READ_LOG)
                 .on(endpoint)
@@ -396,17 +409,7 @@ impl Diagnosis<'_> {
             let cause = format!("database {} differs between {name} and replica {}", divergence.id, divergence.replica);
             problems.push(Problem::new(cause, if voters > 2 { WAIT } else { READ_MANUAL }).hint(hint));
         }
-        for lost in &view.lost_media {
-            let Some(LostMedia { db, file }) = lost else {
-                let problem =
-                    Problem::new("no replica has some media files, so backups are incomplete", "d3bctl status");
-                problems.push(problem.hint("run it as an admin to see their names"));
-                continue;
-            };
-            let cause = format!("no replica has media file {file:?} of database {db}, so backups are incomplete");
-            let command = replica.d3bctl("media delete", &[db, file]);
-            problems.push(Problem::new(cause, command).hint("or upload it again"));
-        }
+        problems.extend(self.lost_media(replica));
         if let Some(backup) = view.backup.as_ref().filter(|backup| backup.is_late()) {
             problems.push(Problem::new(backup.to_string(), "d3bctl backup check"));
         }
@@ -420,6 +423,27 @@ impl Diagnosis<'_> {
             problems.push(Problem::new(sinks.to_string(), "d3bctl sink list").warning_if(true));
         }
         problems
+    }
+
+    fn lost_media(&self, replica @ Seen { endpoint, view, .. }: Seen<'_>) -> Vec<Problem> {
+        let has_bucket = |it: &Seen<'_>| self.is_in_cluster(it) && it.view.has_media_bucket;
+        let may_be_in_bucket = !view.has_media_bucket && self.seen.iter().any(has_bucket);
+        let problem = |lost: &Option<LostMedia>| match lost {
+            _ if may_be_in_bucket => {
+                let cause = format!("{} cannot find some media files, and has no media.url", replica.name());
+                Problem::new(cause, EDIT_SETTINGS)
+                    .on(endpoint)
+                    .hint("give it the [media] settings of the others, and restart it")
+            }
+            None => Problem::new("no replica has some media files, so backups are incomplete", "d3bctl status")
+                .hint("run it as an admin to see their names"),
+            Some(LostMedia { db, file }) => {
+                let cause = format!("no replica has media file {file:?} of database {db}, so backups are incomplete");
+                Problem::new(cause, replica.d3bctl("media delete", &[db, file]))
+                    .hint("or upload it again; if the cluster has used a media bucket, check media.url first")
+            }
+        };
+        view.lost_media.iter().map(problem).collect()
     }
 
     /// Returns the problems that the others know about a member.
@@ -439,8 +463,7 @@ impl Diagnosis<'_> {
             problems.push(Problem::new(format!("{name} is {lag} entries behind"), WAIT));
         }
         if member.disk_full {
-            let hint = "free space outside the data directory or in its removed-* directories, enlarge the volume, or delete a database";
-            problems.push(Problem::new(format!("the disk of {name} is full"), "df -h").on(host).hint(hint));
+            problems.push(Problem::new(format!("the disk of {name} is full"), "df -h").on(host).hint(FREE_SPACE));
         }
         let slots = member.stalled.iter().chain(&member.failed).take(LISTED_MAX);
         problems.extend(slots.map(|slot| self.failed_entry(main, &name, *slot)));
@@ -464,9 +487,15 @@ impl Diagnosis<'_> {
         let name = format!("replica {id} at {peer}");
         let has_successor =
             main.view.replicas.iter().any(|other| other.id != *id && other.peer == *peer && other.reachable);
+        let host = http.as_ref().unwrap_or(peer);
         if !is_reported && !has_successor {
             let cause = link.as_ref().map_or_else(|| format!("{name} is unreachable"), |it| it.problem.clone());
-            Some(Problem::new(cause, START).on(http.as_ref().unwrap_or(peer)).hint(self.if_lost(main, member)))
+            Some(Problem::new(cause, START).on(host).hint(self.if_lost(main, member)))
+        } else if member.evicted && self.has_quorum() && self.seen.iter().all(|it| it.view.peer != *peer) {
+            // Its accounts may be too old for this client.
+            let rejoin = main.d3bd(&format!("rejoin {}", main.view.peer));
+            let hint = format!("--data-dir must be its own directory; {REJOIN_EFFECT}");
+            Some(Problem::new(format!("{name} is evicted"), rejoin).on(host).hint(hint))
         } else if member.disk_lost {
             let hint = "once there is a quorum, an empty replica joins automatically, and any other after d3bd rejoin";
             Some(Problem::new(format!("{name} has lost its disk"), WAIT).hint(hint))
@@ -507,8 +536,8 @@ impl Diagnosis<'_> {
                 view.replicas.iter().any(|it| it.peer == *peer) || self.seen.iter().any(|it| it.view.peer == *peer)
             };
             problems.push(match view.vacancies.iter().find(|it| !is_taken(&it.peer)) {
-                // A majority of the old disks would continue the old cluster.
-                Some(Vacancy { id, peer }) if replica.unready.is_none() => {
+                // A majority of the old disks would continue the old cluster. If they have, the operator must choose.
+                Some(Vacancy { id, peer }) if replica.unready.is_none() && !view.claim_has_quorum => {
                     let remove = replica.d3bctl("cluster remove", &[&id.to_string()]);
                     Problem::new(cause, replica.d3bd(&format!("rejoin {}", view.peer)))
                         .then(START)
@@ -528,7 +557,7 @@ impl Diagnosis<'_> {
             let cause = format!(
                 "{name} has no peer.join, so after losing its disk it only finds the cluster while another member runs"
             );
-            let problem = Problem::new(cause, "sudoedit /etc/d3b/d3b.toml").on(endpoint);
+            let problem = Problem::new(cause, EDIT_SETTINGS).on(endpoint);
             problems.push(problem.hint(format!("set peer.join to {}", others.join(","))).warning_if(true));
         }
         problems

@@ -39,7 +39,14 @@ fn unready(reports: &mut [Report], id: usize) {
 
 fn damage(reports: &mut [Report], needs_copy: bool, local_fault: bool) {
     let name = Some("shop".to_owned());
-    let database = OutOfServiceDatabase { id: "1".to_owned(), name, needs_copy, local_fault, problem: String::new() };
+    let database = OutOfServiceDatabase {
+        id: "1".to_owned(),
+        name,
+        needs_copy,
+        local_fault,
+        lacks_space: false,
+        problem: String::new(),
+    };
     views(reports).for_each(|view| view.corrupt = vec![database.clone()]);
 }
 
@@ -127,6 +134,10 @@ fn only_a_vacant_address_gets_a_rejoin_after_a_recovery() {
     survivor.vacancies = [2, 3].map(|id| Vacancy { id, peer: format!("h{id}:1") }).into();
     let rejoining = diagnose(&reports).into_iter().filter(|problem| problem.next[0].contains("rejoin h1:1"));
     assert_eq!(rejoining.filter_map(|problem| problem.on).collect::<Vec<_>>(), ["h3:1"]);
+    view(&mut reports, 1).claimed_by = Some("h4:1".to_owned());
+    check(&reports, "rejoin h1:1", "cluster remove 3");
+    view(&mut reports, 1).claim_has_quorum = true;
+    assert!(diagnose(&reports).iter().all(|problem| !problem.next[0].contains("rejoin")));
 }
 
 #[test]
@@ -144,4 +155,26 @@ fn lost_file_is_a_problem_for_a_caller_who_cannot_see_its_name() {
     let mut reports = healthy();
     view(&mut reports, 2).lost_media = vec![None];
     check(&reports, "d3bctl status", "admin");
+}
+
+#[test]
+fn quarantined_voters_are_only_recovered_if_no_replica_can_rebuild_them() {
+    let mut reports = healthy();
+    (1..=4).for_each(|id| unready(&mut reports, id));
+    (1..=3).for_each(|id| view(&mut reports, id).state = "quarantined".to_owned());
+    check(&reports, "cluster rebuild", "");
+    assert_eq!(diagnose(&reports).last().unwrap().next, [READ_MANUAL]);
+    view(&mut reports, 4).state = "evicted".to_owned();
+    view(&mut reports, 2).last += 1;
+    check(&reports, "d3bd recover", "");
+    assert_eq!(diagnose(&reports)[0].on.as_deref(), Some("http://h2"));
+}
+
+#[test]
+fn voter_that_is_far_behind_is_a_problem() {
+    let mut reports = healthy();
+    views(&mut reports).for_each(|view| view.replicas[1].lag = Some(LAG_MAX));
+    assert_eq!(diagnose(&reports), []);
+    views(&mut reports).for_each(|view| view.replicas[1].lag = Some(LAG_MAX + 1));
+    check(&reports, WAIT, "");
 }

@@ -35,6 +35,7 @@ pub(crate) struct Claim {
     pub(crate) seed: String,
     /// The ID of its cluster.
     pub(crate) cluster: String,
+    pub(crate) has_quorum: bool,
     pub(crate) at: Instant,
     /// When an invitation last required this replica to stop serving.
     pub(crate) displaced_at: Option<Instant>,
@@ -84,6 +85,7 @@ impl ClusterView {
             let found = lock(&self.found_disks).get(&peer).copied().filter(|(_, at)| at.elapsed() < INVITATION_VALID);
             ReplicaInfo {
                 disk_lost: !member.reachable && found.is_some_and(|(disk, _)| disk != member.disk),
+                evicted: !member.reachable && found.is_some_and(|(disk, _)| disk.is_none()),
                 replaces: member.replaces.filter(is_member).map(|id| id.0),
                 replaced: member.replaces.filter(|id| !is_member(id)).map(|id| id.0),
                 files_missing: member.missing_files,
@@ -104,18 +106,20 @@ impl ClusterView {
             }
         });
         let corrupt = self.reads.readers.pool.corrupt();
+        let claimed_by = self.invited_by().filter(|_| status.cluster.is_some());
         ClusterInfo {
             cluster: status.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
             replica: self.driver.replica.0,
             peer: self.address.clone(),
-            snapshot_problem: status.snapshot_failure.clone().filter(|_| status.catch_up.is_some()),
+            snapshot_problem: snapshot_problem(&status).cloned(),
             last: status.last.0,
             backup_problem: None,
             lost_media: lock(&self.lost_media).iter().cloned().map(Some).collect(),
             vacancies: self.vacancies.list(),
             recovered_from: self.recovered_from.clone(),
             data_dir: None,
-            claimed_by: self.invited_by().filter(|_| status.cluster.is_some()),
+            claim_has_quorum: claimed_by.is_some() && lock(&self.claim).as_ref().is_some_and(|it| it.has_quorum),
+            claimed_by,
             lacks_seeds: !self.has_seeds && status.members.len() > 1,
             leader: status.leader.map(|leader| leader.0),
             ballot: status.ballot.to_string(),
@@ -127,7 +131,7 @@ impl ClusterView {
             catching_up: status.catch_up,
             commit: status.commit.0,
             applied: status.applied.0,
-            state: if self.exclusion().is_some() { "evicted" } else { status.phase.name() }.to_owned(),
+            state: if self.is_evicted() { "evicted" } else { status.phase.name() }.to_owned(),
             replicas: replicas.collect(),
             corrupt: corrupt
                 .into_iter()
@@ -136,11 +140,13 @@ impl ClusterView {
                     name: None,
                     needs_copy: self.reads.readers.pool.needs_copy(id),
                     local_fault: self.reads.readers.pool.has_local_fault(id),
+                    lacks_space: status.repairs_lacking_space.contains(&id),
                     problem,
                 })
                 .collect(),
             backup: self.backup.status(),
             sinks: None,
+            has_media_bucket: self.blobs.bucket().is_some(),
             media_problem: self.blobs.bucket().and_then(|bucket| bucket.last_error().clone()),
             complaints: self.reads.readers.warnings.by_name(),
             divergent: status.divergences.clone(),
@@ -170,6 +176,11 @@ impl ClusterView {
         let own = self.driver.cluster_id().map(|own| own.to_string());
         let is_open = |claim: &&Claim| claim.at.elapsed() < INVITATION_VALID && own.as_ref() != Some(&claim.cluster);
         lock(&self.claim).as_ref().filter(is_open).map(|claim| claim.seed.clone())
+    }
+
+    /// Whether this replica takes no part in the cluster that its address belongs to, until `d3bd rejoin`.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.exclusion().is_some() || matches!(self.driver.status.borrow().phase, Phase::Evicted { .. })
     }
 
     /// Returns why this replica serves nobody, although its own log has it as a member.
@@ -265,7 +276,14 @@ impl ClusterView {
     ///
     /// Also returns `not-ready` while the databases work off the backlog that they had at startup.
     pub async fn ready_for_clients(&self) -> Result<Slot, ApiError> {
-        let slot = self.ready().await?;
+        // Until it has a snapshot, a new replica has no accounts, so it reports nothing else to remote clients.
+        let explain = |error: ApiError| match snapshot_problem(&self.driver.status()) {
+            Some(_) => {
+                error.with_hint("it cannot fetch a snapshot; its log has the cause, such as a disk that is too small")
+            }
+            None => error,
+        };
+        let slot = self.ready().await.map_err(explain)?;
         let mut has_caught_up = self.has_caught_up.subscribe();
         if tokio::time::timeout(READY_TIMEOUT, has_caught_up.wait_for(|it| *it)).await.is_err() {
             return Err(ApiError::new(Code::NotReady, "this replica is still applying the writes that it has missed")
@@ -273,4 +291,9 @@ impl ClusterView {
         }
         Ok(slot)
     }
+}
+
+/// Returns why the last snapshot transfer failed, if the replica still needs one.
+fn snapshot_problem(status: &DriverStatus) -> Option<&String> {
+    status.snapshot_failure.as_ref().filter(|_| status.catch_up.is_some())
 }

@@ -268,7 +268,9 @@ impl SnapshotFetcher {
         self.fetcher.fetch(manifest, &[from]).await.map_err(|error| error.to_string())?;
         let data_dir = self.data_dir.clone();
         let blobs = self.blobs.clone();
-        let mut staging = on_blocking_thread(move || Staging::begin(&data_dir, &manifest, &blobs)).await?;
+        // If the snapshot cannot fit, nothing may renew the offer. The peer would keep the files of dropped databases for it.
+        let begin = move || Staging::begin(&data_dir, &manifest, &blobs).and_then(|it| it.check_space().map(|()| it));
+        let mut staging = on_blocking_thread(begin).await?;
         let catalogue = staging.manifest().catalogue;
         let _pin = self.blobs.pin(&catalogue.digest);
         let space = self.blobs.space().and_then(|space| space.for_catalogue(catalogue.size));
@@ -331,7 +333,7 @@ impl SnapshotFetcher {
             Err(TransferError::Corrupt(reason)) if accepts_corrupt => {
                 tracing::warn!(reason, "database omitted from the snapshot");
             }
-            Err(TransferError::NoSpace(_)) => tracing::warn!(
+            Err(TransferError::NoSpace { .. }) => tracing::warn!(
                 recurring = true,
                 db = %name,
                 "a database does not fit next to its old copy; it will be reported as missing, and fetched once that is deleted"

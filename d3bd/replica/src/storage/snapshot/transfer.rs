@@ -71,6 +71,7 @@ enum Frame {
     /// The database has passed the check. Its blocks follow in order.
     Begin {
         size: u64,
+        is_served: bool,
     },
     Block(Bytes),
     /// The receiver has this block.
@@ -95,9 +96,13 @@ pub(crate) enum TransferError {
     /// The sender's copy is corrupt.
     #[error("{0}")]
     Corrupt(String),
-    /// The sender has an intact copy, but the receiver's disk has no space for this many bytes.
-    #[error("not enough disk space for {} more", ByteSize(*.0))]
-    NoSpace(u64),
+    /// The sender has an intact copy, but the receiver's disk has no space for it.
+    #[error("not enough disk space for {} more", ByteSize(*bytes))]
+    NoSpace {
+        bytes: u64,
+        /// Whether the database is in service on the sender. Otherwise the sender may give up its file too.
+        is_served: bool,
+    },
     #[error("{0}")]
     Other(String),
 }
@@ -189,7 +194,7 @@ impl DatabaseSender {
         let (contents, slot, source, listed, _permit) = working(stream, blocking(open)).await???;
         let size = contents.size();
         let mut contents = async_file(contents, size);
-        send(stream, &Frame::Begin { size }).await?;
+        send(stream, &Frame::Begin { size, is_served: self.readers.pool.fenced(request.database).is_none() }).await?;
         let mut hasher = Hasher::new();
         for index in 0..size.div_ceil(BLOCK_BYTES as u64) as usize {
             if let Wanted::InSnapshot(manifest) = &request.wanted {
@@ -268,9 +273,9 @@ impl DatabaseFetcher {
         let hashes = blocking(move || hash_blocks(&path)).await??;
         let mut stream = (self.connect)(from).await?;
         send(&mut stream, &Request { database, wanted, hashes }).await?;
-        let Frame::Begin { size } = next_frame(&mut stream).await? else { return Err(unexpected()) };
+        let Frame::Begin { size, is_served } = next_frame(&mut stream).await? else { return Err(unexpected()) };
         let blobs = self.blobs.clone();
-        let file = Arc::new(async_file(blocking(move || open(&to, size, &blobs)).await??, size));
+        let file = Arc::new(async_file(blocking(move || open(&to, size, is_served, &blobs)).await??, size));
         let mut unsynced = 0;
         for offset in (0..size).step_by(BLOCK_BYTES) {
             progress(offset);
@@ -326,11 +331,11 @@ fn hash_blocks(path: &Path) -> io::Result<Vec<u64>> {
 }
 
 /// Opens a file that will have `size` bytes. Fails early rather than after nearly filling the disk.
-fn open(path: &Path, size: u64, blobs: &BlobStore) -> Result<File, TransferError> {
+fn open(path: &Path, size: u64, is_served: bool, blobs: &BlobStore) -> Result<File, TransferError> {
     let file = File::options().write(true).create(true).truncate(false).open(path)?;
     match size.saturating_sub(file.metadata()?.len()) {
         0 => file.set_len(size)?,
-        more => blobs.space()?.for_file(more).map_err(|_| TransferError::NoSpace(more))?,
+        bytes => blobs.space()?.for_file(bytes).map_err(|_| TransferError::NoSpace { bytes, is_served })?,
     }
     Ok(file)
 }
