@@ -24,7 +24,7 @@ groups:
       - alert: D3bEvicted
         expr: d3b_evicted == 1
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.instance }} was evicted because it started from an outdated data directory" }
+        annotations: { summary: "{{ $labels.instance }} is evicted, for example because its data directory is outdated; run d3bctl status" }
       - alert: D3bStalled
         expr: d3b_stalled == 1
         for: 1m

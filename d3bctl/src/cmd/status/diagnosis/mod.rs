@@ -488,11 +488,13 @@ impl Diagnosis<'_> {
         let has_successor =
             main.view.replicas.iter().any(|other| other.id != *id && other.peer == *peer && other.reachable);
         let host = http.as_ref().unwrap_or(peer);
+        // Its accounts may be too old for this client. If it is silent instead, it may be restarting after a rejoin.
+        let refuses_client = self.seen.iter().all(|it| it.view.peer != *peer)
+            && self.reports.iter().all(|it| it.endpoint != *host || it.unready.is_some());
         if !is_reported && !has_successor {
             let cause = link.as_ref().map_or_else(|| format!("{name} is unreachable"), |it| it.problem.clone());
             Some(Problem::new(cause, START).on(host).hint(self.if_lost(main, member)))
-        } else if member.evicted && self.has_quorum() && self.seen.iter().all(|it| it.view.peer != *peer) {
-            // Its accounts may be too old for this client.
+        } else if member.evicted && refuses_client && !has_successor && self.has_quorum() {
             let rejoin = main.d3bd(&format!("rejoin {}", main.view.peer));
             let hint = format!("--data-dir must be its own directory; {REJOIN_EFFECT}");
             Some(Problem::new(format!("{name} is evicted"), rejoin).on(host).hint(hint))

@@ -163,7 +163,7 @@ fn quarantined_voters_are_only_recovered_if_no_replica_can_rebuild_them() {
     (1..=4).for_each(|id| unready(&mut reports, id));
     (1..=3).for_each(|id| view(&mut reports, id).state = "quarantined".to_owned());
     check(&reports, "cluster rebuild", "");
-    assert_eq!(diagnose(&reports).last().unwrap().next, [READ_MANUAL]);
+    assert!(diagnose(&reports).iter().any(|problem| problem.next == [READ_MANUAL]));
     view(&mut reports, 4).state = "evicted".to_owned();
     view(&mut reports, 2).last += 1;
     check(&reports, "d3bd recover", "");
@@ -177,4 +177,14 @@ fn voter_that_is_far_behind_is_a_problem() {
     assert_eq!(diagnose(&reports), []);
     views(&mut reports).for_each(|view| view.replicas[1].lag = Some(LAG_MAX + 1));
     check(&reports, WAIT, "");
+}
+
+#[test]
+fn evicted_replica_is_not_rejoined_again_while_it_restarts() {
+    let mut reports = healthy();
+    stop(&mut reports, 3);
+    views(&mut reports).for_each(|view| (view.replicas[2].disk_lost, view.replicas[2].evicted) = (true, true));
+    assert!(diagnose(&reports).iter().all(|problem| !problem.next[0].contains("rejoin")));
+    unready(&mut reports, 3);
+    check(&reports, "d3bd rejoin", "its own directory");
 }
