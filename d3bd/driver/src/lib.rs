@@ -251,8 +251,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 reason,
                 "this replica is quarantined and will not vote or serve requests (see d3b-recovery(7))"
             );
-            self.local.stage =
-                Stage::Quarantined(Box::new(Quarantine { reason, configuration, base: self.local.start.base }));
+            let Start { base, last, .. } = self.local.start;
+            self.local.stage = Stage::Quarantined(Box::new(Quarantine { reason, configuration, base, last }));
             self.snapshots().rebuild_if_automatic();
             return Ok(());
         }

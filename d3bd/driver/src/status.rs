@@ -332,6 +332,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         let configuration = self.local.configuration();
         let active = self.local.stage.as_active();
         let core = self.local.core().map(Replica::status);
+        let last_without_core = if let Stage::Quarantined(it) = &self.local.stage { it.last } else { start.last };
         DriverStatus {
             outline,
             phase: self.phase(),
@@ -352,7 +353,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             ballot,
             commit,
             applied,
-            last: core.as_ref().map_or(start.last, |core| core.last),
+            last: core.as_ref().map_or(last_without_core, |core| core.last),
             base: core.as_ref().map_or(start.base, |core| core.base),
             log_time: active.and_then(|active| active.core.log_time()),
             leader_heard_at: active.and_then(|active| active.leadership.heard_at),

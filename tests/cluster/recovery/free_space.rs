@@ -278,6 +278,7 @@ fn dropping_a_database_lets_a_rebuild_fit() {
     cluster.replica(3).post("/v1/admin/rebuild?force=true", &json!({}));
     wait_for_problem(&cluster, "replica 3 cannot fetch a snapshot");
     assert!(cluster.replica(3).get("/readyz").text().contains("a disk that is too small"));
+    assert!(cluster.replica(3).cluster_info().last > 10, "a quarantined replica reports the end of its log");
     cluster.replica(1).delete("/v1/db/big").expect(200);
     wait_until("the others have deleted it", || {
         [1, 2].iter().all(|id| !cluster.replica(*id).database_file(&big).exists())

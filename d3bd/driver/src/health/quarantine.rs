@@ -45,6 +45,8 @@ pub(crate) struct Quarantine {
     pub(crate) configuration: Configuration,
     /// The first slot in the log. A snapshot that ends before it is unusable.
     pub(crate) base: Slot,
+    /// The last slot in the log.
+    pub(crate) last: Slot,
 }
 
 /// Both kinds of database fingerprint.
@@ -288,9 +290,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             "this replica is quarantined and has stopped voting and serving requests (see d3b-recovery(7))"
         );
         let configuration = core.configuration().clone();
-        let base = core.status().base;
+        let d3b_paxos::Status { base, last, .. } = core.status();
         self.local.effects.push(Effect::PersistQuarantine(reason.clone()));
-        self.local.end_active(Stage::Quarantined(Box::new(Quarantine { reason, configuration, base })));
+        self.local.end_active(Stage::Quarantined(Box::new(Quarantine { reason, configuration, base, last })));
         self.rebuild_if_automatic();
     }
 

@@ -261,8 +261,17 @@ impl Diagnosis<'_> {
         let votes =
             |it: &Seen<'_>| it.view.replicas.iter().any(|member| member.id == it.view.replica && member.is_voter());
         let best = survivors.max_by_key(|it| (it.is_member(), it.view.state != "evicted", it.view.last, votes(it)))?;
-        let hint =
-            "if the other disks can be brought back, do that instead; otherwise writes that only they had are lost";
+        let mut hint =
+            "if the other disks can be brought back, do that instead; otherwise writes that only they had are lost"
+                .to_owned();
+        // A replica that was rolled back does not report its cluster.
+        let is_listed = |it: &&Seen<'_>| {
+            main.view.replicas.iter().any(|member| (member.id, &member.peer) == (it.view.replica, &it.view.peer))
+        };
+        let longer = self.seen.iter().filter(is_listed).filter(|it| it.view.last > best.view.last);
+        if let Some(Seen { endpoint, view, .. }) = longer.max_by_key(|it| it.view.last) {
+            hint += &format!("; the {} replica at {endpoint} has a longer log, see PERMANENT QUORUM LOSS", view.state);
+        }
         Some(Problem::new(cause, STOP).then(best.d3bd("recover")).then(START).on(best.endpoint).hint(hint))
     }
 

@@ -168,6 +168,8 @@ fn quarantined_voters_are_only_recovered_if_no_replica_can_rebuild_them() {
     view(&mut reports, 2).last += 1;
     check(&reports, "d3bd recover", "");
     assert_eq!(diagnose(&reports)[0].on.as_deref(), Some("http://h2"));
+    view(&mut reports, 4).last += 2;
+    check(&reports, "d3bd recover", "evicted replica at http://h4 has a longer log");
 }
 
 #[test]
