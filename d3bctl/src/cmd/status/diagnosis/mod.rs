@@ -268,9 +268,14 @@ impl Diagnosis<'_> {
         let is_listed = |it: &&Seen<'_>| {
             main.view.replicas.iter().any(|member| (member.id, &member.peer) == (it.view.replica, &it.view.peer))
         };
-        let longer = self.seen.iter().filter(is_listed).filter(|it| it.view.last > best.view.last);
+        let related =
+            self.seen.iter().filter(|it| self.is_in_cluster(it) || it.view.cluster.is_empty() && is_listed(it));
+        let longer = related.filter(|it| it.view.last > best.view.last);
         if let Some(Seen { endpoint, view, .. }) = longer.max_by_key(|it| it.view.last) {
-            hint += &format!("; the {} replica at {endpoint} has a longer log, see PERMANENT QUORUM LOSS", view.state);
+            hint += &format!(
+                "; the {} replica at {endpoint} has a longer log, see PERMANENT QUORUM LOSS in d3b-recovery(7)",
+                view.state
+            );
         }
         Some(Problem::new(cause, STOP).then(best.d3bd("recover")).then(START).on(best.endpoint).hint(hint))
     }

@@ -168,8 +168,14 @@ fn quarantined_voters_are_only_recovered_if_no_replica_can_rebuild_them() {
     view(&mut reports, 2).last += 1;
     check(&reports, "d3bd recover", "");
     assert_eq!(diagnose(&reports)[0].on.as_deref(), Some("http://h2"));
-    view(&mut reports, 4).last += 2;
-    check(&reports, "d3bd recover", "evicted replica at http://h4 has a longer log");
+    for (cluster, last, is_named) in [("c", 10, false), ("c", 11, true), ("", 11, true), ("other", 11, false)] {
+        let evicted = view(&mut reports, 4);
+        (evicted.cluster, evicted.last) = (cluster.to_owned(), last);
+        // Otherwise it could pass for the main cluster.
+        evicted.replicas.clear();
+        let hint = diagnose(&reports).remove(0).hint.unwrap();
+        assert_eq!(hint.contains("evicted replica at http://h4 has a longer log"), is_named, "{cluster}: {hint}");
+    }
 }
 
 #[test]
