@@ -59,7 +59,7 @@ use active::Active;
 use health::disk_space::Disks;
 use health::quarantine::{FingerprintStore, Health, Quarantine};
 use health::repair::Repairs;
-use local::Local;
+use local::{Local, LogState};
 use log::catch_up::{CatchUp, Snapshots};
 use membership::formation::missing;
 use membership::sqlite_upgrade::SqliteUpgrade;
@@ -188,6 +188,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             catch_up: None,
             local: Local {
                 stage: Stage::Adopting,
+                inactive_log: LogState { promised: start.promised, base: start.base, last: start.last },
                 now,
                 effects: Vec::new(),
                 peers: Peers::default(),
@@ -251,8 +252,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 reason,
                 "this replica is quarantined and will not vote or serve requests (see d3b-recovery(7))"
             );
-            let Start { base, last, .. } = self.local.start;
-            self.local.stage = Stage::Quarantined(Box::new(Quarantine { reason, configuration, base, last }));
+            self.local.stage = Stage::Quarantined(Box::new(Quarantine { reason, configuration }));
             self.snapshots().rebuild_if_automatic();
             return Ok(());
         }

@@ -3,18 +3,30 @@
 use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::formation::Hello;
-use d3b_paxos::types::{Configuration, Now, Ticks};
-use d3b_paxos::{Input, Replica, Storage, StorageError};
+use d3b_paxos::types::{Ballot, Configuration, Now, Ticks};
+use d3b_paxos::{Input, Replica, Status, Storage, StorageError};
 
 use crate::active::{Active, Context};
 use crate::message::About;
 use crate::peers::connectivity::PeerLinks;
 use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, SqliteUpgrade, Stage, Start, Unavailable, missing};
 
+/// The promise and the extent of a replica's log.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LogState {
+    pub(crate) promised: Ballot,
+    /// The first slot in the log.
+    pub(crate) base: Slot,
+    /// The last slot in the log.
+    pub(crate) last: Slot,
+}
+
 /// The local replica's shared state.
 pub(crate) struct Local<S, D> {
     pub(crate) start: Start,
     pub(crate) stage: Stage<S>,
+    /// The log while no core runs: as it was at startup, or as the core has left it.
+    pub(crate) inactive_log: LogState,
     pub(crate) now: Now,
     pub(crate) effects: Vec<Effect<D>>,
     pub(crate) peers: Peers,
@@ -218,6 +230,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// Leaves the active stage, failing all in-flight requests.
     pub(crate) fn end_active(&mut self, next: Stage<S>) {
         let Stage::Active(mut active) = std::mem::replace(&mut self.stage, next) else { return };
+        let Status { promised, base, last, .. } = active.core.status();
+        self.inactive_log = LogState { promised, base, last };
         let Some(unavailable) = self.unavailable() else { return };
         for (ticket, failure) in active.writes.take_all(&unavailable) {
             self.effects.push(Effect::WriteDone { ticket, result: Err(failure) });

@@ -296,7 +296,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         Outline {
             phase: self.phase().name(),
             leader: core.and_then(Replica::leader),
-            ballot: core.map_or(self.local.start.promised, Replica::promised),
+            ballot: core.map_or(self.local.inactive_log.promised, Replica::promised),
             epoch: self.local.configuration().map_or(Epoch(0), |configuration| configuration.epoch),
             start_known: !self.starts.is_waiting(),
             takes_requests: self.local.upgrade.standing().takes_requests(),
@@ -332,7 +332,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         let configuration = self.local.configuration();
         let active = self.local.stage.as_active();
         let core = self.local.core().map(Replica::status);
-        let last_without_core = if let Stage::Quarantined(it) = &self.local.stage { it.last } else { start.last };
         DriverStatus {
             outline,
             phase: self.phase(),
@@ -353,8 +352,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             ballot,
             commit,
             applied,
-            last: core.as_ref().map_or(last_without_core, |core| core.last),
-            base: core.as_ref().map_or(start.base, |core| core.base),
+            last: core.as_ref().map_or(self.local.inactive_log.last, |core| core.last),
+            base: core.as_ref().map_or(self.local.inactive_log.base, |core| core.base),
             log_time: active.and_then(|active| active.core.log_time()),
             leader_heard_at: active.and_then(|active| active.leadership.heard_at),
             settled_at: active.and_then(|active| active.leadership.settled_at),

@@ -43,10 +43,6 @@ pub(crate) struct Quarantine {
     pub(crate) reason: String,
     /// The last adopted configuration. Snapshots are requested from its members.
     pub(crate) configuration: Configuration,
-    /// The first slot in the log. A snapshot that ends before it is unusable.
-    pub(crate) base: Slot,
-    /// The last slot in the log.
-    pub(crate) last: Slot,
 }
 
 /// Both kinds of database fingerprint.
@@ -290,9 +286,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             "this replica is quarantined and has stopped voting and serving requests (see d3b-recovery(7))"
         );
         let configuration = core.configuration().clone();
-        let d3b_paxos::Status { base, last, .. } = core.status();
         self.local.effects.push(Effect::PersistQuarantine(reason.clone()));
-        self.local.end_active(Stage::Quarantined(Box::new(Quarantine { reason, configuration, base, last })));
+        self.local.end_active(Stage::Quarantined(Box::new(Quarantine { reason, configuration })));
         self.rebuild_if_automatic();
     }
 
@@ -327,12 +322,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Gossip counts only if its sender has reached the start of this replica's log. Without a quorum, it cannot catch up.
     pub(crate) fn healthy_members(&self) -> Vec<ReplicaId> {
         let Stage::Quarantined(quarantine) = &self.local.stage else { return Vec::new() };
-        let Quarantine { configuration, base, .. } = &**quarantine;
+        let configuration = &quarantine.configuration;
+        let base = self.local.inactive_log.base;
         let others: Vec<ReplicaId> = configuration.voters().filter(|id| *id != self.local.me()).collect();
         let is_heard = |id: &ReplicaId| *id != self.local.me() && self.local.is_reachable(*id);
         let heard: Vec<ReplicaId> = others.iter().copied().filter(is_heard).collect();
         let is_reader = |id: &ReplicaId| configuration.is_reader(*id);
-        let can_serve = |id: &ReplicaId| is_heard(id) && self.local.peers.applied(*id) >= Some(*base);
+        let can_serve = |id: &ReplicaId| is_heard(id) && self.local.peers.applied(*id) >= Some(base);
         let (gossiping_readers, gossiping): (Vec<_>, Vec<_>) =
             self.local.peers.gossiping().filter(can_serve).partition(is_reader);
         let mut readers: Vec<ReplicaId> = configuration.members.keys().copied().filter(is_reader).collect();

@@ -144,12 +144,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             *self.catch_up = None;
             return;
         }
-        if let Stage::Quarantined(quarantine) = &self.local.stage
-            && slot < quarantine.base
-        {
+        let base = self.local.inactive_log.base;
+        if matches!(self.local.stage, Stage::Quarantined(_)) && slot < base {
             // There would be a gap between this snapshot and the log. The peer takes a newer snapshot once no replica
             // is downloading this one.
-            tracing::warn!(peer = %from, %slot, base = %quarantine.base, recurring = true, "offered snapshot ends before the start of the log");
+            tracing::warn!(peer = %from, %slot, %base, recurring = true, "offered snapshot ends before the start of the log");
             return self.fail_rebuild();
         }
         catch_up.manifest = Some(manifest.digest);

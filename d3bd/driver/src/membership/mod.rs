@@ -511,9 +511,8 @@ mod tests {
         }
     }
 
-    /// Only the promise becomes durable, so the leader's barrier is never chosen.
-    #[test]
-    fn leader_records_its_pace_while_it_cannot_propose_changes() {
+    /// Returns a leader whose barrier is never chosen, because only its promise becomes durable.
+    fn leader_with_stalled_log() -> Driver<Empty, Written> {
         let mut driver: Driver<Empty, Written> = Driver::new(start(1, Repair::default()), Empty, now(0)).unwrap();
         let mut promise = Some(Written);
         for now in (0..30_000).step_by(100).map(now) {
@@ -526,6 +525,27 @@ mod tests {
                 done.into_iter().for_each(|event| driver.handle(now, event).unwrap());
             }
         }
+        driver
+    }
+
+    #[test]
+    fn inactive_replica_reports_its_log_as_the_core_has_left_it() {
+        for phase in ["evicted", "quarantined"] {
+            let mut driver = leader_with_stalled_log();
+            let before = driver.status();
+            assert!(before.last > driver.local.start.last && before.ballot > driver.local.start.promised);
+            match phase {
+                "evicted" => driver.local.leave(String::new()),
+                _ => driver.snapshots().quarantine(String::new()),
+            }
+            let after = driver.status();
+            assert_eq!((after.phase.name(), after.last, after.ballot), (phase, before.last, before.ballot));
+        }
+    }
+
+    #[test]
+    fn leader_records_its_pace_while_it_cannot_propose_changes() {
+        let driver = leader_with_stalled_log();
         let status = driver.local.core().unwrap().status();
         assert_eq!((status.role, status.barrier_chosen), (d3b_paxos::Role::Leader, false));
         assert_eq!(driver.members.pace.due, Some(status.last));
