@@ -364,6 +364,12 @@ impl TestReplica {
         self.data_dir.join("databases").join(format!("{id}.sqlite3"))
     }
 
+    /// Path of the file of the database with the given name. The replica must be running.
+    #[track_caller]
+    pub fn file_of(&self, db: &str) -> PathBuf {
+        self.database_file(&self.get(&format!("/v1/db/{db}")).expect(200).json::<DatabaseInfo>().id)
+    }
+
     /// Edits a database and updates its checksums, simulating a bug that wrote wrong data. The replica must be down.
     pub fn edit_database(&self, id: &str, sql: &str) -> usize {
         let file = self.database_file(id);

@@ -115,11 +115,6 @@ fn is_log(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("log.sqlite3"))
 }
 
-fn file_of(cluster: &Cluster, id: u32, db: &str) -> PathBuf {
-    let info: d3b::api::DatabaseInfo = cluster.replica(id).get(&format!("/v1/db/{db}")).expect(200).json();
-    cluster.replica(id).database_file(&info.id)
-}
-
 fn with_scrubber() -> ClusterOptions {
     ClusterOptions::default().flag("--scrub-bytes-per-second", "1GiB")
 }
@@ -141,7 +136,7 @@ fn random_flips_never_reach_clients_or_backups() {
         let recorder = HistoryRecorder::start(&cluster, random, Keys::Dated);
         let victim = *random.pick(&cluster.ids());
         let healthy = cluster.ids_except(victim)[0];
-        let idle = file_of(&cluster, victim, "idle");
+        let idle = cluster.replica(victim).file_of("idle");
         let film = cluster.replica(victim).blob(&Digest::of(&acknowledged.film));
         let mut backups = Vec::new();
         for round in 0..4 {
@@ -227,7 +222,7 @@ fn flip_in_busy_database_is_not_served_or_propagated() {
     let acknowledged = Acknowledged::create(&cluster);
     let victim = cluster.follower();
     cluster.replica(victim).run("idle", "CREATE TABLE hits(n)");
-    flip_text(&file_of(&cluster, victim, "idle"), &row(7));
+    flip_text(&cluster.replica(victim).file_of("idle"), &row(7));
     flip(&cluster.replica(victim).blob(&Digest::of(&acknowledged.film)), 400_000, 0);
     cluster.replica(victim).run("idle", "INSERT INTO hits VALUES(1)");
     wait_until("the replica serves correct values", || acknowledged.check(&cluster, victim));
@@ -260,7 +255,7 @@ fn single_replica_returns_error_or_correct_value() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     Acknowledged::create(&cluster);
     cluster.replica(1).run("idle", "CREATE TABLE other AS SELECT 'intact' AS x");
-    let file = file_of(&cluster, 1, "idle");
+    let file = cluster.replica(1).file_of("idle");
     cluster.replica_mut(1).stop();
     flip_text(&file, &row(7));
     cluster.replica_mut(1).start_ready();

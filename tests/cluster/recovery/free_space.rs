@@ -21,6 +21,20 @@ const DISK_MIB: u64 = 100;
 /// The free space that an operation may take, apart from the data that it fetches.
 const EXTRA_BYTES_MAX: u64 = 12 << 20;
 
+/// Starts a cluster with a disk of this size for each replica, and the empty database `big`.
+fn start_on_disks(cluster: &mut Cluster, mebibytes: u64) -> Vec<Mount> {
+    unshare_mounts();
+    let disks = cluster.ids().into_iter().map(|id| Mount::tmpfs(&cluster.replica(id).data_dir, mebibytes)).collect();
+    cluster.start_all();
+    cluster.create_with("big", "t(x)");
+    disks
+}
+
+/// Adds a row of 1 MB to the database `big`.
+fn add_row(cluster: &Cluster) {
+    cluster.replica(1).run("big", "INSERT INTO t VALUES(zeroblob(1000000))");
+}
+
 struct Crowded {
     /// Unmounted before the cluster removes its directory.
     disks: Vec<Mount>,
@@ -31,16 +45,13 @@ struct Crowded {
 
 impl Crowded {
     fn start() -> Option<Crowded> {
-        are_met(&[needs::MOUNTS]).then(unshare_mounts)?;
-        let mut cluster = Cluster::prepare(ClusterOptions::default().flag("--log-retain-bytes", "1MiB"));
-        let mount = |id| Mount::tmpfs(&cluster.replica(id).data_dir, DISK_MIB);
-        let disks: Vec<Mount> = cluster.ids().into_iter().map(mount).collect();
-        cluster.start_all();
+        let options = ClusterOptions::default().flag("--log-retain-bytes", "1MiB");
+        let mut cluster = are_met(&[needs::MOUNTS]).then(|| Cluster::prepare(options))?;
+        let disks = start_on_disks(&mut cluster, DISK_MIB);
         cluster.create_with("small", "t(x)");
-        cluster.create_with("big", "t(x)");
         let mut rows = 0;
         while disks[0].used() * 100 < 85 * (DISK_MIB << 20) {
-            cluster.replica(1).run("big", "INSERT INTO t VALUES(zeroblob(1000000))");
+            add_row(&cluster);
             rows += 1;
         }
         assert!(rows > 75, "the database has only {rows} MB");
@@ -258,11 +269,8 @@ fn corrupt_log_on_a_crowded_disk_is_only_discarded_if_the_others_have_a_quorum()
 
 /// Starts a cluster with the database `big` of 10 MB, on disks of 40 MiB. Returns the database's ID.
 fn start_on_small_disks(cluster: &mut Cluster) -> (Vec<Mount>, String) {
-    unshare_mounts();
-    let disks = cluster.ids().into_iter().map(|id| Mount::tmpfs(&cluster.replica(id).data_dir, 40)).collect();
-    cluster.start_all();
-    cluster.create_with("big", "t(x)");
-    (0..10).for_each(|_| _ = cluster.replica(1).run("big", "INSERT INTO t VALUES(zeroblob(1000000))"));
+    let disks = start_on_disks(cluster, 40);
+    (0..10).for_each(|_| add_row(cluster));
     cluster.assert_same_everywhere();
     cluster.compact_logs("big");
     (disks, cluster.replica(1).get("/v1/db/big").json::<DatabaseInfo>().id)

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use d3b::api::DatabaseInfo;
 use d3b::{Code, DatabaseId};
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
@@ -20,8 +19,7 @@ fn filled(options: ClusterOptions) -> (Cluster, PathBuf) {
         replica.run("shop", "INSERT INTO t DEFAULT VALUES");
         assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), row);
     }
-    let info: DatabaseInfo = replica.get("/v1/db/shop").expect(200).json();
-    let file = replica.database_file(&info.id);
+    let file = replica.file_of("shop");
     (cluster, file)
 }
 
@@ -33,24 +31,10 @@ fn checkpoint(cluster: &Cluster) {
     cluster.replica(1).post("/v1/admin/snapshot", &json!({})).expect(200);
 }
 
-/// Appends an entry and compacts replica 1's log past it.
-fn compact_log(cluster: &Cluster) {
+/// Compacts the logs without writing to `shop`.
+fn compact_logs(cluster: &Cluster) {
     cluster.create_with("other", "t(x)");
-    let replica = cluster.replica(1);
-    let slot = replica.try_sql("other", "INSERT INTO t VALUES(1)", json!([])).expect(200).slot();
-    // The log is compacted in segments of 1 MiB.
-    for _ in 0..2 {
-        replica.sql("other", "INSERT INTO t VALUES(length(?))", json!(["x".repeat(600_000)]));
-    }
-    wait_until("the log is compacted", || {
-        replica.run("other", "INSERT INTO t VALUES(1)");
-        checkpoint(cluster);
-        replica.get(&format!("/v1/log/{slot}")).status == 410
-    });
-}
-
-fn short_log(replicas: u32) -> ClusterOptions {
-    ClusterOptions::replicas(replicas).flag("--log-retain-age", "1ms")
+    cluster.compact_logs("other");
 }
 
 fn crash_and_truncate_wal(cluster: &mut Cluster, file: &Path) {
@@ -86,16 +70,16 @@ fn truncated_wal_is_replayed_from_log() {
 
 #[test]
 fn truncated_wal_is_repaired_from_peer_if_log_is_compacted() {
-    let (mut cluster, file) = filled(short_log(3));
-    compact_log(&cluster);
+    let (mut cluster, file) = filled(ClusterOptions::replicas(3));
+    compact_logs(&cluster);
     crash_and_truncate_wal(&mut cluster, &file);
     wait_healed(&cluster, "repaired a database from");
 }
 
 #[test]
 fn single_replica_returns_errors_if_replay_is_impossible() {
-    let (mut cluster, file) = filled(short_log(1));
-    compact_log(&cluster);
+    let (mut cluster, file) = filled(ClusterOptions::replicas(1));
+    compact_logs(&cluster);
     crash_and_truncate_wal(&mut cluster, &file);
     let replica = cluster.replica(1);
     wait_until("the replay fails", || replica.output().contains("cannot be replayed"));
@@ -109,12 +93,12 @@ fn single_replica_returns_errors_if_replay_is_impossible() {
 
 #[test]
 fn catalogue_older_than_log_is_rebuilt() {
-    let (mut cluster, _) = filled(short_log(3).flag("--repair-auto", "true"));
+    let (mut cluster, _) = filled(ClusterOptions::replicas(3).flag("--repair-auto", "true"));
     let catalogue = cluster.replica(1).database_file(&DatabaseId::catalogue().to_string());
     cluster.replica_mut(1).stop();
     let old = fs::read(&catalogue).expect("failed to read catalogue");
     cluster.replica_mut(1).start_ready();
-    compact_log(&cluster);
+    compact_logs(&cluster);
     cluster.replica_mut(1).kill();
     fs::write(&catalogue, old).expect("failed to write catalogue");
     fs::remove_file(wal(&catalogue)).expect("missing WAL file");
