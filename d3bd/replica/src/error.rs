@@ -1,6 +1,7 @@
 //! Error conversions for clients and logs.
 
 use d3b::{ApiError, Code};
+use d3b_engine::Overgrown;
 
 /// An error that stops the applier.
 #[derive(Debug)]
@@ -43,6 +44,9 @@ pub(crate) fn io_error(error: std::io::Error) -> ApiError {
         std::io::ErrorKind::FileTooLarge => ApiError::new(Code::TooLarge, error.to_string()),
         _ if error.get_ref().is_some_and(|cause| cause.is::<Abandoned>()) => {
             ApiError::new(Code::NotReady, error.to_string())
+        }
+        _ if error.get_ref().is_some_and(|cause| cause.is::<Overgrown>()) => {
+            ApiError::new(Code::NotReady, error.to_string()).with_hint(Overgrown::HINT)
         }
         _ => {
             // Nothing was proposed and another replica may succeed, so return `not-ready` rather than `internal`. Log

@@ -1,11 +1,13 @@
 //! Streams of databases that are interrupted, stall, or are overtaken by writes.
 
 use std::io::{self, Read};
+use std::path::PathBuf;
 
 use d3b::Code;
 use d3b::api::DatabaseInfo;
 use d3b_tests::faults::mounts::{Mount, unshare_mounts};
 use d3b_tests::faults::needs::{self, are_met};
+use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::sample::Noise;
 use d3b_tests::wait::WAIT_TIMEOUT;
 use d3b_tests::{Cluster, ClusterOptions, Http, wait_until};
@@ -24,6 +26,24 @@ fn grow(cluster: &Cluster, db: &str, rows: usize) {
 fn create_large(cluster: &Cluster, db: &str) {
     cluster.create_with(db, "t(x)");
     grow(cluster, db, LARGE_MB);
+}
+
+/// Adds 100 kB to the WAL, but not to the database.
+fn overwrite(cluster: &Cluster, db: &str) {
+    cluster.replica(1).run(db, "REPLACE INTO t(rowid, x) VALUES(0, randomblob(100000))");
+    // Until a read needs it, the write does not reach the WAL.
+    cluster.replica(1).value(db, "SELECT count(*) FROM t");
+}
+
+/// Lets the WAL grow by more than a stream may cause on a nearly full disk.
+fn outgrow_wal(cluster: &Cluster, db: &str) {
+    let wal = cluster.replica(1).file_of(db).with_extension("sqlite3-wal");
+    let bytes = || wal.metadata().map_or(0, |wal| wal.len());
+    let before = bytes();
+    wait_until("the WAL has grown", || {
+        overwrite(cluster, db);
+        bytes() > before + 1_200_000
+    });
 }
 
 /// Sends a request, and reads only the head of the response.
@@ -98,25 +118,88 @@ fn slow_download_is_aborted_before_its_wal_fills_the_disk() {
     cluster.replica_mut(1).stop();
     cluster.replica_mut(1).start_ready();
     let [early, late] = [(); 2].map(|()| stall(&cluster, "/v1/db/big/file"));
-    let write = || {
-        cluster.replica(1).run("big", "REPLACE INTO t(rowid, x) VALUES(0, randomblob(100000))");
-        // Until a read needs it, the write does not reach the WAL.
-        cluster.replica(1).value("big", "SELECT count(*) FROM t")
-    };
-    let big: DatabaseInfo = cluster.replica(1).get("/v1/db/big").expect(200).json();
-    let wal = cluster.replica(1).database_file(&big.id).with_extension("sqlite3-wal");
-    wait_until("the WAL has grown", || {
-        write();
-        wal.metadata().is_ok_and(|wal| wal.len() > 1_200_000)
-    });
+    outgrow_wal(&cluster, "big");
     read_rest(early).expect("the WAL may grow while there is space");
     // Less than the reserve, and less than the following writes would add to the WAL.
     disk.fill_except(7_500 << 10);
     // The client has still read nothing.
     cluster.replica(1).wait_for_log("transfer aborted: the WAL of a database grew");
-    (0..100).for_each(|_| _ = write());
+    (0..100).for_each(|_| overwrite(&cluster, "big"));
     check_aborted(late);
     assert_eq!(cluster.replica(1).value("big", "SELECT count(*) FROM t"), LARGE_MB + 1);
+}
+
+#[test]
+fn slow_local_copy_is_aborted_before_its_wal_fills_the_disk() {
+    let Some(()) = are_met(&[needs::MOUNTS, needs::PRELOAD]).then(unshare_mounts) else { return };
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    let disk = Mount::tmpfs(&cluster.replica(1).data_dir, 100);
+    let faults = Faults::of(cluster.replica_mut(1));
+    cluster.start_all();
+    cluster.create_with("shop", "t(x)");
+    grow(&cluster, "shop", 2);
+    let replica = cluster.replica(1);
+    let branch = || replica.post("/v1/db/shop/branches", &json!({"name": "copy"}));
+    faults.set(FaultRule { call: SystemCall::Open, path: "/snapshot-", skip: 0, count: 1, fault: CallFault::Stall });
+    let refused = std::thread::scope(|scope| {
+        let request = scope.spawn(branch);
+        faults.wait_for_hit();
+        outgrow_wal(&cluster, "shop");
+        disk.fill_except(7_500 << 10);
+        replica.wait_for_log("transfer aborted: the WAL of a database grew");
+        disk.fill_except(50 << 20);
+        faults.clear();
+        request.join().unwrap().expect_error(Code::NotReady)
+    });
+    assert!(refused.detail.starts_with("the WAL of a database grew"), "{refused:?}");
+    assert!(refused.hint.unwrap().contains("fewer writes"));
+    branch().expect(201);
+    assert_eq!(replica.value("copy", "SELECT count(*) FROM t"), 3);
+    assert!(!replica.output().contains("I/O failed"));
+}
+
+/// Drops databases during a transfer. Replica 1 must keep their files until `finish` has ended it.
+fn drop_during_transfer(cluster: &Cluster, names: &[&str], finish: impl FnOnce()) {
+    let files: Vec<PathBuf> = names.iter().map(|db| cluster.replica(1).file_of(db)).collect();
+    names.iter().for_each(|db| _ = cluster.replica(1).delete(&format!("/v1/db/{db}")).expect(200));
+    // This checkpoint would delete them.
+    cluster.replica(1).post("/v1/admin/snapshot", &json!({})).expect(200);
+    assert!(files.iter().all(|file| file.exists()));
+    finish();
+    wait_until("the files are deleted", || !files.iter().any(|file| file.exists()));
+}
+
+#[test]
+fn dropped_databases_are_kept_until_a_backup_ends() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let names = ["one", "two"];
+    names.into_iter().for_each(|db| create_large(&cluster, db));
+    // One database is being sent, and the other is not open yet.
+    let stream = stall(&cluster, "/v1/backup?whole=true");
+    drop_during_transfer(&cluster, &names, || assert!(read_rest(stream).unwrap().len() > 2 * LARGE_MB * 1_000_000));
+}
+
+#[test]
+fn dropped_databases_are_kept_until_a_peer_has_its_snapshot() {
+    let Some(mut cluster) = are_met(&[needs::PRELOAD]).then(|| Cluster::with(ClusterOptions::replicas(1))) else {
+        return;
+    };
+    cluster.create_with("shop", "t(x)");
+    cluster.compact_logs("shop");
+    let id = cluster.prepare_join();
+    let faults = Faults::of(cluster.replica_mut(id));
+    // It has only fetched the catalogue.
+    let path = "/incoming/databases/";
+    faults.set(FaultRule { call: SystemCall::Open, path, skip: 0, count: 0, fault: CallFault::Stall });
+    cluster.replica_mut(id).start();
+    faults.wait_for_hit();
+    drop_during_transfer(&cluster, &["shop"], || {
+        faults.clear();
+        cluster.replica(id).wait_for_log("installed a snapshot");
+    });
+    assert!(!cluster.replica(1).output().contains("failed to send a database"));
+    cluster.wait_ready();
+    cluster.assert_same_everywhere();
 }
 
 #[test]

@@ -22,8 +22,14 @@ const SCARCE_GROWTH_BYTES_MAX: u64 = 1 << 20;
 
 /// Why a stream was aborted. Has the growth in bytes.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("the WAL of a database grew by {} while it was being sent", ByteSize(*.0))]
+#[error("the WAL of a database grew by {} while it was being copied", ByteSize(*.0))]
 pub struct Overgrown(u64);
+
+impl Overgrown {
+    /// What the client or the operator can do about it.
+    pub const HINT: &str =
+        "free disk space, or retry when the database has fewer writes; a transfer may need a faster connection";
+}
 
 /// The read transaction of a [`Contents`](super::Contents).
 #[derive(Debug)]

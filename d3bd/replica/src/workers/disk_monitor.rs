@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b_driver::Event;
-use d3b_engine::Readers;
+use d3b_engine::{Overgrown, Readers};
 
 use crate::storage::disk::{DiskPressure, DiskSpace};
 use crate::storage::events::Events;
@@ -37,8 +37,7 @@ pub(crate) fn watch(
         let started_at = Instant::now();
         let space = DiskSpace::of(&data_dir).ok();
         for cause in readers.pool.streams.enforce_limits(space.is_some_and(|space| space.shortage(0) > 0)) {
-            let hint = "free disk space, use a faster connection, or retry when the database has fewer writes";
-            tracing::warn!(hint, recurring = true, "transfer aborted: {cause}");
+            tracing::warn!(hint = Overgrown::HINT, recurring = true, "transfer aborted: {cause}");
         }
         let disk = space.and_then(|space| space.report(&data_dir, spare.released(), disk_pressure.waits()));
         if let Some(disk) = disk
