@@ -166,12 +166,33 @@ fn lost_file_is_only_named_to_accounts_that_may_read_its_database() {
 
 #[test]
 fn recover_asks_before_it_installs_a_fetched_snapshot() {
-    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
-    cluster.replica_mut(1).stop();
-    // An installation would remove this.
-    let scheduled = cluster.replica(1).data_dir.join("install");
-    std::fs::create_dir(&scheduled).unwrap();
-    let refused = cluster.replica(1).subcommand(&["recover"]).output().unwrap();
-    assert!(String::from_utf8_lossy(&refused.stdout).contains("deletes the outdated files"), "{refused:?}");
-    assert!(!refused.status.success() && scheduled.exists());
+    // The replica crashes before the installation, or after it has moved the old databases aside.
+    for call in [SystemCall::Open, SystemCall::Rename] {
+        let Some(mut cluster) = are_met(&[needs::PRELOAD]).then(Cluster::start) else { return };
+        cluster.create_with("shop", "t AS SELECT 1 AS x");
+        cluster.assert_same_everywhere();
+        cluster.replica_mut(3).stop();
+        cluster.replica(1).run("shop", "INSERT INTO t VALUES(2)");
+        cluster.compact_logs("shop");
+        let faults = Faults::of(cluster.replica_mut(3));
+        faults.set(FaultRule { call, path: "/install/", skip: 0, count: 0, fault: CallFault::Stall });
+        cluster.replica_mut(3).start();
+        faults.wait_for_hit();
+        cluster.replica_mut(3).kill();
+        faults.clear();
+        [1, 2].into_iter().for_each(|id| cluster.replica_mut(id).lose_disk());
+
+        let survivor = cluster.replica(3);
+        let databases = || survivor.files().into_iter().filter(|path| path.to_string_lossy().contains("/databases"));
+        let before: Vec<_> = databases().collect();
+        let refused = survivor.subcommand(&["recover"]).output().unwrap();
+        assert!(String::from_utf8_lossy(&refused.stdout).contains("deletes the outdated files"), "{refused:?}");
+        assert!(!refused.status.success() && databases().eq(before));
+        let confirmed = survivor.subcommand(&["recover", "--yes"]).output().unwrap();
+        let printed = String::from_utf8_lossy(&confirmed.stdout);
+        assert!(confirmed.status.success() && printed.contains("Installed the snapshot"), "{confirmed:?}");
+        heal(&mut cluster);
+        assert_eq!(cluster.replica(1).value("shop", "SELECT sum(x) FROM t"), 3);
+        cluster.assert_same_everywhere();
+    }
 }
