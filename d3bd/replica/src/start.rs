@@ -391,7 +391,7 @@ impl OpenReplica {
             removal,
             vacancies: Vacancies::open(&settings.data_dir).map_err(directory)?,
             claim: Mutex::default(),
-            found_disks: Mutex::default(),
+            occupants: Mutex::default(),
             recovered_from: markers::RECOVERED.read(&settings.data_dir).map_err(directory)?,
             data_dir: std::path::absolute(&settings.data_dir).map_err(directory)?.display().to_string(),
             lost_media: Mutex::default(),

@@ -373,9 +373,9 @@ pub struct ClusterInfo {
     /// The peer address of a member of another cluster that expects one of its own members at this replica's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimed_by: Option<String>,
-    /// Whether that cluster has a leader.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub claim_has_quorum: bool,
+    /// The peer address of a missing member or a vacancy, if a member of another cluster runs there, and that has a leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_cluster_at: Option<String>,
     /// Whether the cluster has other members, but the replica's settings name none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_seeds: bool,

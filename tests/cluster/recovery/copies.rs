@@ -4,6 +4,8 @@ use d3b_tests::load::WriteLoad;
 use d3b_tests::operator::heal;
 use d3b_tests::{Cluster, wait_until};
 
+use super::health::wait_for_problem;
+
 /// Restarts a replica, which must still be the same voter.
 #[track_caller]
 fn check_unharmed(cluster: &mut Cluster, id: u32) {
@@ -39,20 +41,27 @@ fn clone_does_not_harm_its_original() {
     load.finish().verify_everywhere(&cluster);
 }
 
-/// Starts replica 2 on an old copy. Its newest data is in the directory `today`.
+/// Starts a replica on a copy that is missing one start, and one row of table `t` in `shop`. Its newest data is in the directory `today`.
+pub(crate) fn evict_by_old_copy(cluster: &mut Cluster, id: u32) {
+    let [yesterday, today] = ["yesterday", "today"].map(|name| cluster.directory().join(name));
+    let replica = cluster.replica_mut(id);
+    replica.copy_disk(&yesterday);
+    replica.stop();
+    replica.start_ready();
+    replica.run("shop", "INSERT INTO t VALUES(1)");
+    replica.stop();
+    replica.copy_disk(&today);
+    replica.restore_disk(&yesterday);
+    replica.start();
+    replica.wait_for_state("evicted");
+}
+
+/// Starts a cluster whose replica 2 runs on such a copy.
 fn start_old_copy() -> Cluster {
     let mut cluster = Cluster::start();
-    let [yesterday, today] = ["yesterday", "today"].map(|name| cluster.directory().join(name));
     cluster.create_with("shop", "t(n)");
-    cluster.replica(2).copy_disk(&yesterday);
-    cluster.replica_mut(2).stop();
-    cluster.replica_mut(2).start_ready();
-    cluster.replica(2).run("shop", "INSERT INTO t VALUES(1)");
-    cluster.replica_mut(2).stop();
-    cluster.replica(2).copy_disk(&today);
-    cluster.replica_mut(2).restore_disk(&yesterday);
-    cluster.replica_mut(2).start();
-    cluster.replica(2).wait_for_state("evicted");
+    cluster.assert_same_everywhere();
+    evict_by_old_copy(&mut cluster, 2);
     cluster
 }
 
@@ -83,6 +92,24 @@ fn rejoin_decides_between_copies() {
     let is_kept =
         |path: &std::path::PathBuf| path.to_string_lossy().contains("/removed-") && path.ends_with("log.sqlite3");
     assert!(cluster.replica(2).files().iter().any(is_kept));
+}
+
+/// Its members may be outdated too, so only the operator can know that nothing better is left.
+#[test]
+fn old_copy_can_be_the_only_survivor() {
+    let mut cluster = start_old_copy();
+    [1, 3].into_iter().for_each(|id| cluster.replica_mut(id).lose_disk());
+    [1, 3].into_iter().for_each(|id| cluster.replica_mut(id).start());
+    [1, 3].into_iter().for_each(|id| cluster.replica(id).wait_for_state("forming"));
+    let problem = wait_for_problem(&cluster, "is evicted");
+    assert!(problem["hint"].as_str().unwrap().contains("if no other disk has survived"), "{problem}");
+    let refused = cluster.replica(2).subcommand(&["rejoin"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("run d3bd recover"), "{refused:?}");
+    cluster.replica_mut(2).stop();
+    let recovered = cluster.replica(2).subcommand(&["recover", "--yes"]).output().unwrap();
+    assert!(recovered.status.success(), "{recovered:?}");
+    heal(&mut cluster);
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 0);
 }
 
 #[test]

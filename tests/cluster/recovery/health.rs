@@ -9,12 +9,16 @@ use d3b_tests::operator::{Operator, heal};
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::{Value, json};
 
+use super::copies::evict_by_old_copy;
+use super::repair::{diverge_catalogue, with_fast_scrubber};
 use crate::limits::slow_queries::PAUSE_VARIABLE;
 use crate::security::access::AuthCluster;
 
 /// Takes enough steps to be paused a few times.
 const COUNTING_WRITE: &str =
     "INSERT INTO t WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200) SELECT count(*) FROM n";
+
+const TWO_DISKS_LOST: &str = "2 of 3 voters have lost their disks";
 
 fn verify(cluster: &Cluster) -> Output {
     cluster.d3bctl_at(&[1]).args(["-o", "json", "cluster", "verify"]).output().unwrap()
@@ -68,19 +72,25 @@ fn operator_recovers_from_the_loss_of_two_disks() {
     });
     let transcript = heal(&mut cluster);
     println!("{transcript}");
-    assert!(transcript.contains("2 of 3 voters have lost their disks"), "{transcript}");
+    assert!(transcript.contains(TWO_DISKS_LOST), "{transcript}");
     assert!(verify(&cluster).status.success());
     cluster.replica_mut(2).stop();
     cluster.wait_ready();
     assert_eq!(cluster.replica(1).value("shop", "SELECT n FROM t"), 1);
 }
 
-#[test]
-fn operator_may_continue_with_fewer_voters_after_a_recovery() {
+/// Returns a cluster whose other replicas are down, and still have their old data.
+fn recovered_from_replica_2() -> Cluster {
     let mut cluster = Cluster::start();
     cluster.kill_all();
     assert!(cluster.replica(2).subcommand(&["recover", "--yes"]).output().unwrap().status.success());
     cluster.replica_mut(2).start_ready();
+    cluster
+}
+
+#[test]
+fn operator_may_continue_with_fewer_voters_after_a_recovery() {
+    let mut cluster = recovered_from_replica_2();
     for id in ["1", "3"] {
         let status = cluster.d3bctl_at(&[2]).arg("status").output().unwrap();
         let printed = String::from_utf8_lossy(&status.stderr);
@@ -96,14 +106,98 @@ fn operator_may_continue_with_fewer_voters_after_a_recovery() {
 /// Started as they are, the two would continue the old cluster.
 #[test]
 fn disks_that_return_after_a_recovery_form_no_second_cluster() {
-    let mut cluster = Cluster::start();
-    cluster.kill_all();
-    assert!(cluster.replica(2).subcommand(&["recover", "--yes"]).output().unwrap().status.success());
-    cluster.replica_mut(2).start_ready();
+    let mut cluster = recovered_from_replica_2();
     cluster.replica(2).put("/v1/db/later/file", b"").expect(201);
     let transcript = heal(&mut cluster);
     assert!(!transcript.contains("different cluster"), "{transcript}");
     cluster.assert_same_everywhere();
+}
+
+#[test]
+fn operator_decides_once_a_replaced_cluster_has_a_quorum_again() {
+    let mut cluster = recovered_from_replica_2();
+    cluster.replica(2).put("/v1/db/new/file", b"").expect(201);
+    // The second client only knows the survivor.
+    let suggests_rejoin = |cluster: &Cluster| {
+        [cluster.d3bctl(), cluster.d3bctl_at(&[2])].map(|mut client| {
+            let status = client.arg("status").output().unwrap();
+            assert!(!status.status.success(), "{status:?}");
+            String::from_utf8_lossy(&status.stderr).contains("sudo -u d3b d3bd rejoin")
+        })
+    };
+    cluster.replica_mut(1).start();
+    wait_until("the old cluster claims the address", || cluster.replica(2).cluster_info().claimed_by.is_some());
+    assert_eq!(suggests_rejoin(&cluster), [true; 2]);
+
+    cluster.replica_mut(3).start_ready();
+    cluster.replica(1).put("/v1/db/old/file", b"").expect(201);
+    wait_for_problem(&cluster, "a different cluster is running");
+    wait_until("neither cluster is given up", || suggests_rejoin(&cluster) == [false; 2]);
+    let removed = cluster.d3bctl_at(&[1, 3]).args(["--yes", "cluster", "remove", "2"]).output().unwrap();
+    assert!(removed.status.success(), "{removed:?}");
+    wait_until("its claims have ended", || cluster.replica(2).cluster_info().claimed_by.is_none());
+    wait_until("neither cluster is given up", || suggests_rejoin(&cluster) == [false; 2]);
+    assert_eq!(wait_for_problem(&cluster, "belongs to a different cluster")["next"], json!(["man d3b-recovery"]));
+
+    let decided = cluster.replica(1).subcommand(&["rejoin", cluster.replica(2).peer()]).output().unwrap();
+    assert!(decided.status.success(), "{decided:?}");
+    heal(&mut cluster);
+    cluster.assert_same_everywhere();
+    cluster.replica(3).get("/v1/db/new").expect(200);
+    cluster.replica(3).get("/v1/db/old").expect(404);
+}
+
+/// Returns a cluster whose replica 1 has lost its disk, 2 is evicted and 3 is quarantined. The read replica 4 is down.
+fn with_unequal_survivors() -> Cluster {
+    let mut cluster = Cluster::with(with_fast_scrubber());
+    cluster.create_with("shop", "t AS SELECT 1 AS n");
+    let reader = cluster.join_reader();
+    cluster.assert_same_everywhere();
+    // The less a replica can be trusted, the longer its log is.
+    cluster.replica_mut(reader).stop();
+    cluster.replica(3).run("shop", "INSERT INTO t VALUES(2)");
+    cluster.replica_mut(3).stop();
+    diverge_catalogue(&cluster, 3);
+    cluster.replica_mut(3).start();
+    cluster.replica(3).wait_for_state("quarantined");
+    cluster.leader_among(&[1, 2]);
+    cluster.replica(2).run("shop", "INSERT INTO t VALUES(3)");
+    evict_by_old_copy(&mut cluster, 2);
+    cluster.replica_mut(1).lose_disk();
+    cluster.replica_mut(1).start();
+    cluster
+}
+
+/// Waits until `status` suggests a recovery, which must use `survivor`, and follows it.
+#[track_caller]
+fn check_recovery_from(cluster: &mut Cluster, survivor: u32, rows: u32) {
+    let problem = wait_for("a recovery is suggested", || {
+        Some(wait_for_problem(cluster, TWO_DISKS_LOST)).filter(|it| it["next"].to_string().contains("d3bd recover"))
+    });
+    let longer = format!("the evicted replica at {} has a longer log", cluster.replica(2).url(""));
+    assert_eq!(problem["on"], cluster.replica(survivor).url(""), "{problem}");
+    assert!(problem["hint"].as_str().unwrap().contains(&longer), "{problem}");
+    heal(cluster);
+    cluster.assert_same_everywhere();
+    assert_eq!(cluster.replica(2).value("shop", "SELECT count(*) FROM t"), rows);
+}
+
+#[test]
+fn read_replica_is_awaited_and_preferred_to_a_quarantined_survivor() {
+    let mut cluster = with_unequal_survivors();
+    // It could be restarting after a recovery, and a second one would split the cluster.
+    assert_eq!(wait_for_problem(&cluster, TWO_DISKS_LOST)["next"], json!(["sudo systemctl start d3bd"]));
+    cluster.replica_mut(4).start();
+    check_recovery_from(&mut cluster, 4, 1);
+}
+
+#[test]
+fn quarantined_survivor_is_preferred_to_an_evicted_one() {
+    let mut cluster = with_unequal_survivors();
+    cluster.replica_mut(4).lose_disk();
+    cluster.replica_mut(4).passes_id = false;
+    cluster.replica_mut(4).start();
+    check_recovery_from(&mut cluster, 3, 2);
 }
 
 #[test]
@@ -192,18 +286,41 @@ fn status_does_not_suggest_giving_up_data_for_an_io_error() {
     assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 1);
 }
 
+/// Lets a replica miss some writes to `shop`, and starts it. Each then takes about three pauses.
+fn start_with_backlog(cluster: &mut Cluster, id: u32, writes: u64, pause_ms: u64) {
+    (0..writes).for_each(|_| _ = cluster.replica(1).run("shop", COUNTING_WRITE));
+    cluster.replica_mut(id).set_environment(PAUSE_VARIABLE, pause_ms.to_string());
+    cluster.replica_mut(id).start();
+}
+
+fn applied_writes(cluster: &Cluster, id: u32) -> u64 {
+    let count = cluster.replica(id).post("/v1/db/shop/query?level=stale", &json!({ "sql": "SELECT count(*) FROM t" }));
+    count.expect(200).rows()[0][0].as_u64().unwrap()
+}
+
 #[test]
 fn replica_is_not_ready_while_it_works_off_a_backlog() {
-    const WRITES: u64 = 60;
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");
     cluster.replica_mut(3).stop();
-    (0..WRITES).for_each(|_| _ = cluster.replica(1).run("shop", COUNTING_WRITE));
-    // Each write now takes about 100 ms.
-    cluster.replica_mut(3).set_environment(PAUSE_VARIABLE, "30");
-    cluster.replica_mut(3).start_ready();
-    let count = cluster.replica(3).post("/v1/db/shop/query?level=stale", &json!({ "sql": "SELECT count(*) FROM t" }));
-    assert_eq!(count.expect(200).rows(), json!([[WRITES]]));
+    start_with_backlog(&mut cluster, 3, 60, 30);
+    cluster.replica_mut(3).wait_ready();
+    assert_eq!(applied_writes(&cluster, 3), 60);
+}
+
+#[test]
+fn new_voter_waits_for_its_backlog_up_to_a_limit() {
+    const WRITES: u64 = 350;
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(x)");
+    let id = cluster.prepare_join();
+    start_with_backlog(&mut cluster, id, WRITES, 60);
+    cluster.wait_until_votes(id, 1);
+    let as_learner = applied_writes(&cluster, id);
+    cluster.replica_mut(id).wait_ready();
+    // About 160 more fit in the 30 seconds of d3b-http(7), and about 11 in one round.
+    let applied = applied_writes(&cluster, id);
+    assert!((as_learner + 40..WRITES).contains(&applied), "{as_learner}, then {applied}");
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn shop_file(cluster: &Cluster, id: u32) -> PathBuf {
 }
 
 /// Changes a catalogue row on a stopped replica. No later write overwrites it.
-fn diverge_catalogue(cluster: &Cluster, id: u32) {
+pub(crate) fn diverge_catalogue(cluster: &Cluster, id: u32) {
     let catalogue = d3b::DatabaseId::catalogue().to_string();
     assert_eq!(cluster.replica(id).edit_database(&catalogue, "UPDATE tables SET owner = 'eve'"), 1);
 }

@@ -15,6 +15,7 @@ use super::protocol::{CHANGE_TIMEOUT, Description, Invitation, MembershipRequest
 use crate::fatal::ReplicaError;
 use crate::net::peer::{self, ClusterKey};
 use crate::net::tls::Certificates;
+use crate::services::cluster::status::Occupant;
 use crate::settings::ReplicaSettings;
 use crate::tasks::blocking::blocking;
 
@@ -110,7 +111,7 @@ impl MembershipClient {
         self.call(seed, &MembershipRequest::Join(request), CHANGE_TIMEOUT + REQUEST_TIMEOUT).await
     }
 
-    pub(super) async fn invite(&self, invitation: Invitation) -> Result<Option<d3b::DiskId>, ApiError> {
+    pub(super) async fn invite(&self, invitation: Invitation) -> Result<Occupant, ApiError> {
         let address = invitation.address.clone();
         self.call(&address, &MembershipRequest::Invite(invitation), REQUEST_TIMEOUT).await
     }

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::{ApiError, Slot, lock};
-use d3b_driver::Phase;
+use d3b_driver::{DriverStatus, Phase};
 use d3b_paxos::types::Payload;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::enroll::Enroller;
 use super::protocol::Invitation;
 use crate::error::io_error;
-use crate::services::cluster::status::{Claim, INVITATION_VALID};
+use crate::services::cluster::status::{Claim, Occupant};
 use crate::settings::{Enrollment, is_wildcard};
 use crate::storage::markers;
 use crate::tasks::blocking::blocking;
@@ -43,13 +43,11 @@ impl Enroller {
         Worker::new("invitations").run(step).await;
     }
 
-    /// Sends an invitation, and notes which disk has responded.
+    /// Sends an invitation, and notes what has responded.
     async fn invite(self: Arc<Enroller>, invitation: Invitation) {
         let address = invitation.address.clone();
-        let Ok(disk) = self.client.invite(invitation).await else { return };
-        let mut found = lock(&self.cluster.found_disks);
-        found.retain(|_, (_, at)| at.elapsed() < INVITATION_VALID);
-        found.insert(address, (disk, Instant::now()));
+        let Ok(occupant) = self.client.invite(invitation).await else { return };
+        self.cluster.current_occupants().insert(address, (occupant, Instant::now()));
     }
 
     fn due_invitations(&self) -> Vec<Invitation> {
@@ -74,21 +72,27 @@ impl Enroller {
         addresses.into_iter().map(invitation).collect()
     }
 
-    /// Handles an invitation. Only a cluster of one that has never been changed gives way, because only that can have formed by
-    /// mistake. It joins if it is unused. Otherwise it keeps its data, and serves nobody while a working cluster claims its address.
-    pub(super) async fn handle_invitation(&self, invitation: Invitation) -> Result<(), ApiError> {
-        let Invitation { cluster, address, seed, has_quorum } = invitation;
+    /// Handles an invitation, and describes this replica to its sender.
+    pub(super) async fn handle_invitation(&self, invitation: Invitation) -> Result<Occupant, ApiError> {
         let status = self.driver.status();
-        let is_addressee = address == self.address || is_wildcard(&self.address);
-        if !is_addressee || status.cluster.is_some_and(|own| own.to_string() == cluster) {
-            return Ok(());
+        let is_foreign = status.cluster.is_none_or(|own| own.to_string() != invitation.cluster);
+        if is_foreign && (invitation.address == self.address || is_wildcard(&self.address)) {
+            self.handle_claim(invitation, &status).await?;
         }
+        let disk = (!self.cluster.is_evicted()).then_some(self.disk);
+        Ok(Occupant { disk, serves_other_cluster: is_foreign && disk.is_some() && status.leader.is_some() })
+    }
+
+    /// Handles another cluster's claim. Only a cluster of one that has never been changed gives way, because only that can have formed by
+    /// mistake. It joins if it is unused. Otherwise it keeps its data, and serves nobody while a working cluster claims its address.
+    async fn handle_claim(&self, invitation: Invitation, status: &DriverStatus) -> Result<(), ApiError> {
+        let Invitation { cluster, seed, has_quorum, .. } = invitation;
         let is_lone = status.cluster.is_some() && status.epoch.0 == 0 && status.members.len() == 1;
         let now = Instant::now();
         let displaced_at = lock(&self.cluster.claim).as_ref().and_then(|claim| claim.displaced_at);
         let displaced_at = (is_lone && has_quorum).then_some(now).or(displaced_at);
         *lock(&self.cluster.claim) =
-            Some(Claim { seed: seed.clone(), cluster: cluster.clone(), has_quorum, at: now, displaced_at });
+            Some(Claim { seed: seed.clone(), cluster: cluster.clone(), at: now, displaced_at });
         if status.cluster.is_none() {
             return Ok(());
         }

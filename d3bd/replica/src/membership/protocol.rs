@@ -22,7 +22,7 @@ pub(super) enum MembershipRequest {
     Join(JoinRequest),
     /// Removes the members at a peer address. Returns their IDs.
     Leave(String),
-    /// Tells the replica that its address belongs to a cluster. Returns its [`DiskId`], or `None` if it is evicted.
+    /// Tells the replica that its address belongs to a cluster. Returns an [`Occupant`](crate::services::cluster::status::Occupant).
     Invite(Invitation),
 }
 

@@ -36,10 +36,7 @@ async fn handle_request(enroller: &Enroller, request: MembershipRequest) -> Resu
         }
         MembershipRequest::Bootstrap(_) => Err(ApiError::new(Code::Precondition, "the replica is no longer empty")),
         MembershipRequest::Join(request) => Ok(json!(enroller.members.join(request, deadline).await?)),
-        MembershipRequest::Invite(invitation) => {
-            enroller.handle_invitation(invitation).await?;
-            Ok(json!((!enroller.cluster.is_evicted()).then_some(enroller.disk)))
-        }
+        MembershipRequest::Invite(invitation) => Ok(json!(enroller.handle_invitation(invitation).await?)),
         MembershipRequest::Leave(address) => {
             // A stale member list could omit the member.
             enroller.cluster.ready().await?;

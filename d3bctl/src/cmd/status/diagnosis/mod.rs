@@ -16,6 +16,7 @@ const READ_LOG: &str = "sudo journalctl -u d3bd -n 50 --no-pager";
 const READ_MANUAL: &str = "man d3b-recovery";
 const WAIT: &str = "d3bctl wait --for healthy";
 const REJOIN_EFFECT: &str = "d3bd rejoin moves its data aside, and it joins as a new replica";
+const CHOOSE_CLUSTER: &str = "decide which to keep; see TWO CLUSTERS";
 const FREE_SPACE: &str =
     "free space outside the data directory or in its removed-* directories, enlarge the volume, or delete a database";
 
@@ -163,6 +164,13 @@ impl Diagnosis<'_> {
         self.main.is_some_and(|main| main.view.cluster == replica.view.cluster)
     }
 
+    /// Returns whether a second cluster has a quorum. Only the operator may give up one of its members.
+    fn has_other_working_cluster(&self) -> bool {
+        self.seen
+            .iter()
+            .any(|it| if self.is_in_cluster(it) { it.view.other_cluster_at.is_some() } else { it.unready.is_none() })
+    }
+
     /// Returns the report of a member.
     fn own_report(&self, member: &ReplicaInfo) -> Option<&Seen<'_>> {
         let reports = self.seen.iter().filter(|it| self.is_in_cluster(it) && it.view.replica == member.id);
@@ -242,15 +250,12 @@ impl Diagnosis<'_> {
         let lost = voters.clone().filter(|member| self.has_lost_disk(member)).count();
         let is_quarantined =
             |member: &&ReplicaInfo| self.own_report(member).is_some_and(|it| it.view.state == "quarantined");
-        // A voter that is down may have more entries, or may have been recovered already.
-        let is_known = |member: &ReplicaInfo| self.has_lost_disk(member) || self.own_report(member).is_some();
-        let survivors = self.seen.iter().filter(|it| self.is_in_cluster(it));
-        let cause = if self.has_quorum() || !voters.clone().all(is_known) {
+        let cause = if self.has_quorum() {
             return None;
         } else if total - lost <= total / 2 {
             format!("{lost} of {total} voters have lost their disks, so there can be no quorum")
         } else if lost + voters.filter(is_quarantined).count() >= total {
-            if survivors.clone().any(Seen::is_member) {
+            if self.seen.iter().any(|it| self.is_in_cluster(it) && it.is_member()) {
                 let hint = "if the rebuild makes no progress, see PERMANENT QUORUM LOSS";
                 return Some(Problem::new("every remaining voter is quarantined", READ_MANUAL).hint(hint));
             }
@@ -258,26 +263,44 @@ impl Diagnosis<'_> {
         } else {
             return None;
         };
+        self.recovery(main, cause)
+    }
+
+    /// Chooses the replica for `d3bd recover`.
+    fn recovery(&self, main: Seen<'_>, cause: String) -> Option<Problem> {
+        let is_unknown = |member: &&ReplicaInfo| !self.has_lost_disk(member) && self.own_report(member).is_none();
+        if let Some(ReplicaInfo { id, http, peer, .. }) = main.view.replicas.iter().find(is_unknown) {
+            let hint = format!(
+                "replica {id} could not be asked, and may have more entries or have been recovered already; if it runs, add it \
+                 to the endpoints; if it is lost too, see PERMANENT QUORUM LOSS in d3b-recovery(7)"
+            );
+            return Some(Problem::new(cause, START).on(http.as_ref().unwrap_or(peer)).hint(hint));
+        }
+        let survivors = self.seen.iter().filter(|it| self.is_in_cluster(it));
         let votes =
             |it: &Seen<'_>| it.view.replicas.iter().any(|member| member.id == it.view.replica && member.is_voter());
         let best = survivors.max_by_key(|it| (it.is_member(), it.view.state != "evicted", it.view.last, votes(it)))?;
         let mut hint =
             "if the other disks can be brought back, do that instead; otherwise writes that only they had are lost"
                 .to_owned();
-        // A replica that was rolled back does not report its cluster.
-        let is_listed = |it: &&Seen<'_>| {
-            main.view.replicas.iter().any(|member| (member.id, &member.peer) == (it.view.replica, &it.view.peer))
-        };
-        let related =
-            self.seen.iter().filter(|it| self.is_in_cluster(it) || it.view.cluster.is_empty() && is_listed(it));
-        let longer = related.filter(|it| it.view.last > best.view.last);
-        if let Some(Seen { endpoint, view, .. }) = longer.max_by_key(|it| it.view.last) {
+        if let Some(Seen { endpoint, view, .. }) = self.longest_log(main).filter(|it| it.view.last > best.view.last) {
             hint += &format!(
                 "; the {} replica at {endpoint} has a longer log, see PERMANENT QUORUM LOSS in d3b-recovery(7)",
                 view.state
             );
         }
         Some(Problem::new(cause, STOP).then(best.d3bd("recover")).then(START).on(best.endpoint).hint(hint))
+    }
+
+    /// Returns the replica that has most of the cluster's log, whatever its state.
+    fn longest_log(&self, main: Seen<'_>) -> Option<&Seen<'_>> {
+        // A replica that was rolled back does not report its cluster.
+        let is_listed = |it: &&Seen<'_>| {
+            main.view.replicas.iter().any(|member| (member.id, &member.peer) == (it.view.replica, &it.view.peer))
+        };
+        let related =
+            self.seen.iter().filter(|it| self.is_in_cluster(it) || it.view.cluster.is_empty() && is_listed(it));
+        related.max_by_key(|it| it.view.last)
     }
 
     /// Returns the problem of a process that runs next to the replica whose disk it has copied.
@@ -321,9 +344,10 @@ impl Diagnosis<'_> {
                 Problem::new(format!("{name} at {endpoint} was removed from the cluster"), STOP).on(endpoint).hint(hint)
             }
             "evicted" => {
-                let hint =
-                    "once the others have a quorum, d3bd rejoin moves its data aside, and it joins as a new replica";
-                rejoin(format!("{name} at {endpoint} is evicted: {why}"), hint)
+                let hint = format!(
+                    "once the others have a quorum, {REJOIN_EFFECT}; if no other disk has survived, see EVICTED REPLICA in d3b-recovery(7)"
+                );
+                rejoin(format!("{name} at {endpoint} is evicted: {why}"), &hint)
             }
             "forming" => {
                 let problem = Problem::new(format!("{name} has not joined: {why}"), WAIT);
@@ -332,10 +356,10 @@ impl Diagnosis<'_> {
             _ if self.is_in_cluster(&replica) => return None,
             _ => {
                 let cause = format!("{name} at {endpoint} belongs to a different cluster, {}", view.cluster);
-                if replica.unready.is_some() && is_replaced(self.seen, &replica) {
+                if is_replaced(self.seen, &replica) && !self.has_other_working_cluster() {
                     rejoin(cause, REJOIN_EFFECT)
                 } else {
-                    Problem::new(cause, READ_MANUAL).hint("decide which to keep; see TWO CLUSTERS")
+                    Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER)
                 }
             }
         })
@@ -553,7 +577,8 @@ impl Diagnosis<'_> {
             };
             problems.push(match view.vacancies.iter().find(|it| !is_taken(&it.peer)) {
                 // A majority of the old disks would continue the old cluster. If they have, the operator must choose.
-                Some(Vacancy { id, peer }) if replica.unready.is_none() && !view.claim_has_quorum => {
+                _ if self.has_other_working_cluster() => Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER),
+                Some(Vacancy { id, peer }) if replica.unready.is_none() => {
                     let remove = replica.d3bctl("cluster remove", &[&id.to_string()]);
                     Problem::new(cause, replica.d3bd(&format!("rejoin {}", view.peer)))
                         .then(START)
@@ -567,6 +592,10 @@ impl Diagnosis<'_> {
             let cause =
                 format!("the replica at {seed} expects a member of a different cluster at the address of {name}");
             problems.push(Problem::new(cause, READ_MANUAL).hint("see TWO CLUSTERS"));
+        }
+        if let Some(peer) = &view.other_cluster_at {
+            let cause = format!("a different cluster is running at {peer}, where this one expects a member");
+            problems.push(Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER));
         }
         if view.lacks_seeds {
             let others: Vec<&str> = view.replicas.iter().map(|member| member.peer.as_str()).collect();

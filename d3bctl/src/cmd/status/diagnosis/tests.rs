@@ -136,8 +136,23 @@ fn only_a_vacant_address_gets_a_rejoin_after_a_recovery() {
     assert_eq!(rejoining.filter_map(|problem| problem.on).collect::<Vec<_>>(), ["h3:1"]);
     view(&mut reports, 1).claimed_by = Some("h4:1".to_owned());
     check(&reports, "rejoin h1:1", "cluster remove 3");
-    view(&mut reports, 1).claim_has_quorum = true;
+    view(&mut reports, 1).other_cluster_at = Some("h3:1".to_owned());
     assert!(diagnose(&reports).iter().all(|problem| !problem.next[0].contains("rejoin")));
+}
+
+#[test]
+fn unready_member_of_a_replaced_cluster_is_only_rejoined_if_that_has_no_quorum() {
+    let mut reports = healthy();
+    reports.pop();
+    let survivor = view(&mut reports, 1);
+    survivor.replicas.truncate(1);
+    survivor.recovered_from = Some(std::mem::replace(&mut survivor.cluster, "new".to_owned()));
+    unready(&mut reports, 2);
+    check(&reports, READ_MANUAL, "TWO CLUSTERS");
+    unready(&mut reports, 3);
+    check(&reports, "rejoin h1:1", REJOIN_EFFECT);
+    view(&mut reports, 1).other_cluster_at = Some("h3:1".to_owned());
+    check(&reports, READ_MANUAL, "TWO CLUSTERS");
 }
 
 #[test]

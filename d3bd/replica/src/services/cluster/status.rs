@@ -1,12 +1,13 @@
 //! Cluster status as seen by this replica, and the readiness check.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use d3b::api::{ClusterInfo, LostMedia, OutOfServiceDatabase, ReplicaInfo};
-use d3b::{ApiError, Code, DatabaseId, DatabaseName, ReplicaId, Slot, lock};
+use d3b::{ApiError, Code, DatabaseId, DatabaseName, DiskId, ReplicaId, Slot, lock};
 use d3b_driver::{DriverStatus, MemberStatus, Phase, Unavailable};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::backup_status::BackupState;
@@ -25,7 +26,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Invitations are repeated more often than this while an address is claimed.
-pub(crate) const INVITATION_VALID: Duration = Duration::from_secs(3);
+const INVITATION_VALID: Duration = Duration::from_secs(3);
 /// Maximum number of corrupt databases whose names are looked up.
 const NAMED_MAX: usize = 100;
 
@@ -35,10 +36,18 @@ pub(crate) struct Claim {
     pub(crate) seed: String,
     /// The ID of its cluster.
     pub(crate) cluster: String,
-    pub(crate) has_quorum: bool,
     pub(crate) at: Instant,
     /// When an invitation last required this replica to stop serving.
     pub(crate) displaced_at: Option<Instant>,
+}
+
+/// The response to an invitation: what runs at the address of a missing member.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Occupant {
+    /// `None` if it is evicted.
+    pub(crate) disk: Option<DiskId>,
+    /// Whether it is a member of another cluster, which has a leader.
+    pub(crate) serves_other_cluster: bool,
 }
 
 /// This replica's view of the cluster, and of its own place in it.
@@ -59,7 +68,7 @@ pub struct ClusterView {
     pub(crate) vacancies: Vacancies,
     pub(crate) claim: Mutex<Option<Claim>>,
     /// The last response to an invitation from the address of each missing member, and when it came.
-    pub(crate) found_disks: Mutex<BTreeMap<String, (Option<d3b::DiskId>, Instant)>>,
+    pub(crate) occupants: Mutex<BTreeMap<String, (Occupant, Instant)>>,
     /// The ID of the cluster that `d3bd recover` has replaced on this replica.
     pub(crate) recovered_from: Option<String>,
     pub(crate) data_dir: String,
@@ -78,14 +87,15 @@ impl ClusterView {
     pub fn describe(&self) -> ClusterInfo {
         let status = self.driver.status();
         let is_member = |id: &ReplicaId| status.members.iter().any(|member| member.id == *id);
+        let occupants = self.current_occupants().clone();
         let replicas = status.members.iter().map(|member| {
             let me = member.id == self.driver.replica;
             let applied = if me { Some(status.applied) } else { member.applied };
             let peer = self.given_addresses.get(&member.id).unwrap_or(&member.peer).clone();
-            let found = lock(&self.found_disks).get(&peer).copied().filter(|(_, at)| at.elapsed() < INVITATION_VALID);
+            let occupant = occupants.get(&peer).filter(|_| !member.reachable);
             ReplicaInfo {
-                disk_lost: !member.reachable && found.is_some_and(|(disk, _)| disk != member.disk),
-                evicted: !member.reachable && found.is_some_and(|(disk, _)| disk.is_none()),
+                disk_lost: occupant.is_some_and(|(it, _)| it.disk != member.disk),
+                evicted: occupant.is_some_and(|(it, _)| it.disk.is_none()),
                 replaces: member.replaces.filter(is_member).map(|id| id.0),
                 replaced: member.replaces.filter(|id| !is_member(id)).map(|id| id.0),
                 files_missing: member.missing_files,
@@ -106,7 +116,6 @@ impl ClusterView {
             }
         });
         let corrupt = self.reads.readers.pool.corrupt();
-        let claimed_by = self.invited_by().filter(|_| status.cluster.is_some());
         ClusterInfo {
             cluster: status.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
             replica: self.driver.replica.0,
@@ -118,8 +127,11 @@ impl ClusterView {
             vacancies: self.vacancies.list(),
             recovered_from: self.recovered_from.clone(),
             data_dir: None,
-            claim_has_quorum: claimed_by.is_some() && lock(&self.claim).as_ref().is_some_and(|it| it.has_quorum),
-            claimed_by,
+            claimed_by: self.invited_by().filter(|_| status.cluster.is_some()),
+            other_cluster_at: occupants
+                .iter()
+                .find(|(_, (it, _))| it.serves_other_cluster)
+                .map(|(peer, _)| peer.clone()),
             lacks_seeds: !self.has_seeds && status.members.len() > 1,
             leader: status.leader.map(|leader| leader.0),
             ballot: status.ballot.to_string(),
@@ -169,6 +181,13 @@ impl ClusterView {
         }
         let has_space = self.blobs.space().and_then(|space| space.for_catalogue(catalogue_bytes)).is_ok();
         cluster.backup_problem = (!has_space).then(|| "its disk has no space for a copy of the catalogue".to_owned());
+    }
+
+    /// Locks the responses to invitations, and drops those that have expired.
+    pub(crate) fn current_occupants(&self) -> MutexGuard<'_, BTreeMap<String, (Occupant, Instant)>> {
+        let mut occupants = lock(&self.occupants);
+        occupants.retain(|_, (_, at)| at.elapsed() < INVITATION_VALID);
+        occupants
     }
 
     /// Returns the peer address of a replica that is claiming this one's address for a cluster that it is not in.
