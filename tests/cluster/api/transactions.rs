@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 /// Client handle for one transaction.
 pub(crate) struct TransactionClient<'c> {
     http: &'c Http,
+    db: &'static str,
     id: String,
 }
 
@@ -19,16 +20,25 @@ impl TransactionClient<'_> {
         TransactionClient::begin_as(http, url, "deferred")
     }
 
-    pub(crate) fn begin_as<'c>(http: &'c Http, url: &str, mode: &str) -> Option<TransactionClient<'c>> {
-        let response = http.try_post(&format!("{url}/v1/db/shop/transactions"), None, &json!({"mode": mode})).ok()?;
+    fn begin_as<'c>(http: &'c Http, url: &str, mode: &str) -> Option<TransactionClient<'c>> {
+        TransactionClient::begin_in(http, url, "shop", mode)
+    }
+
+    pub(crate) fn begin_in<'c>(
+        http: &'c Http,
+        url: &str,
+        db: &'static str,
+        mode: &str,
+    ) -> Option<TransactionClient<'c>> {
+        let response = http.try_post(&format!("{url}/v1/db/{db}/transactions"), None, &json!({"mode": mode})).ok()?;
         let id =
             (response.status == 201).then(|| response.json::<Value>()["transaction"].as_str().unwrap().to_owned())?;
-        Some(TransactionClient { http, id })
+        Some(TransactionClient { http, db, id })
     }
 
     /// Runs a statement through any replica.
     fn run(&self, url: &str, sql: &str, args: Value) -> Option<TestResponse> {
-        let url = format!("{url}/v1/db/shop/query?transaction={}", self.id);
+        let url = format!("{url}/v1/db/{}/query?transaction={}", self.db, self.id);
         self.http.try_post(&url, None, &json!({ "sql": sql, "args": args })).ok()
     }
 
@@ -38,7 +48,7 @@ impl TransactionClient<'_> {
     }
 
     fn commit(&self, url: &str) -> Option<TestResponse> {
-        self.http.try_post(&format!("{url}/v1/db/shop/transactions/{}/commit", self.id), None, &json!({})).ok()
+        self.http.try_post(&format!("{url}/v1/db/{}/transactions/{}/commit", self.db, self.id), None, &json!({})).ok()
     }
 }
 
@@ -76,7 +86,7 @@ fn transaction_survives_leader_failure_but_not_its_replica() {
             .id
     });
     let http = Http::new();
-    let [surviving, lost] = [surviving, lost].map(|id| TransactionClient { http: &http, id });
+    let [surviving, lost] = [surviving, lost].map(|id| TransactionClient { http: &http, db: "shop", id });
     for client in [&surviving, &lost] {
         client.run(&holder, "INSERT INTO t VALUES(1)", json!([])).unwrap().expect(200);
     }

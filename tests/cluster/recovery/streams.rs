@@ -206,13 +206,21 @@ fn dropped_databases_are_kept_until_a_peer_has_its_snapshot() {
 fn transactions_are_not_aborted_for_the_wal_of_a_stream() {
     let cluster = Cluster::with(ClusterOptions::replicas(1).environment("D3B_TEST_LOG_MAX", "1000000"));
     create_large(&cluster, "shop");
+    cluster.create_with("control", "t(x)");
     let _stream = stall(&cluster, "/v1/db/shop/file");
     let url = cluster.replica(1).url("");
-    let reader = TransactionClient::begin_as(&cluster.http, &url, "concurrent").unwrap();
-    for _ in 0..10 {
-        assert_eq!(reader.value(&url, "SELECT count(*) FROM t", json!([])), Some(LARGE_MB as i64));
-        grow(&cluster, "shop", 1);
-    }
+    let begin = |db| TransactionClient::begin_in(&cluster.http, &url, db, "concurrent").unwrap();
+    let count = |reader: &TransactionClient<'_>| reader.value(&url, "SELECT count(*) FROM t", json!([]));
+    let reader = begin("shop");
+    assert_eq!(count(&reader), Some(LARGE_MB as i64));
+    outgrow_wal(&cluster, "shop");
+    let control = begin("control");
+    wait_until("the same writes abort a transaction on a database without a stream", || {
+        ["shop", "control"].into_iter().for_each(|db| overwrite(&cluster, db));
+        count(&control).is_none()
+    });
+    cluster.replica(1).wait_for_log("aborting a transaction");
+    assert_eq!(count(&reader), Some(LARGE_MB as i64));
 }
 
 #[test]
