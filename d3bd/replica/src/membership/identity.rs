@@ -82,15 +82,18 @@ pub(crate) fn cluster_key(settings: &ReplicaSettings) -> Result<ClusterKey, Repl
 ///
 /// # Errors
 ///
-/// Fails if `--reader` is set but the replica is, or will become, a voter.
+/// Fails if `--reader` is set but the data directory was created for a voter.
 pub(crate) fn is_reader(log: &crate::storage::log::OpenLog, settings: &ReplicaSettings) -> Result<bool, ReplicaError> {
     let votes = log.meta.configuration.as_ref().is_some_and(|formed| formed.votes(settings.id));
-    let is_reader = log.meta.disk.is_for_reader() && !votes;
-    if settings.is_reader && !is_reader {
+    let is_for_reader = log.meta.disk.is_for_reader();
+    if settings.is_reader && !is_for_reader {
         let hint = "start it without --reader, or remove it from the cluster and rejoin with an empty data directory";
         return Err(ReplicaError::Reader { reason: "the data directory belongs to a voter", hint });
     }
-    Ok(is_reader)
+    if settings.is_reader && votes {
+        tracing::warn!(hint = "remove --reader from its settings", "d3bd recover has made this read replica a voter");
+    }
+    Ok(is_for_reader && !votes)
 }
 
 /// Checks the settings against the cluster stored in the data directory, which takes precedence.
