@@ -370,12 +370,12 @@ pub struct ClusterInfo {
     /// The path of the replica's data directory. Only admins see it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_dir: Option<String>,
-    /// The peer address of a member of another cluster that expects one of its own members at this replica's address.
+    /// The peer address of a replica that expects a member at this replica's address, for a cluster that this one is not in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claimed_by: Option<String>,
-    /// The peer address of a missing member or a vacancy, if a member of another cluster runs there, and that has a leader.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub other_cluster_at: Option<String>,
+    /// The peer addresses of missing members and vacancies at which another cluster runs, and has a leader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_cluster_at: Vec<String>,
     /// Whether the cluster has other members, but the replica's settings name none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_seeds: bool,

@@ -27,11 +27,22 @@ fn verify(cluster: &Cluster) -> Output {
 /// Waits until `status` fails with a problem whose cause contains `text`, and returns that problem.
 #[track_caller]
 pub(crate) fn wait_for_problem(cluster: &Cluster, text: &str) -> Value {
+    let problems = wait_for_problems(cluster, &cluster.ids(), text);
+    problems.into_iter().find(|problem| is_about(problem, text)).unwrap()
+}
+
+fn is_about(problem: &Value, text: &str) -> bool {
+    problem["cause"].as_str().unwrap().contains(text)
+}
+
+/// Like [`wait_for_problem`], for a client that only knows some endpoints. Returns all problems.
+#[track_caller]
+fn wait_for_problems(cluster: &Cluster, ids: &[u32], text: &str) -> Vec<Value> {
     wait_for(text, || {
-        let status = cluster.d3bctl().args(["-o", "json", "status"]).output().unwrap();
+        let status = cluster.d3bctl_at(ids).args(["-o", "json", "status"]).output().unwrap();
         let document: Value = serde_json::from_slice(&status.stdout).unwrap();
-        let mut problems = document["problems"].as_array().unwrap().iter();
-        problems.find(|it| !status.status.success() && it["cause"].as_str().unwrap().contains(text)).cloned()
+        let problems = document["problems"].as_array().unwrap();
+        (!status.status.success() && problems.iter().any(|it| is_about(it, text))).then(|| problems.clone())
     })
 }
 
@@ -128,6 +139,12 @@ fn operator_decides_once_a_replaced_cluster_has_a_quorum_again() {
     cluster.replica_mut(1).start();
     wait_until("the old cluster claims the address", || cluster.replica(2).cluster_info().claimed_by.is_some());
     assert_eq!(suggests_rejoin(&cluster), [true; 2]);
+    // Starting replica 3 is a mistake, which is not suggested to a client that only knows the old cluster.
+    let problems = wait_for_problems(&cluster, &[1, 3], "a different cluster is running");
+    assert!(
+        problems.iter().all(|it| it["next"] == json!(["d3bctl status"]) && it["on"] == cluster.replica(2).peer()),
+        "{problems:?}"
+    );
 
     cluster.replica_mut(3).start_ready();
     cluster.replica(1).put("/v1/db/old/file", b"").expect(201);
@@ -187,8 +204,10 @@ fn read_replica_is_awaited_and_preferred_to_a_quarantined_survivor() {
     let mut cluster = with_unequal_survivors();
     // It could be restarting after a recovery, and a second one would split the cluster.
     assert_eq!(wait_for_problem(&cluster, TWO_DISKS_LOST)["next"], json!(["sudo systemctl start d3bd"]));
+    cluster.replica_mut(4).flags.push("--reader".to_owned());
     cluster.replica_mut(4).start();
     check_recovery_from(&mut cluster, 4, 1);
+    cluster.replica(4).wait_for_log("remove --reader");
 }
 
 #[test]
@@ -198,6 +217,30 @@ fn quarantined_survivor_is_preferred_to_an_evicted_one() {
     cluster.replica_mut(4).passes_id = false;
     cluster.replica_mut(4).start();
     check_recovery_from(&mut cluster, 3, 2);
+}
+
+#[test]
+fn read_replica_is_only_recovered_until_the_voters_have_started_over() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(2));
+    let reader = cluster.join_reader();
+    [1, 2].into_iter().for_each(|id| cluster.replica_mut(id).lose_disk());
+    cluster.replica_mut(1).start();
+    let problems = wait_for_problems(&cluster, &[1], "belongs to a cluster, but");
+    assert_eq!(problems[0]["on"], cluster.replica(reader).peer(), "{problems:?}");
+    cluster.replica(1).wait_for_log("has no quorum to admit it");
+    cluster.replica_mut(2).start();
+    let problems = wait_for_problems(&cluster, &[reader], "2 of 2 voters have lost their disks");
+    assert!(problems[0]["next"].to_string().contains("d3bd recover"), "{problems:?}");
+
+    // They form a new cluster, as for a restore.
+    cluster.kill_all();
+    [1, 2].into_iter().for_each(|id| cluster.replica_mut(id).lose_disk());
+    [1, 2].into_iter().for_each(|id| cluster.replica_mut(id).start());
+    cluster.wait_ready();
+    cluster.replica_mut(reader).start();
+    let problems = wait_for_problems(&cluster, &[reader], "a different cluster is running");
+    assert!(problems.iter().all(|it| it["next"] == json!(["d3bctl status"])), "{problems:?}");
+    wait_for_problems(&cluster, &[1], "expects a member of a different cluster");
 }
 
 #[test]

@@ -14,6 +14,7 @@ const INIT: &str = "sudo -u d3b d3bd init";
 const EDIT_SETTINGS: &str = "sudoedit /etc/d3b/d3b.toml";
 const READ_LOG: &str = "sudo journalctl -u d3bd -n 50 --no-pager";
 const READ_MANUAL: &str = "man d3b-recovery";
+const STATUS: &str = "d3bctl status";
 const WAIT: &str = "d3bctl wait --for healthy";
 const REJOIN_EFFECT: &str = "d3bd rejoin moves its data aside, and it joins as a new replica";
 const CHOOSE_CLUSTER: &str = "decide which to keep; see TWO CLUSTERS";
@@ -129,6 +130,9 @@ pub(super) fn diagnose(reports: &[Report]) -> Vec<Problem> {
     let best = best.filter(|it| !is_replaced(&seen, it));
     let main = best.max_by_key(|it| (it.unready.is_none(), it.is_member(), it.view.epoch, it.view.last)).copied();
     let diagnosis = Diagnosis { reports, seen: &seen, main };
+    if let Some(problem) = diagnosis.better_endpoint() {
+        return vec![problem];
+    }
     let mut problems: Vec<Problem> = reports.iter().filter_map(|report| diagnosis.unseen(report)).collect();
     problems.extend(diagnosis.quorum());
     problems.extend(seen.iter().flat_map(|replica| diagnosis.replica(*replica)));
@@ -168,7 +172,18 @@ impl Diagnosis<'_> {
     fn has_other_working_cluster(&self) -> bool {
         self.seen
             .iter()
-            .any(|it| if self.is_in_cluster(it) { it.view.other_cluster_at.is_some() } else { it.unready.is_none() })
+            .any(|it| if self.is_in_cluster(it) { !it.view.other_cluster_at.is_empty() } else { it.unready.is_none() })
+    }
+
+    /// Refers to another working cluster, if this one has no quorum. Any advice that brings
+    /// the quorum back would leave two clusters that accept writes.
+    fn better_endpoint(&self) -> Option<Problem> {
+        let mut members = self.seen.iter().filter(|it| self.is_in_cluster(it));
+        let peer = members.find_map(|it| it.view.other_cluster_at.first()).filter(|_| !self.has_quorum())?;
+        let cause = format!("this cluster has no quorum, and a different cluster is running at {peer}");
+        let hint =
+            "that one may have replaced it, so start and recover nothing yet; see TWO CLUSTERS in d3b-recovery(7)";
+        Some(Problem::new(cause, STATUS).on(peer).hint(hint))
     }
 
     /// Returns the report of a member.
@@ -239,6 +254,11 @@ impl Diagnosis<'_> {
     /// Decides whether only a recovery or a restore can bring a quorum back.
     fn quorum(&self) -> Option<Problem> {
         let Some(main) = self.main else {
+            let mut empty = self.seen.iter().filter(|it| it.view.state == "forming");
+            if let Some(seed) = empty.find_map(|it| it.view.claimed_by.as_ref()) {
+                let cause = format!("none of the endpoints belongs to a cluster, but the replica at {seed} does");
+                return Some(Problem::new(cause, STATUS).on(seed));
+            }
             let first = self.seen.first().filter(|_| self.seen.len() == self.reports.len())?;
             let hint = "if another replica has the data, start that one instead; if all disks are lost, restore a backup afterwards";
             let problem =
@@ -473,7 +493,7 @@ impl Diagnosis<'_> {
                     .on(endpoint)
                     .hint("give it the [media] settings of the others, and restart it")
             }
-            None => Problem::new("no replica has some media files, so backups are incomplete", "d3bctl status")
+            None => Problem::new("no replica has some media files, so backups are incomplete", STATUS)
                 .hint("run it as an admin to see their names"),
             Some(LostMedia { db, file }) => {
                 let cause = format!("no replica has media file {file:?} of database {db}, so backups are incomplete");
@@ -510,7 +530,7 @@ impl Diagnosis<'_> {
         }
         if !is_reported {
             let cause = format!("{name} was only checked through its peers, because it does not respond at {host}");
-            problems.push(Problem::new(cause, "d3bctl status").on(host).warning_if(true));
+            problems.push(Problem::new(cause, STATUS).on(host).warning_if(true));
         }
         if member.relays {
             let cause = format!("{name} relays requests until its SQLite version is active and verified");
@@ -593,9 +613,10 @@ impl Diagnosis<'_> {
                 format!("the replica at {seed} expects a member of a different cluster at the address of {name}");
             problems.push(Problem::new(cause, READ_MANUAL).hint("see TWO CLUSTERS"));
         }
-        if let Some(peer) = &view.other_cluster_at {
+        for peer in &view.other_cluster_at {
             let cause = format!("a different cluster is running at {peer}, where this one expects a member");
-            problems.push(Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER));
+            let is_optional = view.replicas.iter().any(|member| member.peer == *peer && member.is_reader());
+            problems.push(Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER).warning_if(is_optional));
         }
         if view.lacks_seeds {
             let others: Vec<&str> = view.replicas.iter().map(|member| member.peer.as_str()).collect();

@@ -83,6 +83,8 @@ fn read_replica_only_causes_warnings_unless_it_is_named() {
     stop(&mut reports, 4);
     reports.pop();
     assert!(is_warning(&reports));
+    view(&mut reports, 1).other_cluster_at = vec!["h4:1".to_owned()];
+    assert!(is_warning(&reports));
 }
 
 #[test]
@@ -136,7 +138,7 @@ fn only_a_vacant_address_gets_a_rejoin_after_a_recovery() {
     assert_eq!(rejoining.filter_map(|problem| problem.on).collect::<Vec<_>>(), ["h3:1"]);
     view(&mut reports, 1).claimed_by = Some("h4:1".to_owned());
     check(&reports, "rejoin h1:1", "cluster remove 3");
-    view(&mut reports, 1).other_cluster_at = Some("h3:1".to_owned());
+    view(&mut reports, 1).other_cluster_at = vec!["h3:1".to_owned()];
     assert!(diagnose(&reports).iter().all(|problem| !problem.next[0].contains("rejoin")));
 }
 
@@ -151,7 +153,7 @@ fn unready_member_of_a_replaced_cluster_is_only_rejoined_if_that_has_no_quorum()
     check(&reports, READ_MANUAL, "TWO CLUSTERS");
     unready(&mut reports, 3);
     check(&reports, "rejoin h1:1", REJOIN_EFFECT);
-    view(&mut reports, 1).other_cluster_at = Some("h3:1".to_owned());
+    view(&mut reports, 1).other_cluster_at = vec!["h3:1".to_owned()];
     check(&reports, READ_MANUAL, "TWO CLUSTERS");
 }
 

@@ -127,11 +127,12 @@ impl ClusterView {
             vacancies: self.vacancies.list(),
             recovered_from: self.recovered_from.clone(),
             data_dir: None,
-            claimed_by: self.invited_by().filter(|_| status.cluster.is_some()),
+            claimed_by: self.invited_by(),
             other_cluster_at: occupants
                 .iter()
-                .find(|(_, (it, _))| it.serves_other_cluster)
-                .map(|(peer, _)| peer.clone()),
+                .filter(|(_, (it, _))| it.serves_other_cluster)
+                .map(|(peer, _)| peer.clone())
+                .collect(),
             lacks_seeds: !self.has_seeds && status.members.len() > 1,
             leader: status.leader.map(|leader| leader.0),
             ballot: status.ballot.to_string(),
