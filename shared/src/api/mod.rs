@@ -367,6 +367,9 @@ pub struct ClusterInfo {
     /// The ID of the cluster that `d3bd recover` has replaced on this replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered_from: Option<String>,
+    /// The peer address of a running replica on which `d3bd recover` has replaced this replica's cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<String>,
     /// The path of the replica's data directory. Only admins see it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_dir: Option<String>,

@@ -140,7 +140,7 @@ fn operator_decides_once_a_replaced_cluster_has_a_quorum_again() {
     wait_until("the old cluster claims the address", || cluster.replica(2).cluster_info().claimed_by.is_some());
     assert_eq!(suggests_rejoin(&cluster), [true; 2]);
     // Starting replica 3 is a mistake, which is not suggested to a client that only knows the old cluster.
-    let problems = wait_for_problems(&cluster, &[1, 3], "a different cluster is running");
+    let problems = wait_for_problems(&cluster, &[1, 3], "has replaced this cluster");
     assert!(
         problems.iter().all(|it| it["next"] == json!(["d3bctl status"]) && it["on"] == cluster.replica(2).peer()),
         "{problems:?}"
@@ -208,6 +208,14 @@ fn read_replica_is_awaited_and_preferred_to_a_quarantined_survivor() {
     cluster.replica_mut(4).start();
     check_recovery_from(&mut cluster, 4, 1);
     cluster.replica(4).wait_for_log("remove --reader");
+
+    // That was ignored, so its next disk does not replace it as a voter.
+    let voter = cluster.replica(1).peer().to_owned();
+    let survivor = cluster.replica_mut(4);
+    survivor.lose_disk();
+    survivor.change_flag("--join", &voter);
+    survivor.passes_id = false;
+    assert!(heal(&mut cluster).contains("does not replace it"));
 }
 
 #[test]
@@ -239,8 +247,20 @@ fn read_replica_is_only_recovered_until_the_voters_have_started_over() {
     cluster.wait_ready();
     cluster.replica_mut(reader).start();
     let problems = wait_for_problems(&cluster, &[reader], "a different cluster is running");
-    assert!(problems.iter().all(|it| it["next"] == json!(["d3bctl status"])), "{problems:?}");
+    assert!(problems.iter().all(|it| !it["next"].to_string().contains("d3bd recover")), "{problems:?}");
     wait_for_problems(&cluster, &[1], "expects a member of a different cluster");
+}
+
+#[test]
+fn quarantined_replica_learns_that_its_cluster_was_replaced() {
+    let mut cluster = with_unequal_survivors();
+    cluster.replica_mut(2).stop();
+    assert!(cluster.replica(2).subcommand(&["recover", "--yes"]).output().unwrap().status.success());
+    cluster.replica_mut(2).start();
+    // It forgets the URL at which the client would find the new cluster.
+    cluster.replica_mut(3).stop();
+    cluster.replica_mut(3).start();
+    assert_eq!(wait_for_problems(&cluster, &[3], "has replaced this cluster").len(), 1);
 }
 
 #[test]

@@ -68,6 +68,18 @@ fn used_second_cluster_stops_and_keeps_its_data() {
 }
 
 #[test]
+fn status_restores_the_quorum_that_displaces_a_second_cluster() {
+    let mut cluster = grow(plain());
+    cluster.kill_all();
+    cluster.replica_mut(1).lose_disk();
+    cluster.replica_mut(1).start_ready();
+    cluster.replica(1).put("/v1/db/stray/file", b"").expect(201);
+    cluster.replica_mut(2).start();
+    heal(&mut cluster);
+    assert_eq!(cluster.replica(1).value("shop", "SELECT n FROM t"), 1);
+}
+
+#[test]
 fn stranger_cannot_stop_a_replica() {
     let key = |cluster: &Cluster, secret: &str| {
         let path = cluster.directory().join(secret);

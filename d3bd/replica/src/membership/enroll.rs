@@ -162,7 +162,8 @@ impl Enroller {
             return Ok(());
         }
         let members = &report.cluster.replicas;
-        match members.iter().find(|member| member.peer == self.address && member.id != id.0) {
+        let mut displaceable = members.iter().filter(|member| member.is_reader() || !self.disk.is_for_reader());
+        match displaceable.find(|member| member.peer == self.address && member.id != id.0) {
             Some(old) => tracing::warn!(
                 "replica {} at this address has lost its disk; joined as replica {id}, which replaces it after catching up",
                 old.id

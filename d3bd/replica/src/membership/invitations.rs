@@ -68,6 +68,7 @@ impl Enroller {
             address,
             seed: self.address.clone(),
             has_quorum: status.leader.is_some(),
+            recovered_from: self.cluster.recovered_from.clone(),
         };
         addresses.into_iter().map(invitation).collect()
     }
@@ -76,23 +77,29 @@ impl Enroller {
     pub(super) async fn handle_invitation(&self, invitation: Invitation) -> Result<Occupant, ApiError> {
         let status = self.driver.status();
         let is_foreign = status.cluster.is_none_or(|own| own.to_string() != invitation.cluster);
+        let is_successor = is_foreign && self.cluster.recovered_from.as_ref() == Some(&invitation.cluster);
         if is_foreign && (invitation.address == self.address || is_wildcard(&self.address)) {
             self.handle_claim(invitation, &status).await?;
         }
         let disk = (!self.cluster.is_evicted()).then_some(self.disk);
-        Ok(Occupant { disk, serves_other_cluster: is_foreign && disk.is_some() && status.leader.is_some() })
+        Ok(Occupant {
+            disk,
+            serves_other_cluster: is_foreign && disk.is_some() && status.leader.is_some(),
+            is_successor,
+        })
     }
 
     /// Handles another cluster's claim. Only a cluster of one that has never been changed gives way, because only that can have formed by
     /// mistake. It joins if it is unused. Otherwise it keeps its data, and serves nobody while a working cluster claims its address.
     async fn handle_claim(&self, invitation: Invitation, status: &DriverStatus) -> Result<(), ApiError> {
-        let Invitation { cluster, seed, has_quorum, .. } = invitation;
+        let Invitation { cluster, seed, has_quorum, recovered_from, .. } = invitation;
+        let is_successor = status.cluster.is_some_and(|own| Some(own.to_string()) == recovered_from);
         let is_lone = status.cluster.is_some() && status.epoch.0 == 0 && status.members.len() == 1;
         let now = Instant::now();
         let displaced_at = lock(&self.cluster.claim).as_ref().and_then(|claim| claim.displaced_at);
         let displaced_at = (is_lone && has_quorum).then_some(now).or(displaced_at);
         *lock(&self.cluster.claim) =
-            Some(Claim { seed: seed.clone(), cluster: cluster.clone(), at: now, displaced_at });
+            Some(Claim { seed: seed.clone(), cluster: cluster.clone(), is_successor, at: now, displaced_at });
         if status.cluster.is_none() {
             return Ok(());
         }

@@ -37,6 +37,8 @@ pub(super) struct Invitation {
     pub seed: String,
     /// Whether the sender knows a leader.
     pub has_quorum: bool,
+    /// The ID of the cluster that `d3bd recover` has replaced on the sender.
+    pub recovered_from: Option<String>,
 }
 
 /// A replica's report on itself and its cluster.

@@ -138,9 +138,10 @@ pub fn recover(settings: &ReplicaSettings, mut prompt: Confirmation<'_>) -> Resu
     survivor.adopt(&configuration, padding.chain(deleted.map(|lost| deletion(&survivor, lost))).collect())?;
     forget_old_cluster(data_dir, &mut engine, survivor.last)
         .map_err(|error| RecoverError::Incomplete(with_causes(&*error)))?;
+    let change = if survivor.configuration.is_reader(survivor.meta.replica) { ", but without --reader" } else { "" };
     writeln!(
         prompt.out,
-        "Replica {} is now the only member of cluster {}. Start it as before.",
+        "Replica {} is now the only member of cluster {}. Start it as before{change}.",
         survivor.meta.replica, configuration.cluster
     )?;
     if vacancies > 0 {

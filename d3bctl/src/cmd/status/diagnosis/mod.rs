@@ -17,7 +17,7 @@ const READ_MANUAL: &str = "man d3b-recovery";
 const STATUS: &str = "d3bctl status";
 const WAIT: &str = "d3bctl wait --for healthy";
 const REJOIN_EFFECT: &str = "d3bd rejoin moves its data aside, and it joins as a new replica";
-const CHOOSE_CLUSTER: &str = "decide which to keep; see TWO CLUSTERS";
+const CHOOSE_CLUSTER: &str = "decide which cluster to keep; see TWO CLUSTERS";
 const FREE_SPACE: &str =
     "free space outside the data directory or in its removed-* directories, enlarge the volume, or delete a database";
 
@@ -95,6 +95,11 @@ impl Seen<'_> {
         matches!(self.view.state.as_str(), "follower" | "candidate" | "leader")
     }
 
+    /// Whether it has formed a cluster of its own, which gives way once the one that claims its address has a quorum.
+    fn is_stray(&self) -> bool {
+        self.view.claimed_by.is_some() && self.view.epoch == 0 && self.view.replicas.len() == 1
+    }
+
     fn name(&self) -> String {
         match self.view.replica {
             id if id == ReplicaId::UNASSIGNED.0 => format!("the replica at {}", self.endpoint),
@@ -128,9 +133,11 @@ pub(super) fn diagnose(reports: &[Report]) -> Vec<Problem> {
     let seen: Vec<Seen<'_>> = seen.collect();
     let best = seen.iter().filter(|it| !it.view.cluster.is_empty() && !it.view.replicas.is_empty());
     let best = best.filter(|it| !is_replaced(&seen, it));
-    let main = best.max_by_key(|it| (it.unready.is_none(), it.is_member(), it.view.epoch, it.view.last)).copied();
+    let main = best
+        .max_by_key(|it| (!it.is_stray(), it.unready.is_none(), it.is_member(), it.view.epoch, it.view.last))
+        .copied();
     let diagnosis = Diagnosis { reports, seen: &seen, main };
-    if let Some(problem) = diagnosis.better_endpoint() {
+    if let Some(problem) = diagnosis.successor() {
         return vec![problem];
     }
     let mut problems: Vec<Problem> = reports.iter().filter_map(|report| diagnosis.unseen(report)).collect();
@@ -175,14 +182,13 @@ impl Diagnosis<'_> {
             .any(|it| if self.is_in_cluster(it) { !it.view.other_cluster_at.is_empty() } else { it.unready.is_none() })
     }
 
-    /// Refers to another working cluster, if this one has no quorum. Any advice that brings
-    /// the quorum back would leave two clusters that accept writes.
-    fn better_endpoint(&self) -> Option<Problem> {
+    /// Refers to the cluster that has replaced this one. Bringing back this one's quorum would leave two that accept writes.
+    fn successor(&self) -> Option<Problem> {
         let mut members = self.seen.iter().filter(|it| self.is_in_cluster(it));
-        let peer = members.find_map(|it| it.view.other_cluster_at.first()).filter(|_| !self.has_quorum())?;
-        let cause = format!("this cluster has no quorum, and a different cluster is running at {peer}");
+        let peer = members.find_map(|it| it.view.replaced_by.as_ref())?;
+        let cause = format!("d3bd recover has replaced this cluster with the one at {peer}");
         let hint =
-            "that one may have replaced it, so start and recover nothing yet; see TWO CLUSTERS in d3b-recovery(7)";
+            "include that replica in the endpoints, and start no other old member; see TWO CLUSTERS in d3b-recovery(7)";
         Some(Problem::new(cause, STATUS).on(peer).hint(hint))
     }
 
@@ -288,6 +294,9 @@ impl Diagnosis<'_> {
 
     /// Chooses the replica for `d3bd recover`.
     fn recovery(&self, main: Seen<'_>, cause: String) -> Option<Problem> {
+        if self.has_other_working_cluster() {
+            return Some(Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER));
+        }
         let is_unknown = |member: &&ReplicaInfo| !self.has_lost_disk(member) && self.own_report(member).is_none();
         if let Some(ReplicaInfo { id, http, peer, .. }) = main.view.replicas.iter().find(is_unknown) {
             let hint = format!(
@@ -543,8 +552,9 @@ impl Diagnosis<'_> {
     fn absence(&self, main: Seen<'_>, member: &ReplicaInfo, is_reported: bool) -> Option<Problem> {
         let ReplicaInfo { id, peer, http, link, .. } = member;
         let name = format!("replica {id} at {peer}");
-        let has_successor =
-            main.view.replicas.iter().any(|other| other.id != *id && other.peer == *peer && other.reachable);
+        let successor =
+            main.view.replicas.iter().find(|other| other.id != *id && other.peer == *peer && other.reachable);
+        let has_successor = successor.is_some();
         let host = http.as_ref().unwrap_or(peer);
         // Its accounts may be too old for this client. If it is silent instead, it may be restarting after a rejoin.
         let refuses_client = self.seen.iter().all(|it| it.view.peer != *peer)
@@ -556,6 +566,10 @@ impl Diagnosis<'_> {
             let rejoin = main.d3bd(&format!("rejoin {}", main.view.peer));
             let hint = format!("--data-dir must be its own directory; {REJOIN_EFFECT}");
             Some(Problem::new(format!("{name} is evicted"), rejoin).on(host).hint(hint))
+        } else if !member.is_reader() && successor.is_some_and(ReplicaInfo::is_reader) {
+            let cause = format!("{name} is a {}, so the read replica at its address does not replace it", member.role);
+            let hint = "to make that one a voter, also remove --reader from its settings, stop it, run d3bd rejoin, and start it";
+            Some(Problem::new(cause, main.d3bctl("cluster remove", &[&id.to_string()])).hint(hint))
         } else if member.disk_lost {
             let hint = "once there is a quorum, an empty replica joins automatically, and any other after d3bd rejoin";
             Some(Problem::new(format!("{name} has lost its disk"), WAIT).hint(hint))

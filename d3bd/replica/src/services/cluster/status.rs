@@ -36,6 +36,8 @@ pub(crate) struct Claim {
     pub(crate) seed: String,
     /// The ID of its cluster.
     pub(crate) cluster: String,
+    /// Whether `d3bd recover` has made that cluster from this replica's.
+    pub(crate) is_successor: bool,
     pub(crate) at: Instant,
     /// When an invitation last required this replica to stop serving.
     pub(crate) displaced_at: Option<Instant>,
@@ -48,6 +50,8 @@ pub(crate) struct Occupant {
     pub(crate) disk: Option<DiskId>,
     /// Whether it is a member of another cluster, which has a leader.
     pub(crate) serves_other_cluster: bool,
+    /// Whether `d3bd recover` has made its cluster from the sender's.
+    pub(crate) is_successor: bool,
 }
 
 /// This replica's view of the cluster, and of its own place in it.
@@ -126,6 +130,7 @@ impl ClusterView {
             lost_media: lock(&self.lost_media).iter().cloned().map(Some).collect(),
             vacancies: self.vacancies.list(),
             recovered_from: self.recovered_from.clone(),
+            replaced_by: self.replaced_by(),
             data_dir: None,
             claimed_by: self.invited_by(),
             other_cluster_at: occupants
@@ -189,6 +194,14 @@ impl ClusterView {
         let mut occupants = lock(&self.occupants);
         occupants.retain(|_, (_, at)| at.elapsed() < INVITATION_VALID);
         occupants
+    }
+
+    /// Returns the peer address of a replica on which `d3bd recover` has replaced this cluster. Either may have invited the other.
+    fn replaced_by(&self) -> Option<String> {
+        let invitee =
+            self.current_occupants().iter().find(|(_, (it, _))| it.is_successor).map(|(peer, _)| peer.clone());
+        let is_current = |claim: &&Claim| claim.is_successor && claim.at.elapsed() < INVITATION_VALID;
+        invitee.or_else(|| lock(&self.claim).as_ref().filter(is_current).map(|claim| claim.seed.clone()))
     }
 
     /// Returns the peer address of a replica that is claiming this one's address for a cluster that it is not in.
