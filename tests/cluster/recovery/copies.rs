@@ -4,7 +4,7 @@ use d3b_tests::load::WriteLoad;
 use d3b_tests::operator::heal;
 use d3b_tests::{Cluster, wait_until};
 
-use super::health::wait_for_problem;
+use super::health::{wait_for_problem, wait_for_problems};
 
 /// Restarts a replica, which must still be the same voter.
 #[track_caller]
@@ -39,6 +39,26 @@ fn clone_does_not_harm_its_original() {
         check_unharmed(&mut cluster, original);
     }
     load.finish().verify_everywhere(&cluster);
+}
+
+#[test]
+fn recovered_clone_does_not_hide_an_outage_of_its_original() {
+    let mut cluster = Cluster::start();
+    let copy = cluster.directory().join("copy");
+    cluster.replica(2).copy_disk(&copy);
+    let id = cluster.prepare_join();
+    let clone = cluster.replica_mut(id);
+    clone.passes_id = false;
+    clone.restore_disk(&copy);
+    let recovered = clone.subcommand(&["recover", "--yes"]).output().unwrap();
+    assert!(recovered.status.success(), "{recovered:?}");
+    clone.start_ready();
+    wait_until("it claims an address", || cluster.replica(1).cluster_info().replaced_by.is_some());
+    for id in [2, 3] {
+        cluster.replica_mut(id).kill();
+        let problems = wait_for_problems(&cluster, &[1, id], "does not respond");
+        assert_eq!(problems[0]["next"][0], "sudo systemctl start d3bd", "{problems:?}");
+    }
 }
 
 /// Starts a replica on a copy that is missing one start, and one row of table `t` in `shop`. Its newest data is in the directory `today`.

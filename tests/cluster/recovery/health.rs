@@ -37,7 +37,7 @@ fn is_about(problem: &Value, text: &str) -> bool {
 
 /// Like [`wait_for_problem`], for a client that only knows some endpoints. Returns all problems.
 #[track_caller]
-fn wait_for_problems(cluster: &Cluster, ids: &[u32], text: &str) -> Vec<Value> {
+pub(crate) fn wait_for_problems(cluster: &Cluster, ids: &[u32], text: &str) -> Vec<Value> {
     wait_for(text, || {
         let status = cluster.d3bctl_at(ids).args(["-o", "json", "status"]).output().unwrap();
         let document: Value = serde_json::from_slice(&status.stdout).unwrap();
@@ -248,6 +248,8 @@ fn read_replica_is_only_recovered_until_the_voters_have_started_over() {
     cluster.replica_mut(reader).start();
     let problems = wait_for_problems(&cluster, &[reader], "a different cluster is running");
     assert!(problems.iter().all(|it| !it["next"].to_string().contains("d3bd recover")), "{problems:?}");
+    let problems = wait_for_problems(&cluster, &[reader], "there can be no quorum");
+    assert_ne!(problems[0]["next"], json!(["d3bctl wait --for healthy"]), "{problems:?}");
     wait_for_problems(&cluster, &[1], "expects a member of a different cluster");
 }
 

@@ -76,8 +76,8 @@ impl Problem {
     }
 
     /// Orders problems so that a command that changes something comes before waiting for its effect.
-    fn rank(&self) -> (bool, usize) {
-        (self.warning, [WAIT, READ_LOG, READ_MANUAL].iter().position(|it| *it == self.next[0]).map_or(0, |at| at + 1))
+    fn rank(&self) -> usize {
+        [WAIT, READ_LOG, READ_MANUAL].iter().position(|it| *it == self.next[0]).map_or(0, |at| at + 1)
     }
 }
 
@@ -141,13 +141,15 @@ pub(super) fn diagnose(reports: &[Report]) -> Vec<Problem> {
         return vec![problem];
     }
     let mut problems: Vec<Problem> = reports.iter().filter_map(|report| diagnosis.unseen(report)).collect();
-    problems.extend(diagnosis.quorum());
+    let quorum = diagnosis.quorum();
+    problems.extend(quorum.clone());
     problems.extend(seen.iter().flat_map(|replica| diagnosis.replica(*replica)));
     if let Some(main) = main {
         problems.extend(main.view.replicas.iter().flat_map(|member| diagnosis.member(main, member)));
     }
     let mut causes = BTreeSet::new();
-    problems.sort_by_key(Problem::rank);
+    // Waiting cannot bring back a quorum that is lost for good.
+    problems.sort_by_key(|it| (it.warning, quorum.is_some() && it.next == [WAIT], it.rank()));
     problems.retain(|problem| causes.insert(problem.cause.clone()));
     problems
 }
@@ -185,7 +187,10 @@ impl Diagnosis<'_> {
     /// Refers to the cluster that has replaced this one. Bringing back this one's quorum would leave two that accept writes.
     fn successor(&self) -> Option<Problem> {
         let mut members = self.seen.iter().filter(|it| self.is_in_cluster(it));
-        let peer = members.find_map(|it| it.view.replaced_by.as_ref())?;
+        let main = self.main.filter(|_| !self.has_quorum())?;
+        // Anywhere else, it may be a copy that was recovered as a test.
+        let is_in_place = |peer: &&String| main.view.replicas.iter().any(|it| it.peer == **peer && !it.reachable);
+        let peer = members.find_map(|it| it.view.replaced_by.as_ref().filter(is_in_place))?;
         let cause = format!("d3bd recover has replaced this cluster with the one at {peer}");
         let hint =
             "include that replica in the endpoints, and start no other old member; see TWO CLUSTERS in d3b-recovery(7)";
@@ -295,7 +300,8 @@ impl Diagnosis<'_> {
     /// Chooses the replica for `d3bd recover`.
     fn recovery(&self, main: Seen<'_>, cause: String) -> Option<Problem> {
         if self.has_other_working_cluster() {
-            return Some(Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER));
+            let hint = "another cluster runs at a member's address; see TWO CLUSTERS and, to keep this one, PERMANENT QUORUM LOSS";
+            return Some(Problem::new(cause, READ_MANUAL).hint(hint));
         }
         let is_unknown = |member: &&ReplicaInfo| !self.has_lost_disk(member) && self.own_report(member).is_none();
         if let Some(ReplicaInfo { id, http, peer, .. }) = main.view.replicas.iter().find(is_unknown) {
@@ -519,6 +525,7 @@ impl Diagnosis<'_> {
         let host = member.http.as_ref().unwrap_or(&member.peer);
         let is_reported = self.own_report(member).is_some()
             || self.has_lost_disk(member)
+            || main.view.other_cluster_at.contains(&member.peer)
             || self.reports.iter().any(|report| Some(&report.endpoint) == member.http.as_ref());
         if !member.reachable {
             return Vec::from_iter(self.absence(main, member, is_reported).map(|it| it.warning_if(member.is_reader())));
@@ -568,7 +575,7 @@ impl Diagnosis<'_> {
             Some(Problem::new(format!("{name} is evicted"), rejoin).on(host).hint(hint))
         } else if !member.is_reader() && successor.is_some_and(ReplicaInfo::is_reader) {
             let cause = format!("{name} is a {}, so the read replica at its address does not replace it", member.role);
-            let hint = "to make that one a voter, also remove --reader from its settings, stop it, run d3bd rejoin, and start it";
+            let hint = "that leaves one voter fewer; to restore the fault tolerance, remove --reader from the settings there, stop the replica, run d3bd rejoin, and start it";
             Some(Problem::new(cause, main.d3bctl("cluster remove", &[&id.to_string()])).hint(hint))
         } else if member.disk_lost {
             let hint = "once there is a quorum, an empty replica joins automatically, and any other after d3bd rejoin";
