@@ -58,6 +58,11 @@ impl Problem {
         Problem { cause: cause.into(), next: vec![next.into()], on: None, hint: None, warning: false }
     }
 
+    fn other_cluster(peer: &str) -> Problem {
+        let cause = format!("a different cluster is running at {peer}, where this one expects a member");
+        Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER)
+    }
+
     fn then(mut self, next: impl Into<String>) -> Problem {
         self.next.push(next.into());
         self
@@ -525,7 +530,6 @@ impl Diagnosis<'_> {
         let host = member.http.as_ref().unwrap_or(&member.peer);
         let is_reported = self.own_report(member).is_some()
             || self.has_lost_disk(member)
-            || main.view.other_cluster_at.contains(&member.peer)
             || self.reports.iter().any(|report| Some(&report.endpoint) == member.http.as_ref());
         if !member.reachable {
             return Vec::from_iter(self.absence(main, member, is_reported).map(|it| it.warning_if(member.is_reader())));
@@ -566,7 +570,9 @@ impl Diagnosis<'_> {
         // Its accounts may be too old for this client. If it is silent instead, it may be restarting after a rejoin.
         let refuses_client = self.seen.iter().all(|it| it.view.peer != *peer)
             && self.reports.iter().all(|it| it.endpoint != *host || it.unready.is_some());
-        if !is_reported && !has_successor {
+        if main.view.other_cluster_at.contains(peer) {
+            Some(Problem::other_cluster(peer))
+        } else if !is_reported && !has_successor {
             let cause = link.as_ref().map_or_else(|| format!("{name} is unreachable"), |it| it.problem.clone());
             Some(Problem::new(cause, START).on(host).hint(self.if_lost(main, member)))
         } else if member.evicted && refuses_client && !has_successor && self.has_quorum() {
@@ -635,9 +641,8 @@ impl Diagnosis<'_> {
             problems.push(Problem::new(cause, READ_MANUAL).hint("see TWO CLUSTERS"));
         }
         for peer in &view.other_cluster_at {
-            let cause = format!("a different cluster is running at {peer}, where this one expects a member");
             let is_optional = view.replicas.iter().any(|member| member.peer == *peer && member.is_reader());
-            problems.push(Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER).warning_if(is_optional));
+            problems.push(Problem::other_cluster(peer).warning_if(is_optional));
         }
         if view.lacks_seeds {
             let others: Vec<&str> = view.replicas.iter().map(|member| member.peer.as_str()).collect();

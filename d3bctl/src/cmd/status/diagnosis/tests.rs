@@ -158,6 +158,15 @@ fn unready_member_of_a_replaced_cluster_is_only_rejoined_if_that_has_no_quorum()
 }
 
 #[test]
+fn other_cluster_in_place_of_a_voter_is_a_problem_if_only_a_read_replica_sees_it() {
+    let mut reports = healthy();
+    stop(&mut reports, 3);
+    view(&mut reports, 4).other_cluster_at = vec!["h3:1".to_owned()];
+    reports.remove(2);
+    check(&reports, READ_MANUAL, "TWO CLUSTERS");
+}
+
+#[test]
 fn unreadable_catalogue_leaves_the_other_advice() {
     let mut reports = healthy();
     stop(&mut reports, 3);
