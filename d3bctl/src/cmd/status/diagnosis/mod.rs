@@ -153,7 +153,7 @@ pub(super) fn diagnose(reports: &[Report]) -> Vec<Problem> {
         problems.extend(main.view.replicas.iter().flat_map(|member| diagnosis.member(main, member)));
     }
     let mut causes = BTreeSet::new();
-    // Waiting cannot bring back a quorum that is lost for good.
+    // Waiting cannot bring back a quorum that is permanently lost.
     problems.sort_by_key(|it| (it.warning, quorum.is_some() && it.next == [WAIT], it.rank()));
     problems.retain(|problem| causes.insert(problem.cause.clone()));
     problems
