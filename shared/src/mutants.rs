@@ -134,6 +134,8 @@ define_mutants! {
         WriteLockGrantedTwice,
         /// A lock grant omits the commit of the previous holder.
         GrantOmitsPredecessor,
+        /// A leadership transfer drops the write locks.
+        LocksNotHandedOver,
         /// A write fails with `busy` although an earlier attempt may have been proposed.
         BusyWhileInDoubt,
         /// A new SQLite version is activated once a majority runs it, without comparing their databases.
@@ -254,10 +256,6 @@ define_mutants! {
         RowidReservedTwice,
         /// A pinned rowid that is in use does not fail the commit. In the simulator's fake, `OR REPLACE` overwrites its row.
         PinnedRowidOverwrites,
-        /// Results that depend on a predecessor are not validated, so a transaction commits although that was lost.
-        PredecessorAssumedChosen,
-        /// A read-only transaction that has seen a predecessor commits without a log entry.
-        SpeculativeReadsTrusted,
     }
 
     /// Mutants of backup and restore.

@@ -68,11 +68,11 @@ fn fixed_seeds_with_transactions() {
         let options = RunOptions { scale: Scale::Transactions, ..options(engine) };
         let reports = seeds.map(|seed| run(seed, options).unwrap_or_else(|failure| panic!("{engine:?}: {failure}")));
         let runs: Vec<_> = reports.map(|report| report.transactions).collect();
-        let is_covered =
-            runs.iter().any(|it| it.leased > 0 && it.speculative > 0 && it.reservations > 0 && it.busy > 0);
+        let is_covered = runs.iter().any(|it| it.leased > 0 && it.reservations > 0 && it.busy > 0);
         assert!(is_covered, "{engine:?}: {runs:?}");
         covered.extend(runs);
     }
+    assert!(covered.iter().any(|it| it.handed_over > 0), "no lock outlasted a leadership transfer");
     assert!(covered.iter().any(|it| it.renewed > 0), "no commit depended on a renewal");
     assert!(covered.iter().any(|it| it.failed > 0 && it.reopened > 0), "{covered:?}");
 }
@@ -299,7 +299,10 @@ fn catches_driver_mutants() {
             Mutant::VoidByMajority => Scale::Poison,
             Mutant::WriteLockNeverExpires => Scale::Transactions,
             // See `catches_transaction_mutants`.
-            Mutant::WriteLockGrantedTwice | Mutant::GrantOmitsPredecessor | Mutant::BusyWhileInDoubt => continue,
+            Mutant::WriteLockGrantedTwice
+            | Mutant::GrantOmitsPredecessor
+            | Mutant::LocksNotHandedOver
+            | Mutant::BusyWhileInDoubt => continue,
             Mutant::SqliteUpgradeUnverified | Mutant::InactiveVersionOutvotes => Scale::Releases,
             _ => Scale::Short,
         };
@@ -317,13 +320,12 @@ fn catches_transaction_mutants() {
     for (mutant, first, expected) in [
         (Mutant::WriteLockGrantedTwice, 0, "while its lease held"),
         (Mutant::GrantOmitsPredecessor, 1, "while its lease held"),
+        (Mutant::LocksNotHandedOver, 0, "while its lease held"),
         (Mutant::SnapshotWithoutReadIndex, 22, "not strictly serializable"),
         (Mutant::LockHolderKeepsSnapshot, 0, "while its lease held"),
         (Mutant::RollbackIgnoresCommit, 9, "(Refused) took effect 1 times"),
         (Mutant::RowidReservedTwice, 0, "reserved twice"),
         (Mutant::PinnedRowidOverwrites, 2, "(Acknowledged) took effect 0 times"),
-        (Mutant::PredecessorAssumedChosen, 2, "total"),
-        (Mutant::SpeculativeReadsTrusted, 89, "not strictly serializable"),
         (Mutant::BusyWhileInDoubt, 64, "(Refused) took effect 1 times"),
     ] {
         let mutated = |seed| {

@@ -92,6 +92,14 @@ impl<S: Storage> Active<S> {
         }
     }
 
+    pub(crate) fn send_to_members<D>(&self, ctx: &mut Context<'_, D>, message: &PeerMessage) {
+        for &id in self.core.configuration().members.keys() {
+            if id != ctx.me() {
+                ctx.send(id, message.clone());
+            }
+        }
+    }
+
     pub(crate) fn next_proposal(&mut self) -> ProposalId {
         self.last_proposal += 1;
         ProposalId(self.last_proposal)

@@ -48,8 +48,8 @@ pub use health::scrub::{ComparisonPlanner, ScrubAction};
 pub use log::retention::Retention;
 pub use membership::join::{DiskState, bootstrap_target};
 pub use message::{
-    ForwardResult, JoinRequest, LockGrant, LockOwner, LockUpdate, MemberFailure, MemberRequest, PeerMessage,
-    UpgradeStatus,
+    ForwardResult, HeldLock, JoinRequest, LockGrant, LockOwner, LockResult, LockUpdate, MemberFailure, MemberRequest,
+    PeerMessage, UpgradeStatus,
 };
 pub use requests::locks::LOCK_LEASE;
 pub use requests::serials::SerialCounter;
@@ -527,12 +527,16 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             PeerMessage::LockRequest { ticket, owner, timeout_ms } => {
                 self.local.with_active(|active, ctx| active.queue_lock_request(ctx, (from, ticket), owner, timeout_ms))
             }
-            PeerMessage::LockReply { ticket, grant } => {
-                self.local.with_active(|active, ctx| active.handle_lock_reply(ctx, ticket, grant))
+            PeerMessage::LockReply { ticket, result } => {
+                self.local.with_active(|active, ctx| active.handle_lock_reply(ctx, from, ticket, result))
             }
             PeerMessage::LockUpdate(owner, update) => {
                 self.local.with_active(|active, ctx| active.locks.update(&owner, update, ctx.now.ticks))
             }
+            PeerMessage::LocksHandedOver(locks) => {
+                self.local.with_active(|active, ctx| active.locks.inherit(locks, ctx.now.ticks))
+            }
+            PeerMessage::HandedOverLockEnded(lock) => self.local.with_active(|active, _| active.locks.forget(&lock)),
             PeerMessage::BlobOffer(reference) => self.local.effects.push(Effect::FetchBlob { from, reference }),
             PeerMessage::BlobHeld { digest } => {
                 self.local.with_active(|active, ctx| active.handle_blob_held(ctx, from, &digest))

@@ -82,13 +82,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     }
 
     pub(crate) fn send_to_members(&mut self, message: &PeerMessage) {
-        self.with_active(|active, ctx| {
-            for &id in active.core.configuration().members.keys() {
-                if id != ctx.me() {
-                    ctx.send(id, message.clone());
-                }
-            }
-        });
+        self.with_active(|active, ctx| active.send_to_members(ctx, message));
     }
 
     /// Returns whether this process may run on a copy of a member's disk, at another address. Peers send to the member's

@@ -9,7 +9,7 @@ use d3b::{
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::starts::StartMessage;
-use d3b_paxos::types::{Change, ChangeError};
+use d3b_paxos::types::{Ballot, Change, ChangeError};
 use serde::{Deserialize, Serialize};
 
 use crate::health::crash_loop::Stall;
@@ -48,11 +48,7 @@ pub enum PeerMessage {
         timeout_ms: u64,
     },
     /// The response to [`PeerMessage::LockRequest`].
-    LockReply {
-        ticket: Ticket,
-        /// `None` if the lock was not free in time.
-        grant: Option<LockGrant>,
-    },
+    LockReply { ticket: Ticket, result: LockResult },
     /// Renews, releases or withdraws a write lock.
     LockUpdate(LockOwner, LockUpdate),
     /// The sender has durably stored this blob, and asks the receiver to fetch it.
@@ -122,6 +118,10 @@ pub enum PeerMessage {
     FailedEntries(Vec<FailedEntry>),
     /// The sender has applied the account or token change in this slot, even if earlier writes are still running.
     AccountsChanged(Slot),
+    /// The sender is transferring leadership. Whichever replica leads next must respect these write locks.
+    LocksHandedOver(Vec<HeldLock>),
+    /// A write lock from [`PeerMessage::LocksHandedOver`] has ended.
+    HandedOverLockEnded(HeldLock),
 }
 
 impl PeerMessage {
@@ -149,13 +149,32 @@ pub struct LockOwner {
     pub client: Client,
 }
 
-/// The database state on which a write lock is granted: every entry up to `base`, then the predecessors.
+/// A granted write lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldLock {
+    pub owner: LockOwner,
+    /// The replica that hosts the transaction.
+    pub host: ReplicaId,
+    pub grant: LockGrant,
+}
+
+/// The database state on which a write lock is granted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockGrant {
-    /// A deposed leader may name a slot that is not reached for a long time.
+    /// The last slot in the leader's log. If the leader is deposed, that slot may not be reached for a long time.
     pub base: Slot,
-    /// The encoded commits of the previous holders, in slot order. They are proposed, but may never be chosen.
-    pub predecessors: Vec<(Slot, Bytes)>,
+    /// The leader's ballot.
+    pub ballot: Ballot,
+}
+
+/// The leader's response to a lock request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LockResult {
+    Granted(LockGrant),
+    /// The lock was not free in time.
+    Busy,
+    /// The replica has let a lease expire. If it is still running, it sends the request again.
+    Returned,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

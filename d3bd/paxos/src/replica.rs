@@ -387,6 +387,12 @@ impl<S: Storage> Replica<S> {
         }
     }
 
+    /// Whether this replica is the leader, and is transferring leadership.
+    #[must_use]
+    pub fn is_transferring(&self) -> bool {
+        matches!(&self.state, RoleState::Leader(leader) if leader.transferring())
+    }
+
     /// Returns the current leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<ReplicaId> {
@@ -474,7 +480,7 @@ impl<S: Storage> Replica<S> {
             base: acceptor.base(),
             barrier_chosen: leader.is_some_and(Leader::barrier_chosen),
             peers: leader.map_or_else(BTreeMap::new, |leader| leader.peer_status(&self.common)),
-            transferring: leader.is_some_and(Leader::transferring),
+            transferring: self.is_transferring(),
             votes: self.common.votes() && !self.common.voting_disabled,
             changing: acceptor.is_changing(),
             dropped: self.common.dropped.0,

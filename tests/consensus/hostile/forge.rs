@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use d3b::{Client, ClusterId, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot, Ticket};
-use d3b_driver::{ForwardResult, LockGrant, LockOwner, LockUpdate, Need, PeerMessage};
+use d3b_driver::{ForwardResult, HeldLock, LockGrant, LockOwner, LockResult, LockUpdate, Need, PeerMessage};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::{OwnStarts, StartId, StartMessage};
@@ -148,13 +148,16 @@ impl Forge {
                 owner: self.lock_owner(),
                 timeout_ms: self.number(),
             },
-            21 => PeerMessage::LockReply {
-                ticket: Ticket(self.number()),
-                grant: self
-                    .random
-                    .percent(50)
-                    .then(|| LockGrant { base: self.slot(), predecessors: vec![(self.slot(), self.bytes())] }),
-            },
+            21 => {
+                let grant = LockGrant { base: self.slot(), ballot: self.ballot(from) };
+                let lock = HeldLock { owner: self.lock_owner(), host: from, grant };
+                let result = *self.random.pick(&[LockResult::Granted(grant), LockResult::Busy, LockResult::Returned]);
+                match self.random.below(4) {
+                    0 => PeerMessage::LocksHandedOver(vec![lock]),
+                    1 => PeerMessage::HandedOverLockEnded(lock),
+                    _ => PeerMessage::LockReply { ticket: Ticket(self.number()), result },
+                }
+            }
             22 => {
                 PeerMessage::LockUpdate(self.lock_owner(), *self.random.pick(&[LockUpdate::Renew, LockUpdate::Release]))
             }

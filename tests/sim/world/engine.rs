@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use d3b::entry::{Applied, ChosenEntry, FingerprintRead};
 use d3b::{
     BlobReference, Counters, DatabaseId, Digest, Rejection, ReplicaId, ResultParts, RowSink, SinkClosed, Slot,
@@ -429,20 +428,12 @@ impl RowidSource for ReservedRowids {
 }
 
 impl BankOverlay for d3b_engine::overlay::Overlay {
-    fn after(self, predecessors: &[(Slot, Bytes)]) -> Option<Self> {
-        self.after(predecessors, Duration::from_secs(60))
-    }
-
     fn reserve_rowids(&mut self, rowids: Range<i64>) {
         self.reserve_rowids_from(Box::new(ReservedRowids(rowids)));
     }
 
     fn snapshot(&self) -> Snapshot {
-        Snapshot {
-            began: self.began(),
-            is_speculative: self.is_speculative(),
-            is_concurrent_by_default: self.is_concurrent_by_default(),
-        }
+        Snapshot { began: self.began(), is_concurrent_by_default: self.is_concurrent_by_default() }
     }
 
     fn take_over(&mut self, earlier: &Transaction) -> Result<(), Rejection> {

@@ -3,20 +3,18 @@
 use std::collections::BTreeMap;
 use std::task::Poll;
 
-use bytes::Bytes;
 use d3b::{Code, Rejection, ReplicaId, Slot, Ticket, Transaction};
 use d3b_driver::transactions::{
     Done, Drain, Finished, Host, HostEffect, HostSettings, RowidBlock, Step, TICK_INTERVAL, TransactionId, Turn,
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockRequest, LockUpdate, ReadRequest, Unavailable};
 use d3b_engine::overlay::name_lost;
-use d3b_paxos::types::{Ballot, Ticks};
+use d3b_paxos::types::Ticks;
 
 use super::disk::Written;
 use super::machine::Machine;
 use super::node::SimProcess;
 use super::oracle::{Violation, ensure};
-use super::scenario::Fault;
 use super::transfers::BankOverlay;
 use super::workload::{self, DATABASE};
 use super::world::{SimEvent, World};
@@ -48,8 +46,6 @@ struct HostRequest<O> {
     client: usize,
     turn: Turn,
     step: Step,
-    /// The driver's ballot when the step started. `None` if it has not started.
-    ballot: Option<Ballot>,
     read: Reply<()>,
     lock: Reply<LockGrant>,
     opened: Option<O>,
@@ -135,8 +131,7 @@ impl<M: Machine> Executor<'_, M> {
         let id = turn.id();
         let transactions = &mut self.process().transactions;
         transactions.workspaces.entry(id).or_insert(Workspace { overlay: None, detached: None, is_concurrent: false });
-        let request =
-            HostRequest { client, turn, step, ballot: None, read: Reply::Unasked, lock: Reply::Unasked, opened: None };
+        let request = HostRequest { client, turn, step, read: Reply::Unasked, lock: Reply::Unasked, opened: None };
         transactions.requests.insert(id, request);
         if !std::mem::replace(&mut transactions.is_ticking, true) {
             self.tick_later(TICK_INTERVAL.0 * 1_000);
@@ -172,9 +167,7 @@ impl<M: Machine> Executor<'_, M> {
             }
             let Poll::Ready(done) = self.perform(&mut request) else { break Poll::Pending };
             match self.decide(|host, now| host.advance(now, &mut request.turn, done)) {
-                Ok(step) => {
-                    request = HostRequest { step, ballot: None, read: Reply::Unasked, lock: Reply::Unasked, ..request }
-                }
+                Ok(step) => request = HostRequest { step, read: Reply::Unasked, lock: Reply::Unasked, ..request },
                 Err(rejection) => break Poll::Ready(Err(rejection)),
             }
         };
@@ -186,8 +179,6 @@ impl<M: Machine> Executor<'_, M> {
         let id = request.turn.id();
         let now = self.now();
         let status = self.process().driver.status();
-        let is_first_attempt = request.ballot.is_none();
-        let ballot = *request.ballot.get_or_insert(status.ballot);
         match request.step.clone() {
             Step::CatchUp { deadline } => self.catch_up(request, deadline).map_ok(|()| Done::Step),
             Step::Close => {
@@ -195,8 +186,8 @@ impl<M: Machine> Executor<'_, M> {
                 Poll::Ready(Ok(Done::Step))
             }
             Step::Lock { owner, busy_until, deadline, catch_up } => {
-                if is_first_attempt {
-                    let asked = (status.leader == Some(ballot.replica)).then_some(ballot);
+                if matches!(request.lock, Reply::Unasked) {
+                    let asked = (status.leader == Some(status.ballot.replica)).then_some(status.ballot);
                     self.world.transactions.request_lease(&owner.key, asked, self.world.time);
                     let ticket = self.ticket();
                     request.lock = Reply::Awaited(ticket);
@@ -205,32 +196,28 @@ impl<M: Machine> Executor<'_, M> {
                 let caught_up = catch_up.map_or(Poll::Ready(Ok(())), |deadline| self.catch_up(request, deadline))?;
                 match &request.lock {
                     Reply::Received(Err(rejection)) => Poll::Ready(Err(rejection.clone())),
-                    Reply::Received(Ok(grant)) => caught_up.map(|()| Ok(Done::Granted(grant.clone()))),
+                    Reply::Received(Ok(grant)) => caught_up.map(|()| Ok(Done::Granted(*grant))),
                     Reply::Unasked | Reply::Awaited(_) => Poll::Pending,
                 }
             }
-            Step::AwaitSlot { slot, .. } if self.process().machine.applied() >= slot => Poll::Ready(Ok(Done::Step)),
-            Step::AwaitSlot { .. } if status.ballot != ballot => {
-                self.world.transactions.forget_lease(&id.key());
+            Step::AwaitGrant { grant, .. } if self.process().machine.applied() >= grant.base => {
                 Poll::Ready(Ok(Done::Step))
             }
-            Step::AwaitSlot { deadline, .. } if now >= deadline => Poll::Ready(Err(not_ready())),
-            Step::AwaitSlot { .. } => Poll::Pending,
-            Step::Open { deadline, .. } if now < deadline && !self.decide(|host, _| host.may_open(&request.turn)) => {
+            Step::AwaitGrant { grant, .. } if status.ballot > grant.ballot => {
+                self.world.transactions.forget_lease(&id.key());
+                Poll::Ready(Ok(Done::LeaderChanged))
+            }
+            Step::AwaitGrant { deadline, .. } if now >= deadline => Poll::Ready(Err(not_ready())),
+            Step::AwaitGrant { .. } => Poll::Pending,
+            Step::Open { deadline } if now < deadline && !self.decide(|host, _| host.may_open(&request.turn)) => {
                 Poll::Pending
             }
-            Step::Open { predecessors, .. } => {
+            Step::Open { .. } => {
                 let machine = &self.process().machine;
                 // The tables may not exist yet.
                 let overlay = machine.accounts().and_then(|_| machine.overlay(status.execution));
-                request.opened = overlay.map_err(|_| not_ready())?.after(&predecessors);
-                let mut snapshot = request.opened.as_ref().map(BankOverlay::snapshot);
-                if let Some(snapshot) = &mut snapshot {
-                    snapshot.is_concurrent_by_default = self.world.random.percent(10);
-                    if snapshot.is_speculative {
-                        self.note_speculation(id, &predecessors);
-                    }
-                }
+                let mut snapshot = request.opened.insert(overlay.map_err(|_| not_ready())?).snapshot();
+                snapshot.is_concurrent_by_default = self.world.random.percent(10);
                 Poll::Ready(Ok(Done::Opened(snapshot)))
             }
             Step::Adopt { is_concurrent, .. } => {
@@ -259,15 +246,6 @@ impl<M: Machine> Executor<'_, M> {
             Reply::Awaited(_) if self.now() > deadline => Poll::Ready(Err(not_ready())),
             Reply::Awaited(_) => Poll::Pending,
             Reply::Received(result) => Poll::Ready(result.clone()),
-        }
-    }
-
-    fn note_speculation(&mut self, id: TransactionId, predecessors: &[(Slot, Bytes)]) {
-        self.world.transactions.speculate(&id.key(), predecessors);
-        // These faults can make the engine reject a predecessor.
-        let rejects = [Fault::FullDisk, Fault::LowDiskSpace, Fault::Poison, Fault::ClockJump];
-        if rejects.iter().any(|fault| self.world.faults.contains_key(fault)) {
-            self.world.transactions.forget_lease(&id.key());
         }
     }
 

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use d3b::command;
 use d3b::entry::Applied;
 use d3b::entry::{ChosenEntry, FingerprintRead};
@@ -308,26 +307,17 @@ pub struct FakeOverlay {
     /// Only the data that transactions use is populated.
     state: FakeData,
     transaction: Transaction,
-    is_speculative: bool,
     /// Set in a concurrent transaction.
     reserved: Option<Range<i64>>,
 }
 
 impl BankOverlay for FakeOverlay {
-    fn after(mut self, predecessors: &[(Slot, Bytes)]) -> Option<FakeOverlay> {
-        for (_, bytes) in predecessors.iter().filter(|(slot, _)| *slot > self.transaction.began) {
-            self.state.execute(&command::decode(bytes).ok()?.keyed.operation, None).ok()?;
-            self.is_speculative = true;
-        }
-        Some(self)
-    }
-
     fn reserve_rowids(&mut self, rowids: Range<i64>) {
         self.reserved = Some(rowids);
     }
 
     fn snapshot(&self) -> Snapshot {
-        Snapshot { began: self.transaction.began, is_speculative: self.is_speculative, is_concurrent_by_default: false }
+        Snapshot { began: self.transaction.began, is_concurrent_by_default: false }
     }
 
     fn take_over(&mut self, earlier: &Transaction) -> Result<(), Rejection> {
@@ -337,7 +327,6 @@ impl BankOverlay for FakeOverlay {
 
     fn needs_commit(&self) -> bool {
         self.transaction.steps.iter().any(|step| !step.reads)
-            || self.is_speculative && !mutant!(SpeculativeReadsTrusted)
     }
 
     fn run(&mut self, statement: Statement, stamp: StepStamp) -> Result<StatementResult, Rejection> {
@@ -354,7 +343,6 @@ impl BankOverlay for FakeOverlay {
             }
         };
         let result = self.state.run(&statement, &rowids, &mut Vec::new());
-        let is_trusted = self.is_speculative && mutant!(PredecessorAssumedChosen);
         self.transaction.steps.push(TransactionStep {
             reads: statement.sql.starts_with("SELECT"),
             statement,
@@ -362,7 +350,7 @@ impl BankOverlay for FakeOverlay {
             seed,
             failed: result.is_err(),
             rowids,
-            shown: if is_trusted { ResultParts::NOTHING } else { ResultParts::ALL },
+            shown: ResultParts::ALL,
             result_digest: digest(&result),
             functions: None,
         });
@@ -796,7 +784,7 @@ impl Machine for Fake {
             Transaction { began: changed, foreign_keys: true, counters: Counters::default(), steps: Vec::new() };
         let state =
             FakeData { accounts, transferred: self.state.transferred.clone(), unreserved, ..FakeData::default() };
-        Ok(FakeOverlay { state, transaction, is_speculative: false, reserved: None })
+        Ok(FakeOverlay { state, transaction, reserved: None })
     }
 
     fn referenced(&self) -> Result<Vec<Digest>, String> {

@@ -45,6 +45,8 @@ pub(super) fn allowed_in_quarantine(message: &PeerMessage) -> bool {
         | PeerMessage::LockRequest { .. }
         | PeerMessage::LockReply { .. }
         | PeerMessage::LockUpdate(..)
+        | PeerMessage::LocksHandedOver(_)
+        | PeerMessage::HandedOverLockEnded(_)
         | PeerMessage::FailedEntries(_)
         | PeerMessage::AccountsChanged(_)
         | PeerMessage::Stalled(_) => false,

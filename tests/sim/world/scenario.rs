@@ -348,7 +348,7 @@ impl Scenario {
                 reads_percent: 10,
                 transfers_percent: 80,
                 changes_us: None,
-                // Slow consensus keeps predecessors unchosen for longer.
+                // Slow consensus keeps commits unchosen for longer.
                 sync_us: *random.pick(&[2_000, 20_000]),
                 faults: vec![
                     Fault::LoneLeader,

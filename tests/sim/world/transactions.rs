@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::task::Poll;
 
-use bytes::Bytes;
 use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
-use d3b::{Code, IdempotencyKey, OperationResult, Outcome, Rejection, ReplicaId, Slot, Transaction, Value, command};
+use d3b::{Code, IdempotencyKey, OperationResult, Outcome, Rejection, ReplicaId, Transaction, Value};
 use d3b_driver::transactions::{Begin, Commit, Finished, Intent, Timeouts, TransactionId};
 use d3b_driver::{Event, LOCK_LEASE, LockUpdate, PeerMessage, Unavailable, WriteFailure};
+use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Ticks};
 
 use super::clients::{ClientStage, SimRequest};
@@ -66,8 +66,8 @@ pub struct TransactionCoverage {
     pub leased: u32,
     /// Of those, the ones that needed a renewal.
     pub renewed: u32,
-    /// Transactions that ran on top of predecessors.
-    pub speculative: u32,
+    /// Of those, the ones that outlasted a leadership transfer.
+    pub handed_over: u32,
     pub reservations: u32,
     /// Writes that failed with `busy`.
     pub busy: u32,
@@ -83,18 +83,19 @@ pub struct TransactionOracle {
     leases: BTreeMap<IdempotencyKey, Lease>,
     /// The transactions that have requested the lock.
     requested: BTreeSet<IdempotencyKey>,
-    /// The transactions that the log may reject despite their lock: aborted ones, and those that ran on top of them.
-    doomed: BTreeSet<IdempotencyKey>,
     reservations: Vec<Range<i64>>,
     pub coverage: TransactionCoverage,
 }
 
 #[derive(Debug)]
 struct Lease {
-    /// The ballot of the leader that was asked.
+    /// The ballot of the leader that was asked, or of the one that took over from it.
     ballot: Ballot,
     requested_at: u64,
     until: u64,
+    /// The replicas that the lock was handed over to, and until when each keeps it.
+    heirs: BTreeMap<ReplicaId, u64>,
+    is_handed_over: bool,
 }
 
 impl TransactionOracle {
@@ -109,6 +110,25 @@ impl TransactionOracle {
                     lease.until = now + LEASE_MIN_US;
                 }
             }
+            Event::Peer { message: PeerMessage::LocksHandedOver(locks), .. } => {
+                for lock in locks {
+                    if let Some(lease) = self.leases.get_mut(&lock.owner.key) {
+                        lease.heirs.insert(at, now + LEASE_MIN_US);
+                    }
+                }
+            }
+            Event::Peer {
+                message: PeerMessage::Paxos(Envelope { message: Message::TimeoutNow { ballot }, .. }),
+                ..
+            } => {
+                for lease in self.leases.values_mut().filter(|lease| lease.ballot == *ballot) {
+                    if let Some(until) = std::mem::take(&mut lease.heirs).get(&at) {
+                        lease.ballot = Ballot { round: ballot.round + 1, replica: at };
+                        lease.until = lease.until.min(*until);
+                        lease.is_handed_over = true;
+                    }
+                }
+            }
             _ => {}
         }
     }
@@ -119,17 +139,9 @@ impl TransactionOracle {
         if self.requested.insert(key.clone())
             && let Some(ballot) = ballot
         {
-            self.leases.insert(key.clone(), Lease { ballot, requested_at: now, until: now + LEASE_MIN_US });
-        }
-    }
-
-    /// Observes that a transaction runs on top of commits that are not yet chosen. It conflicts if one is rejected.
-    pub fn speculate(&mut self, key: &IdempotencyKey, predecessors: &[(Slot, Bytes)]) {
-        self.coverage.speculative += 1;
-        let mut keys = predecessors.iter().filter_map(|(_, commit)| command::target(commit)?.key);
-        if keys.any(|key| self.doomed.contains(&key)) {
-            self.doomed.insert(key.clone());
-            self.forget_lease(key);
+            let until = now + LEASE_MIN_US;
+            let lease = Lease { ballot, requested_at: now, until, heirs: BTreeMap::new(), is_handed_over: false };
+            self.leases.insert(key.clone(), lease);
         }
     }
 
@@ -192,7 +204,7 @@ impl<M: Machine> Transactions<'_, M> {
         use TransactionMode::{Concurrent, Deferred, Immediate};
         let world = &mut *self.world;
         let mode = *world.random.pick(&[Immediate, Immediate, Immediate, Deferred, Concurrent, Concurrent]);
-        // Lock holders on the leader can run ahead of consensus even if it is partitioned.
+        // Lock holders on the leader are granted the lock even if it is partitioned.
         let prefers_leader = mode != Concurrent && world.clients[index].script.is_none() && world.random.percent(60);
         let at = if prefers_leader { world.oracle.core.highest_promise().replica } else { at };
         let start = world.nodes.get(&at).filter(|node| node.is_awake())?.starts;
@@ -294,11 +306,16 @@ impl<M: Machine> Transactions<'_, M> {
                 world.wake(index, LEASE_US * 9 / 8);
             }
             3..=60 => self.pause(index, request, 20_000),
-            // The commit will be lost, after the next holder has seen it.
+            // The commit will be lost, after the next holder was granted the lock.
             61..=75 if is_contended && world.faults_enabled && world.scenario.faults.contains(&Fault::LoneLeader) => {
                 world.network.cut(&[at].into(), &world.ids());
                 world.after(800_000, SimEvent::Heal);
                 self.pause(index, request, 100);
+            }
+            76..=85 if world.faults_enabled && world.scenario.faults.contains(&Fault::Transfer) => {
+                let start = world.nodes[&at].starts;
+                world.after(0, SimEvent::Late { at, start, event: Event::TransferLeadership });
+                self.pause(index, request, 300_000);
             }
             _ => self.pause(index, request, 100),
         }
@@ -312,11 +329,7 @@ impl<M: Machine> Transactions<'_, M> {
             Ok(Finished::Writes(statements)) => Ok(statements),
             Err(rejection) => Err(rejection),
         };
-        let aborts = statements.is_err();
         let (commit, proposed) = Commit::new(statements).map_err(|_| Observed::Done(false))?;
-        if aborts {
-            self.world.transactions.doomed.insert(id.key());
-        }
         transaction.phase = TransactionPhase::Committing(Some(commit));
         Ok(proposed)
     }
@@ -401,6 +414,7 @@ impl<M: Machine> Transactions<'_, M> {
         if request.attempts == 1 && world.time < lease.until && lease.ballot == world.oracle.core.highest_promise() {
             let coverage = &mut world.transactions.coverage;
             coverage.leased += 1;
+            coverage.handed_over += u32::from(lease.is_handed_over);
             coverage.renewed += u32::from(world.time > lease.requested_at + LEASE_US);
             ensure!(
                 !matches!(failure, Some(Code::Conflict | Code::Busy)),

@@ -8,8 +8,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use bytes::Bytes;
-use d3b::{Rejection, ReplicaId, Slot, Statement, StatementResult, Transaction, Value};
+use d3b::{Rejection, ReplicaId, Statement, StatementResult, Transaction, Value};
 use d3b_driver::transactions::Snapshot;
 use d3b_engine::overlay::StepStamp;
 
@@ -37,9 +36,6 @@ impl Default for BankAccount {
 
 /// A private overlay of a replica's data on which a client runs a transaction.
 pub trait BankOverlay: Sized {
-    /// See [`d3b_engine::overlay::Overlay::after`].
-    fn after(self, predecessors: &[(Slot, Bytes)]) -> Option<Self>;
-
     /// Makes the transaction concurrent, with these reserved rowids.
     fn reserve_rowids(&mut self, rowids: Range<i64>);
 

@@ -25,6 +25,11 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
+    /// The current leader or, while there is none, the previous one.
+    pub(crate) fn last_leader(&self) -> Option<ReplicaId> {
+        self.forwarded_to.map(|(leader, _)| leader)
+    }
+
     /// Reads the leader and ballot from the core. Returns true if either has changed, in which case writes forwarded to
     /// the old leader may be lost.
     pub(crate) fn update<S: Storage>(&mut self, core: &Replica<S>, me: ReplicaId, now: Ticks) -> bool {

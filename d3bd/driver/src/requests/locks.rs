@@ -1,21 +1,24 @@
 //! Write locks. The leader grants one lock per database, as a lease that the holder renews.
 //!
 //! While a transaction holds the lock, the leader proposes no other write to its database, so its commit cannot conflict.
-//! The lock is released as soon as the leader proposes that commit (early lock release). The waiting writes are proposed
-//! next, and then the next transaction gets the lock, together with the commits that its replica may not have applied yet.
+//! The lock is released as soon as the leader proposes that commit. The waiting writes are proposed next, and then the next
+//! transaction gets the lock. That one starts when its replica has applied them all, so it never sees an uncommitted write.
 //!
-//! Locks are not replicated, and safety does not depend on them. After a lease expires or the leader changes, the commit is
+//! A leader that transfers leadership stops granting locks, and first *hands over* the held ones to all members. Any replica
+//! that sees such a lock end tells the others, because the release may have been addressed to either leader.
+//!
+//! Locks are not in the log, and safety does not depend on them. After a lease expires or the leader fails, the commit is
 //! an ordinary write, and replay validation decides its outcome.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use d3b::{Client, DatabaseName, IdempotencyKey, ReplicaId, Slot, Ticket, command, mutant};
+use d3b::{Client, DatabaseName, IdempotencyKey, ReplicaId, Ticket, command, mutant};
 use d3b_paxos::configuration::{MEMBERS_MAX, READERS_MAX};
 use d3b_paxos::types::Ticks;
 
 use crate::event::LockRequest;
-use crate::message::{LockGrant, LockOwner, LockUpdate, Requester};
+use crate::message::{HeldLock, LockGrant, LockOwner, LockResult, LockUpdate, Requester};
 use crate::push_bounded;
 use crate::requests::deadlines::Deadlines;
 use crate::requests::writes::HOLD_MAX;
@@ -32,10 +35,6 @@ const ALL_WAITING_MAX: usize = WAITING_MAX * (MEMBERS_MAX + READERS_MAX);
 const HELD_MAX: usize = 65_536;
 /// Their maximum total size, in bytes.
 const HELD_BYTES_MAX: usize = 512 << 20;
-/// Maximum number of commits in a grant. It limits how far lock holders run ahead of consensus.
-const PREDECESSORS_MAX: usize = 4;
-/// Maximum size of such a commit, in bytes. The next holder waits until a larger one has been applied.
-const PREDECESSOR_BYTES_MAX: usize = 16 << 10;
 
 /// A write on its way to the log.
 #[derive(Debug)]
@@ -49,8 +48,8 @@ pub(crate) struct PendingCommand {
 #[derive(Debug)]
 pub(crate) enum Admission {
     Propose(PendingCommand),
-    /// Propose it, then call [`Locks::committed`].
-    Commit(PendingCommand, DatabaseName),
+    /// It is the commit of this holder. Propose it, then release the lock.
+    Commit(PendingCommand, LockOwner),
     /// It waits for the lock, and [`Locks::release`] returns it later.
     Held,
     /// Too many writes are waiting.
@@ -62,12 +61,13 @@ pub(crate) enum Admission {
 pub(crate) struct Released {
     /// Writes that may be proposed now.
     pub writes: Vec<PendingCommand>,
-    /// Writes and lock requests whose time is up.
+    /// Writes whose time is up.
     pub busy_writes: Vec<Requester>,
-    pub busy_requests: Vec<Requester>,
+    /// Lock requests that are not granted.
+    pub requests: Vec<(Requester, LockResult)>,
 }
 
-/// The leader's lock table.
+/// The leader's lock table. On other replicas it has only holders, in case they become leader before the leases expire.
 #[derive(Debug, Default)]
 pub(crate) struct Locks {
     /// The databases whose lock is held or requested.
@@ -76,6 +76,9 @@ pub(crate) struct Locks {
     waiting: usize,
     held: usize,
     held_bytes: usize,
+    is_transferring: bool,
+    /// The locks that were handed over and have ended, until the other members are told.
+    pub(crate) ended: Vec<HeldLock>,
 }
 
 #[derive(Debug, Default)]
@@ -87,16 +90,13 @@ struct LockQueue {
     held: Vec<(Ticks, PendingCommand)>,
     /// The clients of recent holders, most recent last.
     served: VecDeque<Client>,
-    /// The commits of the most recent holders. They are the only writes to the database after `base`.
-    predecessors: VecDeque<(Slot, Bytes)>,
-    base: Slot,
 }
 
 #[derive(Debug)]
 struct Holder {
-    key: IdempotencyKey,
-    replica: ReplicaId,
+    lock: HeldLock,
     until: Ticks,
+    is_handed_over: bool,
 }
 
 #[derive(Debug)]
@@ -125,23 +125,57 @@ impl Locks {
             return self.unlock(owner);
         }
         let holder = self.queues.get_mut(&owner.db).and_then(|queue| queue.holder.as_mut());
-        if let Some(holder) = holder.filter(|holder| holder.key == owner.key) {
+        if let Some(holder) = holder.filter(|holder| holder.lock.owner.key == owner.key) {
             holder.until = Ticks(now.0 + LOCK_LEASE.0);
         }
     }
 
     /// Releases a transaction's lock, or withdraws its request.
-    fn unlock(&mut self, owner: &LockOwner) {
+    pub(crate) fn unlock(&mut self, owner: &LockOwner) {
         let Some(queue) = self.queues.get_mut(&owner.db) else { return };
-        queue.holder.take_if(|holder| holder.key == owner.key);
+        let holder = queue.holder.take_if(|holder| holder.lock.owner.key == owner.key);
+        self.ended.extend(holder.filter(|holder| holder.is_handed_over).map(|holder| holder.lock));
         self.waiting -= queue.waiting.extract_if(.., |waiter| waiter.owner.key == owner.key).count();
     }
 
     /// Releases the locks and withdraws the requests of a replica that may have crashed.
     pub(crate) fn lose(&mut self, replica: ReplicaId) {
         for queue in self.queues.values_mut() {
-            queue.holder.take_if(|holder| holder.replica == replica);
+            queue.holder.take_if(|holder| holder.lock.host == replica);
             self.waiting -= queue.waiting.extract_if(.., |waiter| waiter.requester.0 == replica).count();
+        }
+    }
+
+    /// Records whether this replica is transferring leadership. When a transfer starts, returns the locks to hand over.
+    pub(crate) fn set_transferring(&mut self, is_transferring: bool) -> Vec<HeldLock> {
+        let was_transferring = std::mem::replace(&mut self.is_transferring, is_transferring);
+        if was_transferring || !is_transferring {
+            return Vec::new();
+        }
+        let hand_over = |holder: &mut Holder| {
+            holder.is_handed_over = true;
+            holder.lock.clone()
+        };
+        self.queues.values_mut().filter_map(|queue| queue.holder.as_mut()).map(hand_over).collect()
+    }
+
+    /// Starts new leases for the locks that a leader has handed over, unless a later leader has granted them again.
+    pub(crate) fn inherit(&mut self, locks: Vec<HeldLock>, now: Ticks) {
+        for lock in locks.into_iter().take(ALL_WAITING_MAX.saturating_sub(self.queues.len())) {
+            let holder = &mut self.queues.entry(lock.owner.db.clone()).or_default().holder;
+            if holder.as_ref().is_none_or(|holder| holder.lock.grant.ballot <= lock.grant.ballot)
+                && !mutant!(LocksNotHandedOver)
+            {
+                *holder = Some(Holder { lock, until: Ticks(now.0 + LOCK_LEASE.0), is_handed_over: true });
+            }
+        }
+    }
+
+    /// Ends a lock that was handed over. A later grant to the same transaction remains.
+    pub(crate) fn forget(&mut self, lock: &HeldLock) {
+        let holder = self.queues.get(&lock.owner.db).and_then(|queue| queue.holder.as_ref());
+        if holder.is_some_and(|holder| holder.is_handed_over && holder.lock == *lock) {
+            self.unlock(&lock.owner);
         }
     }
 
@@ -151,40 +185,30 @@ impl Locks {
         let Some(command::Target { key, db, .. }) = command::target(&write.command) else {
             return Admission::Propose(write);
         };
-        let Some(queue) = self.queues.get_mut(&db) else { return Admission::Propose(write) };
-        let Some(holder) = &queue.holder else {
-            queue.predecessors.clear();
+        let Some(LockQueue { holder: Some(holder), held, .. }) = self.queues.get_mut(&db) else {
             return Admission::Propose(write);
         };
-        if key.is_some_and(|key| key == holder.key) {
-            return Admission::Commit(write, db);
+        if key.is_some_and(|key| key == holder.lock.owner.key) {
+            return Admission::Commit(write, holder.lock.owner.clone());
         }
         if self.held >= HELD_MAX || self.held_bytes + write.command.len() > HELD_BYTES_MAX {
             return Admission::Overloaded(write.source);
         }
         self.held += 1;
         self.held_bytes += write.command.len();
-        queue.held.push((Ticks(now.0 + hold.min(HOLD_MAX).0), write));
+        held.push((Ticks(now.0 + hold.min(HOLD_MAX).0), write));
         Admission::Held
-    }
-
-    /// Releases a lock, because its holder's commit was proposed in `slot`.
-    pub(crate) fn committed(&mut self, db: &DatabaseName, slot: Slot, command: Bytes) {
-        let Some(queue) = self.queues.get_mut(db) else { return };
-        queue.holder = None;
-        if command.len() > PREDECESSOR_BYTES_MAX {
-            return queue.predecessors.clear();
-        }
-        if let Some((oldest, _)) = push_bounded(&mut queue.predecessors, (slot, command), PREDECESSORS_MAX) {
-            queue.base = oldest;
-        }
     }
 
     /// Expires leases, and removes the requests that no longer wait.
     pub(crate) fn release(&mut self, now: Ticks) -> Released {
         let mut released = Released::default();
         for queue in self.queues.values_mut() {
-            queue.holder.take_if(|holder| holder.until <= now && !mutant!(WriteLockNeverExpires));
+            if let Some(expired) = queue.expire(now) {
+                // If the host is frozen, each of its requests would block the database for another lease.
+                let suspect = queue.waiting.extract_if(.., |waiter| waiter.requester.0 == expired.lock.host);
+                released.requests.extend(suspect.map(|waiter| (waiter.requester, LockResult::Returned)));
+            }
             let is_locked = queue.holder.is_some();
             for (_, write) in queue.held.extract_if(.., |(until, _)| !is_locked || *until <= now) {
                 self.held -= 1;
@@ -192,36 +216,31 @@ impl Locks {
                 if is_locked {
                     released.busy_writes.push(write.source);
                 } else {
-                    queue.predecessors.clear();
                     released.writes.push(write);
                 }
             }
             if is_locked {
                 let expired = queue.waiting.extract_if(.., |waiter| waiter.until <= now);
-                released.busy_requests.extend(expired.map(|waiter| waiter.requester));
+                released.requests.extend(expired.map(|waiter| (waiter.requester, LockResult::Busy)));
             }
         }
-        self.waiting -= released.busy_requests.len();
+        self.waiting -= released.requests.len();
         released
     }
 
-    /// Grants the free locks. `last` is the last slot in the log, which must include the writes from [`Locks::release`].
-    pub(crate) fn grant(&mut self, last: Slot, now: Ticks) -> Vec<(Requester, LockGrant)> {
+    /// Grants the free locks. The grant's base must include the writes from [`Locks::release`].
+    pub(crate) fn grant(&mut self, grant: LockGrant, now: Ticks) -> Vec<Requester> {
         let mut granted = Vec::new();
         self.queues.retain(|_, queue| {
             if (queue.holder.is_none() || mutant!(WriteLockGrantedTwice))
+                && !self.is_transferring
                 && let Some(Waiter { owner, requester, .. }) = queue.take_next()
             {
-                if queue.predecessors.is_empty() {
-                    queue.base = last;
-                }
-                let until = Ticks(now.0 + LOCK_LEASE.0);
-                queue.holder = Some(Holder { key: owner.key, replica: requester.0, until });
-                let predecessors =
-                    queue.predecessors.iter().filter(|_| !mutant!(GrantOmitsPredecessor)).cloned().collect();
-                granted.push((requester, LockGrant { base: queue.base, predecessors }));
+                let lock = HeldLock { owner, host: requester.0, grant };
+                queue.holder = Some(Holder { lock, until: Ticks(now.0 + LOCK_LEASE.0), is_handed_over: false });
+                granted.push(requester);
             }
-            queue.holder.is_some()
+            queue.holder.is_some() || !queue.waiting.is_empty()
         });
         self.waiting -= granted.len();
         let total = |len: fn(&LockQueue) -> usize| self.queues.values().map(len).sum::<usize>();
@@ -234,14 +253,24 @@ impl Locks {
         granted
     }
 
-    /// Discards all locks, because this replica is no longer the leader. Returns the writes that were waiting.
-    pub(crate) fn take_all(&mut self) -> Released {
-        let held = std::mem::take(self).queues.into_values().flat_map(|queue| queue.held);
-        Released { writes: held.map(|(_, write)| write).collect(), ..Released::default() }
+    /// Like [`Locks::release`], on a replica that is not the leader. Lock requests are dropped, because their replicas resend
+    /// them to the next leader.
+    pub(crate) fn release_all(&mut self, now: Ticks) -> Released {
+        let mut released = Released::default();
+        for queue in self.queues.values_mut() {
+            queue.expire(now);
+            queue.waiting.clear();
+            released.writes.extend(queue.held.drain(..).map(|(_, write)| write));
+        }
+        self.waiting = 0;
+        self.held = 0;
+        self.held_bytes = 0;
+        released
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.queues.is_empty()
+    /// Whether there is neither a lock nor a transfer to attend to.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.queues.is_empty() && !self.is_transferring
     }
 
     /// Returns the number of waiting writes, and of transactions that hold or wait for a lock.
@@ -249,9 +278,9 @@ impl Locks {
         (self.held, self.queues.len() + self.waiting)
     }
 
-    /// Returns when the next lease or wait ends.
+    /// Returns when the next lease, or wait for a held lock, ends.
     pub(crate) fn next_deadline(&self) -> Option<Ticks> {
-        let deadlines = self.queues.values().flat_map(|queue| {
+        let deadlines = self.queues.values().filter(|queue| queue.holder.is_some()).flat_map(|queue| {
             let lease = queue.holder.iter().map(|holder| holder.until).filter(|_| !mutant!(WriteLockNeverExpires));
             lease.chain(queue.waiting.iter().map(|waiter| waiter.until)).chain(queue.held.iter().map(|held| held.0))
         });
@@ -260,6 +289,10 @@ impl Locks {
 }
 
 impl LockQueue {
+    fn expire(&mut self, now: Ticks) -> Option<Holder> {
+        self.holder.take_if(|holder| holder.until <= now && !mutant!(WriteLockNeverExpires))
+    }
+
     /// Takes the oldest request of the client that was served least recently.
     fn take_next(&mut self) -> Option<Waiter> {
         let served = |client: &Client| self.served.iter().position(|served| served == client);
@@ -296,6 +329,11 @@ impl LockRequests {
         unsent.iter().filter_map(|ticket| self.pending.get_mut(*ticket).cloned()).collect()
     }
 
+    /// Marks a request for resending.
+    pub(crate) fn returned(&mut self, ticket: Ticket) {
+        self.unsent.extend(self.pending.deadline(ticket).map(|_| ticket));
+    }
+
     /// Marks all requests for resending.
     pub(crate) fn send_again(&mut self) {
         self.unsent = self.pending.iter_mut().map(|(ticket, _)| ticket).collect();
@@ -317,7 +355,8 @@ impl LockRequests {
 #[cfg(test)]
 mod tests {
     use d3b::command::{Command, Origin};
-    use d3b::{Counters, Digest, KeyedOperation};
+    use d3b::{Counters, Digest, KeyedOperation, Slot};
+    use d3b_paxos::types::Ballot;
 
     use super::*;
 
@@ -338,7 +377,7 @@ mod tests {
         last: Slot,
         now: Ticks,
         busy_writes: usize,
-        busy_requests: Vec<u64>,
+        refused: Vec<(u64, LockResult)>,
     }
 
     impl Leader {
@@ -360,22 +399,22 @@ mod tests {
             };
             match self.locks.admit(write, Some(LATE), self.now) {
                 Admission::Propose(_) => {}
-                Admission::Commit(write, db) => self.locks.committed(&db, self.last.next(), write.command),
+                Admission::Commit(_, owner) => self.locks.unlock(&owner),
                 Admission::Held | Admission::Overloaded(_) => return false,
             }
             self.last = self.last.next();
             true
         }
 
-        /// Advances the clock. Returns the transaction that gets the lock, with its base and its predecessors' slots.
-        fn advance(&mut self, now: u64) -> Option<(u64, u64, Vec<u64>)> {
+        /// Advances the clock. Returns the transaction that gets the lock, with its base.
+        fn advance(&mut self, now: u64) -> Option<(u64, u64)> {
             self.now = Ticks(now);
             let released = self.locks.release(self.now);
             self.last = Slot(self.last.0 + released.writes.len() as u64);
             self.busy_writes += released.busy_writes.len();
-            self.busy_requests.extend(released.busy_requests.iter().map(|(_, ticket)| ticket.0));
-            let ((_, ticket), grant) = self.locks.grant(self.last, self.now).pop()?;
-            Some((ticket.0, grant.base.0, grant.predecessors.iter().map(|(slot, _)| slot.0).collect()))
+            self.refused.extend(released.requests.iter().map(|((_, ticket), result)| (ticket.0, *result)));
+            let (_, ticket) = self.locks.grant(LockGrant { base: self.last, ballot: Ballot::ZERO }, self.now).pop()?;
+            Some((ticket.0, self.last.0))
         }
     }
 
@@ -385,29 +424,56 @@ mod tests {
         assert!(leader.write("shop", 100));
         leader.request(1, 1);
         leader.request(1, 2);
-        assert_eq!(leader.advance(0), Some((1, 1, vec![])));
+        assert_eq!(leader.advance(0), Some((1, 1)));
         assert!(!leader.write("shop", 101));
         assert!(leader.write("other", 102));
         assert!(leader.write("shop", 1));
-        assert_eq!(leader.advance(1), Some((2, 4, vec![])));
+        assert_eq!(leader.advance(1), Some((2, 4)));
         leader.locks.unlock(&owner(1, 2));
         assert_eq!(leader.advance(2), None);
-        assert!(leader.locks.is_empty() && leader.locks.len() == (0, 0) && leader.locks.next_deadline().is_none());
+        assert!(leader.locks.is_idle() && leader.locks.len() == (0, 0) && leader.locks.next_deadline().is_none());
     }
 
     #[test]
-    fn grant_carries_a_bounded_chain_of_commits() {
+    fn transfer_hands_over_the_holder_and_grants_nothing() {
+        let [mut old, mut new] = [(); 2].map(|()| Leader::default());
+        (1..=2).for_each(|id| old.request(1, id));
+        old.advance(0);
+        new.locks.inherit(old.locks.set_transferring(true), Ticks(0));
+        assert_eq!(old.locks.set_transferring(true), []);
+        new.locks.release_all(Ticks(1));
+        new.request(1, 2);
+        assert_eq!(new.advance(2), None);
+        assert!(!new.write("shop", 100));
+        old.locks.unlock(&owner(1, 1));
+        assert_eq!((old.advance(3), old.locks.next_deadline()), (None, None));
+        new.locks.forget(&old.locks.ended[0]);
+        assert_eq!(new.advance(4), Some((2, 1)));
+    }
+
+    #[test]
+    fn end_of_a_handed_over_lock_spares_a_new_grant() {
         let mut leader = Leader::default();
-        (1..=7).for_each(|id| leader.request(1, id));
-        let mut grants = Vec::new();
-        for id in 1..=6 {
-            grants.extend(leader.advance(0));
-            assert!(leader.write("shop", id));
+        leader.request(1, 1);
+        leader.advance(0);
+        let handed_over = leader.locks.set_transferring(true);
+        leader.locks.set_transferring(false);
+        leader.request(1, 1);
+        assert_eq!(leader.advance(1), Some((1, 0)));
+        leader.locks.forget(&handed_over[0]);
+        assert!(!leader.write("shop", 100));
+    }
+
+    #[test]
+    fn frozen_replica_blocks_the_database_for_one_lease() {
+        let mut leader = Leader::default();
+        for id in 1..=3 {
+            leader.locks.request((ReplicaId(2), Ticket(id)), owner(1, id), LATE);
         }
-        assert_eq!(grants[1], (2, 0, vec![1]));
-        assert_eq!(grants[5], (6, 1, vec![2, 3, 4, 5]));
-        assert!(leader.write("shop", 100), "the lock is free until the next grant");
-        assert_eq!(leader.advance(0), Some((7, 7, vec![])));
+        leader.request(1, 4);
+        leader.advance(0);
+        assert_eq!(leader.advance(LOCK_LEASE.0), Some((4, 0)));
+        assert_eq!(leader.refused, [(2, LockResult::Returned), (3, LockResult::Returned)]);
     }
 
     #[test]
@@ -428,13 +494,13 @@ mod tests {
     fn lease_lasts_while_it_is_renewed() {
         let mut leader = Leader::default();
         leader.request(1, 1);
-        leader.request(1, 2);
+        leader.locks.request((ReplicaId(2), Ticket(2)), owner(1, 2), LATE);
         leader.advance(0);
         leader.locks.update(&owner(1, 1), LockUpdate::Renew, Ticks(2_000));
         leader.locks.update(&owner(1, 2), LockUpdate::Renew, Ticks(2_500));
         assert_eq!(leader.locks.next_deadline(), Some(Ticks(5_000)));
         assert_eq!(leader.advance(4_999), None);
-        assert_eq!(leader.advance(5_000), Some((2, 0, vec![])));
+        assert_eq!(leader.advance(5_000), Some((2, 0)));
         assert!(!leader.write("shop", 1), "the late commit is an ordinary write");
     }
 
@@ -444,10 +510,10 @@ mod tests {
         for id in [1, 2] {
             leader.locks.request((ME, Ticket(id)), owner(1, id), Ticks(0));
         }
-        assert_eq!(leader.advance(0), Some((1, 0, vec![])), "a free lock needs no waiting");
+        assert_eq!(leader.advance(0), Some((1, 0)), "a free lock needs no waiting");
         assert!(!leader.write("shop", 100));
         leader.advance(HOLD_MAX.0 - 1);
-        assert_eq!((leader.busy_writes, &leader.busy_requests[..]), (0, &[2][..]));
+        assert_eq!((leader.busy_writes, &leader.refused[..]), (0, &[(2, LockResult::Busy)][..]));
         leader.advance(HOLD_MAX.0);
         assert_eq!((leader.busy_writes, leader.last, leader.locks.len()), (1, Slot::ZERO, (0, 1)));
     }
@@ -461,7 +527,7 @@ mod tests {
         leader.request(1, 3);
         leader.advance(0);
         leader.locks.lose(ReplicaId(2));
-        assert_eq!(leader.advance(1), Some((3, 0, vec![])));
+        assert_eq!(leader.advance(1), Some((3, 0)));
     }
 
     #[test]
@@ -470,7 +536,7 @@ mod tests {
         leader.request(1, 1);
         leader.advance(0);
         (0..=HELD_MAX).for_each(|_| assert!(!leader.write("shop", 100)));
-        assert_eq!(leader.locks.take_all().writes.len(), HELD_MAX);
+        assert_eq!(leader.locks.release_all(Ticks(0)).writes.len(), HELD_MAX);
         let request = |id: &u64| {
             let db = DatabaseName::new(format!("db-{}", id / 16)).unwrap();
             leader.locks.request((ME, Ticket(*id)), LockOwner { db, ..owner(1, *id) }, LATE)

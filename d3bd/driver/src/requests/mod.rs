@@ -12,7 +12,7 @@ use d3b_paxos::types::{ProposalId, Ticks};
 use d3b_paxos::{Input, Proposal, Storage, StorageError};
 
 use crate::active::{Active, Context};
-use crate::message::{ForwardResult, LockGrant, LockOwner, LockUpdate, PeerMessage, Requester};
+use crate::message::{ForwardResult, LockGrant, LockOwner, LockResult, LockUpdate, PeerMessage, Requester};
 use crate::requests::locks::{Admission, PendingCommand};
 use crate::requests::writes::RoutedWrite;
 use crate::{
@@ -22,6 +22,8 @@ use crate::{
 
 /// The number of pending proposals at which forwarded commands are rejected.
 const FORWARDED_MAX: usize = 65_536;
+/// Maximum number of write locks in one message.
+const HANDOVER_LOCKS_MAX: usize = 256;
 
 // Requests can arrive in any stage, and are rejected unless the replica is active.
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
@@ -153,13 +155,12 @@ impl<S: Storage> Active<S> {
     ) -> Result<(), StorageError> {
         match self.locks.admit(write, hold, ctx.now.ticks) {
             Admission::Propose(write) => self.propose_now(ctx, write)?,
-            Admission::Commit(write, db) => {
-                let command = write.command.clone();
+            Admission::Commit(write, owner) => {
                 let slot = self.core.last().next();
                 self.propose_now(ctx, write)?;
                 // If the core has refused the commit, its transaction keeps the lock for a retry.
                 if self.core.last() == slot {
-                    self.locks.committed(&db, slot, command);
+                    self.locks.unlock(&owner);
                 }
             }
             Admission::Held => {}
@@ -235,49 +236,70 @@ impl<S: Storage> Active<S> {
     ) {
         let until = Ticks(ctx.now.ticks.0.saturating_add(timeout_ms));
         if self.leadership.leader == Some(ctx.me()) && !self.locks.request(requester, owner, until) {
-            self.reply_to_lock_request(ctx, requester, None);
+            self.reply_to_lock_request(ctx, requester, LockResult::Busy);
         }
     }
 
     /// Expires leases and waits, proposes the writes that were waiting for a lock, and grants the free locks.
     fn run_locks<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
-        if self.locks.is_empty() {
+        if self.locks.is_idle() {
             return Ok(());
+        }
+        for lock in std::mem::take(&mut self.locks.ended) {
+            self.send_to_members(ctx, &PeerMessage::HandedOverLockEnded(lock));
         }
         let now = ctx.now.ticks;
         let is_leader = self.leadership.leader == Some(ctx.me());
-        let released = if is_leader { self.locks.release(now) } else { self.locks.take_all() };
+        let released = if is_leader { self.locks.release(now) } else { self.locks.release_all(now) };
         for write in released.writes {
             self.propose_now(ctx, write)?;
         }
         for source in released.busy_writes {
             self.reply_to_write(ctx, source, ForwardResult::Locked);
         }
-        for requester in released.busy_requests {
-            self.reply_to_lock_request(ctx, requester, None);
+        for (requester, result) in released.requests {
+            self.reply_to_lock_request(ctx, requester, result);
         }
-        for (requester, grant) in self.locks.grant(self.core.last(), now) {
-            self.reply_to_lock_request(ctx, requester, Some(grant));
+        // The leader's own requests may have been returned.
+        self.route_lock_requests(ctx);
+        // These messages precede the core's request to take over.
+        for locks in self.locks.set_transferring(self.core.is_transferring()).chunks(HANDOVER_LOCKS_MAX) {
+            self.send_to_members(ctx, &PeerMessage::LocksHandedOver(locks.to_vec()));
+        }
+        let base = if mutant!(GrantOmitsPredecessor) { self.core.commit() } else { self.core.last() };
+        let grant = LockGrant { base, ballot: self.core.promised() };
+        for requester in self.locks.grant(grant, now) {
+            self.reply_to_lock_request(ctx, requester, LockResult::Granted(grant));
         }
         Ok(())
     }
 
-    fn reply_to_lock_request<D>(
-        &mut self,
-        ctx: &mut Context<'_, D>,
-        (to, ticket): Requester,
-        grant: Option<LockGrant>,
-    ) {
+    fn reply_to_lock_request<D>(&mut self, ctx: &mut Context<'_, D>, (to, ticket): Requester, result: LockResult) {
         if to == ctx.me() {
-            self.handle_lock_reply(ctx, ticket, grant);
+            self.handle_lock_reply(ctx, to, ticket, result);
         } else {
-            ctx.send(to, PeerMessage::LockReply { ticket, grant });
+            ctx.send(to, PeerMessage::LockReply { ticket, result });
         }
     }
 
-    pub(crate) fn handle_lock_reply<D>(&mut self, ctx: &mut Context<'_, D>, ticket: Ticket, grant: Option<LockGrant>) {
+    pub(crate) fn handle_lock_reply<D>(
+        &mut self,
+        ctx: &mut Context<'_, D>,
+        by: ReplicaId,
+        ticket: Ticket,
+        result: LockResult,
+    ) {
+        // The request has been resent to a later leader, which revokes an earlier grant.
+        if self.leadership.last_leader() != Some(by) {
+            return;
+        }
+        let result = match result {
+            LockResult::Granted(grant) => Ok(grant),
+            LockResult::Busy => Err(LockFailure::Busy),
+            LockResult::Returned => return self.lock_requests.returned(ticket),
+        };
         if self.lock_requests.remove(ticket) {
-            ctx.effects.push(Effect::LockDone { ticket, result: grant.ok_or(LockFailure::Busy) });
+            ctx.effects.push(Effect::LockDone { ticket, result });
         }
     }
 
@@ -288,10 +310,9 @@ impl<S: Storage> Active<S> {
         {
             ctx.effects.push(Effect::LockDone { ticket, result: Err(LockFailure::Busy) });
         }
-        match self.leadership.leader {
-            Some(leader) if leader == ctx.me() => self.locks.update(&owner, update, ctx.now.ticks),
-            Some(leader) => ctx.send(leader, PeerMessage::LockUpdate(owner, update)),
-            None => {}
+        self.locks.update(&owner, update, ctx.now.ticks);
+        if let Some(leader) = self.leadership.last_leader().filter(|leader| *leader != ctx.me()) {
+            ctx.send(leader, PeerMessage::LockUpdate(owner, update));
         }
     }
 

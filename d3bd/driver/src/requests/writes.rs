@@ -70,11 +70,19 @@ struct PendingWrite {
     stage: WriteStage,
     /// Whether an earlier leader may have proposed it.
     in_doubt: bool,
-    /// How often it was sent without being returned as locked. At 0, no attempt can have been proposed.
+    /// How often it was sent without being returned. At 0, no attempt can have been proposed.
     attempts: u32,
 }
 
 impl PendingWrite {
+    /// Records that replica `by` has returned an attempt without proposing it. Returns whether that was the current attempt.
+    fn returned(&mut self, by: ReplicaId) -> bool {
+        // A late reply also settles its attempt.
+        self.attempts = self.attempts.saturating_sub(1);
+        self.in_doubt &= self.attempts > 0;
+        matches!(self.stage, WriteStage::Sent { to, proposed: None, .. } if to == by)
+    }
+
     /// Returns whether any leader may have proposed the write, in which case a timeout leaves its outcome unknown.
     fn may_be_proposed(&self) -> bool {
         self.in_doubt || matches!(self.stage, WriteStage::Sent { .. })
@@ -230,9 +238,7 @@ impl Writes {
     /// replicas belong to an earlier attempt and are ignored.
     pub(crate) fn not_proposed(&mut self, ticket: Ticket, by: ReplicaId) {
         let Some(pending) = self.pending.get_mut(ticket) else { return };
-        if let WriteStage::Sent { to, proposed: None, .. } = pending.stage
-            && to == by
-        {
+        if pending.returned(by) {
             pending.stage = WriteStage::Routing;
             self.rejected.insert(ticket);
         }
@@ -260,10 +266,7 @@ impl Writes {
     /// timeout ends. It then fails, unless an earlier attempt may have been proposed.
     pub(crate) fn locked(&mut self, ticket: Ticket, by: ReplicaId, now: Ticks) -> Option<WriteFailure> {
         let pending = self.pending.get_mut(ticket)?;
-        // A late reply also settles its attempt.
-        pending.attempts = pending.attempts.saturating_sub(1);
-        pending.in_doubt &= pending.attempts > 0;
-        if !matches!(pending.stage, WriteStage::Sent { to, proposed: None, .. } if to == by) {
+        if !pending.returned(by) {
             return None;
         }
         if pending.busy_until.is_some_and(|until| now < until) {
@@ -271,7 +274,8 @@ impl Writes {
             self.routing.insert(ticket);
             self.pending.postpone(ticket, Ticks(now.0 + LOCK_GRACE.0));
         } else if pending.in_doubt && !mutant!(BusyWhileInDoubt) {
-            self.not_proposed(ticket, by);
+            pending.stage = WriteStage::Routing;
+            self.rejected.insert(ticket);
         } else {
             self.remove(ticket);
             return Some(WriteFailure::Busy);
@@ -495,6 +499,17 @@ mod tests {
         assert_eq!(writes.locked(Ticket(3), LEADER, Ticks(1_000)), None, "the reply to the first attempt is late");
         writes.take_routable(LEADER, Ticks(1_000));
         assert_eq!(writes.locked(Ticket(3), LEADER, Ticks(1_200)), Some(WriteFailure::Busy));
+    }
+
+    #[test]
+    fn write_that_both_leaders_return_fails_definitely() {
+        let mut writes = Writes::default();
+        writes.add(request(1, 600)).unwrap();
+        writes.take_routable(LEADER, Ticks(0));
+        writes.leader_changed();
+        writes.take_routable(ReplicaId(2), Ticks(1));
+        writes.not_proposed(Ticket(1), LEADER);
+        assert_eq!(writes.locked(Ticket(1), ReplicaId(2), Ticks(600)), Some(WriteFailure::Busy));
     }
 
     #[test]

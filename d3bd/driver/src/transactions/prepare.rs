@@ -2,12 +2,11 @@
 //!
 //! ```text
 //! first read:   CatchUp → Open → Adopt
-//! first write:  Lock → AwaitSlot → Open → Adopt
+//! first write:  Lock → AwaitGrant → Open → Adopt
 //! ```
 //!
-//! If the grant's predecessors cannot be executed on an overlay, `AwaitSlot` and `Open` are repeated without them.
+//! If the leader changes during `AwaitGrant`, the lock is requested again.
 
-use bytes::Bytes;
 use d3b::{Code, Rejection, Slot, mutant};
 use d3b_paxos::types::Ticks;
 
@@ -55,11 +54,11 @@ pub enum Step {
         /// If set, also perform [`Step::CatchUp`] with this deadline, at the same time.
         catch_up: Option<Ticks>,
     },
-    /// Wait until this replica has applied `slot`. Stop waiting if the leader changes: the lock is then lost, the slot may
-    /// stay empty, and validation decides about the commit.
-    AwaitSlot { slot: Slot, deadline: Ticks },
-    /// Once [`Host::may_open`], open a new overlay and execute `predecessors` on it. Report [`Done::Opened`].
-    Open { predecessors: Vec<(Slot, Bytes)>, deadline: Ticks },
+    /// Wait until this replica has applied the grant's base. If it sees a later ballot first, report [`Done::LeaderChanged`],
+    /// because that slot may stay empty.
+    AwaitGrant { grant: LockGrant, deadline: Ticks },
+    /// Once [`Host::may_open`], open a new overlay. Report [`Done::Opened`].
+    Open { deadline: Ticks },
     /// Replay the transaction's statements on the new overlay, and continue there. Fail with `conflict` if a result differs.
     /// A concurrent transaction uses reserved rowids.
     Adopt { is_concurrent: bool, deadline: Ticks },
@@ -72,8 +71,8 @@ pub enum Step {
 pub enum Done {
     Step,
     Granted(LockGrant),
-    /// `None` if the predecessors could not be executed.
-    Opened(Option<Snapshot>),
+    LeaderChanged,
+    Opened(Snapshot),
 }
 
 /// The state that a new overlay shows.
@@ -81,8 +80,6 @@ pub enum Done {
 pub struct Snapshot {
     /// The last applied slot that affected the database.
     pub began: Slot,
-    /// Whether it includes commits that may never be chosen.
-    pub is_speculative: bool,
     /// Whether a plain `BEGIN` means `BEGIN CONCURRENT`.
     pub is_concurrent_by_default: bool,
 }
@@ -99,12 +96,11 @@ pub(super) struct Preparation {
 /// The step that the executor is performing.
 #[derive(Debug)]
 enum Pending {
-    /// A wait, after which an overlay is opened with these predecessors.
-    Wait(Vec<(Slot, Bytes)>),
+    /// A wait, after which an overlay is opened.
+    Wait,
     Close,
     Lock,
-    /// Contains the slot of the last predecessor.
-    Open(Option<Slot>),
+    Open,
     /// Contains the slot of the new snapshot.
     Adopt(Slot),
 }
@@ -180,15 +176,15 @@ impl Hosted {
 
     pub(super) fn first_step(&mut self, now: Ticks, turn: &mut Turn, writes: bool, timeouts: Timeouts) -> Step {
         debug_assert!(turn.preparation.is_none(), "a turn prepares one statement at a time");
-        let preparation = Preparation { writes, started_at: now, timeouts, pending: Pending::Wait(Vec::new()) };
+        let preparation = Preparation { writes, started_at: now, timeouts, pending: Pending::Wait };
         let may_be_concurrent = self.isolation == Isolation::Default { recently_locked: false };
         if self.is_attached() || self.needs_lock(writes) && !may_be_concurrent {
             return self.lock_if_needed(turn, preparation);
         }
-        turn.preparation = Some(preparation);
         if mutant!(SnapshotWithoutReadIndex) {
-            return Step::AwaitSlot { slot: Slot::ZERO, deadline: timeouts.deadline };
+            return self.next_step(now, turn, preparation, Done::Step);
         }
+        turn.preparation = Some(preparation);
         Step::CatchUp { deadline: timeouts.deadline }
     }
 
@@ -223,19 +219,18 @@ impl Hosted {
             (Pending::Lock, Done::Granted(grant)) => {
                 debug_assert!(self.renewed_at.is_some(), "the executor has reported the grant");
                 deadline.0 = deadline.0.saturating_add(elapsed(preparation.started_at, now).0);
-                (Pending::Wait(grant.predecessors), Step::AwaitSlot { slot: grant.base, deadline })
+                preparation.started_at = now;
+                (Pending::Wait, Step::AwaitGrant { grant, deadline })
             }
-            (Pending::Wait(predecessors), Done::Step) => {
-                let last = predecessors.last().map(|(slot, _)| *slot);
-                (Pending::Open(last), Step::Open { predecessors: std::mem::take(predecessors), deadline })
+            (Pending::Wait, Done::LeaderChanged) => {
+                // The new request replaces the lock, if the new leader has it.
+                self.renewed_at = None;
+                return self.lock_if_needed(turn, preparation);
             }
-            (Pending::Open(Some(last)), Done::Opened(None)) => {
-                (Pending::Wait(Vec::new()), Step::AwaitSlot { slot: *last, deadline })
-            }
-            (Pending::Open(last), Done::Opened(Some(snapshot))) => {
-                debug_assert!(last.is_some() || !snapshot.is_speculative, "only predecessors are speculative");
+            (Pending::Wait, Done::Step) => (Pending::Open, Step::Open { deadline }),
+            (Pending::Open, Done::Opened(snapshot)) => {
                 if let Stage::Attached { began, .. } = self.stage
-                    && (began == snapshot.began && !snapshot.is_speculative || mutant!(LockHolderKeepsSnapshot))
+                    && (began == snapshot.began || mutant!(LockHolderKeepsSnapshot))
                 {
                     return self.attached(turn, preparation);
                 }

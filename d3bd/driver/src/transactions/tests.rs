@@ -2,6 +2,7 @@
 
 use d3b::entry::StepStamp;
 use d3b::{ReplicaId, Transaction};
+use d3b_paxos::types::Ballot;
 
 use super::*;
 use crate::message::LockGrant;
@@ -10,6 +11,7 @@ const NOW: Ticks = Ticks(0);
 const TIMEOUTS: Timeouts = Timeouts { deadline: Ticks(5_000), busy_until: Ticks(5_000) };
 const SETTINGS: HostSettings =
     HostSettings { lock_idle_timeout: Ticks(5_000), statement_bytes_max: 100, wal_bytes_max: 1_000 };
+const GRANT: LockGrant = LockGrant { base: Slot(1), ballot: Ballot::ZERO };
 const STAMP: StepStamp = StepStamp { time_ms: 1, seed: 1 };
 
 fn db() -> DatabaseName {
@@ -29,12 +31,10 @@ fn succeed(host: &mut Host, turn: &mut Turn, mut step: Step) {
             Step::Ready => return,
             Step::Lock { .. } => {
                 host.lock_granted(NOW, turn);
-                Done::Granted(LockGrant { base: Slot(1), predecessors: Vec::new() })
+                Done::Granted(GRANT)
             }
-            Step::Open { .. } => {
-                Done::Opened(Some(Snapshot { began: Slot(1), is_speculative: false, is_concurrent_by_default: false }))
-            }
-            Step::CatchUp { .. } | Step::Close | Step::AwaitSlot { .. } | Step::Adopt { .. } => Done::Step,
+            Step::Open { .. } => Done::Opened(Snapshot { began: Slot(1), is_concurrent_by_default: false }),
+            Step::CatchUp { .. } | Step::Close | Step::AwaitGrant { .. } | Step::Adopt { .. } => Done::Step,
         };
         step = host.advance(NOW, turn, Ok(done)).unwrap();
     }
@@ -103,13 +103,21 @@ fn abandoned_begin_leaves_nothing_behind() {
 }
 
 #[test]
+fn transaction_never_starts_before_the_state_of_its_grant() {
+    let mut host = Host::new(SETTINGS);
+    let (mut turn, request) = begin(&mut host, 1, TransactionMode::Immediate);
+    host.lock_granted(NOW, &turn);
+    host.advance(NOW, &mut turn, Ok(Done::Granted(GRANT))).unwrap();
+    assert_eq!(host.advance(NOW, &mut turn, Ok(Done::LeaderChanged)), Ok(request));
+}
+
+#[test]
 fn lock_that_is_granted_after_a_rollback_is_released() {
     let mut host = Host::new(SETTINGS);
     let (mut turn, _) = begin(&mut host, 1, TransactionMode::Immediate);
     assert_eq!(host.roll_back(turn.id(), &db()), Ok(false));
     host.lock_granted(NOW, &turn);
-    let grant = LockGrant { base: Slot(1), predecessors: Vec::new() };
-    assert_eq!(host.advance(NOW, &mut turn, Ok(Done::Granted(grant))), Err(not_found()));
+    assert_eq!(host.advance(NOW, &mut turn, Ok(Done::Granted(GRANT))), Err(not_found()));
     host.leave(NOW, &mut turn);
     assert_eq!(updates(&mut host), [LockUpdate::Release]);
 }

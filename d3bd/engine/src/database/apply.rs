@@ -154,7 +154,7 @@ pub(crate) fn execute_batch(
 }
 
 /// Executes the commit of an interactive transaction, and leaves foreign keys set as that transaction had them.
-pub(crate) fn execute_transaction(
+fn execute_transaction(
     database: &mut Database,
     entry: Entry<'_>,
     transaction: &Transaction,

@@ -12,17 +12,16 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 pub use d3b::entry::StepStamp;
 use d3b::entry::WriteLimits;
 use d3b::functions::{Call, StepFunctions};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
-    Code, Counters, DatabaseId, DatabaseName, DatabaseOperation, Operation, Rejection, ResultDigest, ResultParts, Slot,
-    Statement, StatementResult, Transaction, TransactionStep, command, mutant,
+    Code, Counters, DatabaseId, DatabaseName, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult,
+    Transaction, TransactionStep,
 };
 use d3b_sqlite::client_functions::{self, Calls};
-use d3b_sqlite::context::{self, OperationContext};
+use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::heap::SqliteBaseline;
@@ -40,7 +39,7 @@ pub use crate::database::sql::transaction::name_lost;
 use crate::database::sql::{statement, transaction};
 use crate::database::storage::files::{self, fenced_rejection};
 use crate::database::{Database, apply};
-use crate::entry::{self, Entry};
+use crate::entry;
 use crate::reader::activity::{Activity, CpuTimer};
 use crate::reader::catalogue::{CatalogueReader, Origin};
 use crate::reader::pool::{Pool, failed, timed_out};
@@ -63,8 +62,6 @@ pub struct Overlay {
     /// The statements to replay at commit.
     transaction: Transaction,
     limits: Option<WriteLimits>,
-    /// Commits that the snapshot does not have yet, and that were applied before the first statement.
-    predecessors: Vec<(Slot, Bytes)>,
     /// Set in a concurrent transaction.
     rowids: Option<Box<dyn RowidSource>>,
     /// Total execution time.
@@ -200,7 +197,6 @@ impl Overlay {
             db: db.clone(),
             transaction: Transaction { began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
             limits: None,
-            predecessors: Vec::new(),
             rowids: None,
             took: Duration::ZERO,
             is_interrupted: false,
@@ -214,69 +210,11 @@ impl Overlay {
         self.database.begin()?;
         self.database.reload_state()?;
         self.transaction.began = self.database.state.slot;
-        self.enter()
-    }
-
-    /// Gives the connection the client's state.
-    fn enter(&mut self) -> rusqlite::Result<()> {
         self.database.set_foreign_keys(self.transaction.foreign_keys)?;
         self.database.set_counters(self.transaction.counters)?;
         self.database.recorder.begin(false, None);
         self.database.guard.interactive.set(true);
         self.database.begin_operation()
-    }
-
-    /// Applies the encoded commits of earlier lock holders that the snapshot does not have. It must precede all statements.
-    /// Returns `None` if one of them fails, changes more than rows, or takes too long. The caller must then wait until
-    /// this replica has applied them.
-    #[must_use]
-    pub fn after(mut self, predecessors: &[(Slot, Bytes)], time_max: Duration) -> Option<Overlay> {
-        debug_assert!(self.transaction.steps.is_empty(), "predecessors precede all statements");
-        self.predecessors = predecessors.iter().filter(|(slot, _)| *slot > self.began()).cloned().collect();
-        let started_at = Instant::now();
-        let is_applied = self.apply_predecessors(time_max);
-        self.took += started_at.elapsed();
-        is_applied.then_some(self)
-    }
-
-    fn apply_predecessors(&mut self, time_max: Duration) -> bool {
-        if self.predecessors.is_empty() {
-            return true;
-        }
-        self.slice.begin(Some(time_max));
-        let apply = |(slot, bytes): &(Slot, Bytes)| {
-            let Ok(command) = command::decode(bytes) else { return false };
-            let Operation::Database(_, DatabaseOperation::Transaction(transaction)) = &command.keyed.operation else {
-                return false;
-            };
-            let entry = Entry {
-                slot: *slot,
-                time_ms: command::earliest_ms(bytes),
-                seed: 0,
-                execution: self.execution,
-                budget: None,
-                limits: command.limits,
-                quota: None,
-                author: None,
-                has_serial: false,
-                counters: transaction.counters,
-                keyed: &command.keyed,
-            };
-            transaction.steps.iter().all(|step| keeps_schema(step.statement.sql.info()))
-                && apply::execute_transaction(&mut self.database, entry, transaction).is_ok()
-                && self.database.is_clean()
-                // The replicas commit and reset the modules after such an entry, which an overlay cannot do.
-                && !d3b_sqlite::modules::was_connected(self.database.connection())
-        };
-        let (are_applied, report) = context::observe(|| self.predecessors.iter().all(apply));
-        self.slice.begin(None);
-        !report.is_overlay_full && are_applied && self.enter().is_ok()
-    }
-
-    /// Whether the transaction has seen commits that may never be chosen.
-    #[must_use]
-    pub fn is_speculative(&self) -> bool {
-        !self.predecessors.is_empty()
     }
 
     /// Whether a plain `BEGIN` means `BEGIN CONCURRENT` in this snapshot.
@@ -450,9 +388,6 @@ impl Overlay {
             self.begin()
         });
         restarted.map_err(|error| self.fail(&error))?;
-        if !self.apply_predecessors(time_max) {
-            return Err(timed_out());
-        }
         let steps = std::mem::take(&mut self.transaction.steps);
         self.replay(steps, time_max)
     }
@@ -484,9 +419,6 @@ impl Overlay {
             functions: None,
             statement,
         };
-        if mutant!(PredecessorAssumedChosen) && self.is_speculative() {
-            step.shown = ResultParts::NOTHING;
-        }
         let started_at = Instant::now();
         let timer = CpuTimer::start(true);
         let id = self.database.id;
@@ -587,12 +519,10 @@ impl Overlay {
         move || slice.end()
     }
 
-    /// Whether the commit must go through the log: the transaction has written, or has read speculative data.
+    /// Whether the commit must go through the log, because the transaction has written.
     #[must_use]
     pub fn needs_commit(&self) -> bool {
-        let is_confirmed =
-            |step: &TransactionStep| step.reads && (!self.is_speculative() || mutant!(SpeculativeReadsTrusted));
-        !self.transaction.steps.iter().all(|step| is_confirmed(step) || step.statement.sql.info().is_savepoint())
+        !self.transaction.steps.iter().all(|step| step.reads || step.statement.sql.info().is_savepoint())
     }
 
     /// The name that the database had when the transaction started.
@@ -622,10 +552,6 @@ impl Overlay {
         let violated = self.database.has_deferred_violations().map_err(|error| failed(&error))?;
         if violated { Err(deferred_violation()) } else { Ok(()) }
     }
-}
-
-fn keeps_schema(statement: &StatementInfo) -> bool {
-    statement.is_data() || statement.is_savepoint()
 }
 
 fn too_large() -> Rejection {

@@ -57,9 +57,6 @@ fn finder(mutant: Mutant) -> &'static str {
         Mutant::RejectionsNotStored => "tests::keys::stores_rejections",
         Mutant::RowidReservedTwice => "tests::rowids::rowids_are_reserved_once_and_skipped_by_other_inserts",
         Mutant::PinnedRowidOverwrites => "tests::rowids::taken_rowid_conflicts_whatever_the_conflict_clause",
-        Mutant::PredecessorAssumedChosen | Mutant::SpeculativeReadsTrusted => {
-            "tests::overlays::successor_of_a_lost_predecessor_conflicts"
-        }
         _ => panic!("no test is assigned to {mutant:?}"),
     }
 }

@@ -1,8 +1,7 @@
-//! Tests of pooled overlays and predecessors.
+//! Tests of pooled overlays.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use d3b::functions::{CallOutcome, CallResult, CallValue, Declaration, StepFunctions};
 use d3b::{Counters, ResultParts};
 
@@ -16,24 +15,6 @@ const SLOW: &str =
 
 fn pooled(lab: &mut Lab) -> Option<Overlay> {
     lab.engine().readers().overlays.reuse(&name("shop"), true, Counters::default(), EXECUTION)
-}
-
-/// Returns the commit of a lock holder that runs on top of `earlier`, as it appears in the next grant.
-fn predecessor(lab: &mut Lab, earlier: &[(Slot, Bytes)], statements: &[&str]) -> (Slot, Bytes) {
-    let mut overlay = begin(lab).after(earlier, TIME_MAX).unwrap();
-    statements.iter().for_each(|text| drop(rows(&mut overlay, text)));
-    let slot = earlier.last().map_or(Slot(lab.log.len() as u64), |(slot, _)| *slot).next();
-    let operation = commit_of(overlay);
-    let key = IdempotencyKey::new(format!("commit {slot}")).unwrap();
-    let keyed = KeyedOperation { key, request: Digest([0; 32]), operation };
-    let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(slot.0) };
-    let command = Command { origin, author: None, serial: None, counters: Counters::default(), limits: None, keyed };
-    (slot, command::encode(&command).into())
-}
-
-fn apply(lab: &mut Lab, (_, command): &(Slot, Bytes)) {
-    lab.append_bytes(Some(command.to_vec()));
-    check_committed(&lab.catch_up(1)[0]);
 }
 
 #[test]
@@ -107,13 +88,11 @@ fn pooled_connection_is_not_reused_with_a_stale_schema() {
 
 /// The placeholder for the missing result violates the constraint, which rolls back SQLite's transaction.
 #[test]
-fn restart_after_a_placeholder_keeps_predecessors_and_steps() {
+fn restart_after_a_placeholder_keeps_earlier_steps() {
     let mut lab = shop();
     results(&lab.one(sql("shop", &["CREATE TABLE checked(x NOT NULL CHECK(x = 77))"])));
-    let earlier = predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES('theirs')"]);
-    let mut overlay = begin(&mut lab).after(std::slice::from_ref(&earlier), TIME_MAX).unwrap();
+    let mut overlay = begin(&mut lab);
     rows(&mut overlay, "INSERT INTO t(x) VALUES('mine')");
-    apply(&mut lab, &earlier);
 
     let insert = statement("INSERT OR ROLLBACK INTO checked VALUES(f())", vec![]);
     let declared = vec![Declaration { name: "f".to_owned(), arity: 0, aggregate: false, deterministic: true }];
@@ -124,59 +103,8 @@ fn restart_after_a_placeholder_keeps_predecessors_and_steps() {
     overlay.run_round(&insert, functions, 1, ResultParts::ALL, STAMP, TIME_MAX).unwrap().result.unwrap();
 
     let all = "SELECT (SELECT group_concat(x ORDER BY id) FROM t) || ',' || x FROM checked";
-    let expected = [[Value::Text("theirs,mine,77".to_owned())]];
+    let expected = [[Value::Text("mine,77".to_owned())]];
     assert_eq!(rows(&mut overlay, all), expected);
     check_committed(&commit(&mut lab, overlay));
     assert_eq!(lab.rows("shop", all), expected);
-}
-
-#[test]
-fn successor_sees_each_predecessor_once() {
-    let mut lab = shop();
-    let mut chain = vec![predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES(random())", "SAVEPOINT theirs"])];
-    chain.push(predecessor(&mut lab, &chain, &["INSERT INTO t(x) VALUES(hex(random()))"]));
-    let mut successors = Vec::new();
-    for applied in 0..=chain.len() {
-        let mut overlay = begin(&mut lab).after(&chain, TIME_MAX).unwrap();
-        assert_eq!(rows(&mut overlay, "SELECT * FROM t").len(), 2);
-        assert_eq!(rows(&mut overlay, "SELECT last_insert_rowid() + total_changes()"), [[Value::Integer(0)]]);
-        run(&mut overlay, "ROLLBACK TO theirs").result.unwrap_err();
-        assert_eq!(overlay.is_speculative(), applied < chain.len());
-        successors.push(overlay);
-        chain.get(applied).inspect(|next| apply(&mut lab, next));
-    }
-    for overlay in successors {
-        check_committed(&commit(&mut lab, overlay));
-    }
-}
-
-#[test]
-fn successor_of_a_lost_predecessor_conflicts() {
-    let mut lab = shop();
-    for text in ["SELECT x FROM t", "UPDATE t SET x = 'mine'", "INSERT INTO t(x) VALUES('mine')"] {
-        let lost = [predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES('lost')"])];
-        let mut overlay = begin(&mut lab).after(&lost, TIME_MAX).unwrap();
-        rows(&mut overlay, text);
-        assert!(overlay.needs_commit(), "{text}");
-        check_code(&commit(&mut lab, overlay), Code::Conflict);
-    }
-}
-
-#[test]
-fn successor_waits_for_predecessors_that_it_cannot_run() {
-    let mut lab = shop();
-    results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)"])));
-    let slow = format!("INSERT INTO t(x) VALUES(1), ({SLOW})");
-    for (text, time_max) in
-        [("DROP TABLE t", TIME_MAX), ("INSERT INTO f VALUES('a')", TIME_MAX), (&slow, Duration::ZERO)]
-    {
-        let earlier = predecessor(&mut lab, &[], &[text]);
-        assert!(begin(&mut lab).after(&[earlier], time_max).is_none(), "{text}");
-        assert_eq!(rows(&mut begin(&mut lab), "SELECT count(*) FROM t"), [[Value::Integer(0)]]);
-    }
-    let (slot, conflicting) = predecessor(&mut lab, &[], &["INSERT INTO t(x) VALUES(1)"]);
-    results(&lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1)"])));
-    for command in [conflicting, Bytes::from_static(b"invalid")] {
-        assert!(begin(&mut lab).after(&[(slot.next(), command)], TIME_MAX).is_none());
-    }
 }

@@ -6,7 +6,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
 use d3b::functions::{Call, MissingResults, Round};
@@ -41,8 +40,6 @@ const TRANSACTIONS_MAX: u64 = 4_096;
 const OVERLAYS_MAX: u64 = 256;
 /// How long a transaction waits for one of those.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A new lock holder executes its predecessors for at most this long. Otherwise it waits for the engine to apply them.
-const PREDECESSORS_TIME_MAX: Duration = Duration::from_millis(50);
 /// An async thread copies the statements of a transaction if they take at most this much memory.
 const QUICK_COPY_BYTES_MAX: u64 = 64 << 10;
 /// How often to re-interrupt a cancelled statement.
@@ -295,22 +292,21 @@ impl Executor {
         }
     }
 
-    /// Waits until the replica has applied `slot`, which a lock grant has named, or until the leader changes.
+    /// Performs [`Step::AwaitGrant`].
     async fn wait_for_granted(
         &self,
         db: &DatabaseName,
-        slot: Slot,
+        grant: LockGrant,
         deadline: Instant,
         extension: Duration,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Done, ApiError> {
         self.driver.check_quarantine()?;
         self.driver.note_local_read();
         let mut status = self.driver.status.clone();
-        let ballot = status.borrow().ballot;
         tokio::select! {
             biased;
-            applied = self.wait_for_slot(db, slot, deadline, extension) => applied,
-            _ = status.wait_for(|status| status.ballot != ballot) => Ok(()),
+            applied = self.wait_for_slot(db, grant.base, deadline, extension) => applied.map(|()| Done::Step),
+            _ = status.wait_for(|status| status.ballot > grant.ballot) => Ok(Done::LeaderChanged),
         }
     }
 
@@ -423,17 +419,14 @@ impl Request {
                 let (grant, ()) = tokio::try_join!(acquire, catch_up)?;
                 return Ok(Done::Granted(grant));
             }
-            Step::AwaitSlot { slot, deadline } => {
-                executor.wait_for_granted(&self.workspace.db, slot, instant(deadline), extension).await?;
+            Step::AwaitGrant { grant, deadline } => {
+                return Ok(executor.wait_for_granted(&self.workspace.db, grant, instant(deadline), extension).await?);
             }
-            Step::Open { predecessors, deadline } => {
+            Step::Open { deadline } => {
                 opened.take().into_iter().for_each(discard);
-                *opened = self.open(predecessors, instant(deadline) + extension).await?;
-                return Ok(Done::Opened(opened.as_ref().map(|overlay| Snapshot {
-                    began: overlay.began(),
-                    is_speculative: overlay.is_speculative(),
-                    is_concurrent_by_default: overlay.is_concurrent_by_default(),
-                })));
+                let overlay = opened.insert(self.open(instant(deadline) + extension).await?);
+                let is_concurrent_by_default = overlay.is_concurrent_by_default();
+                return Ok(Done::Opened(Snapshot { began: overlay.began(), is_concurrent_by_default }));
             }
             Step::Adopt { is_concurrent, deadline } => {
                 let steps = self.workspace.copy_steps().await;
@@ -463,13 +456,8 @@ impl Request {
         Ok(Done::Step)
     }
 
-    /// Opens an overlay of the replica's current state, followed by `predecessors`. Returns `None` if those cannot be
-    /// executed there.
-    async fn open(
-        &mut self,
-        predecessors: Vec<(Slot, Bytes)>,
-        deadline: Instant,
-    ) -> Result<Option<Overlay>, Rejection> {
+    /// Opens an overlay of the replica's current state.
+    async fn open(&mut self, deadline: Instant) -> Result<Overlay, Rejection> {
         let executor = &self.executor;
         let Workspace { db, options, overlay_permit, .. } = &mut *self.workspace;
         if overlay_permit.is_none() {
@@ -487,18 +475,15 @@ impl Request {
         executor.driver.check_release()?;
         let execution = executor.driver.status.borrow().execution;
         let BeginOptions { foreign_keys, counters, .. } = *options;
-        if predecessors.is_empty()
-            && let Some(overlay) = executor.reads.readers.overlays.reuse(db, foreign_keys, counters, execution)
-        {
-            return Ok(Some(overlay));
+        if let Some(overlay) = executor.reads.readers.overlays.reuse(db, foreign_keys, counters, execution) {
+            return Ok(overlay);
         }
         let readers = executor.reads.readers.clone();
         let db = db.clone();
         let permit = overlay_permit.clone();
         let open = move || {
             let _permit = permit;
-            let overlay = readers.overlays.begin(&db, foreign_keys, counters, execution);
-            overlay.map(|overlay| overlay.after(&predecessors, PREDECESSORS_TIME_MAX))
+            readers.overlays.begin(&db, foreign_keys, counters, execution)
         };
         blocking(open).await?
     }
