@@ -167,7 +167,7 @@ settings! {
     "limits.database_memory", "database-memory", "SIZE", "200MiB",
         "Approximate total memory for open databases; also limits how many are open at once.";
     "transactions.lock_idle_timeout", "lock-idle-timeout", "DURATION", "5s",
-        "How long a transaction may hold a database's write lock without sending a statement.";
+        "How long a transaction may hold a database's write lock without sending a statement or a heartbeat.";
     "transactions.memory", "transaction-memory", "SIZE", "512MiB",
         "Memory for open transactions' changed pages and large schemas, and again for their statements; one may use half.";
     "blobs.grace", "blob-grace", "DURATION", "15min", "How long unreferenced files are kept before deletion.";

@@ -22,6 +22,8 @@ use crate::{alerts, default_key, reload, systemd, webhooks};
 
 /// How long shutdown waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long shutdown waits for open transactions, including [`DRAIN_TIMEOUT`].
+const TRANSACTIONS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the replica must exit and to update the systemd status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -227,6 +229,7 @@ async fn serve(
         replica.hand_over().await;
     }
     drain.cancel();
+    let transactions_deadline = Instant::now() + TRANSACTIONS_TIMEOUT;
     let drained = async { while tasks.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         tracing::warn!("requests still in flight after {DRAIN_TIMEOUT:?}; closing their connections");
@@ -234,6 +237,9 @@ async fn serve(
     }
     if let Some(path) = &settings.listen_unix {
         let _ = std::fs::remove_file(path);
+    }
+    if cause == StopCause::Signal && !services.transactions.drain(transactions_deadline).await {
+        tracing::warn!("transactions still open after {TRANSACTIONS_TIMEOUT:?}; rolling them back");
     }
     // If leadership was not transferred, also upload the writes that arrived in the meantime.
     if cause == StopCause::Signal && services.cluster.describe().leader == Some(services.driver.replica.0) {

@@ -152,6 +152,8 @@ define_mutants! {
         LockHolderKeepsSnapshot,
         /// A rollback succeeds although a commit request may still take effect.
         RollbackIgnoresCommit,
+        /// A repeated commit that is refused is reported as having had no effect.
+        RefusedCommitIsFinal,
     }
 
     /// Mutants of joining, and of replacing the member at an address.

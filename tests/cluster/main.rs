@@ -15,10 +15,12 @@ mod api {
     pub mod functions;
     pub mod hrana;
     pub mod http2;
+    mod interleavings;
     pub mod locks;
     pub mod media;
     pub mod positions;
     pub mod readers;
+    mod retries;
     pub mod sessions;
     pub mod shapes;
     pub mod sinks;

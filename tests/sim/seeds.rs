@@ -324,6 +324,7 @@ fn catches_transaction_mutants() {
         (Mutant::SnapshotWithoutReadIndex, 22, "not strictly serializable"),
         (Mutant::LockHolderKeepsSnapshot, 0, "while its lease held"),
         (Mutant::RollbackIgnoresCommit, 9, "(Refused) took effect 1 times"),
+        (Mutant::RefusedCommitIsFinal, 0, "(Refused) took effect 1 times"),
         (Mutant::RowidReservedTwice, 0, "reserved twice"),
         (Mutant::PinnedRowidOverwrites, 2, "(Acknowledged) took effect 0 times"),
         (Mutant::BusyWhileInDoubt, 64, "(Refused) took effect 1 times"),

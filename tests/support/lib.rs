@@ -1,6 +1,6 @@
 //! Shared test support.
 //!
-//! - Running real daemons: `build`, `cluster`, `replica`, `process`, `operator`, `http`, `raw`, `sample` and `wait`.
+//! - Running real daemons: `build`, `cluster`, `replica`, `process`, `operator`, `http`, `linked`, `raw`, `sample` and `wait`.
 //! - Network, disk and clock fault injection: `faults`.
 //! - Workloads and history checkers: `load`, `recorder`, `workers`, `linearizability` and `serializability`.
 //! - Deterministic testing of the Paxos core and the driver: `sim`, `consensus`, `oracle`, `durability` and `rng`.
@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod faults;
 pub mod http;
 pub mod linearizability;
+pub mod linked;
 pub mod load;
 pub mod measure;
 pub mod operator;

@@ -4,7 +4,7 @@ use std::ffi::c_int;
 use std::fmt::Display;
 
 use d3b::client::ClientError;
-use d3b::{ApiError, Code, Reason};
+use d3b::{ApiError, Code, Effect, Reason};
 use libsqlite3_sys as ffi;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -48,6 +48,8 @@ impl Error {
 impl From<ApiError> for Error {
     fn from(error: ApiError) -> Error {
         let code = error.sqlite_code.unwrap_or(match error.code {
+            // Programs take most other codes to mean that nothing has changed.
+            _ if matches!(error.effect, Effect::Unknown | Effect::Kept) => ffi::SQLITE_IOERR,
             Code::SqlError | Code::BadRequest | Code::StatementDenied => ffi::SQLITE_ERROR,
             Code::Constraint => ffi::SQLITE_CONSTRAINT,
             Code::Busy | Code::Overloaded => ffi::SQLITE_BUSY,

@@ -37,6 +37,7 @@ use d3b_paxos::types::{Ballot, ChangeError, Configuration, Now, PersistId, Ticks
 use d3b_paxos::{CoreSettings, Input, Ready, Replica, Reply, Restored, Storage, StorageError};
 
 pub use apply::batching::CLIENT_ACTIVITY_WINDOW;
+pub use apply::precedes_key_lookup;
 pub use event::{
     ApplyRange, ApplyReport, DialFailure, Effect, Event, LockFailure, LockRequest, OwnOutcome, Process, ReadRequest,
     RepairFailure, Unavailable, UpgradeMarker, WriteFailure, WriteRequest,

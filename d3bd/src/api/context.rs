@@ -31,7 +31,7 @@ use d3b_replica::{Level, PermitPool, ReadOptions, Services, WriteOptions};
 
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
 static D3B_HISTORY: HeaderName = HeaderName::from_static("d3b-history");
-static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub(crate) static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// State shared by all requests.
 pub(crate) struct Shared {

@@ -18,7 +18,7 @@ use crate::Result;
 use crate::server::error::bad_request;
 
 /// The format version, stored in the first byte.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 /// Size limit for stored SQL. The client sends it back with every request.
 const TEXT_BYTES_MAX: usize = 512 << 10;
@@ -54,6 +54,8 @@ pub(super) struct BatonTransaction {
     pub statements: u64,
     /// COMMIT was sent, and its outcome is unknown.
     pub committing: bool,
+    /// Whether its host has said that it is concurrent.
+    pub is_concurrent: bool,
     /// Replaces [`Baton::temporary`] if the transaction commits. It is `None` until a statement may have changed a temporary
     /// object, and is filled in before COMMIT.
     pub temporary: Option<Vec<String>>,
@@ -148,7 +150,8 @@ mod tests {
         state.stored.insert(-1, "SELECT 1".to_owned());
         assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
         let id = "2-0000000000000000000000000000002a".parse().unwrap();
-        state.transaction = Some(BatonTransaction { id, statements: 0, committing: false, temporary: None });
+        state.transaction =
+            Some(BatonTransaction { id, statements: 0, committing: false, is_concurrent: true, temporary: None });
         assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
     }
 

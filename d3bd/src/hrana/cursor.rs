@@ -63,10 +63,7 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     if dialect.is_protobuf() {
         write_delimited(&mut out, |out| write_bytes(out, 1, stream.baton()));
     } else if dialect == Dialect::Extended {
-        let state = serde_json::json!({
-            "baton": stream.baton(), "is_autocommit": stream.is_autocommit(), "counters": stream.counters(),
-        });
-        out = json_line(&state);
+        out = json_line(&stream.extended_state());
     } else {
         out = json_line(&serde_json::json!({"baton": stream.baton(), "base_url": null}));
     }
@@ -180,7 +177,10 @@ impl CursorReads {
                 self.running = Some(result);
                 chunk
             }
-            Break(Executed::Read { sink, .. }) => sink.finish(RowCounts::default()).into(),
+            Break(Executed::Read { sink, .. }) => {
+                let last_insert_rowid = self.stream.counters().last_insert_rowid;
+                sink.finish(RowCounts { last_insert_rowid, ..RowCounts::default() }).into()
+            }
             // The statement looked like a read, but SQLite classified it as a write.
             Break(Executed::Write(mut written)) => {
                 let result = encode::take_results(&mut written.result).into_iter().next().unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Request-level error responses and error classification.
 
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, Effect};
 use warp::reply::Response;
 
 use crate::encode::hrana_error::Error;
@@ -22,5 +22,5 @@ pub(crate) fn write_out(response: Response, request_id: &str) -> Response {
 /// Whether the operation was definitely rejected, as opposed to a cluster or availability failure.
 pub(super) fn is_rejection(error: &ApiError) -> bool {
     let status = error.code.status();
-    status < 500 && !matches!(error.code, Code::Overloaded | Code::RequestTimeout)
+    status < 500 && error.effect != Effect::Unknown && !matches!(error.code, Code::Overloaded | Code::RequestTimeout)
 }

@@ -303,6 +303,7 @@ async fn run_as_one_operation(
         return false;
     };
     // The steps before the failure are rolled back, so the client does not need their results.
+    stream.follow_error(&error);
     outcomes.extend((begin..failed).map(|step| empty(stream, step)));
     outcomes.push(HranaOutcome::Failed(stream.count_error(error)));
     outcomes.extend((failed + 1..rollback).map(|_| HranaOutcome::Skipped));

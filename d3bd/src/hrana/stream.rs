@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use d3b::api::TransactionMode;
 use d3b::functions::{CallValue, Functions, Round, StepFunctions, row_size};
 use d3b::position::HistoryId;
-use d3b::session::{Action, Flag, Setting};
+use d3b::session::{Action, Flag, Setting, StreamState, StreamTransaction};
 use d3b::sql::Sql;
 use d3b::{
     ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseId, DatabaseName, Digest, Effect,
@@ -18,7 +18,6 @@ use d3b_replica::{
 };
 
 use super::baton::{Baton, BatonTransaction};
-use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
 use crate::Result;
 use crate::api::context::{RequestContext, Shared};
@@ -157,9 +156,31 @@ impl Stream {
         self.state.to_baton()
     }
 
+    /// Returns the baton, with the parts of it that the drop-in library needs to see.
+    pub fn extended_state(&self) -> StreamState {
+        let transaction = self.state.transaction.as_ref().or(self.state.suspended.as_ref());
+        StreamState {
+            baton: Some(self.baton()),
+            is_autocommit: self.is_autocommit(),
+            counters: self.counters(),
+            transaction: transaction.map(|transaction| StreamTransaction {
+                id: transaction.id.to_string(),
+                heartbeat_ms: self.services().transactions.heartbeat_interval().as_millis() as u64,
+                is_concurrent: transaction.is_concurrent,
+            }),
+        }
+    }
+
     /// Returns what `changes()` and similar functions would report.
     pub fn counters(&self) -> Counters {
         self.state.session.counters
+    }
+
+    /// Updates the counters after an error that the client receives.
+    pub fn follow_error(&mut self, error: &ApiError) {
+        if let Some(counters) = &error.counters {
+            self.state.session.counters = **counters;
+        }
     }
 
     /// Takes the memory reservation for this request's results so far.
@@ -172,9 +193,7 @@ impl Stream {
         if let Some(transaction) = self.state.transaction.take().or(self.state.suspended.take())
             && !transaction.committing
         {
-            // Errors are ignored: the idle timeout eventually rolls the transaction back.
-            let transactions = &self.services().transactions;
-            let _ = Box::pin(transactions.roll_back(self.db.clone(), &transaction.id, self.deadline())).await;
+            Box::pin(self.services().transactions.discard(&self.db, &transaction.id, self.deadline())).await;
         }
     }
 
@@ -471,6 +490,12 @@ impl Stream {
                 Box::pin(self.control(action, statement)).await.map(|()| Round::Complete(self.encode_empty(form)))
             }
         };
+        match &result {
+            // SQLite has started such a statement when it finds the lock taken.
+            Err(error) if error.code == Code::Busy && info.is_dml() => self.state.session.counters.changes = 0,
+            Err(error) => self.follow_error(error),
+            Ok(_) => {}
+        }
         self.state.session.follow_outcome(
             &info,
             matches!(result, Ok(Round::Complete(_))),
@@ -653,7 +678,8 @@ impl Stream {
             extension: self.extension(),
         };
         let id = self.services().transactions.begin(self.db.clone(), options).await?;
-        self.state.transaction = Some(BatonTransaction { id, statements: 0, committing: false, temporary: None });
+        self.state.transaction =
+            Some(BatonTransaction { id, statements: 0, committing: false, is_concurrent: false, temporary: None });
         let mut setup: Vec<_> =
             self.state.session.settings.transaction_setup().into_iter().map(Statement::new).collect();
         if !self.state.temporary.is_empty() {
@@ -679,7 +705,11 @@ impl Stream {
         if !self.state.transaction.as_ref().is_some_and(|it| it.temporary.is_some() && !it.committing) {
             return Ok(());
         }
-        let saved = self.run_in_transaction(Statement::new(sql::SAVE_TEMPORARY), ResultParts::ALL).await?;
+        let before = self.state.transaction.as_ref().map(|transaction| transaction.statements);
+        let saved = match self.run_in_transaction(Statement::new(sql::SAVE_TEMPORARY), ResultParts::ALL).await {
+            Ok(saved) => saved,
+            Err(error) => return Err(self.after_failed_save(before, error).await),
+        };
         let text = |value| if let Value::Text(sql) = value { Some(sql) } else { None };
         if let Some(transaction) = &mut self.state.transaction {
             transaction.temporary = Some(saved.rows.into_iter().flatten().filter_map(text).collect());
@@ -693,46 +723,57 @@ impl Stream {
         }
     }
 
+    /// Returns the error for a COMMIT that could not read the temporary objects. If the host has not run that statement, an
+    /// earlier COMMIT with a lost response may have.
+    async fn after_failed_save(&mut self, statements: Option<u64>, error: ApiError) -> ApiError {
+        let unchanged = self.state.transaction.clone().filter(|it| Some(it.statements) == statements);
+        let Some(transaction) = unchanged else { return error };
+        match self.roll_back().await {
+            Ok(()) => {
+                self.state.transaction = Some(transaction);
+                let code = if error.code == Code::Conflict { Code::Conflict } else { Code::TransactionNotFound };
+                ApiError { settled: true, ..ApiError::new(code, error.detail) }
+                    .with_hint("nothing was changed; roll back and retry the transaction")
+            }
+            Err(committed) if committed.effect == Effect::Kept => {
+                let detail = "the transaction was committed, but the connection has lost its temporary objects";
+                ApiError { detail: detail.to_owned(), ..committed }
+            }
+            Err(unknown) => unknown,
+        }
+    }
+
     async fn commit(&mut self) -> Result<()> {
         Box::pin(self.save_temporary()).await?;
         let options = self.write_options();
         let transaction = self.state.transaction.as_mut().ok_or_else(no_transaction)?;
-        let result = self.shared.services.transactions.commit(self.db.clone(), &transaction.id, options).await;
+        let after = Some(transaction.statements);
+        let result = self.shared.services.transactions.commit(self.db.clone(), &transaction.id, after, options).await;
         // After any error the transaction stays open. Otherwise a client that retries its commit would see no error.
         match &result {
             Ok(_) => self.note_committed(),
-            // This attempt was never proposed, which says nothing about an earlier one.
-            Err(error) if matches!(error.code, Code::Busy | Code::Overloaded | Code::NoQuorum) => {}
-            Err(error) => transaction.committing = !is_rejection(error),
+            Err(error) => transaction.committing = error.effect == Effect::Unknown,
         }
         result.map(drop)
     }
 
     async fn roll_back(&mut self) -> Result<()> {
-        let BatonTransaction { id, committing, .. } = *self.state.transaction.as_ref().ok_or_else(no_transaction)?;
-        // Other errors are ignored: nothing takes effect without COMMIT, even if the owning replica is unreachable.
-        let rolled_back = self.services().transactions.roll_back(self.db.clone(), &id, self.deadline()).await;
-        // The baton does not know of a COMMIT whose response was lost.
-        let committing = committing || matches!(rolled_back, Ok(true));
-        if committing || rolled_back.is_err_and(|error| error.code == Code::TransactionNotFound) {
-            // An earlier COMMIT may have succeeded. If it has not, retrying it after the rollback ensures that it never
-            // will.
-            let options = WriteOptions { busy_timeout: None, ..self.write_options() };
-            match self.services().transactions.settle(self.db.clone(), &id, options).await {
-                Ok(_) => {
-                    self.note_committed();
-                    let error = state_error("cannot rollback - the transaction was committed");
-                    return Err(ApiError { effect: Effect::Kept, ..error });
-                }
-                Err(error) if committing && (!is_rejection(&error) || error.code == Code::Busy) => {
-                    self.state.transaction.iter_mut().for_each(|transaction| transaction.committing = true);
-                    return Err(error);
-                }
-                Err(_) => {}
+        let options = self.write_options();
+        let transaction = self.state.transaction.as_mut().ok_or_else(no_transaction)?;
+        match self.shared.services.transactions.roll_back(self.db.clone(), &transaction.id, options).await {
+            Err(error) if error.effect == Effect::Kept => {
+                self.note_committed();
+                Err(ApiError { effect: Effect::Kept, ..state_error("cannot rollback - the transaction was committed") })
+            }
+            Err(error) if !error.settled => {
+                transaction.committing = true;
+                Err(error)
+            }
+            ended => {
+                self.state.transaction = None;
+                ended.map(drop)
             }
         }
-        self.state.transaction = None;
-        Ok(())
     }
 
     /// Runs a statement in the open transaction. If the transaction is lost, every statement fails until the client
@@ -774,11 +815,14 @@ impl Stream {
             busy_timeout: self.busy_timeout(),
             extension: self.extension(),
         };
-        let StatementReply { round, named } =
+        let StatementReply { round, named, is_concurrent } =
             self.services().transactions.run(db, &id, request, self.deadline()).await?;
         match (&round, &mut self.state.transaction) {
             (Round::Incomplete(_), _) => {}
-            (Round::Complete(reply), Some(transaction)) if reply.open => transaction.statements += 1,
+            (Round::Complete(reply), Some(transaction)) if reply.open => {
+                transaction.statements += 1;
+                transaction.is_concurrent = is_concurrent;
+            }
             (Round::Complete(_), transaction) => *transaction = None,
         }
         // The first statement takes the snapshot.
@@ -818,7 +862,6 @@ impl Stream {
         functions: Option<&Functions>,
         shown: ResultParts,
     ) -> Result<Round<StatementResult>> {
-        let counters = self.state.session.counters;
         let writes = statement.sql.info().may_write();
         self.state.transaction = self.state.suspended.take_if(|_| functions.is_some_and(|it| it.context.is_some()));
         if self.is_autocommit() {
@@ -835,14 +878,13 @@ impl Stream {
             Err(error) if self.request.is_some() && error.effect == Effect::Kept => {
                 return Err(error);
             }
-            Ok(result) => self.commit().await.map(|()| result),
+            Ok(result) => self.commit().await.map(|()| result).inspect_err(|_| {
+                self.state.session.counters = self.state.session.counters.uncommitted();
+            }),
             Err(error) if error.effect == Effect::Kept => self.commit().await.and(Err(error)),
             Err(error) => Err(error),
         };
         self.close().await;
-        if result.is_err() && !self.has_lost_database {
-            self.state.session.counters = counters;
-        }
         result
     }
 }

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
+use d3b::{ApiError, Effect, Retry};
 use d3b_replica::blocking_future;
 use d3b_replica::client::ClientLink;
 use futures_util::FutureExt as _;
@@ -25,7 +26,7 @@ use super::idle::Connection;
 use super::inbound::{Inbound, InboundBody, Source};
 use super::relay::{RELAYED_FOR, RelayedFor};
 use super::{dispatch, error};
-use crate::api::context::{Head, Shared};
+use crate::api::context::{Head, IDEMPOTENCY_KEY, Shared};
 use crate::api::routes::API;
 use crate::auth::access::{Sender, challenge};
 use crate::hrana;
@@ -190,7 +191,16 @@ pub(super) fn close_after(response: &mut Response, version: Version) {
 }
 
 /// Serializes the response's error, if any, in the format that the client expects.
-fn write_out(response: Response, head: &Head, is_libsql: bool) -> Response {
+fn write_out(mut response: Response, head: &Head, is_libsql: bool) -> Response {
+    // The request may be a retry, and a replica that cannot serve it cannot rule out an earlier attempt either.
+    if let Some(error) = response.extensions_mut().get_mut::<ApiError>()
+        && !error.settled
+        && error.effect == Effect::None
+        && error.code.retry() != Retry::Never
+        && head.headers.contains_key(&IDEMPOTENCY_KEY)
+    {
+        error.effect = Effect::Unknown;
+    }
     let write = if is_libsql { hrana::error::write_out } else { error::write_out };
     write(response, &head.request_id)
 }

@@ -91,6 +91,11 @@ fn join_failures(failures: &[EndpointFailure]) -> String {
 }
 
 impl ClientError {
+    /// Whether the error applies to every attempt of its request.
+    pub(super) fn is_outcome(&self) -> bool {
+        matches!(self, ClientError::ApiError { error, .. } if !error.is_refusal())
+    }
+
     /// Returns the `d3bctl` exit code for this error.
     pub fn exit_code(&self) -> u8 {
         match self {

@@ -10,6 +10,7 @@
 //! | transient error: `no-quorum`, `not-ready`, `overloaded`, `outcome-unknown` | same as above |
 //! | replica-specific error: `quarantined`, `database-fenced`, `disk-full` | try each other endpoint once |
 //! | a long read timed out on a healthy replica | give up |
+//! | a write is [refused](ApiError::is_refusal) after an attempt that may have been sent | give up: the outcome is unknown |
 //!
 //! Any other response is final. The request timeout covers connecting and waiting for response headers. It excludes
 //! body transfers, which fail only if they stop making progress.
@@ -176,7 +177,13 @@ impl HttpClient {
                 let mut attempt = EndpointAttempt { client: self, endpoint, sending: Duration::ZERO };
                 let start = Instant::now();
                 match attempt.run(request, others, remaining) {
-                    Ok(response) => return Ok(response),
+                    Ok(response) => return Ok(response.after_lost_attempt(failures.sent)),
+                    Err(AttemptError::Final(error))
+                        if failures.sent && request.key.is_some() && !error.is_outcome() =>
+                    {
+                        failures.add(endpoint, FailedAttempt::lost(format!("the retry failed: {error}")));
+                        return Err(failures.into_error(request));
+                    }
                     Err(AttemptError::Final(error)) => return Err(error),
                     Err(AttemptError::Failed(failed)) => {
                         remaining = remaining.saturating_sub(start.elapsed().saturating_sub(attempt.sending));
@@ -305,7 +312,7 @@ impl EndpointAttempt<'_> {
         };
         let code = error.code;
         let error = Box::new(error);
-        if code.retry() == Retry::Never {
+        if code.retry() == Retry::Never || error.settled {
             return Err(ClientError::ApiError { endpoint: endpoint.clone(), error }.into());
         }
         let sent = code == Code::OutcomeUnknown;

@@ -22,6 +22,7 @@ pub struct Response {
     status: u16,
     headers: http::HeaderMap,
     body: ResponseBody,
+    follows_lost_attempt: bool,
 }
 
 enum ResponseBody {
@@ -44,7 +45,16 @@ impl Response {
         } else {
             ResponseBody::Stream(reader)
         };
-        Ok(Response { endpoint: endpoint.clone(), status, headers: parts.headers, body })
+        Ok(Response { endpoint: endpoint.clone(), status, headers: parts.headers, body, follows_lost_attempt: false })
+    }
+
+    pub(super) fn after_lost_attempt(self, follows_lost_attempt: bool) -> Response {
+        Response { follows_lost_attempt, ..self }
+    }
+
+    /// Whether a replica may also have received an earlier attempt of the request.
+    pub fn follows_lost_attempt(&self) -> bool {
+        self.follows_lost_attempt
     }
 
     /// Returns the endpoint that responded.

@@ -7,7 +7,7 @@ pub(crate) mod rejection;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Effect, Reason};
+use crate::{Counters, Effect, Reason};
 
 /// Declares [`Code`] from the table below.
 macro_rules! codes {
@@ -166,6 +166,9 @@ pub struct ApiError {
     /// What has happened despite the error.
     #[serde(default)]
     pub effect: Effect,
+    /// Whether the error is the final outcome of its idempotency key or transaction, so that no other attempt can take effect.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub settled: bool,
     /// A human-readable description.
     pub detail: String,
     /// A suggested fix.
@@ -187,6 +190,9 @@ pub struct ApiError {
     /// The `Retry-After` value in seconds. Not included in the JSON.
     #[serde(skip)]
     pub retry_after: Option<u32>,
+    /// See [`Rejection::counters`](crate::Rejection::counters). Not included in the JSON.
+    #[serde(skip)]
+    pub counters: Option<Box<Counters>>,
 }
 
 /// A description may quote any part of a request, and the memory of error responses is not charged.
@@ -221,6 +227,43 @@ impl ApiError {
     pub fn with_db(mut self, db: impl Into<String>) -> ApiError {
         self.db = Some(db.into());
         self
+    }
+
+    /// Whether only this attempt was refused, for a reason that depends on when or where it arrived. Another attempt of the
+    /// same request may still take effect.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        use Code as C;
+        let is_inherent = matches!(
+            self.code,
+            C::BadRequest
+                | C::SqlError
+                | C::StatementDenied
+                | C::MethodNotAllowed
+                | C::Constraint
+                | C::TooLarge
+                | C::UnsupportedMediaType
+                | C::NotADatabase
+                | C::KeyReused
+        );
+        !self.settled && !is_inherent
+    }
+
+    /// Whether the same request may succeed if it is simply repeated.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        !self.settled && (self.code == Code::Busy || self.code.retry() != Retry::Never)
+    }
+
+    /// Reports a refused request as `outcome-unknown`, because an earlier attempt may have taken effect.
+    #[must_use]
+    pub fn in_doubt(self) -> ApiError {
+        if self.effect != Effect::None || self.settled {
+            return self;
+        }
+        let detail = format!("an earlier attempt may have taken effect, and this one failed with {}", self.code);
+        let unknown = ApiError::new(Code::OutcomeUnknown, detail).with_hint("repeat the request to learn its outcome");
+        ApiError { db: self.db, ..unknown }
     }
 
     /// Returns the JSON body, omitting members that are `None`.

@@ -5,7 +5,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{ApiError, Code};
+use crate::{ApiError, Code, Counters};
 
 /// The specific cause of an error, where its [`Code`] covers several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -55,13 +55,15 @@ pub enum Reason {
     WrongPassword,
     /// The replica cannot be removed, because it is the cluster's only voter.
     LastVoter,
+    /// The transaction has run, or is running, a statement whose response the client has not received.
+    OutOfSequence,
     /// A reason that this version does not know.
     #[serde(other)]
     Other,
 }
 
-/// What a failed request has done. This says nothing about an earlier attempt with the same idempotency key, unless the
-/// log has rejected the retry.
+/// What a failed request has done. An earlier attempt with the same idempotency key that is still on its way is covered only if
+/// the error is `settled`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Effect {
@@ -99,6 +101,8 @@ pub struct Rejection {
     pub statement: Option<u32>,
     /// The 1-based line at which the statement starts in its script.
     pub line: Option<u32>,
+    /// The connection's counters after the error. In SQLite, a failed statement changes them too.
+    pub counters: Option<Box<Counters>>,
 }
 
 impl Rejection {
@@ -135,6 +139,13 @@ impl Rejection {
         Rejection { reason: Some(reason), ..self }
     }
 
+    /// Adds the connection's counters to an error in the client's SQL. A limit stops a statement at no defined point.
+    #[must_use]
+    pub fn with_counters(self, counters: Counters) -> Rejection {
+        let is_sql = matches!(self.code, Code::SqlError | Code::Constraint);
+        Rejection { counters: is_sql.then(|| Box::new(counters)), ..self }
+    }
+
     /// Records that the statement stopped with the conflict resolution FAIL.
     #[must_use]
     pub fn keeping_changes(self) -> Rejection {
@@ -152,14 +163,28 @@ impl Rejection {
 
 impl From<ApiError> for Rejection {
     fn from(error: ApiError) -> Rejection {
-        let ApiError { code, reason, name, effect, detail, hint, sqlite_code, offset, statement, line, .. } = error;
-        Rejection { code, reason, name, effect, detail, hint, sqlite_code, offset, statement, line }
+        let ApiError {
+            code, reason, name, effect, detail, hint, sqlite_code, offset, statement, line, counters, ..
+        } = error;
+        Rejection { code, reason, name, effect, detail, hint, sqlite_code, offset, statement, line, counters }
     }
 }
 
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> ApiError {
-        let Rejection { code, reason, name, effect, detail, hint, sqlite_code, offset, statement, line } = rejection;
-        ApiError { reason, name, effect, hint, sqlite_code, offset, statement, line, ..ApiError::new(code, detail) }
+        let Rejection { code, reason, name, effect, detail, hint, sqlite_code, offset, statement, line, counters } =
+            rejection;
+        ApiError {
+            reason,
+            name,
+            effect,
+            hint,
+            sqlite_code,
+            offset,
+            statement,
+            line,
+            counters,
+            ..ApiError::new(code, detail)
+        }
     }
 }

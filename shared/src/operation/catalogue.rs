@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::usage::QuotaSetting;
 use crate::operation::lineage::RestoreOrigin;
 use crate::operation::sink::SinkChange;
-use crate::{AccessChange, BlobReference, DatabaseName, FileId, Operation, Statement};
+use crate::{AccessChange, BlobReference, DatabaseName, FileId, Operation, Rejection, Statement};
 
 /// An operation that the catalogue executes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, derive_more::From)]
@@ -31,6 +31,9 @@ pub enum CatalogueOperation {
         /// The new quota.
         setting: QuotaSetting,
     },
+    /// Stores the error of a request that failed before it became an operation, so that no other attempt with its idempotency key
+    /// can take effect.
+    Refusal(Box<Rejection>),
 }
 
 impl<T: Into<CatalogueOperation>> From<T> for Operation {

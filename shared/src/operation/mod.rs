@@ -126,7 +126,8 @@ impl Operation {
     #[must_use]
     pub fn may_concern_any(&self) -> bool {
         match self {
-            Operation::Database(..) | Operation::Catalogue(CatalogueOperation::Sink(_)) => false,
+            Operation::Database(..)
+            | Operation::Catalogue(CatalogueOperation::Sink(_) | CatalogueOperation::Refusal(_)) => false,
             Operation::Catalogue(CatalogueOperation::Databases(change)) => change.name().is_none(),
             Operation::Catalogue(_) => true,
         }

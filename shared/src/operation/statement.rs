@@ -83,6 +83,14 @@ pub struct Counters {
     pub total_changes: i64,
 }
 
+impl Counters {
+    /// Returns the counters after an autocommit statement whose commit has failed. SQLite does not count its own rows.
+    #[must_use]
+    pub fn uncommitted(self) -> Counters {
+        Counters { changes: 0, total_changes: self.total_changes.wrapping_sub(self.changes), ..self }
+    }
+}
+
 /// The result of one statement.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct StatementResult {

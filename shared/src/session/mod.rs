@@ -48,6 +48,31 @@ pub struct Session {
     expects_no_keys: bool,
 }
 
+/// What a Hrana stream tells the drop-in library about its session, in the first line of a cursor's response.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StreamState {
+    /// The baton for the next request, or `None` before the first.
+    pub baton: Option<String>,
+    /// Whether the client has no open transaction.
+    pub is_autocommit: bool,
+    /// See [`Session::counters`].
+    pub counters: Counters,
+    /// The client's transaction, or that of a statement which waits for the client's functions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transaction: Option<StreamTransaction>,
+}
+
+/// The open transaction of a Hrana stream.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StreamTransaction {
+    /// Its ID in the REST API.
+    pub id: String,
+    /// How often an idle client must send a heartbeat, in milliseconds.
+    pub heartbeat_ms: u64,
+    /// Whether it runs without the write lock, so that the client expects conflicts at `COMMIT`.
+    pub is_concurrent: bool,
+}
+
 impl Session {
     /// Whether a transaction is open.
     pub fn in_transaction(&self) -> bool {

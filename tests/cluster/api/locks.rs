@@ -4,7 +4,9 @@ use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
 use d3b::Code;
-use d3b_tests::{Cluster, ClusterOptions, Http, wait_for};
+use d3b_tests::faults::needs::are_met;
+use d3b_tests::linked::{self, LinkedProgram};
+use d3b_tests::{Cluster, ClusterOptions, Http, wait_for, wait_until};
 use serde_json::{Value, json};
 
 use crate::cli::shell::ctl;
@@ -229,7 +231,108 @@ fn setting_makes_plain_begin_concurrent() {
     assert_eq!(first.run("SELECT sum(n) FROM t"), Some(5));
 }
 
-/// Each holder starts on top of commits that are still in flight.
+#[test]
+fn lock_survives_leadership_transfers_and_membership_changes() {
+    let (mut cluster, [mut holder, mut writer, _]) = shop("600s");
+    holder.run("BEGIN IMMEDIATE; UPDATE t SET n = n + 1 RETURNING n");
+    writer.run("PRAGMA busy_timeout = 0");
+    for leader in ["1", "2", "3", "1"] {
+        ctl(&cluster, 0, &["cluster", "transfer", leader], "");
+        writer.fails("BEGIN IMMEDIATE", LOCKED);
+    }
+    let joined = cluster.join();
+    cluster.wait_until_votes(joined, 1);
+    writer.fails("BEGIN IMMEDIATE", LOCKED);
+    holder.run("COMMIT");
+    assert_eq!(writer.run("BEGIN IMMEDIATE; SELECT n FROM t"), Some(1));
+}
+
+#[test]
+fn stopping_replica_lets_its_transactions_finish_elsewhere() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (mut cluster, [_, mut writer, _]) = shop("50s");
+    ctl(&cluster, 0, &["cluster", "transfer", "1"], "");
+    let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+    // A replay would get another result.
+    program.run_all("BEGIN IMMEDIATE; UPDATE t SET n = 1 RETURNING random()");
+    cluster.replica(1).request_stop();
+    wait_until("the replica refuses clients", || std::net::TcpStream::connect(cluster.replica(1).address()).is_err());
+    writer.run("PRAGMA busy_timeout = 2000");
+    writer.fails("BEGIN IMMEDIATE", LOCKED);
+    program.run_all("UPDATE t SET n = n + 1; COMMIT");
+    assert!(cluster.replica_mut(1).wait_for_exit().success());
+    assert_eq!(writer.run("SELECT n FROM t"), Some(2));
+}
+
+#[test]
+fn program_keeps_its_lock_until_it_dies() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (cluster, [_, mut writer, _]) = shop("3s");
+    let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+    program.run_all("BEGIN IMMEDIATE");
+    writer.run("PRAGMA busy_timeout = 5000");
+    writer.fails("BEGIN IMMEDIATE", LOCKED);
+    drop(program);
+    writer.run("PRAGMA busy_timeout = 50000; BEGIN IMMEDIATE");
+}
+
+#[test]
+fn failed_commit_leaves_a_program_with_a_usable_connection() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (cluster, [_, mut writer, _]) = shop("300ms");
+    let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+    for (mode, next) in [("IMMEDIATE", "BEGIN; COMMIT"), ("DEFERRED", "UPDATE t SET n = n"), ("IMMEDIATE", "ROLLBACK")]
+    {
+        program.run_all(&format!("BEGIN {mode}; UPDATE t SET n = n + 100 RETURNING n"));
+        program.freeze(|| _ = writer.run("UPDATE t SET n = n + 1"));
+        for _ in 0..2 {
+            assert!(program.run("COMMIT").unwrap_err().starts_with("SQLITE_ABORT_ROLLBACK") && !program.in_transaction);
+        }
+        program.run_all(next);
+    }
+    // These programs expect conflicts, and roll back.
+    ctl(&cluster, 0, &["settings", "shop", "--begin-concurrent", "true"], "");
+    program.run_all("BEGIN; UPDATE t SET n = n + 100 RETURNING n");
+    writer.run("UPDATE t SET n = n + 1");
+    assert!(program.run("COMMIT").unwrap_err().starts_with("SQLITE_BUSY") && program.in_transaction);
+    program.run_all("ROLLBACK");
+    assert_eq!(writer.run("SELECT n FROM t"), Some(4));
+}
+
+#[test]
+fn repeated_commit_with_temporary_objects_is_not_reported_as_lost() {
+    let (cluster, [mut client, ..]) = shop("50s");
+    client.run("CREATE TEMP TABLE u(a); BEGIN; UPDATE t SET n = 1");
+    let mut retry = Connection { baton: client.baton.clone(), ..Connection::to(&cluster, 1) };
+    client.run("COMMIT");
+    assert!(retry.try_run("COMMIT").unwrap_err().contains("the transaction was committed"));
+    assert!(!retry.in_transaction());
+}
+
+/// The next holder has its read index and waits in the queue, so only the commit itself needs the quorum.
+#[test]
+fn next_holder_does_not_see_a_commit_that_is_only_proposed() {
+    let (mut cluster, [mut holder, ..]) = shop("50s");
+    ctl(&cluster, 0, &["cluster", "transfer", "1"], "");
+    let mut next = Connection::to(&cluster, 0);
+    holder.run("BEGIN IMMEDIATE; INSERT INTO t VALUES(2, 0)");
+    next.run("PRAGMA busy_timeout = 3000; BEGIN; SELECT n FROM t WHERE id = 1");
+    [&mut holder, &mut next].into_iter().for_each(|it| it.url = it.url.replace("60s", "1s"));
+    [2, 3].into_iter().for_each(|id| cluster.replica_mut(id).kill());
+    std::thread::scope(|scope| {
+        scope.spawn(|| holder.try_run("COMMIT").unwrap_err());
+        let error = next.try_run("INSERT INTO t VALUES(2, 0)").unwrap_err();
+        assert!(!error.contains("UNIQUE"), "{error}");
+    });
+}
+
+/// Each holder is granted the lock while the previous commit is still in flight.
 #[test]
 fn contended_lock_holders_never_conflict() {
     const CLIENTS: usize = 9;

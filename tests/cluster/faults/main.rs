@@ -10,5 +10,6 @@ mod flips;
 mod memory;
 mod mixed;
 mod network;
+mod outcomes;
 mod power;
 mod process;

@@ -164,6 +164,9 @@ impl ClientHistory {
             let read = read.clone();
             let written = written.clone();
             let called = request.called;
+            // Even a transaction that fails has only read committed data.
+            let seen = ObservedTransaction { read: read.clone(), written: Vec::new(), called: 0, returned: now };
+            self.transfers.extend((!took_effect).then_some((None, seen)));
             if took_effect || !is_read_only {
                 let token = (!is_read_only).then_some(request.token);
                 self.transfers.push((token, ObservedTransaction { read, written, called, returned }));

@@ -284,15 +284,18 @@ impl<M: Machine> Executor<'_, M> {
     pub fn finish(&mut self, id: TransactionId) -> Result<Finished, Rejection> {
         let mut turn = self.decide(|host, _| host.enter(id))?;
         let workspace = self.process().transactions.workspaces.get_mut(&id).expect("the transaction is open");
-        let finished = match workspace.overlay.take() {
-            Some(overlay) if !overlay.needs_commit() => Finished::Reads(overlay.snapshot().began),
-            Some(overlay) => Finished::Writes(workspace.detached.insert(overlay.transaction().clone()).clone()),
-            None => Finished::Writes(workspace.detached.clone().expect("the transaction has run statements")),
-        };
+        let read_at = workspace.overlay.take_if(|it| !it.needs_commit()).map(|overlay| overlay.snapshot().began);
+        if let Some(overlay) = workspace.overlay.take() {
+            workspace.detached = Some(overlay.transaction().clone());
+        }
+        let statements = workspace.detached.clone();
         self.decide(|host, now| {
-            let sealed = host.finish(&turn, matches!(finished, Finished::Writes(_)));
+            let finished = match read_at {
+                Some(slot) => host.finish_reads(&turn).map(|()| Finished::Reads(slot)),
+                None => host.finish(&turn).map(|it| Finished::Writes(it, statements.expect("it has run statements"))),
+            };
             host.leave(now, &mut turn);
-            sealed.map(|()| finished)
+            finished
         })
     }
 

@@ -299,7 +299,7 @@ impl<M: Machine> World<M> {
         if let Some(process) = &mut self.node(id).process {
             process.serials.end(ticket);
         }
-        let Some((index, request)) = self.addressee(id, ticket) else { return Ok(()) };
+        let Some((index, mut request)) = self.addressee(id, ticket) else { return Ok(()) };
         self.note(800 + request.token, |_| {
             format!("{id} responds to client {index}, token {}: {result:?}", request.token)
         });
@@ -314,7 +314,7 @@ impl<M: Machine> World<M> {
             Err(WriteFailure::Busy) => Transactions { world: self }.check_lease(&request, Some(Code::Busy))?,
             Err(_) => {}
         }
-        Transactions { world: self }.settle(id, &request, result.as_ref().map(|(_, outcome)| outcome));
+        Transactions { world: self }.settle(id, &mut request, result.as_ref().map(|(_, outcome)| outcome));
         match result {
             Ok((slot, outcome)) => {
                 self.oracle.mark_visible(slot);

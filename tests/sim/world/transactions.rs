@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
-use d3b::{Code, IdempotencyKey, OperationResult, Outcome, Rejection, ReplicaId, Transaction, Value};
+use d3b::{ApiError, Code, Effect, IdempotencyKey, OperationResult, Outcome, ReplicaId, Transaction, Value};
 use d3b_driver::transactions::{Begin, Commit, Finished, Intent, Timeouts, TransactionId};
 use d3b_driver::{Event, LOCK_LEASE, LockUpdate, PeerMessage, Unavailable, WriteFailure};
 use d3b_paxos::message::{Envelope, Message};
@@ -324,23 +324,23 @@ impl<M: Machine> Transactions<'_, M> {
     /// Starts a commit request through replica `from`. Returns the transaction to propose, or else what the client observes.
     pub fn commit(&mut self, from: ReplicaId, transaction: &mut SimTransaction) -> Result<Transaction, Observed> {
         let id = transaction.id;
-        let statements = match self.reach(from, transaction).map_or(Err(not_ready()), |mut it| it.finish(id)) {
+        let (commit, proposed) = match self.reach(from, transaction).map_or(Err(not_ready()), |mut it| it.finish(id)) {
             Ok(Finished::Reads(_)) => return Err(Observed::Done(true)),
-            Ok(Finished::Writes(statements)) => Ok(statements),
-            Err(rejection) => Err(rejection),
+            Ok(Finished::Writes(commit, statements)) => (commit, statements),
+            Err(rejection) => Commit::without_statements(rejection).map_err(|_| Observed::Done(false))?,
         };
-        let (commit, proposed) = Commit::new(statements).map_err(|_| Observed::Done(false))?;
         transaction.phase = TransactionPhase::Committing(Some(commit));
         Ok(proposed)
     }
 
-    /// Tells the host the result of a commit request through replica `from`.
-    pub fn settle(&mut self, from: ReplicaId, request: &SimRequest, result: Result<&Outcome, &WriteFailure>) {
+    /// Tells the host the result of a commit request through replica `from`. The client believes what a refusal says
+    /// about its earlier requests.
+    pub fn settle(&mut self, from: ReplicaId, request: &mut SimRequest, result: Result<&Outcome, &WriteFailure>) {
         let Some(transaction) = &request.transaction else { return };
         let TransactionPhase::Committing(Some(commit)) = transaction.phase else { return };
-        let failed = |code| Some(Rejection::new(code, "the commit has no outcome"));
+        let failed = |code| Some(ApiError::new(code, "the commit has no outcome"));
         let failure = match result {
-            Ok(outcome) => outcome.clone().err(),
+            Ok(outcome) => outcome.clone().err().map(|rejection| ApiError { settled: true, ..rejection.into() }),
             Err(WriteFailure::Busy) => failed(Code::Busy),
             Err(WriteFailure::Overloaded | WriteFailure::Unavailable(Unavailable::Overloaded)) => {
                 failed(Code::Overloaded)
@@ -349,7 +349,10 @@ impl<M: Machine> Transactions<'_, M> {
             Err(WriteFailure::Unavailable(_)) => failed(Code::NotReady),
             Err(WriteFailure::OutcomeUnknown) => failed(Code::OutcomeUnknown),
         };
-        if let Some(settlement) = commit.settlement(failure)
+        if let Some(refusal) = failure.clone().filter(|_| result.is_err()) {
+            request.may_have_executed = commit.error(refusal).effect == Effect::Unknown;
+        }
+        if let Some(settlement) = commit.settlement(failure.as_ref())
             && let Some(mut executor) = self.reach(from, transaction)
         {
             // The transaction may have ended.

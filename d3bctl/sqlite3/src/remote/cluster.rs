@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
 use d3b::marker::Marker;
+use d3b::session::StreamTransaction;
 use d3b::{DatabaseName, IdempotencyKey};
 use libsqlite3_sys as ffi;
 use uuid::{NoContext, Timestamp, Uuid};
 
+use super::heartbeat::Heartbeat;
 use super::spool::Spool;
 use crate::error::{Error, Result};
 
@@ -19,12 +21,11 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The same for a request that is known to be slow.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Which replicas a request may go to, and how long each has to respond.
-#[derive(Clone, Copy)]
-pub(super) struct Delivery {
-    /// Whether it is safe to repeat the request on other replicas.
-    pub may_repeat: bool,
-    pub is_slow: bool,
+/// How long each replica has to respond. Every request is safe to repeat on the next one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pace {
+    Usual,
+    Slow,
 }
 
 /// Returns a unique ID. Unlike `Uuid::now_v7`, it takes no lock that a forked process could inherit.
@@ -42,6 +43,7 @@ pub(crate) struct Cluster {
     client: RefCell<HttpClient>,
     /// The process that owns the client's sockets.
     process: Cell<u32>,
+    heartbeat: RefCell<Heartbeat>,
 }
 
 impl Cluster {
@@ -49,7 +51,8 @@ impl Cluster {
     pub fn new(marker: &Marker) -> Result<Cluster> {
         let client = marker.client().map_err(|error| Error::d3b(ffi::SQLITE_CANTOPEN, error))?;
         let process = Cell::new(std::process::id());
-        Ok(Cluster { database: marker.database.clone(), client: RefCell::new(client), process })
+        let heartbeat = RefCell::new(Heartbeat::new());
+        Ok(Cluster { database: marker.database.clone(), client: RefCell::new(client), process, heartbeat })
     }
 
     fn client(&self) -> HttpClient {
@@ -58,6 +61,11 @@ impl Cluster {
             std::mem::forget(self.client.replace_with(|client| client.renewed()));
         }
         self.client.borrow().clone()
+    }
+
+    /// Keeps `transaction` from timing out, in place of the previous one.
+    pub(super) fn keep_alive(&self, transaction: Option<&StreamTransaction>) {
+        self.heartbeat.borrow_mut().follow(transaction, &self.client.borrow(), &self.database);
     }
 
     /// Makes the next request start with another replica.
@@ -79,14 +87,9 @@ impl Cluster {
         }
     }
 
-    pub(super) fn send(&self, request: Request, delivery: Delivery) -> Result<Response, ClientError> {
-        let mut client = self.client();
-        let mut request = request;
-        if !delivery.may_repeat {
-            client = client.only(&client.endpoints()[0]);
-            request = request.once();
-        }
-        let request = if delivery.is_slow {
+    pub(super) fn send(&self, request: Request, pace: Pace) -> Result<Response, ClientError> {
+        let client = self.client();
+        let request = if pace == Pace::Slow {
             request.waiting(SLOW_TIMEOUT, false).probing("readyz").once()
         } else {
             request.waiting(RESPONSE_TIMEOUT * client.endpoints().len() as u32, false)
@@ -106,7 +109,7 @@ impl Cluster {
     /// Writes a current copy of the database to `file`.
     pub fn download(&self, file: &mut File) -> Result<()> {
         let request = self.request(Method::GET, &["file"]);
-        let mut response = self.send(request, Delivery { may_repeat: true, is_slow: true })?;
+        let mut response = self.send(request, Pace::Slow)?;
         io::copy(&mut response, file).map(drop).map_err(|error| Error::io(format_args!("download failed: {error}")))
     }
 
@@ -121,7 +124,7 @@ impl Cluster {
 
     fn change(&self, request: Request) -> Result<()> {
         let request = request.write(&new_key(), DatabaseName::catalogue().as_str());
-        self.send(request, Delivery { may_repeat: true, is_slow: true })?;
+        self.send(request, Pace::Slow)?;
         Ok(())
     }
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use d3b::client::{HttpClient, Response};
 use d3b::lock;
-use nix::sys::signal::{SigSet, SigmaskHow};
 
 /// The file is a ring buffer of this many bytes.
 const CAPACITY: u64 = 1 << 30;
@@ -49,11 +48,7 @@ impl Spool {
             let end = writer.fill(response);
             writer.update(|progress| progress.end = Some(end));
         };
-        // The thread inherits this mask, and so leaves all signals to the program's threads.
-        let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
-        let spawned = d3b::thread::Builder::new("d3b-spool").spawn(fill);
-        mask.thread_set_mask()?;
-        spawned.map(|_| Spool { ring, client, process: std::process::id() })
+        super::spawn("d3b-spool", fill).map(|()| Spool { ring, client, process: std::process::id() })
     }
 }
 

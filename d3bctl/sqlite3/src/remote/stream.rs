@@ -5,7 +5,9 @@
 //! | A read | It is repeated, unless the program has seen a row |
 //! | An autocommit write | It is repeated with the same idempotency key |
 //! | `COMMIT` | It is repeated; the transaction ID is its idempotency key |
-//! | Anything else in a transaction | The transaction is replayed on another replica. If a result differs from what the program has seen, the transaction can only be rolled back |
+//! | Anything else in a transaction | It is repeated, and its host refuses to run it twice. After that, or without the host, the transaction is replayed. If a result differs from what the program has seen, it can only be rolled back |
+//!
+//! Once an attempt of a write or `COMMIT` is in doubt, a refusal of the next one is never reported as such.
 
 use std::cell::RefCell;
 use std::io::{BufRead, Cursor};
@@ -13,14 +15,14 @@ use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::functions::{CallValue, Functions};
-use d3b::session::{Action, Nesting};
-use d3b::sql::Sql;
-use d3b::{ApiError, Code, Counters, Digest, IdempotencyKey, Retry};
+use d3b::session::{Action, Nesting, StreamState};
+use d3b::sql::{Sql, TransactionControl};
+use d3b::{ApiError, Code, Counters, Digest, Effect, IdempotencyKey, Reason, Retry};
 use libsqlite3_sys as ffi;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::cluster::{Cluster, Delivery, RESPONSE_TIMEOUT, new_key};
+use super::cluster::{Cluster, Pace, RESPONSE_TIMEOUT, new_key};
 use super::rows::{Column, Failure, Poll, Rows, read_line};
 use crate::error::{Error, Result};
 
@@ -54,16 +56,8 @@ pub(crate) struct Description {
     pub is_readonly: bool,
 }
 
-/// The first line of a cursor's response.
-#[derive(Clone, Deserialize)]
-struct State {
-    baton: Option<String>,
-    is_autocommit: bool,
-    counters: Counters,
-}
-
 struct Reply {
-    state: State,
+    state: StreamState,
     /// Identifies a result in a transaction.
     digest: Option<Digest>,
     outcome: Result<Rows, Failure>,
@@ -71,7 +65,7 @@ struct Reply {
 
 struct Transaction {
     /// The state before it started.
-    origin: State,
+    origin: StreamState,
     /// The process that started it.
     process: u32,
     /// Tells which statement commits it. The rest of the session is in the baton.
@@ -82,6 +76,18 @@ struct Transaction {
     journal_bytes: usize,
     /// Set if it was lost and could not be replayed. Every statement except `ROLLBACK` fails with this.
     failure: Option<Error>,
+    /// Whether a `COMMIT` has failed with an unknown outcome.
+    is_in_doubt: bool,
+}
+
+/// A statement, over all of its attempts.
+struct Call<'a> {
+    json: &'a str,
+    kind: Kind,
+    /// Set if the statement can change the database, or depends on whether an earlier one has.
+    key: Option<IdempotencyKey>,
+    /// Whether an attempt may have taken effect.
+    is_in_doubt: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,36 +106,61 @@ enum Recovery {
     Replay,
 }
 
-impl Recovery {
-    fn after(failure: &Failure, kind: Kind) -> Recovery {
-        let code = match failure {
-            Failure::Server(error) => error.code,
-            Failure::Transport(_) if kind == Kind::InTransaction => return Recovery::Replay,
+impl Call<'_> {
+    fn recovery(&self, failure: &Failure) -> Recovery {
+        let error = match failure {
+            Failure::Server(error) => error,
             Failure::Transport(_) => return Recovery::Repeat,
             Failure::Calls(_) | Failure::Local(_) => return Recovery::None,
         };
-        match code {
-            Code::TransactionNotFound if kind != Kind::Autocommit => Recovery::Replay,
+        match error.code {
+            _ if error.reason == Some(Reason::OutOfSequence) => Recovery::Replay,
+            Code::TransactionNotFound if self.kind != Kind::Autocommit => Recovery::Replay,
+            _ if self.is_in_doubt && error.is_transient() => Recovery::Repeat,
             // It would be just as slow or full elsewhere.
             Code::RequestTimeout | Code::DiskFull => Recovery::None,
-            _ if code.retry() == Retry::Never => Recovery::None,
-            _ if kind == Kind::InTransaction && code != Code::Overloaded => Recovery::Replay,
+            code if code.retry() == Retry::Never => Recovery::None,
+            code if self.kind == Kind::InTransaction && code != Code::Overloaded => Recovery::Replay,
             _ => Recovery::Repeat,
         }
+    }
+
+    /// Records what a failed attempt says about all attempts so far.
+    fn note(&mut self, failure: &Failure) {
+        self.is_in_doubt = self.key.is_some()
+            && match failure {
+                Failure::Server(error) => error.effect == Effect::Unknown || self.is_in_doubt && error.is_refusal(),
+                Failure::Transport(_) => true,
+                Failure::Local(_) => self.is_in_doubt,
+                Failure::Calls(_) => false,
+            };
     }
 }
 
 /// The equivalent of an SQLite connection. Callbacks may use it while it waits, so no borrow is held across a request.
 pub(crate) struct Stream {
     pub cluster: Cluster,
-    state: RefCell<State>,
+    state: RefCell<StreamState>,
     transaction: RefCell<Option<Transaction>>,
+    /// The transaction that the previous statement, a failed `COMMIT`, has ended. Programs may still send `COMMIT` or `ROLLBACK`.
+    failed_commit: RefCell<Option<(StreamState, Transaction)>>,
 }
 
 impl Stream {
     pub fn new(cluster: Cluster) -> Stream {
-        let state = State { baton: None, is_autocommit: true, counters: Counters::default() };
-        Stream { cluster, state: RefCell::new(state), transaction: RefCell::new(None) }
+        let state = StreamState { baton: None, is_autocommit: true, counters: Counters::default(), transaction: None };
+        Stream {
+            cluster,
+            state: RefCell::new(state),
+            transaction: RefCell::new(None),
+            failed_commit: RefCell::new(None),
+        }
+    }
+
+    /// Replaces the state, and returns the previous one.
+    fn set_state(&self, state: StreamState) -> StreamState {
+        self.cluster.keep_alive(state.transaction.as_ref());
+        self.state.replace(state)
     }
 
     pub fn is_autocommit(&self) -> bool {
@@ -147,24 +178,60 @@ impl Stream {
 
     /// Runs a statement.
     pub fn execute(&self, stmt: &Stmt<'_>, poll: Poll<'_>) -> Result<Rows, Failure> {
-        let is_autocommit = self.is_autocommit() && stmt.sql.info().control().is_none();
-        let outcome = self.run(stmt, poll);
-        // The server leaves it to us to commit a write that needed a transaction, because only that is safe to repeat.
-        if is_autocommit
-            && !self.is_autocommit()
-            && let Err(failure) = self.run(&Stmt::new(&"COMMIT".into()), poll)
+        let control = stmt.sql.info().control();
+        if let Some((state, transaction)) = self.failed_commit.take()
+            && matches!(control, Some(TransactionControl::Commit | TransactionControl::Rollback))
         {
-            self.abandon();
-            return Err(failure);
+            self.state.replace(state);
+            self.transaction.replace(Some(transaction));
         }
-        outcome
+        let kind = self.kind_of(stmt.sql);
+        let is_concurrent = self.state.borrow().transaction.as_ref().is_some_and(|it| it.is_concurrent);
+        let outcome = self.run(stmt, poll);
+        match outcome {
+            _ if self.is_autocommit() => outcome,
+            Err(failure) if matches!(kind, Kind::Commit | Kind::Rollback) => {
+                Err(self.fail_commit(failure, is_concurrent))
+            }
+            // The server leaves it to us to commit a write that needed a transaction, because only that is safe to repeat.
+            _ if kind == Kind::Autocommit && control.is_none() => {
+                self.run(&Stmt::new(&"COMMIT".into()), poll).inspect_err(|_| self.abandon()).and(outcome)
+            }
+            _ => outcome,
+        }
+    }
+
+    /// Ends the transaction after a failed `COMMIT`, unless it would stay open in SQLite. Programs expect that only of a deferred
+    /// foreign key, and of `BEGIN CONCURRENT`. See <https://sqlite.org/lang_transaction.html#response_to_errors_within_a_transaction>.
+    fn fail_commit(&self, failure: Failure, is_concurrent: bool) -> Failure {
+        let is_in_doubt = self.is_in_doubt();
+        let is_expected = is_concurrent || matches!(&failure, Failure::Server(error) if error.code == Code::Constraint);
+        if is_expected && !is_in_doubt {
+            return failure;
+        }
+        let mut error = Error::from(failure);
+        // After `SQLITE_BUSY` a program may commit again, and drivers report success if no transaction is open.
+        if error.code & 0xff == ffi::SQLITE_BUSY {
+            let cause = error.message.trim_start_matches("d3b: ");
+            error = Error::d3b(ffi::SQLITE_ABORT_ROLLBACK, format_args!("the transaction was rolled back: {cause}"));
+        }
+        let state = self.state.borrow().clone();
+        if let Some(mut transaction) = self.take_transaction() {
+            transaction.failure = (!is_in_doubt).then(|| error.clone());
+            self.failed_commit.replace(Some((state, transaction)));
+        }
+        Failure::Local(error)
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        self.transaction.borrow().as_ref().is_some_and(|transaction| transaction.is_in_doubt)
     }
 
     /// Describes a statement without running it.
     pub fn describe(&self, sql: &str) -> Result<Description, Failure> {
         let body = json!({"baton": self.state.borrow().baton, "requests": [{"type": "describe", "sql": sql}]});
         let request = self.cluster.hrana("pipeline", body.to_string(), None);
-        let response = self.cluster.send(request, Delivery { may_repeat: true, is_slow: false })?;
+        let response = self.cluster.send(request, Pace::Usual)?;
         let response: serde_json::Value = response.json()?;
         let result = &response["results"][0];
         Description::deserialize(&result["response"]["result"]).map_err(|_| Failure::decode(result["error"].clone()))
@@ -172,21 +239,23 @@ impl Stream {
 
     /// Ends the transaction without waiting for an unavailable cluster.
     pub fn abandon(&self) {
+        self.take_transaction();
+    }
+
+    fn take_transaction(&self) -> Option<Transaction> {
         if self.transaction.borrow().as_ref().is_some_and(|transaction| transaction.process == std::process::id()) {
             self.rewind();
         }
-        if let Some(transaction) = self.transaction.take() {
-            self.state.replace(transaction.origin);
-        }
+        self.transaction.take().inspect(|transaction| drop(self.set_state(transaction.origin.clone())))
     }
 
     /// Returns to the state before the transaction. If the server does not hear of it, the transaction times out there.
     fn rewind(&self) {
         let Some(origin) = self.transaction.borrow().as_ref().map(|it| it.origin.clone()) else { return };
-        let State { baton, is_autocommit: false, .. } = self.state.replace(origin) else { return };
+        let StreamState { baton, is_autocommit: false, .. } = self.set_state(origin) else { return };
         let body = json!({"baton": baton, "requests": [{"type": "close"}]}).to_string();
         let request = self.cluster.hrana("pipeline", body, None).once();
-        let _ = self.cluster.send(request, Delivery { may_repeat: true, is_slow: false });
+        let _ = self.cluster.send(request, Pace::Usual);
     }
 
     fn kind_of(&self, sql: &Sql) -> Kind {
@@ -220,22 +289,31 @@ impl Stream {
             None => {}
         }
         let json = serde_json::to_string(stmt).expect("a statement serializes to JSON");
-        let key = (kind == Kind::Autocommit && stmt.sql.info().may_write()).then(new_key);
+        let is_in_doubt = self.is_in_doubt();
+        let needs_key = match kind {
+            Kind::Autocommit => stmt.sql.info().may_write(),
+            Kind::InTransaction => false,
+            Kind::Commit => self.has_written(),
+            Kind::Rollback => is_in_doubt,
+        };
+        let mut call = Call { json: &json, kind, key: needs_key.then(new_key), is_in_doubt };
         let started = Instant::now();
         let mut deadline = None;
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut must_replay = false;
         loop {
             let can_replay = self.transaction.borrow().as_ref().is_none_or(|it| it.journal.is_some());
-            let is_slow = !can_replay || started.elapsed() >= RESPONSE_TIMEOUT;
-            let replayed = if must_replay { self.replay(is_slow) } else { Ok(()) };
+            let pace = if can_replay && started.elapsed() < RESPONSE_TIMEOUT { Pace::Usual } else { Pace::Slow };
+            let replayed = if must_replay { self.replay(pace) } else { Ok(()) };
             must_replay = replayed.is_err();
-            let attempted = if must_replay { Kind::InTransaction } else { kind };
-            let failure = match replayed.and_then(|()| self.attempt(&json, key.as_ref(), kind, is_slow, poll)) {
+            let failure = match replayed.and_then(|()| self.attempt(&mut call, pace, poll)) {
                 Ok(reply) => return self.accept(stmt.sql, kind, json, reply),
                 Err(failure) => failure,
             };
-            let recovery = Recovery::after(&failure, attempted);
+            let recovery = call.recovery(&failure);
+            if kind == Kind::Autocommit {
+                self.cluster.keep_alive(None);
+            }
             let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());
             if kind == Kind::Autocommit && is_later_round && recovery != Recovery::None {
                 // The rounds share a hidden transaction, which has not committed. The caller starts over.
@@ -244,13 +322,14 @@ impl Stream {
                 return Err(Failure::Server(Box::new(ApiError::new(Code::TransactionNotFound, detail))));
             }
             must_replay |= recovery == Recovery::Replay;
-            if must_replay && !self.has_written() && kind == Kind::Commit {
+            // Nothing can take effect, and the transaction has only seen committed data, so its host is not needed.
+            if matches!(kind, Kind::Commit | Kind::Rollback) && call.key.is_none() {
                 self.abandon();
                 return Ok(Rows::default());
             }
             let is_late = Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
             if recovery == Recovery::None || is_late {
-                return Err(self.give_up(failure, kind, must_replay));
+                return Err(self.give_up(failure, &call, must_replay));
             }
             self.cluster.rotate();
             std::thread::sleep(backoff.next_delay());
@@ -258,58 +337,58 @@ impl Stream {
     }
 
     /// Sends a statement. A reply is final: it may hold an SQL error, but nothing that [`Recovery`] handles.
-    fn attempt(
-        &self,
-        json: &str,
-        key: Option<&IdempotencyKey>,
-        kind: Kind,
-        is_slow: bool,
-        poll: Poll<'_>,
-    ) -> Result<Reply, Failure> {
+    fn attempt(&self, call: &mut Call<'_>, pace: Pace, poll: Poll<'_>) -> Result<Reply, Failure> {
+        let reply = self.exchange(call, pace, poll).inspect_err(|failure| call.note(failure))?;
+        let Err(failure) = reply.outcome else { return Ok(reply) };
+        call.note(&failure);
+        if call.is_in_doubt || call.recovery(&failure) != Recovery::None {
+            return Err(failure);
+        }
+        Ok(Reply { outcome: Err(failure), ..reply })
+    }
+
+    fn exchange(&self, call: &mut Call<'_>, pace: Pace, poll: Poll<'_>) -> Result<Reply, Failure> {
         let baton = json!(self.state.borrow().baton);
-        let body = format!(r#"{{"baton":{baton},"batch":{{"steps":[{{"stmt":{json}}}]}}}}"#);
-        let delivery = Delivery { may_repeat: kind != Kind::InTransaction, is_slow };
-        let sent = self.cluster.send(self.cluster.hrana("cursor", body, key), delivery);
-        let mut response = sent.map_err(|error| match Failure::from(error) {
-            // Only one replica was tried.
-            Failure::Local(error) if !delivery.may_repeat => Failure::Transport(error),
-            failure => failure,
-        })?;
+        let body = format!(r#"{{"baton":{baton},"batch":{{"steps":[{{"stmt":{}}}]}}}}"#, call.json);
+        let mut response = self.cluster.send(self.cluster.hrana("cursor", body, call.key.as_ref()), pace)?;
+        call.is_in_doubt |= response.follows_lost_attempt();
         let mut digest = None;
-        let (state, body): (State, Box<dyn BufRead>) = if response.header("content-length").is_some() {
+        let (state, body): (StreamState, Box<dyn BufRead>) = if response.header("content-length").is_some() {
             let mut body = Cursor::new(response.read_all()?);
-            let state: State = read_line(&mut body, poll)?;
+            let state: StreamState = read_line(&mut body, poll)?;
             digest = (!state.is_autocommit).then(|| Digest::of(&body.get_ref()[body.position() as usize..]));
             (state, Box::new(body))
         } else {
             let mut body = self.cluster.spool(response).map_err(|error| Failure::Local(Error::io(error)))?;
             (read_line(&mut body, &|| false)?, body)
         };
-        match Rows::open(body, poll) {
-            Err(failure) if Recovery::after(&failure, kind) != Recovery::None => Err(failure),
-            outcome => Ok(Reply { state, digest, outcome }),
-        }
+        Ok(Reply { state, digest, outcome: Rows::open(body, poll) })
     }
 
     /// Moves to the state after a statement.
     fn accept(&self, sql: &Sql, kind: Kind, json: String, reply: Reply) -> Result<Rows, Failure> {
-        let Reply { state, digest, outcome } = reply;
+        let Reply { mut state, digest, outcome } = reply;
         let is_autocommit = state.is_autocommit;
-        let origin = self.state.replace(state);
+        // A statement that was abandoned between its rounds must time out.
+        state.transaction.take_if(|_| is_autocommit && !matches!(outcome, Err(Failure::Calls(_))));
+        let origin = self.set_state(state);
         let mut transaction = self.transaction.borrow_mut();
         if is_autocommit {
             *transaction = None;
             return outcome;
         }
         let transaction = transaction.get_or_insert_with(|| Transaction {
-            origin,
+            // The rounds of an autocommit statement precede its transaction.
+            origin: StreamState { transaction: None, ..origin },
             process: std::process::id(),
             nesting: if sql.info().is_savepoint() { Nesting::Autocommit } else { Nesting::Begun },
             has_written: false,
             journal: Some(Vec::new()),
             journal_bytes: 0,
             failure: None,
+            is_in_doubt: false,
         });
+        transaction.is_in_doubt = false;
         if let Some(control) = sql.info().control().filter(|_| outcome.is_ok()) {
             transaction.nesting.follow(control);
         }
@@ -332,7 +411,7 @@ impl Stream {
     }
 
     /// Repeats the transaction's statements in a new one.
-    fn replay(&self, is_slow: bool) -> Result<(), Failure> {
+    fn replay(&self, pace: Pace) -> Result<(), Failure> {
         self.rewind();
         let lost = |cause| {
             let message =
@@ -344,8 +423,8 @@ impl Stream {
             // The key keeps the server from committing an autocommit write.
             let (key, kind) =
                 if index == 0 { (Some(new_key()), Kind::Autocommit) } else { (None, Kind::InTransaction) };
-            let reply = self.attempt(json, key.as_ref(), kind, is_slow, &|| false)?;
-            self.state.replace(reply.state);
+            let reply = self.attempt(&mut Call { json, kind, key, is_in_doubt: false }, pace, &|| false)?;
+            self.set_state(reply.state);
             if reply.digest.is_none() || reply.digest != *digest {
                 return Err(lost("its results have changed since"));
             }
@@ -354,20 +433,25 @@ impl Stream {
     }
 
     /// Leaves the transaction in a state where nothing can take effect twice, or after being reported as failed.
-    fn give_up(&self, failure: Failure, kind: Kind, is_lost: bool) -> Failure {
+    fn give_up(&self, failure: Failure, call: &Call<'_>, is_lost: bool) -> Failure {
         if is_lost {
             self.rewind();
         }
-        let mut transaction = self.transaction.borrow_mut();
-        match transaction.as_mut() {
-            Some(transaction) if is_lost => Failure::Local(transaction.failure.insert(failure.into()).clone()),
-            Some(transaction) if kind == Kind::Commit => {
-                transaction.journal = None;
-                let Error { code, message } = failure.into();
-                Failure::Local(Error::new(code, format!("{message}; the transaction may or may not have committed")))
-            }
-            _ => failure,
-        }
+        let failure = if call.is_in_doubt {
+            let subject = if call.kind == Kind::Autocommit { "statement" } else { "transaction" };
+            // Programs match on the message of a refusal, such as "database is locked".
+            let cause = match failure {
+                Failure::Server(error) => Error::from(error.in_doubt()),
+                other => other.into(),
+            };
+            let message = format!("{}; the {subject} may or may not have committed", cause.message);
+            Failure::Local(Error::new(ffi::SQLITE_IOERR, message))
+        } else {
+            failure
+        };
+        let Some(transaction) = &mut *self.transaction.borrow_mut() else { return failure };
+        transaction.is_in_doubt = call.is_in_doubt;
+        if is_lost { Failure::Local(transaction.failure.insert(failure.into()).clone()) } else { failure }
     }
 }
 
@@ -380,10 +464,12 @@ mod tests {
     fn recovery_never_runs_a_statement_twice_in_one_transaction() {
         let server = |code| Failure::Server(Box::new(ApiError::new(code, "")));
         let lost = || Failure::Transport(Error::io("connection reset"));
+        let repeated = ApiError::new(Code::BadRequest, "").with_reason(Reason::OutOfSequence);
         for (failure, kind, expected) in [
             (lost(), Kind::Autocommit, Recovery::Repeat),
             (lost(), Kind::Commit, Recovery::Repeat),
-            (lost(), Kind::InTransaction, Recovery::Replay),
+            (lost(), Kind::InTransaction, Recovery::Repeat),
+            (Failure::Server(Box::new(repeated)), Kind::InTransaction, Recovery::Replay),
             (server(Code::OutcomeUnknown), Kind::Commit, Recovery::Repeat),
             (server(Code::NotReady), Kind::InTransaction, Recovery::Replay),
             (server(Code::Overloaded), Kind::InTransaction, Recovery::Repeat),
@@ -392,7 +478,8 @@ mod tests {
             (server(Code::Constraint), Kind::InTransaction, Recovery::None),
             (server(Code::DiskFull), Kind::Autocommit, Recovery::None),
         ] {
-            assert_eq!(Recovery::after(&failure, kind), expected, "{kind:?}: {:?}", Error::from(failure));
+            let call = Call { json: "", kind, key: None, is_in_doubt: false };
+            assert_eq!(call.recovery(&failure), expected, "{kind:?}: {:?}", Error::from(failure));
         }
     }
 }

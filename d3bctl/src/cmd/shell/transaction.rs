@@ -5,7 +5,7 @@ use d3b::client::{Body, ClientError, Endpoint, Method, Request, Response};
 use d3b::script::{cascade_query, cascade_rejection};
 use d3b::session::Flag;
 use d3b::sql::Sql;
-use d3b::{Code, Effect, Rejection};
+use d3b::{Code, Effect, IdempotencyKey, Rejection};
 
 use super::Shell;
 use crate::error::{CliError, Exit, Result, rejected};
@@ -17,6 +17,8 @@ pub(super) struct ShellTransaction {
     pub(super) id: String,
     /// The replica that holds the transaction.
     pub(super) holder: Endpoint,
+    /// Whether a COMMIT has been sent. Only another COMMIT or a ROLLBACK can then tell what happened.
+    may_have_committed: bool,
 }
 
 impl Shell {
@@ -29,7 +31,11 @@ impl Shell {
         let Some(response) = self.session.write(&request)? else { return Ok(()) };
         self.follow(&response);
         let holder = response.endpoint().clone();
-        self.transaction = Some(ShellTransaction { id: response.json::<OpenedTransaction>()?.transaction, holder });
+        self.transaction = Some(ShellTransaction {
+            id: response.json::<OpenedTransaction>()?.transaction,
+            holder,
+            may_have_committed: false,
+        });
         self.state.settings.transaction_setup().into_iter().try_for_each(|pragma| self.query(&pragma.into()))
     }
 
@@ -54,9 +60,11 @@ impl Shell {
         let transaction = self.take_transaction()?;
         let request = Request::post(&["v1", "db", self.db()?, "transactions", &transaction.id, "commit"]);
         let request = request.body("application/json", Body::bytes("{}")).waiting(self.session.settings.wait(), true);
+        let key = IdempotencyKey::new(transaction.id.as_str()).map_err(|invalid| rejected(invalid.to_string()))?;
+        let request = request.write(&key, self.db()?);
         let sent = self.session.write(&request).and_then(|response| Ok(response.map(Response::json).transpose()?));
         if sent.as_ref().is_err_and(|error| !error.is(Code::TransactionNotFound)) {
-            self.transaction = Some(transaction);
+            self.transaction = Some(ShellTransaction { may_have_committed: true, ..transaction });
         }
         let slot = sent?.map_or(0, |SlotResponse { slot }| slot);
         self.session.note(&format!("(committed at slot {slot})"));
@@ -85,7 +93,7 @@ impl Shell {
             CliError::Client(ClientError::Unreachable(_) | ClientError::Timeout(_)) => true,
             error => error.is(Code::TransactionNotFound),
         };
-        if lost && self.transaction.take().is_some() {
+        if lost && self.transaction.take_if(|transaction| !transaction.may_have_committed).is_some() {
             self.state.end_transaction();
             print_error(
                 "notice: the transaction is lost and had no effect; it was idle for a minute, or its replica \

@@ -25,7 +25,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 }
 
 /// Whether an entry can be rejected with this code although its key has another outcome.
-fn precedes_key_lookup(code: Code) -> bool {
+#[must_use]
+pub fn precedes_key_lookup(code: Code) -> bool {
     matches!(code, Code::DatabaseNotFound | Code::Unauthorized | Code::Forbidden)
 }
 

@@ -106,7 +106,10 @@ pub fn need(operation: &Operation) -> Need {
         // A restore has already checked that its files fit.
         Operation::Catalogue(CatalogueOperation::Restore { .. }) => Need::Write,
         Operation::Catalogue(
-            CatalogueOperation::Access(_) | CatalogueOperation::Sink(_) | CatalogueOperation::Quota { .. },
+            CatalogueOperation::Access(_)
+            | CatalogueOperation::Sink(_)
+            | CatalogueOperation::Refusal(_)
+            | CatalogueOperation::Quota { .. },
         ) => Need::Little,
     }
 }

@@ -3,7 +3,7 @@
 //! Any replica can coordinate a commit. It gets the statements from the host, proposes them under the transaction's
 //! idempotency key, and reports the outcome to the host. The client may repeat a commit, so several may be in flight.
 
-use d3b::{Code, Counters, DatabaseName, Rejection, Slot, Transaction, mutant};
+use d3b::{ApiError, Code, Counters, DatabaseName, Effect, Rejection, Slot, Transaction, mutant};
 use d3b_paxos::types::Ticks;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ pub enum Finished {
     /// The transaction was read-only, and has ended. It saw the database as of this slot.
     Reads(Slot),
     /// It must be proposed.
-    Writes(Transaction),
+    Writes(Commit, Transaction),
 }
 
 /// What the coordinator reports to the host after a commit request.
@@ -30,69 +30,100 @@ pub enum Settlement {
     InLog,
 }
 
-/// The coordinator's state for one commit request.
-#[derive(Debug, Clone, Copy)]
-pub struct Commit {
-    /// Whether the host is known to have counted this request.
-    is_counted: bool,
+/// What a coordinator proposes under a transaction's idempotency key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Commit {
+    /// The statements. No earlier commit request can take effect.
+    First,
+    /// The statements, while an earlier commit request may take effect.
+    Repeat,
+    /// No statements. That either finds the outcome of an earlier request, or ensures that none will take effect.
+    Abort,
 }
 
 impl Commit {
-    /// Takes the host's statements or error, and returns the transaction to propose.
-    ///
-    /// If the host no longer has the transaction or is unreachable, an earlier request may have committed it. If not,
-    /// committing an empty transaction under the same key ensures that none will.
+    /// Returns what to propose for a transaction that must not commit any more.
+    #[must_use]
+    pub fn abort() -> (Commit, Transaction) {
+        let counters = Counters::default();
+        (Commit::Abort, Transaction { began: Slot::ZERO, foreign_keys: true, counters, steps: Vec::new() })
+    }
+
+    /// Takes the error of a commit request to the host. If the host no longer has the transaction or is unreachable, returns
+    /// [`Commit::abort`].
     ///
     /// # Errors
     ///
-    /// Returns any other error of the host.
-    pub fn new(reply: Result<Transaction, Rejection>) -> Result<(Commit, Transaction), Rejection> {
-        match reply {
-            Ok(transaction) => Ok((Commit { is_counted: true }, transaction)),
-            Err(rejection) if matches!(rejection.code, Code::TransactionNotFound | Code::NotReady) => {
-                let empty = Transaction {
-                    began: Slot::ZERO,
-                    foreign_keys: true,
-                    counters: Counters::default(),
-                    steps: Vec::new(),
-                };
-                Ok((Commit { is_counted: false }, empty))
-            }
-            Err(rejection) => Err(rejection),
+    /// Otherwise returns the error for the client.
+    pub fn without_statements(rejection: Rejection) -> Result<(Commit, Transaction), ApiError> {
+        let error = ApiError::from(rejection);
+        match error.code {
+            Code::TransactionNotFound | Code::NotReady => Ok(Commit::abort()),
+            // A transaction fails only if no commit request can take effect.
+            Code::Conflict => Err(ApiError { settled: true, ..error }),
+            // The host has not considered the request.
+            _ if error.is_transient() => Err(error.in_doubt()),
+            _ => Err(error),
         }
     }
 
     /// Takes the error of the proposal, if it has failed, and returns what to report to the host.
     #[must_use]
-    pub fn settlement(self, failure: Option<Rejection>) -> Option<Settlement> {
-        let Some(failure) = failure else { return Some(Settlement::Committed) };
-        match failure.code {
-            // Otherwise the host would discount an earlier request, which may still take effect.
-            Code::Busy | Code::Overloaded | Code::NoQuorum => self.is_counted.then_some(Settlement::NotProposed),
-            Code::Conflict => Some(Settlement::Conflict(failure)),
-            _ => Some(Settlement::InLog),
+    pub fn settlement(self, failure: Option<&ApiError>) -> Option<Settlement> {
+        match failure {
+            None => Some(Settlement::Committed),
+            Some(error) if error.is_transient() && error.effect == Effect::None => {
+                // The host has not counted an abort, and would discount an earlier request that may still take effect.
+                (self != Commit::Abort).then_some(Settlement::NotProposed)
+            }
+            Some(error) if error.code == Code::Conflict => Some(Settlement::Conflict(error.clone().into())),
+            Some(_) => Some(Settlement::InLog),
         }
+    }
+
+    /// Takes the error of the proposal, and returns the error for the client.
+    #[must_use]
+    pub fn error(self, failure: ApiError) -> ApiError {
+        if self == Commit::First || mutant!(RefusedCommitIsFinal) { failure } else { failure.in_doubt() }
     }
 }
 
 impl Host {
-    /// Handles a commit request. If the transaction `needs_commit`, the executor has dropped its overlay and kept its
-    /// statements, and it keeps its write lock until it ends. Otherwise it ends now.
+    /// Checks that a commit request covers exactly the `after` statements that the client has seen complete.
+    ///
+    /// # Errors
+    ///
+    /// Returns `bad-request` if it does not. The transaction stays open.
+    pub fn check_commit(&mut self, turn: &Turn, after: Option<u64>) -> Result<(), Rejection> {
+        let hosted = self.hosted(turn.id)?;
+        // A repeated request gets the outcome of the earlier one.
+        hosted.statements.check_sequence(after.filter(|_| hosted.commits == 0))
+    }
+
+    /// Ends a transaction that commits without having written.
     ///
     /// # Errors
     ///
     /// See [`Host::check`].
-    pub fn finish(&mut self, turn: &Turn, needs_commit: bool) -> Result<(), Rejection> {
-        let hosted = self.hosted(turn.id)?;
-        if needs_commit {
-            debug_assert!(hosted.statements.count() > 0, "an empty commit means that the transaction is lost");
-            hosted.stage = Stage::Detached;
-            hosted.commits += 1;
-        } else {
-            debug_assert_ne!(hosted.stage, Stage::Detached, "only the log decides about detached statements");
-            self.end(turn.id);
-        }
+    pub fn finish_reads(&mut self, turn: &Turn) -> Result<(), Rejection> {
+        let stage = self.hosted(turn.id)?.stage;
+        debug_assert_ne!(stage, Stage::Detached, "only the log decides about detached statements");
+        self.end(turn.id);
         Ok(())
+    }
+
+    /// Counts a commit request. The executor has dropped the overlay and kept the statements. The transaction keeps its write
+    /// lock until it ends.
+    ///
+    /// # Errors
+    ///
+    /// See [`Host::check`].
+    pub fn finish(&mut self, turn: &Turn) -> Result<Commit, Rejection> {
+        let hosted = self.hosted(turn.id)?;
+        debug_assert!(hosted.statements.count() > 0, "an empty commit means that the transaction is lost");
+        hosted.stage = Stage::Detached;
+        hosted.commits += 1;
+        Ok(if hosted.commits == 1 { Commit::First } else { Commit::Repeat })
     }
 
     /// Records the outcome of a commit request.

@@ -52,6 +52,8 @@ pub const TICK_INTERVAL: Ticks = Ticks(100);
 const OPEN_MAX: Ticks = Ticks(600_000);
 /// How often a write lock's lease is renewed.
 const RENEW_INTERVAL: Ticks = Ticks(LOCK_LEASE.0 / 4);
+/// A replica that stops does not wait for a transaction that has been idle for this long.
+const ABANDONED_AFTER: Ticks = Ticks(5_000);
 /// How many failed transactions are remembered until their clients roll them back.
 const FAILED_MAX: usize = 1_024;
 
@@ -252,6 +254,38 @@ impl Host {
     /// Ends a transaction whose overlay is unusable.
     pub fn abort(&mut self, turn: &Turn) {
         self.end(turn.id);
+    }
+
+    /// Records that a transaction's client is alive, which restarts its idle timeouts. See [`Intent::may_write`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Host::check`].
+    pub fn heartbeat(
+        &mut self,
+        now: Ticks,
+        id: TransactionId,
+        db: &DatabaseName,
+        may_write: bool,
+    ) -> Result<(), Rejection> {
+        self.check(id, db)?;
+        let hosted = self.hosted(id)?;
+        hosted.used_at = now;
+        let released = if may_write || hosted.has_turn { None } else { hosted.unlock() };
+        self.effects.extend(released);
+        Ok(())
+    }
+
+    /// Whether any client is still using its transaction.
+    #[must_use]
+    pub fn is_in_use(&self, now: Ticks) -> bool {
+        self.open.values().any(|hosted| hosted.has_turn || elapsed(hosted.used_at, now) < ABANDONED_AFTER)
+    }
+
+    /// Whether a transaction is known to be concurrent.
+    #[must_use]
+    pub fn is_concurrent(&self, turn: &Turn) -> bool {
+        self.open.get(&turn.id).is_some_and(|hosted| hosted.isolation == Isolation::Concurrent)
     }
 
     /// Ends expired transactions, evicts idle lock holders and renews the other leases.

@@ -117,12 +117,7 @@ impl Host {
             return Err(Rejection::new(Code::BadRequest, "the transaction is being committed")
                 .with_hint("repeat the commit to learn its outcome"));
         }
-        let count = hosted.statements.count();
-        if intent.after.is_some_and(|after| after != count) {
-            let detail = format!("statement out of sequence: the transaction has already run {count} statements");
-            return Err(Rejection::new(Code::BadRequest, detail)
-                .with_hint("a request was duplicated or its response was lost; roll back the transaction"));
-        }
+        hosted.statements.check_sequence(intent.after)?;
         let released = if intent.may_write { None } else { hosted.unlock() };
         let writes = intent.needs_lock && intent.may_write && hosted.may_write;
         let step = hosted.first_step(now, turn, writes, intent.timeouts);

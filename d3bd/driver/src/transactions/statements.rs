@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use d3b::entry::StepStamp;
-use d3b::{Code, Rejection};
+use d3b::{Code, Reason, Rejection};
 
 use super::{Host, Turn};
 use crate::push_bounded;
@@ -39,6 +39,17 @@ pub(super) struct Statements {
 impl Statements {
     pub(super) fn count(&self) -> u64 {
         self.count
+    }
+
+    /// Fails unless the client has seen all statements complete, or does not count them.
+    pub(super) fn check_sequence(&self, after: Option<u64>) -> Result<(), Rejection> {
+        if after.is_none_or(|after| after == self.count) {
+            return Ok(());
+        }
+        let detail = format!("statement out of sequence: the transaction has already run {} statements", self.count);
+        Err(Rejection::new(Code::BadRequest, detail)
+            .with_reason(Reason::OutOfSequence)
+            .with_hint("a request was duplicated or its response was lost; roll back the transaction"))
     }
 
     /// Returns the stamp and round that a context stands for. An unknown seed gets `fresh`: clients cannot choose one.

@@ -1,7 +1,7 @@
 //! Tests of the rules that depend on time limits or rare interleavings. The simulator covers the protocol as a whole.
 
 use d3b::entry::StepStamp;
-use d3b::{ReplicaId, Transaction};
+use d3b::{ApiError, Reason, ReplicaId};
 use d3b_paxos::types::Ballot;
 
 use super::*;
@@ -93,6 +93,39 @@ fn idle_transaction_loses_its_lock_and_then_ends() {
 }
 
 #[test]
+fn heartbeats_keep_the_lock_until_the_lifetime_ends() {
+    let mut host = Host::new(SETTINGS);
+    let mut turn = write(&mut host, 1, TransactionMode::Immediate);
+    host.leave(NOW, &mut turn);
+    assert!(!host.is_in_use(ABANDONED_AFTER));
+    for now in (4_000..OPEN_MAX.0).step_by(4_000).map(Ticks) {
+        host.tick(now);
+        assert_eq!((updates(&mut host), host.is_in_use(now)), (vec![LockUpdate::Renew], true));
+        host.heartbeat(now, turn.id(), &db(), true).unwrap();
+    }
+    host.tick(OPEN_MAX);
+    assert!(host.is_empty());
+}
+
+#[test]
+fn heartbeat_without_the_right_to_write_releases_the_lock() {
+    let mut host = Host::new(SETTINGS);
+    let mut turn = write(&mut host, 1, TransactionMode::Immediate);
+    host.leave(NOW, &mut turn);
+    host.heartbeat(NOW, turn.id(), &db(), false).unwrap();
+    assert_eq!(updates(&mut host), [LockUpdate::Release]);
+}
+
+#[test]
+fn commit_excludes_a_statement_whose_response_was_lost() {
+    let mut host = Host::new(SETTINGS);
+    let turn = write(&mut host, 1, TransactionMode::Immediate);
+    assert_eq!(host.check_commit(&turn, Some(0)).unwrap_err().reason, Some(Reason::OutOfSequence));
+    assert_eq!([host.finish(&turn), host.finish(&turn)], [Ok(Commit::First), Ok(Commit::Repeat)]);
+    assert_eq!(host.check_commit(&turn, Some(0)), Ok(()));
+}
+
+#[test]
 fn abandoned_begin_leaves_nothing_behind() {
     let mut host = Host::new(SETTINGS);
     let (mut turn, _) = begin(&mut host, 1, TransactionMode::Immediate);
@@ -126,13 +159,14 @@ fn lock_that_is_granted_after_a_rollback_is_released() {
 fn refused_commit_does_not_discount_an_earlier_one() {
     let mut host = Host::new(SETTINGS);
     let mut turn = write(&mut host, 1, TransactionMode::Concurrent);
-    host.finish(&turn, true).unwrap();
+    host.finish(&turn).unwrap();
     host.leave(NOW, &mut turn);
     // The first coordinator has crashed, and the second cannot reach the host.
-    let unreachable: Result<Transaction, _> = Err(Rejection::new(Code::NotReady, "unreachable"));
-    let (commit, proposed) = Commit::new(unreachable).unwrap();
+    let (commit, proposed) = Commit::without_statements(Rejection::new(Code::NotReady, "unreachable")).unwrap();
     assert!(proposed.steps.is_empty());
-    assert_eq!(commit.settlement(Some(Rejection::new(Code::Busy, "locked"))), None);
+    let busy = ApiError::new(Code::Busy, "locked");
+    assert_eq!(commit.settlement(Some(&busy)), None);
+    assert_eq!(commit.error(busy).code, Code::OutcomeUnknown);
     assert_eq!(host.roll_back(turn.id(), &db()), Ok(true));
 }
 
@@ -174,7 +208,7 @@ fn transaction_ends_when_its_database_loses_its_name() {
         let mut host = Host::new(SETTINGS);
         let holder = write(&mut host, 1, TransactionMode::Immediate);
         let committing = write(&mut host, 2, TransactionMode::Concurrent);
-        host.finish(&committing, true).unwrap();
+        host.finish(&committing).unwrap();
         let (new, _) = begin(&mut host, 3, TransactionMode::Deferred);
         let error = || Rejection::new(Code::Conflict, "renamed");
         host.name_resolved(NOW, &db(), named, error);

@@ -150,7 +150,12 @@ pub(crate) fn execute_batch(
         }
         (results, _) => results.map(Ok),
     };
-    atomically(database, entry, batch.deferred_foreign_keys, run).flatten()
+    let results = atomically(database, entry, batch.deferred_foreign_keys, run).flatten();
+    let with_counters = |rejection: Rejection| {
+        let is_commit = batch.autocommit && rejection.statement.is_none();
+        rejection.with_counters(if is_commit { database.counters().uncommitted() } else { database.counters() })
+    };
+    results.map_err(|error| error.map_rejection(with_counters))
 }
 
 /// Executes the commit of an interactive transaction, and leaves foreign keys set as that transaction had them.

@@ -335,7 +335,10 @@ impl Overlay {
                 }
                 return Ok(step);
             }
-            let is_discarded = step.result == Err(client_functions::incomplete());
+            let is_discarded = step
+                .result
+                .as_ref()
+                .is_err_and(|it| Rejection { counters: None, ..it.clone() } == client_functions::incomplete());
             if step.open {
                 self.transaction.steps.pop();
             } else if !is_discarded {
@@ -443,6 +446,7 @@ impl Overlay {
         self.rowids = reserved_rowids.map(RefCell::into_inner);
         self.took += started_at.elapsed();
         self.activity.add(id, u64::from(step.reads), 0, timer);
+        let outcome = outcome.map(|result| result.map_err(|it| it.with_counters(self.database.counters())));
         match outcome.and_then(|result| Ok((result, recorder.into_inner().finish()?))) {
             Ok((result, _)) if self.database.has_ended() => StepResult { result, open: false },
             Ok((result, rowids)) => {

@@ -16,6 +16,7 @@ use super::{CancelToken, CatalogueReader, LastOutcomes, Pool, deadline, timed_ou
 use crate::catalogue::{not_found, quotas};
 use crate::database::InternalSql as _;
 use crate::database::fingerprint::Fingerprint;
+use crate::database::keys::inheritance;
 use crate::database::keys::requests::{self, StoredRequest};
 use crate::database::storage::integrity::IntegrityWarnings;
 use crate::database::storage::summary::Summary;
@@ -210,6 +211,12 @@ impl Describer {
     /// Fails if a database cannot be read.
     pub fn request(&self, db: &DatabaseName, key: &IdempotencyKey) -> Result<Option<StoredRequest>, Rejection> {
         self.find_request(db, |connection, id| {
+            // A retry that has found no database must not hide an execution.
+            if id == DatabaseId::catalogue()
+                && let Some(dropped) = inheritance::find_dropped(connection, db, key)?
+            {
+                return Ok(Some(dropped));
+            }
             let created = connection.value("/*d3b*/SELECT created FROM sqlite_d3b_state", [])?;
             let found = requests::find(connection, Slot(created), key)?;
             // The catalogue also stores requests for other databases. A database stores those for its former names.

@@ -211,30 +211,19 @@ impl Branches {
         deadline: Instant,
         attempt: impl Future<Output = Result<WriteResponse, ApiError>>,
     ) -> Result<WriteResponse, ApiError> {
-        if let Some(stored) = self.stored(options, deadline).await? {
-            return Ok(stored);
-        }
-        match attempt.await {
-            // The original request may have taken effect in the meantime.
-            Err(error) if matches!(error.code, Code::Exists | Code::DatabaseNotFound) => {
-                self.stored(options, options.deadline).await?.ok_or(error)
-            }
-            result => result,
-        }
-    }
-
-    /// Returns the outcome of an earlier, identical request.
-    async fn stored(&self, options: &WriteOptions, deadline: Instant) -> Result<Option<WriteResponse>, ApiError> {
         author_of(options)?;
-        let Some(key) = options.key.clone() else { return Ok(None) };
-        let stored =
-            self.on_catalogue(deadline, move |readers| readers.metadata.request(&DatabaseName::catalogue(), &key));
-        let Some(stored) = stored.await?.filter(|stored| stored.request == options.request) else { return Ok(None) };
-        let result = stored.outcome?;
-        if let OperationResult::Catalogue { name, .. } = &result {
-            self.reads.wait(Demand::All(Some(name)), stored.slot, options.deadline).await?;
+        let stored = match self.writes.stored(DatabaseName::catalogue(), options, deadline).await? {
+            Some(stored) => stored?,
+            None => match attempt.await {
+                Ok(response) => return Ok(response),
+                Err(error) => self.writes.refuse(error, WriteOptions { deadline, ..options.clone() }).await?,
+            },
+        };
+        if let OperationResult::Catalogue { name, .. } = &stored.result {
+            let installed = self.reads.wait(Demand::All(Some(name)), stored.slot, options.deadline).await;
+            installed.map_err(ApiError::in_doubt)?;
         }
-        Ok(Some(WriteResponse { result, slot: stored.slot, key: options.key.clone() }))
+        Ok(stored)
     }
 
     async fn on_catalogue<T: Send + 'static>(

@@ -97,7 +97,11 @@ impl Queries {
             Err(rejection) if matches!(read.level, Level::Stale { .. }) => Err(about(db, rejection)),
             // An earlier request with this key may have succeeded or may still be in flight. Only the outcome in the
             // log is authoritative.
-            Err(rejection) if write.key.is_some() && rejection.code == Code::SqlError => Ok(Kind::Write),
+            Err(rejection)
+                if write.key.is_some() && (rejection.code == Code::SqlError || statement.sql.info().may_write()) =>
+            {
+                Ok(Kind::Write)
+            }
             Err(rejection) => Err(about(db, rejection)),
         }
     }

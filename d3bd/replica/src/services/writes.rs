@@ -11,11 +11,12 @@ use d3b::operation::KeyedOperation;
 use d3b::script::{ScriptReader, ScriptText};
 use d3b::sql::Sql;
 use d3b::{
-    AccessChange, ApiError, BlobReference, Code, DatabaseName, DatabaseOperation, IdempotencyKey, Operation,
-    OperationResult, Slot,
+    AccessChange, ApiError, BlobReference, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Effect,
+    IdempotencyKey, Operation, OperationResult, Slot,
 };
-use d3b_driver::{DriverStatus, Event, WriteFailure, WriteRequest};
+use d3b_driver::{DriverStatus, Event, WriteFailure, WriteRequest, precedes_key_lookup};
 use d3b_paxos::types::Ticks;
+use futures_util::future::Either;
 use scopeguard::ScopeGuard;
 
 use super::driver::DriverClient;
@@ -37,6 +38,9 @@ const INSPECTED_MAX: usize = 256;
 
 /// How long an access change waits for the other replicas to apply it.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A refused write has at least this long to find the outcome of its idempotency key.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of a successful write.
 #[derive(Debug, Clone, PartialEq)]
@@ -105,7 +109,67 @@ impl Writes {
     ///
     /// Fails if the replicated outcome is a rejection or if no outcome arrives. An `outcome-unknown` error carries the
     /// key that the client can use to look up the outcome later.
-    pub async fn write(&self, mut operation: Operation, mut options: WriteOptions) -> Result<WriteResponse, ApiError> {
+    pub fn write(
+        &self,
+        operation: Operation,
+        options: WriteOptions,
+    ) -> impl Future<Output = Result<WriteResponse, ApiError>> + Send {
+        match options.key {
+            None => Either::Left(self.propose(operation, options)),
+            Some(_) => Either::Right(Box::pin(self.write_with_key(operation, options))),
+        }
+    }
+
+    /// Any write with a key may be a retry. If it is refused, the outcome of an earlier attempt takes precedence.
+    async fn write_with_key(&self, operation: Operation, options: WriteOptions) -> Result<WriteResponse, ApiError> {
+        let db = operation.database();
+        let refusal = match self.propose(operation, options.clone()).await {
+            // An unavailable replica cannot look anything up.
+            Err(error) if may_look_up(&error) && error.code.status() != 503 => error,
+            outcome => return outcome,
+        };
+        match self.stored(db, &options, Instant::now() + LOOKUP_TIMEOUT).await {
+            Ok(stored) => stored.unwrap_or(Err(refusal)),
+            // These codes never claim that a write with a key had no effect.
+            Err(_) if refusal.code.retry() != d3b::Retry::Never => Err(refusal),
+            Err(_) => Err(refusal.in_doubt()),
+        }
+    }
+
+    /// Returns the outcome that `db` has stored for an identical request with the same idempotency key.
+    pub(crate) async fn stored(
+        &self,
+        db: DatabaseName,
+        options: &WriteOptions,
+        deadline: Instant,
+    ) -> Result<Option<Result<WriteResponse, ApiError>>, ApiError> {
+        let Some(key) = options.key.clone() else { return Ok(None) };
+        let read = ReadOptions::linearizable(deadline);
+        let stored = self.reads.on_database(db.clone(), read, move |readers, db, _| readers.metadata.request(db, &key));
+        Ok(stored.await?.filter(|stored| stored.request == options.request).map(|stored| match stored.outcome {
+            Ok(result) => Ok(WriteResponse { result, slot: stored.slot, key: options.key.clone() }),
+            Err(rejection) => Err(ApiError { settled: true, ..about(&stored.subject.unwrap_or(db), rejection) }),
+        }))
+    }
+
+    /// Ends a catalogue request that has failed a check outside the log. The log decides between that error and any other
+    /// attempt with the same idempotency key.
+    pub(crate) async fn refuse(&self, error: ApiError, options: WriteOptions) -> Result<WriteResponse, ApiError> {
+        if options.key.is_none() || !may_look_up(&error) || error.is_transient() {
+            return Err(error);
+        }
+        let db = error.db.clone();
+        let refusal = Operation::Catalogue(CatalogueOperation::Refusal(Box::new(error.into())));
+        let deadline = options.deadline.max(Instant::now() + LOOKUP_TIMEOUT);
+        self.write(refusal, WriteOptions { deadline, ..options }).await.map_err(|error| ApiError { db, ..error })
+    }
+
+    /// Like [`Writes::write`], for a write that has no earlier attempt.
+    pub(crate) async fn propose(
+        &self,
+        mut operation: Operation,
+        mut options: WriteOptions,
+    ) -> Result<WriteResponse, ApiError> {
         self.driver.check_quarantine()?;
         client::check(client::current().as_deref())?;
         let author = Some(options.author.map_err(|error| *error)?);
@@ -152,6 +216,7 @@ impl Writes {
         let has_serial = options.key.is_none() && operation.may_have_serial();
         debug_assert!(!has_serial || blob.is_none(), "a write with a file has no serial number");
         let serial = has_serial.then(|| self.driver.replies.number_write(ticket));
+        let has_key = options.key.is_some();
         let key = match options.key {
             Some(key) => key,
             None if has_serial => origin.key(),
@@ -188,7 +253,11 @@ impl Writes {
             write_failure(failure, &db, stored.as_ref()).with_db(db.as_str())
         })?;
         running.set_outcome(slot, &outcome);
-        Ok(WriteResponse { result: outcome.map_err(|rejection| about(&db, rejection))?, slot, key: stored })
+        let result = outcome.map_err(|rejection| {
+            let settled = has_key && !precedes_key_lookup(rejection.code) && rejection.code != Code::KeyExpired;
+            ApiError { settled, ..about(&db, rejection) }
+        })?;
+        Ok(WriteResponse { result, slot, key: stored })
     }
 
     /// Changes accounts or tokens, and returns the slot of the change and the number of tokens it revoked.
@@ -286,12 +355,18 @@ impl Writes {
     }
 }
 
+/// Whether an error leaves open what earlier attempts have done, and the client is allowed to learn that.
+fn may_look_up(error: &ApiError) -> bool {
+    error.is_refusal()
+        && error.effect == Effect::None
+        && !matches!(error.code, Code::Unauthorized | Code::Forbidden | Code::Cancelled)
+}
+
 /// Explains a timeout while a write was waiting for capacity in the engine's queues.
 fn crowded(error: ApiError) -> ApiError {
     if error.code != Code::RequestTimeout {
         return error;
     }
-    // Not `overloaded`, which promises that nothing took effect: this may be the retry of a write that is in the queues.
     let detail = "timed out because too many earlier writes are waiting behind long-running ones".to_owned();
     ApiError { detail, ..error }.with_hint("retry later with the same idempotency key, or increase the timeout")
 }

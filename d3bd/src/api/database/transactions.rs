@@ -26,6 +26,8 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.delete(path!("transactions" / { id: String }), READ, roll_back, "Roll back a transaction").status(204);
     api.post(path!("transactions" / { id: String } / "commit"), READ, commit, "Commit a transaction")
         .returns::<SlotResponse>();
+    api.post(path!("transactions" / { id: String } / "heartbeat"), READ, heartbeat, "Keep an idle transaction open")
+        .status(204);
 }
 
 /// Options for a new transaction.
@@ -62,20 +64,21 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
-    let id = id.parse()?;
-    let transactions = &ctx.services().transactions;
-    if transactions.roll_back(db.clone(), &id, ctx.deadline()).await? {
-        match transactions.settle(db.clone(), &id, ctx.write_options(&db, &[])?).await {
-            Ok(_) => return Err(ApiError::new(Code::Precondition, "cannot roll back: the transaction was committed")),
-            Err(error) if matches!(error.code, Code::TransactionNotFound | Code::Conflict) => {}
-            Err(error) => return Err(error),
-        }
+    if !ctx.services().transactions.roll_back(db.clone(), &id.parse()?, ctx.write_options(&db, &[])?).await? {
+        let error = ApiError::new(Code::TransactionNotFound, "transaction not found").with_db(db.as_str());
+        return Err(ApiError { settled: true, ..error }.with_hint("it has already ended, and changed nothing"));
     }
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
+async fn heartbeat(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
+    let may_write = ctx.caller.author_for(&db).is_ok();
+    ctx.services().transactions.heartbeat(&db, &id.parse()?, may_write, ctx.deadline()).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
 async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
-    let slot = ctx.services().transactions.commit(db.clone(), &id.parse()?, ctx.write_options(&db, &[])?).await?;
+    let slot = ctx.services().transactions.commit(db.clone(), &id.parse()?, None, ctx.write_options(&db, &[])?).await?;
     let history = ctx.history(&db).await;
     Ok(with_position(json(&SlotResponse { slot: history.position(slot).0 }), history, slot))
 }

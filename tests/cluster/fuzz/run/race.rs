@@ -275,8 +275,8 @@ fn start_rival(mut writer: Writer, db: &str, rival: &Rival, key: Turn) -> JoinHa
 /// Returns the calls that took effect, in the order of `turns`.
 fn serial_order<'a>(calls: &'a [Call], turns: &[Turn]) -> Checked<Vec<&'a Call>> {
     for call in calls {
-        // After a rename, a retry no longer reaches the database that has the outcome.
-        let is_unknown = call.is_retry && call.reply.code() == "db-not-found";
+        // After a rename, a retry learns that it was executed, but not its result.
+        let is_unknown = matches!(&call.reply, Reply::Error(problem) if problem["effect"] == "unknown");
         let symptom = match turns.iter().filter(|turn| **turn == call.turn).count() {
             0 if call.reply.is_success() => "an acknowledged write is missing",
             1 if !call.reply.is_success() && !is_unknown => "a refused write took effect",

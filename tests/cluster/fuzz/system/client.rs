@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use d3b::ApiError;
 use d3b_tests::{Http, TestResponse};
 
 use crate::failure::code;
@@ -46,14 +47,11 @@ impl Client {
     }
 }
 
-/// Only the text shows that a `disk-full` error is the outcome of a log entry, which every retry gets again.
-const LOGGED_DISK_FULL: [&str; 3] = ["available on the replicas", "VACUUM needs", "for a new database"];
-
 /// Fails if a write should be sent again. The refusal of a retry says nothing about the earlier attempts.
 pub fn conclusive(response: TestResponse, is_retry: bool) -> Result<TestResponse, String> {
     match &*code(&response) {
+        _ if ApiError::from_json(&response.body).is_some_and(|error| error.settled) => Ok(response),
         "busy" | "overloaded" => Err(response.text()),
-        "disk-full" if LOGGED_DISK_FULL.iter().any(|text| response.text().contains(text)) => Ok(response),
         "disk-full" | "request-timeout" if is_retry => Err(response.text()),
         _ => Ok(response),
     }

@@ -13,12 +13,12 @@
 use std::collections::HashSet;
 
 use d3b::command::GENERATED_KEY_PREFIX;
-use d3b::{Code, DatabaseId, DatabaseName, Digest, Slot, mutant};
+use d3b::{Code, DatabaseId, DatabaseName, Digest, IdempotencyKey, Slot, mutant};
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
-use crate::database::keys::requests::{self, KEY_RETENTION_MS, ORIGINAL_KEY, Verdict};
-use crate::database::{Database, InternalSql as _};
+use crate::database::keys::requests::{self, KEY_RETENTION_MS, ORIGINAL_KEY, StoredRequest, Verdict};
+use crate::database::{Database, InternalSql};
 use crate::entry::Entry;
 
 /// Number of slots for which a replica-generated key stays relevant. A replica retries a write within seconds, if at
@@ -120,6 +120,21 @@ pub(crate) fn incomplete_export(
 ) -> rusqlite::Result<Option<Slot>> {
     let last = markers(catalogue, name, at, time_ms)?.pop();
     Ok(last.filter(|(_, code)| code == INCOMPLETE).map(|(slot, _)| Slot(slot.unsigned_abs())))
+}
+
+/// Looks up a key that an earlier database named `name` has executed.
+pub(crate) fn find_dropped(
+    catalogue: &impl InternalSql,
+    name: &DatabaseName,
+    key: &IdempotencyKey,
+) -> rusqlite::Result<Option<StoredRequest>> {
+    let sql = "/*d3b*/SELECT slot, request, time_ms FROM sqlite_d3b_dropped_requests \
+               WHERE name = ? AND key = ? AND released <> slot AND code <> 'db-not-found' ORDER BY slot DESC";
+    catalogue.find(sql, [name.as_str(), key.as_str()], |row| {
+        let slot = requests::slot_of(row.get(0)?, Slot::ZERO);
+        let outcome = Err(requests::dropped(slot));
+        Ok(StoredRequest { slot, request: Digest(row.get(1)?), time_ms: row.get(2)?, subject: None, outcome })
+    })
 }
 
 /// The ID of the temporary queue in which a drop exports its keys.

@@ -110,7 +110,7 @@ fn omitted(bytes: u64, slot: Slot) -> Rejection {
         .with_hint("do not retry; query the data that it wrote instead")
 }
 
-fn dropped(slot: Slot) -> Rejection {
+pub(super) fn dropped(slot: Slot) -> Rejection {
     let detail = format!(
         "the request was executed once, at slot {slot}, on an earlier database with this name that has since \
          been dropped or replaced"
@@ -247,7 +247,7 @@ pub struct StoredRequest {
     /// The digest of the request.
     pub request: Digest,
     /// The database that it was about, unless that was dropped.
-    pub(crate) subject: Option<DatabaseName>,
+    pub subject: Option<DatabaseName>,
     pub outcome: Outcome,
 }
 

@@ -281,6 +281,7 @@ pub(crate) fn digest(outcome: &StepOutcome, shown: ResultParts) -> ResultDigest 
         detail: rejection.detail.to_ascii_lowercase(),
         name: rejection.name.as_deref().map(str::to_ascii_lowercase),
         hint: None,
+        counters: None,
         ..*rejection
     });
     let bytes = postcard::to_allocvec(&seen).expect("serializing to a Vec cannot fail");

@@ -254,8 +254,11 @@ impl Databases {
         }
         let file_id = file_id(&name);
         let change = CatalogueChange::Upload { name, owner, file_id, blob, mode };
-        self.quotas.check_file(&change, Some(size), &mut options.deadline).await?;
-        Ok((self.writes.write(Operation::from(change), options).await?, notices))
+        let response = match self.quotas.check_file(&change, Some(size), &mut options.deadline).await {
+            Ok(()) => self.writes.write(Operation::from(change), options).await,
+            Err(error) => self.writes.refuse(error, options).await,
+        };
+        Ok((response?, notices))
     }
 
     /// Drops a database and its media files.

@@ -288,6 +288,7 @@ fn describe_catalogue_operation(operation: &CatalogueOperation) -> (&'static str
             ("catalogue", Some(format!("restore a backup, manifest sha256 {}", manifest.digest)))
         }
         C::Access(change) => ("access", Some(describe_access_change(change))),
+        C::Refusal(rejection) => ("refusal", Some(rejection.code.to_string())),
         C::Sink(change) => ("sink", Some(describe_sink_change(change))),
         C::Quota { db: Some(db), setting } => ("quota", Some(format!("set the quota of {db} to {setting}"))),
         C::Quota { db: None, setting } => ("quota", Some(format!("set the default quota to {setting}"))),

@@ -10,7 +10,7 @@ use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
 use d3b::functions::{Call, MissingResults, Round};
 use d3b::sql::Sql;
-use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, Slot, Transaction, TransactionStep, lock};
+use d3b::{ApiError, Code, DatabaseName, Operation, Reason, Rejection, Slot, Transaction, TransactionStep, lock};
 use d3b_driver::transactions::{
     Begin, Done, Drain, Execution, Finished, Host, HostEffect, HostSettings, Intent, Snapshot, Step, TICK_INTERVAL,
     Timeouts, TransactionId, Turn, not_found,
@@ -63,6 +63,7 @@ pub(crate) struct Executor {
     statement_memory: PermitPool,
     sequences: Arc<Sequences>,
     wal_reset_ended: Notify,
+    pub(super) lock_idle_timeout: Duration,
 }
 
 struct State {
@@ -127,12 +128,18 @@ impl Executor {
             statement_memory: PermitPool::new("MiB of transaction memory", settings.transaction_memory >> 20),
             sequences: Arc::default(),
             wal_reset_ended: Notify::new(),
+            lock_idle_timeout: settings.lock_idle_timeout,
         })
     }
 
     /// Returns the number of open transactions.
     pub fn count(&self) -> usize {
         lock(&self.state).host.count()
+    }
+
+    /// See [`Host::is_in_use`].
+    pub(super) fn is_in_use(&self) -> bool {
+        self.decide(|host, now| host.is_in_use(now))
     }
 
     /// Calls the host with the current time, and executes its effects.
@@ -225,8 +232,11 @@ impl Executor {
             TransactionAction::Inspect { sql } => {
                 self.enter(id, db, deadline).await?.inspect(sql, time_max).await?.1.map(TransactionReply::Inspected)
             }
-            TransactionAction::Finish => {
-                self.enter(id, db, deadline).await?.finish().await.map(TransactionReply::Finished)
+            TransactionAction::Heartbeat { may_write } => {
+                self.decide(|host, now| host.heartbeat(now, id, db, may_write)).map(|()| TransactionReply::Done)
+            }
+            TransactionAction::Finish { after } => {
+                self.enter(id, db, deadline).await?.finish(after).await.map(TransactionReply::Finished)
             }
             TransactionAction::Settle(settlement) => {
                 self.decide(|host, now| host.settle(now, id, db, settlement)).map(|()| TransactionReply::Done)
@@ -254,6 +264,7 @@ impl Executor {
                 Code::RequestTimeout,
                 "timed out waiting for another statement in this transaction to finish",
             )
+            .with_reason(Reason::OutOfSequence)
         })?;
         let turn = self.decide(|host, _| host.enter(id))?;
         Ok(Request { executor: Arc::clone(self), turn, workspace })
@@ -568,6 +579,7 @@ impl Request {
         outcome: Result<StepResult, Vec<Call>>,
     ) -> Result<TransactionReply, Rejection> {
         let named = self.workspace.overlay()?.named();
+        let is_concurrent = lock(&self.executor.state).host.is_concurrent(&self.turn);
         let round = self.executor.decide(|host, now| match outcome {
             Ok(StepResult { result: Err(rejection), open: false }) if rejection.code == Code::Conflict => {
                 Err(host.conflict(now, &self.turn, rejection))
@@ -578,7 +590,7 @@ impl Request {
                 Ok(Round::Incomplete(MissingResults { calls, context }))
             }
         })?;
-        Ok(TransactionReply::Ran(StatementReply { round, named }))
+        Ok(TransactionReply::Ran(StatementReply { round, named, is_concurrent }))
     }
 
     /// Inspects a statement against the transaction's overlay, if it has one. After the outer error, the transaction can only be
@@ -605,7 +617,8 @@ impl Request {
     }
 
     /// Closes the transaction for commit. If a deferred foreign key is violated, it stays open.
-    async fn finish(mut self) -> Result<Finished, Rejection> {
+    async fn finish(mut self, after: Option<u64>) -> Result<Finished, Rejection> {
+        self.executor.decide(|host, _| host.check_commit(&self.turn, after))?;
         let read_at = match &self.workspace.contents {
             Contents::Empty => Some(self.executor.reads.readers.progress.queued()),
             Contents::Overlay(overlay) if !overlay.needs_commit() => Some(overlay.began()),
@@ -613,13 +626,13 @@ impl Request {
             Contents::Detached(_) => None,
         };
         if let Some(slot) = read_at {
-            return self.executor.decide(|host, _| host.finish(&self.turn, false)).map(|()| Finished::Reads(slot));
+            return self.executor.decide(|host, _| host.finish_reads(&self.turn)).map(|()| Finished::Reads(slot));
         }
         let is_large = self.workspace.statement_bytes > QUICK_COPY_BYTES_MAX;
         let detach = move || {
             let transaction = self.workspace.transaction().ok_or_else(not_found)?.clone();
             self.workspace.replace(Contents::Detached(transaction.clone()));
-            self.executor.decide(|host, _| host.finish(&self.turn, true)).map(|()| Finished::Writes(transaction))
+            self.executor.decide(|host, _| host.finish(&self.turn)).map(|commit| Finished::Writes(commit, transaction))
         };
         blocking_if(is_large, detach).await?
     }

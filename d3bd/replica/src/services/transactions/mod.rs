@@ -14,10 +14,10 @@ use d3b::api::TransactionMode;
 use d3b::functions::{Round, StepFunctions};
 use d3b::sql::Sql;
 use d3b::{
-    ApiError, Author, Client, Code, Counters, DatabaseName, DatabaseOperation, Digest, Rejection, ReplicaId,
-    ResultParts, Slot, Statement,
+    ApiError, Author, Client, Code, Counters, DatabaseName, DatabaseOperation, Digest, Effect, Rejection, ReplicaId,
+    ResultParts, Slot, Statement, Transaction,
 };
-use d3b_driver::transactions::{Commit, Finished, Settlement, TransactionId};
+use d3b_driver::transactions::{Commit, Finished, Settlement, TransactionId, not_found};
 use d3b_engine::overlay::StepResult;
 use d3b_engine::reader::{Inspection, timed_out};
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,10 @@ use remote::unreachable_host;
 pub const IDLE_MAX: Duration = Duration::from_millis(d3b_driver::transactions::IDLE_MAX.0);
 /// How long the hosting replica may take to record the outcome of a commit.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Clients are asked to send heartbeats at least this often.
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// How often a stopping replica checks whether its transactions have ended.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A statement to run in a transaction.
 #[derive(Debug, Serialize, Deserialize)]
@@ -67,6 +71,8 @@ pub struct StatementReply {
     pub round: Round<StepResult>,
     /// The slot in which the database that the statement saw got its name.
     pub named: Slot,
+    /// Whether the transaction is concurrent, which may be the default of its database.
+    pub is_concurrent: bool,
 }
 
 /// Options for starting a transaction.
@@ -94,7 +100,8 @@ pub struct BeginOptions {
 enum TransactionAction {
     Run(StatementRequest),
     Inspect { sql: Sql },
-    Finish,
+    Heartbeat { may_write: bool },
+    Finish { after: Option<u64> },
     Settle(Settlement),
     RollBack,
 }
@@ -210,14 +217,21 @@ impl Transactions {
     }
 
     /// Commits a transaction and returns the slot at which it took effect. Safe to retry on any replica, because the
-    /// transaction's own idempotency key replaces that of `options`.
+    /// transaction's own idempotency key replaces that of `options`. For `after`, see [`StatementRequest::after`].
     ///
     /// # Errors
     ///
-    /// * `constraint` for a violated deferred foreign key, `busy`, `overloaded` and `no-quorum`: the transaction stays open.
+    /// * `outcome-unknown`: this request or an earlier one may have taken effect.
+    /// * `constraint` for a violated deferred foreign key, and [transient](ApiError::is_transient) errors: the transaction stays open.
     /// * `conflict` and other rejections: the transaction can only be rolled back.
     /// * `transaction-not-found`: the transaction did not take effect and never will.
-    pub async fn commit(&self, db: DatabaseName, id: &TransactionId, options: WriteOptions) -> Result<Slot, ApiError> {
+    pub async fn commit(
+        &self,
+        db: DatabaseName,
+        id: &TransactionId,
+        after: Option<u64>,
+        options: WriteOptions,
+    ) -> Result<Slot, ApiError> {
         let turns = Arc::clone(d3b::lock(&self.committing).entry(*id).or_default());
         let turns = scopeguard::guard(turns, |turns| {
             let mut committing = d3b::lock(&self.committing);
@@ -233,48 +247,114 @@ impl Transactions {
             return Err(ApiError { idempotency_key: Some(id.key().as_str().to_owned()), ..error });
         };
         // After a long wait, the earlier commit's outcome must still be looked up.
-        let deadline =
-            if Instant::now() < options.deadline { options.deadline } else { Instant::now() + NOTIFY_TIMEOUT };
-        self.settle(db, id, WriteOptions { deadline, ..options }).await
+        let options = with_time_left(options);
+        let (commit, transaction) = match self.act(&db, id, TransactionAction::Finish { after }, options.deadline).await
+        {
+            Ok(TransactionReply::Finished(Finished::Reads(slot))) => return Ok(slot),
+            Ok(TransactionReply::Finished(Finished::Writes(commit, transaction))) => (commit, transaction),
+            Ok(other) => return Err(unexpected(&other)),
+            Err(rejection) => Commit::without_statements(rejection).map_err(|error| error.with_db(db.as_str()))?,
+        };
+        self.propose(db, id, commit, transaction, options).await
     }
 
-    /// Like [`Transactions::commit`], but may overtake an earlier commit. After a [rollback](Transactions::roll_back), that
-    /// prevents it.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`Transactions::commit`].
-    pub async fn settle(&self, db: DatabaseName, id: &TransactionId, options: WriteOptions) -> Result<Slot, ApiError> {
-        let statements = match self.act(&db, id, TransactionAction::Finish, options.deadline).await {
-            Ok(TransactionReply::Finished(Finished::Reads(slot))) => return Ok(slot),
-            Ok(TransactionReply::Finished(Finished::Writes(transaction))) => Ok(transaction),
-            Ok(other) => return Err(unexpected(&other)),
-            Err(rejection) => Err(rejection),
-        };
-        let (commit, transaction) = Commit::new(statements).map_err(|rejection| about(&db, rejection))?;
+    /// Proposes a transaction under its idempotency key, and reports the outcome to its host.
+    async fn propose(
+        &self,
+        db: DatabaseName,
+        id: &TransactionId,
+        commit: Commit,
+        transaction: Transaction,
+        options: WriteOptions,
+    ) -> Result<Slot, ApiError> {
         let request = Digest::of(id.to_string().as_bytes());
-        let key = Some(id.key());
-        let options = WriteOptions { key, request, counters: Counters::default(), ..options };
-        let committed = self.writes.write(DatabaseOperation::Transaction(transaction).on(db.clone()), options).await;
-        if let Some(settlement) = commit.settlement(committed.as_ref().err().cloned().map(Rejection::from)) {
+        // An unreachable host has used up the time.
+        let options =
+            WriteOptions { key: Some(id.key()), request, counters: Counters::default(), ..with_time_left(options) };
+        let operation = DatabaseOperation::Transaction(transaction).on(db.clone());
+        let committed = match commit {
+            Commit::First => self.writes.propose(operation, options).await,
+            // This client cannot propose anything. If it has lost that right, the log rejects its earlier requests from now on.
+            Commit::Abort if options.author.is_err() => {
+                let stored = Box::pin(self.writes.stored(db.clone(), &options, options.deadline)).await;
+                stored.and_then(|stored| stored.unwrap_or(Err(ApiError { settled: true, ..about(&db, not_found()) })))
+            }
+            Commit::Repeat | Commit::Abort => self.writes.write(operation, options).await,
+        };
+        if let Some(settlement) = commit.settlement(committed.as_ref().err()) {
             if matches!(settlement, Settlement::Conflict(_)) {
                 metrics::CONFLICTS.fetch_add(1, Ordering::Relaxed);
             }
             self.notify(&db, id, TransactionAction::Settle(settlement)).await;
         }
-        committed.map(|response| response.slot)
+        committed.map(|response| response.slot).map_err(|error| commit.error(error))
     }
 
-    /// Rolls back a transaction. Returns true if an earlier commit request may still take effect. [`Transactions::settle`] then
-    /// either prevents that, or shows that it has.
+    /// Ensures that a transaction has not taken effect and never will. Unless its host confirms that, the log decides. Returns
+    /// false if the host no longer had it.
     ///
     /// # Errors
     ///
-    /// Fails if the hosting replica is unreachable. That replica rolls the transaction back when it times out.
-    pub async fn roll_back(&self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<bool, ApiError> {
-        let reply = self.act(&db, id, TransactionAction::RollBack, deadline).await;
-        let reply = reply.map_err(|rejection| about(&db, rejection))?;
-        Ok(matches!(reply, TransactionReply::RolledBack { may_commit: true }))
+    /// Returns `precondition` with [`Effect::Kept`] if the transaction was committed. After any other error its outcome is
+    /// unknown.
+    pub async fn roll_back(
+        &self,
+        db: DatabaseName,
+        id: &TransactionId,
+        options: WriteOptions,
+    ) -> Result<bool, ApiError> {
+        let was_open = match self.act(&db, id, TransactionAction::RollBack, options.deadline).await {
+            Ok(TransactionReply::RolledBack { may_commit: false }) => return Ok(true),
+            reply => !reply.is_err_and(|rejection| rejection.code == Code::TransactionNotFound),
+        };
+        let (abort, empty) = Commit::abort();
+        match Box::pin(self.propose(db, id, abort, empty, options)).await {
+            Ok(_) => {
+                let error = ApiError::new(Code::Precondition, "cannot roll back: the transaction was committed");
+                Err(ApiError { effect: Effect::Kept, settled: true, ..error })
+            }
+            Err(error) if error.effect == Effect::Unknown => Err(error),
+            Err(_) => Ok(was_open),
+        }
+    }
+
+    /// Frees a transaction whose client does not ask for its outcome. If the host is unreachable, it times out there.
+    pub async fn discard(&self, db: &DatabaseName, id: &TransactionId, deadline: Instant) {
+        let _ = self.act(db, id, TransactionAction::RollBack, deadline).await;
+    }
+
+    /// Restarts a transaction's idle timeouts. See [`StatementRequest::may_write`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the transaction has ended or failed, or if its host is unreachable.
+    pub async fn heartbeat(
+        &self,
+        db: &DatabaseName,
+        id: &TransactionId,
+        may_write: bool,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let reply = self.act(db, id, TransactionAction::Heartbeat { may_write }, deadline).await;
+        reply.map(drop).map_err(|rejection| about(db, rejection))
+    }
+
+    /// How often a client must send a [heartbeat](Transactions::heartbeat), with room for a lost one.
+    #[must_use]
+    pub fn heartbeat_interval(&self) -> Duration {
+        HEARTBEAT_INTERVAL_MAX.min(self.executor.lock_idle_timeout / 4)
+    }
+
+    /// Waits while clients finish the transactions of this stopping replica through its peers. Returns false at the deadline.
+    pub async fn drain(&self, deadline: Instant) -> bool {
+        let has_peers = || self.driver.status().members.iter().any(|it| it.id != self.driver.replica && it.reachable);
+        while self.executor.is_in_use() && has_peers() {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+        true
     }
 
     /// Sends an action whose failure only delays cleanup. Waits for it only if the client's next request depends on it.
@@ -320,6 +400,12 @@ impl Transactions {
         tokio::time::sleep_until(deadline.into()).await;
         self.driver.unreachable(replica).await;
     }
+}
+
+/// Gives a request whose deadline has passed a little time to ask the log.
+fn with_time_left(options: WriteOptions) -> WriteOptions {
+    let now = Instant::now();
+    if now < options.deadline { options } else { WriteOptions { deadline: now + NOTIFY_TIMEOUT, ..options } }
 }
 
 fn unexpected(reply: &TransactionReply) -> ApiError {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::{Code, DatabaseName, Operation, Rejection};
+use d3b::{Code, DatabaseName, Effect, Operation, Rejection};
 use d3b_driver::transactions::TransactionId;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
@@ -59,7 +59,9 @@ async fn decode<T: DeserializeOwned + Send + 'static>(body: Bytes) -> io::Result
 
 pub(super) fn unreachable_host(id: &TransactionId, cause: &dyn std::fmt::Display) -> Rejection {
     let detail = format!("cannot reach replica {}, which hosts this transaction: {cause}", id.replica());
-    Rejection::new(Code::NotReady, detail).with_hint("start a new transaction")
+    // The request may have arrived.
+    Rejection { effect: Effect::Unknown, ..Rejection::new(Code::NotReady, detail) }
+        .with_hint("roll back, and start a new transaction")
 }
 
 /// Executes an action on a remote transaction.

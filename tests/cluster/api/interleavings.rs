@@ -1,0 +1,112 @@
+//! Random programs on several connections, compared statement by statement with SQLite in WAL mode.
+
+use d3b_tests::Cluster;
+use d3b_tests::faults::needs::are_met;
+use d3b_tests::faults::with_seeds;
+use d3b_tests::linked::{self, LinkedProgram};
+use d3b_tests::rng::Random;
+use rusqlite::{Connection, TransactionState};
+use serde_json::Value;
+
+use super::connection_state::{Stream, run_plain};
+use crate::cli::shell::one_replica;
+
+const CONNECTIONS: usize = 3;
+const STEPS: usize = 400;
+
+const SCHEMA: [&str; 4] = [
+    "CREATE TABLE t(id INTEGER PRIMARY KEY, n UNIQUE)",
+    "CREATE TABLE child(id INTEGER PRIMARY KEY AUTOINCREMENT, n REFERENCES t(n) DEFERRABLE INITIALLY DEFERRED)",
+    "CREATE TABLE log(n)",
+    "CREATE TRIGGER logged AFTER DELETE ON t BEGIN INSERT INTO log VALUES(old.n); END",
+];
+
+/// Each `?` becomes a small number.
+const STATEMENTS: &[&str] = &[
+    "BEGIN",
+    "BEGIN IMMEDIATE",
+    "COMMIT",
+    "COMMIT",
+    "ROLLBACK",
+    "SAVEPOINT s",
+    "RELEASE s",
+    "ROLLBACK TO s",
+    "INSERT INTO t(n) VALUES(?) RETURNING id",
+    "INSERT INTO t(n) VALUES(?), (?), (?)",
+    "INSERT OR FAIL INTO t(n) VALUES(?), (?)",
+    "INSERT OR IGNORE INTO t(n) VALUES(?), (?)",
+    "INSERT OR ROLLBACK INTO t(n) VALUES(?), (?)",
+    "REPLACE INTO t(n) VALUES(?)",
+    "INSERT INTO t(n) VALUES(?) ON CONFLICT DO UPDATE SET n = ?",
+    "INSERT INTO child(n) VALUES(?)",
+    "INSERT INTO log VALUES(last_insert_rowid()), (json(iif(? < 6, '1', '{')))",
+    "UPDATE t SET n = n + 1 WHERE n < ?",
+    "DELETE FROM t WHERE n > ?",
+    "DELETE FROM child WHERE n > ?",
+];
+
+/// It also gives a deferred transaction its snapshot.
+const STATE: &str = "SELECT last_insert_rowid(), changes(), total_changes(), (SELECT group_concat(id || ':' || n) FROM t), \
+    (SELECT group_concat(id || ':' || n) FROM child), (SELECT group_concat(n) FROM log)";
+
+type Client<'c> = Box<dyn FnMut(&str) -> Result<Vec<Value>, String> + 'c>;
+
+fn compare(random: &mut Random, connect: impl Fn(&Cluster) -> Client<'_>) {
+    let cluster = one_replica();
+    cluster.create("shop");
+    let open = || Connection::open(cluster.directory().join("plain")).unwrap();
+    open().execute_batch(&format!("PRAGMA journal_mode = WAL; {}", SCHEMA.join(";"))).unwrap();
+    SCHEMA.iter().for_each(|sql| drop(cluster.replica(1).run("shop", sql)));
+    let plain = [(); CONNECTIONS].map(|()| open());
+    let mut clients = [(); CONNECTIONS].map(|()| connect(&cluster));
+    let mut run = |index: usize, sql: &str| {
+        println!("{index}: {sql}");
+        match (clients[index](sql), run_plain(&plain[index], sql)) {
+            (Err(found), Err(expected)) => assert!(found.contains(&expected), "expected {expected}, got {found}"),
+            (found, expected) => assert_eq!(found, expected),
+        }
+    };
+    for index in 0..CONNECTIONS {
+        run(index, "PRAGMA busy_timeout = 0");
+        // Without foreign keys, an autocommit write runs in a transaction of its own.
+        run(index, &format!("PRAGMA foreign_keys = {index}"));
+    }
+    let state = |index: usize| plain[index].transaction_state(Some("main")).unwrap();
+    let mut index = 0;
+    for _ in 0..STEPS {
+        if random.percent(30) {
+            // d3b lets a stale snapshot write if its results still hold, and SQLite does not.
+            if state(index) == TransactionState::Read {
+                run(index, "COMMIT");
+            }
+            let holder = (0..CONNECTIONS).find(|other| state(*other) == TransactionState::Write && *other != index);
+            index = holder.unwrap_or_else(|| random.below(CONNECTIONS as u64) as usize);
+        }
+        let template = random.pick(STATEMENTS).split_inclusive('?');
+        run(index, &template.map(|part| part.replace('?', &random.below(12).to_string())).collect::<String>());
+        run(index, STATE);
+    }
+}
+
+#[test]
+fn hrana_connections_behave_like_sqlite() {
+    with_seeds(|random| {
+        compare(random, |cluster| {
+            let mut stream = Stream::new(cluster, "shop");
+            Box::new(move |sql| stream.run(sql))
+        });
+    });
+}
+
+#[test]
+fn library_connections_behave_like_sqlite() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    with_seeds(|random| {
+        compare(random, |cluster| {
+            let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+            Box::new(move |sql| program.run(sql))
+        });
+    });
+}

@@ -1,0 +1,59 @@
+//! What a retry is told when it cannot run. `faults/outcomes` covers lost requests and responses.
+
+use d3b::{Code, Effect};
+use d3b_tests::{Cluster, TestResponse};
+use serde_json::{Value, json};
+
+use crate::cli::shell::{ctl, one_replica};
+
+fn post(cluster: &Cluster, path: &str, key: &str, body: &Value) -> TestResponse {
+    cluster.http.post_keyed(&cluster.replica(1).url(&format!("/v1/db/shop/{path}")), key, body)
+}
+
+fn insert() -> Value {
+    json!({"sql": "INSERT INTO t VALUES(1)"})
+}
+
+#[test]
+fn retry_without_a_quorum_has_an_unknown_effect() {
+    let mut cluster = Cluster::start();
+    cluster.create_with("shop", "t(n)");
+    post(&cluster, "query", "key", &insert()).expect(200);
+    [2, 3].into_iter().for_each(|id| cluster.replica_mut(id).kill());
+    cluster.replica(1).wait_no_quorum();
+    assert_eq!(post(&cluster, "query?timeout=200ms", "key", &insert()).error().effect, Effect::Unknown);
+}
+
+#[test]
+fn retry_after_a_rename_does_not_deny_the_commit() {
+    let cluster = one_replica();
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(n)");
+    post(&cluster, "query", "key", &insert()).expect(200);
+    let id = replica.post("/v1/db/shop/transactions", &json!({})).json::<d3b::api::OpenedTransaction>().transaction;
+    replica.post(&format!("/v1/db/shop/query?transaction={id}"), &insert()).expect(200);
+    let commit = || replica.post(&format!("/v1/db/shop/transactions/{id}/commit"), &json!({}));
+    let roll_back = || replica.delete(&format!("/v1/db/shop/transactions/{id}"));
+    commit().expect(200);
+    assert_eq!(roll_back().expect_error(Code::Precondition).effect, Effect::Kept);
+    ctl(&cluster, 0, &["rename", "shop", "old"], "");
+    for retry in [post(&cluster, "query", "key", &insert()), commit(), roll_back()] {
+        assert_eq!(retry.expect_error(Code::DatabaseNotFound).effect, Effect::Unknown);
+    }
+    let first = post(&cluster, "query", "other", &insert()).expect_error(Code::DatabaseNotFound);
+    assert_eq!((first.effect, first.settled), (Effect::None, true));
+}
+
+/// The second request stands for an earlier attempt that was delayed.
+#[test]
+fn refused_branch_or_rename_never_takes_effect() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    for route in ["branches", "rename"] {
+        let attempt = || post(&cluster, route, route, &json!({"name": "taken"})).expect_error(Code::Exists);
+        cluster.create("taken");
+        assert!(attempt().settled);
+        cluster.replica(1).delete("/v1/db/taken").expect(200);
+        assert!(attempt().settled);
+    }
+}

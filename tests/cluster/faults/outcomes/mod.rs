@@ -1,0 +1,277 @@
+//! Disturbs every step of a transaction, over REST, Hrana and the drop-in library. Whatever a client is told must be true,
+//! whether it is a success, an error or a rollback.
+//!
+//! Each [`Case`] has its own database. All cases stop at their step, and then meet the same fault.
+
+mod clients;
+mod proxy;
+
+use std::io::Read as _;
+use std::net::SocketAddr;
+use std::sync::mpsc::{self, Sender};
+use std::time::Duration;
+
+use d3b_tests::faults::needs::are_met;
+use d3b_tests::{Cluster, ClusterOptions, Http, linked, wait_for, wait_until};
+use serde_json::json;
+
+use clients::{Connection, Protocol, Told};
+use proxy::{Intercepted, Proxy};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Each of these inserts its index.
+const INSERTS: [&str; 2] = ["INSERT INTO t VALUES(0)", "INSERT INTO t VALUES(1)"];
+
+#[derive(Debug, Clone)]
+struct Case {
+    db: String,
+    protocol: Protocol,
+    statements: &'static [&'static str],
+    /// The index of the statement whose request meets the fault.
+    step: usize,
+    /// Whether the client rolls back after an error. Otherwise it carries on, and repeats its commit.
+    gives_up: bool,
+}
+
+fn cases() -> Vec<Case> {
+    const LOCKING: &[&str] = &["BEGIN IMMEDIATE", INSERTS[0], INSERTS[1], "COMMIT"];
+    const CONCURRENT: &[&str] = &["BEGIN CONCURRENT", INSERTS[0], "COMMIT"];
+    const CANCELLED: &[&str] = &["BEGIN DEFERRED", INSERTS[0], "ROLLBACK"];
+    const AUTOCOMMIT: &[&str] = &[INSERTS[0]];
+    let mut cases = Vec::new();
+    for protocol in [Protocol::Rest, Protocol::Hrana, Protocol::Library] {
+        for (statements, steps) in [(LOCKING, 0..4), (CONCURRENT, 1..3), (CANCELLED, 1..3), (AUTOCOMMIT, 0..1)] {
+            for step in steps {
+                let case = Case { db: format!("case-{}", cases.len()), protocol, statements, step, gives_up: false };
+                if statements[step] == "COMMIT" && protocol != Protocol::Library {
+                    cases.push(Case { db: format!("{}-gives-up", case.db), gives_up: true, ..case.clone() });
+                }
+                cases.push(case);
+            }
+        }
+    }
+    cases
+}
+
+/// A response, and the rows that another client has read after it.
+#[derive(Debug)]
+struct Observation {
+    sql: &'static str,
+    told: Told,
+    rows: Vec<usize>,
+}
+
+/// Checks a client's observations against the rows that the database has in the end.
+fn check(history: &[Observation], rows: &[usize]) -> Result<(), &'static str> {
+    let is_autocommit = !history[0].sql.starts_with("BEGIN");
+    let told_of = |row: usize| history.iter().rfind(|it| it.sql == INSERTS[row]).map(|it| it.told);
+    let is_complete = |rows: &[usize]| (0..2).all(|row| told_of(row) != Some(Told::Success) || rows.contains(&row));
+    if !rows.is_sorted_by(|one, next| one < next) {
+        return Err("a statement took effect twice");
+    }
+    if rows.iter().any(|row| !matches!(told_of(*row), Some(Told::Success | Told::Unknown))) {
+        return Err("a failed statement took effect");
+    }
+    for observation in history {
+        let commits = is_autocommit || observation.sql == "COMMIT";
+        let rolls_back = observation.sql == "ROLLBACK";
+        let is_committed = is_complete(rows) && observation.rows == rows;
+        match observation.told {
+            Told::Success if commits && !is_committed => return Err("an acknowledged commit is missing"),
+            Told::AlreadyCommitted if !is_committed => return Err("a reported commit is missing"),
+            Told::Success if rolls_back && !rows.is_empty() => return Err("a commit was reported as rolled back"),
+            Told::Failure if commits && !rows.is_empty() => return Err("a failed commit took effect"),
+            Told::Refusal if commits && !observation.rows.is_empty() => {
+                return Err("a refused commit had taken effect");
+            }
+            _ if !commits && !rolls_back && !observation.rows.is_empty() => return Err("uncommitted rows were read"),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn read_rows(replica: SocketAddr, db: &str) -> Vec<usize> {
+    let url = format!("http://{replica}/v1/db/{db}/query");
+    let read = || Http::new().try_post(&url, None, &json!({"sql": "SELECT n FROM t ORDER BY n"})).ok();
+    let response = wait_for("the rows can be read", || read().filter(|response| response.status == 200));
+    serde_json::from_value::<Vec<[usize; 1]>>(response.rows()).unwrap().concat()
+}
+
+struct Client {
+    case: Case,
+    connection: Connection,
+    /// A replica that survives the fault.
+    survivor: SocketAddr,
+    history: Vec<Observation>,
+}
+
+impl Client {
+    fn run(&mut self, sql: &'static str) -> Told {
+        let (told, response) = (self.connection)(sql);
+        println!("{}: {sql}: {told:?} {}", self.case.db, response.trim());
+        self.history.push(Observation { sql, told, rows: read_rows(self.survivor, &self.case.db) });
+        told
+    }
+
+    /// Continues after the last statement, until the outcome is known.
+    fn settle(&mut self, sql: &'static str, mut told: Told) {
+        if INSERTS.contains(&sql) {
+            // Only this client has an idempotency key of its own.
+            if self.case.protocol == Protocol::Rest {
+                wait_until("the write has an outcome", || matches!(self.run(sql), Told::Success | Told::Failure));
+            }
+            return;
+        }
+        if told == Told::Unknown && !self.case.gives_up {
+            told = wait_for("the outcome is known", || Some(self.run(sql)).filter(|told| *told != Told::Unknown));
+        }
+        if told != Told::Success {
+            wait_until("the rollback ends", || matches!(self.run("ROLLBACK"), Told::Success | Told::AlreadyCommitted));
+        }
+    }
+}
+
+fn run_case(case: &Case, host: SocketAddr, survivor: SocketAddr, test: &Sender<Intercepted>) -> Vec<Observation> {
+    let proxy = Proxy::start(host);
+    let connection = clients::connect(case.protocol, &proxy.url, &case.db);
+    let mut client = Client { case: case.clone(), connection, survivor, history: Vec::new() };
+    for (step, sql) in case.statements.iter().enumerate() {
+        if step == case.step {
+            proxy.intercept(test.clone(), survivor);
+        }
+        let told = client.run(sql);
+        if step + 1 == case.statements.len() {
+            client.settle(sql, told);
+        } else if step == 0 && told != Told::Success {
+            wait_until("a transaction starts", || client.run(sql) == Told::Success);
+        }
+    }
+    client.history
+}
+
+/// A cluster in which every client waits for a response from `host`, the leader.
+struct Scene {
+    cluster: Cluster,
+    host: u32,
+    survivor: u32,
+    requests: Vec<Intercepted>,
+}
+
+impl Scene {
+    /// Lets the host handle the requests, and loses the responses.
+    fn deliver(&self) {
+        let connections: Vec<_> = self.requests.iter().map(|request| request.deliver().unwrap()).collect();
+        connections.into_iter().for_each(|mut connection| assert!(connection.read(&mut [0]).unwrap() > 0));
+    }
+
+    /// Takes the write locks that are free, until the idle timeout.
+    fn lock_all(&self) {
+        let requests =
+            ["PRAGMA busy_timeout = 0", "BEGIN IMMEDIATE"].map(|sql| json!({"type": "execute", "stmt": {"sql": sql}}));
+        for Case { db, .. } in cases() {
+            let path = format!("/v1/db/{db}/v3/pipeline");
+            self.cluster.replica(self.survivor).post(&path, &json!({"requests": requests})).expect(200);
+        }
+    }
+}
+
+/// Runs all cases. `fault` precedes the loss of the clients' connections, and `afterwards` follows their last responses.
+fn run(fault: impl FnOnce(&mut Scene), afterwards: impl FnOnce(&Scene)) {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let cluster = Cluster::with(ClusterOptions::replicas(3));
+    cases().iter().for_each(|case| cluster.create_with(&case.db, "t(n)"));
+    let host = cluster.leader();
+    let survivor = cluster.ids_except(host)[0];
+    let [first, next] = [host, survivor].map(|id| cluster.replica(id).address());
+    let mut scene = Scene { cluster, host, survivor, requests: Vec::new() };
+    let mut clients = Vec::new();
+    for case in cases() {
+        let (sender, intercepted) = mpsc::channel();
+        clients.push((std::thread::spawn(move || run_case(&case, first, next, &sender)), intercepted));
+    }
+    scene.requests.extend(clients.iter().map(|(_, intercepted)| intercepted.recv_timeout(TIMEOUT).unwrap()));
+    fault(&mut scene);
+    scene.requests.iter_mut().for_each(|request| request.client = None);
+    let histories: Vec<_> = clients.into_iter().map(|(client, _)| client.join().unwrap()).collect();
+    afterwards(&scene);
+    scene.cluster.start_all();
+    let mut lies = Vec::new();
+    for (case, history) in cases().iter().zip(&histories) {
+        let rows = read_rows(next, &case.db);
+        lies.extend(check(history, &rows).err().map(|lie| format!("{lie}: {case:?}, {history:?}, rows {rows:?}")));
+    }
+    assert!(lies.is_empty(), "{}", lies.join("\n"));
+    scene.cluster.assert_same_everywhere();
+}
+
+#[test]
+fn responses_are_lost_and_retries_meet_a_lock() {
+    let fault = |scene: &mut Scene| {
+        scene.deliver();
+        scene.lock_all();
+    };
+    run(fault, |_| {});
+}
+
+#[test]
+fn requests_arrive_after_their_retries() {
+    run(|scene| scene.lock_all(), Scene::deliver);
+}
+
+#[test]
+fn responses_are_lost_with_the_host() {
+    let fault = |scene: &mut Scene| {
+        scene.deliver();
+        scene.cluster.replica_mut(scene.host).kill();
+    };
+    run(fault, |_| {});
+}
+
+/// The leader proposes without a quorum. Its proposals are chosen later only if it survives.
+fn propose_alone(scene: &mut Scene, is_lost: bool) {
+    let followers = scene.cluster.ids_except(scene.host);
+    followers.iter().for_each(|id| scene.cluster.replica(*id).pause());
+    let _connections: Vec<_> = scene.requests.iter().map(|request| request.deliver().unwrap()).collect();
+    scene.cluster.replica(scene.host).wait_no_quorum();
+    if is_lost {
+        scene.cluster.kill_all();
+        followers.iter().for_each(|id| scene.cluster.replica_mut(*id).start());
+    } else {
+        followers.iter().for_each(|id| scene.cluster.replica(*id).resume());
+    }
+    followers.iter().for_each(|id| scene.cluster.replica_mut(*id).wait_ready());
+}
+
+#[test]
+fn proposals_are_lost() {
+    run(|scene| propose_alone(scene, true), |_| {});
+}
+
+#[test]
+fn proposals_are_chosen_under_the_next_leader() {
+    run(|scene| propose_alone(scene, false), |_| {});
+}
+
+#[test]
+fn checker_judges_successes_errors_and_rollbacks() {
+    let judge = |insert, sql, told, rows: &[usize]| {
+        let steps = [("BEGIN", Told::Success, &[][..]), (INSERTS[0], insert, &[]), (sql, told, rows)];
+        check(&steps.map(|(sql, told, rows)| Observation { sql, told, rows: rows.to_vec() }), rows).is_ok()
+    };
+    for (sql, told, is_committed) in [
+        ("COMMIT", Told::Success, true),
+        ("COMMIT", Told::Failure, false),
+        ("COMMIT", Told::Refusal, false),
+        ("ROLLBACK", Told::Success, false),
+        ("ROLLBACK", Told::AlreadyCommitted, true),
+        ("SELECT 1", Told::Success, false),
+    ] {
+        let verdicts = [&[0][..], &[], &[0, 0]].map(|rows| judge(Told::Success, sql, told, rows));
+        assert_eq!(verdicts, [is_committed, !is_committed, false], "{sql}: {told:?}");
+    }
+    assert!(!judge(Told::Refusal, "COMMIT", Told::Success, &[0]));
+}
