@@ -22,8 +22,8 @@ use crate::{alerts, default_key, reload, systemd, webhooks};
 
 /// How long shutdown waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long shutdown waits for open transactions, including [`DRAIN_TIMEOUT`].
-const TRANSACTIONS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long shutdown waits for open transactions, including [`DRAIN_TIMEOUT`]. `docker stop` allows 10 seconds.
+const TRANSACTIONS_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often to check whether the replica must exit and to update the systemd status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -238,8 +238,12 @@ async fn serve(
     if let Some(path) = &settings.listen_unix {
         let _ = std::fs::remove_file(path);
     }
-    if cause == StopCause::Signal && !services.transactions.drain(transactions_deadline).await {
-        tracing::warn!("transactions still open after {TRANSACTIONS_TIMEOUT:?}; rolling them back");
+    if cause == StopCause::Signal {
+        if !services.transactions.drain(transactions_deadline).await {
+            tracing::warn!("transactions still open after {TRANSACTIONS_TIMEOUT:?}; rolling them back");
+        }
+        // This replica may have been elected in the meantime.
+        replica.hand_over().await;
     }
     // If leadership was not transferred, also upload the writes that arrived in the meantime.
     if cause == StopCause::Signal && services.cluster.describe().leader == Some(services.driver.replica.0) {

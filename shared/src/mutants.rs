@@ -132,8 +132,8 @@ define_mutants! {
         WriteLockNeverExpires,
         /// A write lock is granted although another transaction holds it.
         WriteLockGrantedTwice,
-        /// A lock grant omits the commit of the previous holder.
-        GrantOmitsPredecessor,
+        /// A lock grant omits the writes that are proposed but not yet chosen.
+        GrantOmitsProposals,
         /// A leadership transfer drops the write locks.
         LocksNotHandedOver,
         /// A write fails with `busy` although an earlier attempt may have been proposed.

@@ -300,7 +300,7 @@ fn catches_driver_mutants() {
             Mutant::WriteLockNeverExpires => Scale::Transactions,
             // See `catches_transaction_mutants`.
             Mutant::WriteLockGrantedTwice
-            | Mutant::GrantOmitsPredecessor
+            | Mutant::GrantOmitsProposals
             | Mutant::LocksNotHandedOver
             | Mutant::BusyWhileInDoubt => continue,
             Mutant::SqliteUpgradeUnverified | Mutant::InactiveVersionOutvotes => Scale::Releases,
@@ -319,7 +319,7 @@ fn catches_transaction_mutants() {
     let options = RunOptions { scale: Scale::Transactions, ..options(MachineKind::Fake) };
     for (mutant, first, expected) in [
         (Mutant::WriteLockGrantedTwice, 0, "while its lease held"),
-        (Mutant::GrantOmitsPredecessor, 1, "while its lease held"),
+        (Mutant::GrantOmitsProposals, 1, "while its lease held"),
         (Mutant::LocksNotHandedOver, 0, "while its lease held"),
         (Mutant::SnapshotWithoutReadIndex, 22, "not strictly serializable"),
         (Mutant::LockHolderKeepsSnapshot, 0, "while its lease held"),

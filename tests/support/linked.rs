@@ -56,12 +56,12 @@ impl LinkedProgram {
         }
     }
 
-    /// Freezes the program, and with it the library's heartbeats, while `meanwhile` runs.
-    pub fn freeze(&self, meanwhile: impl FnOnce()) {
+    /// Freezes the program, and with it the library's heartbeats, while `action` runs.
+    pub fn freeze(&self, action: impl FnOnce()) {
         use rustix::process::{Pid, Signal, kill_process};
         let send = |signal| kill_process(Pid::from_child(&self.process), signal).expect("the program has exited");
         send(Signal::STOP);
-        meanwhile();
+        action();
         send(Signal::CONT);
     }
 }

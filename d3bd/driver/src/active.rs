@@ -109,6 +109,9 @@ impl<S: Storage> Active<S> {
     pub(crate) fn handle_ready<D>(&mut self, ctx: &mut Context<'_, D>, ready: Ready) -> Vec<Reply> {
         let Ready { persist, send_now, send_after_persist, apply, reads, replies } = ready;
         for envelope in send_now {
+            if let Message::TimeoutNow { .. } = envelope.message {
+                self.hand_over_locks(ctx);
+            }
             ctx.send(envelope.to, PeerMessage::Paxos(envelope));
         }
         debug_assert!(persist.is_some() || send_after_persist.is_empty(), "dependent messages need a log write");

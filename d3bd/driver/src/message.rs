@@ -155,6 +155,8 @@ pub struct HeldLock {
     pub owner: LockOwner,
     /// The replica that hosts the transaction.
     pub host: ReplicaId,
+    /// Identifies its request there.
+    pub ticket: Ticket,
     pub grant: LockGrant,
 }
 

@@ -737,9 +737,13 @@ impl Stream {
             }
             Err(committed) if committed.effect == Effect::Kept => {
                 let detail = "the transaction was committed, but the connection has lost its temporary objects";
-                ApiError { detail: detail.to_owned(), ..committed }
+                ApiError { effect: Effect::Kept, settled: true, ..ApiError::new(Code::Precondition, detail) }
             }
-            Err(unknown) => unknown,
+            Err(unknown) => {
+                // A repeated COMMIT must come here again.
+                self.state.transaction.iter_mut().for_each(|transaction| transaction.committing = false);
+                unknown
+            }
         }
     }
 

@@ -206,6 +206,17 @@ fn retries_write_with_same_key_after_lost_response() {
 }
 
 #[test]
+fn refused_retry_has_an_unknown_outcome() {
+    for (code, settled, exit_code) in [(Code::Busy, false, 8), (Code::Exists, false, 8), (Code::Exists, true, 6)] {
+        let error = ApiError { settled, ..ApiError::new(code, "refused") };
+        let first = TestServer::start(&[Action::Close]);
+        let second = TestServer::responding(code.status(), &error.to_json().to_string());
+        let error = client(&[&first.endpoint, &second.endpoint]).send(&write(5_000)).unwrap_err();
+        assert_eq!(error.exit_code(), exit_code, "{error}");
+    }
+}
+
+#[test]
 fn stop_aborts_requests() {
     let server = TestServer::start(&[Action::Hang, Action::Respond(200, "[]".to_owned())]);
     let client = client(&[&server.endpoint]);

@@ -48,7 +48,7 @@ pub struct Session {
     expects_no_keys: bool,
 }
 
-/// What a Hrana stream tells the drop-in library about its session, in the first line of a cursor's response.
+/// What a Hrana stream reports to the drop-in library about its session, in the first line of a cursor's response.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StreamState {
     /// The baton for the next request, or `None` before the first.

@@ -66,7 +66,9 @@ const REPLACED: &str = "replaced, renamed or dropped";
 const CONFLICT: &str = "serialization failure";
 
 fn shop(lock_idle_timeout: &str) -> (Cluster, [Connection; 3]) {
-    let cluster = Cluster::with(ClusterOptions::replicas(3).flag("--lock-idle-timeout", lock_idle_timeout));
+    // An unplanned election would release the locks.
+    let options = ClusterOptions::replicas(3).flag("--election-timeout", "1s");
+    let cluster = Cluster::with(options.flag("--lock-idle-timeout", lock_idle_timeout));
     cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, n)");
     cluster.replica(1).run("shop", "INSERT INTO t VALUES(1, 0)");
     let connections = [0, 1, 2].map(|index| Connection::to(&cluster, index));
@@ -197,12 +199,15 @@ fn rollback_ends_a_statement_that_waits_for_the_lock() {
 fn rollback_cancels_a_commit_that_waits_for_the_lock() {
     let (cluster, [mut client, _, mut holder]) = shop("50s");
     holder.run("BEGIN IMMEDIATE");
-    client.run("BEGIN CONCURRENT; UPDATE t SET n = 1");
+    client.run("BEGIN CONCURRENT");
+    // Its statements are out of sequence, so they never run.
+    let mut probe = Connection { baton: client.baton.clone(), ..Connection::to(&cluster, 0) };
+    client.run("UPDATE t SET n = 1");
     let mut abandoned = Connection { baton: client.baton.clone(), ..Connection::to(&cluster, 0) };
     std::thread::scope(|scope| {
         let commit = scope.spawn(move || abandoned.try_run("COMMIT"));
         wait_for("the commit is waiting", || {
-            client.try_run("SELECT 1").err().filter(|error| error.contains("being committed"))
+            probe.try_run("SELECT 1").err().filter(|error| error.contains("being committed"))
         });
         client.run("ROLLBACK");
         holder.run("COMMIT");
@@ -259,11 +264,30 @@ fn stopping_replica_lets_its_transactions_finish_elsewhere() {
     program.run_all("BEGIN IMMEDIATE; UPDATE t SET n = 1 RETURNING random()");
     cluster.replica(1).request_stop();
     wait_until("the replica refuses clients", || std::net::TcpStream::connect(cluster.replica(1).address()).is_err());
-    writer.run("PRAGMA busy_timeout = 2000");
+    writer.run("PRAGMA busy_timeout = 2500");
     writer.fails("BEGIN IMMEDIATE", LOCKED);
     program.run_all("UPDATE t SET n = n + 1; COMMIT");
     assert!(cluster.replica_mut(1).wait_for_exit().success());
     assert_eq!(writer.run("SELECT n FROM t"), Some(2));
+}
+
+#[test]
+fn stopping_replica_that_becomes_leader_hands_over_again() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (mut cluster, [_, mut holder, mut writer]) = shop("50s");
+    ctl(&cluster, 0, &["cluster", "transfer", "2"], "");
+    holder.run("BEGIN IMMEDIATE");
+    let mut reader = LinkedProgram::start(&cluster.endpoints(), "shop");
+    reader.run_all("BEGIN; SELECT n FROM t");
+    cluster.replica(1).request_stop();
+    wait_until("the replica refuses clients", || std::net::TcpStream::connect(cluster.replica(1).address()).is_err());
+    ctl(&cluster, 0, &["cluster", "transfer", "1"], "");
+    reader.run_all("COMMIT");
+    assert!(cluster.replica_mut(1).wait_for_exit().success());
+    writer.run("PRAGMA busy_timeout = 0");
+    writer.fails("BEGIN IMMEDIATE", LOCKED);
 }
 
 #[test]
@@ -311,11 +335,11 @@ fn repeated_commit_with_temporary_objects_is_not_reported_as_lost() {
     client.run("CREATE TEMP TABLE u(a); BEGIN; UPDATE t SET n = 1");
     let mut retry = Connection { baton: client.baton.clone(), ..Connection::to(&cluster, 1) };
     client.run("COMMIT");
-    assert!(retry.try_run("COMMIT").unwrap_err().contains("the transaction was committed"));
+    assert!(retry.try_run("COMMIT").unwrap_err().contains("\"PRECONDITION\": the transaction was committed"));
     assert!(!retry.in_transaction());
 }
 
-/// The next holder has its read index and waits in the queue, so only the commit itself needs the quorum.
+/// The next holder already has its read index, so a leader that has just lost its quorum can still grant it the lock.
 #[test]
 fn next_holder_does_not_see_a_commit_that_is_only_proposed() {
     let (mut cluster, [mut holder, ..]) = shop("50s");

@@ -1,4 +1,4 @@
-//! What a retry is told when it cannot run. `faults/outcomes` covers lost requests and responses.
+//! The response to a retry that cannot run. `faults/outcomes` covers lost requests and responses.
 
 use d3b::{Code, Effect};
 use d3b_tests::{Cluster, TestResponse};

@@ -150,7 +150,7 @@ impl Forge {
             },
             21 => {
                 let grant = LockGrant { base: self.slot(), ballot: self.ballot(from) };
-                let lock = HeldLock { owner: self.lock_owner(), host: from, grant };
+                let lock = HeldLock { owner: self.lock_owner(), host: from, ticket: Ticket(self.number()), grant };
                 let result = *self.random.pick(&[LockResult::Granted(grant), LockResult::Busy, LockResult::Returned]);
                 match self.random.below(4) {
                     0 => PeerMessage::LocksHandedOver(vec![lock]),

@@ -240,6 +240,11 @@ impl<M: Machine> Transactions<'_, M> {
         if executor.process().paused {
             return Ok(executor.world.random.percent(95).then_some(20_000));
         }
+        if executor.world.random.percent(10) {
+            let may_write = executor.world.random.percent(98);
+            // If the transaction has ended, the statement fails too.
+            let _ = executor.decide(|host, now| host.heartbeat(now, id, &workload::name(DATABASE), may_write));
+        }
         if !executor.has_request(id) {
             let needs_lock = transaction.script.next().is_some_and(|statement| statement.sql.info().may_write());
             let may_write = executor.world.random.below(200) != 0;

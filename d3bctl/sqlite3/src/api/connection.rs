@@ -28,9 +28,11 @@ export! {
     fn sqlite3_set_last_insert_rowid(handle: Db, rowid: i64) -> () = |db, _| {
         db.linked().rowid_override.set(Some((rowid, db.stream.counters().last_insert_rowid)));
     };
-    fn sqlite3_get_autocommit(handle: Db) -> c_int = |db, _| db.stream.is_autocommit().into();
+    fn sqlite3_get_autocommit(handle: Db) -> c_int = |db, _| {
+        (db.stream.is_autocommit() && !db.stream.has_unsettled_commit()).into()
+    };
     fn sqlite3_txn_state(handle: Db, schema: Text) -> c_int = |db, real| match is_main(schema) {
-        true if db.stream.has_written() => ffi::SQLITE_TXN_WRITE,
+        true if db.stream.has_written() || db.stream.has_unsettled_commit() => ffi::SQLITE_TXN_WRITE,
         true if !db.stream.is_autocommit() => ffi::SQLITE_TXN_READ,
         _ => real(),
     };

@@ -1,4 +1,4 @@
-//! Tells the cluster that the program is alive, so that its transaction keeps the write lock between statements.
+//! Notifies the cluster that the program is alive, so that its transaction keeps the write lock between statements.
 //!
 //! An open socket would not do: proxies pool their connections, and the replica at the other end may restart.
 

@@ -142,7 +142,7 @@ pub(crate) struct Stream {
     pub cluster: Cluster,
     state: RefCell<StreamState>,
     transaction: RefCell<Option<Transaction>>,
-    /// The transaction that the previous statement, a failed `COMMIT`, has ended. Programs may still send `COMMIT` or `ROLLBACK`.
+    /// A transaction whose `COMMIT` has failed, with its last state. Another `COMMIT` or a `ROLLBACK` still refers to it.
     failed_commit: RefCell<Option<(StreamState, Transaction)>>,
 }
 
@@ -178,12 +178,19 @@ impl Stream {
 
     /// Runs a statement.
     pub fn execute(&self, stmt: &Stmt<'_>, poll: Poll<'_>) -> Result<Rows, Failure> {
-        let control = stmt.sql.info().control();
-        if let Some((state, transaction)) = self.failed_commit.take()
-            && matches!(control, Some(TransactionControl::Commit | TransactionControl::Rollback))
-        {
-            self.state.replace(state);
-            self.transaction.replace(Some(transaction));
+        match stmt.sql.info().control() {
+            Some(TransactionControl::Commit | TransactionControl::Rollback) => {
+                if let Some((state, transaction)) = self.failed_commit.take() {
+                    return self.resume(state, transaction, stmt, poll);
+                }
+            }
+            Some(TransactionControl::Begin(_)) => drop(self.failed_commit.take()),
+            None if !stmt.sql.info().may_write() => {}
+            // The program believes that it is in a transaction, so this must not be committed on its own.
+            _ if self.has_unsettled_commit() => {
+                return Err(Failure::Local(Error::io("the outcome of COMMIT is unknown; repeat it, or roll back")));
+            }
+            _ => drop(self.failed_commit.take()),
         }
         let kind = self.kind_of(stmt.sql);
         let is_concurrent = self.state.borrow().transaction.as_ref().is_some_and(|it| it.is_concurrent);
@@ -194,11 +201,35 @@ impl Stream {
                 Err(self.fail_commit(failure, is_concurrent))
             }
             // The server leaves it to us to commit a write that needed a transaction, because only that is safe to repeat.
-            _ if kind == Kind::Autocommit && control.is_none() => {
+            _ if kind == Kind::Autocommit && stmt.sql.info().control().is_none() => {
                 self.run(&Stmt::new(&"COMMIT".into()), poll).inspect_err(|_| self.abandon()).and(outcome)
             }
             _ => outcome,
         }
+    }
+
+    /// Runs a `COMMIT` or `ROLLBACK` in a transaction whose earlier `COMMIT` has failed.
+    fn resume(
+        &self,
+        state: StreamState,
+        transaction: Transaction,
+        stmt: &Stmt<'_>,
+        poll: Poll<'_>,
+    ) -> Result<Rows, Failure> {
+        let current = self.state.replace(state);
+        let has_new_settings = current.baton != transaction.origin.baton;
+        self.transaction.replace(Some(transaction));
+        let outcome = self.execute(stmt, poll);
+        if has_new_settings && self.is_autocommit() {
+            self.set_state(current);
+        }
+        outcome
+    }
+
+    /// Whether a `COMMIT` has failed with an unknown outcome. Drivers must see an open transaction, or they would report the
+    /// success of a commit or rollback without sending it.
+    pub fn has_unsettled_commit(&self) -> bool {
+        self.failed_commit.borrow().as_ref().is_some_and(|(_, transaction)| transaction.is_in_doubt)
     }
 
     /// Ends the transaction after a failed `COMMIT`, unless it would stay open in SQLite. Programs expect that only of a deferred
@@ -451,6 +482,8 @@ impl Stream {
         };
         let Some(transaction) = &mut *self.transaction.borrow_mut() else { return failure };
         transaction.is_in_doubt = call.is_in_doubt;
+        // By the next attempt, the cluster may have forgotten that it committed.
+        transaction.journal.take_if(|_| call.is_in_doubt);
         if is_lost { Failure::Local(transaction.failure.insert(failure.into()).clone()) } else { failure }
     }
 }

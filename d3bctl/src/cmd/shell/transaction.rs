@@ -17,7 +17,7 @@ pub(super) struct ShellTransaction {
     pub(super) id: String,
     /// The replica that holds the transaction.
     pub(super) holder: Endpoint,
-    /// Whether a COMMIT has been sent. Only another COMMIT or a ROLLBACK can then tell what happened.
+    /// Whether a COMMIT has been sent. Only another COMMIT or a ROLLBACK can then show what happened.
     may_have_committed: bool,
 }
 
@@ -55,13 +55,18 @@ impl Shell {
         self.transaction.take().ok_or_else(|| rejected("no transaction is open"))
     }
 
+    /// Marks a request as a write, so that a lost response leaves its outcome unknown.
+    fn keyed(&self, request: Request, transaction: &ShellTransaction) -> Result<Request> {
+        let key = IdempotencyKey::new(transaction.id.as_str()).map_err(|invalid| rejected(invalid.to_string()))?;
+        Ok(request.write(&key, self.db()?))
+    }
+
     /// Commits the transaction. After an error it stays open, for another COMMIT or a ROLLBACK, unless it is lost.
     pub(super) fn commit(&mut self) -> Result<()> {
         let transaction = self.take_transaction()?;
         let request = Request::post(&["v1", "db", self.db()?, "transactions", &transaction.id, "commit"]);
         let request = request.body("application/json", Body::bytes("{}")).waiting(self.session.settings.wait(), true);
-        let key = IdempotencyKey::new(transaction.id.as_str()).map_err(|invalid| rejected(invalid.to_string()))?;
-        let request = request.write(&key, self.db()?);
+        let request = self.keyed(request, &transaction)?;
         let sent = self.session.write(&request).and_then(|response| Ok(response.map(Response::json).transpose()?));
         if sent.as_ref().is_err_and(|error| !error.is(Code::TransactionNotFound)) {
             self.transaction = Some(ShellTransaction { may_have_committed: true, ..transaction });
@@ -74,9 +79,14 @@ impl Shell {
     pub(super) fn roll_back(&mut self) -> Result<()> {
         let transaction = self.take_transaction()?;
         let request = Request::new(Method::DELETE, &["v1", "db", self.db()?, "transactions", &transaction.id]);
+        let request = if transaction.may_have_committed { self.keyed(request, &transaction)? } else { request };
         match self.session.write(&request.waiting(self.session.settings.wait(), true)) {
             // It was already rolled back.
             Err(error) if error.is(Code::TransactionNotFound) => Ok(()),
+            Err(error) if transaction.may_have_committed && !error.api_error().is_some_and(|it| it.settled) => {
+                self.transaction = Some(transaction);
+                Err(error)
+            }
             sent => sent.map(|_| ()),
         }
     }

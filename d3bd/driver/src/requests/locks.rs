@@ -5,7 +5,7 @@
 //! transaction gets the lock. That one starts when its replica has applied them all, so it never sees an uncommitted write.
 //!
 //! A leader that transfers leadership stops granting locks, and first *hands over* the held ones to all members. Any replica
-//! that sees such a lock end tells the others, because the release may have been addressed to either leader.
+//! that sees such a lock end notifies the others, because the release may have been addressed to either leader.
 //!
 //! Locks are not in the log, and safety does not depend on them. After a lease expires or the leader fails, the commit is
 //! an ordinary write, and replay validation decides its outcome.
@@ -76,8 +76,7 @@ pub(crate) struct Locks {
     waiting: usize,
     held: usize,
     held_bytes: usize,
-    is_transferring: bool,
-    /// The locks that were handed over and have ended, until the other members are told.
+    /// The locks that were handed over and have ended, until the other members are notified.
     pub(crate) ended: Vec<HeldLock>,
 }
 
@@ -107,16 +106,28 @@ struct Waiter {
 }
 
 impl Locks {
-    /// Queues a lock request. Returns false if too many are waiting.
-    pub(crate) fn request(&mut self, requester: Requester, owner: LockOwner, until: Ticks) -> bool {
-        // A replica resends its request if it does not know whether the first one arrived.
+    /// Queues a lock request, unless it has a result at once.
+    pub(crate) fn request(
+        &mut self,
+        requester: Requester,
+        owner: LockOwner,
+        until: Ticks,
+        now: Ticks,
+    ) -> Option<LockResult> {
+        // A replica resends its request if it does not know whether the first one arrived. It may get either reply.
+        let holder = self.queues.get_mut(&owner.db).and_then(|queue| queue.holder.as_mut());
+        if let Some(holder) = holder.filter(|it| (it.lock.host, it.lock.ticket) == requester && it.lock.owner == owner)
+        {
+            holder.until = Ticks(now.0 + LOCK_LEASE.0);
+            return Some(LockResult::Granted(holder.lock.grant));
+        }
         self.unlock(&owner);
         if self.waiting >= ALL_WAITING_MAX {
-            return false;
+            return Some(LockResult::Busy);
         }
         self.waiting += 1;
         self.queues.entry(owner.db.clone()).or_default().waiting.push(Waiter { owner, requester, until });
-        true
+        None
     }
 
     /// Renews or releases a lock. Does nothing if the transaction has lost it.
@@ -146,12 +157,8 @@ impl Locks {
         }
     }
 
-    /// Records whether this replica is transferring leadership. When a transfer starts, returns the locks to hand over.
-    pub(crate) fn set_transferring(&mut self, is_transferring: bool) -> Vec<HeldLock> {
-        let was_transferring = std::mem::replace(&mut self.is_transferring, is_transferring);
-        if was_transferring || !is_transferring {
-            return Vec::new();
-        }
+    /// Returns the locks that the next leader must respect.
+    pub(crate) fn hand_over(&mut self) -> Vec<HeldLock> {
         let hand_over = |holder: &mut Holder| {
             holder.is_handed_over = true;
             holder.lock.clone()
@@ -228,15 +235,15 @@ impl Locks {
         released
     }
 
-    /// Grants the free locks. The grant's base must include the writes from [`Locks::release`].
-    pub(crate) fn grant(&mut self, grant: LockGrant, now: Ticks) -> Vec<Requester> {
+    /// Grants the free locks, unless `grant` is `None`. Its base must include the writes from [`Locks::release`].
+    pub(crate) fn grant(&mut self, grant: Option<LockGrant>, now: Ticks) -> Vec<Requester> {
         let mut granted = Vec::new();
         self.queues.retain(|_, queue| {
             if (queue.holder.is_none() || mutant!(WriteLockGrantedTwice))
-                && !self.is_transferring
+                && let Some(grant) = grant
                 && let Some(Waiter { owner, requester, .. }) = queue.take_next()
             {
-                let lock = HeldLock { owner, host: requester.0, grant };
+                let lock = HeldLock { owner, host: requester.0, ticket: requester.1, grant };
                 queue.holder = Some(Holder { lock, until: Ticks(now.0 + LOCK_LEASE.0), is_handed_over: false });
                 granted.push(requester);
             }
@@ -268,9 +275,8 @@ impl Locks {
         released
     }
 
-    /// Whether there is neither a lock nor a transfer to attend to.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.queues.is_empty() && !self.is_transferring
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queues.is_empty()
     }
 
     /// Returns the number of waiting writes, and of transactions that hold or wait for a lock.
@@ -382,7 +388,7 @@ mod tests {
 
     impl Leader {
         fn request(&mut self, client: u8, id: u64) {
-            assert!(self.locks.request((ME, Ticket(id)), owner(client, id), LATE));
+            assert_eq!(self.locks.request((ME, Ticket(id)), owner(client, id), LATE, self.now), None);
         }
 
         /// Submits a write with the key of transaction `id`. Returns whether it was proposed at once.
@@ -413,7 +419,8 @@ mod tests {
             self.last = Slot(self.last.0 + released.writes.len() as u64);
             self.busy_writes += released.busy_writes.len();
             self.refused.extend(released.requests.iter().map(|((_, ticket), result)| (ticket.0, *result)));
-            let (_, ticket) = self.locks.grant(LockGrant { base: self.last, ballot: Ballot::ZERO }, self.now).pop()?;
+            let (_, ticket) =
+                self.locks.grant(Some(LockGrant { base: self.last, ballot: Ballot::ZERO }), self.now).pop()?;
             Some((ticket.0, self.last.0))
         }
     }
@@ -431,7 +438,7 @@ mod tests {
         assert_eq!(leader.advance(1), Some((2, 4)));
         leader.locks.unlock(&owner(1, 2));
         assert_eq!(leader.advance(2), None);
-        assert!(leader.locks.is_idle() && leader.locks.len() == (0, 0) && leader.locks.next_deadline().is_none());
+        assert!(leader.locks.is_empty() && leader.locks.len() == (0, 0) && leader.locks.next_deadline().is_none());
     }
 
     #[test]
@@ -439,14 +446,13 @@ mod tests {
         let [mut old, mut new] = [(); 2].map(|()| Leader::default());
         (1..=2).for_each(|id| old.request(1, id));
         old.advance(0);
-        new.locks.inherit(old.locks.set_transferring(true), Ticks(0));
-        assert_eq!(old.locks.set_transferring(true), []);
+        new.locks.inherit(old.locks.hand_over(), Ticks(0));
         new.locks.release_all(Ticks(1));
         new.request(1, 2);
         assert_eq!(new.advance(2), None);
         assert!(!new.write("shop", 100));
         old.locks.unlock(&owner(1, 1));
-        assert_eq!((old.advance(3), old.locks.next_deadline()), (None, None));
+        assert_eq!((old.locks.grant(None, Ticks(3)), old.locks.next_deadline()), (vec![], None));
         new.locks.forget(&old.locks.ended[0]);
         assert_eq!(new.advance(4), Some((2, 1)));
     }
@@ -456,19 +462,28 @@ mod tests {
         let mut leader = Leader::default();
         leader.request(1, 1);
         leader.advance(0);
-        let handed_over = leader.locks.set_transferring(true);
-        leader.locks.set_transferring(false);
-        leader.request(1, 1);
-        assert_eq!(leader.advance(1), Some((1, 0)));
+        let handed_over = leader.locks.hand_over();
+        leader.locks.request((ME, Ticket(2)), owner(1, 1), LATE, Ticks(0));
+        assert_eq!(leader.advance(1), Some((2, 0)));
         leader.locks.forget(&handed_over[0]);
         assert!(!leader.write("shop", 100));
+    }
+
+    #[test]
+    fn resent_request_keeps_its_lock() {
+        let mut leader = Leader::default();
+        (1..=2).for_each(|id| leader.request(1, id));
+        leader.advance(0);
+        let reply = leader.locks.request((ME, Ticket(1)), owner(1, 1), LATE, Ticks(1));
+        assert!(matches!(reply, Some(LockResult::Granted(_))));
+        assert_eq!(leader.advance(1), None);
     }
 
     #[test]
     fn frozen_replica_blocks_the_database_for_one_lease() {
         let mut leader = Leader::default();
         for id in 1..=3 {
-            leader.locks.request((ReplicaId(2), Ticket(id)), owner(1, id), LATE);
+            leader.locks.request((ReplicaId(2), Ticket(id)), owner(1, id), LATE, Ticks(0));
         }
         leader.request(1, 4);
         leader.advance(0);
@@ -494,7 +509,7 @@ mod tests {
     fn lease_lasts_while_it_is_renewed() {
         let mut leader = Leader::default();
         leader.request(1, 1);
-        leader.locks.request((ReplicaId(2), Ticket(2)), owner(1, 2), LATE);
+        leader.locks.request((ReplicaId(2), Ticket(2)), owner(1, 2), LATE, Ticks(0));
         leader.advance(0);
         leader.locks.update(&owner(1, 1), LockUpdate::Renew, Ticks(2_000));
         leader.locks.update(&owner(1, 2), LockUpdate::Renew, Ticks(2_500));
@@ -508,7 +523,7 @@ mod tests {
     fn waits_end_at_their_deadline() {
         let mut leader = Leader::default();
         for id in [1, 2] {
-            leader.locks.request((ME, Ticket(id)), owner(1, id), Ticks(0));
+            leader.locks.request((ME, Ticket(id)), owner(1, id), Ticks(0), Ticks(0));
         }
         assert_eq!(leader.advance(0), Some((1, 0)), "a free lock needs no waiting");
         assert!(!leader.write("shop", 100));
@@ -522,7 +537,7 @@ mod tests {
     fn lost_replica_releases_its_locks() {
         let mut leader = Leader::default();
         for id in [1, 2] {
-            leader.locks.request((ReplicaId(2), Ticket(id)), owner(1, id), LATE);
+            leader.locks.request((ReplicaId(2), Ticket(id)), owner(1, id), LATE, Ticks(0));
         }
         leader.request(1, 3);
         leader.advance(0);
@@ -539,7 +554,7 @@ mod tests {
         assert_eq!(leader.locks.release_all(Ticks(0)).writes.len(), HELD_MAX);
         let request = |id: &u64| {
             let db = DatabaseName::new(format!("db-{}", id / 16)).unwrap();
-            leader.locks.request((ME, Ticket(*id)), LockOwner { db, ..owner(1, *id) }, LATE)
+            leader.locks.request((ME, Ticket(*id)), LockOwner { db, ..owner(1, *id) }, LATE, Ticks(0)).is_none()
         };
         assert_eq!((0..=ALL_WAITING_MAX as u64).filter(request).count(), ALL_WAITING_MAX);
     }

@@ -235,14 +235,16 @@ impl<S: Storage> Active<S> {
         timeout_ms: u64,
     ) {
         let until = Ticks(ctx.now.ticks.0.saturating_add(timeout_ms));
-        if self.leadership.leader == Some(ctx.me()) && !self.locks.request(requester, owner, until) {
-            self.reply_to_lock_request(ctx, requester, LockResult::Busy);
+        if self.leadership.leader == Some(ctx.me())
+            && let Some(result) = self.locks.request(requester, owner, until, ctx.now.ticks)
+        {
+            self.reply_to_lock_request(ctx, requester, result);
         }
     }
 
     /// Expires leases and waits, proposes the writes that were waiting for a lock, and grants the free locks.
     fn run_locks<D>(&mut self, ctx: &mut Context<'_, D>) -> Result<(), StorageError> {
-        if self.locks.is_idle() {
+        if self.locks.is_empty() {
             return Ok(());
         }
         for lock in std::mem::take(&mut self.locks.ended) {
@@ -262,16 +264,19 @@ impl<S: Storage> Active<S> {
         }
         // The leader's own requests may have been returned.
         self.route_lock_requests(ctx);
-        // These messages precede the core's request to take over.
-        for locks in self.locks.set_transferring(self.core.is_transferring()).chunks(HANDOVER_LOCKS_MAX) {
-            self.send_to_members(ctx, &PeerMessage::LocksHandedOver(locks.to_vec()));
-        }
-        let base = if mutant!(GrantOmitsPredecessor) { self.core.commit() } else { self.core.last() };
+        let base = if mutant!(GrantOmitsProposals) { self.core.commit() } else { self.core.last() };
         let grant = LockGrant { base, ballot: self.core.promised() };
-        for requester in self.locks.grant(grant, now) {
+        for requester in self.locks.grant((!self.core.is_transferring()).then_some(grant), now) {
             self.reply_to_lock_request(ctx, requester, LockResult::Granted(grant));
         }
         Ok(())
+    }
+
+    /// Sends the held locks to all members. This precedes every request to take over, because an earlier one may have been lost.
+    pub(crate) fn hand_over_locks<D>(&mut self, ctx: &mut Context<'_, D>) {
+        for locks in self.locks.hand_over().chunks(HANDOVER_LOCKS_MAX) {
+            self.send_to_members(ctx, &PeerMessage::LocksHandedOver(locks.to_vec()));
+        }
     }
 
     fn reply_to_lock_request<D>(&mut self, ctx: &mut Context<'_, D>, (to, ticket): Requester, result: LockResult) {
@@ -289,7 +294,7 @@ impl<S: Storage> Active<S> {
         ticket: Ticket,
         result: LockResult,
     ) {
-        // The request has been resent to a later leader, which revokes an earlier grant.
+        // The request has been resent to a later leader, which may not know of an earlier grant.
         if self.leadership.last_leader() != Some(by) {
             return;
         }

@@ -52,8 +52,9 @@ pub const TICK_INTERVAL: Ticks = Ticks(100);
 const OPEN_MAX: Ticks = Ticks(600_000);
 /// How often a write lock's lease is renewed.
 const RENEW_INTERVAL: Ticks = Ticks(LOCK_LEASE.0 / 4);
-/// A replica that stops does not wait for a transaction that has been idle for this long.
-const ABANDONED_AFTER: Ticks = Ticks(5_000);
+/// A replica that stops does not wait for a transaction that has been idle for this long. Its client may know no other
+/// replica, and its lock blocks other writers.
+const ABANDONED_AFTER: Ticks = Ticks(2_000);
 /// How many failed transactions are remembered until their clients roll them back.
 const FAILED_MAX: usize = 1_024;
 

@@ -98,7 +98,7 @@ fn heartbeats_keep_the_lock_until_the_lifetime_ends() {
     let mut turn = write(&mut host, 1, TransactionMode::Immediate);
     host.leave(NOW, &mut turn);
     assert!(!host.is_in_use(ABANDONED_AFTER));
-    for now in (4_000..OPEN_MAX.0).step_by(4_000).map(Ticks) {
+    for now in (1_000..OPEN_MAX.0).step_by(1_000).map(Ticks) {
         host.tick(now);
         assert_eq!((updates(&mut host), host.is_in_use(now)), (vec![LockUpdate::Renew], true));
         host.heartbeat(now, turn.id(), &db(), true).unwrap();

@@ -145,7 +145,14 @@ impl Writes {
     ) -> Result<Option<Result<WriteResponse, ApiError>>, ApiError> {
         let Some(key) = options.key.clone() else { return Ok(None) };
         let read = ReadOptions::linearizable(deadline);
-        let stored = self.reads.on_database(db.clone(), read, move |readers, db, _| readers.metadata.request(db, &key));
+        let driver = Arc::clone(&self.driver);
+        let stored = self.reads.on_database(db.clone(), read, move |readers, db, _| {
+            let time_ms = driver.log_time_ms()?;
+            if readers.catalogue.origin(db)?.is_none() {
+                readers.catalogue.check_has_keys(db, time_ms)?;
+            }
+            Ok(readers.metadata.request(db, &key)?.filter(|stored| !stored.has_expired(time_ms)))
+        });
         Ok(stored.await?.filter(|stored| stored.request == options.request).map(|stored| match stored.outcome {
             Ok(result) => Ok(WriteResponse { result, slot: stored.slot, key: options.key.clone() }),
             Err(rejection) => Err(ApiError { settled: true, ..about(&stored.subject.unwrap_or(db), rejection) }),

@@ -1,4 +1,4 @@
-//! The three kinds of client. Each interprets responses as the documentation tells its users to.
+//! The three kinds of client. Each interprets responses as documented.
 
 use d3b::{Code, Effect};
 use d3b_tests::Http;
@@ -9,7 +9,7 @@ use super::TIMEOUT;
 
 /// What a response says about its statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Told {
+pub enum Claim {
     Success,
     /// It has had no effect, and never will.
     Failure,
@@ -28,7 +28,7 @@ pub enum Protocol {
 }
 
 /// Runs a statement, and also returns the response's text.
-pub type Connection = Box<dyn FnMut(&str) -> (Told, String)>;
+pub type Connection = Box<dyn FnMut(&str) -> (Claim, String)>;
 
 pub fn connect(protocol: Protocol, endpoint: &str, db: &str) -> Connection {
     let url = format!("{endpoint}/v1/db/{db}");
@@ -55,19 +55,19 @@ fn rest(url: String) -> Connection {
             _ => post(&format!("query?transaction={id}"), None, json!({"sql": sql})),
         };
         has_lost_request |= sent.is_err();
-        let Ok(response) = sent else { return (Told::Unknown, "no response".to_owned()) };
+        let Ok(response) = sent else { return (Claim::Unknown, "no response".to_owned()) };
         if response.status == 201 {
             id = response.json::<d3b::api::OpenedTransaction>().transaction;
         }
-        let told = match (response.status >= 300).then(|| response.error()) {
-            None => Told::Success,
-            Some(error) if error.effect == Effect::Unknown => Told::Unknown,
-            Some(error) if error.effect == Effect::Kept => Told::AlreadyCommitted,
-            Some(error) if error.code == Code::TransactionNotFound && sql == "ROLLBACK" => Told::Success,
-            Some(error) if error.settled => Told::Failure,
-            Some(_) => Told::Refusal,
+        let claim = match (response.status >= 300).then(|| response.error()) {
+            None => Claim::Success,
+            Some(error) if error.effect == Effect::Unknown => Claim::Unknown,
+            Some(error) if error.effect == Effect::Kept => Claim::AlreadyCommitted,
+            Some(error) if error.code == Code::TransactionNotFound && sql == "ROLLBACK" => Claim::Success,
+            Some(error) if error.settled => Claim::Failure,
+            Some(_) => Claim::Refusal,
         };
-        (told, response.text())
+        (claim, response.text())
     })
 }
 
@@ -77,18 +77,18 @@ fn hrana(url: String) -> Connection {
     Box::new(move |sql| {
         let requests = ["PRAGMA busy_timeout = 0", sql].map(|sql| json!({"type": "execute", "stmt": {"sql": sql}}));
         let sent = http.try_post(&format!("{url}/v3/pipeline"), None, &json!({"baton": baton, "requests": requests}));
-        let Ok(response) = sent else { return (Told::Unknown, "no response".to_owned()) };
+        let Ok(response) = sent else { return (Claim::Unknown, "no response".to_owned()) };
         let mut body: Value = response.expect(200).json();
         baton = body["baton"].take();
         let error = &body["results"][1]["error"];
-        let told = match error["code"].as_str() {
-            None => Told::Success,
-            Some(_) if error.to_string().contains("the transaction was committed") => Told::AlreadyCommitted,
-            Some("OUTCOME_UNKNOWN") => Told::Unknown,
-            Some("TRANSACTION_TIMEOUT") => Told::Failure,
-            Some(_) => Told::Refusal,
+        let claim = match error["code"].as_str() {
+            None => Claim::Success,
+            Some(_) if error.to_string().contains("the transaction was committed") => Claim::AlreadyCommitted,
+            Some("OUTCOME_UNKNOWN") => Claim::Unknown,
+            Some("TRANSACTION_TIMEOUT") => Claim::Failure,
+            Some(_) => Claim::Refusal,
         };
-        (told, error.to_string())
+        (claim, error.to_string())
     })
 }
 
@@ -96,9 +96,9 @@ fn library(mut program: LinkedProgram) -> Connection {
     // With foreign keys, an autocommit write is a single request. The query fetches the schema.
     program.run_all("PRAGMA busy_timeout = 0; PRAGMA foreign_keys = ON; SELECT * FROM t");
     Box::new(move |sql| match program.run(sql) {
-        Ok(_) => (Told::Success, String::new()),
-        Err(error) if error.contains("the transaction was committed") => (Told::AlreadyCommitted, error),
-        Err(error) if error.starts_with("SQLITE_IOERR") => (Told::Unknown, error),
-        Err(error) => (Told::Failure, error),
+        Ok(_) => (Claim::Success, String::new()),
+        Err(error) if error.contains("the transaction was committed") => (Claim::AlreadyCommitted, error),
+        Err(error) if error.starts_with("SQLITE_IOERR") => (Claim::Unknown, error),
+        Err(error) => (Claim::Failure, error),
     })
 }

@@ -1,4 +1,4 @@
-//! Disturbs every step of a transaction, over REST, Hrana and the drop-in library. Whatever a client is told must be true,
+//! Disturbs every step of a transaction, over REST, Hrana and the drop-in library. Every response must be true,
 //! whether it is a success, an error or a rollback.
 //!
 //! Each [`Case`] has its own database. All cases stop at their step, and then meet the same fault.
@@ -6,7 +6,7 @@
 mod clients;
 mod proxy;
 
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
@@ -15,10 +15,11 @@ use d3b_tests::faults::needs::are_met;
 use d3b_tests::{Cluster, ClusterOptions, Http, linked, wait_for, wait_until};
 use serde_json::json;
 
-use clients::{Connection, Protocol, Told};
+use clients::{Claim, Connection, Protocol};
 use proxy::{Intercepted, Proxy};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+const PROTOCOLS: [Protocol; 3] = [Protocol::Rest, Protocol::Hrana, Protocol::Library];
 
 /// Each of these inserts its index.
 const INSERTS: [&str; 2] = ["INSERT INTO t VALUES(0)", "INSERT INTO t VALUES(1)"];
@@ -40,7 +41,7 @@ fn cases() -> Vec<Case> {
     const CANCELLED: &[&str] = &["BEGIN DEFERRED", INSERTS[0], "ROLLBACK"];
     const AUTOCOMMIT: &[&str] = &[INSERTS[0]];
     let mut cases = Vec::new();
-    for protocol in [Protocol::Rest, Protocol::Hrana, Protocol::Library] {
+    for protocol in PROTOCOLS {
         for (statements, steps) in [(LOCKING, 0..4), (CONCURRENT, 1..3), (CANCELLED, 1..3), (AUTOCOMMIT, 0..1)] {
             for step in steps {
                 let case = Case { db: format!("case-{}", cases.len()), protocol, statements, step, gives_up: false };
@@ -58,31 +59,31 @@ fn cases() -> Vec<Case> {
 #[derive(Debug)]
 struct Observation {
     sql: &'static str,
-    told: Told,
+    claim: Claim,
     rows: Vec<usize>,
 }
 
 /// Checks a client's observations against the rows that the database has in the end.
 fn check(history: &[Observation], rows: &[usize]) -> Result<(), &'static str> {
     let is_autocommit = !history[0].sql.starts_with("BEGIN");
-    let told_of = |row: usize| history.iter().rfind(|it| it.sql == INSERTS[row]).map(|it| it.told);
-    let is_complete = |rows: &[usize]| (0..2).all(|row| told_of(row) != Some(Told::Success) || rows.contains(&row));
+    let claim_of = |row: usize| history.iter().rfind(|it| it.sql == INSERTS[row]).map(|it| it.claim);
+    let is_complete = |rows: &[usize]| (0..2).all(|row| claim_of(row) != Some(Claim::Success) || rows.contains(&row));
     if !rows.is_sorted_by(|one, next| one < next) {
         return Err("a statement took effect twice");
     }
-    if rows.iter().any(|row| !matches!(told_of(*row), Some(Told::Success | Told::Unknown))) {
+    if rows.iter().any(|row| !matches!(claim_of(*row), Some(Claim::Success | Claim::Unknown))) {
         return Err("a failed statement took effect");
     }
     for observation in history {
         let commits = is_autocommit || observation.sql == "COMMIT";
         let rolls_back = observation.sql == "ROLLBACK";
         let is_committed = is_complete(rows) && observation.rows == rows;
-        match observation.told {
-            Told::Success if commits && !is_committed => return Err("an acknowledged commit is missing"),
-            Told::AlreadyCommitted if !is_committed => return Err("a reported commit is missing"),
-            Told::Success if rolls_back && !rows.is_empty() => return Err("a commit was reported as rolled back"),
-            Told::Failure if commits && !rows.is_empty() => return Err("a failed commit took effect"),
-            Told::Refusal if commits && !observation.rows.is_empty() => {
+        match observation.claim {
+            Claim::Success if commits && !is_committed => return Err("an acknowledged commit is missing"),
+            Claim::AlreadyCommitted if !is_committed => return Err("a reported commit is missing"),
+            Claim::Success if rolls_back && !rows.is_empty() => return Err("a commit was reported as rolled back"),
+            Claim::Failure if commits && !rows.is_empty() => return Err("a failed commit took effect"),
+            Claim::Refusal if commits && !observation.rows.is_empty() => {
                 return Err("a refused commit had taken effect");
             }
             _ if !commits && !rolls_back && !observation.rows.is_empty() => return Err("uncommitted rows were read"),
@@ -108,27 +109,29 @@ struct Client {
 }
 
 impl Client {
-    fn run(&mut self, sql: &'static str) -> Told {
-        let (told, response) = (self.connection)(sql);
-        println!("{}: {sql}: {told:?} {}", self.case.db, response.trim());
-        self.history.push(Observation { sql, told, rows: read_rows(self.survivor, &self.case.db) });
-        told
+    fn run(&mut self, sql: &'static str) -> Claim {
+        let (claim, response) = (self.connection)(sql);
+        println!("{}: {sql}: {claim:?} {}", self.case.db, response.trim());
+        self.history.push(Observation { sql, claim, rows: read_rows(self.survivor, &self.case.db) });
+        claim
     }
 
     /// Continues after the last statement, until the outcome is known.
-    fn settle(&mut self, sql: &'static str, mut told: Told) {
+    fn settle(&mut self, sql: &'static str, mut claim: Claim) {
         if INSERTS.contains(&sql) {
             // Only this client has an idempotency key of its own.
             if self.case.protocol == Protocol::Rest {
-                wait_until("the write has an outcome", || matches!(self.run(sql), Told::Success | Told::Failure));
+                wait_until("the write has an outcome", || matches!(self.run(sql), Claim::Success | Claim::Failure));
             }
             return;
         }
-        if told == Told::Unknown && !self.case.gives_up {
-            told = wait_for("the outcome is known", || Some(self.run(sql)).filter(|told| *told != Told::Unknown));
+        if claim == Claim::Unknown && !self.case.gives_up {
+            claim = wait_for("the outcome is known", || Some(self.run(sql)).filter(|claim| *claim != Claim::Unknown));
         }
-        if told != Told::Success {
-            wait_until("the rollback ends", || matches!(self.run("ROLLBACK"), Told::Success | Told::AlreadyCommitted));
+        if claim != Claim::Success {
+            wait_until("the rollback ends", || {
+                matches!(self.run("ROLLBACK"), Claim::Success | Claim::AlreadyCommitted)
+            });
         }
     }
 }
@@ -141,11 +144,11 @@ fn run_case(case: &Case, host: SocketAddr, survivor: SocketAddr, test: &Sender<I
         if step == case.step {
             proxy.intercept(test.clone(), survivor);
         }
-        let told = client.run(sql);
+        let claim = client.run(sql);
         if step + 1 == case.statements.len() {
-            client.settle(sql, told);
-        } else if step == 0 && told != Told::Success {
-            wait_until("a transaction starts", || client.run(sql) == Told::Success);
+            client.settle(sql, claim);
+        } else if step == 0 && claim != Claim::Success {
+            wait_until("a transaction starts", || client.run(sql) == Claim::Success);
         }
     }
     client.history
@@ -205,6 +208,10 @@ fn run(fault: impl FnOnce(&mut Scene), afterwards: impl FnOnce(&Scene)) {
         lies.extend(check(history, &rows).err().map(|lie| format!("{lie}: {case:?}, {history:?}, rows {rows:?}")));
     }
     assert!(lies.is_empty(), "{}", lies.join("\n"));
+    for protocol in PROTOCOLS {
+        let mut own = cases().into_iter().filter(|case| case.protocol == protocol && case.statements.len() > 1);
+        assert!(own.any(|case| !read_rows(next, &case.db).is_empty()), "no {protocol:?} transaction has committed");
+    }
     scene.cluster.assert_same_everywhere();
 }
 
@@ -257,21 +264,56 @@ fn proposals_are_chosen_under_the_next_leader() {
 }
 
 #[test]
-fn checker_judges_successes_errors_and_rollbacks() {
-    let judge = |insert, sql, told, rows: &[usize]| {
-        let steps = [("BEGIN", Told::Success, &[][..]), (INSERTS[0], insert, &[]), (sql, told, rows)];
-        check(&steps.map(|(sql, told, rows)| Observation { sql, told, rows: rows.to_vec() }), rows).is_ok()
-    };
-    for (sql, told, is_committed) in [
-        ("COMMIT", Told::Success, true),
-        ("COMMIT", Told::Failure, false),
-        ("COMMIT", Told::Refusal, false),
-        ("ROLLBACK", Told::Success, false),
-        ("ROLLBACK", Told::AlreadyCommitted, true),
-        ("SELECT 1", Told::Success, false),
-    ] {
-        let verdicts = [&[0][..], &[], &[0, 0]].map(|rows| judge(Told::Success, sql, told, rows));
-        assert_eq!(verdicts, [is_committed, !is_committed, false], "{sql}: {told:?}");
+fn program_settles_an_unknown_commit_later() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
     }
-    assert!(!judge(Told::Refusal, "COMMIT", Told::Success, &[0]));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n)");
+    let replica = cluster.replica(1).address();
+    let proxy = Proxy::start(replica);
+    let mut program = linked::LinkedProgram::start(std::slice::from_ref(&proxy.url), "shop");
+    program.run_all("BEGIN; INSERT INTO t VALUES(0); CREATE TABLE u(n); SELECT * FROM u");
+    let (sender, intercepted) = mpsc::channel();
+    proxy.intercept(sender.clone(), replica);
+    std::thread::scope(|scope| {
+        let commit = scope.spawn(|| program.run("COMMIT"));
+        let first = intercepted.recv_timeout(TIMEOUT).unwrap();
+        assert!(first.deliver().unwrap().read(&mut [0]).unwrap() > 0);
+        // The library gives up on a load balancer that has lost its route.
+        proxy.intercept(sender.clone(), replica);
+        drop(first);
+        let refusal = b"HTTP/1.1 404 Not Found\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+        let second = intercepted.recv_timeout(TIMEOUT).unwrap();
+        proxy.intercept(sender, replica);
+        second.client.unwrap().write_all(refusal).unwrap();
+        intercepted.recv_timeout(TIMEOUT).unwrap().client.unwrap().write_all(refusal).unwrap();
+        assert!(commit.join().unwrap().unwrap_err().contains("may or may not have committed"));
+    });
+    assert!(program.in_transaction);
+    assert_eq!(program.run("SELECT n FROM t"), Ok(vec![json!("0")]));
+    assert!(program.run(INSERTS[1]).unwrap_err().contains("outcome of COMMIT is unknown"));
+    assert!(program.run("ROLLBACK").unwrap_err().contains("the transaction was committed"));
+    program.run_all("INSERT INTO u VALUES(1)");
+    assert!(!program.in_transaction);
+}
+
+#[test]
+fn checker_judges_successes_errors_and_rollbacks() {
+    let judge = |insert, sql, claim, rows: &[usize]| {
+        let steps = [("BEGIN", Claim::Success, &[][..]), (INSERTS[0], insert, &[]), (sql, claim, rows)];
+        check(&steps.map(|(sql, claim, rows)| Observation { sql, claim, rows: rows.to_vec() }), rows).is_ok()
+    };
+    for (sql, claim, is_committed) in [
+        ("COMMIT", Claim::Success, true),
+        ("COMMIT", Claim::Failure, false),
+        ("COMMIT", Claim::Refusal, false),
+        ("ROLLBACK", Claim::Success, false),
+        ("ROLLBACK", Claim::AlreadyCommitted, true),
+        ("SELECT 1", Claim::Success, false),
+    ] {
+        let verdicts = [&[0][..], &[], &[0, 0]].map(|rows| judge(Claim::Success, sql, claim, rows));
+        assert_eq!(verdicts, [is_committed, !is_committed, false], "{sql}: {claim:?}");
+    }
+    assert!(!judge(Claim::Refusal, "COMMIT", Claim::Success, &[0]));
 }

@@ -51,6 +51,12 @@ impl Transaction {
         })
     }
 
+    fn send_heartbeat(&self, client: &Client, endpoint: &str) {
+        // If the transaction has ended, its next statement is judged.
+        let url = format!("{endpoint}/v1/db/{}/transactions/{}/heartbeat", self.db, self.id);
+        let _ = client.attempt("POST", &url, None, b"");
+    }
+
     pub fn commit_path(&self) -> String {
         format!("/v1/db/{}/transactions/{}/commit", self.db, self.id)
     }
@@ -144,6 +150,7 @@ impl Run<'_> {
     pub(super) fn commit(&mut self, machine: u32, statements: &[String]) -> Checked {
         let Some(mut open) = self.open_transactions.pop_front() else { return Ok(()) };
         let endpoint = self.system.url(machine, "");
+        open.transaction.send_heartbeat(&self.system.client, &endpoint);
         // A transaction that only reads would take its place in the serial order at its start.
         let mut statements = statements.to_vec();
         statements.push(self.next_turn().statement());

@@ -251,6 +251,14 @@ pub struct StoredRequest {
     pub outcome: Outcome,
 }
 
+impl StoredRequest {
+    /// Whether a request with this key would be executed again at log time `time_ms`.
+    #[must_use]
+    pub fn has_expired(&self, time_ms: u64) -> bool {
+        is_expired(self.time_ms, time_ms)
+    }
+}
+
 /// Looks up a key in the database that was created at slot `created`.
 pub(crate) fn find(
     database: &impl InternalSql,

@@ -41,7 +41,7 @@ pub const IDLE_MAX: Duration = Duration::from_millis(d3b_driver::transactions::I
 /// How long the hosting replica may take to record the outcome of a commit.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Clients are asked to send heartbeats at least this often.
-const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// How often a stopping replica checks whether its transactions have ended.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -339,7 +339,7 @@ impl Transactions {
         reply.map(drop).map_err(|rejection| about(db, rejection))
     }
 
-    /// How often a client must send a [heartbeat](Transactions::heartbeat), with room for a lost one.
+    /// How often a client must send a [heartbeat](Transactions::heartbeat). Losing one does no harm.
     #[must_use]
     pub fn heartbeat_interval(&self) -> Duration {
         HEARTBEAT_INTERVAL_MAX.min(self.executor.lock_idle_timeout / 4)
