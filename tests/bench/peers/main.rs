@@ -23,6 +23,7 @@ use std::time::Duration;
 use clap::Parser;
 use d3b_bench::LoadPlan;
 use d3b_bench::load::run;
+use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::measure::{Probe, cpu_time, is_release, is_wanted, plan};
 use d3b_tests::wait_until;
 
@@ -49,6 +50,9 @@ struct PeersCli {
     /// Directory of PostgreSQL's programs [default: postgresql/bin in the --peers directory]
     #[arg(long, value_name = "DIR")]
     postgres: Option<PathBuf>,
+    /// Delay of every link in each direction for the comparison with PostgreSQL, in milliseconds (needs root)
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    delay: u64,
     /// Directory with the d3bd, d3bctl and d3b-bench to measure [default: build them]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
@@ -132,8 +136,17 @@ fn compare_with_postgres(cli: &PeersCli) -> Vec<relational::Pair> {
         eprintln!("skipping {}: not installed", programs.join("pgbench").display());
         return Vec::new();
     }
-    let comparison =
-        Comparison { programs: &programs, scenarios: &cli.scenarios, seconds: cli.seconds, warm_up: cli.warm_up };
+    if cli.delay > 0 && !are_met(&[needs::NETWORK]) {
+        return Vec::new();
+    }
+    let comparison = Comparison {
+        programs: &programs,
+        scenarios: &cli.scenarios,
+        seconds: cli.seconds,
+        warm_up: cli.warm_up,
+        delay_ms: cli.delay,
+        tpcc: &cli.peers.join("tpcc"),
+    };
     (0..cli.rounds).flat_map(|round| comparison.round(round)).collect()
 }
 

@@ -125,6 +125,20 @@ impl VirtualNetwork {
         self.hosts[TEST].address
     }
 
+    /// Runs `work` on a host, where the processes that it spawns remain. Call it from the test's host.
+    pub fn on_host<T>(&self, host: usize, work: impl FnOnce() -> T) -> T {
+        self.hosts[host].enter().expect("failed to enter network namespace");
+        let result = work();
+        self.hosts[TEST].enter().expect("failed to leave network namespace");
+        result
+    }
+
+    /// Delays every link in each direction, including those of the test.
+    pub fn delay_all(&self, milliseconds: u64) {
+        let link = LinkQuality { delay: milliseconds, ..LinkQuality::default() };
+        self.links.links.lock().unwrap_or_else(PoisonError::into_inner).fill(link);
+    }
+
     /// The replicas' hosts, in replica ID order.
     pub fn replicas(&self) -> Vec<NetworkHost> {
         self.hosts[TEST + 1..].to_vec()
@@ -250,10 +264,10 @@ impl Switch {
         let mut polled: Vec<libc::pollfd> =
             descriptors.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 }).collect();
         let left = self.waiting.peek().map(|Reverse(next)| next.due.saturating_duration_since(Instant::now()));
-        // Round up to avoid spinning during the last millisecond.
-        let left = left.map_or(1_000, |left| i32::try_from(left.as_micros().div_ceil(1_000)).unwrap_or(1_000));
-        // SAFETY: the pointer and length describe a vector that outlives the call.
-        unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, left) };
+        let left = left.unwrap_or(Duration::from_secs(1));
+        let timeout = libc::timespec { tv_sec: left.as_secs().cast_signed(), tv_nsec: left.subsec_nanos().into() };
+        // SAFETY: the pointer and length describe a vector that outlives the call. The signal mask may be null.
+        unsafe { libc::ppoll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, &raw const timeout, std::ptr::null()) };
         polled.last().is_some_and(|stopped| stopped.revents != 0)
     }
 
