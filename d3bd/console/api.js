@@ -20,6 +20,8 @@ export class ApiError extends Error {
     this.title = body.title;
     this.detail = body.detail;
     this.reason = body.reason;
+    this.effect = body.effect;
+    this.settled = body.settled ?? false;
     this.objectName = body.name;
     this.hint = body.hint;
     this.offset = body.offset;
@@ -27,8 +29,9 @@ export class ApiError extends Error {
     this.retryAfter = body.retryAfter;
   }
 
-  // Whether the request was definitely rejected, so it has had and will have no effect.
+  // Whether this attempt was definitely rejected. For a write, use `hasFailed`.
   get isFinal() {
+    if (this.effect === "unknown") return false;
     return (this.status >= 400 && this.status < 500 && !TRANSIENT.has(this.code)) || this.code === "disk-full";
   }
 
@@ -61,6 +64,16 @@ export function newKey() {
   return `console-${Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("")}`;
 }
 
+// The keys of writes with an attempt whose outcome is unknown.
+const keysInDoubt = new Set();
+
+// Takes the error of a write, and returns whether no attempt with its key has taken effect or ever will.
+export function hasFailed(key, error) {
+  if (!error.isFinal || error.followsLostAttempt) keysInDoubt.add(key);
+  else if (!keysInDoubt.has(key)) return true;
+  return error.isFinal && error.settled && keysInDoubt.delete(key);
+}
+
 let logIn;
 // Sets the handler to await before retrying a request that failed with 401.
 export function onUnauthorized(handler) {
@@ -80,11 +93,14 @@ export function pause(milliseconds, signal) {
 // Calls `send` until it succeeds or fails with a non-transient error. `send` must be a read or carry an idempotency
 // key.
 export async function withRetries(send, signal) {
+  let followsLostAttempt = false;
   for (let attempt = 1; ; attempt++) {
     try {
       return await send();
     } catch (error) {
       if (signal?.aborted || !(error instanceof ApiError)) throw error;
+      error.followsLostAttempt = followsLostAttempt;
+      followsLostAttempt ||= !error.isFinal;
       if (error.status === 401 && logIn) {
         await logIn();
       } else if (TRANSIENT.has(error.code) && attempt < ATTEMPTS_MAX) {

@@ -1,6 +1,6 @@
 // Unsaved row edits. Each database has one list, which survives navigation and is saved in a single transaction.
 
-import { change, newKey, path } from "./api.js";
+import { change, hasFailed, newKey, path } from "./api.js";
 import { count, h, errorBox, toast } from "./dom.js";
 import { byKey, Listing, unchanged } from "./listing.js";
 import { coloured } from "./syntax.js";
@@ -107,9 +107,10 @@ class Edits extends EventTarget {
       this.#key = undefined;
       this.dispatchEvent(new Event("saved"));
     } catch (error) {
-      if (error.isFinal) this.#key = undefined;
+      const failed = hasFailed(this.#key, error);
+      if (failed) this.#key = undefined;
       const conflict = error.code === "expectation-failed" && error.statement < checks.length;
-      throw Object.assign(error, { edit: edits[error.statement], conflict });
+      throw Object.assign(error, { edit: edits[error.statement], conflict, failed });
     } finally {
       this.saving = false;
       this.dispatchEvent(new Event("change"));
@@ -197,7 +198,7 @@ export function editsPanel(edits, reload, signal) {
       toast(`Saved ${count(length, "change")}.`);
     } catch (error) {
       draw(error.edit);
-      error.hint = error.isFinal
+      error.hint = error.failed
         ? `Nothing was saved. ${error.hint ?? ""}`
         : "The changes may or may not have been saved. It is safe to save again: they are applied only once.";
       notice.replaceChildren(error.conflict ? await conflict(error.edit) : errorBox(error));
