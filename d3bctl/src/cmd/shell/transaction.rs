@@ -112,9 +112,14 @@ impl Shell {
         }
     }
 
-    /// Rolls back any transaction left open at exit. Returns true if there was one.
+    /// Ends any open transaction. Returns true if there was one, and it has had no effect.
     pub(super) fn abandon(&mut self) -> bool {
+        let Some(ShellTransaction { may_have_committed, .. }) = self.transaction else { return false };
         // If the request fails, the replica rolls back after a minute.
-        self.transaction.is_some().then(|| self.roll_back()).is_some()
+        let failure = self.roll_back().err().filter(|_| may_have_committed);
+        self.transaction = None;
+        failure
+            .inspect(|error| print_error(&format!("notice: the last COMMIT may have taken effect: {error}")))
+            .is_none()
     }
 }
