@@ -118,7 +118,7 @@ impl Connection {
     }
 
     fn send(&self, stmt: &Stmt<'_>, poll: &dyn Fn() -> bool) -> Result<Rows, Failure> {
-        let next_setting = || self.settings.borrow().front().cloned();
+        let next_setting = || self.settings.borrow().front().cloned().filter(|_| !self.stream.has_unsettled_commit());
         while let Some(setting) = next_setting() {
             self.stream.execute(&Stmt::new(&setting.into()), poll)?;
             self.settings.borrow_mut().pop_front();

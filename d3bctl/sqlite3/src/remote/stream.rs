@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::functions::{CallValue, Functions};
-use d3b::session::{Action, Nesting, StreamState};
+use d3b::session::{Action, Nesting, Setting, StreamState};
 use d3b::sql::{Sql, TransactionControl};
 use d3b::{ApiError, Code, Counters, Digest, Effect, IdempotencyKey, Reason, Retry};
 use libsqlite3_sys as ffi;
@@ -178,20 +178,7 @@ impl Stream {
 
     /// Runs a statement.
     pub fn execute(&self, stmt: &Stmt<'_>, poll: Poll<'_>) -> Result<Rows, Failure> {
-        match stmt.sql.info().control() {
-            Some(TransactionControl::Commit | TransactionControl::Rollback) => {
-                if let Some((state, transaction)) = self.failed_commit.take() {
-                    return self.resume(state, transaction, stmt, poll);
-                }
-            }
-            Some(TransactionControl::Begin(_)) => drop(self.failed_commit.take()),
-            None if !stmt.sql.info().may_write() => {}
-            // The program believes that it is in a transaction, so this must not be committed on its own.
-            _ if self.has_unsettled_commit() => {
-                return Err(Failure::Local(Error::io("the outcome of COMMIT is unknown; repeat it, or roll back")));
-            }
-            _ => drop(self.failed_commit.take()),
-        }
+        self.follow_failed_commit(stmt.sql).map_err(Failure::Local)?;
         let kind = self.kind_of(stmt.sql);
         let is_concurrent = self.state.borrow().transaction.as_ref().is_some_and(|it| it.is_concurrent);
         let outcome = self.run(stmt, poll);
@@ -208,22 +195,29 @@ impl Stream {
         }
     }
 
-    /// Runs a `COMMIT` or `ROLLBACK` in a transaction whose earlier `COMMIT` has failed.
-    fn resume(
-        &self,
-        state: StreamState,
-        transaction: Transaction,
-        stmt: &Stmt<'_>,
-        poll: Poll<'_>,
-    ) -> Result<Rows, Failure> {
-        let current = self.state.replace(state);
-        let has_new_settings = current.baton != transaction.origin.baton;
-        self.transaction.replace(Some(transaction));
-        let outcome = self.execute(stmt, poll);
-        if has_new_settings && self.is_autocommit() {
-            self.set_state(current);
+    /// Reopens the transaction of a failed `COMMIT` if `sql` would end it, or forgets it if the program has moved on.
+    fn follow_failed_commit(&self, sql: &Sql) -> Result<()> {
+        let Some((state, transaction)) = self.failed_commit.take() else { return Ok(()) };
+        let info = sql.info();
+        let is_setting = Setting::of(info).and(info.pragma()).is_some_and(|pragma| pragma.value.is_some());
+        match info.control().map(|control| (control, transaction.nesting.route(control))) {
+            Some((_, Ok(Action::Commit | Action::Rollback))) => {
+                let origin = self.state.replace(state);
+                self.transaction.replace(Some(Transaction { origin, ..transaction }));
+            }
+            Some((TransactionControl::Begin(_), _)) => {}
+            Some((TransactionControl::Savepoint(_), _)) if transaction.nesting != Nesting::Begun => {}
+            None if !(info.may_write() || is_setting && transaction.is_in_doubt) => {
+                self.failed_commit.replace(Some((state, transaction)));
+            }
+            // The program believes that it is in a transaction, so this must not take effect on its own.
+            _ if transaction.is_in_doubt => {
+                self.failed_commit.replace(Some((state, transaction)));
+                return Err(Error::io("the outcome of COMMIT is unknown; repeat it, or roll back"));
+            }
+            _ => {}
         }
-        outcome
+        Ok(())
     }
 
     /// Whether a `COMMIT` has failed with an unknown outcome. Drivers must see an open transaction, or they would report the

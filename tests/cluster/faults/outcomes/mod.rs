@@ -263,21 +263,18 @@ fn proposals_are_chosen_under_the_next_leader() {
     run(|scene| propose_alone(scene, false), |_| {});
 }
 
-#[test]
-fn program_settles_an_unknown_commit_later() {
-    if !are_met(&[linked::NEEDS]) {
-        return;
-    }
+/// Returns a program whose transaction has committed without its knowledge.
+fn program_in_doubt(begin: &str, commit: &str) -> (linked::LinkedProgram, Proxy, Cluster) {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(n)");
     let replica = cluster.replica(1).address();
     let proxy = Proxy::start(replica);
     let mut program = linked::LinkedProgram::start(std::slice::from_ref(&proxy.url), "shop");
-    program.run_all("BEGIN; INSERT INTO t VALUES(0); CREATE TABLE u(n); SELECT * FROM u");
+    program.run_all(&format!("{begin}; INSERT INTO t VALUES(0); CREATE TABLE u(n); SELECT * FROM u"));
     let (sender, intercepted) = mpsc::channel();
     proxy.intercept(sender.clone(), replica);
     std::thread::scope(|scope| {
-        let commit = scope.spawn(|| program.run("COMMIT"));
+        let commit = scope.spawn(|| program.run(commit));
         let first = intercepted.recv_timeout(TIMEOUT).unwrap();
         assert!(first.deliver().unwrap().read(&mut [0]).unwrap() > 0);
         // The library gives up on a load balancer that has lost its route.
@@ -293,6 +290,20 @@ fn program_settles_an_unknown_commit_later() {
     assert!(program.in_transaction);
     assert_eq!(program.run("SELECT n FROM t"), Ok(vec![json!("0")]));
     assert!(program.run(INSERTS[1]).unwrap_err().contains("outcome of COMMIT is unknown"));
+    (program, proxy, cluster)
+}
+
+#[test]
+fn program_settles_an_unknown_commit_later() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    {
+        let (mut program, _proxy, _cluster) = program_in_doubt("SAVEPOINT a", "RELEASE a");
+        program.run_all("RELEASE a");
+        assert_eq!(program.run("SELECT last_insert_rowid()"), Ok(vec![json!("1")]));
+    }
+    let (mut program, _proxy, _cluster) = program_in_doubt("BEGIN", "COMMIT");
     assert!(program.run("ROLLBACK").unwrap_err().contains("the transaction was committed"));
     program.run_all("INSERT INTO u VALUES(1)");
     assert!(!program.in_transaction);
