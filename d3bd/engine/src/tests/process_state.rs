@@ -260,7 +260,7 @@ fn statement_that_fails_to_compile_leaves_no_module_connected() {
     let id = lab.id("shop");
     let connection = lab.open_database(id).connection();
     connection.prepare("SELECT 1 FROM f").unwrap();
-    assert!(d3b_sqlite::modules::was_connected(connection), "this statement had to connect it again");
+    assert!(d3b_sqlite::modules::take_connected(connection), "this statement had to connect it again");
 }
 
 #[test]

@@ -57,16 +57,9 @@ pub fn release(connection: &Connection) {
     unsafe { d3b_release_modules(connection.handle()) };
 }
 
-/// Whether a virtual table of the schema was connected since the last [`take_connected`]. Compiling a statement can do that even if it
-/// fails.
-pub fn was_connected(connection: &Connection) -> bool {
-    // SAFETY: the flag is part of an open connection that only this thread uses.
-    unsafe { d3b_connected_flag(connection.handle()).read() != 0 }
-}
-
-/// Returns and resets [`was_connected`].
+/// Whether a virtual table of the schema was connected since the last call. Compiling a statement can do that even if it fails.
 pub fn take_connected(connection: &Connection) -> bool {
-    // SAFETY: as in `was_connected`.
+    // SAFETY: the flag is part of an open connection that only this thread uses.
     unsafe { d3b_connected_flag(connection.handle()).replace(0) != 0 }
 }
 
