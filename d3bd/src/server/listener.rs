@@ -26,6 +26,7 @@ use super::http2;
 use super::idle::{Connections, LINGER, REQUEST_GRACE, STALL_MAX};
 use super::metrics::RequestCounters;
 use super::options::HttpOptions;
+use super::repoll::repolling;
 use super::service::{AcceptedClient, HEADER_BYTES_MAX, HttpService, close_after};
 use super::tls::{Negotiated, TlsAcceptor};
 use super::upgrade::Upgrade;
@@ -230,7 +231,7 @@ impl HttpServer {
         let mut stream = Box::pin(TimeoutWriter::new(InspectWriter::new(stream, move |_| activity.sent())));
         stream.as_mut().set_timeout_pinned(Some(STALL_MAX));
         let client = Arc::new(AcceptedClient { service, sender, socket, connection: Arc::clone(&connection) });
-        self.tasks.spawn(connection.run(Box::pin(async move {
+        self.tasks.spawn(connection.run(repolling(Box::pin(async move {
             if is_http2 && !is_replica {
                 if Box::pin(http2::serve(&mut stream, Arc::clone(&client))).await {
                     linger(stream, &client.service.shared.drain).await;
@@ -239,7 +240,7 @@ impl HttpServer {
                 serve_http1(stream, &client, is_replica).await;
             }
             drop(permit);
-        })));
+        }))));
     }
 
     fn reject(&mut self, stream: ClientStream, error: ApiError) {

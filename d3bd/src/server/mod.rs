@@ -29,6 +29,7 @@ pub(crate) mod metrics;
 pub(crate) mod options;
 pub(crate) mod proxies;
 pub(crate) mod relay;
+mod repoll;
 pub(crate) mod service;
 pub(crate) mod streams;
 pub(crate) mod tls;
