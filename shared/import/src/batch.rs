@@ -15,9 +15,9 @@ const BYTES_MAX: usize = 6 << 20;
 /// The size of a JSON statement without its SQL and arguments.
 const STATEMENT_OVERHEAD: usize = r#"{"sql":,"args":[]},"#.len();
 
-/// Limits for a multi-row statement. Its SQL must stay short enough for the replicas' statement caches.
+/// Limits for a multi-row statement. With its arguments, it must stay small enough for the replicas' statement caches.
 const GROUP_ROWS_MAX: usize = 100;
-const GROUP_PARAMETERS_MAX: usize = 2_000;
+const GROUP_PARAMETERS_MAX: usize = 200;
 const GROUP_BYTES_MAX: usize = 256 << 10;
 
 /// Files of up to this many rows get one statement per row, which is easier to read in the log.

@@ -69,7 +69,13 @@ impl Column {
             }
             return;
         }
+        let has_one_type = self.inferred == self.with_commas;
         self.inferred = self.inferred.and(field);
+        // The field is a number without a comma, so it need not be parsed again.
+        if has_one_type && self.inferred.is_number() && matches!(field, Field::Bare(_)) {
+            self.with_commas = self.inferred;
+            return;
+        }
         let Some(text) = field.text() else { return };
         // More text changes nothing in a column that is known to be unquoted text.
         if self.with_commas == Type::Text && self.first_text.is_some() && !self.quotes_text {

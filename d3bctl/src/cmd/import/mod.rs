@@ -5,8 +5,9 @@
 mod runs;
 
 use d3b::sql::{quoted_name, quoted_text};
-use d3b::{Hasher, IdempotencyKey, Value};
+use d3b::{IdempotencyKey, Value};
 use d3b_import::{Batch, Diagnostic, Grouping, Plan, Source, TableColumn};
+use xxhash_rust::xxh3::Xxh3;
 
 use super::query::send_batch;
 use crate::cli::Import;
@@ -26,7 +27,7 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     let InputFile { file, length } = InputFile::open(path)?;
     let source = Source::detect(file, path, options, &|_| Ok(())).map_err(unreadable)?;
     let progress = |verb| progress::bytes(&session.settings, format!("{verb} {}", path.display()), Some(length));
-    let mut hasher = Hasher::new();
+    let mut hasher = Xxh3::new();
     let mut plan =
         Plan::read(&source, table, options, observer(&mut hasher, progress("reading"))).map_err(unreadable)?;
     override_types(&mut plan, &import.types)?;
@@ -46,7 +47,7 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     let first = source.rows(|_| Ok(())).and_then(|rows| Batch::read(plan.inserts(rows), &plan)).map_err(unreadable)?;
     let mut start = Checkpoint::default();
     let end = if first.rows() != plan.rows {
-        let content = format!("{} {}", hasher.finish(), plan.rows);
+        let content = content(&hasher, plan.rows);
         let run = Run::choose(import, session, &content, if existing.is_empty() { 0 } else { sender.count()? })?;
         start = run.start;
         sender.send_run(&run, &source, &content, progress("importing"))?
@@ -65,11 +66,16 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     output.summary(&message, &[("rows", rows), ("earlier", earlier), ("skipped", skipped), ("slot", end.slot)])
 }
 
+/// Identifies the rows of a file. Nobody gains from a collision, and SHA-256 would take a third of this program's time.
+fn content(hasher: &Xxh3, rows: u64) -> String {
+    format!("{:032x} {rows}", hasher.digest128())
+}
+
 /// Hashes the bytes that are read, and reports progress.
-fn observer(hasher: &mut Hasher, progress: ProgressBar) -> impl FnMut(&[u8]) -> std::io::Result<()> {
+fn observer(hasher: &mut Xxh3, progress: ProgressBar) -> impl FnMut(&[u8]) -> std::io::Result<()> {
     move |bytes| {
         hasher.update(bytes);
-        progress.set_position(hasher.length());
+        progress.inc(bytes.len() as u64);
         Ok(())
     }
 }
@@ -131,7 +137,7 @@ impl Sender<'_> {
         let Sender { import, session, plan } = *self;
         let unreadable = |error| unreadable(import, error);
         let mut done = run.start;
-        let mut hasher = Hasher::new();
+        let mut hasher = Xxh3::new();
         let rows = source.rows(observer(&mut hasher, progress)).map_err(unreadable)?;
         let mut inserts = plan.inserts(rows).skip(done.position as usize);
         let mut next = Batch::read(&mut inserts, plan);
@@ -152,7 +158,7 @@ impl Sender<'_> {
             }
             done = sent?;
         }
-        if inserts.count() > 0 || format!("{} {}", hasher.finish(), done.position) != content {
+        if inserts.count() > 0 || self::content(&hasher, done.position) != content {
             let cause = format!("{} changed during the import", import.file.display());
             return Err(Exit::Conflict.with_hint(cause, "delete the imported rows and try again"));
         }
