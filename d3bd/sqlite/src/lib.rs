@@ -26,7 +26,7 @@ pub mod text;
 pub use context::{client_functions, heap, limits, metered, random, reservation, rowids, time_slice, txid};
 pub use schema::{full_text, indexes, missing};
 pub use statement::{arguments, commit_check, guard, modules, prepare};
-pub use storage::{checksum, disk_space, records, vfs, wal};
+pub use storage::{checksum, disk_space, pages, records, vfs, wal};
 
 // Some limits count the sizes of SQLite's structures, and every replica must reach them at the same point.
 const _: () = assert!(usize::BITS == 64, "d3bd needs a 64-bit target");

@@ -425,6 +425,11 @@ impl RowidSource for ReservedRowids {
     fn take(&mut self, _: DatabaseId, _: &str, _: Instant) -> Option<i64> {
         self.0.next()
     }
+
+    fn take_now(&mut self, _: DatabaseId, _: &str) -> Option<i64> {
+        // The others stand for a reservation that is still on its way.
+        (self.0.start % 2 == 0).then(|| self.0.next())?
+    }
 }
 
 impl BankOverlay for d3b_engine::overlay::Overlay {
@@ -445,7 +450,8 @@ impl BankOverlay for d3b_engine::overlay::Overlay {
     }
 
     fn run(&mut self, statement: Statement, stamp: StepStamp) -> Result<StatementResult, Rejection> {
-        self.run(statement, ResultParts::ALL, stamp, Duration::from_secs(60)).result
+        let quick = self.run_now(&statement, ResultParts::ALL, stamp);
+        quick.map_or_else(|| self.run(statement, ResultParts::ALL, stamp, Duration::from_secs(60)).result, Ok)
     }
 
     fn transaction(&self) -> &Transaction {

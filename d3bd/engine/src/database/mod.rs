@@ -699,6 +699,11 @@ impl Database {
         self.load_schema().map(|()| self.has_virtual == Some(true))
     }
 
+    /// Whether a statement needs no other SQL around it, according to the caches. Does not block.
+    pub fn is_plain(&self) -> bool {
+        self.has_virtual == Some(false) && self.unordered_indexes.is_empty()
+    }
+
     /// Fills the caches that describe the schema, unless they are valid.
     ///
     /// # Errors

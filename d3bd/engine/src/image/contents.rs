@@ -9,7 +9,9 @@ use rusqlite::Connection;
 
 use super::streams::{Held, Stream};
 use crate::error::DatabaseError;
-use crate::overlay::PAGE;
+
+/// Reads one page, which the VFS verifies. Unlike [`d3b_sqlite::pages`], it sees the connection's uncommitted changes.
+const PAGE: &str = "SELECT data FROM sqlite_dbpage WHERE pgno = ?";
 
 /// Changes a page before it is returned. Pages are numbered from 1.
 type Edit = Box<dyn Fn(u32, &mut [u8]) + Send>;

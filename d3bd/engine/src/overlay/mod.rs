@@ -6,6 +6,7 @@
 
 mod pages;
 mod pool;
+mod quick;
 mod vfs;
 
 use std::cell::RefCell;
@@ -17,8 +18,8 @@ use d3b::entry::WriteLimits;
 use d3b::functions::{Call, StepFunctions};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
-    Code, Counters, DatabaseId, DatabaseName, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult,
-    Transaction, TransactionStep,
+    Code, Counters, DatabaseId, DatabaseName, Rejection, ResultDigest, ResultParts, RowidRule, Slot, Statement,
+    StatementResult, Transaction, TransactionStep,
 };
 use d3b_sqlite::client_functions::{self, Calls};
 use d3b_sqlite::context::OperationContext;
@@ -32,9 +33,9 @@ use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::txid::TxidSource;
 use d3b_sqlite::wal::log_path;
-pub(crate) use pages::PAGE;
 
 use crate::database::sql::rowids::RowidRecorder;
+use crate::database::sql::transaction::StepOutcome;
 pub use crate::database::sql::transaction::name_lost;
 use crate::database::sql::{statement, transaction};
 use crate::database::storage::files::{self, fenced_rejection};
@@ -66,7 +67,8 @@ pub struct Overlay {
     rowids: Option<Box<dyn RowidSource>>,
     /// Total execution time.
     took: Duration,
-    /// Whether a probe of [`Overlay::run_round`] has rolled back the transaction, so that it must be restarted.
+    /// Whether the connection's state differs from that after the steps, so that the transaction must be restarted. A failed
+    /// attempt of [`Overlay::run_round`] or [`Overlay::run_now`] causes that.
     is_interrupted: bool,
 }
 
@@ -74,6 +76,9 @@ pub struct Overlay {
 pub trait RowidSource: Send {
     /// Takes a reserved rowid. If none is at hand, waits for a reservation until `deadline`.
     fn take(&mut self, database: DatabaseId, table: &str, deadline: Instant) -> Option<i64>;
+
+    /// Takes a reserved rowid if one is at hand. Does not block.
+    fn take_now(&mut self, database: DatabaseId, table: &str) -> Option<i64>;
 }
 
 /// The result of running a statement on an overlay.
@@ -254,7 +259,14 @@ impl Overlay {
             return StepResult { result: Err(rejection), open: false };
         }
         match statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
-            None => self.execute(statement, shown, stamp, time_max),
+            None => {
+                let repeated = self.pace(&statement).is_some().then(|| statement.sql.clone());
+                let step = self.execute(statement, shown, stamp, time_max);
+                if let Some(sql) = repeated.filter(|_| step.result.is_ok() && self.is_short()) {
+                    self.learn_pace(&sql);
+                }
+                step
+            }
             // As in a read outside a transaction.
             Some(pragma) if pragma.name == "data_version" => {
                 let sql = format!("SELECT {} AS data_version", self.began().0);
@@ -402,14 +414,37 @@ impl Overlay {
         stamp: StepStamp,
         time_max: Duration,
     ) -> StepResult {
-        let info = statement.sql.info();
         debug_assert!(!self.is_interrupted, "an interrupted transaction must be restarted first");
         let is_no_op = match statement.sql.is_conditional().then(|| self.inspect(&statement.sql, time_max)) {
             Some(Err(rejection)) => return StepResult { result: Err(rejection), open: false },
             Some(Ok(inspection)) => inspection.is_ok_and(|it| it.is_no_op),
             None => false,
         };
-        let mut step = TransactionStep {
+        let step = self.new_step(statement, shown, stamp, is_no_op);
+        let deadline = Instant::now() + time_max;
+        let timer = CpuTimer::start(true);
+        let (outcome, rowids) = self.in_step(
+            &step,
+            |source, id, table| source.take(id, table, deadline),
+            |overlay, context| {
+                overlay.run_limited(context, time_max, |database| {
+                    transaction::run(database, &step).or_else(|error| apply::invalid_schema(database, error).map(Err))
+                })
+            },
+        );
+        self.activity.add(self.database.id, u64::from(step.reads), 0, timer);
+        let outcome = outcome.map(|result| result.map_err(|it| it.with_counters(self.database.counters())));
+        match outcome.and_then(|result| Ok((result, rowids?))) {
+            Ok((result, _)) if self.database.has_ended() => StepResult { result, open: false },
+            Ok((result, rowids)) => self.push(step, rowids, result),
+            Err(rejection) => StepResult { result: Err(rejection), open: false },
+        }
+    }
+
+    /// Returns the step for a statement that is about to run.
+    fn new_step(&self, statement: Statement, shown: ResultParts, stamp: StepStamp, is_no_op: bool) -> TransactionStep {
+        let info = statement.sql.info();
+        TransactionStep {
             time_ms: self.transaction.steps.last().map_or(stamp.time_ms, |last| last.time_ms.max(stamp.time_ms)),
             seed: stamp.seed,
             reads: is_no_op || !info.may_write() && !info.is_savepoint(),
@@ -421,43 +456,44 @@ impl Overlay {
             result_digest: ResultDigest([0; 16]),
             functions: None,
             statement,
-        };
+        }
+    }
+
+    /// Calls `run` with the context of a new step, and returns how the step has chosen its rowids. `take` gets a reserved one.
+    fn in_step<T>(
+        &mut self,
+        step: &TransactionStep,
+        take: impl Fn(&mut dyn RowidSource, DatabaseId, &str) -> Option<i64>,
+        run: impl FnOnce(&mut Overlay, OperationContext<'_>) -> T,
+    ) -> (T, Result<Vec<RowidRule>, Rejection>) {
         let started_at = Instant::now();
-        let timer = CpuTimer::start(true);
         let id = self.database.id;
         let reservations = Arc::clone(&self.database.reservations);
         let recorder = RefCell::new(RowidRecorder::new(&reservations));
         let reserved_rowids = self.rowids.take().map(RefCell::new);
         let choose = |new: NewRowid<'_>| {
             let Some(source) = &reserved_rowids else { return recorder.borrow_mut().next(new) };
-            let reserved = source.borrow_mut().take(id, new.table, started_at + time_max);
+            let reserved = take(&mut **source.borrow_mut(), id, new.table);
             recorder.borrow_mut().pin(new, reserved)
         };
         let source = entry::source(step.time_ms, step.seed, self.execution);
         let context = OperationContext {
             entry: Some(&source),
-            txid: Some(TxidSource { seed: self.transaction.steps.first().unwrap_or(&step).seed, offset: id.offset() }),
+            txid: Some(TxidSource { seed: self.transaction.steps.first().unwrap_or(step).seed, offset: id.offset() }),
             rowids: Some(&choose),
             ..OperationContext::default()
         };
-        let outcome = self.run_limited(context, time_max, |database| {
-            transaction::run(database, &step).or_else(|error| apply::invalid_schema(database, error).map(Err))
-        });
+        let outcome = run(self, context);
         self.rowids = reserved_rowids.map(RefCell::into_inner);
         self.took += started_at.elapsed();
-        self.activity.add(id, u64::from(step.reads), 0, timer);
-        let outcome = outcome.map(|result| result.map_err(|it| it.with_counters(self.database.counters())));
-        match outcome.and_then(|result| Ok((result, recorder.into_inner().finish()?))) {
-            Ok((result, _)) if self.database.has_ended() => StepResult { result, open: false },
-            Ok((result, rowids)) => {
-                step.failed = result.is_err();
-                step.rowids = rowids;
-                step.result_digest = transaction::digest(&result, step.shown);
-                self.transaction.steps.push(step);
-                StepResult { result, open: true }
-            }
-            Err(rejection) => StepResult { result: Err(rejection), open: false },
-        }
+        (outcome, recorder.into_inner().finish())
+    }
+
+    /// Records a step that has left the transaction open.
+    fn push(&mut self, step: TransactionStep, rowids: Vec<RowidRule>, result: StepOutcome) -> StepResult {
+        let result_digest = transaction::digest(&result, step.shown);
+        self.transaction.steps.push(TransactionStep { failed: result.is_err(), rowids, result_digest, ..step });
+        StepResult { result, open: true }
     }
 
     fn fail(&mut self, error: &rusqlite::Error) -> Rejection {

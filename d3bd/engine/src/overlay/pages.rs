@@ -5,10 +5,8 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use d3b_sqlite::connection::WAL_MARKS;
+use d3b_sqlite::pages;
 use rusqlite::Connection;
-
-/// Reads one page, which the VFS verifies.
-pub(crate) const PAGE: &str = "SELECT data FROM sqlite_dbpage WHERE pgno = ?";
 
 /// Maximum memory of all overlays together, in bytes: their dirty pages, and what [their connections retain](Pages::set_extra).
 static BYTES_MAX: AtomicUsize = AtomicUsize::new(128 << 20);
@@ -82,7 +80,7 @@ impl Pages {
         if std::mem::replace(&mut self.schema_version, version) != version && self.snapshots > 0 {
             return Ok(false);
         }
-        self.count = self.snapshot.prepare_cached("PRAGMA page_count")?.query_row([], |row| row.get(0))?;
+        self.count = pages::count(&self.snapshot);
         self.inherited = self.count;
         self.snapshots = self.snapshots.wrapping_add(1).max(1);
         Ok(true)
@@ -129,10 +127,13 @@ impl Pages {
             out.fill(0);
             return Ok(true);
         }
-        self.snapshot.prepare_cached(PAGE)?.query_row([page], |row| {
-            out.copy_from_slice(&row.get_ref(0)?.as_blob()?[range.clone()]);
-            Ok(())
-        })?;
+        if out.len() == self.page_size {
+            pages::read(&self.snapshot, page, out)?;
+        } else {
+            let mut whole = vec![0; self.page_size];
+            pages::read(&self.snapshot, page, &mut whole)?;
+            out.copy_from_slice(&whole[range.clone()]);
+        }
         if page == 1 {
             // An overlay is a single file, so it must not appear to be in WAL mode.
             for mark in WAL_MARKS.filter(|mark| range.contains(mark)) {

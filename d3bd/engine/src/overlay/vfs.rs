@@ -5,7 +5,7 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::Once;
 
 use d3b_sqlite::checksum::FILE_CONTROL_STATUS;
-use d3b_sqlite::{context, vfs};
+use d3b_sqlite::{context, limits, vfs};
 use rusqlite::ffi;
 
 use super::pages::{Full, Pages};
@@ -133,6 +133,10 @@ unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
 }
 
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length: c_int, offset: i64) -> c_int {
+    if !limits::permits_page_read() {
+        context::note(|report| report.has_failed_read = true);
+        return ffi::SQLITE_INTERRUPT;
+    }
     // SAFETY: SQLite passes a buffer of this length, and a file opened by `open`.
     let (pages, out) =
         unsafe { (pages(file), std::slice::from_raw_parts_mut(to.cast::<u8>(), length.unsigned_abs() as usize)) };

@@ -7,7 +7,7 @@ use d3b::{Counters, ResultParts};
 
 use super::transactions::{STAMP, TIME_MAX, begin, check_committed, commit, rows, run};
 use super::*;
-use crate::overlay::Overlay;
+use crate::overlay::{Overlay, StepResult};
 
 /// Counts for many milliseconds.
 const SLOW: &str =
@@ -107,4 +107,128 @@ fn restart_after_a_placeholder_keeps_earlier_steps() {
     assert_eq!(rows(&mut overlay, all), expected);
     check_committed(&commit(&mut lab, overlay));
     assert_eq!(lab.rows("shop", all), expected);
+}
+
+/// Runs a statement as the server does. Returns whether it was quick.
+fn run_either(overlay: &mut Overlay, statement: &Statement) -> (bool, StepResult) {
+    match overlay.run_now(statement, ResultParts::ALL, STAMP) {
+        Some(result) => (true, StepResult { result: Ok(result), open: true }),
+        None => (false, overlay.run(statement.clone(), ResultParts::ALL, STAMP, TIME_MAX)),
+    }
+}
+
+/// Returns a transaction whose connection has run `statement` often enough to know its pace.
+fn after_practice(lab: &mut Lab, statement: &Statement) -> Overlay {
+    // A transaction that is slow on a busy machine learns nothing.
+    for _ in 0..10 {
+        run_either(&mut begin(lab), statement).1.result.unwrap();
+    }
+    begin(lab)
+}
+
+#[test]
+fn only_short_statements_run_at_once_and_the_result_is_the_same() {
+    let mut lab = shop();
+    let series = "WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s WHERE i < 5000)";
+    let schema = [
+        "CREATE TABLE item(id INTEGER PRIMARY KEY AUTOINCREMENT, n INT NOT NULL CHECK(n < 100), data ANY) STRICT",
+        "CREATE TABLE part(item INTEGER REFERENCES item ON DELETE CASCADE, at DEFAULT CURRENT_TIMESTAMP)",
+        "CREATE INDEX by_item ON part(item)",
+        "CREATE TABLE noisy(x)",
+        "CREATE TRIGGER noise AFTER INSERT ON noisy BEGIN SELECT hex(new.x); END",
+        &format!("{series} INSERT INTO item SELECT i, 0, CASE i WHEN 7 THEN zeroblob(900000) END FROM s"),
+        &format!("{series} INSERT INTO part(item) SELECT max(i - 4995, 3) - 2 FROM s"),
+    ];
+    results(&lab.one(sql("shop", &schema)));
+    // The text, a harmless argument, the tested one, and whether that is quick.
+    for (text, harmless, argument, is_quick) in [
+        ("UPDATE item SET n = n + 1 WHERE id = ? RETURNING n", 1, 2, true),
+        ("INSERT INTO part(item) VALUES(?) RETURNING at", 1, 2, true),
+        ("INSERT INTO item(n) VALUES(?)", 1, 2, true),
+        ("DELETE FROM item WHERE id = ?", 2, 3, true),
+        ("SELECT n FROM item WHERE id = ?", 1, 2, true),
+        // Many steps, with changes to undo.
+        ("UPDATE item SET n = n + 1 WHERE id BETWEEN 10 AND ?", 10, 5000, false),
+        ("DELETE FROM item WHERE id = ?", 2, 1, false),
+        // A large value.
+        ("UPDATE item SET n = n + 1 WHERE id = ?", 1, 7, false),
+        ("SELECT data FROM item WHERE id = ?", 1, 7, false),
+        ("DELETE FROM item WHERE id = ?", 2, 7, false),
+        ("REPLACE INTO item(id, n) VALUES(?, 1)", 9999, 7, false),
+        // Errors, which keep, undo or roll back changes.
+        ("INSERT OR FAIL INTO item(n) VALUES(1), (?)", 1, 100, false),
+        ("INSERT INTO part(item) VALUES(1), (?)", 1, -1, false),
+        ("INSERT OR ROLLBACK INTO item(n) VALUES(?)", 1, 100, false),
+        ("INSERT INTO t(id) VALUES(?)", 9, i64::MAX, false),
+        // Opcodes and functions of any cost.
+        ("INSERT INTO noisy VALUES(?)", 1, 1, false),
+        ("SELECT (SELECT count(*) FROM item), ?", 1, 1, false),
+    ] {
+        let [harmless, tested] = [harmless, argument].map(|it| statement(text, vec![Value::Integer(it)]));
+        let mut practised = after_practice(&mut lab, &harmless);
+        let mut new = begin(&mut lab);
+        let earlier = "INSERT INTO t(x) VALUES(random())";
+        assert_eq!(run(&mut practised, earlier), run(&mut new, earlier));
+        let is_short = practised.is_short();
+        let expected = new.run(tested.clone(), ResultParts::ALL, STAMP, TIME_MAX);
+        assert_eq!(run_either(&mut practised, &tested), (is_quick && is_short, expected.clone()), "{text}");
+        if expected.open {
+            let probe = "SELECT changes(), total_changes(), last_insert_rowid(), (SELECT group_concat(x) FROM t), \
+                         (SELECT sum(n + id) FROM item), (SELECT count(*) FROM part)";
+            assert_eq!(run(&mut practised, probe), run(&mut new, probe), "{text}");
+            assert_eq!(practised.transaction(), new.transaction(), "{text}");
+        }
+        // Keep both connections out of the pool.
+        [practised, new].iter_mut().for_each(|overlay| drop(run(overlay, "CREATE TABLE more(x)")));
+    }
+}
+
+#[test]
+fn pace_is_forgotten_when_the_program_may_change() {
+    let mut lab = shop();
+    let schema = [
+        "CREATE TABLE c(t REFERENCES t(id) ON DELETE CASCADE)",
+        "CREATE TRIGGER noise AFTER DELETE ON c BEGIN SELECT hex(old.t); END",
+    ];
+    results(&lab.one(sql("shop", &schema)));
+    let delete = statement("DELETE FROM t WHERE id = 1", vec![]);
+    let quick_runs = [false, true].map(|foreign_keys| {
+        let overlays = &lab.engine().readers().overlays;
+        let begin = || overlays.begin(&name("shop"), foreign_keys, Counters::default(), EXECUTION).unwrap();
+        (0..10).filter(|_| run_either(&mut begin(), &delete).0).count()
+    });
+    assert!(quick_runs[0] > 0 && quick_runs[1] == 0, "{quick_runs:?}");
+}
+
+#[test]
+fn learning_a_pace_keeps_the_counters() {
+    let mut lab = shop();
+    let schema = [
+        "CREATE TABLE seen(changes)",
+        "CREATE VIEW v AS SELECT 1",
+        "CREATE TRIGGER w INSTEAD OF DELETE ON v BEGIN DELETE FROM t WHERE 0; INSERT INTO seen VALUES(changes()); END",
+    ];
+    results(&lab.one(sql("shop", &schema)));
+    let insert = statement("INSERT INTO t(x) VALUES(NULL), (NULL)", vec![]);
+    let mut overlay = begin(&mut lab);
+    for count in 1..=4 {
+        run_either(&mut overlay, &insert).1.result.unwrap();
+        assert_eq!(rows(&mut overlay, "SELECT changes(), total_changes()"), [[2, 3 * count - 1].map(Value::Integer)]);
+        rows(&mut overlay, "DELETE FROM v");
+        assert_eq!(rows(&mut overlay, "SELECT max(changes) FROM seen"), [[Value::Integer(0)]]);
+    }
+    check_committed(&commit(&mut lab, overlay));
+}
+
+#[test]
+fn quick_statement_stops_within_a_long_row() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE TABLE file(x)", "INSERT INTO file VALUES(0), (zeroblob(900000))"])));
+    let [small, large] = [1, 2].map(|id| statement("DELETE FROM file WHERE rowid = ?", vec![Value::Integer(id)]));
+    let mut overlay = after_practice(&mut lab, &small);
+    let attempt = || overlay.run_now(&large, ResultParts::ALL, STAMP);
+    let (result, report) = d3b_sqlite::context::observe(attempt);
+    assert!(result.is_none() && report.has_failed_read, "{report:?}");
+    assert_eq!(overlay.run(large, ResultParts::ALL, STAMP, TIME_MAX).result.unwrap().rows_affected, 1);
+    check_committed(&commit(&mut lab, overlay));
 }

@@ -15,6 +15,10 @@ impl RowidSource for Reserved {
     fn take(&mut self, _: DatabaseId, _: &str, _: Instant) -> Option<i64> {
         self.0.next()
     }
+
+    fn take_now(&mut self, _: DatabaseId, _: &str) -> Option<i64> {
+        self.0.next()
+    }
 }
 
 fn reservation(table: &str, count: u32, gap: u32) -> Operation {

@@ -51,6 +51,9 @@ pub fn schema_bytes_max() -> i64 {
 
 /// Maximum result size per operation, in bytes of values.
 pub fn result_bytes_max() -> u64 {
+    if with_meter(|meter| meter.owner == QUICK) == Some(true) {
+        return QUICK_BYTES_MAX;
+    }
     if has_low_limits() { 1 << 20 } else { 64 << 20 }
 }
 
@@ -165,6 +168,15 @@ const QUICK: u64 = u64::MAX;
 
 /// The work of a quick read, in bytes.
 const QUICK_WORK_MAX: u64 = 1 << 20;
+
+/// Maximum size of a quick statement's result, and of the rows that it changes, in bytes.
+const QUICK_BYTES_MAX: u64 = 64 << 10;
+
+/// The VDBE steps of a quick statement in a transaction.
+const QUICK_STEPS_MAX: u64 = 4_000;
+
+/// What a quick statement is charged for reading a page of its transaction's snapshot, in bytes.
+const QUICK_PAGE_WORK: u64 = 8 << 10;
 
 /// What a quick read is charged for each batch of small allocations, in bytes.
 const QUICK_BATCH_WORK: u64 = 32 << 10;
@@ -354,6 +366,15 @@ impl Meter {
         Meter { owner: QUICK, usage: Cell::new(Usage { work_max: QUICK_WORK_MAX, ..UNUSED }), ..Meter::unlimited() }
     }
 
+    /// Like [`Meter::quick`], for the next statement of a transaction that has these limits.
+    pub fn quick_write(guard: &Guard, limits: Option<WriteLimits>) -> Meter {
+        let WriteLimits { steps, bytes } = limits.unwrap_or_else(default_limits);
+        let taken = guard.calls() * u64::from(crate::guard::STEPS_PER_CALL.unsigned_abs());
+        let limits = WriteLimits { steps: steps.min(taken + QUICK_STEPS_MAX), bytes: bytes.min(QUICK_BYTES_MAX) };
+        let work_max = QUICK_WORK_MAX.min(steps.saturating_mul(BYTES_PER_STEP));
+        Meter { limits, usage: Cell::new(Usage { work_max, ..UNUSED }), ..Meter::quick() }
+    }
+
     /// A context that uses this meter and inherits everything else.
     pub fn context(&self) -> OperationContext<'_> {
         OperationContext { meter: Some(self), ..OperationContext::default() }
@@ -473,6 +494,12 @@ pub fn spend(bytes: u64) -> bool {
         usage.work < usage.work_max
     });
     may_continue.unwrap_or(true)
+}
+
+/// Charges a quick statement for reading a page. Returns `false` if it must stop, even within a step such as deleting a long row.
+/// Nothing else is charged, because the number of reads depends on the cache.
+pub fn permits_page_read() -> bool {
+    with_meter(|meter| meter.owner != QUICK || spend(QUICK_PAGE_WORK)).unwrap_or(true)
 }
 
 /// Whether the current read was interrupted because one step would cost more than a whole write may.

@@ -44,13 +44,36 @@ unsafe extern "C" {
 /// Statements with inlined values usually occur once, and would evict the others.
 #[derive(Debug, Default)]
 pub struct Admission {
-    /// The step limit within which each statement has compiled. Under a lower one, a replica without the cache may fail.
-    seen: HashMap<Arc<str>, u64>,
+    seen: HashMap<Arc<str>, Seen>,
     /// How often SQLite had expired its statements when these were seen. Any setting that affects compiling expires them.
     expirations: u64,
 }
 
+#[derive(Debug)]
+struct Seen {
+    /// The step limit within which the statement has compiled. Under a lower one, a replica without the cache may fail.
+    steps_max: u64,
+    pace: Pace,
+}
+
+/// Whether a cached statement may run on a thread that must not block. It is forgotten when the program may change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pace {
+    Unknown,
+    Quick,
+    /// Quick, after this many more runs.
+    Paused(u8),
+    Slow,
+}
+
 impl Admission {
+    /// Returns the pace of a statement that has been seen.
+    pub fn pace(&mut self, connection: &Connection, sql: &str) -> Option<&mut Pace> {
+        // SAFETY: the handle belongs to an open connection that only this thread uses.
+        let is_current = unsafe { d3b_expirations(connection.handle()) } == self.expirations;
+        self.seen.get_mut(sql).filter(|_| is_current).map(|seen| &mut seen.pace)
+    }
+
     /// Forgets all statements, after a schema change.
     pub fn clear(&mut self) {
         self.seen.clear();
@@ -73,8 +96,10 @@ impl Admission {
             self.clear();
             connection.flush_prepared_statement_cache();
         }
+        // A frozen connection compiles nothing, so its lower limit makes no difference.
+        let is_usable = |seen: &Seen| seen.steps_max <= guard.steps_max() || guard.frozen.get();
         let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && guard.has_usual_permissions();
-        if cacheable && self.seen.get(sql.as_str()).is_some_and(|steps| *steps <= guard.steps_max()) {
+        if cacheable && self.seen.get(sql.as_str()).is_some_and(is_usable) {
             guard.announce(sql.info());
             let prepare = || Cached::prepare(connection, sql).map_err(|error| guard.failure(error));
             return limits::apart(prepare).map(Prepared::Cached);
@@ -91,7 +116,7 @@ impl Admission {
             if self.seen.len() == SEEN_MAX {
                 self.seen.clear();
             }
-            self.seen.insert(sql.as_str().into(), guard.steps_max());
+            self.seen.insert(sql.as_str().into(), Seen { steps_max: guard.steps_max(), pace: Pace::Unknown });
         }
         Ok(Prepared::Once(statement))
     }

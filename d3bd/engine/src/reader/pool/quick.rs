@@ -13,7 +13,8 @@ pub(crate) const VALUE_BYTES_MAX: i32 = 16 << 10;
 /// Maximum number of analyzed statements per connection. The map is cleared when full.
 const STATEMENTS_MAX: usize = 256;
 
-/// Opcodes that take constant time, or time proportional to a value's size.
+/// Opcodes that take constant time, or time proportional to a value's size. The last line is for writes. EXPLAIN lists the
+/// programs of their triggers too.
 const INSTRUCTIONS: &str = "\
     Add AddImm Affinity AggFinal And BeginSubrtn BitAnd BitNot BitOr Blob Cast Close CollSeq Column Concat \
     Copy DecrJumpZero DeferredSeek Delete Divide ElseEq EndCoroutine Eq Explain Filter FilterAdd FinishSeek Found Ge \
@@ -23,13 +24,15 @@ const INSTRUCTIONS: &str = "\
     Once OpenAutoindex OpenDup OpenEphemeral OpenPseudo OpenRead Or Permutation Prev Real RealAffinity ReleaseReg \
     Remainder ReopenIdx ResultRow Return Rewind RowData RowSetAdd RowSetRead RowSetTest Rowid SCopy SeekGE SeekGT \
     SeekHit SeekLE SeekLT SeekRowid SeekScan Sequence ShiftLeft ShiftRight SoftNull Sort SorterData SorterInsert \
-    SorterNext SorterOpen SorterSort String String8 Subtract Transaction Variable Yield ZeroOrNull";
+    SorterNext SorterOpen SorterSort String String8 Subtract Transaction Variable Yield ZeroOrNull \
+    CursorLock CursorUnlock FkCheck FkCounter FkIfZero HaltIfNull MemMax OpenWrite Param Program ResetCount TypeCheck";
 
 /// Maximum number of values that one `Compare` opcode may compare.
 const COMPARED_VALUES_MAX: i64 = 8;
 
 /// Functions with the same property. Further arguments are charged.
-const FUNCTIONS: &str = "abs avg count length lower max min round sum total typeof upper";
+const FUNCTIONS: &str = "\
+    abs avg count current_date current_time current_timestamp length lower max min round sum total typeof upper";
 
 /// The names and declared types of a result's columns.
 #[derive(Debug)]

@@ -99,6 +99,14 @@ enum Contents {
     Detached(Transaction),
 }
 
+/// The kind of async thread that a request runs on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Thread {
+    Client,
+    /// It also carries consensus messages, so it runs no SQL of a tenant.
+    Peer,
+}
+
 /// A request during its turn, which ends when this is dropped.
 struct Request {
     executor: Arc<Executor>,
@@ -222,12 +230,13 @@ impl Executor {
         db: &DatabaseName,
         time_max: Duration,
         cancelled: impl Future<Output = ()>,
+        thread: Thread,
         action: TransactionAction,
     ) -> Result<TransactionReply, Rejection> {
         let deadline = Instant::now() + time_max;
         match action {
             TransactionAction::Run(statement) => {
-                self.enter(id, db, deadline).await?.run(statement, deadline, time_max, cancelled).await
+                self.enter(id, db, deadline).await?.run(statement, deadline, time_max, cancelled, thread).await
             }
             TransactionAction::Inspect { sql } => {
                 self.enter(id, db, deadline).await?.inspect(sql, time_max).await?.1.map(TransactionReply::Inspected)
@@ -524,6 +533,7 @@ impl Request {
         deadline: Instant,
         time_max: Duration,
         cancelled: impl Future<Output = ()>,
+        thread: Thread,
     ) -> Result<TransactionReply, Rejection> {
         let mut intent = Intent {
             needs_lock: request.statement.sql.info().may_write(),
@@ -549,6 +559,12 @@ impl Request {
         let execution = self.executor.decide(|host, _| host.admit(&self.turn, size, context.as_deref(), fresh))?;
         let Execution { stamp, round, bytes } = execution;
         self.workspace.charge(&self.executor.statement_memory, bytes)?;
+        if thread == Thread::Client
+            && functions.is_none()
+            && let Some(result) = self.workspace.overlay()?.run_now(&statement, shown, stamp)
+        {
+            return self.reply(execution, Ok(StepResult { result: Ok(result), open: true }));
+        }
         let stop = self.workspace.ended.child_token();
         let interrupter = spawn_interrupter(stop.clone(), self.workspace.overlay()?.canceller());
         // If the client disconnects, the statement still finishes and leaves the overlay consistent.

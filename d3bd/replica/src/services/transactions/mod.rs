@@ -33,7 +33,7 @@ use super::writes::Writes;
 use crate::metrics;
 use crate::net::http_client::PeerConnector;
 use crate::tasks::fair_share::PermitPool;
-use executor::Executor;
+use executor::{Executor, Thread};
 use remote::unreachable_host;
 
 /// A transaction that is idle for this long is rolled back.
@@ -384,7 +384,7 @@ impl Transactions {
         let request = client::current().filter(|_| matches!(action, TransactionAction::Run(_)));
         let cancelled = client::cancelled(request.as_deref());
         if id.replica() == self.driver.replica {
-            return self.executor.act(*id, db, time_max, cancelled, action).await;
+            return self.executor.act(*id, db, time_max, cancelled, Thread::Client, action).await;
         }
         let _permit = acquire_permit(&self.remote, None).await.map_err(Rejection::from)?;
         tokio::select! {

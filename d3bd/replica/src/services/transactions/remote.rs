@@ -14,7 +14,7 @@ use hyper::{Request, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::executor::Executor;
+use super::executor::{Executor, Thread};
 use super::{TransactionAction, TransactionReply};
 use crate::net::http_client::PeerConnector;
 use crate::tasks::blocking::{blocking, blocking_if};
@@ -41,7 +41,7 @@ pub(crate) async fn handle_request(request: Request<Incoming>, executor: &Arc<Ex
     let body = Limited::new(request.into_body(), BODY_BYTES_MAX).collect().await;
     let body = body.map_err(|_| StatusCode::BAD_REQUEST)?.to_bytes();
     let RemoteCall { id, db, time_max, action } = decode(body).await.map_err(|_| StatusCode::BAD_REQUEST)?;
-    let reply = executor.act(id, &db, time_max, std::future::pending(), action).await;
+    let reply = executor.act(id, &db, time_max, std::future::pending(), Thread::Peer, action).await;
     encode(reply).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 

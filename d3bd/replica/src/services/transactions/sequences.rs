@@ -26,6 +26,10 @@ pub(super) struct Sequences(Mutex<HashMap<(DatabaseId, String), SharedBlock>>);
 type SharedBlock = Arc<Mutex<RowidBlock>>;
 
 impl Sequences {
+    fn block(&self, database: DatabaseId, table: &str) -> SharedBlock {
+        Arc::clone(lock(&self.0).entry((database, table.to_owned())).or_default())
+    }
+
     /// Forgets the tables without recent inserts.
     pub fn prune(&self, now: Ticks) {
         lock(&self.0).retain(|_, block| Arc::strong_count(block) > 1 || lock(block).is_recent(now));
@@ -80,7 +84,7 @@ impl RowidSource for TransactionRowids {
         }
         let writes = self.writes.upgrade()?;
         let now = || writes.driver.clock.ticks(Instant::now());
-        let block = Arc::clone(lock(&self.sequences.0).entry((database, table.to_owned())).or_default());
+        let block = self.sequences.block(database, table);
         let mut block = lock(&block);
         if let Some(rowid) = block.take(now()) {
             return Some(rowid);
@@ -93,5 +97,11 @@ impl RowidSource for TransactionRowids {
         };
         block.refill(now(), first, size);
         block.take(now())
+    }
+
+    fn take_now(&mut self, database: DatabaseId, table: &str) -> Option<i64> {
+        let now =
+            self.writes.upgrade().filter(|_| !self.unavailable.contains(table))?.driver.clock.ticks(Instant::now());
+        self.sequences.block(database, table).try_lock().ok()?.take(now)
     }
 }
