@@ -74,6 +74,7 @@ fn fixed_seeds_with_transactions() {
     }
     assert!(covered.iter().any(|it| it.handed_over > 0), "no lock outlasted a leadership transfer");
     assert!(covered.iter().any(|it| it.renewed > 0), "no commit depended on a renewal");
+    assert!(covered.iter().any(|it| it.predicate_locks > 0 && it.priorities > 0), "{covered:?}");
     assert!(covered.iter().any(|it| it.failed > 0 && it.reopened > 0), "{covered:?}");
 }
 

@@ -147,9 +147,11 @@ pub struct LockOwner {
     pub key: IdempotencyKey,
     /// Locks are granted round-robin between clients, regardless of how many transactions each one has.
     pub client: Client,
+    /// The key of a predicate lock, which excludes only other requests for it. `None` for the database's write lock.
+    pub predicate: Option<u64>,
 }
 
-/// A granted write lock.
+/// A granted lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldLock {
     pub owner: LockOwner,
@@ -167,6 +169,8 @@ pub struct LockGrant {
     pub base: Slot,
     /// The leader's ballot.
     pub ballot: Ballot,
+    /// Whether another transaction held or wanted the lock when it was requested.
+    pub has_waited: bool,
 }
 
 /// The leader's response to a lock request.
@@ -183,7 +187,7 @@ pub enum LockResult {
 pub enum LockUpdate {
     /// Extends the lease by [`LOCK_LEASE`](crate::LOCK_LEASE).
     Renew,
-    /// Releases the lock, or withdraws the request for it.
+    /// Releases all locks of the transaction, and withdraws its request.
     Release,
 }
 

@@ -45,7 +45,8 @@ pub struct Ticks(pub u64);
 
 impl Ticks {
     /// Adds a duration, saturating on overflow.
-    pub(crate) fn after(self, span: Ticks) -> Ticks {
+    #[must_use]
+    pub fn after(self, span: Ticks) -> Ticks {
         Ticks(self.0.saturating_add(span.0))
     }
 }

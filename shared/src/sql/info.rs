@@ -141,7 +141,7 @@ pub enum TransactionMode {
     Deferred,
     /// Takes the write lock when it starts.
     Immediate,
-    /// Takes no lock, and commits if every result that the client saw is unchanged.
+    /// Takes locks only after repeated conflicts, and commits if every result that the client saw is unchanged.
     Concurrent,
 }
 

@@ -381,6 +381,82 @@ fn contended_lock_holders_never_conflict() {
     cluster.assert_same_everywhere();
 }
 
+/// Loses transactions until the connection's replica locks the predicate of `read`, which must return the `n` of row 1.
+fn make_contended(client: &mut Connection, writer: &mut Connection, read: &str) {
+    for _ in 0..3 {
+        client.run(&format!("BEGIN CONCURRENT; {read}; UPDATE t SET n = n WHERE id = 1"));
+        writer.run("UPDATE t SET n = n + 1 WHERE id = 1");
+        client.fails("COMMIT", CONFLICT);
+        client.run("ROLLBACK");
+    }
+}
+
+#[test]
+fn contended_statement_moves_to_a_new_snapshot_only_if_earlier_results_hold() {
+    let (_cluster, [mut client, mut writer, _]) = shop("50s");
+    writer.run("INSERT INTO t VALUES(2, 0)");
+    let read = "SELECT n FROM t WHERE id = 1";
+    make_contended(&mut client, &mut writer, read);
+    // An older transaction takes no predicate lock, and the machine may be slow.
+    wait_until("the statement sees the later write", || {
+        client.run("BEGIN CONCURRENT; UPDATE t SET n = n + 1 WHERE id = 2 RETURNING n");
+        let written = writer.run("UPDATE t SET n = n + 1 WHERE id = 1 RETURNING n");
+        let has_moved = client.run(read) == written;
+        client.run(if has_moved { "COMMIT" } else { "ROLLBACK" });
+        has_moved
+    });
+    assert_eq!(writer.run("SELECT n FROM t WHERE id = 2"), Some(1));
+
+    let before = writer.run(read);
+    client.run("BEGIN CONCURRENT; SELECT sum(n) FROM t");
+    writer.run("UPDATE t SET n = n + 1");
+    assert_eq!(client.run(read), before);
+    client.run("COMMIT");
+}
+
+/// Without locks, nearly every transaction would lose against the clients on the other replicas.
+#[test]
+fn concurrent_transactions_queue_for_a_hot_row() {
+    const CLIENTS: usize = 6;
+    const ROUNDS: usize = 30;
+    let (cluster, [mut reader, ..]) = shop("50s");
+    let increment = |client: &mut Connection| {
+        let n = client.run("BEGIN CONCURRENT; SELECT n FROM t WHERE id = 1").unwrap() + 1;
+        client.run(&format!("UPDATE t SET n = {n} WHERE id = 1"));
+        let is_lost = client.try_run("COMMIT").is_err_and(|error| error.contains(CONFLICT));
+        is_lost.then(|| client.run("ROLLBACK")).is_none()
+    };
+    let retries: usize = std::thread::scope(|scope| {
+        let run =
+            |mut client| (0..ROUNDS).map(|_| (0..100).position(|_| increment(&mut client)).unwrap()).sum::<usize>();
+        let clients = (0..CLIENTS).map(|index| Connection::to(&cluster, index));
+        let threads: Vec<_> = clients.map(|client| scope.spawn(move || run(client))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).sum()
+    });
+    assert_eq!(reader.run("SELECT n FROM t"), Some((CLIENTS * ROUNDS) as i64));
+    assert!(retries < CLIENTS * ROUNDS / 3, "{retries} retries");
+}
+
+#[test]
+fn concurrent_transaction_that_keeps_losing_gets_the_write_lock() {
+    let (cluster, [_, mut writer, _]) = shop("50s");
+    writer.run("PRAGMA busy_timeout = 0");
+    for setting in [false, true] {
+        ctl(&cluster, 0, &["settings", "shop", "--begin-concurrent", &setting.to_string()], "");
+        let begin = if setting { "BEGIN; SELECT max(n) FROM t" } else { "BEGIN CONCURRENT; SELECT min(n) FROM t" };
+        // Like the JavaScript client, this uses a new stream for each attempt.
+        let attempt = |number: &i64| {
+            let mut client = Connection::to(&cluster, 0);
+            client.run(&format!("PRAGMA recursive_triggers = ON; {begin}; INSERT INTO t(n) VALUES({number})"));
+            let is_locked = writer.try_run("UPDATE t SET n = n + 1").is_err_and(|error| error.contains(LOCKED));
+            assert_eq!(client.try_run("COMMIT").is_ok(), is_locked);
+            is_locked
+        };
+        assert_eq!((1..=30).find(attempt), Some(5));
+    }
+    cluster.assert_same_everywhere();
+}
+
 #[test]
 fn lock_of_a_crashed_replica_is_released() {
     let (mut cluster, _) = shop("50s");

@@ -149,7 +149,7 @@ impl Forge {
                 timeout_ms: self.number(),
             },
             21 => {
-                let grant = LockGrant { base: self.slot(), ballot: self.ballot(from) };
+                let grant = LockGrant { base: self.slot(), ballot: self.ballot(from), has_waited: false };
                 let lock = HeldLock { owner: self.lock_owner(), host: from, ticket: Ticket(self.number()), grant };
                 let result = *self.random.pick(&[LockResult::Granted(grant), LockResult::Busy, LockResult::Returned]);
                 match self.random.below(4) {
@@ -168,7 +168,8 @@ impl Forge {
     fn lock_owner(&mut self) -> LockOwner {
         let db = DatabaseName::new(format!("db{}", self.index(3))).expect("invalid database name");
         let key = IdempotencyKey::new(self.number().to_string()).expect("invalid idempotency key");
-        LockOwner { db, key, client: Client::Address([10, 0, 0, self.index(200).to_le_bytes()[0]].into()) }
+        let client = Client::Address([10, 0, 0, self.index(200).to_le_bytes()[0]].into());
+        LockOwner { db, key, client, predicate: (self.index(4) as u64).checked_sub(1) }
     }
 
     /// Forges a start message. Replicas are trusted about their own starts, so it names a different disk.

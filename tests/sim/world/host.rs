@@ -37,7 +37,7 @@ pub struct Workspace<O> {
     pub overlay: Option<O>,
     /// The statements, after the overlay was given up for a commit.
     detached: Option<Transaction>,
-    pub is_concurrent: bool,
+    pub reserves_rowids: bool,
 }
 
 /// A request whose transaction is being prepared.
@@ -66,7 +66,12 @@ impl<T> Reply<T> {
 
 impl<O> SimHost<O> {
     pub fn new(lock_idle_timeout: Ticks) -> SimHost<O> {
-        let settings = HostSettings { lock_idle_timeout, statement_bytes_max: 1 << 20, wal_bytes_max: WAL_BYTES_MAX };
+        let settings = HostSettings {
+            lock_idle_timeout,
+            statement_bytes_max: 1 << 20,
+            wal_bytes_max: WAL_BYTES_MAX,
+            losses_for_priority: 1,
+        };
         SimHost {
             host: Host::new(settings),
             workspaces: BTreeMap::new(),
@@ -130,7 +135,11 @@ impl<M: Machine> Executor<'_, M> {
     pub fn start(&mut self, client: usize, turn: Turn, step: Step) {
         let id = turn.id();
         let transactions = &mut self.process().transactions;
-        transactions.workspaces.entry(id).or_insert(Workspace { overlay: None, detached: None, is_concurrent: false });
+        transactions.workspaces.entry(id).or_insert(Workspace {
+            overlay: None,
+            detached: None,
+            reserves_rowids: false,
+        });
         let request = HostRequest { client, turn, step, read: Reply::Unasked, lock: Reply::Unasked, opened: None };
         transactions.requests.insert(id, request);
         if !std::mem::replace(&mut transactions.is_ticking, true) {
@@ -188,7 +197,14 @@ impl<M: Machine> Executor<'_, M> {
             Step::Lock { owner, busy_until, deadline, catch_up } => {
                 if matches!(request.lock, Reply::Unasked) {
                     let asked = (status.leader == Some(status.ballot.replica)).then_some(status.ballot);
-                    self.world.transactions.request_lease(&owner.key, asked, self.world.time);
+                    let is_concurrent = self.decide(|host, _| host.is_concurrent(&request.turn));
+                    let oracle = &mut self.world.transactions;
+                    if owner.predicate.is_some() {
+                        oracle.coverage.predicate_locks += 1;
+                    } else {
+                        oracle.coverage.priorities += u32::from(is_concurrent);
+                        oracle.request_lease(&owner.key, asked, self.world.time);
+                    }
                     let ticket = self.ticket();
                     request.lock = Reply::Awaited(ticket);
                     self.send(Event::Lock(LockRequest { ticket, owner, busy_until, deadline }));
@@ -220,14 +236,14 @@ impl<M: Machine> Executor<'_, M> {
                 snapshot.is_concurrent_by_default = self.world.random.percent(10);
                 Poll::Ready(Ok(Done::Opened(snapshot)))
             }
-            Step::Adopt { is_concurrent, .. } => {
+            Step::Adopt { reserves_rowids, .. } => {
                 let mut overlay = request.opened.take().expect("an overlay is opened before it is adopted");
                 if let Some(workspace) = self.process().transactions.workspaces.get_mut(&id) {
                     let earlier = workspace.overlay.as_ref().map(BankOverlay::transaction);
                     if let Some(earlier) = earlier.or(workspace.detached.as_ref()) {
                         overlay.take_over(earlier)?;
                     }
-                    *workspace = Workspace { overlay: Some(overlay), detached: None, is_concurrent };
+                    *workspace = Workspace { overlay: Some(overlay), detached: None, reserves_rowids };
                 }
                 Poll::Ready(Ok(Done::Step))
             }

@@ -460,10 +460,11 @@ impl FakeData {
         mutant: Option<SimMutant>,
     ) -> Result<(), Rejection> {
         let skips_reads = mutant == Some(SimMutant::ReadsNotReplayed);
-        for step in transaction.steps.iter().filter(|step| !(skips_reads && step.reads)) {
+        for (index, step) in (0..).zip(&transaction.steps).filter(|(_, step)| !(skips_reads && step.reads)) {
             let result = digest(&self.run(&step.statement, &step.rowids, undo));
             if result != step.result_digest && step.shown.rows && mutant != Some(SimMutant::ResultsNotCompared) {
-                return Err(Rejection::new(Code::Conflict, "a statement returned a different result"));
+                let conflict = Rejection::new(Code::Conflict, "a statement returned a different result");
+                return Err(Rejection { statement: Some(index), ..conflict });
             }
         }
         Ok(())

@@ -10,7 +10,7 @@ use std::task::Poll;
 use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
 use d3b::{ApiError, Code, Effect, IdempotencyKey, OperationResult, Outcome, ReplicaId, Transaction, Value};
-use d3b_driver::transactions::{Begin, Commit, Finished, Intent, Timeouts, TransactionId};
+use d3b_driver::transactions::{Begin, Commit, Finished, Intent, Predicate, Timeouts, TransactionId};
 use d3b_driver::{Event, LOCK_LEASE, LockUpdate, PeerMessage, Unavailable, WriteFailure};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Ticks};
@@ -69,6 +69,9 @@ pub struct TransactionCoverage {
     /// Of those, the ones that outlasted a leadership transfer.
     pub handed_over: u32,
     pub reservations: u32,
+    pub predicate_locks: u32,
+    /// Concurrent transactions that requested the write lock.
+    pub priorities: u32,
     /// Writes that failed with `busy`.
     pub busy: u32,
     /// Transactions that failed before their commit, because of a stale snapshot or a large WAL.
@@ -246,9 +249,11 @@ impl<M: Machine> Transactions<'_, M> {
             let _ = executor.decide(|host, now| host.heartbeat(now, id, &workload::name(DATABASE), may_write));
         }
         if !executor.has_request(id) {
-            let needs_lock = transaction.script.next().is_some_and(|statement| statement.sql.info().may_write());
+            let statement = transaction.script.next();
+            let needs_lock = statement.as_ref().is_some_and(|statement| statement.sql.info().may_write());
+            let predicate = statement.as_ref().and_then(Predicate::of);
             let may_write = executor.world.random.below(200) != 0;
-            let intent = Intent { needs_lock, may_write, after: Some(transaction.statements), timeouts };
+            let intent = Intent { needs_lock, may_write, after: Some(transaction.statements), predicate, timeouts };
             let Ok(mut turn) = executor.decide(|host, _| host.enter(id)) else { return Ok(None) };
             let Ok(step) = executor.decide(|host, now| host.prepare(now, &mut turn, intent)) else {
                 executor.decide(|host, now| host.leave(now, &mut turn));
@@ -441,7 +446,7 @@ fn has_rowids<M: Machine>(executor: &mut Executor<'_, M>, transaction: &mut SimT
     let gap = *executor.world.random.pick(&[0, 1]);
     let hosted = &mut executor.process().transactions;
     let inserts = transaction.script.next().is_some_and(|statement| statement.sql.as_str() == TRANSFERRED);
-    if !inserts || transaction.rowids.is_some() || !hosted.workspaces[&transaction.id].is_concurrent {
+    if !inserts || transaction.rowids.is_some() || !hosted.workspaces[&transaction.id].reserves_rowids {
         return true;
     }
     transaction.rowids = if has_failed { Some(0..0) } else { hosted.rowids.take(now).map(|rowid| rowid..rowid + 1) };
@@ -469,6 +474,8 @@ fn run_statement<M: Machine>(
         overlay.reserve_rowids(rowids);
     }
     let result = overlay.run(statement.clone(), execution.stamp).map_err(failed)?;
+    let now = executor.now();
+    executor.with_turn(id, |host, turn| host.observe(now, turn, transaction.statements as usize, Some(&result)));
     executor.with_turn(id, |host, turn| host.executed(turn, execution, true)).map_err(failed)?;
     transaction.statements += 1;
     transaction.script.record(&result)

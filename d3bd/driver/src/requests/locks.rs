@@ -7,10 +7,15 @@
 //! A leader that transfers leadership stops granting locks, and first *hands over* the held ones to all members. Any replica
 //! that sees such a lock end notifies the others, because the release may have been addressed to either leader.
 //!
+//! Concurrent transactions may take *predicate locks*, any number per database. These hold back no writes, are neither renewed nor
+//! handed over, and also end when the holder's commit is proposed. If that had to wait for the write lock, its host releases
+//! them. A request that would deadlock is refused.
+//!
 //! Locks are not in the log, and safety does not depend on them. After a lease expires or the leader fails, the commit is
 //! an ordinary write, and replay validation decides its outcome.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use d3b::{Client, DatabaseName, IdempotencyKey, ReplicaId, Ticket, command, mutant};
@@ -25,8 +30,12 @@ use crate::requests::writes::HOLD_MAX;
 
 /// A lock expires this long after its grant or last renewal.
 pub const LOCK_LEASE: Ticks = Ticks(3_000);
+/// A predicate lock expires this long after its grant.
+const PREDICATE_LEASE: Ticks = Ticks(1_000);
 /// How many recent lock holders each database remembers, for round-robin between clients.
 const SERVED_MAX: usize = 64;
+/// A deadlock between more transactions ends with a lease instead.
+const CYCLE_LENGTH_MAX: usize = 8;
 /// Maximum number of pending lock requests from one replica, which shares them between its clients. Further requests fail.
 const WAITING_MAX: usize = 4_096;
 /// The leader's limit. One client's shares of all replicas must not fill it.
@@ -48,7 +57,7 @@ pub(crate) struct PendingCommand {
 #[derive(Debug)]
 pub(crate) enum Admission {
     Propose(PendingCommand),
-    /// It is the commit of this holder. Propose it, then release the lock.
+    /// It is the commit of this holder. Propose it, then release its locks.
     Commit(PendingCommand, LockOwner),
     /// It waits for the lock, and [`Locks::release`] returns it later.
     Held,
@@ -70,14 +79,29 @@ pub(crate) struct Released {
 /// The leader's lock table. On other replicas it has only holders, in case they become leader before the leases expire.
 #[derive(Debug, Default)]
 pub(crate) struct Locks {
-    /// The databases whose lock is held or requested.
-    queues: BTreeMap<DatabaseName, LockQueue>,
+    /// The locks that are held or requested.
+    queues: BTreeMap<LockName, LockQueue>,
     /// Totals over all queues.
     waiting: usize,
     held: usize,
     held_bytes: usize,
     /// The locks that were handed over and have ended, until the other members are notified.
     pub(crate) ended: Vec<HeldLock>,
+}
+
+/// A database, and a [`LockOwner::predicate`].
+type LockName = (DatabaseName, Option<u64>);
+
+fn name(owner: &LockOwner) -> LockName {
+    (owner.db.clone(), owner.predicate)
+}
+
+fn names_in(db: &DatabaseName) -> RangeInclusive<LockName> {
+    (db.clone(), None)..=(db.clone(), Some(u64::MAX))
+}
+
+fn lease_end(owner: &LockOwner, now: Ticks) -> Ticks {
+    now.after(if owner.predicate.is_some() { PREDICATE_LEASE } else { LOCK_LEASE })
 }
 
 #[derive(Debug, Default)]
@@ -103,6 +127,7 @@ struct Waiter {
     owner: LockOwner,
     requester: Requester,
     until: Ticks,
+    has_waited: bool,
 }
 
 impl Locks {
@@ -115,19 +140,33 @@ impl Locks {
         now: Ticks,
     ) -> Option<LockResult> {
         // A replica resends its request if it does not know whether the first one arrived. It may get either reply.
-        let holder = self.queues.get_mut(&owner.db).and_then(|queue| queue.holder.as_mut());
+        let name = name(&owner);
+        let holder = self.queues.get_mut(&name).and_then(|queue| queue.holder.as_mut());
         if let Some(holder) = holder.filter(|it| (it.lock.host, it.lock.ticket) == requester && it.lock.owner == owner)
         {
-            holder.until = Ticks(now.0 + LOCK_LEASE.0);
+            holder.until = lease_end(&owner, now);
             return Some(LockResult::Granted(holder.lock.grant));
         }
-        self.unlock(&owner);
-        if self.waiting >= ALL_WAITING_MAX {
+        self.leave(name.clone()..=name.clone(), &owner.key);
+        if self.waiting >= ALL_WAITING_MAX || owner.predicate.is_some() && self.would_deadlock(&owner) {
             return Some(LockResult::Busy);
         }
         self.waiting += 1;
-        self.queues.entry(owner.db.clone()).or_default().waiting.push(Waiter { owner, requester, until });
+        let queue = self.queues.entry(name).or_default();
+        let has_waited = queue.holder.is_some() || !queue.waiting.is_empty();
+        queue.waiting.push(Waiter { owner, requester, until, has_waited });
         None
+    }
+
+    /// Whether the holder of a lock waits for the transaction that requests it, directly or through others.
+    fn would_deadlock(&self, owner: &LockOwner) -> bool {
+        let holder = |queue: &'_ LockQueue| queue.holder.as_ref().map(|holder| holder.lock.owner.key.clone());
+        let blocker = |key: &IdempotencyKey| {
+            let mut queues = self.queues.range(names_in(&owner.db)).map(|(_, queue)| queue);
+            queues.find(|queue| queue.waiting.iter().any(|waiter| waiter.owner.key == *key)).and_then(holder)
+        };
+        let first = self.queues.get(&name(owner)).and_then(holder);
+        std::iter::successors(first, blocker).take(CYCLE_LENGTH_MAX).any(|key| key == owner.key)
     }
 
     /// Renews or releases a lock. Does nothing if the transaction has lost it.
@@ -135,18 +174,23 @@ impl Locks {
         if update == LockUpdate::Release {
             return self.unlock(owner);
         }
-        let holder = self.queues.get_mut(&owner.db).and_then(|queue| queue.holder.as_mut());
+        let holder = self.queues.get_mut(&name(owner)).and_then(|queue| queue.holder.as_mut());
         if let Some(holder) = holder.filter(|holder| holder.lock.owner.key == owner.key) {
-            holder.until = Ticks(now.0 + LOCK_LEASE.0);
+            holder.until = lease_end(owner, now);
         }
     }
 
-    /// Releases a transaction's lock, or withdraws its request.
+    /// Releases a transaction's locks, and withdraws its request.
     pub(crate) fn unlock(&mut self, owner: &LockOwner) {
-        let Some(queue) = self.queues.get_mut(&owner.db) else { return };
-        let holder = queue.holder.take_if(|holder| holder.lock.owner.key == owner.key);
-        self.ended.extend(holder.filter(|holder| holder.is_handed_over).map(|holder| holder.lock));
-        self.waiting -= queue.waiting.extract_if(.., |waiter| waiter.owner.key == owner.key).count();
+        self.leave(names_in(&owner.db), &owner.key);
+    }
+
+    fn leave(&mut self, names: RangeInclusive<LockName>, key: &IdempotencyKey) {
+        for (_, queue) in self.queues.range_mut(names) {
+            let holder = queue.holder.take_if(|holder| holder.lock.owner.key == *key);
+            self.ended.extend(holder.filter(|holder| holder.is_handed_over).map(|holder| holder.lock));
+            self.waiting -= queue.waiting.extract_if(.., |waiter| waiter.owner.key == *key).count();
+        }
     }
 
     /// Releases the locks and withdraws the requests of a replica that may have crashed.
@@ -163,13 +207,14 @@ impl Locks {
             holder.is_handed_over = true;
             holder.lock.clone()
         };
-        self.queues.values_mut().filter_map(|queue| queue.holder.as_mut()).map(hand_over).collect()
+        let holders = self.queues.values_mut().filter_map(|queue| queue.holder.as_mut());
+        holders.filter(|holder| holder.lock.owner.predicate.is_none()).map(hand_over).collect()
     }
 
     /// Starts new leases for the locks that a leader has handed over, unless a later leader has granted them again.
     pub(crate) fn inherit(&mut self, locks: Vec<HeldLock>, now: Ticks) {
         for lock in locks.into_iter().take(ALL_WAITING_MAX.saturating_sub(self.queues.len())) {
-            let holder = &mut self.queues.entry(lock.owner.db.clone()).or_default().holder;
+            let holder = &mut self.queues.entry(name(&lock.owner)).or_default().holder;
             if holder.as_ref().is_none_or(|holder| holder.lock.grant.ballot <= lock.grant.ballot)
                 && !mutant!(LocksNotHandedOver)
             {
@@ -180,7 +225,7 @@ impl Locks {
 
     /// Ends a lock that was handed over. A later grant to the same transaction remains.
     pub(crate) fn forget(&mut self, lock: &HeldLock) {
-        let holder = self.queues.get(&lock.owner.db).and_then(|queue| queue.holder.as_ref());
+        let holder = self.queues.get(&name(&lock.owner)).and_then(|queue| queue.holder.as_ref());
         if holder.is_some_and(|holder| holder.is_handed_over && holder.lock == *lock) {
             self.unlock(&lock.owner);
         }
@@ -192,12 +237,16 @@ impl Locks {
         let Some(command::Target { key, db, .. }) = command::target(&write.command) else {
             return Admission::Propose(write);
         };
-        let Some(LockQueue { holder: Some(holder), held, .. }) = self.queues.get_mut(&db) else {
-            return Admission::Propose(write);
+        let is_own = |holder: &Holder| key.as_ref() == Some(&holder.lock.owner.key);
+        let write_lock = self.queues.get_mut(&(db.clone(), None));
+        let Some(LockQueue { held, .. }) = write_lock.filter(|it| it.holder.as_ref().is_some_and(|it| !is_own(it)))
+        else {
+            let mut holders = self.queues.range(names_in(&db)).filter_map(|(_, queue)| queue.holder.as_ref());
+            return match holders.find(|holder| is_own(holder)) {
+                Some(holder) => Admission::Commit(write, holder.lock.owner.clone()),
+                None => Admission::Propose(write),
+            };
         };
-        if key.is_some_and(|key| key == holder.lock.owner.key) {
-            return Admission::Commit(write, holder.lock.owner.clone());
-        }
         if self.held >= HELD_MAX || self.held_bytes + write.command.len() > HELD_BYTES_MAX {
             return Admission::Overloaded(write.source);
         }
@@ -236,16 +285,18 @@ impl Locks {
     }
 
     /// Grants the free locks, unless `grant` is `None`. Its base must include the writes from [`Locks::release`].
-    pub(crate) fn grant(&mut self, grant: Option<LockGrant>, now: Ticks) -> Vec<Requester> {
+    pub(crate) fn grant(&mut self, grant: Option<LockGrant>, now: Ticks) -> Vec<(Requester, LockGrant)> {
         let mut granted = Vec::new();
         self.queues.retain(|_, queue| {
             if (queue.holder.is_none() || mutant!(WriteLockGrantedTwice))
                 && let Some(grant) = grant
-                && let Some(Waiter { owner, requester, .. }) = queue.take_next()
+                && let Some(Waiter { owner, requester, has_waited, .. }) = queue.take_next()
             {
+                let grant = LockGrant { has_waited, ..grant };
+                let until = lease_end(&owner, now);
                 let lock = HeldLock { owner, host: requester.0, ticket: requester.1, grant };
-                queue.holder = Some(Holder { lock, until: Ticks(now.0 + LOCK_LEASE.0), is_handed_over: false });
-                granted.push(requester);
+                queue.holder = Some(Holder { lock, until, is_handed_over: false });
+                granted.push((requester, grant));
             }
             queue.holder.is_some() || !queue.waiting.is_empty()
         });
@@ -373,7 +424,7 @@ mod tests {
     fn owner(client: u8, id: u64) -> LockOwner {
         let db = DatabaseName::new("shop").unwrap();
         let key = IdempotencyKey::new(id.to_string()).unwrap();
-        LockOwner { db, key, client: Client::Address([10, 0, 0, client].into()) }
+        LockOwner { db, key, client: Client::Address([10, 0, 0, client].into()), predicate: None }
     }
 
     /// A lock table and the log that it feeds.
@@ -419,10 +470,40 @@ mod tests {
             self.last = Slot(self.last.0 + released.writes.len() as u64);
             self.busy_writes += released.busy_writes.len();
             self.refused.extend(released.requests.iter().map(|((_, ticket), result)| (ticket.0, *result)));
-            let (_, ticket) =
-                self.locks.grant(Some(LockGrant { base: self.last, ballot: Ballot::ZERO }), self.now).pop()?;
+            let grant = LockGrant { base: self.last, ballot: Ballot::ZERO, has_waited: false };
+            let ((_, ticket), _) = self.locks.grant(Some(grant), self.now).pop()?;
             Some((ticket.0, self.last.0))
         }
+
+        fn request_predicate(&mut self, id: u64, key: u64) -> Option<LockResult> {
+            let owner = LockOwner { predicate: Some(key), ..owner(1, id) };
+            self.locks.request((ReplicaId(id as u32), Ticket(100 * id + key)), owner, LATE, self.now)
+        }
+    }
+
+    #[test]
+    fn predicate_locks_hold_back_no_write_and_pass_on_at_commit() {
+        let mut leader = Leader::default();
+        for (id, key) in [(1, 1), (1, 2), (2, 3)] {
+            assert_eq!(leader.request_predicate(id, key), None);
+            assert_eq!(leader.advance(0), Some((100 * id + key, 0)));
+        }
+        assert_eq!((leader.request_predicate(3, 2), leader.advance(0)), (None, None));
+        assert!(leader.write("shop", 100) && leader.locks.hand_over().is_empty());
+        assert_eq!(leader.advance(1), None);
+        assert!(leader.write("shop", 1));
+        assert_eq!(leader.advance(2), Some((302, 2)));
+        leader.request_predicate(4, 3);
+        assert_eq!([leader.advance(PREDICATE_LEASE.0 - 1), leader.advance(PREDICATE_LEASE.0)], [None, Some((403, 2))]);
+    }
+
+    #[test]
+    fn request_that_closes_a_cycle_is_refused() {
+        let mut leader = Leader::default();
+        (1..=3).for_each(|id| _ = leader.request_predicate(id, id));
+        leader.advance(0);
+        let replies = [(1, 2), (2, 3), (4, 1), (3, 1)].map(|(id, key)| leader.request_predicate(id, key));
+        assert_eq!(replies, [None, None, None, Some(LockResult::Busy)]);
     }
 
     #[test]

@@ -265,8 +265,8 @@ impl<S: Storage> Active<S> {
         // The leader's own requests may have been returned.
         self.route_lock_requests(ctx);
         let base = if mutant!(GrantOmitsProposals) { self.core.commit() } else { self.core.last() };
-        let grant = LockGrant { base, ballot: self.core.promised() };
-        for requester in self.locks.grant((!self.core.is_transferring()).then_some(grant), now) {
+        let grant = LockGrant { base, ballot: self.core.promised(), has_waited: false };
+        for (requester, grant) in self.locks.grant((!self.core.is_transferring()).then_some(grant), now) {
             self.reply_to_lock_request(ctx, requester, LockResult::Granted(grant));
         }
         Ok(())

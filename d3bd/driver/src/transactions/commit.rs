@@ -7,7 +7,7 @@ use d3b::{ApiError, Code, Counters, DatabaseName, Effect, Rejection, Slot, Trans
 use d3b_paxos::types::Ticks;
 use serde::{Deserialize, Serialize};
 
-use super::{Host, Stage, TransactionId, Turn};
+use super::{Host, Isolation, Stage, TransactionId, Turn, elapsed};
 
 /// The host's reply to a commit request.
 #[derive(Debug, Serialize, Deserialize)]
@@ -139,15 +139,25 @@ impl Host {
         settlement: Settlement,
     ) -> Result<(), Rejection> {
         self.check(id, db)?;
-        let hosted = self.hosted(id)?;
+        let hosted = self.open.get_mut(&id).expect("the transaction is open");
+        let age = elapsed(hosted.started_at, now);
+        let is_concurrent = hosted.isolation == Isolation::Concurrent;
         match settlement {
             Settlement::Committed => {
-                // The leader released the lock when it proposed the commit.
+                // The leader released the write lock when it proposed the commit.
                 hosted.renewed_at = None;
+                if is_concurrent {
+                    self.contention.won(now, age, &hosted.owner, &hosted.contender);
+                }
                 self.end(id);
             }
             Settlement::NotProposed => hosted.commits = hosted.commits.saturating_sub(1),
-            Settlement::Conflict(rejection) => self.fail(now, id, rejection),
+            Settlement::Conflict(rejection) => {
+                if is_concurrent {
+                    self.contention.lost(now, age, &hosted.owner, &hosted.contender, rejection.statement);
+                }
+                self.fail(now, id, rejection);
+            }
             Settlement::InLog => self.end(id),
         }
         Ok(())

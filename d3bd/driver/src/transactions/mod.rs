@@ -5,7 +5,7 @@
 //!
 //! **Locking transactions** get the database's write lock from the leader before their first write. They then move to the
 //! state on which the lock was granted, where their earlier reads must have the same results. **Concurrent transactions**
-//! take no lock, and use reserved rowids. Replay at commit validates both kinds.
+//! use reserved rowids, and take locks only under [contention]. Replay at commit validates both kinds.
 //!
 //! The host runs next to the [`Driver`](crate::Driver), so that a statement never waits for the driver's thread. An
 //! *executor* owns the overlays, and serves the requests of each transaction one at a time:
@@ -19,7 +19,9 @@
 //! After each call, the executor executes [`Host::take_effects`]. All times are in milliseconds.
 
 mod commit;
+mod contention;
 mod id;
+mod predicate;
 mod prepare;
 mod rowids;
 mod statements;
@@ -35,7 +37,9 @@ use crate::message::{LockOwner, LockUpdate};
 use crate::push_bounded;
 use crate::requests::locks::LOCK_LEASE;
 pub use commit::{Commit, Finished, Settlement};
+use contention::{Contender, Contention};
 pub use id::TransactionId;
+pub use predicate::Predicate;
 use prepare::Preparation;
 pub use prepare::{Done, Intent, Snapshot, Step, Timeouts};
 pub use rowids::RowidBlock;
@@ -66,6 +70,8 @@ pub struct HostSettings {
     pub statement_bytes_max: u64,
     /// WAL size at which transactions are aborted, in bytes. They are drained at half of it.
     pub wal_bytes_max: u64,
+    /// After this many conflicts, a concurrent transaction takes the write lock. A commit cancels two. At most 8.
+    pub losses_for_priority: u8,
 }
 
 /// A request to start a transaction.
@@ -100,9 +106,17 @@ pub struct Turn {
     preparation: Option<Preparation>,
     /// Set from a lock request until the transaction has moved to the granted state.
     requested_lock: Option<LockOwner>,
+    /// What its statement selects.
+    predicate: Option<Predicate>,
+    /// If its statement has taken a predicate lock, whether it had to wait.
+    has_waited: Option<bool>,
 }
 
 impl Turn {
+    fn new(id: TransactionId) -> Turn {
+        Turn { id, is_unannounced: false, preparation: None, requested_lock: None, predicate: None, has_waited: None }
+    }
+
     #[must_use]
     pub fn id(&self) -> TransactionId {
         self.id
@@ -117,6 +131,7 @@ pub struct Host {
     /// Oldest first.
     failed: VecDeque<Failed>,
     wals: Wals,
+    contention: Contention,
     effects: Vec<HostEffect>,
 }
 
@@ -129,8 +144,9 @@ struct Hosted {
     stage: Stage,
     /// While it holds the write lock, when the lease was granted or last renewed.
     renewed_at: Option<Ticks>,
-    /// Whether it has moved to the state of a lock grant. It may have lost the lock since.
+    /// Whether it has moved to the state on which the write lock was granted. It may have lost the lock since.
     has_locked: bool,
+    contender: Contender,
     statements: Statements,
     /// Number of commit requests that may take effect.
     commits: u32,
@@ -171,7 +187,14 @@ struct Failed {
 impl Host {
     #[must_use]
     pub fn new(settings: HostSettings) -> Host {
-        Host { settings, open: BTreeMap::new(), failed: VecDeque::new(), wals: Wals::default(), effects: Vec::new() }
+        Host {
+            settings,
+            open: BTreeMap::new(),
+            failed: VecDeque::new(),
+            wals: Wals::default(),
+            contention: Contention::new(settings.losses_for_priority),
+            effects: Vec::new(),
+        }
     }
 
     /// Starts a transaction, and returns its first turn and step. An immediate transaction takes the write lock now.
@@ -180,7 +203,7 @@ impl Host {
         let Begin { id, db, mode, client, may_write, recently_locked, timeouts } = begin;
         debug_assert!(!self.open.contains_key(&id), "transaction IDs are unique");
         let mut hosted = Hosted {
-            owner: LockOwner { db, key: id.key(), client },
+            owner: LockOwner { db, key: id.key(), client, predicate: None },
             may_write,
             isolation: match mode {
                 TransactionMode::Deferred => Isolation::Default { recently_locked },
@@ -190,6 +213,7 @@ impl Host {
             stage: Stage::New,
             renewed_at: None,
             has_locked: false,
+            contender: Contender::default(),
             statements: Statements::default(),
             commits: 0,
             has_turn: true,
@@ -197,8 +221,9 @@ impl Host {
             used_at: now,
         };
         let locks_now = mode == TransactionMode::Immediate && may_write;
-        let mut turn = Turn { id, is_unannounced: locks_now, preparation: None, requested_lock: None };
-        let step = if locks_now { hosted.first_step(now, &mut turn, true, timeouts) } else { Step::Ready };
+        let mut turn = Turn { is_unannounced: locks_now, ..Turn::new(id) };
+        let step =
+            if locks_now { hosted.first_step(&mut turn, Preparation::new(now, true, timeouts)) } else { Step::Ready };
         self.open.insert(id, hosted);
         (turn, step)
     }
@@ -226,17 +251,19 @@ impl Host {
         let hosted = self.hosted(id)?;
         assert!(!hosted.has_turn, "two requests would interleave their statements in transaction {id}");
         hosted.has_turn = true;
-        Ok(Turn { id, is_unannounced: false, preparation: None, requested_lock: None })
+        Ok(Turn::new(id))
     }
 
-    /// Ends a turn. If it was interrupted, this releases the write lock that it had requested.
+    /// Ends a turn. If it was interrupted while it waited for a lock, this releases the transaction's locks.
     pub fn leave(&mut self, now: Ticks, turn: &mut Turn) {
         let unused_lock = turn.requested_lock.take();
         if let Some(hosted) = self.open.get_mut(&turn.id) {
             debug_assert!(hosted.has_turn, "a turn ends once");
             hosted.has_turn = false;
             hosted.used_at = now;
-            hosted.renewed_at.take_if(|_| unused_lock.is_some());
+            if unused_lock.is_some() {
+                hosted.unlock();
+            }
             hosted.check_invariants();
         }
         self.effects.extend(unused_lock.map(|owner| HostEffect::UpdateLock(owner, LockUpdate::Release)));
@@ -298,9 +325,10 @@ impl Host {
             if idle.is_some_and(|idle| idle >= IDLE_MAX || elapsed(hosted.started_at, now) >= OPEN_MAX) {
                 expired.push(*id);
             }
+            let is_overdue = hosted.has_used_up_priority(now);
             let Some(renewed_at) = &mut hosted.renewed_at else { continue };
-            if idle.is_some_and(|idle| idle >= self.settings.lock_idle_timeout) && hosted.commits == 0 {
-                tracing::info!(db = %hosted.owner.db, "released the write lock of an idle transaction");
+            if idle.is_some_and(|idle| idle >= self.settings.lock_idle_timeout || is_overdue) && hosted.commits == 0 {
+                tracing::info!(db = %hosted.owner.db, is_overdue, "released the write lock of an idle transaction");
                 self.effects.extend(hosted.unlock());
             } else if elapsed(*renewed_at, now) >= RENEW_INTERVAL {
                 *renewed_at = now;
@@ -367,9 +395,20 @@ impl Host {
 }
 
 impl Hosted {
-    /// Gives up the write lock, if the transaction holds it.
+    /// Gives up the transaction's locks, if it holds any.
     fn unlock(&mut self) -> Option<HostEffect> {
-        self.renewed_at.take().map(|_| HostEffect::UpdateLock(self.owner.clone(), LockUpdate::Release))
+        let holds_any = self.renewed_at.take().is_some() | !std::mem::take(&mut self.contender.keys).is_empty();
+        holds_any.then(|| HostEffect::UpdateLock(self.owner.clone(), LockUpdate::Release))
+    }
+
+    fn has_used_up_priority(&self, now: Ticks) -> bool {
+        self.isolation == Isolation::Concurrent
+            && matches!(self.stage, Stage::Attached { since, .. } if elapsed(since, now) >= self.contender.priority_time)
+    }
+
+    /// Whether it runs next to other writers, and so needs reserved rowids.
+    fn is_optimistic(&self) -> bool {
+        self.isolation == Isolation::Concurrent && !self.contender.has_priority
     }
 
     fn is_attached(&self) -> bool {
@@ -380,7 +419,7 @@ impl Hosted {
     fn check_invariants(&self) {
         if self.renewed_at.is_some() {
             debug_assert!(self.has_locked, "a lock holder has moved to the granted state");
-            debug_assert!(self.may_write && self.isolation == Isolation::Locking, "only locking writers hold the lock");
+            debug_assert!(self.may_write && !self.is_optimistic(), "only locking writers hold the lock");
         }
         debug_assert!(self.commits == 0 || self.stage == Stage::Detached, "a commit seals the statements");
         debug_assert!(self.stage != Stage::New || self.statements.count() == 0, "statements need a snapshot");

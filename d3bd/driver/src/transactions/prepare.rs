@@ -5,13 +5,15 @@
 //! first write:  Lock → AwaitGrant → Open → Adopt
 //! ```
 //!
-//! If the leader changes during `AwaitGrant`, the lock is requested again.
+//! If the leader changes during `AwaitGrant`, the lock is requested again. A concurrent transaction takes the second path
+//! for each lock that [contention](super::contention) advises. If a step fails then, it continues on its earlier snapshot.
 
 use d3b::{Code, Rejection, Slot, mutant};
 use d3b_paxos::types::Ticks;
 
-use super::{Host, Hosted, Isolation, Stage, Turn, elapsed};
-use crate::message::{LockGrant, LockOwner};
+use super::contention::Advice;
+use super::{Host, HostEffect, Hosted, Isolation, Predicate, Stage, Turn, elapsed};
+use crate::message::{LockGrant, LockOwner, LockUpdate};
 
 /// How long the leader's reply to a lock request may take after the busy timeout.
 const LOCK_REPLY_TIMEOUT: Ticks = Ticks(2_000);
@@ -35,6 +37,7 @@ pub struct Intent {
     pub may_write: bool,
     /// The number of statements that the client has seen complete. It prevents a statement from running twice.
     pub after: Option<u64>,
+    pub predicate: Option<Predicate>,
     pub timeouts: Timeouts,
 }
 
@@ -45,7 +48,7 @@ pub enum Step {
     CatchUp { deadline: Ticks },
     /// Drop the overlay, on which no statement has run.
     Close,
-    /// Request the write lock, and call [`Host::lock_granted`] as soon as it is granted. Report [`Done::Granted`].
+    /// Request a lock, and call [`Host::lock_granted`] as soon as it is granted. Report [`Done::Granted`].
     Lock {
         owner: LockOwner,
         busy_until: Ticks,
@@ -56,12 +59,12 @@ pub enum Step {
     },
     /// Wait until this replica has applied the grant's base. If it sees a later ballot first, report [`Done::LeaderChanged`],
     /// because that slot may stay empty.
-    AwaitGrant { grant: LockGrant, deadline: Ticks },
+    /// If `is_optional`, a long write does not extend the deadline.
+    AwaitGrant { grant: LockGrant, deadline: Ticks, is_optional: bool },
     /// Once [`Host::may_open`], open a new overlay. Report [`Done::Opened`].
     Open { deadline: Ticks },
     /// Replay the transaction's statements on the new overlay, and continue there. Fail with `conflict` if a result differs.
-    /// A concurrent transaction uses reserved rowids.
-    Adopt { is_concurrent: bool, deadline: Ticks },
+    Adopt { reserves_rowids: bool, deadline: Ticks },
     /// The transaction is ready. Drop a new overlay that was not adopted.
     Ready,
 }
@@ -88,9 +91,23 @@ pub struct Snapshot {
 #[derive(Debug)]
 pub(super) struct Preparation {
     writes: bool,
+    /// Until the transaction holds that lock, or does without it.
+    advice: Option<Advice>,
     started_at: Ticks,
     timeouts: Timeouts,
     pending: Pending,
+}
+
+impl Preparation {
+    pub(super) fn new(now: Ticks, writes: bool, timeouts: Timeouts) -> Preparation {
+        Preparation { writes, advice: None, started_at: now, timeouts, pending: Pending::Wait }
+    }
+
+    /// Does not count the time since the last call, which was spent waiting for a lock, toward the deadline.
+    fn postpone(&mut self, now: Ticks) {
+        self.timeouts.deadline = self.timeouts.deadline.after(elapsed(self.started_at, now));
+        self.started_at = now;
+    }
 }
 
 /// The step that the executor is performing.
@@ -119,10 +136,17 @@ impl Host {
         }
         hosted.statements.check_sequence(intent.after)?;
         let released = if intent.may_write { None } else { hosted.unlock() };
-        let writes = intent.needs_lock && intent.may_write && hosted.may_write;
-        let step = hosted.first_step(now, turn, writes, intent.timeouts);
         self.effects.extend(released);
-        Ok(step)
+        let hosted = self.open.get_mut(&turn.id).expect("the transaction is open");
+        let may_write = intent.may_write && hosted.may_write;
+        let mut preparation = Preparation::new(now, intent.needs_lock && may_write, intent.timeouts);
+        hosted.contender.has_priority &= may_write;
+        turn.predicate = intent.predicate.filter(|_| may_write && hosted.isolation != Isolation::Locking);
+        if let Some(predicate) = turn.predicate {
+            let Hosted { started_at, owner, contender, .. } = hosted;
+            preparation.advice = self.contention.advise(now, *started_at, owner, contender, predicate);
+        }
+        Ok(hosted.first_step(turn, preparation))
     }
 
     /// Returns whether a write may still have to request the lock. If not, [`Intent::needs_lock`] makes no difference.
@@ -131,11 +155,13 @@ impl Host {
         self.open.get(&turn.id).is_some_and(|hosted| hosted.needs_lock(hosted.may_write))
     }
 
-    /// Starts to renew the lease of the lock that a [`Step::Lock`] has requested.
+    /// Records the lock that a [`Step::Lock`] has requested. From now on, the lease of a write lock is renewed.
     pub fn lock_granted(&mut self, now: Ticks, turn: &Turn) {
-        debug_assert!(turn.requested_lock.is_some(), "only a requested lock is granted");
-        if let Some(hosted) = self.open.get_mut(&turn.id) {
-            hosted.renewed_at = Some(now);
+        let lock = turn.requested_lock.as_ref().expect("only a requested lock is granted");
+        let Some(hosted) = self.open.get_mut(&turn.id) else { return };
+        match lock.predicate {
+            Some(key) => hosted.contender.keys.push(key),
+            None => hosted.renewed_at = Some(now),
         }
     }
 
@@ -145,10 +171,23 @@ impl Host {
     ///
     /// Fails if the step has failed. The transaction stays open, but after `conflict` it can only be rolled back.
     pub fn advance(&mut self, now: Ticks, turn: &mut Turn, done: Result<Done, Rejection>) -> Result<Step, Rejection> {
-        let preparation = turn.preparation.take().expect("a step is pending");
+        let mut preparation = turn.preparation.take().expect("a step is pending");
         let hosted = self.hosted(turn.id)?;
         let step = match done {
             Ok(done) => hosted.next_step(now, turn, preparation, done),
+            Err(rejection) if hosted.isolation == Isolation::Concurrent && turn.requested_lock.is_some() => {
+                hosted.unlock();
+                hosted.contender.has_priority = false;
+                hosted.contender.has_given_up = true;
+                turn.requested_lock = None;
+                if rejection.code == Code::Busy {
+                    preparation.postpone(now);
+                }
+                let step = hosted.first_step(turn, Preparation::new(now, preparation.writes, preparation.timeouts));
+                let owner = hosted.owner.clone();
+                self.effects.push(HostEffect::UpdateLock(owner, LockUpdate::Release));
+                return Ok(step);
+            }
             Err(rejection) if rejection.code == Code::Conflict => {
                 return Err(self.conflict(now, turn, stale_snapshot()));
             }
@@ -157,7 +196,7 @@ impl Host {
         if step == Step::Ready {
             turn.is_unannounced = false;
             // The snapshot may have shown that the lock was not needed.
-            let released = if hosted.isolation == Isolation::Concurrent { hosted.unlock() } else { None };
+            let released = if hosted.is_optimistic() && hosted.renewed_at.is_some() { hosted.unlock() } else { None };
             self.effects.extend(released);
         }
         Ok(step)
@@ -166,25 +205,33 @@ impl Host {
 
 impl Hosted {
     fn needs_lock(&self, writes: bool) -> bool {
-        writes && !self.has_locked && self.isolation != Isolation::Concurrent
+        !self.has_locked && if self.isolation == Isolation::Concurrent { self.contender.has_priority } else { writes }
     }
 
-    pub(super) fn first_step(&mut self, now: Ticks, turn: &mut Turn, writes: bool, timeouts: Timeouts) -> Step {
+    fn advice(&self, preparation: &Preparation) -> Option<Advice> {
+        preparation.advice.filter(|_| self.isolation == Isolation::Concurrent)
+    }
+
+    fn wants_lock(&self, preparation: &Preparation) -> bool {
+        self.needs_lock(preparation.writes) || self.advice(preparation).is_some()
+    }
+
+    pub(super) fn first_step(&mut self, turn: &mut Turn, preparation: Preparation) -> Step {
         debug_assert!(turn.preparation.is_none(), "a turn prepares one statement at a time");
-        let preparation = Preparation { writes, started_at: now, timeouts, pending: Pending::Wait };
         let may_be_concurrent = self.isolation == Isolation::Default { recently_locked: false };
-        if self.is_attached() || self.needs_lock(writes) && !may_be_concurrent {
+        if self.is_attached() || self.wants_lock(&preparation) && !may_be_concurrent {
             return self.lock_if_needed(turn, preparation);
         }
         if mutant!(SnapshotWithoutReadIndex) {
-            return self.next_step(now, turn, preparation, Done::Step);
+            return self.next_step(preparation.started_at, turn, preparation, Done::Step);
         }
+        let deadline = preparation.timeouts.deadline;
         turn.preparation = Some(preparation);
-        Step::CatchUp { deadline: timeouts.deadline }
+        Step::CatchUp { deadline }
     }
 
     fn lock_if_needed(&mut self, turn: &mut Turn, preparation: Preparation) -> Step {
-        if !self.needs_lock(preparation.writes) {
+        if !self.wants_lock(&preparation) {
             debug_assert!(self.is_attached(), "a statement needs an overlay");
             return Step::Ready;
         }
@@ -196,26 +243,34 @@ impl Hosted {
         }
         debug_assert!(self.renewed_at.is_none(), "a lock holder does not request the lock");
         let Timeouts { deadline, busy_until } = preparation.timeouts;
+        let advice = self.advice(&preparation);
+        let owner = LockOwner { predicate: advice.map(|advice| advice.key), ..self.owner.clone() };
+        // No busy handler can repeat the request for an advisory lock, so a short busy timeout must not end it.
+        let busy_until = if self.isolation == Isolation::Concurrent { busy_until.max(deadline) } else { busy_until };
+        let busy_until = advice.map_or(busy_until, |advice| advice.until.min(busy_until));
+        let reply_by = busy_until.after(LOCK_REPLY_TIMEOUT);
         turn.preparation = Some(Preparation { pending: Pending::Lock, ..preparation });
-        turn.requested_lock = Some(self.owner.clone());
+        turn.requested_lock = Some(owner.clone());
         Step::Lock {
-            owner: self.owner.clone(),
+            owner,
             busy_until,
-            deadline: deadline.max(Ticks(busy_until.0.saturating_add(LOCK_REPLY_TIMEOUT.0))),
+            deadline: if advice.is_some() { reply_by } else { deadline.max(reply_by) },
             // The grant covers all earlier writes, unless it comes from a deposed leader.
             catch_up: (self.stage == Stage::New).then_some(deadline.max(busy_until)),
         }
     }
 
     fn next_step(&mut self, now: Ticks, turn: &mut Turn, mut preparation: Preparation, done: Done) -> Step {
-        let mut deadline = preparation.timeouts.deadline;
+        let deadline = preparation.timeouts.deadline;
         let (pending, step) = match (&mut preparation.pending, done) {
             (Pending::Close, Done::Step) => return self.lock_if_needed(turn, preparation),
             (Pending::Lock, Done::Granted(grant)) => {
-                debug_assert!(self.renewed_at.is_some(), "the executor has reported the grant");
-                deadline.0 = deadline.0.saturating_add(elapsed(preparation.started_at, now).0);
-                preparation.started_at = now;
-                (Pending::Wait, Step::AwaitGrant { grant, deadline })
+                let advice = self.advice(&preparation);
+                turn.has_waited = advice.map(|_| grant.has_waited);
+                preparation.postpone(now);
+                let deadline = preparation.timeouts.deadline;
+                let deadline = advice.map_or(deadline, |advice| advice.until.min(deadline));
+                (Pending::Wait, Step::AwaitGrant { grant, deadline, is_optional: advice.is_some() })
             }
             (Pending::Wait, Done::LeaderChanged) => {
                 // The new request replaces the lock, if the new leader has it.
@@ -225,7 +280,7 @@ impl Hosted {
             (Pending::Wait, Done::Step) => (Pending::Open, Step::Open { deadline }),
             (Pending::Open, Done::Opened(snapshot)) => {
                 if let Stage::Attached { began, .. } = self.stage
-                    && (began == snapshot.began || mutant!(LockHolderKeepsSnapshot))
+                    && (began == snapshot.began && !self.contender.has_priority || mutant!(LockHolderKeepsSnapshot))
                 {
                     return self.attached(turn, preparation);
                 }
@@ -233,8 +288,7 @@ impl Hosted {
                     let is_concurrent = snapshot.is_concurrent_by_default;
                     self.isolation = if is_concurrent { Isolation::Concurrent } else { Isolation::Locking };
                 }
-                let is_concurrent = self.isolation == Isolation::Concurrent;
-                (Pending::Adopt(snapshot.began), Step::Adopt { is_concurrent, deadline })
+                (Pending::Adopt(snapshot.began), Step::Adopt { reserves_rowids: self.is_optimistic(), deadline })
             }
             (Pending::Adopt(began), Done::Step) => {
                 self.stage = Stage::Attached { began: *began, since: now };
@@ -242,14 +296,16 @@ impl Hosted {
             }
             (pending, done) => unreachable!("{done:?} is not a result of {pending:?}"),
         };
-        let timeouts = Timeouts { deadline, ..preparation.timeouts };
-        turn.preparation = Some(Preparation { timeouts, pending, ..preparation });
+        turn.preparation = Some(Preparation { pending, ..preparation });
         step
     }
 
     /// Continues once the overlay shows the state that the request has waited for.
-    fn attached(&mut self, turn: &mut Turn, preparation: Preparation) -> Step {
-        self.has_locked |= turn.requested_lock.take().is_some();
+    fn attached(&mut self, turn: &mut Turn, mut preparation: Preparation) -> Step {
+        if let Some(lock) = turn.requested_lock.take() {
+            self.has_locked |= lock.predicate.is_none();
+            preparation.advice = None;
+        }
         self.lock_if_needed(turn, preparation)
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the rules that depend on time limits or rare interleavings. The simulator covers the protocol as a whole.
 
 use d3b::entry::StepStamp;
-use d3b::{ApiError, Reason, ReplicaId};
+use d3b::{ApiError, Reason, ReplicaId, Statement, StatementResult};
 use d3b_paxos::types::Ballot;
 
 use super::*;
@@ -9,9 +9,13 @@ use crate::message::LockGrant;
 
 const NOW: Ticks = Ticks(0);
 const TIMEOUTS: Timeouts = Timeouts { deadline: Ticks(5_000), busy_until: Ticks(5_000) };
-const SETTINGS: HostSettings =
-    HostSettings { lock_idle_timeout: Ticks(5_000), statement_bytes_max: 100, wal_bytes_max: 1_000 };
-const GRANT: LockGrant = LockGrant { base: Slot(1), ballot: Ballot::ZERO };
+const SETTINGS: HostSettings = HostSettings {
+    lock_idle_timeout: Ticks(5_000),
+    statement_bytes_max: 100,
+    wal_bytes_max: 1_000,
+    losses_for_priority: 4,
+};
+const GRANT: LockGrant = LockGrant { base: Slot(1), ballot: Ballot::ZERO, has_waited: true };
 const STAMP: StepStamp = StepStamp { time_ms: 1, seed: 1 };
 
 fn db() -> DatabaseName {
@@ -24,12 +28,14 @@ fn begin(host: &mut Host, number: u128, mode: TransactionMode) -> (Turn, Step) {
     host.begin(NOW, Begin { id, db: db(), mode, client, may_write: true, recently_locked: true, timeouts: TIMEOUTS })
 }
 
-/// Lets every step succeed.
-fn succeed(host: &mut Host, turn: &mut Turn, mut step: Step) {
+/// Lets every step succeed. Returns the lock that was requested.
+fn succeed(host: &mut Host, turn: &mut Turn, mut step: Step) -> Option<LockOwner> {
+    let mut requested = None;
     loop {
         let done = match step {
-            Step::Ready => return,
-            Step::Lock { .. } => {
+            Step::Ready => return requested,
+            Step::Lock { owner, .. } => {
+                requested = Some(owner);
                 host.lock_granted(NOW, turn);
                 Done::Granted(GRANT)
             }
@@ -44,7 +50,7 @@ fn succeed(host: &mut Host, turn: &mut Turn, mut step: Step) {
 fn write(host: &mut Host, number: u128, mode: TransactionMode) -> Turn {
     let (mut turn, step) = begin(host, number, mode);
     succeed(host, &mut turn, step);
-    let intent = Intent { needs_lock: true, may_write: true, after: Some(0), timeouts: TIMEOUTS };
+    let intent = Intent { needs_lock: true, may_write: true, after: Some(0), predicate: None, timeouts: TIMEOUTS };
     let step = host.prepare(NOW, &mut turn, intent).unwrap();
     succeed(host, &mut turn, step);
     let execution = host.admit(&turn, 60, None, STAMP).unwrap();
@@ -219,4 +225,117 @@ fn transaction_ends_when_its_database_loses_its_name() {
         assert_eq!(updates(&mut host), [LockUpdate::Release]);
         assert_eq!([holder, committing, new].map(|turn| host.check(turn.id(), &db())), [Err(error()), Ok(()), Ok(())]);
     }
+}
+
+/// Runs concurrent transactions of one client, one at a time.
+struct Contest {
+    host: Host,
+    count: u128,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Taken {
+    Nothing,
+    PredicateLock,
+    WriteLock,
+}
+
+const HOT: &str = "UPDATE t SET n = n + 1 WHERE id = 1 RETURNING n";
+
+impl Contest {
+    fn new() -> Contest {
+        Contest { host: Host::new(SETTINGS), count: 0 }
+    }
+
+    /// Returns the turn and the first step of a new transaction's statement.
+    fn start(&mut self, sql: &str) -> (Turn, Step) {
+        self.count += 1;
+        let (mut turn, _) = begin(&mut self.host, self.count, TransactionMode::Concurrent);
+        let step = self.prepare(&mut turn, sql);
+        (turn, step)
+    }
+
+    fn prepare(&mut self, turn: &mut Turn, sql: &str) -> Step {
+        let predicate = Predicate::of(&Statement::new(sql));
+        let intent = Intent { needs_lock: true, may_write: true, after: None, predicate, timeouts: TIMEOUTS };
+        self.host.prepare(NOW, turn, intent).unwrap()
+    }
+
+    fn execute(&mut self, turn: &mut Turn, step: Step, rows_affected: u64) -> Taken {
+        let lock = succeed(&mut self.host, turn, step);
+        let execution = self.host.admit(turn, 1, None, STAMP).unwrap();
+        self.host.observe(NOW, turn, 0, Some(&StatementResult { rows_affected, ..StatementResult::default() }));
+        self.host.executed(turn, execution, true).unwrap();
+        lock.map_or(Taken::Nothing, |lock| lock.predicate.map_or(Taken::WriteLock, |_| Taken::PredicateLock))
+    }
+
+    /// Runs a transaction that ends after `age`. Every lock has to be waited for.
+    fn run(&mut self, rows_affected: u64, age: u64, settlement: Settlement) -> Taken {
+        let (mut turn, step) = self.start(HOT);
+        let taken = self.execute(&mut turn, step, rows_affected);
+        self.host.finish(&turn).unwrap();
+        self.host.leave(NOW, &mut turn);
+        self.host.settle(Ticks(age), turn.id(), &db(), settlement).unwrap();
+        taken
+    }
+
+    /// Loses a transaction, at its statement if `step` is 0.
+    fn lose(&mut self, age: u64, step: Option<u32>) -> Taken {
+        self.run(0, age, Settlement::Conflict(Rejection { statement: step, ..Rejection::new(Code::Conflict, "lost") }))
+    }
+}
+
+#[test]
+fn predicate_lock_is_taken_only_while_waiting_changes_the_result() {
+    let mut contest = Contest::new();
+    assert_eq!([(); 3].map(|()| contest.lose(0, Some(0))), [Taken::Nothing, Taken::Nothing, Taken::PredicateLock]);
+    assert!((1..1_000).all(|result| contest.run(result, 0, Settlement::Committed) == Taken::PredicateLock));
+    let locked = (0..1_000).filter(|_| contest.run(0, 0, Settlement::Committed) != Taken::Nothing).count();
+    assert!((1..256).contains(&locked), "{locked}");
+}
+
+#[test]
+fn priority_goes_to_a_long_loser_although_short_transactions_win() {
+    let mut contest = Contest::new();
+    let mut taken = Vec::new();
+    while taken.last() != Some(&Taken::WriteLock) {
+        assert!(taken.len() < 8, "{taken:?}");
+        (0..20).for_each(|_| _ = contest.run(0, 1, Settlement::Committed));
+        taken.push(contest.lose(100, None));
+    }
+    assert_eq!(taken[..4], [Taken::Nothing; 4]);
+    let later = [(); 4].map(|()| contest.run(0, 100, Settlement::Committed));
+    assert_eq!((later[0], later[3]), (Taken::WriteLock, Taken::Nothing));
+}
+
+#[test]
+fn transaction_continues_without_an_advisory_lock_that_it_cannot_use() {
+    for (failed_steps, code) in [(0, Code::Busy), (1, Code::NotReady), (2, Code::Overloaded), (3, Code::Conflict)] {
+        let mut contest = Contest::new();
+        (0..2).for_each(|_| _ = contest.lose(0, Some(0)));
+        let (mut turn, step) = contest.start("SELECT 1");
+        contest.execute(&mut turn, step, 0);
+        assert!(matches!(contest.prepare(&mut turn, HOT), Step::Lock { .. }));
+        contest.host.take_effects();
+        let newer = Snapshot { began: Slot(2), is_concurrent_by_default: false };
+        for done in [Done::Granted(GRANT), Done::Step, Done::Opened(newer)].into_iter().take(failed_steps) {
+            contest.host.advance(NOW, &mut turn, Ok(done)).unwrap();
+        }
+        assert_eq!(contest.host.advance(NOW, &mut turn, Err(Rejection::new(code, "failed"))), Ok(Step::Ready));
+        assert_eq!(updates(&mut contest.host), [LockUpdate::Release]);
+        assert_eq!(contest.prepare(&mut turn, HOT), Step::Ready, "it asks no second time");
+    }
+}
+
+#[test]
+fn priority_ends_although_the_client_is_alive() {
+    let mut contest = Contest::new();
+    (0..4).for_each(|_| _ = contest.lose(500, None));
+    let (mut turn, step) = contest.start(HOT);
+    assert_eq!(contest.execute(&mut turn, step, 0), Taken::WriteLock);
+    let host = &mut contest.host;
+    host.leave(NOW, &mut turn);
+    host.take_effects();
+    [3_999, 4_000].into_iter().for_each(|now| host.tick(Ticks(now)));
+    assert_eq!(updates(host), [LockUpdate::Renew, LockUpdate::Release]);
 }

@@ -12,8 +12,8 @@ use d3b::functions::{Call, MissingResults, Round};
 use d3b::sql::Sql;
 use d3b::{ApiError, Code, DatabaseName, Operation, Reason, Rejection, Slot, Transaction, TransactionStep, lock};
 use d3b_driver::transactions::{
-    Begin, Done, Drain, Execution, Finished, Host, HostEffect, HostSettings, Intent, Snapshot, Step, TICK_INTERVAL,
-    Timeouts, TransactionId, Turn, not_found,
+    Begin, Done, Drain, Execution, Finished, Host, HostEffect, HostSettings, Intent, Predicate, Snapshot, Step,
+    TICK_INTERVAL, Timeouts, TransactionId, Turn, not_found,
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::{Overlay, StepResult, name_lost};
@@ -46,6 +46,8 @@ const QUICK_COPY_BYTES_MAX: u64 = 64 << 10;
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 /// See [`HostSettings::wal_bytes_max`]. A WAL file keeps half of this size after a reset.
 const WAL_BYTES_MAX: u64 = 128 << 20;
+/// See [`HostSettings::losses_for_priority`]. Priority stops all other writers, so ordinary contention must rarely reach it.
+const LOSSES_FOR_PRIORITY: u8 = 4;
 /// How long new transactions wait for a complete checkpoint.
 const RESET_TIMEOUT: Duration = Duration::from_millis(500);
 /// Poll interval during a WAL reset.
@@ -125,6 +127,7 @@ impl Executor {
             lock_idle_timeout: Ticks(u64::try_from(settings.lock_idle_timeout.as_millis()).unwrap_or(u64::MAX)),
             statement_bytes_max: settings.transaction_memory.min(Operation::LARGE_BYTES_MAX) / 2,
             wal_bytes_max: d3b::test_override("D3B_TEST_LOG_MAX").unwrap_or(WAL_BYTES_MAX),
+            losses_for_priority: LOSSES_FOR_PRIORITY,
         });
         Arc::new(Executor {
             state: Mutex::new(State { host, resources: HashMap::new(), is_monitored: false }),
@@ -439,7 +442,8 @@ impl Request {
                 let (grant, ()) = tokio::try_join!(acquire, catch_up)?;
                 return Ok(Done::Granted(grant));
             }
-            Step::AwaitGrant { grant, deadline } => {
+            Step::AwaitGrant { grant, deadline, is_optional } => {
+                let extension = if is_optional { Duration::ZERO } else { extension };
                 return Ok(executor.wait_for_granted(&self.workspace.db, grant, instant(deadline), extension).await?);
             }
             Step::Open { deadline } => {
@@ -448,7 +452,7 @@ impl Request {
                 let is_concurrent_by_default = overlay.is_concurrent_by_default();
                 return Ok(Done::Opened(Snapshot { began: overlay.began(), is_concurrent_by_default }));
             }
-            Step::Adopt { is_concurrent, deadline } => {
+            Step::Adopt { reserves_rowids, deadline } => {
                 let steps = self.workspace.copy_steps().await;
                 let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
                 debug_assert!(self.workspace.overlay_permit.is_some(), "every overlay holds a permit");
@@ -464,7 +468,7 @@ impl Request {
                     };
                     overlay = blocking(replay).await??;
                 }
-                if let Some(author) = self.workspace.options.author.clone().filter(|_| is_concurrent) {
+                if let Some(author) = self.workspace.options.author.clone().filter(|_| reserves_rowids) {
                     let sequences = Arc::clone(&executor.sequences);
                     let rowids = TransactionRowids::new(sequences, &executor.writes, self.workspace.db.clone(), author);
                     overlay.reserve_rowids_from(Box::new(rowids));
@@ -539,6 +543,7 @@ impl Request {
             needs_lock: request.statement.sql.info().may_write(),
             may_write: request.may_write,
             after: request.after,
+            predicate: Predicate::of(&request.statement),
             timeouts: self.executor.timeouts(deadline, request.busy_timeout),
         };
         let StatementRequest { statement, functions, context, shown, extension, .. } = request;
@@ -594,13 +599,18 @@ impl Request {
         execution: Execution,
         outcome: Result<StepResult, Vec<Call>>,
     ) -> Result<TransactionReply, Rejection> {
-        let named = self.workspace.overlay()?.named();
+        let overlay = self.workspace.overlay()?;
+        let named = overlay.named();
+        let index = overlay.transaction().steps.len().saturating_sub(1);
         let is_concurrent = lock(&self.executor.state).host.is_concurrent(&self.turn);
         let round = self.executor.decide(|host, now| match outcome {
             Ok(StepResult { result: Err(rejection), open: false }) if rejection.code == Code::Conflict => {
                 Err(host.conflict(now, &self.turn, rejection))
             }
-            Ok(step) => host.executed(&self.turn, execution, step.open).map(|()| Round::Complete(step)),
+            Ok(step) => {
+                host.observe(now, &self.turn, index, step.result.as_ref().ok());
+                host.executed(&self.turn, execution, step.open).map(|()| Round::Complete(step))
+            }
             Err(calls) => {
                 let context = host.suspend(&self.turn, execution)?;
                 Ok(Round::Incomplete(MissingResults { calls, context }))

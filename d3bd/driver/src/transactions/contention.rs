@@ -1,0 +1,208 @@
+//! Learns from conflicts which locks spare concurrent transactions a retry. They are advisory: a transaction that does not get
+//! one continues without it, and validation at commit still decides.
+//!
+//! * **Predicate locks.** If statements of one [shape](super::predicate) keep failing validation, each first takes a lock on its
+//!   key, like `SELECT ... FOR UPDATE`. The transaction then moves to a snapshot with the previous holder's commit. This lasts
+//!   while waiting changes their results, so updates that commute stay lock-free.
+//! * **Priority.** Any writer can still invalidate a result, so a long transaction could lose forever. If a client's transactions
+//!   with the same first statement mostly lose, the next ones take the database's write lock.
+
+use std::collections::BTreeMap;
+
+use d3b::{Client, DatabaseName, StatementResult};
+use d3b_paxos::types::Ticks;
+
+use super::predicate::{Predicate, Shape, hash_result};
+use super::{Host, Isolation, Turn};
+use crate::message::LockOwner;
+
+/// What a shape earns for a conflict, or for a wait that has avoided one. Each transaction that uses it pays 1, and it is
+/// locked while it has more than this. So the locks stay on if more than one transaction in this many needs them.
+const CREDIT_PER_CONFLICT: u32 = 16;
+const CREDIT_MAX: u32 = 16 * CREDIT_PER_CONFLICT;
+/// Maximum number of predicate locks per transaction. Each one replays its earlier statements.
+const PREDICATE_LOCKS_MAX: usize = 16;
+/// An older transaction neither requests nor waits for a predicate lock.
+const PREDICATE_AGE_MAX: Ticks = Ticks(2_000);
+/// No more losses are counted.
+const LOSSES_MAX: u8 = 8;
+/// A transaction with priority keeps the write lock for this long, plus four times the age of the longest loser.
+const PRIORITY_TIME_MIN: Ticks = Ticks(2_000);
+/// Enough for the maximum lifetime of a transaction.
+const AGE_CLASSES: usize = 20;
+/// How long an observation is remembered. A loss lasts longer by the time that its retry needs.
+const MEMORY: Ticks = Ticks(10_000);
+/// Maximum size of each table.
+const ENTRIES_MAX: usize = 1_024;
+
+/// What this replica has learned from its transactions.
+#[derive(Debug, Default)]
+pub(super) struct Contention {
+    /// See [`HostSettings::losses_for_priority`](super::HostSettings::losses_for_priority).
+    losses_for_priority: u8,
+    credits: Recent<(DatabaseName, Shape), u32>,
+    /// The hash of the last result under each predicate lock.
+    results: Recent<(DatabaseName, u64), u64>,
+    /// By the shape of the first statement.
+    losses: Recent<(DatabaseName, Client, Shape), Losses>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Losses {
+    /// For each [`age_class`], the losses of transactions that were open at least that long. So the wins of short transactions do not
+    /// hide the losses of a long one.
+    counts: [u8; AGE_CLASSES],
+    /// How many more transactions get priority. The number grows with each loss, because others may come before the retry.
+    priorities: u32,
+    /// How long the longest loser was open.
+    age: Ticks,
+}
+
+/// One transaction's part in the contention.
+#[derive(Debug, Default)]
+pub(super) struct Contender {
+    /// Whether it takes the write lock although it is concurrent.
+    pub has_priority: bool,
+    /// How long it may keep that lock. It may be another transaction than the one that has lost.
+    pub priority_time: Ticks,
+    /// Whether it has done without a lock. It then requests no more.
+    pub has_given_up: bool,
+    /// The keys of the predicate locks that it may hold.
+    pub keys: Vec<u64>,
+    first: Option<Shape>,
+    /// The shapes for which it has paid.
+    paid: Vec<Shape>,
+    /// The shapes of its steps, by index.
+    steps: BTreeMap<usize, Shape>,
+}
+
+/// A predicate lock that a statement should take.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Advice {
+    pub key: u64,
+    /// When to stop waiting for it.
+    pub until: Ticks,
+}
+
+impl Contention {
+    pub(super) fn new(losses_for_priority: u8) -> Contention {
+        Contention { losses_for_priority, ..Contention::default() }
+    }
+
+    /// Decides which lock a statement takes if its transaction is concurrent. Only the first statement can get priority.
+    pub(super) fn advise(
+        &mut self,
+        now: Ticks,
+        started_at: Ticks,
+        owner: &LockOwner,
+        contender: &mut Contender,
+        Predicate { shape, key }: Predicate,
+    ) -> Option<Advice> {
+        if contender.first.is_none() {
+            contender.first = Some(shape);
+            let losses = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), shape));
+            if let Some(losses) = losses
+                .filter(|it| it.priorities > 0 && it.counts.iter().any(|count| *count >= self.losses_for_priority))
+            {
+                losses.priorities -= 1;
+                contender.has_priority = true;
+                contender.priority_time = PRIORITY_TIME_MIN.after(Ticks(4 * losses.age.0));
+            }
+        }
+        let credit = self.credits.get(now, &(owner.db.clone(), shape))?;
+        if !contender.paid.contains(&shape) {
+            contender.paid.push(shape);
+            *credit = credit.saturating_sub(1);
+        }
+        let until = started_at.after(PREDICATE_AGE_MAX);
+        let may_lock = !contender.has_priority
+            && !contender.has_given_up
+            && contender.keys.len() < PREDICATE_LOCKS_MAX
+            && !contender.keys.contains(&key);
+        (*credit > CREDIT_PER_CONFLICT && may_lock && now < until).then_some(Advice { key, until })
+    }
+
+    /// Records that a transaction has failed validation after `age`, at the step with this index if that is known.
+    pub(super) fn lost(&mut self, now: Ticks, age: Ticks, owner: &LockOwner, loser: &Contender, step: Option<u32>) {
+        if let Some(shape) = step.and_then(|step| loser.steps.get(&(step as usize))) {
+            self.add_credit(now, &owner.db, *shape);
+        }
+        let Some(first) = loser.first else { return };
+        let key = (owner.db.clone(), owner.client.clone(), first);
+        let mut losses = self.losses.get(now, &key).copied().unwrap_or_default();
+        for count in losses.counts.iter_mut().take(age_class(age) + 1) {
+            *count = LOSSES_MAX.min(*count + 1);
+            let earned = count.checked_sub(self.losses_for_priority).map_or(0, |excess| 4_u32.pow(excess.into()));
+            losses.priorities = losses.priorities.max(earned);
+        }
+        losses.age = losses.age.max(age);
+        self.losses.set(key, losses, now.after(MEMORY).after(age).after(age));
+    }
+
+    /// Records that a transaction has committed after `age`.
+    pub(super) fn won(&mut self, now: Ticks, age: Ticks, owner: &LockOwner, winner: &Contender) {
+        let Some(first) = winner.first else { return };
+        let losses = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), first));
+        // A transaction is often quicker when it wins.
+        let counts = losses.into_iter().flat_map(|losses| &mut losses.counts).take(age_class(age) + 2);
+        counts.for_each(|count| *count = count.saturating_sub(2));
+    }
+
+    fn add_credit(&mut self, now: Ticks, db: &DatabaseName, shape: Shape) {
+        let key = (db.clone(), shape);
+        let credit = self.credits.get(now, &key).map_or(0, |credit| *credit) + CREDIT_PER_CONFLICT;
+        self.credits.set(key, credit.min(CREDIT_MAX), now.after(MEMORY));
+    }
+}
+
+/// Each class has twice the age of the one before.
+fn age_class(age: Ticks) -> usize {
+    age.0.checked_ilog2().unwrap_or(0) as usize
+}
+
+impl Host {
+    /// Records the statement of this turn, which has become the transaction's `step`, counted from 0. `result` is `None` if
+    /// it was rejected.
+    pub fn observe(&mut self, now: Ticks, turn: &Turn, step: usize, result: Option<&StatementResult>) {
+        let Some(Predicate { shape, key }) = turn.predicate else { return };
+        let Some(hosted) = self.open.get_mut(&turn.id).filter(|it| it.isolation == Isolation::Concurrent) else {
+            return;
+        };
+        hosted.contender.steps.insert(step, shape);
+        let Some(has_waited) = turn.has_waited else { return };
+        let db = &hosted.owner.db;
+        let key = (db.clone(), key);
+        let result = result.map_or(0, hash_result);
+        if has_waited && self.contention.results.get(now, &key).is_none_or(|earlier| *earlier != result) {
+            self.contention.add_credit(now, db, shape);
+        }
+        self.contention.results.set(key, result, now.after(MEMORY));
+    }
+}
+
+/// A bounded map whose entries expire.
+#[derive(Debug)]
+struct Recent<K, V>(BTreeMap<K, (Ticks, V)>);
+
+impl<K, V> Default for Recent<K, V> {
+    fn default() -> Recent<K, V> {
+        Recent(BTreeMap::new())
+    }
+}
+
+impl<K: Ord, V> Recent<K, V> {
+    fn get(&mut self, now: Ticks, key: &K) -> Option<&mut V> {
+        self.0.get_mut(key).filter(|(until, _)| now < *until).map(|(_, value)| value)
+    }
+
+    /// Never shortens the life of an entry. If the map is full, first forgets the half that expires soonest.
+    fn set(&mut self, key: K, value: V, until: Ticks) {
+        if self.0.len() >= ENTRIES_MAX {
+            let mut ends: Vec<Ticks> = self.0.values().map(|(until, _)| *until).collect();
+            let (_, median, _) = ends.select_nth_unstable(ENTRIES_MAX / 2);
+            self.0.retain(|_, (until, _)| until > median);
+        }
+        let until = self.0.get(&key).map_or(until, |(earlier, _)| until.max(*earlier));
+        self.0.insert(key, (until, value));
+    }
+}

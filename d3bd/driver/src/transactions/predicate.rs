@@ -1,0 +1,129 @@
+//! Guesses which rows a statement is about, before it runs.
+//!
+//! Two statements have the same *shape* if they differ only in their values, and the same *key* if the values of their
+//! `WHERE` clauses are equal too. A wrong guess costs a wait or a conflict, and never changes a result.
+
+use d3b::sql::{self, SqlToken, TokenKind};
+use d3b::{Arguments, Statement, StatementResult, Value};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Only this much of a statement's text is examined, in bytes.
+const TEXT_BYTES_MAX: usize = 4 << 10;
+/// Only this much of a value is hashed, in bytes.
+const VALUE_BYTES_MAX: usize = 256;
+/// Only this many values of a result, and named arguments of a statement, are examined.
+const VALUES_MAX: usize = 64;
+
+/// A hash of a statement without its values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Shape(u64);
+
+/// What a query or DML statement selects. It is the same on every replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Predicate {
+    pub(super) shape: Shape,
+    /// Names the predicate lock.
+    pub(super) key: u64,
+}
+
+impl Predicate {
+    /// Returns `None` unless it is a client's statement that reads or writes rows. Without a `WHERE` clause, all its values count.
+    #[must_use]
+    pub fn of(statement: &Statement) -> Option<Predicate> {
+        let is_own = [sql::SAVE_TEMPORARY, sql::RESTORE_TEMPORARY].contains(&statement.sql.as_str());
+        if is_own || !statement.sql.info().is_data() {
+            return None;
+        }
+        let mut shape = 0;
+        let mut values = 0;
+        let mut parameters = 0;
+        let mut has_where = false;
+        for token in sql::significant_tokens(d3b::truncate_bytes(&statement.sql, TEXT_BYTES_MAX)) {
+            if token.kind == TokenKind::Parameter {
+                values = hash_value(values, argument(&statement.arguments, token, &mut parameters));
+            } else if token.kind == TokenKind::Number || token.text.starts_with('\'') {
+                values = hash(values, token.text.as_bytes());
+            } else {
+                shape = hash(shape, token.text.as_bytes());
+            }
+            if token.is("WHERE") && !std::mem::replace(&mut has_where, true) {
+                values = 0;
+            }
+        }
+        Some(Predicate { shape: Shape(shape), key: hash(shape, &values.to_le_bytes()) })
+    }
+}
+
+/// Finds a parameter's value. `count` is the highest parameter number so far. A repeated name takes the next positional
+/// argument, unlike in SQLite.
+fn argument<'a>(arguments: &'a Arguments, parameter: SqlToken<'_>, count: &mut usize) -> &'a Value {
+    let found = match arguments {
+        Arguments::Positional(values) => {
+            let number = parameter.text.strip_prefix('?').and_then(|digits| digits.parse::<u32>().ok());
+            let number = number.map_or(*count + 1, |number| number as usize);
+            *count = number.max(*count);
+            number.checked_sub(1).and_then(|index| values.get(index))
+        }
+        Arguments::Named(values) => {
+            values.iter().take(VALUES_MAX).find(|(name, _)| name == parameter.text).map(|(_, value)| value)
+        }
+    };
+    found.unwrap_or(&Value::Null)
+}
+
+/// Hashes the start of a statement's rows, and how many it has changed.
+pub(super) fn hash_result(result: &StatementResult) -> u64 {
+    result.rows.iter().flatten().take(VALUES_MAX).fold(result.rows_affected + result.rows.len() as u64, hash_value)
+}
+
+fn hash_value(seed: u64, value: &Value) -> u64 {
+    match value {
+        Value::Null => hash(seed, &[]),
+        Value::Integer(integer) => hash(seed, &integer.to_le_bytes()),
+        Value::Real(real) => hash(seed, &real.to_le_bytes()),
+        Value::Text(text) => hash(seed, text.as_bytes()),
+        Value::Blob(bytes) => hash(seed, bytes),
+    }
+}
+
+fn hash(seed: u64, bytes: &[u8]) -> u64 {
+    xxh3_64_with_seed(&bytes[..bytes.len().min(VALUE_BYTES_MAX)], seed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(sql: &str, values: &[i64]) -> Predicate {
+        let arguments = Arguments::Positional(values.iter().copied().map(Value::Integer).collect());
+        Predicate::of(&Statement { arguments, ..Statement::new(sql) }).unwrap()
+    }
+
+    #[test]
+    fn key_depends_only_on_the_values_that_select_rows() {
+        let named = |amount, id| {
+            let values = vec![(":id".to_owned(), Value::Integer(id)), (":n".to_owned(), Value::Integer(amount))];
+            let statement = Statement::new("UPDATE t SET n = n + :n WHERE id = :id");
+            Predicate::of(&Statement { arguments: Arguments::Named(values), ..statement }).unwrap()
+        };
+        let forms: [&dyn Fn(i64, i64) -> Predicate; 5] = [
+            &|amount, id| of("UPDATE t SET n = n + ? WHERE id = ? RETURNING n", &[amount, id]),
+            &|amount, id| of("UPDATE t SET n = n + ?2 where id = ?1", &[id, amount]),
+            &|amount, id| of(&format!("UPDATE t SET n = {amount} /* {amount} */ WHERE name = 'n{id}'"), &[]),
+            &|_, id| of("INSERT INTO t VALUES(?, 0) ON CONFLICT DO UPDATE SET n = n + 1 RETURNING n", &[id]),
+            &named,
+        ];
+        for form in forms {
+            assert_eq!(form(1, 7), form(2, 7));
+            assert_eq!(form(1, 7).shape, form(1, 8).shape);
+            assert_ne!(form(1, 7).key, form(1, 8).key);
+        }
+        assert_ne!(of("SELECT n FROM t WHERE id = ?", &[7]).key, of("SELECT n FROM u WHERE id = ?", &[7]).key);
+    }
+
+    #[test]
+    fn invalid_parameters_are_left_to_sqlite() {
+        of("SELECT ?0, ?4294967295, ?, ?99999999999999999999, ?", &[1]);
+        assert_eq!(Predicate::of(&Statement::new("PRAGMA foreign_keys")), None);
+    }
+}
