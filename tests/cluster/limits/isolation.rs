@@ -136,7 +136,11 @@ fn drop_behind_long_write_blocks_no_other_work() {
 
 /// Sends a Hrana pipeline to `shop`, without waiting for the response.
 fn start_pipeline(replica: &TestReplica, requests: &[Value]) -> TcpStream {
-    let body = json!({ "requests": requests }).to_string();
+    continue_stream(replica, &Value::Null, requests)
+}
+
+fn continue_stream(replica: &TestReplica, baton: &Value, requests: &[Value]) -> TcpStream {
+    let body = json!({ "baton": baton, "requests": requests }).to_string();
     let mut socket = TcpStream::connect(replica.address()).unwrap();
     let headers = format!("Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
     write!(socket, "POST /v1/db/shop/v3/pipeline HTTP/1.1\r\n{headers}\r\n\r\n{body}").unwrap();
@@ -155,6 +159,26 @@ fn statement_in_a_transaction_leaves_the_async_thread_free() {
     wait_until("the statement is running", || replica.get("/v1/requests").expect(200).text().contains("RECURSIVE"));
     for _ in 0..3 {
         replica.run("shop", "INSERT INTO t VALUES(1)");
+    }
+}
+
+/// The host knows the statement as quick, but with the last argument it reaches the pause.
+#[test]
+fn forwarded_statement_leaves_the_peer_thread_free() {
+    let options = ClusterOptions::replicas(3).environment("TOKIO_WORKER_THREADS", "1");
+    let cluster = Cluster::with(options.environment(PAUSE_VARIABLE, "600000"));
+    cluster.create_with("shop", "t(x)");
+    let [host, other] = [1, 2].map(|id| cluster.replica(id));
+    host.run("shop", &format!("INSERT INTO t VALUES(1){}", ", (1)".repeat(19)));
+    let sql = "SELECT count(*) FROM t a CROSS JOIN t b CROSS JOIN t c WHERE a.x = ?";
+    let join = |x| json!({ "type": "execute", "stmt": { "sql": sql, "args": [{ "type": "integer", "value": x }] } });
+    let begin = json!({ "type": "execute", "stmt": { "sql": "BEGIN" } });
+    let practice = json!({ "requests": [begin, join("0"), join("0"), join("0")] });
+    let response: Value = host.post("/v1/db/shop/v3/pipeline", &practice).expect(200).json();
+    let _socket = continue_stream(other, &response["baton"], &[join("1")]);
+    wait_until("the statement is running", || other.get("/v1/requests").expect(200).text().contains("CROSS JOIN"));
+    for _ in 0..3 {
+        host.run("shop", "INSERT INTO t VALUES(1)");
     }
 }
 

@@ -140,24 +140,17 @@ impl Host {
     ) -> Result<(), Rejection> {
         self.check(id, db)?;
         let hosted = self.open.get_mut(&id).expect("the transaction is open");
-        let age = elapsed(hosted.started_at, now);
-        let is_concurrent = hosted.isolation == Isolation::Concurrent;
         match settlement {
             Settlement::Committed => {
                 // The leader released the write lock when it proposed the commit.
                 hosted.renewed_at = None;
-                if is_concurrent {
-                    self.contention.won(now, age, &hosted.owner, &hosted.contender);
+                if hosted.isolation == Isolation::Concurrent {
+                    self.contention.won(now, elapsed(hosted.started_at, now), &hosted.owner, &hosted.contender);
                 }
                 self.end(id);
             }
             Settlement::NotProposed => hosted.commits = hosted.commits.saturating_sub(1),
-            Settlement::Conflict(rejection) => {
-                if is_concurrent {
-                    self.contention.lost(now, age, &hosted.owner, &hosted.contender, rejection.statement);
-                }
-                self.fail(now, id, rejection);
-            }
+            Settlement::Conflict(rejection) => self.fail(now, id, rejection),
             Settlement::InLog => self.end(id),
         }
         Ok(())

@@ -122,7 +122,7 @@ impl Contention {
         (*credit > CREDIT_PER_CONFLICT && may_lock && now < until).then_some(Advice { key, until })
     }
 
-    /// Records that a transaction has failed validation after `age`, at the step with this index if that is known.
+    /// Records that a transaction has failed after `age`, at the step with this index if that is known.
     pub(super) fn lost(&mut self, now: Ticks, age: Ticks, owner: &LockOwner, loser: &Contender, step: Option<u32>) {
         if let Some(shape) = step.and_then(|step| loser.steps.get(&(step as usize))) {
             self.add_credit(now, &owner.db, *shape);

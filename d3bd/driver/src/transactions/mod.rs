@@ -327,8 +327,8 @@ impl Host {
             }
             let is_overdue = hosted.has_used_up_priority(now);
             let Some(renewed_at) = &mut hosted.renewed_at else { continue };
-            if idle.is_some_and(|idle| idle >= self.settings.lock_idle_timeout || is_overdue) && hosted.commits == 0 {
-                tracing::info!(db = %hosted.owner.db, is_overdue, "released the write lock of an idle transaction");
+            if (is_overdue || idle.is_some_and(|idle| idle >= self.settings.lock_idle_timeout)) && hosted.commits == 0 {
+                tracing::info!(db = %hosted.owner.db, is_overdue, "released the write lock of an idle or overdue transaction");
                 self.effects.extend(hosted.unlock());
             } else if elapsed(*renewed_at, now) >= RENEW_INTERVAL {
                 *renewed_at = now;
@@ -388,6 +388,10 @@ impl Host {
     /// Discards a transaction. Until it is rolled back, all its requests fail with `rejection`.
     fn fail(&mut self, now: Ticks, id: TransactionId, rejection: Rejection) {
         let Some(hosted) = self.open.get(&id) else { return };
+        if hosted.isolation == Isolation::Concurrent {
+            let age = elapsed(hosted.started_at, now);
+            self.contention.lost(now, age, &hosted.owner, &hosted.contender, rejection.statement);
+        }
         let rejection = Rejection { statement: None, ..rejection };
         push_bounded(&mut self.failed, Failed { id, db: hosted.owner.db.clone(), at: now, rejection }, FAILED_MAX);
         self.end(id);
@@ -403,6 +407,7 @@ impl Hosted {
 
     fn has_used_up_priority(&self, now: Ticks) -> bool {
         self.isolation == Isolation::Concurrent
+            && self.has_locked
             && matches!(self.stage, Stage::Attached { since, .. } if elapsed(since, now) >= self.contender.priority_time)
     }
 

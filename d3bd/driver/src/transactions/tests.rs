@@ -328,14 +328,29 @@ fn transaction_continues_without_an_advisory_lock_that_it_cannot_use() {
 }
 
 #[test]
-fn priority_ends_although_the_client_is_alive() {
+fn priority_ends_even_during_a_statement() {
     let mut contest = Contest::new();
     (0..4).for_each(|_| _ = contest.lose(500, None));
     let (mut turn, step) = contest.start(HOT);
     assert_eq!(contest.execute(&mut turn, step, 0), Taken::WriteLock);
     let host = &mut contest.host;
-    host.leave(NOW, &mut turn);
     host.take_effects();
     [3_999, 4_000].into_iter().for_each(|now| host.tick(Ticks(now)));
     assert_eq!(updates(host), [LockUpdate::Renew, LockUpdate::Release]);
+}
+
+#[test]
+fn transaction_that_is_aborted_for_the_wal_earns_priority() {
+    let mut contest = Contest::new();
+    contest.host.wal_measured(NOW, &db(), 0);
+    let taken = [1, 2, 3, 4, 5].map(|round| {
+        let (mut turn, step) = contest.start(HOT);
+        let taken = contest.execute(&mut turn, step, 0);
+        let host = &mut contest.host;
+        assert!(host.wal_measured(NOW, &db(), 2_000 * round));
+        host.drain(Ticks(400), &db());
+        host.end_wal_reset(&db());
+        (taken, host.check(turn.id(), &db()).is_ok())
+    });
+    assert_eq!(taken[3..], [(Taken::Nothing, false), (Taken::WriteLock, true)]);
 }

@@ -69,7 +69,7 @@ pub struct Overlay {
     took: Duration,
     /// Whether the connection's state differs from that after the steps, so that the transaction must be restarted. A failed
     /// attempt of [`Overlay::run_round`] or [`Overlay::run_now`] causes that.
-    is_interrupted: bool,
+    pub(crate) is_interrupted: bool,
 }
 
 /// Supplies reserved rowids to a concurrent transaction.
@@ -262,7 +262,7 @@ impl Overlay {
             None => {
                 let repeated = self.pace(&statement).is_some().then(|| statement.sql.clone());
                 let step = self.execute(statement, shown, stamp, time_max);
-                if let Some(sql) = repeated.filter(|_| step.result.is_ok() && self.is_short()) {
+                if let Some(sql) = repeated.filter(|_| step.result.is_ok() && self.may_be_quick()) {
                     self.learn_pace(&sql);
                 }
                 step
@@ -397,6 +397,7 @@ impl Overlay {
             return Ok(());
         }
         let restarted = self.database.roll_back().and_then(|()| {
+            vfs::pages_of(&mut self.database).rewind();
             if self.database.touched_schema {
                 self.database.reload_schema()?;
             }

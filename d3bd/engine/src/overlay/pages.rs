@@ -39,7 +39,7 @@ pub(super) struct Pages {
     /// The number of pages that come from the snapshot unless they are written. Any others are holes.
     inherited: u32,
     schema_version: i64,
-    /// Number of snapshots taken.
+    /// Number of transactions started.
     snapshots: u32,
 }
 
@@ -80,10 +80,17 @@ impl Pages {
         if std::mem::replace(&mut self.schema_version, version) != version && self.snapshots > 0 {
             return Ok(false);
         }
+        self.rewind();
+        Ok(true)
+    }
+
+    /// Discards the dirty pages, and makes SQLite's next transaction discard its cache. A rollback is not enough: it stops without an
+    /// error if there is no memory for a restored page.
+    pub fn rewind(&mut self) {
+        self.truncate(0);
         self.count = pages::count(&self.snapshot);
         self.inherited = self.count;
         self.snapshots = self.snapshots.wrapping_add(1).max(1);
-        Ok(true)
     }
 
     /// Discards the dirty pages and releases the snapshot.

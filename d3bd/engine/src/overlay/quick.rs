@@ -27,9 +27,7 @@ impl Overlay {
     /// Like [`Overlay::run`], if the statement succeeds within microseconds. Does not block. After `None`, the caller must
     /// call [`Overlay::run`] before anything else.
     pub fn run_now(&mut self, statement: &Statement, shown: ResultParts, stamp: StepStamp) -> Option<StatementResult> {
-        // A short transaction is also cheap to restart.
-        if !self.is_short()
-            || !self.database.is_plain()
+        if !self.may_be_quick()
             || statement.size() > VALUE_BYTES_MAX as usize
             || self.pace(statement).is_none_or(|pace| *pace != Pace::Quick)
             || self.catalogue.known_origin(&self.db) != Some(self.origin())
@@ -75,6 +73,11 @@ impl Overlay {
         database.charge(start).ok()?;
         d3b_sqlite::checksum::check(database.connection()).ok()?;
         outcome.ok().filter(|_| !report.is_overlay_full && !report.has_failed_read)
+    }
+
+    /// Whether the transaction is cheap to restart, and a statement needs no other SQL around it.
+    pub(super) fn may_be_quick(&self) -> bool {
+        self.is_short() && self.database.is_plain()
     }
 
     /// What the connection knows about a statement, if it has seen it before.

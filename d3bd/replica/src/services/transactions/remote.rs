@@ -78,7 +78,7 @@ pub(super) async fn act(
 ) -> Result<TransactionReply, Rejection> {
     let extra_time = if let TransactionAction::Run(request) = &action {
         // The statement may first wait for a long write, and then be one itself.
-        request.busy_timeout.unwrap_or(time_max) + 2 * request.extension
+        request.busy_timeout.unwrap_or_default().max(time_max) + 2 * request.extension
     } else {
         Duration::ZERO
     };
