@@ -15,10 +15,12 @@ const BYTES_MAX: usize = 6 << 20;
 /// The size of a JSON statement without its SQL and arguments.
 const STATEMENT_OVERHEAD: usize = r#"{"sql":,"args":[]},"#.len();
 
-/// Limits for a multi-row statement. With its arguments, it must stay small enough for the replicas' statement caches.
+/// Limits for a multi-row statement.
 const GROUP_ROWS_MAX: usize = 100;
-const GROUP_PARAMETERS_MAX: usize = 200;
+const GROUP_LITERALS_MAX: usize = 2_000;
 const GROUP_BYTES_MAX: usize = 256 << 10;
+/// With its arguments, a statement must stay small enough for the replicas' statement caches.
+const GROUP_PARAMETERS_MAX: usize = 200;
 
 /// Files of up to this many rows get one statement per row, which is easier to read in the log.
 const SINGLE_ROWS_MAX: u64 = 20_000;
@@ -82,7 +84,7 @@ impl Batch {
         plan: &Plan,
     ) -> Result<Vec<ScriptPart>, Diagnostic> {
         let batch = Batch::encode(inserts, plan, |out, value| out.extend_from_slice(literal(value).as_bytes()))?;
-        let parts = batch.groups(Grouping::of(plan)).map(|rows| {
+        let parts = batch.groups(Grouping::of(plan), GROUP_LITERALS_MAX).map(|rows| {
             let values: Vec<_> = rows.chunks(1).map(|row| String::from_utf8_lossy(batch.values_of(row))).collect();
             let sql = plan.insert_sql(&rows[0].columns, &values);
             ScriptPart { sql, lines: rows[0].line..=rows[rows.len() - 1].line }
@@ -133,7 +135,7 @@ impl Batch {
         before.into_iter().for_each(|sql| write_statement(&mut body, sql, b""));
         let mut sql = String::new();
         let mut shape = None;
-        for rows in self.groups(grouping) {
+        for rows in self.groups(grouping, GROUP_PARAMETERS_MAX) {
             if shape.replace((&rows[0].columns, rows.len())) != shape {
                 sql = with_parameters(plan, &rows[0].columns, rows.len());
             }
@@ -146,13 +148,13 @@ impl Batch {
     }
 
     /// Returns the rows of each statement.
-    fn groups(&self, grouping: Grouping) -> impl Iterator<Item = &[BatchRow]> {
+    fn groups(&self, grouping: Grouping, values_max: usize) -> impl Iterator<Item = &[BatchRow]> {
         let rows_max = if grouping == Grouping::MultiRow { GROUP_ROWS_MAX } else { 1 };
         let mut rest = self.rows.as_slice();
         std::iter::from_fn(move || {
             let BatchRow { columns, values, .. } = rest.first()?;
             // DEFAULT VALUES inserts only one row.
-            let most = GROUP_PARAMETERS_MAX.checked_div(columns.len()).unwrap_or(1).min(rows_max);
+            let most = values_max.checked_div(columns.len()).unwrap_or(1).min(rows_max);
             let fits = |row: &&BatchRow| row.columns == *columns && row.values.end - values.start <= GROUP_BYTES_MAX;
             rest.split_off(..rest.iter().take(most).take_while(fits).count().max(1))
         })
