@@ -65,7 +65,7 @@ pub struct Overlay {
     limits: Option<WriteLimits>,
     /// Set in a concurrent transaction.
     rowids: Option<Box<dyn RowidSource>>,
-    /// Total execution time.
+    /// Total CPU time. Waiting for a core or for rowids leaves no more to undo or repeat.
     took: Duration,
     /// Whether the connection's state differs from that after the steps, so that the transaction must be restarted. A failed
     /// attempt of [`Overlay::run_round`] or [`Overlay::run_now`] causes that.
@@ -433,7 +433,7 @@ impl Overlay {
                 })
             },
         );
-        self.activity.add(self.database.id, u64::from(step.reads), 0, timer);
+        self.took += self.activity.add(self.database.id, u64::from(step.reads), 0, timer);
         let outcome = outcome.map(|result| result.map_err(|it| it.with_counters(self.database.counters())));
         match outcome.and_then(|result| Ok((result, rowids?))) {
             Ok((result, _)) if self.database.has_ended() => StepResult { result, open: false },
@@ -467,7 +467,6 @@ impl Overlay {
         take: impl Fn(&mut dyn RowidSource, DatabaseId, &str) -> Option<i64>,
         run: impl FnOnce(&mut Overlay, OperationContext<'_>) -> T,
     ) -> (T, Result<Vec<RowidRule>, Rejection>) {
-        let started_at = Instant::now();
         let id = self.database.id;
         let reservations = Arc::clone(&self.database.reservations);
         let recorder = RefCell::new(RowidRecorder::new(&reservations));
@@ -486,7 +485,6 @@ impl Overlay {
         };
         let outcome = run(self, context);
         self.rowids = reserved_rowids.map(RefCell::into_inner);
-        self.took += started_at.elapsed();
         (outcome, recorder.into_inner().finish())
     }
 
@@ -516,7 +514,7 @@ impl Overlay {
 
     fn replay(&mut self, steps: Vec<TransactionStep>, time_max: Duration) -> Result<(), Rejection> {
         debug_assert!(self.transaction.steps.is_empty(), "a replay precedes all new statements");
-        let started_at = Instant::now();
+        let timer = CpuTimer::start(true);
         let txid = steps.first().map(|first| TxidSource { seed: first.seed, offset: self.database.id.offset() });
         let execution = self.execution;
         let repeated =
@@ -524,7 +522,7 @@ impl Overlay {
                 let repeat = |step: &TransactionStep| transaction::repeat(database, step, step.time_ms, execution);
                 steps.iter().map(repeat).find(|outcome| !matches!(outcome, Ok(Ok(())))).unwrap_or(Ok(Ok(())))
             });
-        self.took += started_at.elapsed();
+        self.took += timer.elapsed();
         self.transaction.steps = steps;
         repeated?
     }

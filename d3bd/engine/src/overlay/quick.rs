@@ -6,6 +6,7 @@
 //! only [`Overlay::run`] reports errors.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use d3b::sql::Sql;
 use d3b::{ResultParts, Statement, StatementResult, TransactionStep};
@@ -22,6 +23,9 @@ use crate::reader::pool::quick::{ProgramKind, VALUE_BYTES_MAX, analyse};
 
 /// After a failed attempt, a statement takes the usual path this many times.
 const RUNS_AFTER_FAILURE: u8 = 8;
+
+/// An attempt that takes longer than this has waited, for a core or the disk.
+const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(1);
 
 impl Overlay {
     /// Like [`Overlay::run`], if the statement succeeds within microseconds. Does not block. After `None`, the caller must
@@ -49,7 +53,7 @@ impl Overlay {
             |overlay, context| overlay.attempt(context, &step),
         );
         let is_counted = step.reads && outcome.as_ref().is_some_and(Result::is_ok);
-        self.activity.add(self.database.id, is_counted.into(), 0, timer);
+        self.took += self.activity.add(self.database.id, is_counted.into(), 0, timer).min(ATTEMPT_TIME_MAX);
         let (Some(Ok(result)), Ok(rowids), false) = (outcome, rowids, lacks_rowid.get()) else {
             self.is_interrupted = true;
             if let Some(pace) = self.pace(statement) {

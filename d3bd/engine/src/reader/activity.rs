@@ -29,12 +29,11 @@ impl CpuTimer {
         if may_block { CpuTimer::Thread(thread_cpu_time()) } else { CpuTimer::Elapsed(Instant::now()) }
     }
 
-    fn nanoseconds(self) -> u64 {
-        let time = match self {
+    pub fn elapsed(self) -> Duration {
+        match self {
             CpuTimer::Thread(start) => thread_cpu_time().saturating_sub(start),
             CpuTimer::Elapsed(start) => start.elapsed(),
-        };
-        time.as_nanos() as u64
+        }
     }
 }
 
@@ -71,8 +70,11 @@ struct ActivityState {
 
 impl Activity {
     /// Records work on a database. Work without reads or writes, such as a commit, counts only if the database has had some.
-    pub fn add(&self, id: DatabaseId, reads: u64, writes: u64, timer: CpuTimer) {
-        self.add_time(id, reads, writes, timer.nanoseconds());
+    /// Returns the timer's result.
+    pub fn add(&self, id: DatabaseId, reads: u64, writes: u64, timer: CpuTimer) -> Duration {
+        let time = timer.elapsed();
+        self.add_time(id, reads, writes, time.as_nanos() as u64);
+        time
     }
 
     fn add_time(&self, id: DatabaseId, reads: u64, writes: u64, cpu_ns: u64) {
