@@ -218,7 +218,7 @@ impl Locks {
             if holder.as_ref().is_none_or(|holder| holder.lock.grant.ballot <= lock.grant.ballot)
                 && !mutant!(LocksNotHandedOver)
             {
-                *holder = Some(Holder { lock, until: Ticks(now.0 + LOCK_LEASE.0), is_handed_over: true });
+                *holder = Some(Holder { until: lease_end(&lock.owner, now), lock, is_handed_over: true });
             }
         }
     }
