@@ -119,7 +119,6 @@ fn run_either(overlay: &mut Overlay, statement: &Statement) -> (bool, StepResult
 
 /// Returns a transaction whose connection has run `statement` often enough to know its pace.
 fn after_practice(lab: &mut Lab, statement: &Statement) -> Overlay {
-    // A transaction that is slow on a busy machine learns nothing.
     for _ in 0..10 {
         run_either(&mut begin(lab), statement).1.result.unwrap();
     }
