@@ -106,6 +106,18 @@ fn replicas_join_and_catch_up_on_nearly_full_disks() {
     crowded.measure("joining", |cluster| drop(heal(cluster)));
 }
 
+/// Nothing reads the database here, so nothing else makes the engine commit.
+#[test]
+fn short_statements_that_add_large_rows_use_the_disk_up_to_its_reserve() {
+    let options = ClusterOptions::replicas(1);
+    let Some(mut cluster) = are_met(&[needs::MOUNTS]).then(|| Cluster::prepare(options)) else { return };
+    let disks = start_on_disks(&mut cluster, 40);
+    let insert = || cluster.replica(1).try_sql("big", "INSERT INTO t VALUES(zeroblob(1000000))", json!([])).status;
+    let rows = (0..40).take_while(|_| insert() == 200).count();
+    assert_eq!(cluster.replica(1).value("big", "SELECT count(*) FROM t"), rows);
+    assert!(rows > 28 && disks[0].used() < 39 << 20, "{rows} rows take {} bytes", disks[0].used());
+}
+
 /// Writes stop at half of the reserve, so a cluster that has filled up is in this state.
 #[test]
 fn snapshots_work_with_less_than_the_reserve() {

@@ -171,6 +171,8 @@ pub(crate) struct Database {
     pub reservations: rowids::Reservations,
     /// The logical size that the open transaction will commit. Always zero for the catalogue.
     pub size: Size,
+    /// [`Size::rows`] when the open transaction began.
+    row_bytes_before: i64,
     pub growth: Growth,
     /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
     pub has_long_tail: bool,
@@ -313,6 +315,7 @@ impl Database {
             is_concurrent: false,
             reservations: Arc::default(),
             size: Size::default(),
+            row_bytes_before: 0,
             growth: Growth::default(),
             has_long_tail: false,
             is_reapplying: false,
@@ -384,9 +387,15 @@ impl Database {
             debug_assert_eq!(self.state, self.committed, "the state may only change inside a transaction");
             self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
             self.in_transaction = true;
+            self.row_bytes_before = self.size.rows;
             self.run_own(commit_check::JOIN)?;
         }
         Ok(())
+    }
+
+    /// The bytes of rows that the open transaction has added, minus those that it has removed.
+    pub fn uncommitted_growth(&self) -> i64 {
+        if self.in_transaction { self.size.rows.saturating_sub(self.row_bytes_before) } else { 0 }
     }
 
     /// Writes `state` to `sqlite_d3b_state` and commits the open transaction, if there is one.

@@ -32,6 +32,9 @@ use crate::reader::activity::CpuTimer;
 /// Maximum number of results per job, after which it yields to other databases.
 const RESULTS_MAX: usize = 1024;
 
+/// A transaction that has added more bytes does not stay open. Disk reports count its growth only after the commit.
+const OPEN_GROWTH_MAX: i64 = 1 << 20;
+
 /// Applying pauses while unpublished results total about this many bytes. Each job may overshoot by one result.
 pub(crate) const PENDING_RESULT_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 
@@ -88,7 +91,7 @@ pub(super) struct JobFailure {
 /// What a job does with its transaction after the last entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// Leave the transaction open if it contains only plain writes, at most `entries_max` of them.
+    /// Leave the transaction open if it contains only plain writes, at most `entries_max` of them, and has added little.
     StayOpen {
         entries_max: usize,
     },
@@ -222,8 +225,8 @@ impl Job {
             }
         }
         self.executing = None;
-        let stays_open =
-            matches!(self.ending, Ending::StayOpen { entries_max } if self.backlog.executed <= entries_max);
+        let stays_open = matches!(self.ending, Ending::StayOpen { entries_max } if self.backlog.executed <= entries_max)
+            && self.backlog.database.as_ref().is_none_or(|database| database.uncommitted_growth() <= OPEN_GROWTH_MAX);
         if only_repeats || self.must_flush || !stays_open || !is_plain || self.is_slow.load(Ordering::Relaxed) {
             self.commit()?;
         }

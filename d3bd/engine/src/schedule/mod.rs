@@ -53,10 +53,6 @@ const OPEN_BYTES_MAX: usize = CROWDED_BYTES / 6;
 /// Maximum number of deferred entries per database. Its next read or write has to wait for them.
 const DEFERRED_MAX: usize = 16;
 
-/// Entries with a smaller write budget, in bytes, are not deferred: the leader based that budget on the current free
-/// space.
-const DEFERRED_BUDGET_MIN: u64 = 256 << 20;
-
 /// At the open database limit, most jobs close the database they opened (bimodal insertion). That is much cheaper than
 /// closing one whose memory has left the CPU caches. One job in this many keeps its database open, so a busy database
 /// is soon admitted.
@@ -214,8 +210,7 @@ impl Scheduler {
         let slot = entry.slot;
         let now_ms = self.now_ms;
         let is_from_other_replica = self.options.defers_on.is_some_and(|here| entry.command.origin.replica != here);
-        let has_free_space = entry.budget.is_none_or(|budget| budget.bytes >= DEFERRED_BUDGET_MIN);
-        let may_defer = is_from_other_replica && !is_catalogue && entry.is_plain && has_free_space;
+        let may_defer = is_from_other_replica && !is_catalogue && entry.is_plain;
         let may_defer = may_defer && self.bytes < DEFERRED_BYTES_MAX && !self.awaited.contains(&slot);
         let is_due = self.change(id, |record| {
             if let Some(task) = entry.task.as_ref().filter(|task| task.kind == TaskKind::Rename) {

@@ -23,6 +23,9 @@ const ENTRY_OVERHEAD: usize = 512;
 /// Larger commands, in bytes, are always applied eagerly.
 const PLAIN_BYTES_MAX: usize = 16 << 10;
 
+/// So are entries with a smaller write budget, in bytes. The leader bases each budget on the free space after committed writes.
+const PLAIN_BUDGET_MIN: u64 = 256 << 20;
+
 #[derive(Default)]
 pub(crate) struct DatabaseRecord {
     /// The name by which readers request the database; `None` until its first entry.
@@ -231,7 +234,8 @@ pub(crate) struct QueuedEntry {
     pub command: Command,
     /// Approximate memory size, in bytes.
     pub bytes: usize,
-    /// Whether it is small and contains only DML and queries. Only such entries may be deferred or left uncommitted.
+    /// Whether it is small, contains only DML and queries, and has ample disk space. Only such entries may be deferred or left
+    /// uncommitted.
     pub is_plain: bool,
     /// The database that its name resolves to; `None` if it does not exist or is not resolved yet.
     pub database: Option<DatabaseId>,
@@ -257,6 +261,7 @@ impl QueuedEntry {
         let length = chosen.command.map_or(0, <[u8]>::len);
         let operation = &command.keyed.operation;
         let is_data = operation.has_only_statements().then(|| operation.statements().all(|it| it.sql.info().is_data()));
+        let has_free_space = budget.is_none_or(|budget| budget.bytes >= PLAIN_BUDGET_MIN);
         Box::new(QueuedEntry {
             slot,
             time_ms,
@@ -268,7 +273,7 @@ impl QueuedEntry {
             task: None,
             bytes: length.max(command.keyed.operation.statement_bytes()) + ENTRY_OVERHEAD,
             command,
-            is_plain: length <= PLAIN_BYTES_MAX && is_data == Some(true),
+            is_plain: length <= PLAIN_BYTES_MAX && is_data == Some(true) && has_free_space,
             database: None,
             quota: None,
             auth_failure: None,

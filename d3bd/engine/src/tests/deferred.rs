@@ -65,6 +65,20 @@ fn read_waits_for_commit() {
 }
 
 #[test]
+fn transaction_does_not_stay_open_if_it_has_grown_or_space_is_scarce() {
+    let mut lab = lazy();
+    let stays_open = |lab: &mut Lab, bytes: u32| {
+        lab.append(sql("shop", &[&format!("INSERT INTO t VALUES(zeroblob({bytes}))")]));
+        let applied = lab.pull(1).applied;
+        assert_eq!(results(&applied[0])[0].rows_affected, 1);
+        lab.open_database(applied[0].database.unwrap()).in_transaction()
+    };
+    assert_eq!([400_000; 4].map(|bytes| stays_open(&mut lab, bytes)), [true, true, false, true]);
+    lab.budget = Some(d3b::entry::WriteBudget { bytes: 100 << 20, database: 2 << 20 });
+    assert!(!stays_open(&mut lab, 1));
+}
+
+#[test]
 fn crash_loses_no_deferred_work() {
     let mut lab = lazy();
     insert(&mut lab, "shop");
