@@ -49,7 +49,7 @@ int d3b_call_module(int (*method)(struct sqlite3_vtab*, int), struct sqlite3_vta
 
 /* Replacements for built-in SQL functions. */
 typedef void D3bFunction(struct sqlite3_context*, int, struct sqlite3_value**);
-D3bFunction d3b_changes, d3b_total_changes, d3b_random, d3b_randomblob;
+D3bFunction d3b_random, d3b_randomblob;
 D3bFunction d3b_instr, d3b_like, d3b_replace, d3b_trim, d3b_unhex;
 
 /* Added SQL functions. */

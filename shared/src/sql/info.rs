@@ -11,6 +11,7 @@ use super::alter::{Alteration, ColumnChange};
 use super::lexer::{SqlToken, TokenKind, significant_tokens};
 use super::pragma::Pragma;
 use super::split::rest_of_statement;
+use super::{RESTORE_TEMPORARY, SAVE_TEMPORARY};
 
 /// The text of one statement, with its [`StatementInfo`]. It is serialized as the text alone.
 #[derive(derive_more::Debug, Display, Deref, Into, Clone, PartialEq, Eq, Deserialize)]
@@ -24,6 +25,15 @@ pub struct Sql {
     info: StatementInfo,
 }
 
+/// Carries temporary objects from one transaction to the next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TemporaryCommand {
+    /// See [`SAVE_TEMPORARY`].
+    Save,
+    /// See [`RESTORE_TEMPORARY`].
+    Restore,
+}
+
 impl Sql {
     /// The kind of the statement.
     pub fn info(&self) -> &StatementInfo {
@@ -34,6 +44,15 @@ impl Sql {
     pub fn is_conditional(&self) -> bool {
         matches!(self.info(), StatementInfo::Create { .. } | StatementInfo::Drop { .. })
             && significant_tokens(self).take(4).any(|token| token.is("if"))
+    }
+
+    /// Whether this is one of d3b's own statements for temporary objects.
+    pub fn temporary_command(&self) -> Option<TemporaryCommand> {
+        match self.as_str() {
+            SAVE_TEMPORARY => Some(TemporaryCommand::Save),
+            RESTORE_TEMPORARY => Some(TemporaryCommand::Restore),
+            _ => None,
+        }
     }
 
     /// The text of the statement.

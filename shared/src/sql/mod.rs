@@ -8,10 +8,10 @@ pub mod message;
 pub mod pragma;
 pub(crate) mod split;
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 pub use alter::{Alteration, ColumnChange};
-pub use info::{Sql, StatementInfo, TransactionControl, TransactionMode, Vacuum};
+pub use info::{Sql, StatementInfo, TemporaryCommand, TransactionControl, TransactionMode, Vacuum};
 pub use lexer::{SqlToken, TokenKind, significant_tokens, tokens};
 pub use split::{
     DEFINITION_TOKENS_MAX, find_unnested, first_complete, is_blank, list_item, rest_of_statement, span, statements,
@@ -58,23 +58,34 @@ pub fn quoted_blob(bytes: &[u8]) -> String {
 /// are `None`.
 pub fn parameters(sql: &str) -> Vec<Option<&str>> {
     let mut names: Vec<Option<&str>> = Vec::new();
-    let mut known = HashSet::new();
+    let mut numbers = ParameterNumbers::default();
     for token in tokens(sql).filter(|token| token.kind == TokenKind::Parameter) {
-        match token.text.strip_prefix('?') {
-            Some("") => names.push(None),
-            Some(number) => {
-                // SQLite rejects out-of-range numbers.
-                let Some(number) = number.parse().ok().filter(|number| (1..=PARAMETERS_MAX).contains(number)) else {
-                    continue;
-                };
-                names.resize(names.len().max(number), None);
-                // As in SQLite, a parameter keeps its first name.
-                names[number - 1].get_or_insert(token.text);
-            }
-            None => names.extend(known.insert(token.text).then_some(Some(token.text))),
-        }
+        let Some(number) = numbers.assign(token.text) else { continue };
+        names.resize(names.len().max(number), None);
+        // As in SQLite, a parameter keeps its first name.
+        names[number - 1] = names[number - 1].or((token.text != "?").then_some(token.text));
     }
     names
+}
+
+/// Numbers a statement's parameters [as SQLite does](https://sqlite.org/lang_expr.html#parameters).
+#[derive(Debug, Default)]
+pub struct ParameterNumbers<'a> {
+    highest: usize,
+    named: HashMap<&'a str, usize>,
+}
+
+impl<'a> ParameterNumbers<'a> {
+    /// Returns the number of the next parameter in the text, counted from 1, or `None` if SQLite rejects its number.
+    pub fn assign(&mut self, parameter: &'a str) -> Option<usize> {
+        let number = match parameter.strip_prefix('?') {
+            Some("") => self.highest + 1,
+            Some(digits) => digits.parse().ok().filter(|number| (1..=PARAMETERS_MAX).contains(number))?,
+            None => *self.named.entry(parameter).or_insert(self.highest + 1),
+        };
+        self.highest = self.highest.max(number);
+        Some(number)
+    }
 }
 
 /// Redacts a statement for logs and bug reports: comments are removed, and each string, number and blob becomes `?`.

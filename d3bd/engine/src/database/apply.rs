@@ -325,7 +325,8 @@ pub(crate) fn atomically<T>(
     work: impl FnOnce(&mut Database) -> Result<T, OperationError>,
 ) -> Result<T, OperationError> {
     debug_assert!(database.in_transaction(), "releasing an outermost savepoint would commit without the slot");
-    database.set_counters(entry.counters)?;
+    database.parse_schema()?;
+    database.set_counters(entry.counters);
     database.touched_schema = false;
     database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_operation")?;
     if deferred_foreign_keys {

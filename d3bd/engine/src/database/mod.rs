@@ -26,13 +26,12 @@ use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::sql::pragma::{PRAGMAS, PragmaRule};
 use d3b::{Counters, DatabaseId, Slot, mutant};
 use d3b_sqlite::error::{OperationError, is_full, sqlite_failure};
-use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::heap::Retained;
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::Admission;
 use d3b_sqlite::text;
-use d3b_sqlite::{commit_check, connection, metered, modules, records, vfs, wal};
+use d3b_sqlite::{commit_check, connection, counters, metered, modules, quick, records, vfs, wal};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
@@ -180,6 +179,12 @@ pub(crate) struct Database {
     pub is_reapplying: bool,
     /// No idempotency key expires before this log time, in milliseconds; `None` if unknown.
     pub keys_expire_at: Option<u64>,
+}
+
+impl quick::Guarded for Database {
+    fn guarded(&self) -> (&Connection, &Guard) {
+        (&self.connection, &self.guard)
+    }
 }
 
 /// Work on the whole schema, for which SQLite counts no steps.
@@ -547,34 +552,15 @@ impl Database {
 
     /// Sets `last_insert_rowid()`, `changes()` and `total_changes()` to the client's values, so they do not leak
     /// between clients.
-    ///
-    /// # Errors
-    ///
-    /// Fails if SQLite cannot update the connection's counters.
-    pub fn set_counters(&mut self, counters: Counters) -> rusqlite::Result<()> {
-        if mutant!(ConnectionStateKept) {
-            return Ok(());
+    pub fn set_counters(&mut self, counters: Counters) {
+        if !mutant!(ConnectionStateKept) {
+            counters::set(&self.connection, counters);
         }
-        self.run_own("/*d3b*/DELETE FROM sqlite_d3b_state WHERE 0")?;
-        // SAFETY: the handle belongs to an open connection that only this thread uses.
-        unsafe { ffi::sqlite3_set_last_insert_rowid(self.connection.handle(), counters.last_insert_rowid) };
-        counters::begin(&self.connection, counters.changes, counters.total_changes)
     }
 
     /// The connection's current `last_insert_rowid()`, `changes()` and `total_changes()`.
     pub fn counters(&self) -> Counters {
-        let (changes, total_changes) = counters::of(&self.connection);
-        Counters { last_insert_rowid: self.connection.last_insert_rowid(), changes, total_changes }
-    }
-
-    /// Records that a statement has counted its changed rows. From now on `changes()` returns SQLite's own count, even
-    /// if that is 0.
-    ///
-    /// # Errors
-    ///
-    /// Fails if SQLite cannot update the connection's counters.
-    pub fn note_counted(&self) -> rusqlite::Result<()> {
-        counters::forget_last(&self.connection)
+        counters::of(&self.connection)
     }
 
     /// # Errors
@@ -643,6 +629,16 @@ impl Database {
             return Ok(());
         }
         self.connection().execute_batch("PRAGMA writable_schema=RESET")
+    }
+
+    /// Makes SQLite load the schema if a rollback or a reset has discarded it. Another replica may still have it, so this precedes an
+    /// operation's limits.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be loaded.
+    pub fn parse_schema(&self) -> rusqlite::Result<()> {
+        self.run_own("/*d3b*/SELECT 1 FROM sqlite_d3b_state WHERE 0")
     }
 
     /// Reloads the schema if operations have left much memory with it. Call it between operations.

@@ -69,7 +69,7 @@ pub struct Overlay {
     took: Duration,
     /// Whether the connection's state differs from that after the steps, so that the transaction must be restarted. A failed
     /// attempt of [`Overlay::run_round`] or [`Overlay::run_now`] causes that.
-    pub(crate) is_interrupted: bool,
+    is_interrupted: bool,
 }
 
 /// Supplies reserved rowids to a concurrent transaction.
@@ -216,7 +216,7 @@ impl Overlay {
         self.database.reload_state()?;
         self.transaction.began = self.database.state.slot;
         self.database.set_foreign_keys(self.transaction.foreign_keys)?;
-        self.database.set_counters(self.transaction.counters)?;
+        self.database.set_counters(self.transaction.counters);
         self.database.recorder.begin(false, None);
         self.database.guard.interactive.set(true);
         self.database.begin_operation()
@@ -260,10 +260,10 @@ impl Overlay {
         }
         match statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
             None => {
-                let repeated = self.pace(&statement).is_some().then(|| statement.sql.clone());
                 let step = self.execute(statement, shown, stamp, time_max);
-                if let Some(sql) = repeated.filter(|_| step.result.is_ok() && self.may_be_quick()) {
-                    self.learn_pace(&sql);
+                if step.result.is_ok() && self.may_be_quick() {
+                    let (connection, guard, admission) = self.database.parts();
+                    self.transaction.steps.last().inspect(|it| admission.analyse(connection, guard, &it.statement.sql));
                 }
                 step
             }
@@ -364,12 +364,10 @@ impl Overlay {
             if self.database.touched_schema {
                 self.database.schema_changed();
             }
-            // This loads the schema again if the rollback has discarded it.
-            if let Err(rejection) =
-                self.run_limited(OperationContext::default(), time_max, |it| it.set_counters(counters))
-            {
+            if let Err(rejection) = self.run_limited(OperationContext::default(), time_max, |it| it.parse_schema()) {
                 return ended(rejection);
             }
+            self.database.set_counters(counters);
             self.database.guard.set_calls(steps);
             if !calls.borrow_mut().start_probe(round) {
                 return Err(calls.into_inner().into_missing());

@@ -301,24 +301,34 @@ fn quick_read_gives_up_at_large_keys_and_long_rows() {
 }
 
 #[test]
+fn read_that_was_slow_is_tried_again_later() {
+    let (mut lab, readers) = shop();
+    let fill =
+        "WITH RECURSIVE n(i) AS (SELECT 9 UNION ALL SELECT i + 1 FROM n LIMIT 5000) INSERT INTO t(id) SELECT i FROM n";
+    results(&lab.one(sql("shop", &[fill])));
+    let text = "SELECT sum(id) FROM t WHERE id < ?";
+    assert_eq!(query_non_blocking(&readers, text, vec![Value::Integer(9_999)]), None);
+    let attempts = [(); 9].map(|()| query_non_blocking(&readers, text, vec![Value::Integer(100)]).is_some());
+    assert_eq!(attempts.iter().position(|is_quick| *is_quick), Some(8));
+}
+
+#[test]
 fn quick_read_returns_its_snapshot_slot() {
     let (mut lab, readers) = shop();
     let text = "SELECT x FROM t WHERE id = 1";
     query_non_blocking(&readers, text, vec![]).unwrap();
     for value in ["one", "two"] {
         let slot = lab.one(sql("shop", &[&format!("UPDATE t SET x = '{value}'")])).slot;
-        let mut lease = readers.pool.take_idle(readers.catalogue.known_id(&name("shop")).unwrap()).unwrap();
+        let id = readers.catalogue.known_id(&name("shop")).unwrap();
+        let named = readers.catalogue.existing_origin(&name("shop")).unwrap().1;
+        let mut lease = readers.pool.take_idle(id).unwrap();
+        let (connection, _, admission) = lease.connection().parts();
+        let program = admission.quick_program(connection, text).unwrap();
         for _ in 0..2 {
             let mut collected = CollectedRows::default();
-            let found = query::run::query_quick(
-                lease.connection(),
-                &statement(text, vec![]),
-                readers.catalogue.existing_origin(&name("shop")).unwrap().1,
-                100,
-                &mut collected,
-            )
-            .unwrap();
-            assert_eq!((found, collected.rows), (Some(slot), vec![vec![Value::Text(value.to_owned())]]));
+            let found =
+                query::run::query_quick(lease.connection(), &statement(text, vec![]), &program, named, &mut collected);
+            assert_eq!((found.unwrap(), collected.rows), (Some(slot), vec![vec![Value::Text(value.to_owned())]]));
         }
         lease.release();
     }
@@ -337,7 +347,7 @@ fn quick_read_never_uses_stale_schema() {
     assert!(query_non_blocking(&readers, plain, vec![]).and(query_non_blocking(&readers, padded, vec![])).is_some());
     results(&lab.one(sql("shop", &["ALTER TABLE t ADD y", "CREATE VIEW v AS SELECT * FROM (SELECT 1 AS old)"])));
     assert!(query_non_blocking(&readers, plain, vec![]).is_some());
-    assert_eq!(at_once(padded).unwrap(), ["id", "x", "y"]);
+    assert_eq!((at_once(plain).unwrap(), at_once(padded)), (["id", "x", "y"].map(String::from).into(), None));
     assert!(query_non_blocking(&readers, "SELECT * FROM v", vec![]).is_some());
     results(&lab.one(sql("shop", &["DROP VIEW v", "CREATE VIEW v AS SELECT 2 AS new"])));
     assert_eq!(at_once("SELECT * FROM v"), None);

@@ -231,15 +231,3 @@ fn quick_statement_stops_within_a_long_row() {
     assert_eq!(overlay.run(large, ResultParts::ALL, STAMP, TIME_MAX).result.unwrap().rows_affected, 1);
     check_committed(&commit(&mut lab, overlay));
 }
-
-/// Each restart would make the connection forget the statement.
-#[test]
-fn repeated_write_to_a_virtual_table_does_not_restart_the_transaction() {
-    let mut lab = shop();
-    results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)"])));
-    let mut overlay = begin(&mut lab);
-    for _ in 0..4 {
-        rows(&mut overlay, "INSERT INTO f VALUES('word')");
-        assert!(!overlay.is_interrupted);
-    }
-}

@@ -51,9 +51,10 @@ pub fn schema_bytes_max() -> i64 {
 
 /// Maximum result size per operation, in bytes of values.
 pub fn result_bytes_max() -> u64 {
-    if with_meter(|meter| meter.owner == QUICK) == Some(true) {
-        return QUICK_BYTES_MAX;
-    }
+    with_meter(|meter| meter.result_bytes_max).unwrap_or_else(default_result_bytes_max)
+}
+
+fn default_result_bytes_max() -> u64 {
     if has_low_limits() { 1 << 20 } else { 64 << 20 }
 }
 
@@ -163,22 +164,22 @@ const UNOWNED: u64 = 0;
 /// Owner ID shared by all reads.
 const READS: u64 = 1;
 
-/// Owner ID of [quick reads](Meter::quick), which make no large allocations.
+/// Owner ID of [quick statements](Meter::quick), which make no large allocations.
 const QUICK: u64 = u64::MAX;
 
-/// The work of a quick read, in bytes.
+/// The work of a quick statement, in bytes.
 const QUICK_WORK_MAX: u64 = 1 << 20;
 
 /// Maximum size of a quick statement's result, and of the rows that it changes, in bytes.
 const QUICK_BYTES_MAX: u64 = 64 << 10;
 
-/// The VDBE steps of a quick statement in a transaction.
-const QUICK_STEPS_MAX: u64 = 4_000;
+/// What a quick statement is charged for each [`STEPS_PER_CALL`](crate::guard::STEPS_PER_CALL) steps, in bytes.
+const QUICK_CALL_WORK: u64 = 192 << 10;
 
 /// What a quick statement is charged for reading a page of its transaction's snapshot, in bytes.
 const QUICK_PAGE_WORK: u64 = 8 << 10;
 
-/// What a quick read is charged for each batch of small allocations, in bytes.
+/// What a quick statement is charged for each batch of small allocations, in bytes.
 const QUICK_BATCH_WORK: u64 = 32 << 10;
 
 /// Number of [`ReadingClient`] buckets.
@@ -292,6 +293,7 @@ pub struct Meter {
     /// The client that a read runs for.
     client: ReadingClient,
     limits: WriteLimits,
+    result_bytes_max: u64,
     /// Memory beyond [`memory_bytes_max`], in bytes.
     extra_memory: u64,
     /// Bytes that the enclosing operation holds in large allocations, see [`apart`].
@@ -313,6 +315,7 @@ impl Meter {
             owner: UNOWNED,
             client: ReadingClient::default(),
             limits: default_limits(),
+            result_bytes_max: default_result_bytes_max(),
             extra_memory: 0,
             outer_memory: 0,
             heap: Baseline::now(),
@@ -360,19 +363,14 @@ impl Meter {
         Meter { owner: READS, client, must_stop: Some(Rc::new(is_cancelled)), ..Meter::unlimited() }
     }
 
-    /// A meter for a read on a thread that must not block. The read fails at a large index key, a long row or a large schema,
-    /// each of which takes any time within one step.
-    pub fn quick() -> Meter {
-        Meter { owner: QUICK, usage: Cell::new(Usage { work_max: QUICK_WORK_MAX, ..UNUSED }), ..Meter::unlimited() }
-    }
-
-    /// Like [`Meter::quick`], for the next statement of a transaction that has these limits.
-    pub fn quick_write(guard: &Guard, limits: Option<WriteLimits>) -> Meter {
+    /// A meter for a [`quick::attempt`](crate::quick::attempt). The statement fails after a few thousand steps, or at a large index key, a
+    /// long row or a large schema, each of which takes any time within one step. `limits` are those of its transaction.
+    pub fn quick(limits: Option<WriteLimits>) -> Meter {
         let WriteLimits { steps, bytes } = limits.unwrap_or_else(default_limits);
-        let taken = guard.calls() * u64::from(crate::guard::STEPS_PER_CALL.unsigned_abs());
-        let limits = WriteLimits { steps: steps.min(taken + QUICK_STEPS_MAX), bytes: bytes.min(QUICK_BYTES_MAX) };
+        let limits = WriteLimits { steps, bytes: bytes.min(QUICK_BYTES_MAX) };
         let work_max = QUICK_WORK_MAX.min(steps.saturating_mul(BYTES_PER_STEP));
-        Meter { limits, usage: Cell::new(Usage { work_max, ..UNUSED }), ..Meter::quick() }
+        let usage = Cell::new(Usage { work_max, ..UNUSED });
+        Meter { owner: QUICK, limits, result_bytes_max: QUICK_BYTES_MAX, usage, ..Meter::unlimited() }
     }
 
     /// A context that uses this meter and inherits everything else.
@@ -499,7 +497,16 @@ pub fn spend(bytes: u64) -> bool {
 /// Charges a quick statement for reading a page. Returns `false` if it must stop, even within a step such as deleting a long row.
 /// Nothing else is charged, because the number of reads depends on the cache.
 pub fn permits_page_read() -> bool {
-    with_meter(|meter| meter.owner != QUICK || spend(QUICK_PAGE_WORK)).unwrap_or(true)
+    spend_if_quick(QUICK_PAGE_WORK)
+}
+
+/// Like [`permits_page_read`], for a call of the progress handler. Other operations have a separate limit on their steps.
+pub fn permits_steps() -> bool {
+    spend_if_quick(QUICK_CALL_WORK)
+}
+
+fn spend_if_quick(bytes: u64) -> bool {
+    with_meter(|meter| meter.owner != QUICK || spend(bytes)).unwrap_or(true)
 }
 
 /// Whether the current read was interrupted because one step would cost more than a whole write may.

@@ -10,7 +10,6 @@
 //! * `pattern` implements `LIKE` and `GLOB`, `search` implements `instr` and `replace`, and `sets` implements `trim`
 //!   and `unhex`.
 //! * `local` replaces the functions whose results would depend on the replica.
-//! * `changes` implements per-client `changes()` and `total_changes()`.
 //! * `charges` charges for the remaining expensive built-ins.
 //! * `math` replaces the libm functions whose results differ between CPUs.
 //! * `regexp`, `case`, `encoding`, `uuids` and `spread` add functions of sqlean and the sqlite3 shell, and `cjk` adds
@@ -42,7 +41,6 @@ macro_rules! export {
 }
 
 mod case;
-pub mod changes;
 mod charges;
 mod cjk;
 mod encoding;

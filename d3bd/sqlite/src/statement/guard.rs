@@ -21,7 +21,7 @@ use crate::text::{is_hidden, starts_with};
 use crate::time_slice::TimeSlice;
 
 /// Number of VDBE steps between progress handler calls.
-pub(crate) const STEPS_PER_CALL: i32 = 1_000;
+pub const STEPS_PER_CALL: i32 = 1_000;
 
 /// The modules whose virtual tables keep all their data in the database.
 pub const MODULES: [&CStr; 8] =
@@ -183,7 +183,7 @@ impl Guard {
         if is_over || self.unreplicated.get() {
             return is_over;
         }
-        if self.running.get() && crate::client_functions::has_stalled() {
+        if !limits::permits_steps() || self.running.get() && crate::client_functions::has_stalled() {
             return true;
         }
         let is_running = self.running.get() || context::is_set(|context| context.is_in_module);

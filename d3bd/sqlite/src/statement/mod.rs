@@ -2,10 +2,13 @@
 //!
 //! [`prepare`] prepares it, [`guard`] authorizes it and counts its steps, and [`arguments`] binds its parameters.
 //! [`commit_check`] checks whether COMMIT would then succeed, without committing. [`modules`] handles the SQL
-//! that virtual tables run afterwards.
+//! that virtual tables run afterwards. [`counters`] keeps clients' counts apart, and [`quick`] decides which statements may run
+//! on a network thread.
 
 pub mod arguments;
 pub mod commit_check;
+pub mod counters;
 pub mod guard;
 pub mod modules;
 pub mod prepare;
+pub mod quick;

@@ -12,6 +12,7 @@ use rusqlite::{CachedStatement, Connection, ErrorCode, Statement, StatementStatu
 
 use crate::error::{OperationError, has_code};
 use crate::guard::{Guard, HIDDEN};
+use crate::quick::{self, QuickProgram};
 use crate::{context, limits, text};
 
 /// The prefix of every internal statement. A user statement with this prefix is never cached: the cache is keyed by SQL
@@ -20,6 +21,12 @@ pub const OWN: &str = "/*d3b*/";
 
 /// Number of statements that the admission policy remembers.
 const SEEN_MAX: usize = 1024;
+
+/// How many of them may be analysed, which keeps the names of their columns.
+const ANALYSED_MAX: usize = 256;
+
+/// After a failed quick attempt, a statement takes the usual path this many times.
+const RUNS_AFTER_FAILURE: u8 = 8;
 
 /// Maximum length of a cached statement, in bytes.
 const CACHED_SQL_BYTES_MAX: usize = 16 * 1024;
@@ -40,6 +47,11 @@ unsafe extern "C" {
     fn d3b_expirations(db: *mut ffi::sqlite3) -> u64;
 }
 
+fn expirations(connection: &Connection) -> u64 {
+    // SAFETY: the handle belongs to an open connection that only this thread uses.
+    unsafe { d3b_expirations(connection.handle()) }
+}
+
 /// Admission policy for a connection's prepared statement cache: a statement is cached the second time it is seen.
 /// Statements with inlined values usually occur once, and would evict the others.
 #[derive(Debug, Default)]
@@ -47,6 +59,8 @@ pub struct Admission {
     seen: HashMap<Arc<str>, Seen>,
     /// How often SQLite had expired its statements when these were seen. Any setting that affects compiling expires them.
     expirations: u64,
+    /// How many of them have been analysed.
+    analysed: usize,
 }
 
 #[derive(Debug)]
@@ -56,27 +70,56 @@ struct Seen {
     pace: Pace,
 }
 
-/// Whether a cached statement may run on a thread that must not block. It is forgotten when the program may change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pace {
+/// Whether a statement may run on a thread that must not block. It is forgotten when the program may change.
+#[derive(Debug)]
+enum Pace {
+    Uncached,
     Unknown,
-    Quick,
-    /// Quick, after this many more runs.
-    Paused(u8),
+    /// After `pause` more runs.
+    Quick {
+        program: Arc<QuickProgram>,
+        pause: u8,
+    },
     Slow,
 }
 
 impl Admission {
-    /// Returns the pace of a statement that has been seen.
-    pub fn pace(&mut self, connection: &Connection, sql: &str) -> Option<&mut Pace> {
-        // SAFETY: the handle belongs to an open connection that only this thread uses.
-        let is_current = unsafe { d3b_expirations(connection.handle()) } == self.expirations;
+    /// Returns a statement's program if its next run should be a [`quick::attempt`].
+    pub fn quick_program(&mut self, connection: &Connection, sql: &str) -> Option<Arc<QuickProgram>> {
+        let Pace::Quick { program, pause } = self.pace(connection, sql)? else { return None };
+        let is_paused = *pause > 0;
+        *pause = pause.saturating_sub(1);
+        (!is_paused).then(|| Arc::clone(program))
+    }
+
+    /// Records a failed attempt. The statement is tried again later, because its arguments or the data may change.
+    pub fn pause(&mut self, sql: &str) {
+        if let Some(Seen { pace: Pace::Quick { pause, .. }, .. }) = self.seen.get_mut(sql) {
+            *pause = RUNS_AFTER_FAILURE;
+        }
+    }
+
+    /// Finds out whether a statement that has just run is quick, once it is in the cache. May change the guard's permissions.
+    pub fn analyse(&mut self, connection: &Connection, guard: &Guard, sql: &str) {
+        let Some(pace @ Pace::Unknown) = self.pace(connection, sql) else { return };
+        // After an interrupt, the next run tries again.
+        let Ok(program) = quick::analyse(connection, guard, sql) else { return };
+        *pace = program.map_or(Pace::Slow, |program| Pace::Quick { program: Arc::new(program), pause: 0 });
+        self.analysed += 1;
+        if self.analysed > ANALYSED_MAX {
+            self.clear();
+        }
+    }
+
+    fn pace(&mut self, connection: &Connection, sql: &str) -> Option<&mut Pace> {
+        let is_current = expirations(connection) == self.expirations;
         self.seen.get_mut(sql).filter(|_| is_current).map(|seen| &mut seen.pace)
     }
 
     /// Forgets all statements, after a schema change.
     pub fn clear(&mut self) {
         self.seen.clear();
+        self.analysed = 0;
     }
 
     /// Prepares a user statement with the guard's current permissions.
@@ -90,16 +133,17 @@ impl Admission {
         guard: &Guard,
         sql: &Sql,
     ) -> Result<Prepared<'c>, OperationError> {
-        // SAFETY: the handle belongs to an open connection that only this thread uses.
-        let expirations = unsafe { d3b_expirations(connection.handle()) };
+        let expirations = expirations(connection);
         if std::mem::replace(&mut self.expirations, expirations) != expirations {
             self.clear();
             connection.flush_prepared_statement_cache();
         }
-        // A frozen connection compiles nothing, so its lower limit makes no difference.
-        let is_usable = |seen: &Seen| seen.steps_max <= guard.steps_max() || guard.frozen.get();
         let cacheable = sql.info().is_data() && sql.len() <= CACHED_SQL_BYTES_MAX && guard.has_usual_permissions();
-        if cacheable && self.seen.get(sql.as_str()).is_some_and(is_usable) {
+        if cacheable && let Some(seen) = self.seen.get_mut(sql.as_str()).filter(|it| it.steps_max <= guard.steps_max())
+        {
+            if let Pace::Uncached = seen.pace {
+                seen.pace = Pace::Unknown;
+            }
             guard.announce(sql.info());
             let prepare = || Cached::prepare(connection, sql).map_err(|error| guard.failure(error));
             return limits::apart(prepare).map(Prepared::Cached);
@@ -114,9 +158,9 @@ impl Admission {
             && statement.parameter_count() <= CACHED_PARAMETERS_MAX
         {
             if self.seen.len() == SEEN_MAX {
-                self.seen.clear();
+                self.clear();
             }
-            self.seen.insert(sql.as_str().into(), Seen { steps_max: guard.steps_max(), pace: Pace::Unknown });
+            self.seen.insert(sql.as_str().into(), Seen { steps_max: guard.steps_max(), pace: Pace::Uncached });
         }
         Ok(Prepared::Once(statement))
     }

@@ -102,7 +102,7 @@ pub(crate) fn edit_schema(
     let changes = rows.len() as i64;
     let counters = database.counters();
     let total_changes = counters.total_changes.wrapping_add(changes);
-    database.set_counters(Counters { changes, total_changes, ..counters })?;
+    database.set_counters(Counters { changes, total_changes, ..counters });
     Ok(StatementResult { rows_affected: rows.len() as u64, ..StatementResult::default() })
 }
 
@@ -200,7 +200,10 @@ fn redefine(
     database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true)?;
     database.set_foreign_keys(has_keys)?;
     match altered {
-        Ok(()) => Ok(database.set_counters(counters)?),
+        Ok(()) => {
+            database.set_counters(counters);
+            Ok(())
+        }
         Err(OperationError::Rejected(rejected)) if rejected.code == Code::Constraint => {
             Err(rejected.with_hint("existing rows must satisfy the new definition; update them first").into())
         }

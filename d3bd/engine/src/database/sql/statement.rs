@@ -41,7 +41,6 @@ pub(crate) fn run(
     let is_data = edit.is_none() && info.is_data();
     let mut before = None;
     let mut shadows = Vec::new();
-    let mut has_run = false;
     let mut report = Report::default();
     database.load_schema()?;
     if !is_data {
@@ -61,7 +60,7 @@ pub(crate) fn run(
             .map_err(|error| database.guard.limit_failure(error))?;
         database.guard.set(mode);
         let result = step(database, statement, is_data, budget, &mut report);
-        has_run = database.guard.running.take();
+        database.guard.running.set(false);
         database.guard.set(Mode::Internal);
         note_cleared(database, &mut report);
         result
@@ -96,9 +95,6 @@ pub(crate) fn run(
         }
     }
     changes::note_columns(database)?;
-    if has_run && is_data && info.is_dml() {
-        database.note_counted()?;
-    }
     // OR FAIL keeps the rows written before the failing one.
     if matches!(&result, Err(OperationError::Rejected(it)) if it.code == Code::Constraint) && report.has_indexed_vector
     {

@@ -9,7 +9,7 @@
 
 use std::cell::RefCell;
 
-use d3b::sql::{RESTORE_TEMPORARY, SAVE_TEMPORARY, Sql, StatementInfo, TransactionControl as Control};
+use d3b::sql::{Sql, StatementInfo, TemporaryCommand, TransactionControl as Control};
 use d3b::{
     Arguments, Code, Digest, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult, Transaction,
     TransactionStep, Value, mutant,
@@ -136,17 +136,10 @@ pub(crate) fn run(database: &mut Database, step: &TransactionStep) -> rusqlite::
     if step.statement.sql.info().is_savepoint() {
         return run_savepoint(database, &step.statement.sql);
     }
-    if step.statement.sql.as_str() == RESTORE_TEMPORARY {
-        return restore_temporary(database, &step.statement.arguments);
-    }
-    if step.statement.sql.as_str() == SAVE_TEMPORARY {
-        let saved = split_error(temporary::save(database))?;
-        let rows = saved.map(|statements| statements.into_iter().map(|sql| vec![Value::Text(sql)]).collect());
-        return Ok(rows.map(|rows| StatementResult {
-            rows,
-            counters: database.counters(),
-            ..StatementResult::default()
-        }));
+    match step.statement.sql.temporary_command() {
+        Some(TemporaryCommand::Save) => return save_temporary(database),
+        Some(TemporaryCommand::Restore) => return restore_temporary(database, &step.statement.arguments),
+        None => {}
     }
     // A savepoint copies every page that the statement changes. Virtual tables need it anyway, because they flush there.
     if (step.reads || !step.failed) && !database.has_virtual_tables()? {
@@ -199,6 +192,12 @@ pub(crate) fn split_error<T>(result: Result<T, OperationError>) -> rusqlite::Res
     }
 }
 
+fn save_temporary(database: &mut Database) -> rusqlite::Result<StepOutcome> {
+    let saved = split_error(temporary::save(database))?;
+    let rows = saved.map(|statements| statements.into_iter().map(|sql| vec![Value::Text(sql)]).collect());
+    Ok(rows.map(|rows| StatementResult { rows, counters: database.counters(), ..StatementResult::default() }))
+}
+
 /// Runs the result of [`temporary::save`], and rolls back the transaction if that fails. The statements come from the client, so
 /// they have its permissions.
 fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite::Result<StepOutcome> {
@@ -227,7 +226,7 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
     let restored =
         restored.and_then(|()| if database.schema_version()? == version { Ok(()) } else { Err(unexpected()) });
     let Err(rejection) = split_error(restored)? else {
-        database.set_counters(counters)?;
+        database.set_counters(counters);
         return Ok(Ok(StatementResult { counters, ..StatementResult::default() }));
     };
     database.abort()?;

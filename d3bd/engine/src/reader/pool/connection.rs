@@ -5,14 +5,12 @@ use std::collections::HashMap;
 use d3b::sql::Sql;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::guard::{Guard, Mode};
+use d3b_sqlite::guard::{self, Guard, Mode};
 use d3b_sqlite::prepare::{Admission, describe};
-use d3b_sqlite::{checksum, limits, missing};
-use rusqlite::limits::Limit;
+use d3b_sqlite::{checksum, limits, missing, quick};
 use rusqlite::{CachedStatement, Connection, FileControl, Statement};
 
 use super::cancel_token::CancelToken;
-use super::quick::{QuickStatements, VALUE_BYTES_MAX};
 use super::{filter_functions, timed_out};
 use crate::database::InternalSql;
 use crate::database::fingerprint::Fingerprint;
@@ -25,18 +23,12 @@ const STATEMENTS_MAX: usize = 64;
 /// Number of VDBE steps between deadline checks.
 pub const STEPS_PER_CALL: i32 = 4_000;
 
-/// A non-blocking read may run `QUICK_CALLS` × `QUICK_STEPS` steps.
-const QUICK_CALLS: u32 = 4;
-const QUICK_STEPS: i32 = 1_000;
-
 /// A pooled connection to one database.
 pub struct ReadConnection {
     pub id: DatabaseId,
     connection: Connection,
     guard: Guard,
     admission: Admission,
-    /// Tracks which cached statements may run on a thread that must not block.
-    pub(crate) quick: QuickStatements,
     /// Empty scratch copies of tables whose shapes were read, keyed by their CREATE TABLE statement.
     pub scratch_tables: HashMap<String, (Connection, Guard)>,
     /// A [`ReadConnection::data_version`], and the database's [`ReadConnection::slots`] at that version.
@@ -49,6 +41,12 @@ impl InternalSql for ReadConnection {
     }
 }
 
+impl quick::Guarded for ReadConnection {
+    fn guarded(&self) -> (&Connection, &Guard) {
+        (&self.connection, &self.guard)
+    }
+}
+
 impl ReadConnection {
     /// # Errors
     ///
@@ -58,8 +56,8 @@ impl ReadConnection {
         missing::add_collations(&connection)?;
         filter_functions::register(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-        let (admission, quick, scratch_tables) = Default::default();
-        Ok(ReadConnection { id, connection, guard, admission, quick, scratch_tables, seen: None })
+        let (admission, scratch_tables) = Default::default();
+        Ok(ReadConnection { id, connection, guard, admission, scratch_tables, seen: None })
     }
 
     /// Returns the underlying connection, with internal permissions.
@@ -92,8 +90,8 @@ impl ReadConnection {
     }
 
     /// Splits the borrow into the parts needed to run a user statement.
-    pub(crate) fn parts(&mut self) -> (&Connection, &Guard, &mut Admission, &mut QuickStatements) {
-        (&self.connection, &self.guard, &mut self.admission, &mut self.quick)
+    pub(crate) fn parts(&mut self) -> (&Connection, &Guard, &mut Admission) {
+        (&self.connection, &self.guard, &mut self.admission)
     }
 
     /// Prepares a user statement for inspection.
@@ -137,27 +135,15 @@ impl ReadConnection {
         }
     }
 
-    /// Runs a read on a thread that must not block: few steps, small values, and already prepared statements only. An
-    /// outer `None` means that the connection must be discarded.
+    /// Runs a read as a [`quick::attempt`]. An outer `None` means that the connection must be discarded.
     pub(crate) fn at_once<T>(
         &mut self,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Option<Option<T>> {
-        let limit = |bytes| self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, bytes).ok();
-        let before = limit(VALUE_BYTES_MAX)?;
-        // A cached statement counts steps across all its runs, so the first call may come after any number of steps.
-        let mut calls = 0;
-        let exhausted = move || {
-            calls += 1;
-            calls > QUICK_CALLS
-        };
-        self.connection.progress_handler(QUICK_STEPS, Some(exhausted)).ok()?;
-        self.guard.frozen.set(true);
-        let (result, _) = limits::Meter::quick().context().run(|| read(self));
-        self.guard.frozen.set(false);
+        self.connection.progress_handler(guard::STEPS_PER_CALL, Some(|| !limits::permits_steps())).ok()?;
+        let (result, _) = quick::attempt(self, limits::Meter::quick(None).context(), read).ok()?;
         self.connection.progress_handler(0, None::<fn() -> bool>).ok()?;
-        self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, before).ok()?;
-        (self.connection.is_autocommit() && self.check().is_ok()).then(|| result.ok())
+        self.connection.is_autocommit().then(|| result.ok())
     }
 
     /// Runs `read` in a single transaction, so it sees a consistent snapshot.

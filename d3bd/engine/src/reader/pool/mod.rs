@@ -4,7 +4,6 @@ pub(crate) mod cancel_token;
 pub(crate) mod closer;
 pub(crate) mod connection;
 pub mod filter_functions;
-pub(crate) mod quick;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Remembers which statements read or write, and which are slow.
+//! Remembers which statements read or write.
 
 use std::sync::Mutex;
 
@@ -14,10 +14,6 @@ const STATEMENT_OVERHEAD: usize = 128;
 /// Maximum length of a cached statement, in bytes.
 const SQL_BYTES_MAX: usize = 4 << 10;
 
-/// Number of reads for which a slow statement skips the non-blocking path. It is then tried again, because its
-/// arguments or the data may have changed.
-const SLOW_FOR: u8 = 32;
-
 /// Whether a statement reads or writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -29,16 +25,9 @@ pub enum Kind {
 
 #[derive(Default)]
 struct Statements {
-    by_database: HashMap<DatabaseId, HashMap<Box<str>, Properties>>,
+    by_database: HashMap<DatabaseId, HashMap<Box<str>, Kind>>,
     /// Total size of the cached SQL, including overhead.
     bytes: usize,
-}
-
-#[derive(Clone, Copy)]
-struct Properties {
-    kind: Kind,
-    /// Number of remaining reads for which the statement is treated as slow.
-    slow: u8,
 }
 
 #[derive(Default)]
@@ -50,29 +39,10 @@ impl StatementCache {
     /// Returns a statement's cached classification. It depends only on the SQL text, so schema changes do not
     /// invalidate it.
     pub fn kind(&self, id: DatabaseId, sql: &str) -> Option<Kind> {
-        lock(&self.statements).by_database.get(&id)?.get(sql).map(|properties| properties.kind)
+        lock(&self.statements).by_database.get(&id)?.get(sql).copied()
     }
 
     pub fn set_kind(&self, id: DatabaseId, sql: &str, kind: Kind) {
-        self.set(id, sql, Properties { kind, slow: 0 });
-    }
-
-    /// Whether a read is likely to be slow. Each call decrements the statement's slow counter.
-    pub fn is_slow(&self, id: DatabaseId, sql: &str) -> bool {
-        let mut statements = lock(&self.statements);
-        let known = statements.by_database.get_mut(&id).and_then(|statements| statements.get_mut(sql));
-        let Some(properties) = known else { return false };
-        let slow = properties.slow > 0;
-        properties.slow = properties.slow.saturating_sub(1);
-        slow
-    }
-
-    /// Marks a read as slow.
-    pub fn set_slow(&self, id: DatabaseId, sql: &str) {
-        self.set(id, sql, Properties { kind: Kind::Read, slow: SLOW_FOR });
-    }
-
-    fn set(&self, id: DatabaseId, sql: &str, properties: Properties) {
         if sql.len() > SQL_BYTES_MAX {
             return;
         }
@@ -80,7 +50,7 @@ impl StatementCache {
         if statements.bytes + sql.len() + STATEMENT_OVERHEAD > CACHE_BYTES_MAX {
             *statements = Statements::default();
         }
-        if statements.by_database.entry(id).or_default().insert(sql.into(), properties).is_none() {
+        if statements.by_database.entry(id).or_default().insert(sql.into(), kind).is_none() {
             statements.bytes += sql.len() + STATEMENT_OVERHEAD;
         }
     }
@@ -106,9 +76,7 @@ mod tests {
             cache.set_kind(id, &format!("SELECT {n}"), Kind::Read);
         }
         assert!(lock(&cache.statements).bytes <= CACHE_BYTES_MAX);
-        cache.set_slow(id, "SELECT 1");
-        assert!((0..SLOW_FOR).all(|_| cache.is_slow(id, "SELECT 1")));
-        assert!(!cache.is_slow(id, "SELECT 1"), "the statement is tried again");
+        cache.set_kind(id, "SELECT 1", Kind::Read);
         assert_eq!(cache.kind(id, "SELECT 1"), Some(Kind::Read));
         cache.forget_statements(id);
         assert_eq!((cache.kind(id, "SELECT 1"), lock(&cache.statements).bytes), (None, 0));

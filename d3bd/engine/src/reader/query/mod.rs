@@ -14,9 +14,6 @@ use super::activity::{Activity, CpuTimer};
 use super::{CancelToken, CatalogueReader, CommitProgress, Inspection, Pool, ReadConnection};
 use cache::{Kind, StatementCache};
 
-/// Maximum result size of a non-blocking read, in bytes of values.
-const QUICK_BYTES: u64 = 64 << 10;
-
 /// Runs user SQL on snapshots.
 pub struct Queries {
     pub(crate) pool: Arc<Pool>,
@@ -112,24 +109,21 @@ impl Queries {
         })
     }
 
-    /// Like [`Self::query`], but does not block. Only runs statements that are guaranteed to take microseconds: they
-    /// are already prepared, and `quick` has analyzed their programs. Returns `None` if the read did not complete; the
+    /// Like [`Self::query`], but does not block. Only runs statements that are [guaranteed to take
+    /// microseconds](d3b_sqlite::quick). Returns `None` if the read did not complete; the
     /// caller must then discard the rows in the sink and fall back to [`Self::query`].
     #[must_use]
     pub fn query_now(&self, db: &DatabaseName, statement: &Statement, sink: &mut dyn RowSink) -> Option<Slot> {
         let applied = self.progress.committed(db);
         let (id, named) = self.catalogue.known_origin(db)?;
-        if self.cache.is_slow(id, &statement.sql) {
-            return None;
-        }
         let mut lease = self.pool.take_idle(id)?;
         let connection = lease.connection();
         let timer = CpuTimer::start(false);
-        let result = if connection.quick.get(&statement.sql).is_some() {
-            let result =
-                connection.at_once(|connection| run::query_quick(connection, statement, named, QUICK_BYTES, sink))?;
+        let (sqlite, _, admission) = connection.parts();
+        let result = if let Some(program) = admission.quick_program(sqlite, &statement.sql) {
+            let result = connection.at_once(|it| run::query_quick(it, statement, &program, named, sink))?;
             if result.is_none() {
-                self.cache.set_slow(id, &statement.sql);
+                connection.parts().2.pause(&statement.sql);
             }
             result.flatten().map(|slot| slot.max(applied))
         } else {

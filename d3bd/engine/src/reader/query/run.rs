@@ -5,7 +5,7 @@ use d3b::sql::{Sql, StatementInfo};
 use d3b::{Code, Reason, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
 use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::guard::{Guard, Mode};
-use d3b_sqlite::prepare::Prepared;
+use d3b_sqlite::quick::{QuickProgram, ResultColumns};
 use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::{arguments, context, limits, missing};
 use rusqlite::{ErrorCode, StatementStatus};
@@ -13,7 +13,6 @@ use rusqlite::{ErrorCode, StatementStatus};
 use super::cache::Kind;
 use crate::database::sql::statement::{self, VALUE_OVERHEAD, value_overhead};
 use crate::reader::pool::connection::ReadConnection;
-use crate::reader::pool::quick::{ProgramKind, ResultColumns, analyse};
 use crate::reader::pool::timed_out;
 
 /// Maximum size of a result row, in bytes.
@@ -147,20 +146,19 @@ pub(crate) fn mode(sql: &Sql) -> Mode {
 pub(crate) fn query_quick(
     connection: &mut ReadConnection,
     statement: &Statement,
+    program: &QuickProgram,
     named: Slot,
-    result_bytes_max: u64,
     sink: &mut dyn RowSink,
 ) -> Result<Option<Slot>, OperationError> {
     for _ in 0..QUICK_TRIES {
-        let Some((kind, columns)) = connection.quick.get(&statement.sql) else { break };
-        if *kind == ProgramKind::Constant {
+        if !program.opens_database {
             // This notices a schema change, with a statement that the first run has already prepared.
             connection.slot_if_named(named)?;
         }
         let (mut prepared, guard) = connection.cached(&statement.sql)?;
         arguments::bind(&mut prepared, &statement.arguments, guard)?;
-        send_columns(columns, sink)?;
-        send_rows(&mut prepared, guard, Some(result_bytes_max), sink, |_, _| Ok(()))?;
+        send_columns(&program.columns, sink)?;
+        send_rows(&mut prepared, guard, Some(limits::result_bytes_max()), sink, |_, _| Ok(()))?;
         drop(prepared);
         let slot = connection.slot_of_last_read(named)?;
         if slot.is_some() || !sink.restart() {
@@ -176,30 +174,21 @@ fn run(
     result_bytes_max: Option<u64>,
     sink: &mut dyn RowSink,
 ) -> Result<(), OperationError> {
-    let (connection, guard, admission, quick) = connection.parts();
+    let (connection, guard, admission) = connection.parts();
     guard.set(mode(&statement.sql));
-    let known = quick.take(&statement.sql);
     let mut prepared = admission.prepare(connection, guard, &statement.sql)?;
     arguments::bind(&mut prepared, &statement.arguments, guard)?;
     // SQLite may re-prepare the statement in its first step, so the columns are only known after that.
-    let mut columns = None;
+    let mut has_rows = false;
     send_rows(&mut prepared, guard, result_bytes_max, sink, |prepared, sink| {
-        send_columns(columns.insert(ResultColumns::of(prepared)), sink)
+        has_rows = true;
+        send_columns(&ResultColumns::of(prepared), sink)
     })?;
-    if columns.is_none() {
-        send_columns(columns.insert(ResultColumns::of(&prepared)), sink)?;
+    if !has_rows {
+        send_columns(&ResultColumns::of(&prepared), sink)?;
     }
-    if let (Prepared::Cached(prepared), Some(columns)) = (prepared, columns)
-        && prepared.is_small()
-    {
-        // A re-prepared statement may have a different program.
-        let is_same = prepared.reset_status(StatementStatus::RePrepare) == 0;
-        guard.set(Mode::Internal);
-        // The rows have been sent, so an interrupt here does not fail the read.
-        if let Some(kind) = known.filter(|_| is_same).or_else(|| analyse(connection, &statement.sql).ok()) {
-            quick.insert(&statement.sql, kind, columns);
-        }
-    }
+    drop(prepared);
+    admission.analyse(connection, guard, &statement.sql);
     Ok(())
 }
 

@@ -4,14 +4,15 @@
 //! statement is quick only if every [opcode](https://www.sqlite.org/opcode.html) in its program takes constant time on
 //! small values.
 
-use foldhash::HashMap;
+use rusqlite::limits::Limit;
 use rusqlite::{Column, Connection, Statement};
 
-/// Maximum value size in a quick read, in bytes.
-pub(crate) const VALUE_BYTES_MAX: i32 = 16 << 10;
+use crate::context::{OperationContext, Report};
+use crate::guard::{Guard, Mode};
+use crate::{checksum, counters};
 
-/// Maximum number of analyzed statements per connection. The map is cleared when full.
-const STATEMENTS_MAX: usize = 256;
+/// Maximum value size in a quick statement, in bytes.
+pub const VALUE_BYTES_MAX: i32 = 16 << 10;
 
 /// Opcodes that take constant time, or time proportional to a value's size. The last line is for writes. EXPLAIN lists the
 /// programs of their triggers too.
@@ -36,12 +37,13 @@ const FUNCTIONS: &str = "\
 
 /// The names and declared types of a result's columns.
 #[derive(Debug)]
-pub(crate) struct ResultColumns {
+pub struct ResultColumns {
     pub names: Vec<String>,
     pub types: Vec<String>,
 }
 
 impl ResultColumns {
+    #[must_use]
     pub fn of(statement: &Statement<'_>) -> ResultColumns {
         let describe =
             |column: Column<'_>| (column.name().to_owned(), column.decl_type().unwrap_or_default().to_owned());
@@ -50,49 +52,55 @@ impl ResultColumns {
     }
 }
 
-/// Classification of a statement's VDBE program.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ProgramKind {
-    Slow,
-    Quick,
-    /// Quick, and never opens the database, so it would not notice that a view it uses has changed.
-    Constant,
+/// A cached statement whose opcodes all take constant time.
+#[derive(Debug)]
+pub struct QuickProgram {
+    /// If not, the statement would not notice that a view it uses has changed.
+    pub opens_database: bool,
+    pub columns: ResultColumns,
 }
 
-/// Analysis results for a connection's cached statements.
-#[derive(Debug, Default)]
-pub(crate) struct QuickStatements {
-    /// Keyed by trimmed SQL, like the prepared statement cache. Invariant: SQLite has not re-prepared a statement since
-    /// it was inserted here.
-    known: HashMap<Box<str>, (ProgramKind, ResultColumns)>,
+/// The owner of a connection.
+pub trait Guarded {
+    fn guarded(&self) -> (&Connection, &Guard);
 }
 
-impl QuickStatements {
-    /// Returns the statement's analysis if it is known to be quick.
-    pub fn get(&self, sql: &str) -> Option<&(ProgramKind, ResultColumns)> {
-        self.known.get(sql.trim_ascii()).filter(|(kind, _)| *kind != ProgramKind::Slow)
-    }
-
-    /// Removes a statement before SQLite may re-prepare it.
-    pub fn take(&mut self, sql: &str) -> Option<ProgramKind> {
-        self.known.remove(sql.trim_ascii()).map(|(kind, _)| kind)
-    }
-
-    pub fn insert(&mut self, sql: &str, kind: ProgramKind, columns: ResultColumns) {
-        if self.known.len() >= STATEMENTS_MAX {
-            self.known.clear();
-        }
-        self.known.insert(sql.trim_ascii().into(), (kind, columns));
-    }
+/// Runs `work` on a thread that must not block: with small values, and statements that are already compiled. `context` must have
+/// a [quick meter](crate::limits::Meter::quick). The caller repeats failed work on another thread.
+///
+/// # Errors
+///
+/// After an error, the connection must be discarded or its transaction restarted.
+pub fn attempt<C: Guarded, T>(
+    owner: &mut C,
+    context: OperationContext<'_>,
+    work: impl FnOnce(&mut C) -> T,
+) -> rusqlite::Result<(T, Report)> {
+    let (connection, guard) = owner.guarded();
+    let length_max = connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
+    guard.frozen.set(true);
+    let outcome = context.run(|| work(owner));
+    let (connection, guard) = owner.guarded();
+    guard.frozen.set(false);
+    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, length_max)?;
+    checksum::check(connection).map(|()| outcome)
 }
 
-pub(crate) fn analyse(connection: &Connection, sql: &str) -> rusqlite::Result<ProgramKind> {
-    let mut kind = ProgramKind::Constant;
+/// Returns the program of a statement if it is in the cache, and quick. Leaves the guard with internal permissions.
+pub(super) fn analyse(connection: &Connection, guard: &Guard, sql: &str) -> rusqlite::Result<Option<QuickProgram>> {
+    guard.frozen.set(true);
+    let columns = connection.prepare_cached(sql).map(|statement| ResultColumns::of(&statement));
+    guard.frozen.set(false);
+    guard.set(Mode::Internal);
+    let Ok(columns) = columns else { return Ok(None) };
+    // Explaining a write resets `changes()`.
+    let _restore = scopeguard::guard(counters::of(connection), |before| counters::set(connection, before));
+    let mut opens_database = false;
     let mut explained = connection.prepare(&format!("EXPLAIN {sql}"))?;
     let mut program = explained.raw_query();
     while let Some(instruction) = program.next()? {
         let name = instruction.get_ref(1)?.as_str()?;
-        let quick = match name {
+        let is_quick = match name {
             "Function" | "PureFunc" | "AggStep" | "AggStep1" => {
                 // For example "length(1)".
                 let called = instruction.get_ref(5)?.as_str_or_null()?.unwrap_or_default();
@@ -101,14 +109,12 @@ pub(crate) fn analyse(connection: &Connection, sql: &str) -> rusqlite::Result<Pr
             "Compare" => instruction.get::<_, i64>("p3")? <= COMPARED_VALUES_MAX,
             name => has_word(INSTRUCTIONS, name),
         };
-        if !quick {
-            return Ok(ProgramKind::Slow);
+        if !is_quick {
+            return Ok(None);
         }
-        if name == "Transaction" && instruction.get::<_, i64>("p1")? == 0 {
-            kind = ProgramKind::Quick;
-        }
+        opens_database |= name == "Transaction" && instruction.get::<_, i64>("p1")? == 0;
     }
-    Ok(kind)
+    Ok(Some(QuickProgram { opens_database, columns }))
 }
 
 fn has_word(words: &str, word: &str) -> bool {
