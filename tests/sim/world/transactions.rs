@@ -10,7 +10,7 @@ use std::task::Poll;
 use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
 use d3b::{ApiError, Code, Effect, IdempotencyKey, OperationResult, Outcome, ReplicaId, Transaction, Value};
-use d3b_driver::transactions::{Begin, Commit, Finished, Intent, Predicate, Timeouts, TransactionId};
+use d3b_driver::transactions::{Begin, Commit, Finished, Intent, Timeouts, TransactionId};
 use d3b_driver::{Event, LOCK_LEASE, LockUpdate, PeerMessage, Unavailable, WriteFailure};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Ticks};
@@ -249,11 +249,10 @@ impl<M: Machine> Transactions<'_, M> {
             let _ = executor.decide(|host, now| host.heartbeat(now, id, &workload::name(DATABASE), may_write));
         }
         if !executor.has_request(id) {
-            let statement = transaction.script.next();
-            let needs_lock = statement.as_ref().is_some_and(|statement| statement.sql.info().may_write());
-            let predicate = statement.as_ref().and_then(Predicate::of);
+            let statement = &transaction.script.next().expect("a statement is left");
+            let needs_lock = statement.sql.info().may_write();
             let may_write = executor.world.random.below(200) != 0;
-            let intent = Intent { needs_lock, may_write, after: Some(transaction.statements), predicate, timeouts };
+            let intent = Intent { statement, needs_lock, may_write, after: Some(transaction.statements), timeouts };
             let Ok(mut turn) = executor.decide(|host, _| host.enter(id)) else { return Ok(None) };
             let Ok(step) = executor.decide(|host, now| host.prepare(now, &mut turn, intent)) else {
                 executor.decide(|host, now| host.leave(now, &mut turn));

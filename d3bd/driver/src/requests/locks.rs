@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use d3b::{Client, DatabaseName, IdempotencyKey, ReplicaId, Ticket, command, mutant};
+use d3b::{Client, DatabaseName, IdempotencyKey, ReplicaId, Slot, Ticket, command, mutant};
 use d3b_paxos::configuration::{MEMBERS_MAX, READERS_MAX};
-use d3b_paxos::types::Ticks;
+use d3b_paxos::types::{Ballot, Ticks};
 
 use crate::event::LockRequest;
 use crate::message::{HeldLock, LockGrant, LockOwner, LockResult, LockUpdate, Requester};
@@ -284,15 +284,16 @@ impl Locks {
         released
     }
 
-    /// Grants the free locks, unless `grant` is `None`. Its base must include the writes from [`Locks::release`].
-    pub(crate) fn grant(&mut self, grant: Option<LockGrant>, now: Ticks) -> Vec<(Requester, LockGrant)> {
+    /// Grants the free locks, unless `leader` is `None`. It has the ballot and the last slot, which must include the writes from
+    /// [`Locks::release`].
+    pub(crate) fn grant(&mut self, leader: Option<(Ballot, Slot)>, now: Ticks) -> Vec<(Requester, LockGrant)> {
         let mut granted = Vec::new();
         self.queues.retain(|_, queue| {
             if (queue.holder.is_none() || mutant!(WriteLockGrantedTwice))
-                && let Some(grant) = grant
+                && let Some((ballot, base)) = leader
                 && let Some(Waiter { owner, requester, has_waited, .. }) = queue.take_next()
             {
-                let grant = LockGrant { has_waited, ..grant };
+                let grant = LockGrant { base, ballot, has_waited };
                 let until = lease_end(&owner, now);
                 let lock = HeldLock { owner, host: requester.0, ticket: requester.1, grant };
                 queue.holder = Some(Holder { lock, until, is_handed_over: false });
@@ -412,8 +413,7 @@ impl LockRequests {
 #[cfg(test)]
 mod tests {
     use d3b::command::{Command, Origin};
-    use d3b::{Counters, Digest, KeyedOperation, Slot};
-    use d3b_paxos::types::Ballot;
+    use d3b::{Counters, Digest, KeyedOperation};
 
     use super::*;
 
@@ -470,8 +470,7 @@ mod tests {
             self.last = Slot(self.last.0 + released.writes.len() as u64);
             self.busy_writes += released.busy_writes.len();
             self.refused.extend(released.requests.iter().map(|((_, ticket), result)| (ticket.0, *result)));
-            let grant = LockGrant { base: self.last, ballot: Ballot::ZERO, has_waited: false };
-            let ((_, ticket), _) = self.locks.grant(Some(grant), self.now).pop()?;
+            let ((_, ticket), _) = self.locks.grant(Some((Ballot::ZERO, self.last)), self.now).pop()?;
             Some((ticket.0, self.last.0))
         }
 

@@ -12,7 +12,7 @@ use d3b_paxos::types::{ProposalId, Ticks};
 use d3b_paxos::{Input, Proposal, Storage, StorageError};
 
 use crate::active::{Active, Context};
-use crate::message::{ForwardResult, LockGrant, LockOwner, LockResult, LockUpdate, PeerMessage, Requester};
+use crate::message::{ForwardResult, LockOwner, LockResult, LockUpdate, PeerMessage, Requester};
 use crate::requests::locks::{Admission, PendingCommand};
 use crate::requests::writes::RoutedWrite;
 use crate::{
@@ -265,8 +265,8 @@ impl<S: Storage> Active<S> {
         // The leader's own requests may have been returned.
         self.route_lock_requests(ctx);
         let base = if mutant!(GrantOmitsProposals) { self.core.commit() } else { self.core.last() };
-        let grant = LockGrant { base, ballot: self.core.promised(), has_waited: false };
-        for (requester, grant) in self.locks.grant((!self.core.is_transferring()).then_some(grant), now) {
+        let leader = (!self.core.is_transferring()).then(|| (self.core.promised(), base));
+        for (requester, grant) in self.locks.grant(leader, now) {
             self.reply_to_lock_request(ctx, requester, LockResult::Granted(grant));
         }
         Ok(())

@@ -13,7 +13,7 @@ use d3b::{Client, DatabaseName, StatementResult};
 use d3b_paxos::types::Ticks;
 
 use super::predicate::{Predicate, Shape, hash_result};
-use super::{Host, Isolation, Turn};
+use super::{Host, Hosted, Isolation, Turn};
 use crate::message::LockOwner;
 
 /// What a shape earns for a conflict, or for a wait that has avoided one. Each transaction that uses it pays 1, and it is
@@ -38,8 +38,6 @@ const ENTRIES_MAX: usize = 1_024;
 /// What this replica has learned from its transactions.
 #[derive(Debug, Default)]
 pub(super) struct Contention {
-    /// See [`HostSettings::losses_for_priority`](super::HostSettings::losses_for_priority).
-    losses_for_priority: u8,
     credits: Recent<(DatabaseName, Shape), u32>,
     /// The hash of the last result under each predicate lock.
     results: Recent<(DatabaseName, u64), u64>,
@@ -61,10 +59,9 @@ struct Losses {
 /// One transaction's part in the contention.
 #[derive(Debug, Default)]
 pub(super) struct Contender {
-    /// Whether it takes the write lock although it is concurrent.
-    pub has_priority: bool,
-    /// How long it may keep that lock. It may be another transaction than the one that has lost.
-    pub priority_time: Ticks,
+    /// If it takes the write lock although it is concurrent, how long it may keep it. It may be another transaction than the one
+    /// that has lost.
+    pub priority: Option<Ticks>,
     /// Whether it has done without a lock. It then requests no more.
     pub has_given_up: bool,
     /// The keys of the predicate locks that it may hold.
@@ -85,28 +82,22 @@ pub(super) struct Advice {
 }
 
 impl Contention {
-    pub(super) fn new(losses_for_priority: u8) -> Contention {
-        Contention { losses_for_priority, ..Contention::default() }
-    }
-
     /// Decides which lock a statement takes if its transaction is concurrent. Only the first statement can get priority.
     pub(super) fn advise(
         &mut self,
         now: Ticks,
-        started_at: Ticks,
-        owner: &LockOwner,
-        contender: &mut Contender,
+        Hosted { started_at, owner, contender, .. }: &mut Hosted,
         Predicate { shape, key }: Predicate,
+        losses_for_priority: u8,
     ) -> Option<Advice> {
         if contender.first.is_none() {
             contender.first = Some(shape);
             let losses = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), shape));
-            if let Some(losses) = losses
-                .filter(|it| it.priorities > 0 && it.counts.iter().any(|count| *count >= self.losses_for_priority))
+            if let Some(losses) =
+                losses.filter(|it| it.priorities > 0 && it.counts.iter().any(|count| *count >= losses_for_priority))
             {
                 losses.priorities -= 1;
-                contender.has_priority = true;
-                contender.priority_time = PRIORITY_TIME_MIN.after(Ticks(4 * losses.age.0));
+                contender.priority = Some(PRIORITY_TIME_MIN.after(Ticks(4 * losses.age.0)));
             }
         }
         let credit = self.credits.get(now, &(owner.db.clone(), shape))?;
@@ -115,7 +106,7 @@ impl Contention {
             *credit = credit.saturating_sub(1);
         }
         let until = started_at.after(PREDICATE_AGE_MAX);
-        let may_lock = !contender.has_priority
+        let may_lock = contender.priority.is_none()
             && !contender.has_given_up
             && contender.keys.len() < PREDICATE_LOCKS_MAX
             && !contender.keys.contains(&key);
@@ -123,7 +114,8 @@ impl Contention {
     }
 
     /// Records that a transaction has failed after `age`, at the step with this index if that is known.
-    pub(super) fn lost(&mut self, now: Ticks, age: Ticks, owner: &LockOwner, loser: &Contender, step: Option<u32>) {
+    pub(super) fn lost(&mut self, now: Ticks, age: Ticks, hosted: &Hosted, step: Option<u32>, losses_for_priority: u8) {
+        let Hosted { owner, contender: loser, .. } = hosted;
         if let Some(shape) = step.and_then(|step| loser.steps.get(&(step as usize))) {
             self.add_credit(now, &owner.db, *shape);
         }
@@ -132,7 +124,7 @@ impl Contention {
         let mut losses = self.losses.get(now, &key).copied().unwrap_or_default();
         for count in losses.counts.iter_mut().take(age_class(age) + 1) {
             *count = LOSSES_MAX.min(*count + 1);
-            let earned = count.checked_sub(self.losses_for_priority).map_or(0, |excess| 4_u32.pow(excess.into()));
+            let earned = count.checked_sub(losses_for_priority).map_or(0, |excess| 4_u32.pow(excess.into()));
             losses.priorities = losses.priorities.max(earned);
         }
         losses.age = losses.age.max(age);

@@ -39,7 +39,7 @@ use crate::requests::locks::LOCK_LEASE;
 pub use commit::{Commit, Finished, Settlement};
 use contention::{Contender, Contention};
 pub use id::TransactionId;
-pub use predicate::Predicate;
+use predicate::Predicate;
 use prepare::Preparation;
 pub use prepare::{Done, Intent, Snapshot, Step, Timeouts};
 pub use rowids::RowidBlock;
@@ -192,7 +192,7 @@ impl Host {
             open: BTreeMap::new(),
             failed: VecDeque::new(),
             wals: Wals::default(),
-            contention: Contention::new(settings.losses_for_priority),
+            contention: Contention::default(),
             effects: Vec::new(),
         }
     }
@@ -390,7 +390,7 @@ impl Host {
         let Some(hosted) = self.open.get(&id) else { return };
         if hosted.isolation == Isolation::Concurrent {
             let age = elapsed(hosted.started_at, now);
-            self.contention.lost(now, age, &hosted.owner, &hosted.contender, rejection.statement);
+            self.contention.lost(now, age, hosted, rejection.statement, self.settings.losses_for_priority);
         }
         let rejection = Rejection { statement: None, ..rejection };
         push_bounded(&mut self.failed, Failed { id, db: hosted.owner.db.clone(), at: now, rejection }, FAILED_MAX);
@@ -406,14 +406,15 @@ impl Hosted {
     }
 
     fn has_used_up_priority(&self, now: Ticks) -> bool {
+        let Stage::Attached { since, .. } = self.stage else { return false };
         self.isolation == Isolation::Concurrent
             && self.has_locked
-            && matches!(self.stage, Stage::Attached { since, .. } if elapsed(since, now) >= self.contender.priority_time)
+            && self.contender.priority.is_some_and(|time| elapsed(since, now) >= time)
     }
 
     /// Whether it runs next to other writers, and so needs reserved rowids.
     fn is_optimistic(&self) -> bool {
-        self.isolation == Isolation::Concurrent && !self.contender.has_priority
+        self.isolation == Isolation::Concurrent && self.contender.priority.is_none()
     }
 
     fn is_attached(&self) -> bool {

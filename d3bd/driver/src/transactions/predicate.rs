@@ -3,7 +3,7 @@
 //! Two statements have the same *shape* if they differ only in their values, and the same *key* if the values of their
 //! `WHERE` clauses are equal too. A wrong guess costs a wait or a conflict, and never changes a result.
 
-use d3b::sql::{self, SqlToken, TokenKind};
+use d3b::sql::{self, ParameterNumbers, SqlToken, TokenKind};
 use d3b::{Arguments, Statement, StatementResult, Value};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -20,23 +20,21 @@ pub(super) struct Shape(u64);
 
 /// What a query or DML statement selects. It is the same on every replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Predicate {
-    pub(super) shape: Shape,
+pub(super) struct Predicate {
+    pub shape: Shape,
     /// Names the predicate lock.
-    pub(super) key: u64,
+    pub key: u64,
 }
 
 impl Predicate {
     /// Returns `None` unless it is a client's statement that reads or writes rows. Without a `WHERE` clause, all its values count.
-    #[must_use]
     pub fn of(statement: &Statement) -> Option<Predicate> {
-        let is_own = [sql::SAVE_TEMPORARY, sql::RESTORE_TEMPORARY].contains(&statement.sql.as_str());
-        if is_own || !statement.sql.info().is_data() {
+        if statement.sql.temporary_command().is_some() || !statement.sql.info().is_data() {
             return None;
         }
         let mut shape = 0;
         let mut values = 0;
-        let mut parameters = 0;
+        let mut parameters = ParameterNumbers::default();
         let mut has_where = false;
         for token in sql::significant_tokens(d3b::truncate_bytes(&statement.sql, TEXT_BYTES_MAX)) {
             if token.kind == TokenKind::Parameter {
@@ -54,16 +52,14 @@ impl Predicate {
     }
 }
 
-/// Finds a parameter's value. `count` is the highest parameter number so far. A repeated name takes the next positional
-/// argument, unlike in SQLite.
-fn argument<'a>(arguments: &'a Arguments, parameter: SqlToken<'_>, count: &mut usize) -> &'a Value {
+/// Finds the value of the next parameter in the text.
+fn argument<'a, 't>(
+    arguments: &'a Arguments,
+    parameter: SqlToken<'t>,
+    numbers: &mut ParameterNumbers<'t>,
+) -> &'a Value {
     let found = match arguments {
-        Arguments::Positional(values) => {
-            let number = parameter.text.strip_prefix('?').and_then(|digits| digits.parse::<u32>().ok());
-            let number = number.map_or(*count + 1, |number| number as usize);
-            *count = number.max(*count);
-            number.checked_sub(1).and_then(|index| values.get(index))
-        }
+        Arguments::Positional(values) => numbers.assign(parameter.text).and_then(|number| values.get(number - 1)),
         Arguments::Named(values) => {
             values.iter().take(VALUES_MAX).find(|(name, _)| name == parameter.text).map(|(_, value)| value)
         }
@@ -106,11 +102,12 @@ mod tests {
             let statement = Statement::new("UPDATE t SET n = n + :n WHERE id = :id");
             Predicate::of(&Statement { arguments: Arguments::Named(values), ..statement }).unwrap()
         };
-        let forms: [&dyn Fn(i64, i64) -> Predicate; 5] = [
+        let forms: [&dyn Fn(i64, i64) -> Predicate; 6] = [
             &|amount, id| of("UPDATE t SET n = n + ? WHERE id = ? RETURNING n", &[amount, id]),
             &|amount, id| of("UPDATE t SET n = n + ?2 where id = ?1", &[id, amount]),
             &|amount, id| of(&format!("UPDATE t SET n = {amount} /* {amount} */ WHERE name = 'n{id}'"), &[]),
             &|_, id| of("INSERT INTO t VALUES(?, 0) ON CONFLICT DO UPDATE SET n = n + 1 RETURNING n", &[id]),
+            &|amount, id| of("UPDATE t SET n = :n, m = :n WHERE id = :id", &[amount, id]),
             &named,
         ];
         for form in forms {

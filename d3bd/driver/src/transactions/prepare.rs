@@ -8,7 +8,7 @@
 //! If the leader changes during `AwaitGrant`, the lock is requested again. A concurrent transaction takes the second path
 //! for each lock that [contention](super::contention) advises. If a step fails then, it continues on its earlier snapshot.
 
-use d3b::{Code, Rejection, Slot, mutant};
+use d3b::{Code, Rejection, Slot, Statement, mutant};
 use d3b_paxos::types::Ticks;
 
 use super::contention::Advice;
@@ -30,14 +30,14 @@ pub struct Timeouts {
 
 /// What the host needs to know about a statement.
 #[derive(Debug, Clone, Copy)]
-pub struct Intent {
+pub struct Intent<'a> {
+    pub statement: &'a Statement,
     /// Whether the statement needs the write lock, unless the transaction is concurrent.
     pub needs_lock: bool,
     /// Whether the client still has the right to write. If not, the transaction loses its write lock.
     pub may_write: bool,
     /// The number of statements that the client has seen complete. It prevents a statement from running twice.
     pub after: Option<u64>,
-    pub predicate: Option<Predicate>,
     pub timeouts: Timeouts,
 }
 
@@ -128,7 +128,7 @@ impl Host {
     /// # Errors
     ///
     /// Returns `bad-request` if the statement is out of sequence, or the transaction is being committed.
-    pub fn prepare(&mut self, now: Ticks, turn: &mut Turn, intent: Intent) -> Result<Step, Rejection> {
+    pub fn prepare(&mut self, now: Ticks, turn: &mut Turn, intent: Intent<'_>) -> Result<Step, Rejection> {
         let hosted = self.hosted(turn.id)?;
         if hosted.commits > 0 {
             return Err(Rejection::new(Code::BadRequest, "the transaction is being committed")
@@ -140,11 +140,11 @@ impl Host {
         let hosted = self.open.get_mut(&turn.id).expect("the transaction is open");
         let may_write = intent.may_write && hosted.may_write;
         let mut preparation = Preparation::new(now, intent.needs_lock && may_write, intent.timeouts);
-        hosted.contender.has_priority &= may_write;
-        turn.predicate = intent.predicate.filter(|_| may_write && hosted.isolation != Isolation::Locking);
+        hosted.contender.priority.take_if(|_| !may_write);
+        let may_contend = may_write && hosted.isolation != Isolation::Locking;
+        turn.predicate = may_contend.then(|| Predicate::of(intent.statement)).flatten();
         if let Some(predicate) = turn.predicate {
-            let Hosted { started_at, owner, contender, .. } = hosted;
-            preparation.advice = self.contention.advise(now, *started_at, owner, contender, predicate);
+            preparation.advice = self.contention.advise(now, hosted, predicate, self.settings.losses_for_priority);
         }
         Ok(hosted.first_step(turn, preparation))
     }
@@ -177,7 +177,7 @@ impl Host {
             Ok(done) => hosted.next_step(now, turn, preparation, done),
             Err(rejection) if hosted.isolation == Isolation::Concurrent && turn.requested_lock.is_some() => {
                 hosted.unlock();
-                hosted.contender.has_priority = false;
+                hosted.contender.priority = None;
                 hosted.contender.has_given_up = true;
                 turn.requested_lock = None;
                 if rejection.code == Code::Busy {
@@ -205,7 +205,8 @@ impl Host {
 
 impl Hosted {
     fn needs_lock(&self, writes: bool) -> bool {
-        !self.has_locked && if self.isolation == Isolation::Concurrent { self.contender.has_priority } else { writes }
+        !self.has_locked
+            && if self.isolation == Isolation::Concurrent { self.contender.priority.is_some() } else { writes }
     }
 
     fn advice(&self, preparation: &Preparation) -> Option<Advice> {
@@ -280,7 +281,8 @@ impl Hosted {
             (Pending::Wait, Done::Step) => (Pending::Open, Step::Open { deadline }),
             (Pending::Open, Done::Opened(snapshot)) => {
                 if let Stage::Attached { began, .. } = self.stage
-                    && (began == snapshot.began && !self.contender.has_priority || mutant!(LockHolderKeepsSnapshot))
+                    && (began == snapshot.began && self.contender.priority.is_none()
+                        || mutant!(LockHolderKeepsSnapshot))
                 {
                     return self.attached(turn, preparation);
                 }

@@ -50,7 +50,8 @@ fn succeed(host: &mut Host, turn: &mut Turn, mut step: Step) -> Option<LockOwner
 fn write(host: &mut Host, number: u128, mode: TransactionMode) -> Turn {
     let (mut turn, step) = begin(host, number, mode);
     succeed(host, &mut turn, step);
-    let intent = Intent { needs_lock: true, may_write: true, after: Some(0), predicate: None, timeouts: TIMEOUTS };
+    let statement = &Statement::new("CREATE TABLE t(x)");
+    let intent = Intent { statement, needs_lock: true, may_write: true, after: Some(0), timeouts: TIMEOUTS };
     let step = host.prepare(NOW, &mut turn, intent).unwrap();
     succeed(host, &mut turn, step);
     let execution = host.admit(&turn, 60, None, STAMP).unwrap();
@@ -231,6 +232,8 @@ fn transaction_ends_when_its_database_loses_its_name() {
 struct Contest {
     host: Host,
     count: u128,
+    /// When statements are prepared. Transactions start at [`NOW`].
+    now: Ticks,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -244,7 +247,7 @@ const HOT: &str = "UPDATE t SET n = n + 1 WHERE id = 1 RETURNING n";
 
 impl Contest {
     fn new() -> Contest {
-        Contest { host: Host::new(SETTINGS), count: 0 }
+        Contest { host: Host::new(SETTINGS), count: 0, now: NOW }
     }
 
     /// Returns the turn and the first step of a new transaction's statement.
@@ -256,9 +259,9 @@ impl Contest {
     }
 
     fn prepare(&mut self, turn: &mut Turn, sql: &str) -> Step {
-        let predicate = Predicate::of(&Statement::new(sql));
-        let intent = Intent { needs_lock: true, may_write: true, after: None, predicate, timeouts: TIMEOUTS };
-        self.host.prepare(NOW, turn, intent).unwrap()
+        let statement = &Statement::new(sql);
+        let intent = Intent { statement, needs_lock: true, may_write: true, after: None, timeouts: TIMEOUTS };
+        self.host.prepare(self.now, turn, intent).unwrap()
     }
 
     fn execute(&mut self, turn: &mut Turn, step: Step, rows_affected: u64) -> Taken {
@@ -324,6 +327,43 @@ fn transaction_continues_without_an_advisory_lock_that_it_cannot_use() {
         assert_eq!(contest.host.advance(NOW, &mut turn, Err(Rejection::new(code, "failed"))), Ok(Step::Ready));
         assert_eq!(updates(&mut contest.host), [LockUpdate::Release]);
         assert_eq!(contest.prepare(&mut turn, HOT), Step::Ready, "it asks no second time");
+    }
+}
+
+#[test]
+fn transaction_takes_16_predicate_locks_in_its_first_two_seconds() {
+    for (now, expected) in [(1_999, 16), (2_000, 0)] {
+        let mut contest = Contest::new();
+        (0..3).for_each(|_| _ = contest.lose(0, Some(0)));
+        let (mut turn, step) = contest.start("SELECT 1");
+        contest.execute(&mut turn, step, 0);
+        contest.now = Ticks(now);
+        let locks = (0..20).filter(|id| {
+            let step = contest.prepare(&mut turn, &HOT.replace("id = 1", &format!("id = {id}")));
+            contest.execute(&mut turn, step, 0) == Taken::PredicateLock
+        });
+        assert_eq!(locks.count(), expected);
+    }
+}
+
+#[test]
+fn losses_are_remembered_for_ten_seconds() {
+    for (now, expected) in [(9_999, Taken::WriteLock), (10_000, Taken::Nothing)] {
+        let mut contest = Contest::new();
+        (0..4).for_each(|_| _ = contest.lose(0, None));
+        contest.now = Ticks(now);
+        assert_eq!(contest.run(0, now, Settlement::Committed), expected);
+    }
+}
+
+#[test]
+fn each_further_loss_gives_priority_to_four_times_as_many_up_to_256() {
+    for (losses, expected) in [(3, 0), (4, 1), (5, 4), (8, 256), (12, 256)] {
+        let mut contest = Contest::new();
+        (0..losses).for_each(|_| _ = contest.lose(0, None));
+        // These neither win nor lose.
+        let with_priority = (0..300).filter(|_| contest.run(0, 0, Settlement::InLog) == Taken::WriteLock);
+        assert_eq!(with_priority.count(), expected, "{losses}");
     }
 }
 

@@ -12,8 +12,8 @@ use d3b::functions::{Call, MissingResults, Round};
 use d3b::sql::Sql;
 use d3b::{ApiError, Code, DatabaseName, Operation, Reason, Rejection, Slot, Transaction, TransactionStep, lock};
 use d3b_driver::transactions::{
-    Begin, Done, Drain, Execution, Finished, Host, HostEffect, HostSettings, Intent, Predicate, Snapshot, Step,
-    TICK_INTERVAL, Timeouts, TransactionId, Turn, not_found,
+    Begin, Done, Drain, Execution, Finished, Host, HostEffect, HostSettings, Intent, Snapshot, Step, TICK_INTERVAL,
+    Timeouts, TransactionId, Turn, not_found,
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::{Overlay, StepResult, name_lost};
@@ -515,7 +515,7 @@ impl Request {
     /// Gets the snapshot, and the write lock if `intent` needs it.
     async fn prepare_statement(
         &mut self,
-        intent: Intent,
+        intent: Intent<'_>,
         extension: Duration,
         cancelled: impl Future<Output = ()>,
     ) -> Result<(), Rejection> {
@@ -539,14 +539,14 @@ impl Request {
         cancelled: impl Future<Output = ()>,
         thread: Thread,
     ) -> Result<TransactionReply, Rejection> {
+        let StatementRequest { statement, functions, context, shown, extension, .. } = request;
         let mut intent = Intent {
-            needs_lock: request.statement.sql.info().may_write(),
+            statement: &statement,
+            needs_lock: statement.sql.info().may_write(),
             may_write: request.may_write,
             after: request.after,
-            predicate: Predicate::of(&request.statement),
             timeouts: self.executor.timeouts(deadline, request.busy_timeout),
         };
-        let StatementRequest { statement, functions, context, shown, extension, .. } = request;
         let mut cancelled = std::pin::pin!(cancelled);
         // This only decides about the lock. Taking it may change the snapshot, so the overlay decides what the statement did.
         if statement.sql.is_conditional() && self.executor.decide(|host, _| host.lacks_lock(&self.turn)) {
