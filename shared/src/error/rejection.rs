@@ -57,6 +57,8 @@ pub enum Reason {
     LastVoter,
     /// The transaction has run, or is running, a statement whose response the client has not received.
     OutOfSequence,
+    /// The statement needs results of the client's functions.
+    MissingResults,
     /// A reason that this version does not know.
     #[serde(other)]
     Other,

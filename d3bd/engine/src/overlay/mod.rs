@@ -18,10 +18,10 @@ use d3b::entry::WriteLimits;
 use d3b::functions::{Call, StepFunctions};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
-    Code, Counters, DatabaseId, DatabaseName, Rejection, ResultDigest, ResultParts, RowidRule, Slot, Statement,
+    Code, Counters, DatabaseId, DatabaseName, Reason, Rejection, ResultDigest, ResultParts, RowidRule, Slot, Statement,
     StatementResult, Transaction, TransactionStep,
 };
-use d3b_sqlite::client_functions::{self, Calls};
+use d3b_sqlite::client_functions::Calls;
 use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
@@ -347,10 +347,7 @@ impl Overlay {
                 }
                 return Ok(step);
             }
-            let is_discarded = step
-                .result
-                .as_ref()
-                .is_err_and(|it| Rejection { counters: None, ..it.clone() } == client_functions::incomplete());
+            let is_discarded = step.result.as_ref().is_err_and(|it| it.reason == Some(Reason::MissingResults));
             if step.open {
                 self.transaction.steps.pop();
             } else if !is_discarded {

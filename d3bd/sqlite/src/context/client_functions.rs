@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 
 use d3b::functions::{Call, CallId, CallOutcome, CallResult, CallValue, Declaration, StepFunctions, row_size};
-use d3b::{Code, Rejection, Value};
+use d3b::{Code, Reason, Rejection, Value};
 use rusqlite::{Connection, ffi};
 
 use crate::error::sqlite_failure;
@@ -262,6 +262,7 @@ pub fn declare(connection: &Connection) -> rusqlite::Result<Option<Declared<'_>>
 #[must_use]
 pub fn incomplete() -> Rejection {
     Rejection::new(Code::SqlError, "the statement needs results of the client's functions")
+        .with_reason(Reason::MissingResults)
 }
 
 /// Checks that the run that ended with `error` had all the results it needed.
