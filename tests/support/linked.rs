@@ -56,6 +56,13 @@ impl LinkedProgram {
         }
     }
 
+    /// Returns whether the program has a thread with this name.
+    pub fn has_thread(&self, name: &str) -> bool {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.id())).expect("the program has exited");
+        let mut names = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok());
+        names.any(|found| found.trim_end() == name)
+    }
+
     /// Freezes the program, and with it the library's heartbeats, while `action` runs.
     pub fn freeze(&self, action: impl FnOnce()) {
         use rustix::process::{Pid, Signal, kill_process};

@@ -245,6 +245,12 @@ fn lock_survives_leadership_transfers_and_membership_changes() {
         ctl(&cluster, 0, &["cluster", "transfer", leader], "");
         writer.fails("BEGIN IMMEDIATE", LOCKED);
     }
+    cluster.replica_mut(3).stop();
+    cluster.replica_mut(3).start();
+    let mut transfer = cluster.d3bctl_at(&[1]);
+    transfer.args(["cluster", "transfer", "3"]);
+    wait_until("the replica that is starting takes over", || transfer.output().unwrap().status.success());
+    writer.fails("BEGIN IMMEDIATE", LOCKED);
     let joined = cluster.join();
     cluster.wait_until_votes(joined, 1);
     writer.fails("BEGIN IMMEDIATE", LOCKED);
@@ -269,6 +275,34 @@ fn stopping_replica_lets_its_transactions_finish_elsewhere() {
     program.run_all("UPDATE t SET n = n + 1; COMMIT");
     assert!(cluster.replica_mut(1).wait_for_exit().success());
     assert_eq!(writer.run("SELECT n FROM t"), Some(2));
+}
+
+#[test]
+fn stopping_replica_does_not_wait_forever_for_a_live_program() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (mut cluster, [_, mut writer, _]) = shop("50s");
+    let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+    program.run_all("BEGIN IMMEDIATE; UPDATE t SET n = 1");
+    cluster.replica_mut(1).stop();
+    assert!(cluster.replica(1).output().contains("transactions still open after 8s"));
+    assert_eq!(writer.run("BEGIN IMMEDIATE; SELECT n FROM t"), Some(0));
+}
+
+#[test]
+fn heartbeat_thread_ends_after_the_transaction() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (cluster, _) = shop("50s");
+    let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+    for end in ["COMMIT", "ROLLBACK"] {
+        program.run_all("BEGIN IMMEDIATE");
+        wait_until("the thread starts", || program.has_thread("d3b-heartbeat"));
+        program.run_all(end);
+        wait_until("the thread ends", || !program.has_thread("d3b-heartbeat"));
+    }
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! The response to a retry that cannot run. `faults/outcomes` covers lost requests and responses.
 
 use d3b::{Code, Effect};
-use d3b_tests::{Cluster, TestResponse};
+use d3b_tests::faults::needs::{self, are_met};
+use d3b_tests::faults::preload::Faults;
+use d3b_tests::sample::database_bytes;
+use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_until};
 use serde_json::{Value, json};
 
 use crate::cli::shell::{ctl, one_replica};
@@ -56,4 +59,36 @@ fn refused_branch_or_rename_never_takes_effect() {
         cluster.replica(1).delete("/v1/db/taken").expect(200);
         assert!(attempt().settled);
     }
+}
+
+#[test]
+fn refused_upload_never_takes_effect() {
+    let cluster = one_replica();
+    let file = database_bytes("CREATE TABLE t AS SELECT zeroblob(20000)");
+    let url = cluster.replica(1).url("/v1/db/shop/file");
+    let upload = |key| cluster.http.send("PUT", &url, &[("idempotency-key", key)], &file[..]);
+    for quota in ["10kB", "unlimited"] {
+        ctl(&cluster, 0, &["quota", "--default", "--size", quota], "");
+        assert!(upload("first").expect_error(Code::QuotaExceeded).settled);
+    }
+    upload("second").expect(201);
+}
+
+#[test]
+fn retry_that_meets_a_lock_gets_its_outcome_until_the_key_expires() {
+    let options = ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s");
+    let Some(mut cluster) = are_met(&[needs::PRELOAD]).then(|| Cluster::prepare(options)) else { return };
+    let faults = Faults::of(cluster.replica_mut(1));
+    cluster.start_all();
+    cluster.create_with("shop", "t(n)");
+    cluster.create("other");
+    let slot = post(&cluster, "query", "key", &insert()).expect(200).slot();
+    cluster.replica(1).post("/v1/db/shop/transactions", &json!({"mode": "immediate"})).expect(201);
+    let retry = |key| post(&cluster, "query?timeout=200ms", key, &insert());
+    retry("new").expect_error(Code::Busy);
+    assert_eq!(retry("key").expect(200).slot(), slot);
+    faults.set_clock(25 * 3_600_000);
+    cluster.replica(1).run("other", "CREATE TABLE t(n)");
+    wait_until("the key has expired", || retry("key").status != 200);
+    retry("key").expect_error(Code::Busy);
 }

@@ -238,6 +238,24 @@ mod tests {
     }
 
     #[test]
+    fn rewinding_undoes_what_a_failed_rollback_has_left() {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshot = Connection::open(directory.path().join("db")).unwrap();
+        snapshot.execute_batch("PRAGMA page_size=512; CREATE TABLE t(x)").unwrap();
+        let mut pages = Pages::new(snapshot).unwrap();
+        let read = |pages: &Pages, page: usize| {
+            let mut bytes = [0; 512];
+            pages.read((page - 1) * 512, &mut bytes).unwrap().then_some(bytes)
+        };
+        let [header, table] = [1, 2].map(|page| read(&pages, page).unwrap());
+        assert!([512, 1024].into_iter().all(|offset| pages.write(offset, &[1; 512]).is_ok()));
+        pages.rewind();
+        assert_eq!([read(&pages, 2), read(&pages, 3)], [Some(table), None]);
+        let [counter, _] = CHANGE_COUNTERS;
+        assert_ne!(read(&pages, 1).unwrap()[counter.clone()], header[counter], "SQLite would keep its cache");
+    }
+
+    #[test]
     fn a_snapshot_that_cannot_begin_is_an_error() {
         let snapshot = Connection::open_in_memory().unwrap();
         snapshot.execute_batch("BEGIN").unwrap();

@@ -21,6 +21,9 @@ use proxy::{Intercepted, Proxy};
 const TIMEOUT: Duration = Duration::from_secs(120);
 const PROTOCOLS: [Protocol; 3] = [Protocol::Rest, Protocol::Hrana, Protocol::Library];
 
+/// Clients give up on a load balancer that has lost its route.
+const NO_ROUTE: &[u8] = b"HTTP/1.1 404 Not Found\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+
 /// Each of these inserts its index.
 const INSERTS: [&str; 2] = ["INSERT INTO t VALUES(0)", "INSERT INTO t VALUES(1)"];
 
@@ -277,14 +280,12 @@ fn program_in_doubt(begin: &str, commit: &str) -> (linked::LinkedProgram, Proxy,
         let commit = scope.spawn(|| program.run(commit));
         let first = intercepted.recv_timeout(TIMEOUT).unwrap();
         assert!(first.deliver().unwrap().read(&mut [0]).unwrap() > 0);
-        // The library gives up on a load balancer that has lost its route.
         proxy.intercept(sender.clone(), replica);
         drop(first);
-        let refusal = b"HTTP/1.1 404 Not Found\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
         let second = intercepted.recv_timeout(TIMEOUT).unwrap();
         proxy.intercept(sender, replica);
-        second.client.unwrap().write_all(refusal).unwrap();
-        intercepted.recv_timeout(TIMEOUT).unwrap().client.unwrap().write_all(refusal).unwrap();
+        second.client.unwrap().write_all(NO_ROUTE).unwrap();
+        intercepted.recv_timeout(TIMEOUT).unwrap().client.unwrap().write_all(NO_ROUTE).unwrap();
         assert!(commit.join().unwrap().unwrap_err().contains("may or may not have committed"));
     });
     assert!(program.in_transaction);
@@ -307,6 +308,36 @@ fn program_settles_an_unknown_commit_later() {
     assert!(program.run("ROLLBACK").unwrap_err().contains("the transaction was committed"));
     program.run_all("INSERT INTO u VALUES(1)");
     assert!(!program.in_transaction);
+}
+
+#[test]
+fn shell_does_not_call_an_unknown_commit_rolled_back() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n)");
+    let replica = cluster.replica(1).address();
+    let proxy = Proxy::start(replica);
+    let (sender, intercepted) = mpsc::channel();
+    proxy.intercept(sender.clone(), replica);
+    let input = cluster.directory().join("input.sql");
+    // A command after a query keeps the shell from sending the transaction as one script.
+    std::fs::write(&input, "BEGIN;\nINSERT INTO t VALUES(0);\nSELECT n FROM t;\n.timer off\nCOMMIT;\n").unwrap();
+    let mut shell = d3b_tests::cluster::d3bctl(cluster.directory());
+    shell.args(["-e", &proxy.url, "shell", "shop"]).stdin(std::fs::File::open(input).unwrap());
+    let shell = std::thread::spawn(move || shell.output().unwrap());
+    wait_until("the shell exits", || {
+        for mut request in intercepted.try_iter() {
+            proxy.intercept(sender.clone(), replica);
+            let mut response = Vec::new();
+            request.deliver().unwrap().read_to_end(&mut response).unwrap();
+            let response = if request.request_line().contains("/commit") { NO_ROUTE } else { &response };
+            request.client.take().unwrap().write_all(response).unwrap();
+        }
+        shell.is_finished()
+    });
+    let output = shell.join().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && errors.contains("the last COMMIT may have taken effect"), "{errors}");
+    assert_eq!(read_rows(replica, "shop"), [0]);
 }
 
 #[test]

@@ -19,6 +19,11 @@ pub struct Intercepted {
 }
 
 impl Intercepted {
+    /// Returns the method and the path.
+    pub fn request_line(&self) -> String {
+        self.bytes.lines().next().unwrap().unwrap()
+    }
+
     /// Sends the request, and returns the connection on which the response arrives.
     pub fn deliver(&self) -> io::Result<TcpStream> {
         let mut replica = TcpStream::connect(self.replica)?;
