@@ -20,6 +20,8 @@ use crate::message::LockOwner;
 /// locked while it has more than this. So the locks stay on if more than one transaction in this many needs them.
 const CREDIT_PER_CONFLICT: u32 = 16;
 const CREDIT_MAX: u32 = 16 * CREDIT_PER_CONFLICT;
+/// How long unused credit lasts. Learning it again costs each replica two conflicts per shape, in every burst of a workload.
+const CREDIT_MEMORY: Ticks = Ticks(600_000);
 /// Maximum number of predicate locks per transaction. Each one replays its earlier statements.
 const PREDICATE_LOCKS_MAX: usize = 16;
 /// An older transaction neither requests nor waits for a predicate lock.
@@ -30,7 +32,7 @@ const LOSSES_MAX: u8 = 8;
 const PRIORITY_TIME_MIN: Ticks = Ticks(2_000);
 /// Enough for the maximum lifetime of a transaction.
 const AGE_CLASSES: usize = 20;
-/// How long an observation is remembered. A loss lasts longer by the time that its retry needs.
+/// How long a result or a loss is remembered. A loss lasts longer by the time that its retry needs.
 const MEMORY: Ticks = Ticks(10_000);
 /// Maximum size of each table.
 const ENTRIES_MAX: usize = 1_024;
@@ -143,7 +145,7 @@ impl Contention {
     fn add_credit(&mut self, now: Ticks, db: &DatabaseName, shape: Shape) {
         let key = (db.clone(), shape);
         let credit = self.credits.get(now, &key).map_or(0, |credit| *credit) + CREDIT_PER_CONFLICT;
-        self.credits.set(key, credit.min(CREDIT_MAX), now.after(MEMORY));
+        self.credits.set(key, credit.min(CREDIT_MAX), now.after(CREDIT_MEMORY));
     }
 }
 

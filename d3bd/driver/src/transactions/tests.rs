@@ -23,9 +23,13 @@ fn db() -> DatabaseName {
 }
 
 fn begin(host: &mut Host, number: u128, mode: TransactionMode) -> (Turn, Step) {
+    begin_at(NOW, host, number, mode)
+}
+
+fn begin_at(now: Ticks, host: &mut Host, number: u128, mode: TransactionMode) -> (Turn, Step) {
     let id = TransactionId::new(ReplicaId(1), 0, number);
     let client = Client::Host;
-    host.begin(NOW, Begin { id, db: db(), mode, client, may_write: true, recently_locked: true, timeouts: TIMEOUTS })
+    host.begin(now, Begin { id, db: db(), mode, client, may_write: true, recently_locked: true, timeouts: TIMEOUTS })
 }
 
 /// Lets every step succeed. Returns the lock that was requested.
@@ -232,7 +236,7 @@ fn transaction_ends_when_its_database_loses_its_name() {
 struct Contest {
     host: Host,
     count: u128,
-    /// When statements are prepared. Transactions start at [`NOW`].
+    /// When transactions start and statements are prepared.
     now: Ticks,
 }
 
@@ -253,7 +257,7 @@ impl Contest {
     /// Returns the turn and the first step of a new transaction's statement.
     fn start(&mut self, sql: &str) -> (Turn, Step) {
         self.count += 1;
-        let (mut turn, _) = begin(&mut self.host, self.count, TransactionMode::Concurrent);
+        let (mut turn, _) = begin_at(self.now, &mut self.host, self.count, TransactionMode::Concurrent);
         let step = self.prepare(&mut turn, sql);
         (turn, step)
     }
@@ -343,6 +347,16 @@ fn transaction_takes_16_predicate_locks_in_its_first_two_seconds() {
             contest.execute(&mut turn, step, 0) == Taken::PredicateLock
         });
         assert_eq!(locks.count(), expected);
+    }
+}
+
+#[test]
+fn contended_statement_is_remembered_for_ten_minutes() {
+    for (now, expected) in [(599_999, Taken::PredicateLock), (600_000, Taken::Nothing)] {
+        let mut contest = Contest::new();
+        (0..2).for_each(|_| _ = contest.lose(0, Some(0)));
+        contest.now = Ticks(now);
+        assert_eq!(contest.run(0, now, Settlement::Committed), expected);
     }
 }
 
