@@ -264,6 +264,8 @@ impl Overlay {
                 if step.result.is_ok() && self.may_be_quick() {
                     let (connection, guard, admission) = self.database.parts();
                     self.transaction.steps.last().inspect(|it| admission.analyse(connection, guard, &it.statement.sql));
+                    // SQLite rolls back if it runs out of memory while it explains a write.
+                    self.is_interrupted = self.database.has_ended();
                 }
                 step
             }

@@ -220,6 +220,21 @@ fn learning_a_pace_keeps_the_counters() {
 }
 
 #[test]
+fn describing_a_drop_or_failing_to_alter_a_column_keeps_the_counters() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE TABLE child(t REFERENCES t(id))"])));
+    let mut overlay = begin(&mut lab);
+    rows(&mut overlay, "INSERT INTO t(x) VALUES(NULL), (NULL)");
+    let expected = [[2, 2].map(Value::Integer)];
+    overlay.inspect(&"DROP TABLE IF EXISTS t".into(), TIME_MAX).unwrap().unwrap();
+    assert_eq!(rows(&mut overlay, "SELECT changes(), total_changes()"), expected);
+    let altered = run(&mut overlay, "ALTER TABLE t ALTER COLUMN x TO x UNIQUE NOT NULL");
+    assert!(altered.result.as_ref().is_err_and(|it| it.code == Code::Constraint), "{altered:?}");
+    assert_eq!(rows(&mut overlay, "SELECT changes(), total_changes()"), expected);
+    check_committed(&commit(&mut lab, overlay));
+}
+
+#[test]
 fn quick_statement_stops_within_a_long_row() {
     let mut lab = shop();
     results(&lab.one(sql("shop", &["CREATE TABLE file(x)", "INSERT INTO file VALUES(0), (zeroblob(900000))"])));

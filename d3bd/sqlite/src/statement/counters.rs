@@ -18,6 +18,12 @@ pub fn of(connection: &Connection) -> Counters {
     }
 }
 
+/// Restores the current counters when the result is dropped. Even `EXPLAIN` of a write resets `changes()`.
+#[must_use]
+pub fn preserve(connection: &Connection) -> impl Drop {
+    scopeguard::guard(of(connection), |before| set(connection, before))
+}
+
 pub fn set(connection: &Connection, counters: Counters) {
     // SAFETY: the handle belongs to an open connection that only this thread uses.
     unsafe {

@@ -93,8 +93,7 @@ pub(super) fn analyse(connection: &Connection, guard: &Guard, sql: &str) -> rusq
     guard.frozen.set(false);
     guard.set(Mode::Internal);
     let Ok(columns) = columns else { return Ok(None) };
-    // Explaining a write resets `changes()`.
-    let _restore = scopeguard::guard(counters::of(connection), |before| counters::set(connection, before));
+    let _counters = counters::preserve(connection);
     let mut opens_database = false;
     let mut explained = connection.prepare(&format!("EXPLAIN {sql}"))?;
     let mut program = explained.raw_query();

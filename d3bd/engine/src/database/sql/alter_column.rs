@@ -199,15 +199,12 @@ fn redefine(
     let altered = alter();
     database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true)?;
     database.set_foreign_keys(has_keys)?;
+    database.set_counters(counters);
     match altered {
-        Ok(()) => {
-            database.set_counters(counters);
-            Ok(())
-        }
         Err(OperationError::Rejected(rejected)) if rejected.code == Code::Constraint => {
             Err(rejected.with_hint("existing rows must satisfy the new definition; update them first").into())
         }
-        Err(error) => Err(error),
+        altered => altered,
     }
 }
 

@@ -42,6 +42,7 @@ impl Inspection {
 /// Looks for the [opcode](https://www.sqlite.org/opcode.html#Transaction) that takes SQLite's write lock. `sqlite3_stmt_readonly`
 /// is false for conditional statements even without it.
 fn opens_write_transaction(connection: &Connection, sql: &str) -> rusqlite::Result<bool> {
+    let _counters = d3b_sqlite::counters::preserve(connection);
     let mut program = connection.prepare(&format!("EXPLAIN {sql}"))?;
     let mut writes =
         program.query_map([], |row| Ok(row.get_ref("opcode")?.as_str()? == "Transaction" && row.get("p2")?))?;
