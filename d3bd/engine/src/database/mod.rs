@@ -31,7 +31,7 @@ use d3b_sqlite::heap::Retained;
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::Admission;
 use d3b_sqlite::text;
-use d3b_sqlite::{commit_check, connection, counters, metered, modules, quick, records, vfs, wal};
+use d3b_sqlite::{commit_check, connection, counters, metered, modules, pages, quick, records, vfs, wal};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
@@ -170,8 +170,8 @@ pub(crate) struct Database {
     pub reservations: rowids::Reservations,
     /// The logical size that the open transaction will commit. Always zero for the catalogue.
     pub size: Size,
-    /// [`Size::rows`] when the open transaction began.
-    row_bytes_before: i64,
+    /// The page count when the open transaction began.
+    pages_before: u32,
     pub growth: Growth,
     /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
     pub has_long_tail: bool,
@@ -320,7 +320,7 @@ impl Database {
             is_concurrent: false,
             reservations: Arc::default(),
             size: Size::default(),
-            row_bytes_before: 0,
+            pages_before: 0,
             growth: Growth::default(),
             has_long_tail: false,
             is_reapplying: false,
@@ -392,15 +392,15 @@ impl Database {
             debug_assert_eq!(self.state, self.committed, "the state may only change inside a transaction");
             self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
             self.in_transaction = true;
-            self.row_bytes_before = self.size.rows;
+            self.pages_before = pages::count(&self.connection);
             self.run_own(commit_check::JOIN)?;
         }
         Ok(())
     }
 
-    /// The bytes of rows that the open transaction has added, minus those that it has removed.
-    pub fn uncommitted_growth(&self) -> i64 {
-        if self.in_transaction { self.size.rows.saturating_sub(self.row_bytes_before) } else { 0 }
+    /// The number of pages by which the open transaction has grown the database.
+    pub fn added_pages(&self) -> u32 {
+        pages::count(&self.connection).saturating_sub(self.pages_before)
     }
 
     /// Writes `state` to `sqlite_d3b_state` and commits the open transaction, if there is one.

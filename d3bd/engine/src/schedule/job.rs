@@ -32,8 +32,8 @@ use crate::reader::activity::CpuTimer;
 /// Maximum number of results per job, after which it yields to other databases.
 const RESULTS_MAX: usize = 1024;
 
-/// A transaction that has added more bytes does not stay open. Disk reports count its growth only after the commit.
-const OPEN_GROWTH_MAX: i64 = 1 << 20;
+/// A transaction that has added more pages does not stay open. Disk reports count its growth only after the commit.
+const OPEN_PAGES_MAX: u32 = 256;
 
 /// Applying pauses while unpublished results total about this many bytes. Each job may overshoot by one result.
 pub(crate) const PENDING_RESULT_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
@@ -226,7 +226,7 @@ impl Job {
         }
         self.executing = None;
         let stays_open = matches!(self.ending, Ending::StayOpen { entries_max } if self.backlog.executed <= entries_max)
-            && self.backlog.database.as_ref().is_none_or(|database| database.uncommitted_growth() <= OPEN_GROWTH_MAX);
+            && self.backlog.database.as_ref().is_none_or(|database| database.added_pages() <= OPEN_PAGES_MAX);
         if only_repeats || self.must_flush || !stays_open || !is_plain || self.is_slow.load(Ordering::Relaxed) {
             self.commit()?;
         }

@@ -74,6 +74,8 @@ fn transaction_does_not_stay_open_if_it_has_grown_or_space_is_scarce() {
         lab.open_database(applied[0].database.unwrap()).in_transaction()
     };
     assert_eq!([400_000; 4].map(|bytes| stays_open(&mut lab, bytes)), [true, true, false, true]);
+    results(&lab.one(sql("shop", &["CREATE INDEX large ON t(zeroblob(400000)) WHERE length(x) = 2"])));
+    assert_eq!([2; 4].map(|bytes| stays_open(&mut lab, bytes)), [true, true, false, true]);
     lab.budget = Some(d3b::entry::WriteBudget { bytes: 100 << 20, database: 2 << 20 });
     assert!(!stays_open(&mut lab, 1));
 }
