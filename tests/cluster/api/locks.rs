@@ -492,6 +492,27 @@ fn concurrent_transaction_that_keeps_losing_gets_the_write_lock() {
 }
 
 #[test]
+fn transaction_gets_priority_at_the_statement_that_keeps_losing() {
+    let (cluster, [mut client, mut writer, _]) = shop("50s");
+    let mut winner = Connection::to(&cluster, 0);
+    writer.run("PRAGMA busy_timeout = 0; CREATE TABLE log(n)");
+    let start = "BEGIN CONCURRENT; SELECT id FROM t WHERE id = 1; INSERT INTO log VALUES(0)";
+    let attempt = |_: &i64| {
+        client.run(&format!("{start}; SELECT sum(n) FROM t; INSERT INTO log VALUES(1)"));
+        let is_locked = writer.try_run("UPDATE t SET n = n + 1").is_err_and(|error| error.contains(LOCKED));
+        assert_eq!(client.try_run("COMMIT").is_ok(), is_locked);
+        if !is_locked {
+            client.run("ROLLBACK");
+            (0..3).for_each(|_| _ = winner.run(&format!("{start}; COMMIT")));
+        }
+        is_locked
+    };
+    assert_eq!((1..=30).find(attempt), Some(5));
+    assert_eq!(writer.run("SELECT count(*) FROM log"), Some(4 * 3 + 2));
+    cluster.assert_same_everywhere();
+}
+
+#[test]
 fn lock_of_a_crashed_replica_is_released() {
     let (mut cluster, _) = shop("50s");
     let leader = cluster.leader();

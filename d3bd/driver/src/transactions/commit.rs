@@ -7,7 +7,7 @@ use d3b::{ApiError, Code, Counters, DatabaseName, Effect, Rejection, Slot, Trans
 use d3b_paxos::types::Ticks;
 use serde::{Deserialize, Serialize};
 
-use super::{Host, Isolation, Stage, TransactionId, Turn, elapsed};
+use super::{Host, Isolation, Stage, TransactionId, Turn};
 
 /// The host's reply to a commit request.
 #[derive(Debug, Serialize, Deserialize)]
@@ -145,7 +145,7 @@ impl Host {
                 // The leader released the write lock when it proposed the commit.
                 hosted.renewed_at = None;
                 if hosted.isolation == Isolation::Concurrent {
-                    self.contention.won(now, elapsed(hosted.started_at, now), &hosted.owner, &hosted.contender);
+                    self.contention.won(now, hosted);
                 }
                 self.end(id);
             }

@@ -5,16 +5,17 @@
 //!   key, like `SELECT ... FOR UPDATE`. The transaction then moves to a snapshot with the previous holder's commit. This lasts
 //!   while waiting changes their results, so updates that commute stay lock-free.
 //! * **Priority.** Any writer can still invalidate a result, so a long transaction could lose forever. If a client's transactions
-//!   with the same first statement mostly lose, the next ones take the database's write lock.
+//!   keep losing with the same statement, the next ones take the database's write lock there. A retry cannot be told from other
+//!   transactions, so a loss counts against three *suspects*: the shape and the key of the statement that failed validation, which
+//!   few others run, and the shape of the first statement, which precedes every cause.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::{Client, DatabaseName, StatementResult};
 use d3b_paxos::types::Ticks;
 
 use super::predicate::{Predicate, Shape, hash_result};
-use super::{Host, Hosted, Isolation, Turn};
-use crate::message::LockOwner;
+use super::{Host, Hosted, Isolation, Turn, elapsed};
 
 /// What a shape earns for a conflict, or for a wait that has avoided one. Each transaction that uses it pays 1, and it is
 /// locked while it has more than this. So the locks stay on if more than one transaction in this many needs them.
@@ -27,7 +28,7 @@ const PREDICATE_LOCKS_MAX: usize = 16;
 /// An older transaction neither requests nor waits for a predicate lock.
 const PREDICATE_AGE_MAX: Ticks = Ticks(2_000);
 /// No more losses are counted.
-const LOSSES_MAX: u8 = 8;
+const LOSSES_MAX: u8 = 12;
 /// A transaction with priority keeps the write lock for this long, plus four times the age of the longest loser.
 const PRIORITY_TIME_MIN: Ticks = Ticks(2_000);
 /// Enough for the maximum lifetime of a transaction.
@@ -43,8 +44,8 @@ pub(super) struct Contention {
     credits: Recent<(DatabaseName, Shape), u32>,
     /// The hash of the last result under each predicate lock.
     results: Recent<(DatabaseName, u64), u64>,
-    /// By the shape of the first statement.
-    losses: Recent<(DatabaseName, Client, Shape), Losses>,
+    /// By suspect.
+    losses: Recent<(DatabaseName, Client, u64), Losses>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -52,6 +53,8 @@ struct Losses {
     /// For each [`age_class`], the losses of transactions that were open at least that long. So the wins of short transactions do not
     /// hide the losses of a long one.
     counts: [u8; AGE_CLASSES],
+    /// When each count last grew. A transaction that started earlier is no retry of that loser, so its loss does not count.
+    counted_at: [Ticks; AGE_CLASSES],
     /// How many more transactions get priority. The number grows with each loss, because others may come before the retry.
     priorities: u32,
     /// How long the longest loser was open.
@@ -64,15 +67,19 @@ pub(super) struct Contender {
     /// If it takes the write lock although it is concurrent, how long it may keep it. It may be another transaction than the one
     /// that has lost.
     pub priority: Option<Ticks>,
-    /// Whether it has done without a lock. It then requests no more.
+    /// Whether it has had priority, which it gets only once.
+    has_had_priority: bool,
+    /// Whether it has done without a lock. It then requests no more predicate locks.
     pub has_given_up: bool,
     /// The keys of the predicate locks that it may hold.
     pub keys: Vec<u64>,
     first: Option<Shape>,
+    /// The shapes and keys of its statements that had losses.
+    suspects: BTreeSet<u64>,
     /// The shapes for which it has paid.
     paid: Vec<Shape>,
-    /// The shapes of its steps, by index.
-    steps: BTreeMap<usize, Shape>,
+    /// The predicates of its steps, by index.
+    steps: BTreeMap<usize, Predicate>,
 }
 
 /// A predicate lock that a statement should take.
@@ -84,7 +91,7 @@ pub(super) struct Advice {
 }
 
 impl Contention {
-    /// Decides which lock a statement takes if its transaction is concurrent. Only the first statement can get priority.
+    /// Decides which lock a statement takes if its transaction is concurrent.
     pub(super) fn advise(
         &mut self,
         now: Ticks,
@@ -92,14 +99,18 @@ impl Contention {
         Predicate { shape, key }: Predicate,
         losses_for_priority: u8,
     ) -> Option<Advice> {
-        if contender.first.is_none() {
-            contender.first = Some(shape);
-            let losses = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), shape));
-            if let Some(losses) =
-                losses.filter(|it| it.priorities > 0 && it.counts.iter().any(|count| *count >= losses_for_priority))
+        contender.first.get_or_insert(shape);
+        for suspect in std::iter::once(shape.0).chain(key) {
+            if let Some(losses) = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), suspect))
+                && contender.suspects.len() < ENTRIES_MAX
+                && contender.suspects.insert(suspect)
+                && losses.priorities > 0
+                && losses.counts.iter().any(|count| *count >= losses_for_priority)
             {
                 losses.priorities -= 1;
-                contender.priority = Some(PRIORITY_TIME_MIN.after(Ticks(4 * losses.age.0)));
+                if !std::mem::replace(&mut contender.has_had_priority, true) {
+                    contender.priority = Some(PRIORITY_TIME_MIN.after(Ticks(4 * losses.age.0)));
+                }
             }
         }
         let credit = self.credits.get(now, &(owner.db.clone(), shape))?;
@@ -107,6 +118,7 @@ impl Contention {
             contender.paid.push(shape);
             *credit = credit.saturating_sub(1);
         }
+        let key = key?;
         let until = started_at.after(PREDICATE_AGE_MAX);
         let may_lock = contender.priority.is_none()
             && !contender.has_given_up
@@ -115,31 +127,39 @@ impl Contention {
         (*credit > CREDIT_PER_CONFLICT && may_lock && now < until).then_some(Advice { key, until })
     }
 
-    /// Records that a transaction has failed after `age`, at the step with this index if that is known.
-    pub(super) fn lost(&mut self, now: Ticks, age: Ticks, hosted: &Hosted, step: Option<u32>, losses_for_priority: u8) {
-        let Hosted { owner, contender: loser, .. } = hosted;
-        if let Some(shape) = step.and_then(|step| loser.steps.get(&(step as usize))) {
+    /// Records that a transaction has failed, at the step with this index if that is known.
+    pub(super) fn lost(&mut self, now: Ticks, hosted: &Hosted, step: Option<u32>, losses_for_priority: u8) {
+        let Hosted { owner, contender, started_at, .. } = hosted;
+        let age = elapsed(*started_at, now);
+        let mut suspects = BTreeSet::from_iter(contender.first.map(|first| first.0));
+        if let Some(Predicate { shape, key }) = step.and_then(|step| contender.steps.get(&(step as usize))) {
             self.add_credit(now, &owner.db, *shape);
+            suspects.extend(std::iter::once(shape.0).chain(*key));
         }
-        let Some(first) = loser.first else { return };
-        let key = (owner.db.clone(), owner.client.clone(), first);
-        let mut losses = self.losses.get(now, &key).copied().unwrap_or_default();
-        for count in losses.counts.iter_mut().take(age_class(age) + 1) {
-            *count = LOSSES_MAX.min(*count + 1);
-            let earned = count.checked_sub(losses_for_priority).map_or(0, |excess| 4_u32.pow(excess.into()));
-            losses.priorities = losses.priorities.max(earned);
+        for suspect in suspects {
+            let key = (owner.db.clone(), owner.client.clone(), suspect);
+            let mut losses = self.losses.get(now, &key).copied().unwrap_or_default();
+            let classes = losses.counts.iter_mut().zip(&mut losses.counted_at).take(age_class(age) + 1);
+            for (count, counted_at) in classes.filter(|(_, counted_at)| **counted_at <= *started_at) {
+                *count = LOSSES_MAX.min(*count + 1);
+                *counted_at = now;
+                let earned = count.checked_sub(losses_for_priority).map_or(0, |excess| 4_u32.pow(excess.into()));
+                losses.priorities = losses.priorities.max(earned);
+            }
+            losses.age = losses.age.max(age);
+            self.losses.set(key, losses, now.after(MEMORY).after(age).after(age));
         }
-        losses.age = losses.age.max(age);
-        self.losses.set(key, losses, now.after(MEMORY).after(age).after(age));
     }
 
-    /// Records that a transaction has committed after `age`.
-    pub(super) fn won(&mut self, now: Ticks, age: Ticks, owner: &LockOwner, winner: &Contender) {
-        let Some(first) = winner.first else { return };
-        let losses = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), first));
-        // A transaction is often quicker when it wins.
-        let counts = losses.into_iter().flat_map(|losses| &mut losses.counts).take(age_class(age) + 2);
-        counts.for_each(|count| *count = count.saturating_sub(2));
+    /// Records that a transaction has committed its writes. One that only reads always succeeds, which says nothing about others.
+    pub(super) fn won(&mut self, now: Ticks, Hosted { owner, contender, started_at, .. }: &Hosted) {
+        for suspect in &contender.suspects {
+            let losses = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), *suspect));
+            let counts = losses.into_iter().flat_map(|losses| &mut losses.counts);
+            for count in counts.take(age_class(elapsed(*started_at, now)) + 1) {
+                *count = count.saturating_sub(2);
+            }
+        }
     }
 
     fn add_credit(&mut self, now: Ticks, db: &DatabaseName, shape: Shape) {
@@ -158,17 +178,17 @@ impl Host {
     /// Records the statement of this turn, which has become the transaction's `step`, counted from 0. `result` is `None` if
     /// it was rejected.
     pub fn observe(&mut self, now: Ticks, turn: &Turn, step: usize, result: Option<&StatementResult>) {
-        let Some(Predicate { shape, key }) = turn.predicate else { return };
+        let Some(predicate) = turn.predicate else { return };
         let Some(hosted) = self.open.get_mut(&turn.id).filter(|it| it.isolation == Isolation::Concurrent) else {
             return;
         };
-        hosted.contender.steps.insert(step, shape);
-        let Some(has_waited) = turn.has_waited else { return };
+        hosted.contender.steps.insert(step, predicate);
+        let Some((has_waited, key)) = turn.has_waited.zip(predicate.key) else { return };
         let db = &hosted.owner.db;
         let key = (db.clone(), key);
         let result = result.map_or(0, hash_result);
         if has_waited && self.contention.results.get(now, &key).is_none_or(|earlier| *earlier != result) {
-            self.contention.add_credit(now, db, shape);
+            self.contention.add_credit(now, db, predicate.shape);
         }
         self.contention.results.set(key, result, now.after(MEMORY));
     }

@@ -70,7 +70,7 @@ pub struct HostSettings {
     pub statement_bytes_max: u64,
     /// WAL size at which transactions are aborted, in bytes. They are drained at half of it.
     pub wal_bytes_max: u64,
-    /// After this many conflicts, a concurrent transaction takes the write lock. A commit cancels two. At most 8.
+    /// After this many successive conflicts, a concurrent transaction takes the write lock. A commit cancels two. At most 12.
     pub losses_for_priority: u8,
 }
 
@@ -389,8 +389,7 @@ impl Host {
     fn fail(&mut self, now: Ticks, id: TransactionId, rejection: Rejection) {
         let Some(hosted) = self.open.get(&id) else { return };
         if hosted.isolation == Isolation::Concurrent {
-            let age = elapsed(hosted.started_at, now);
-            self.contention.lost(now, age, hosted, rejection.statement, self.settings.losses_for_priority);
+            self.contention.lost(now, hosted, rejection.statement, self.settings.losses_for_priority);
         }
         let rejection = Rejection { statement: None, ..rejection };
         push_bounded(&mut self.failed, Failed { id, db: hosted.owner.db.clone(), at: now, rejection }, FAILED_MAX);

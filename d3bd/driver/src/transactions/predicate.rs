@@ -8,22 +8,22 @@ use d3b::{Arguments, Statement, StatementResult, Value};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Only this much of a statement's text is examined, in bytes.
-const TEXT_BYTES_MAX: usize = 4 << 10;
-/// Only this much of a value is hashed, in bytes.
+const TEXT_BYTES_MAX: usize = 8 << 10;
+/// Only this much of a value or token is hashed, in bytes.
 const VALUE_BYTES_MAX: usize = 256;
 /// Only this many values of a result, and named arguments of a statement, are examined.
 const VALUES_MAX: usize = 64;
 
 /// A hash of a statement without its values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Shape(u64);
+pub(super) struct Shape(pub u64);
 
 /// What a query or DML statement selects. It is the same on every replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Predicate {
     pub shape: Shape,
-    /// Names the predicate lock.
-    pub key: u64,
+    /// Names the predicate lock. It is `None` if the statement or a value is too long to examine, because unrelated rows would share it.
+    pub key: Option<u64>,
 }
 
 impl Predicate {
@@ -33,22 +33,27 @@ impl Predicate {
             return None;
         }
         let mut shape = 0;
-        let mut values = 0;
+        let mut values = Some(0);
         let mut parameters = ParameterNumbers::default();
         let mut has_where = false;
         for token in sql::significant_tokens(d3b::truncate_bytes(&statement.sql, TEXT_BYTES_MAX)) {
             if token.kind == TokenKind::Parameter {
-                values = hash_value(values, argument(&statement.arguments, token, &mut parameters));
+                let value = argument(&statement.arguments, token, &mut parameters);
+                let value = value.filter(|value| value.as_ref().size() <= VALUE_BYTES_MAX);
+                values = values.zip(value).map(|(seed, value)| hash_value(seed, value));
             } else if token.kind == TokenKind::Number || token.text.starts_with('\'') {
-                values = hash(values, token.text.as_bytes());
+                values = values
+                    .filter(|_| token.text.len() <= VALUE_BYTES_MAX)
+                    .map(|seed| hash(seed, token.text.as_bytes()));
             } else {
                 shape = hash(shape, token.text.as_bytes());
             }
             if token.is("WHERE") && !std::mem::replace(&mut has_where, true) {
-                values = 0;
+                values = Some(0);
             }
         }
-        Some(Predicate { shape: Shape(shape), key: hash(shape, &values.to_le_bytes()) })
+        let values = values.filter(|_| statement.sql.len() <= TEXT_BYTES_MAX);
+        Some(Predicate { shape: Shape(shape), key: values.map(|values| hash(shape, &values.to_le_bytes())) })
     }
 }
 
@@ -57,14 +62,13 @@ fn argument<'a, 't>(
     arguments: &'a Arguments,
     parameter: SqlToken<'t>,
     numbers: &mut ParameterNumbers<'t>,
-) -> &'a Value {
-    let found = match arguments {
+) -> Option<&'a Value> {
+    match arguments {
         Arguments::Positional(values) => numbers.assign(parameter.text).and_then(|number| values.get(number - 1)),
         Arguments::Named(values) => {
             values.iter().take(VALUES_MAX).find(|(name, _)| name == parameter.text).map(|(_, value)| value)
         }
-    };
-    found.unwrap_or(&Value::Null)
+    }
 }
 
 /// Hashes the start of a statement's rows, and how many it has changed.
@@ -116,6 +120,19 @@ mod tests {
             assert_ne!(form(1, 7).key, form(1, 8).key);
         }
         assert_ne!(of("SELECT n FROM t WHERE id = ?", &[7]).key, of("SELECT n FROM u WHERE id = ?", &[7]).key);
+    }
+
+    #[test]
+    fn statement_has_no_key_unless_all_its_selecting_values_were_examined() {
+        let long = "x".repeat(VALUE_BYTES_MAX + 1);
+        let with_text = |sql| {
+            let arguments = Arguments::Positional(vec![Value::Text(long.clone())]);
+            Predicate::of(&Statement { arguments, ..Statement::new(sql) }).unwrap()
+        };
+        assert!(with_text("UPDATE t SET x = ? WHERE id = 1").key.is_some());
+        assert_eq!(with_text("SELECT n FROM t WHERE x = ?").key, None);
+        assert_eq!(of(&format!("SELECT n FROM t WHERE x = '{long}'"), &[]).key, None);
+        assert_eq!(of(&format!("SELECT {} n FROM t WHERE id = ?", "n, ".repeat(3_000)), &[1]).key, None);
     }
 
     #[test]

@@ -271,7 +271,13 @@ impl Contest {
     fn execute(&mut self, turn: &mut Turn, step: Step, rows_affected: u64) -> Taken {
         let lock = succeed(&mut self.host, turn, step);
         let execution = self.host.admit(turn, 1, None, STAMP).unwrap();
-        self.host.observe(NOW, turn, 0, Some(&StatementResult { rows_affected, ..StatementResult::default() }));
+        let index = self.host.open[&turn.id].statements.count() as usize;
+        self.host.observe(
+            self.now,
+            turn,
+            index,
+            Some(&StatementResult { rows_affected, ..StatementResult::default() }),
+        );
         self.host.executed(turn, execution, true).unwrap();
         lock.map_or(Taken::Nothing, |lock| lock.predicate.map_or(Taken::WriteLock, |_| Taken::PredicateLock))
     }
@@ -280,16 +286,25 @@ impl Contest {
     fn run(&mut self, rows_affected: u64, age: u64, settlement: Settlement) -> Taken {
         let (mut turn, step) = self.start(HOT);
         let taken = self.execute(&mut turn, step, rows_affected);
-        self.host.finish(&turn).unwrap();
-        self.host.leave(NOW, &mut turn);
-        self.host.settle(Ticks(age), turn.id(), &db(), settlement).unwrap();
+        self.end(turn, age, settlement);
         taken
+    }
+
+    fn end(&mut self, mut turn: Turn, age: u64, settlement: Settlement) {
+        self.now = self.now.after(Ticks(age));
+        self.host.finish(&turn).unwrap();
+        self.host.leave(self.now, &mut turn);
+        self.host.settle(self.now, turn.id(), &db(), settlement).unwrap();
     }
 
     /// Loses a transaction, at its statement if `step` is 0.
     fn lose(&mut self, age: u64, step: Option<u32>) -> Taken {
-        self.run(0, age, Settlement::Conflict(Rejection { statement: step, ..Rejection::new(Code::Conflict, "lost") }))
+        self.run(0, age, conflict_at(step))
     }
+}
+
+fn conflict_at(statement: Option<u32>) -> Settlement {
+    Settlement::Conflict(Rejection { statement, ..Rejection::new(Code::Conflict, "lost") })
 }
 
 #[test]
@@ -356,7 +371,7 @@ fn contended_statement_is_remembered_for_ten_minutes() {
         let mut contest = Contest::new();
         (0..2).for_each(|_| _ = contest.lose(0, Some(0)));
         contest.now = Ticks(now);
-        assert_eq!(contest.run(0, now, Settlement::Committed), expected);
+        assert_eq!(contest.run(0, 0, Settlement::Committed), expected);
     }
 }
 
@@ -366,19 +381,55 @@ fn losses_are_remembered_for_ten_seconds() {
         let mut contest = Contest::new();
         (0..4).for_each(|_| _ = contest.lose(0, None));
         contest.now = Ticks(now);
-        assert_eq!(contest.run(0, now, Settlement::Committed), expected);
+        assert_eq!(contest.run(0, 0, Settlement::Committed), expected);
     }
 }
 
 #[test]
-fn each_further_loss_gives_priority_to_four_times_as_many_up_to_256() {
-    for (losses, expected) in [(3, 0), (4, 1), (5, 4), (8, 256), (12, 256)] {
+fn each_further_loss_gives_priority_to_four_times_as_many() {
+    for (losses, expected) in [(3, 0), (4, 1), (5, 4), (8, 256), (9, 1_024)] {
         let mut contest = Contest::new();
         (0..losses).for_each(|_| _ = contest.lose(0, None));
         // These neither win nor lose.
-        let with_priority = (0..300).filter(|_| contest.run(0, 0, Settlement::InLog) == Taken::WriteLock);
+        let with_priority = (0..1_100).filter(|_| contest.run(0, 0, Settlement::InLog) == Taken::WriteLock);
         assert_eq!(with_priority.count(), expected, "{losses}");
     }
+}
+
+/// As with an ORM, all transactions start alike, and the others are no shorter. They read one row, and the loser a hot one or all.
+#[test]
+fn priority_goes_to_a_loser_although_similar_transactions_win() {
+    let reads: [fn(u32) -> String; 2] =
+        [|_| "SELECT n FROM t WHERE id = 1".to_owned(), |time| format!("SELECT sum(n) FROM t WHERE at < {time}")];
+    for read in reads {
+        let mut contest = Contest::new();
+        let mut run = |sql: &str, settlement| {
+            let (mut turn, step) = contest.start("SELECT 1 FROM session");
+            contest.execute(&mut turn, step, 0);
+            let step = contest.prepare(&mut turn, sql);
+            let taken = contest.execute(&mut turn, step, 0);
+            contest.end(turn, 10, settlement);
+            taken
+        };
+        let attempt = (1..=8).find(|attempt| {
+            (0..300)
+                .for_each(|_| assert_ne!(run("SELECT n FROM t WHERE id = 2", Settlement::Committed), Taken::WriteLock));
+            run(&read(*attempt), conflict_at(Some(1))) == Taken::WriteLock
+        });
+        assert_eq!(attempt, Some(5));
+    }
+}
+
+#[test]
+fn simultaneous_losses_count_once() {
+    let mut contest = Contest::new();
+    let turns = [(); 8].map(|()| {
+        let (mut turn, step) = contest.start(HOT);
+        contest.execute(&mut turn, step, 0);
+        turn
+    });
+    turns.into_iter().for_each(|turn| contest.end(turn, 1, conflict_at(None)));
+    assert_eq!([(); 4].map(|()| contest.lose(1, None) == Taken::WriteLock), [false, false, false, true]);
 }
 
 #[test]
@@ -401,8 +452,9 @@ fn transaction_that_is_aborted_for_the_wal_earns_priority() {
         let (mut turn, step) = contest.start(HOT);
         let taken = contest.execute(&mut turn, step, 0);
         let host = &mut contest.host;
-        assert!(host.wal_measured(NOW, &db(), 2_000 * round));
-        host.drain(Ticks(400), &db());
+        assert!(host.wal_measured(contest.now, &db(), 2_000 * round));
+        contest.now = contest.now.after(Ticks(400));
+        host.drain(contest.now, &db());
         host.end_wal_reset(&db());
         (taken, host.check(turn.id(), &db()).is_ok())
     });
