@@ -29,7 +29,7 @@ export class ApiError extends Error {
     this.retryAfter = body.retryAfter;
   }
 
-  // Whether this attempt was definitely rejected. For a write, use `hasFailed`.
+  // Whether this attempt was definitely rejected. For a write, use `isInDoubt`.
   get isFinal() {
     if (this.effect === "unknown") return false;
     return (this.status >= 400 && this.status < 500 && !TRANSIENT.has(this.code)) || this.code === "disk-full";
@@ -67,8 +67,16 @@ export function newKey() {
 // The keys of writes with an attempt whose outcome is unknown.
 const keysInDoubt = new Set();
 
-// Takes the error of a write, and returns whether no attempt with its key has taken effect or ever will.
-export function hasFailed(key, error) {
+// Like withRetries(), for a write. An error has `isInDoubt` unless no attempt with this key has taken effect or ever will.
+async function write(send, key, signal) {
+  try {
+    return await withRetries(send, signal);
+  } catch (error) {
+    throw Object.assign(error, { isInDoubt: !hasFailed(key, error) });
+  }
+}
+
+function hasFailed(key, error) {
   if (!error.isFinal || error.followsLostAttempt) keysInDoubt.add(key);
   else if (!keysInDoubt.has(key)) return true;
   return error.isFinal && error.settled && keysInDoubt.delete(key);
@@ -165,7 +173,7 @@ export async function read(url, { method = "GET", query, ...options } = {}) {
 // Performs a write. The idempotency key makes it safe to retry.
 export function change(method, url, { headers, ...options } = {}) {
   headers = { "Idempotency-Key": newKey(), ...headers };
-  return withRetries(() => send(method, url, { ...options, headers }), options.signal);
+  return write(() => send(method, url, { ...options, headers }), headers["Idempotency-Key"], options.signal);
 }
 
 // Uploads a file with progress reports, which fetch() does not support.
@@ -188,7 +196,8 @@ export function upload(url, file, { method = "PUT", headers, progress, signal })
       request.onloadend = () => signal.removeEventListener("abort", abort);
       request.send(file);
     });
-  return withRetries(attempt, signal);
+  const key = headers?.["Idempotency-Key"];
+  return key ? write(attempt, key, signal) : withRetries(attempt, signal);
 }
 
 // Yields the lines of a response as they arrive.

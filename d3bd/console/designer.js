@@ -1,6 +1,6 @@
 // The table editor: dialogs that create, alter and drop a table, and show their SQL before it runs.
 
-import { change, hasFailed, newKey, path } from "./api.js";
+import { change, newKey, path } from "./api.js";
 import { alterStatements, createStatements, parseColumns, SELF } from "./ddl.js";
 import { copyable, dialog, field, h, nameInput, reload, toast } from "./dom.js";
 import { run } from "./query.js";
@@ -71,7 +71,7 @@ function executor(db, old) {
         signal,
       });
     } catch (error) {
-      if (!hasFailed(pending.key, error)) throw error;
+      if (error.isInDoubt) throw error;
       pending = undefined;
       if (error.code === "expectation-failed") {
         throw userError(

@@ -48,6 +48,7 @@ export function errorBox(error) {
     { class: "problem", role: "alert" },
     h("strong", {}, error.title ?? "Internal console error"),
     h("p", {}, error.detail ?? String(error)),
+    error.isInDoubt && h("p", {}, "The change may or may not have been saved."),
     error.hint && h("p", { class: "hint" }, error.hint),
   );
 }

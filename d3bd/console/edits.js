@@ -1,6 +1,6 @@
 // Unsaved row edits. Each database has one list, which survives navigation and is saved in a single transaction.
 
-import { change, hasFailed, newKey, path } from "./api.js";
+import { change, newKey, path } from "./api.js";
 import { count, h, errorBox, toast } from "./dom.js";
 import { byKey, Listing, unchanged } from "./listing.js";
 import { coloured } from "./syntax.js";
@@ -27,7 +27,7 @@ export function editsOf({ id, name }) {
 class Edits extends EventTarget {
   // Maps row IDs to {kind, table, row, values}. `values` maps column indexes to new values.
   #edits = new Map();
-  // Idempotency key. Kept until the edits change or the server rejects them, so that a retry cannot insert twice.
+  // Idempotency key. Kept until the edits are saved, rejected or discarded, so that a retry cannot insert twice.
   #key;
   saving = false;
 
@@ -71,18 +71,15 @@ class Edits extends EventTarget {
 
   discard() {
     this.#edits.clear();
-    this.#changed();
+    this.#key = undefined;
+    this.dispatchEvent(new Event("change"));
   }
 
   #put(row, edit) {
     if (this.saving) throw userError("Save in progress", "Wait for it to finish.");
+    if (this.#key) throw userError("The last save may have taken effect", "Save again, or discard the changes.");
     if (edit) this.#edits.set(row.id, edit);
     else this.#edits.delete(row.id);
-    this.#changed();
-  }
-
-  #changed() {
-    this.#key = undefined;
     this.dispatchEvent(new Event("change"));
   }
 
@@ -107,10 +104,9 @@ class Edits extends EventTarget {
       this.#key = undefined;
       this.dispatchEvent(new Event("saved"));
     } catch (error) {
-      const failed = hasFailed(this.#key, error);
-      if (failed) this.#key = undefined;
+      if (!error.isInDoubt) this.#key = undefined;
       const conflict = error.code === "expectation-failed" && error.statement < checks.length;
-      throw Object.assign(error, { edit: edits[error.statement], conflict, failed });
+      throw Object.assign(error, { edit: edits[error.statement], conflict });
     } finally {
       this.saving = false;
       this.dispatchEvent(new Event("change"));
@@ -198,9 +194,9 @@ export function editsPanel(edits, reload, signal) {
       toast(`Saved ${count(length, "change")}.`);
     } catch (error) {
       draw(error.edit);
-      error.hint = error.failed
-        ? `Nothing was saved. ${error.hint ?? ""}`
-        : "The changes may or may not have been saved. It is safe to save again: they are applied only once.";
+      error.hint = error.isInDoubt
+        ? "It is safe to save again: the changes are applied only once."
+        : `Nothing was saved. ${error.hint ?? ""}`;
       notice.replaceChildren(error.conflict ? await conflict(error.edit) : errorBox(error));
       list.querySelector(".failed")?.scrollIntoView({ block: "nearest" });
     }

@@ -1,6 +1,6 @@
 // The import dialog. The server reads the file with the same code as `d3bctl import`, and inserts its rows atomically.
 
-import { hasFailed, newKey, path, pause, upload } from "./api.js";
+import { newKey, path, pause, upload } from "./api.js";
 import { count, dialog, field, h, errorBox, reload, size, toast } from "./dom.js";
 import { cell } from "./grid.js";
 import { listColumns } from "./schema.js";
@@ -198,7 +198,9 @@ async function importFile(db, tables, file, shown, intended) {
       const skipped = found.rows - imported;
       toast(`Imported ${count(imported, "row")}${skipped > 0 ? `, skipped ${count(skipped, "row")}` : ""}.`);
     } catch (error) {
-      if (!hasFailed(key, error)) throw error;
+      // Other options would need another key, and could import the rows again.
+      body.inert = error.isInDoubt;
+      if (error.isInDoubt) throw error;
       key = undefined;
       throw userError(error.title, sentence(error.detail), "Nothing was imported.");
     }

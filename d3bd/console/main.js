@@ -125,11 +125,14 @@ for (const type of ["dragover", "drop"]) {
   });
 }
 // Show errors that no dialog or panel has handled as a toast.
-addEventListener("unhandledrejection", (event) => {
-  if (event.reason?.name !== "AbortError" && event.reason?.title === undefined) return;
+function showUnhandled(event) {
+  const error = event.reason ?? event.error;
+  if (error?.name !== "AbortError" && error?.title === undefined) return;
   event.preventDefault();
-  if (event.reason.title) toast(`${event.reason.title}. ${event.reason.detail ?? ""}`);
-});
+  if (error.title) toast(`${error.title}. ${error.detail ?? ""}`);
+}
+addEventListener("unhandledrejection", showUnhandled);
+addEventListener("error", showUnhandled);
 try {
   await startSession();
   frame();

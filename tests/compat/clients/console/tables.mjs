@@ -107,7 +107,7 @@ async function edit() {
 }
 
 // Runs in the page, and disturbs its next write as a proxy might.
-function loseResponseAndRefuseRetry() {
+export function loseResponseAndRefuseRetry() {
   const forward = window.fetch;
   let isRetry = false;
   window.fetch = async (url, options) => {
@@ -135,6 +135,8 @@ async function conflict() {
   await browser.value(`(${loseResponseAndRefuseRetry})()`);
   await browser.click("Save");
   await browser.see("may or may not have been saved");
+  await browser.click("Undo");
+  await browser.see("The last save may have taken effect");
   await browser.click("Save");
   await browser.shows(cells(7, "odd"), ["20", "60"]);
   await saved();
