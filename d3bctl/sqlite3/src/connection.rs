@@ -6,7 +6,7 @@ use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::functions::{CallValue, Declaration, Functions};
-use d3b::sql::Sql;
+use d3b::sql::{Sql, TransactionControl};
 use d3b::{ApiError, Code, Reason, Value};
 use libsqlite3_sys as ffi;
 
@@ -118,6 +118,10 @@ impl Connection {
     }
 
     fn send(&self, stmt: &Stmt<'_>, poll: &dyn Fn() -> bool) -> Result<Rows, Failure> {
+        // This ends an unsettled commit, and some settings have no effect inside the new transaction.
+        if let Some(TransactionControl::Begin(_)) = stmt.sql.info().control() {
+            self.stream.follow_failed_commit(stmt.sql).map_err(Failure::Local)?;
+        }
         let next_setting = || self.settings.borrow().front().cloned().filter(|_| !self.stream.has_unsettled_commit());
         while let Some(setting) = next_setting() {
             self.stream.execute(&Stmt::new(&setting.into()), poll)?;

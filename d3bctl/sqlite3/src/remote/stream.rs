@@ -196,7 +196,7 @@ impl Stream {
     }
 
     /// Reopens the transaction of a failed `COMMIT` if `sql` would end it, or forgets it if the program has moved on.
-    fn follow_failed_commit(&self, sql: &Sql) -> Result<()> {
+    pub fn follow_failed_commit(&self, sql: &Sql) -> Result<()> {
         let Some((state, transaction)) = self.failed_commit.take() else { return Ok(()) };
         let info = sql.info();
         let is_setting = Setting::of(info).and(info.pragma()).is_some_and(|pragma| pragma.value.is_some());
