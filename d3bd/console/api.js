@@ -173,7 +173,17 @@ export async function read(url, { method = "GET", query, ...options } = {}) {
 // Performs a write. The idempotency key makes it safe to retry.
 export function change(method, url, { headers, ...options } = {}) {
   headers = { "Idempotency-Key": newKey(), ...headers };
-  return write(() => send(method, url, { ...options, headers }), headers["Idempotency-Key"], options.signal);
+  async function attempt() {
+    const response = await send(method, url, { ...options, headers });
+    try {
+      // A response that is cut off is lost too.
+      await response.clone().arrayBuffer();
+    } catch (error) {
+      throw options.signal?.aborted ? error : ApiError.unreachable();
+    }
+    return response;
+  }
+  return write(attempt, headers["Idempotency-Key"], options.signal);
 }
 
 // Uploads a file with progress reports, which fetch() does not support.

@@ -66,7 +66,7 @@ async function results() {
   await browser.click("Run");
   await browser.shows(".results td:last-child, .plan .fast", ["5", "index lookup"]);
 
-  await browser.value(`(${loseResponseAndRefuseRetry})()`);
+  await browser.value(`(${loseResponseAndRefuseRetry})(true)`);
   await write("SELECT 1; UPDATE kinds SET stock = stock");
   await browser.click("Run");
   await browser.see("The change may or may not have been saved.");

@@ -107,7 +107,7 @@ async function edit() {
 }
 
 // Runs in the page, and disturbs its next write as a proxy might.
-export function loseResponseAndRefuseRetry() {
+export function loseResponseAndRefuseRetry(isCutOff) {
   const forward = window.fetch;
   let isRetry = false;
   window.fetch = async (url, options) => {
@@ -118,7 +118,9 @@ export function loseResponseAndRefuseRetry() {
     }
     isRetry = true;
     await forward(url, options);
-    throw new TypeError("the response was lost");
+    const lost = new TypeError("the response was lost");
+    if (!isCutOff) throw lost;
+    return new Response(new ReadableStream({ pull: (stream) => stream.error(lost) }));
   };
 }
 
