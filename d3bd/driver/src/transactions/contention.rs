@@ -15,7 +15,7 @@ use d3b::{Client, DatabaseName, StatementResult};
 use d3b_paxos::types::Ticks;
 
 use super::predicate::{Predicate, Shape, hash_result};
-use super::{Host, Hosted, Isolation, Turn, elapsed};
+use super::{Host, Hosted, Isolation, Stage, Turn, elapsed};
 
 /// What a shape earns for a conflict, or for a wait that has avoided one. Each transaction that uses it pays 1, and it is
 /// locked while it has more than this. So the locks stay on if more than one transaction in this many needs them.
@@ -50,15 +50,28 @@ pub(super) struct Contention {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Losses {
-    /// For each [`age_class`], the losses of transactions that were open at least that long. So the wins of short transactions do not
+    /// For each [`age_class`], the losses of transactions of at least that age. So the wins of short transactions do not
     /// hide the losses of a long one.
     counts: [u8; AGE_CLASSES],
     /// When each count last grew. A transaction that started earlier is no retry of that loser, so its loss does not count.
     counted_at: [Ticks; AGE_CLASSES],
     /// How many more transactions get priority. The number grows with each loss, because others may come before the retry.
     priorities: u32,
-    /// How long the longest loser was open.
+    /// The greatest age of a loser.
     age: Ticks,
+}
+
+impl Losses {
+    /// Returns how long a transaction may keep the write lock, if it gets priority. One that is much older than the losers is not
+    /// their retry, and would hold the lock while it replays its statements.
+    fn take_priority(&mut self, age: Ticks, losses_for_priority: u8) -> Option<Ticks> {
+        let time = PRIORITY_TIME_MIN.after(Ticks(4 * self.age.0));
+        if 2 * age.0 > time.0 || self.counts.iter().all(|count| *count < losses_for_priority) {
+            return None;
+        }
+        self.priorities = self.priorities.checked_sub(1)?;
+        Some(time)
+    }
 }
 
 /// One transaction's part in the contention.
@@ -71,6 +84,8 @@ pub(super) struct Contender {
     has_had_priority: bool,
     /// Whether it has done without a lock. It then requests no more predicate locks.
     pub has_given_up: bool,
+    /// How long it has waited for locks.
+    pub waited: Ticks,
     /// The keys of the predicate locks that it may hold.
     pub keys: Vec<u64>,
     first: Option<Shape>,
@@ -95,22 +110,21 @@ impl Contention {
     pub(super) fn advise(
         &mut self,
         now: Ticks,
-        Hosted { started_at, owner, contender, .. }: &mut Hosted,
+        hosted: &mut Hosted,
         Predicate { shape, key }: Predicate,
         losses_for_priority: u8,
     ) -> Option<Advice> {
+        let age = hosted.age(now);
+        let Hosted { started_at, owner, contender, .. } = hosted;
         contender.first.get_or_insert(shape);
         for suspect in std::iter::once(shape.0).chain(key) {
             if let Some(losses) = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), suspect))
                 && contender.suspects.len() < ENTRIES_MAX
                 && contender.suspects.insert(suspect)
-                && losses.priorities > 0
-                && losses.counts.iter().any(|count| *count >= losses_for_priority)
+                && let Some(time) = losses.take_priority(age, losses_for_priority)
+                && (!std::mem::replace(&mut contender.has_had_priority, true) || contender.priority.is_some())
             {
-                losses.priorities -= 1;
-                if !std::mem::replace(&mut contender.has_had_priority, true) {
-                    contender.priority = Some(PRIORITY_TIME_MIN.after(Ticks(4 * losses.age.0)));
-                }
+                contender.priority = contender.priority.max(Some(time));
             }
         }
         let credit = self.credits.get(now, &(owner.db.clone(), shape))?;
@@ -130,7 +144,7 @@ impl Contention {
     /// Records that a transaction has failed, at the step with this index if that is known.
     pub(super) fn lost(&mut self, now: Ticks, hosted: &Hosted, step: Option<u32>, losses_for_priority: u8) {
         let Hosted { owner, contender, started_at, .. } = hosted;
-        let age = elapsed(*started_at, now);
+        let age = hosted.age(now);
         let mut suspects = BTreeSet::from_iter(contender.first.map(|first| first.0));
         if let Some(Predicate { shape, key }) = step.and_then(|step| contender.steps.get(&(step as usize))) {
             self.add_credit(now, &owner.db, *shape);
@@ -152,11 +166,12 @@ impl Contention {
     }
 
     /// Records that a transaction has committed its writes. One that only reads always succeeds, which says nothing about others.
-    pub(super) fn won(&mut self, now: Ticks, Hosted { owner, contender, started_at, .. }: &Hosted) {
+    pub(super) fn won(&mut self, now: Ticks, hosted: &Hosted) {
+        let Hosted { owner, contender, .. } = hosted;
         for suspect in &contender.suspects {
             let losses = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), *suspect));
             let counts = losses.into_iter().flat_map(|losses| &mut losses.counts);
-            for count in counts.take(age_class(elapsed(*started_at, now)) + 1) {
+            for count in counts.take(age_class(hosted.age(now)) + 1) {
                 *count = count.saturating_sub(2);
             }
         }
@@ -166,6 +181,14 @@ impl Contention {
         let key = (db.clone(), shape);
         let credit = self.credits.get(now, &key).map_or(0, |credit| *credit) + CREDIT_PER_CONFLICT;
         self.credits.set(key, credit.min(CREDIT_MAX), now.after(CREDIT_MEMORY));
+    }
+}
+
+impl Hosted {
+    /// How long it has been running. Waiting for locks does not count, or short transactions in a queue would pass for long ones.
+    fn age(&self, now: Ticks) -> Ticks {
+        let end = if self.stage == Stage::Detached { self.used_at } else { now };
+        elapsed(self.started_at.after(self.contender.waited), end)
     }
 }
 

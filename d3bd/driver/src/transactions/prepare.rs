@@ -196,8 +196,11 @@ impl Host {
         if step == Step::Ready {
             turn.is_unannounced = false;
             // The snapshot may have shown that the lock was not needed.
-            let released = if hosted.is_optimistic() && hosted.renewed_at.is_some() { hosted.unlock() } else { None };
-            self.effects.extend(released);
+            if hosted.is_optimistic() && hosted.renewed_at.is_some() {
+                hosted.has_locked = false;
+                let released = hosted.unlock();
+                self.effects.extend(released);
+            }
         }
         Ok(step)
     }
@@ -267,6 +270,7 @@ impl Hosted {
             (Pending::Close, Done::Step) => return self.lock_if_needed(turn, preparation),
             (Pending::Lock, Done::Granted(grant)) => {
                 let advice = self.advice(&preparation);
+                self.contender.waited = self.contender.waited.after(elapsed(preparation.started_at, now));
                 turn.has_waited = advice.map(|_| grant.has_waited);
                 preparation.postpone(now);
                 let deadline = preparation.timeouts.deadline;

@@ -421,6 +421,45 @@ fn priority_goes_to_a_loser_although_similar_transactions_win() {
 }
 
 #[test]
+fn transaction_that_is_much_older_than_the_losers_gets_no_priority() {
+    let mut contest = Contest::new();
+    let (mut report, step) = contest.start("SELECT 1");
+    contest.execute(&mut report, step, 0);
+    contest.now = Ticks(5_000);
+    (0..4).for_each(|_| _ = contest.lose(10, None));
+    assert_eq!(contest.prepare(&mut report, HOT), Step::Ready);
+    assert_eq!(contest.run(0, 10, Settlement::Committed), Taken::WriteLock);
+}
+
+#[test]
+fn later_statement_extends_priority() {
+    let mut contest = Contest::new();
+    (0..4).for_each(|_| _ = contest.lose(1_000, None));
+    for _ in 0..4 {
+        let (mut turn, step) = contest.start("SELECT 1");
+        contest.execute(&mut turn, step, 0);
+        contest.end(turn, 1, conflict_at(None));
+    }
+    let (mut turn, step) = contest.start("SELECT 1");
+    assert_eq!(contest.execute(&mut turn, step, 0), Taken::WriteLock);
+    assert_eq!(contest.prepare(&mut turn, HOT), Step::Ready);
+    assert_eq!(contest.host.open[&turn.id].contender.priority, Some(Ticks(6_000)));
+}
+
+#[test]
+fn short_transaction_that_has_waited_for_the_lock_cancels_no_long_losses() {
+    let mut contest = Contest::new();
+    (0..4).for_each(|_| _ = contest.lose(100, None));
+    let (mut turn, _) = contest.start(HOT);
+    contest.now = contest.now.after(Ticks(500));
+    contest.host.lock_granted(contest.now, &turn);
+    let step = contest.host.advance(contest.now, &mut turn, Ok(Done::Granted(GRANT))).unwrap();
+    contest.execute(&mut turn, step, 0);
+    contest.end(turn, 1, Settlement::Committed);
+    assert_eq!([(); 2].map(|()| contest.lose(100, None)), [Taken::Nothing, Taken::WriteLock]);
+}
+
+#[test]
 fn simultaneous_losses_count_once() {
     let mut contest = Contest::new();
     let turns = [(); 8].map(|()| {
