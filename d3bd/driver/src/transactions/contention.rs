@@ -65,12 +65,14 @@ impl Losses {
     /// Returns how long a transaction may keep the write lock, if it gets priority. One that is much older than the losers is not
     /// their retry, and would hold the lock while it replays its statements.
     fn take_priority(&mut self, age: Ticks, losses_for_priority: u8) -> Option<Ticks> {
-        let time = PRIORITY_TIME_MIN.after(Ticks(4 * self.age.0));
-        if 2 * age.0 > time.0 || self.counts.iter().all(|count| *count < losses_for_priority) {
+        let time_for = |loser_age: u64| PRIORITY_TIME_MIN.after(Ticks(4 * loser_age));
+        // A single long loss does not make old transactions plausible.
+        let class = self.counts.iter().rposition(|count| *count >= losses_for_priority)?;
+        if 2 * age.0 > time_for(self.age.0.min(2 << class)).0 {
             return None;
         }
         self.priorities = self.priorities.checked_sub(1)?;
-        Some(time)
+        Some(time_for(self.age.0))
     }
 }
 

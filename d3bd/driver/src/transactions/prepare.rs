@@ -179,6 +179,7 @@ impl Host {
                 hosted.unlock();
                 hosted.contender.priority = None;
                 hosted.contender.has_given_up = true;
+                hosted.contender.waited = hosted.contender.waited.after(elapsed(preparation.started_at, now));
                 turn.requested_lock = None;
                 if rejection.code == Code::Busy {
                     preparation.postpone(now);

@@ -425,8 +425,9 @@ fn transaction_that_is_much_older_than_the_losers_gets_no_priority() {
     let mut contest = Contest::new();
     let (mut report, step) = contest.start("SELECT 1");
     contest.execute(&mut report, step, 0);
-    contest.now = Ticks(5_000);
-    (0..4).for_each(|_| _ = contest.lose(10, None));
+    for age in [5_000, 10, 10, 10] {
+        contest.lose(age, None);
+    }
     assert_eq!(contest.prepare(&mut report, HOT), Step::Ready);
     assert_eq!(contest.run(0, 10, Settlement::Committed), Taken::WriteLock);
 }
@@ -448,15 +449,19 @@ fn later_statement_extends_priority() {
 
 #[test]
 fn short_transaction_that_has_waited_for_the_lock_cancels_no_long_losses() {
-    let mut contest = Contest::new();
-    (0..4).for_each(|_| _ = contest.lose(100, None));
-    let (mut turn, _) = contest.start(HOT);
-    contest.now = contest.now.after(Ticks(500));
-    contest.host.lock_granted(contest.now, &turn);
-    let step = contest.host.advance(contest.now, &mut turn, Ok(Done::Granted(GRANT))).unwrap();
-    contest.execute(&mut turn, step, 0);
-    contest.end(turn, 1, Settlement::Committed);
-    assert_eq!([(); 2].map(|()| contest.lose(100, None)), [Taken::Nothing, Taken::WriteLock]);
+    for reply in [Ok(Done::Granted(GRANT)), Err(Rejection::new(Code::Busy, "locked"))] {
+        let mut contest = Contest::new();
+        (0..4).for_each(|_| _ = contest.lose(100, None));
+        let (mut turn, _) = contest.start(HOT);
+        contest.now = contest.now.after(Ticks(500));
+        if reply.is_ok() {
+            contest.host.lock_granted(contest.now, &turn);
+        }
+        let step = contest.host.advance(contest.now, &mut turn, reply).unwrap();
+        contest.execute(&mut turn, step, 0);
+        contest.end(turn, 1, Settlement::Committed);
+        assert_eq!([(); 2].map(|()| contest.lose(100, None)), [Taken::Nothing, Taken::WriteLock]);
+    }
 }
 
 #[test]
