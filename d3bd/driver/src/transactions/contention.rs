@@ -5,7 +5,7 @@
 //!   key, like `SELECT ... FOR UPDATE`. The transaction then moves to a snapshot with the previous holder's commit. This lasts
 //!   while waiting changes their results, so updates that commute stay lock-free.
 //! * **Priority.** Any writer can still invalidate a result, so a long transaction could lose forever. If a client's transactions
-//!   keep losing with the same statement, the next ones take the database's write lock there. A retry cannot be told from other
+//!   keep losing with the same statement, the next ones take the database's write lock there. A retry looks like other
 //!   transactions, so a loss counts against three *suspects*: the shape and the key of the statement that failed validation, which
 //!   few others run, and the shape of the first statement, which precedes every cause.
 

@@ -170,7 +170,7 @@ pub(crate) struct Database {
     pub reservations: rowids::Reservations,
     /// The logical size that the open transaction will commit. Always zero for the catalogue.
     pub size: Size,
-    /// The page count when the open transaction began.
+    /// The page count at the start of the open transaction.
     pages_before: u32,
     pub growth: Growth,
     /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
