@@ -252,8 +252,9 @@ impl<M: Machine> Transactions<'_, M> {
             let statement = &transaction.script.next().expect("a statement is left");
             let needs_lock = statement.sql.info().may_write();
             let may_write = executor.world.random.below(200) != 0;
-            let intent = Intent { statement, needs_lock, may_write, after: Some(transaction.statements), timeouts };
             let Ok(mut turn) = executor.decide(|host, _| host.enter(id)) else { return Ok(None) };
+            let predicate = turn.predicate_of(statement);
+            let intent = Intent { predicate, needs_lock, may_write, after: Some(transaction.statements), timeouts };
             let Ok(step) = executor.decide(|host, now| host.prepare(now, &mut turn, intent)) else {
                 executor.decide(|host, now| host.leave(now, &mut turn));
                 return Ok(None);

@@ -79,11 +79,7 @@ impl Losses {
 /// One transaction's part in the contention.
 #[derive(Debug, Default)]
 pub(super) struct Contender {
-    /// If it takes the write lock although it is concurrent, how long it may keep it. It may be another transaction than the one
-    /// that has lost.
-    pub priority: Option<Ticks>,
-    /// Whether it has had priority, which it gets only once.
-    has_had_priority: bool,
+    pub priority: Priority,
     /// Whether it has done without a lock. It then requests no more predicate locks.
     pub has_given_up: bool,
     /// How long it has waited for locks.
@@ -97,6 +93,37 @@ pub(super) struct Contender {
     paid: Vec<Shape>,
     /// The predicates of its steps, by index.
     steps: BTreeMap<usize, Predicate>,
+}
+
+/// Whether a concurrent transaction takes the write lock. It may be another transaction than the one that has lost.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Priority {
+    #[default]
+    Eligible,
+    /// It may keep the lock for this long.
+    Granted(Ticks),
+    /// It could not use its priority, and gets none again.
+    Forfeited,
+}
+
+impl Priority {
+    pub fn is_granted(self) -> bool {
+        matches!(self, Priority::Granted(_))
+    }
+
+    fn grant(&mut self, time: Ticks) {
+        *self = match *self {
+            Priority::Eligible => Priority::Granted(time),
+            Priority::Granted(earlier) => Priority::Granted(earlier.max(time)),
+            Priority::Forfeited => Priority::Forfeited,
+        };
+    }
+
+    pub fn forfeit(&mut self) {
+        if self.is_granted() {
+            *self = Priority::Forfeited;
+        }
+    }
 }
 
 /// A predicate lock that a statement should take.
@@ -113,20 +140,20 @@ impl Contention {
         &mut self,
         now: Ticks,
         hosted: &mut Hosted,
-        Predicate { shape, key }: Predicate,
+        predicate: Predicate,
         losses_for_priority: u8,
     ) -> Option<Advice> {
         let age = hosted.age(now);
         let Hosted { started_at, owner, contender, .. } = hosted;
+        let Predicate { shape, key } = predicate;
         contender.first.get_or_insert(shape);
-        for suspect in std::iter::once(shape.0).chain(key) {
+        for suspect in predicate.suspects() {
             if let Some(losses) = self.losses.get(now, &(owner.db.clone(), owner.client.clone(), suspect))
                 && contender.suspects.len() < ENTRIES_MAX
                 && contender.suspects.insert(suspect)
                 && let Some(time) = losses.take_priority(age, losses_for_priority)
-                && (!std::mem::replace(&mut contender.has_had_priority, true) || contender.priority.is_some())
             {
-                contender.priority = contender.priority.max(Some(time));
+                contender.priority.grant(time);
             }
         }
         let credit = self.credits.get(now, &(owner.db.clone(), shape))?;
@@ -136,7 +163,7 @@ impl Contention {
         }
         let key = key?;
         let until = started_at.after(PREDICATE_AGE_MAX);
-        let may_lock = contender.priority.is_none()
+        let may_lock = !contender.priority.is_granted()
             && !contender.has_given_up
             && contender.keys.len() < PREDICATE_LOCKS_MAX
             && !contender.keys.contains(&key);
@@ -148,9 +175,9 @@ impl Contention {
         let Hosted { owner, contender, started_at, .. } = hosted;
         let age = hosted.age(now);
         let mut suspects = BTreeSet::from_iter(contender.first.map(|first| first.0));
-        if let Some(Predicate { shape, key }) = step.and_then(|step| contender.steps.get(&(step as usize))) {
-            self.add_credit(now, &owner.db, *shape);
-            suspects.extend(std::iter::once(shape.0).chain(*key));
+        if let Some(predicate) = step.and_then(|step| contender.steps.get(&(step as usize))) {
+            self.add_credit(now, &owner.db, predicate.shape);
+            suspects.extend(predicate.suspects());
         }
         for suspect in suspects {
             let key = (owner.db.clone(), owner.client.clone(), suspect);

@@ -30,16 +30,16 @@ mod wal;
 use std::collections::{BTreeMap, VecDeque};
 
 use d3b::api::TransactionMode;
-use d3b::{Client, Code, DatabaseName, Rejection, Slot};
+use d3b::{Client, Code, DatabaseName, Rejection, Slot, Statement};
 use d3b_paxos::types::Ticks;
 
 use crate::message::{LockOwner, LockUpdate};
 use crate::push_bounded;
 use crate::requests::locks::LOCK_LEASE;
 pub use commit::{Commit, Finished, Settlement};
-use contention::{Contender, Contention};
+use contention::{Contender, Contention, Priority};
 pub use id::TransactionId;
-use predicate::Predicate;
+pub use predicate::Predicate;
 use prepare::Preparation;
 pub use prepare::{Done, Intent, Snapshot, Step, Timeouts};
 pub use rowids::RowidBlock;
@@ -106,6 +106,8 @@ pub struct Turn {
     preparation: Option<Preparation>,
     /// Set from a lock request until the transaction has moved to the granted state.
     requested_lock: Option<LockOwner>,
+    /// Whether the transaction may write, and is or may become concurrent.
+    may_contend: bool,
     /// What its statement selects.
     predicate: Option<Predicate>,
     /// If its statement has taken a predicate lock, whether it had to wait.
@@ -113,8 +115,23 @@ pub struct Turn {
 }
 
 impl Turn {
-    fn new(id: TransactionId) -> Turn {
-        Turn { id, is_unannounced: false, preparation: None, requested_lock: None, predicate: None, has_waited: None }
+    fn new(id: TransactionId, hosted: &Hosted) -> Turn {
+        Turn {
+            id,
+            is_unannounced: false,
+            preparation: None,
+            requested_lock: None,
+            may_contend: hosted.may_write && hosted.isolation != Isolation::Locking,
+            predicate: None,
+            has_waited: None,
+        }
+    }
+
+    /// Returns what a statement selects, if the host needs to know. This scans the text, so it is separate from the calls to the
+    /// host, which all transactions share.
+    #[must_use]
+    pub fn predicate_of(&self, statement: &Statement) -> Option<Predicate> {
+        if self.may_contend { Predicate::of(statement) } else { None }
     }
 
     #[must_use]
@@ -221,7 +238,7 @@ impl Host {
             used_at: now,
         };
         let locks_now = mode == TransactionMode::Immediate && may_write;
-        let mut turn = Turn { is_unannounced: locks_now, ..Turn::new(id) };
+        let mut turn = Turn { is_unannounced: locks_now, ..Turn::new(id, &hosted) };
         let step =
             if locks_now { hosted.first_step(&mut turn, Preparation::new(now, true, timeouts)) } else { Step::Ready };
         self.open.insert(id, hosted);
@@ -251,7 +268,7 @@ impl Host {
         let hosted = self.hosted(id)?;
         assert!(!hosted.has_turn, "two requests would interleave their statements in transaction {id}");
         hosted.has_turn = true;
-        Ok(Turn::new(id))
+        Ok(Turn::new(id, hosted))
     }
 
     /// Ends a turn. If it was interrupted while it waited for a lock, this releases the transaction's locks.
@@ -408,12 +425,12 @@ impl Hosted {
         let Stage::Attached { since, .. } = self.stage else { return false };
         self.isolation == Isolation::Concurrent
             && self.has_locked
-            && self.contender.priority.is_some_and(|time| elapsed(since, now) >= time)
+            && matches!(self.contender.priority, Priority::Granted(time) if elapsed(since, now) >= time)
     }
 
     /// Whether it runs next to other writers, and so needs reserved rowids.
     fn is_optimistic(&self) -> bool {
-        self.isolation == Isolation::Concurrent && self.contender.priority.is_none()
+        self.isolation == Isolation::Concurrent && !self.contender.priority.is_granted()
     }
 
     fn is_attached(&self) -> bool {

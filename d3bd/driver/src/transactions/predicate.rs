@@ -20,15 +20,15 @@ pub(super) struct Shape(pub u64);
 
 /// What a query or DML statement selects. It is the same on every replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Predicate {
-    pub shape: Shape,
+pub struct Predicate {
+    pub(super) shape: Shape,
     /// Names the predicate lock. It is `None` if the statement or a value is too long to examine, because unrelated rows would share it.
-    pub key: Option<u64>,
+    pub(super) key: Option<u64>,
 }
 
 impl Predicate {
     /// Returns `None` unless it is a client's statement that reads or writes rows. Without a `WHERE` clause, all its values count.
-    pub fn of(statement: &Statement) -> Option<Predicate> {
+    pub(super) fn of(statement: &Statement) -> Option<Predicate> {
         if statement.sql.temporary_command().is_some() || !statement.sql.info().is_data() {
             return None;
         }
@@ -54,6 +54,11 @@ impl Predicate {
         }
         let values = values.filter(|_| statement.sql.len() <= TEXT_BYTES_MAX);
         Some(Predicate { shape: Shape(shape), key: values.map(|values| hash(shape, &values.to_le_bytes())) })
+    }
+
+    /// The hashes under which the [losses](super::contention) of this statement are counted.
+    pub(super) fn suspects(self) -> impl Iterator<Item = u64> {
+        std::iter::once(self.shape.0).chain(self.key)
     }
 }
 

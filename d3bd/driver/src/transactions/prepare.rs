@@ -8,7 +8,7 @@
 //! If the leader changes during `AwaitGrant`, the lock is requested again. A concurrent transaction takes the second path
 //! for each lock that [contention](super::contention) advises. If a step fails then, it continues on its earlier snapshot.
 
-use d3b::{Code, Rejection, Slot, Statement, mutant};
+use d3b::{Code, Rejection, Slot, mutant};
 use d3b_paxos::types::Ticks;
 
 use super::contention::Advice;
@@ -30,8 +30,9 @@ pub struct Timeouts {
 
 /// What the host needs to know about a statement.
 #[derive(Debug, Clone, Copy)]
-pub struct Intent<'a> {
-    pub statement: &'a Statement,
+pub struct Intent {
+    /// From [`Turn::predicate_of`].
+    pub predicate: Option<Predicate>,
     /// Whether the statement needs the write lock, unless the transaction is concurrent.
     pub needs_lock: bool,
     /// Whether the client still has the right to write. If not, the transaction loses its write lock.
@@ -128,7 +129,7 @@ impl Host {
     /// # Errors
     ///
     /// Returns `bad-request` if the statement is out of sequence, or the transaction is being committed.
-    pub fn prepare(&mut self, now: Ticks, turn: &mut Turn, intent: Intent<'_>) -> Result<Step, Rejection> {
+    pub fn prepare(&mut self, now: Ticks, turn: &mut Turn, intent: Intent) -> Result<Step, Rejection> {
         let hosted = self.hosted(turn.id)?;
         if hosted.commits > 0 {
             return Err(Rejection::new(Code::BadRequest, "the transaction is being committed")
@@ -140,9 +141,10 @@ impl Host {
         let hosted = self.open.get_mut(&turn.id).expect("the transaction is open");
         let may_write = intent.may_write && hosted.may_write;
         let mut preparation = Preparation::new(now, intent.needs_lock && may_write, intent.timeouts);
-        hosted.contender.priority.take_if(|_| !may_write);
-        let may_contend = may_write && hosted.isolation != Isolation::Locking;
-        turn.predicate = may_contend.then(|| Predicate::of(intent.statement)).flatten();
+        if !may_write {
+            hosted.contender.priority.forfeit();
+        }
+        turn.predicate = intent.predicate.filter(|_| may_write);
         if let Some(predicate) = turn.predicate {
             preparation.advice = self.contention.advise(now, hosted, predicate, self.settings.losses_for_priority);
         }
@@ -177,7 +179,7 @@ impl Host {
             Ok(done) => hosted.next_step(now, turn, preparation, done),
             Err(rejection) if hosted.isolation == Isolation::Concurrent && turn.requested_lock.is_some() => {
                 hosted.unlock();
-                hosted.contender.priority = None;
+                hosted.contender.priority.forfeit();
                 hosted.contender.has_given_up = true;
                 hosted.contender.waited = hosted.contender.waited.after(elapsed(preparation.started_at, now));
                 turn.requested_lock = None;
@@ -210,7 +212,7 @@ impl Host {
 impl Hosted {
     fn needs_lock(&self, writes: bool) -> bool {
         !self.has_locked
-            && if self.isolation == Isolation::Concurrent { self.contender.priority.is_some() } else { writes }
+            && if self.isolation == Isolation::Concurrent { self.contender.priority.is_granted() } else { writes }
     }
 
     fn advice(&self, preparation: &Preparation) -> Option<Advice> {
@@ -286,7 +288,7 @@ impl Hosted {
             (Pending::Wait, Done::Step) => (Pending::Open, Step::Open { deadline }),
             (Pending::Open, Done::Opened(snapshot)) => {
                 if let Stage::Attached { began, .. } = self.stage
-                    && (began == snapshot.began && self.contender.priority.is_none()
+                    && (began == snapshot.began && !self.contender.priority.is_granted()
                         || mutant!(LockHolderKeepsSnapshot))
                 {
                     return self.attached(turn, preparation);

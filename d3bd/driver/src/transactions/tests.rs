@@ -54,8 +54,7 @@ fn succeed(host: &mut Host, turn: &mut Turn, mut step: Step) -> Option<LockOwner
 fn write(host: &mut Host, number: u128, mode: TransactionMode) -> Turn {
     let (mut turn, step) = begin(host, number, mode);
     succeed(host, &mut turn, step);
-    let statement = &Statement::new("CREATE TABLE t(x)");
-    let intent = Intent { statement, needs_lock: true, may_write: true, after: Some(0), timeouts: TIMEOUTS };
+    let intent = Intent { predicate: None, needs_lock: true, may_write: true, after: Some(0), timeouts: TIMEOUTS };
     let step = host.prepare(NOW, &mut turn, intent).unwrap();
     succeed(host, &mut turn, step);
     let execution = host.admit(&turn, 60, None, STAMP).unwrap();
@@ -263,8 +262,8 @@ impl Contest {
     }
 
     fn prepare(&mut self, turn: &mut Turn, sql: &str) -> Step {
-        let statement = &Statement::new(sql);
-        let intent = Intent { statement, needs_lock: true, may_write: true, after: None, timeouts: TIMEOUTS };
+        let predicate = turn.predicate_of(&Statement::new(sql));
+        let intent = Intent { predicate, needs_lock: true, may_write: true, after: None, timeouts: TIMEOUTS };
         self.host.prepare(self.now, turn, intent).unwrap()
     }
 
@@ -396,6 +395,31 @@ fn each_further_loss_gives_priority_to_four_times_as_many() {
     }
 }
 
+#[test]
+fn five_commits_end_the_priority_after_any_number_of_losses() {
+    for losses in [12, 300] {
+        let mut contest = Contest::new();
+        (0..losses).for_each(|_| _ = contest.lose(0, None));
+        let with_priority = (0..20).filter(|_| contest.run(0, 0, Settlement::Committed) == Taken::WriteLock);
+        assert_eq!(with_priority.count(), 5, "{losses}");
+    }
+}
+
+#[test]
+fn transaction_that_could_not_use_its_priority_gets_none_again() {
+    let mut contest = Contest::new();
+    for sql in [[HOT; 4], ["SELECT 1"; 4]].concat() {
+        let (mut turn, step) = contest.start(sql);
+        contest.execute(&mut turn, step, 0);
+        contest.end(turn, 0, conflict_at(None));
+    }
+    let (mut turn, step) = contest.start("SELECT 1");
+    assert!(matches!(step, Step::Lock { .. }));
+    let step = contest.host.advance(NOW, &mut turn, Err(Rejection::new(Code::Busy, "locked"))).unwrap();
+    contest.execute(&mut turn, step, 0);
+    assert_eq!(contest.prepare(&mut turn, HOT), Step::Ready);
+}
+
 /// As with an ORM, all transactions start alike, and the others are no shorter. They read one row, and the loser a hot one or all.
 #[test]
 fn priority_goes_to_a_loser_although_similar_transactions_win() {
@@ -444,7 +468,7 @@ fn later_statement_extends_priority() {
     let (mut turn, step) = contest.start("SELECT 1");
     assert_eq!(contest.execute(&mut turn, step, 0), Taken::WriteLock);
     assert_eq!(contest.prepare(&mut turn, HOT), Step::Ready);
-    assert_eq!(contest.host.open[&turn.id].contender.priority, Some(Ticks(6_000)));
+    assert_eq!(contest.host.open[&turn.id].contender.priority, Priority::Granted(Ticks(6_000)));
 }
 
 #[test]

@@ -515,7 +515,7 @@ impl Request {
     /// Gets the snapshot, and the write lock if `intent` needs it.
     async fn prepare_statement(
         &mut self,
-        intent: Intent<'_>,
+        intent: Intent,
         extension: Duration,
         cancelled: impl Future<Output = ()>,
     ) -> Result<(), Rejection> {
@@ -541,7 +541,7 @@ impl Request {
     ) -> Result<TransactionReply, Rejection> {
         let StatementRequest { statement, functions, context, shown, extension, .. } = request;
         let mut intent = Intent {
-            statement: &statement,
+            predicate: self.turn.predicate_of(&statement),
             needs_lock: statement.sql.info().may_write(),
             may_write: request.may_write,
             after: request.after,
