@@ -25,7 +25,7 @@ pub mod text;
 
 pub use context::{client_functions, heap, limits, metered, random, reservation, rowids, time_slice, txid};
 pub use schema::{full_text, indexes, missing};
-pub use statement::{arguments, commit_check, counters, guard, modules, prepare, quick};
+pub use statement::{arguments, commit_check, counters, guard, modules, prepare, program, quick};
 pub use storage::{checksum, disk_space, pages, records, vfs, wal};
 
 // Some limits count the sizes of SQLite's structures, and every replica must reach them at the same point.

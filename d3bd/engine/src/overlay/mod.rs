@@ -69,7 +69,7 @@ pub struct Overlay {
     took: Duration,
     /// Whether the connection's state differs from that after the steps, so that the transaction must be restarted. A failed
     /// attempt of [`Overlay::run_round`] or [`Overlay::run_now`] causes that.
-    is_interrupted: bool,
+    pub(crate) is_interrupted: bool,
 }
 
 /// Supplies reserved rowids to a concurrent transaction.

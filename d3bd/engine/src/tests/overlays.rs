@@ -5,6 +5,7 @@ use std::time::Duration;
 use d3b::functions::{CallOutcome, CallResult, CallValue, Declaration, StepFunctions};
 use d3b::{Counters, ResultParts};
 
+use super::fault_injection::injector::{self, Fault};
 use super::transactions::{STAMP, TIME_MAX, begin, check_committed, commit, rows, run};
 use super::*;
 use crate::overlay::{Overlay, StepResult};
@@ -245,4 +246,41 @@ fn quick_statement_stops_within_a_long_row() {
     assert!(result.is_none() && report.has_failed_read, "{report:?}");
     assert_eq!(overlay.run(large, ResultParts::ALL, STAMP, TIME_MAX).result.unwrap().rows_affected, 1);
     check_committed(&commit(&mut lab, overlay));
+}
+
+#[test]
+fn repeated_write_to_a_virtual_table_does_not_restart_the_transaction() {
+    let mut lab = shop();
+    results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)"])));
+    let mut overlay = begin(&mut lab);
+    for _ in 0..4 {
+        rows(&mut overlay, "INSERT INTO f VALUES('word')");
+        assert!(!overlay.is_interrupted);
+    }
+}
+
+/// A statement is analysed after its second run, when its result is already final.
+#[test]
+fn failed_allocation_in_an_analysis_loses_no_statement() {
+    let mut lab = shop();
+    let insert = "INSERT INTO t(x) VALUES(NULL)";
+    let mut restarts = 0;
+    for at in 0..1_000 {
+        let mut overlay = begin(&mut lab);
+        rows(&mut overlay, insert);
+        injector::arm(Fault::Allocation, at, false);
+        let step = injector::counting(|| run(&mut overlay, insert));
+        if injector::disarm() <= at && overlay.is_short() {
+            break;
+        }
+        if step.result.is_ok() {
+            restarts += u32::from(overlay.is_interrupted);
+            let expected = [[2, 2].map(Value::Integer)];
+            assert_eq!(rows(&mut overlay, "SELECT count(*), total_changes() FROM t"), expected, "allocation {at}");
+        }
+        drop(overlay);
+        // The next connection must not know the statement.
+        pooled(&mut lab).iter_mut().for_each(|overlay| drop(rows(overlay, "CREATE TABLE more(x)")));
+    }
+    assert!(restarts > 0);
 }

@@ -9,7 +9,7 @@ use rusqlite::{Column, Connection, Statement};
 
 use crate::context::{OperationContext, Report};
 use crate::guard::{Guard, Mode};
-use crate::{checksum, counters};
+use crate::{checksum, program};
 
 /// Maximum value size in a quick statement, in bytes.
 pub const VALUE_BYTES_MAX: i32 = 16 << 10;
@@ -93,27 +93,20 @@ pub(super) fn analyse(connection: &Connection, guard: &Guard, sql: &str) -> rusq
     guard.frozen.set(false);
     guard.set(Mode::Internal);
     let Ok(columns) = columns else { return Ok(None) };
-    let _counters = counters::preserve(connection);
     let mut opens_database = false;
-    let mut explained = connection.prepare(&format!("EXPLAIN {sql}"))?;
-    let mut program = explained.raw_query();
-    while let Some(instruction) = program.next()? {
-        let name = instruction.get_ref(1)?.as_str()?;
-        let is_quick = match name {
+    let is_quick = program::all(connection, sql, |opcode, instruction| {
+        opens_database |= opcode == "Transaction" && instruction.get::<_, i64>("p1")? == 0;
+        Ok(match opcode {
             "Function" | "PureFunc" | "AggStep" | "AggStep1" => {
                 // For example "length(1)".
-                let called = instruction.get_ref(5)?.as_str_or_null()?.unwrap_or_default();
+                let called = instruction.get_ref("p4")?.as_str_or_null()?.unwrap_or_default();
                 has_word(FUNCTIONS, called.split('(').next().unwrap_or_default())
             }
             "Compare" => instruction.get::<_, i64>("p3")? <= COMPARED_VALUES_MAX,
-            name => has_word(INSTRUCTIONS, name),
-        };
-        if !is_quick {
-            return Ok(None);
-        }
-        opens_database |= name == "Transaction" && instruction.get::<_, i64>("p1")? == 0;
-    }
-    Ok(Some(QuickProgram { opens_database, columns }))
+            opcode => has_word(INSTRUCTIONS, opcode),
+        })
+    })?;
+    Ok(is_quick.then_some(QuickProgram { opens_database, columns }))
 }
 
 fn has_word(words: &str, word: &str) -> bool {

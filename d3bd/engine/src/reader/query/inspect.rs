@@ -3,6 +3,7 @@
 use d3b::sql::Sql;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
+use d3b_sqlite::program::opens_write_transaction;
 use rusqlite::{Connection, Statement};
 
 use super::cache::Kind;
@@ -37,16 +38,6 @@ impl Inspection {
             is_no_op: sql.is_conditional() && matches!(opens_write_transaction(connection, sql), Ok(false)),
         }
     }
-}
-
-/// Looks for the [opcode](https://www.sqlite.org/opcode.html#Transaction) that takes SQLite's write lock. `sqlite3_stmt_readonly`
-/// is false for conditional statements even without it.
-fn opens_write_transaction(connection: &Connection, sql: &str) -> rusqlite::Result<bool> {
-    let _counters = d3b_sqlite::counters::preserve(connection);
-    let mut program = connection.prepare(&format!("EXPLAIN {sql}"))?;
-    let mut writes =
-        program.query_map([], |row| Ok(row.get_ref("opcode")?.as_str()? == "Transaction" && row.get("p2")?))?;
-    writes.try_fold(false, |any, writes| Ok(any | writes?))
 }
 
 pub(super) fn inspect(connection: &mut ReadConnection, sql: &Sql) -> Result<Inspection, OperationError> {
