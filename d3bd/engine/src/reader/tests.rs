@@ -301,15 +301,17 @@ fn quick_read_gives_up_at_large_keys_and_long_rows() {
 }
 
 #[test]
-fn read_that_was_slow_is_tried_again_later() {
+fn quick_read_stops_within_5000_steps_and_is_tried_again_later() {
     let (mut lab, readers) = shop();
     let fill =
         "WITH RECURSIVE n(i) AS (SELECT 9 UNION ALL SELECT i + 1 FROM n LIMIT 5000) INSERT INTO t(id) SELECT i FROM n";
     results(&lab.one(sql("shop", &[fill])));
     let text = "SELECT sum(id) FROM t WHERE id < ?";
-    assert_eq!(query_non_blocking(&readers, text, vec![Value::Integer(9_999)]), None);
-    let attempts = [(); 9].map(|()| query_non_blocking(&readers, text, vec![Value::Integer(100)]).is_some());
-    assert_eq!(attempts.iter().position(|is_quick| *is_quick), Some(8));
+    // Each row takes five steps.
+    assert!(query_non_blocking(&readers, text, vec![Value::Integer(950)]).is_some());
+    assert_eq!(query_non_blocking(&readers, text, vec![Value::Integer(1_020)]), None);
+    let attempts = [(); 33].map(|()| query_non_blocking(&readers, text, vec![Value::Integer(100)]).is_some());
+    assert_eq!(attempts.iter().position(|is_quick| *is_quick), Some(32));
 }
 
 #[test]

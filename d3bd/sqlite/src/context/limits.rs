@@ -173,8 +173,9 @@ const QUICK_WORK_MAX: u64 = 1 << 20;
 /// Maximum size of a quick statement's result, and of the rows that it changes, in bytes.
 const QUICK_BYTES_MAX: u64 = 64 << 10;
 
-/// What a quick statement is charged for each [`STEPS_PER_CALL`](crate::guard::STEPS_PER_CALL) steps, in bytes.
-const QUICK_CALL_WORK: u64 = 192 << 10;
+/// What a quick statement is charged for each [`STEPS_PER_CALL`](crate::guard::STEPS_PER_CALL) steps, in bytes. It stops
+/// within 5,000 steps.
+const QUICK_CALL_WORK: u64 = QUICK_WORK_MAX.div_ceil(5);
 
 /// What a quick statement is charged for reading a page of its transaction's snapshot, in bytes.
 const QUICK_PAGE_WORK: u64 = 8 << 10;
@@ -501,7 +502,7 @@ pub fn permits_page_read() -> bool {
 }
 
 /// Like [`permits_page_read`], for a call of the progress handler. Other operations have a separate limit on their steps.
-pub fn permits_steps() -> bool {
+pub(crate) fn permits_steps() -> bool {
     spend_if_quick(QUICK_CALL_WORK)
 }
 

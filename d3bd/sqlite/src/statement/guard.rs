@@ -21,7 +21,7 @@ use crate::text::{is_hidden, starts_with};
 use crate::time_slice::TimeSlice;
 
 /// Number of VDBE steps between progress handler calls.
-pub const STEPS_PER_CALL: i32 = 1_000;
+pub(crate) const STEPS_PER_CALL: i32 = 1_000;
 
 /// The modules whose virtual tables keep all their data in the database.
 pub const MODULES: [&CStr; 8] =

@@ -25,8 +25,9 @@ const SEEN_MAX: usize = 1024;
 /// How many of them may be analysed, which keeps the names of their columns.
 const ANALYSED_MAX: usize = 256;
 
-/// After a failed quick attempt, a statement takes the usual path this many times.
-const RUNS_AFTER_FAILURE: u8 = 8;
+/// After a failed quick attempt, a statement takes the usual path this many times. So one that always fails repeats at most
+/// 3 % of its work.
+const RUNS_AFTER_FAILURE: u8 = 32;
 
 /// Maximum length of a cached statement, in bytes.
 const CACHED_SQL_BYTES_MAX: usize = 16 * 1024;

@@ -8,8 +8,8 @@ use rusqlite::limits::Limit;
 use rusqlite::{Column, Connection, Statement};
 
 use crate::context::{OperationContext, Report};
-use crate::guard::{Guard, Mode};
-use crate::{checksum, program};
+use crate::guard::{Guard, Mode, STEPS_PER_CALL};
+use crate::{checksum, limits, program};
 
 /// Maximum value size in a quick statement, in bytes.
 pub const VALUE_BYTES_MAX: i32 = 16 << 10;
@@ -63,6 +63,15 @@ pub struct QuickProgram {
 /// The owner of a connection.
 pub trait Guarded {
     fn guarded(&self) -> (&Connection, &Guard);
+}
+
+/// Installs a progress handler that limits the steps of each [`attempt`], and of nothing else. [`Guard::limit_steps`] includes that.
+///
+/// # Errors
+///
+/// Fails if the handler cannot be registered.
+pub fn limit_steps(connection: &mut Connection) -> rusqlite::Result<()> {
+    connection.progress_handler(STEPS_PER_CALL, Some(|| !limits::permits_steps()))
 }
 
 /// Runs `work` on a thread that must not block: with small values, and statements that are already compiled. `context` must have

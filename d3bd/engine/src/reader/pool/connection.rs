@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use d3b::sql::Sql;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::guard::{self, Guard, Mode};
+use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::{Admission, describe};
 use d3b_sqlite::{checksum, limits, missing, quick};
 use rusqlite::{CachedStatement, Connection, FileControl, Statement};
@@ -26,6 +26,7 @@ pub const STEPS_PER_CALL: i32 = 4_000;
 /// A pooled connection to one database.
 pub struct ReadConnection {
     pub id: DatabaseId,
+    /// Its progress handler is [`quick::limit_steps`], except during a cancellable read.
     connection: Connection,
     guard: Guard,
     admission: Admission,
@@ -52,7 +53,8 @@ impl ReadConnection {
     ///
     /// Fails if the database cannot be opened or has regressed.
     pub(crate) fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<ReadConnection, DatabaseError> {
-        let (connection, guard, _) = watermarks.open_reader(id)?;
+        let (mut connection, guard, _) = watermarks.open_reader(id)?;
+        quick::limit_steps(&mut connection)?;
         missing::add_collations(&connection)?;
         filter_functions::register(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
@@ -125,7 +127,7 @@ impl ReadConnection {
         self.connection.progress_handler(STEPS_PER_CALL, Some(should_interrupt))?;
         let (result, _) = token.meter().context().run(|| read(self));
         drop(running);
-        self.connection.progress_handler(0, None::<fn() -> bool>)?;
+        quick::limit_steps(&mut self.connection)?;
         match result {
             // The compiler and modules report an interrupt as an exceeded limit or another error.
             Err(OperationError::Rejected(Rejection { statement, .. })) if token.is_cancelled() => {
@@ -140,9 +142,7 @@ impl ReadConnection {
         &mut self,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Option<Option<T>> {
-        self.connection.progress_handler(guard::STEPS_PER_CALL, Some(|| !limits::permits_steps())).ok()?;
         let (result, _) = quick::attempt(self, limits::Meter::quick(None).context(), read).ok()?;
-        self.connection.progress_handler(0, None::<fn() -> bool>).ok()?;
         self.connection.is_autocommit().then(|| result.ok())
     }
 
@@ -157,7 +157,8 @@ impl ReadConnection {
     ) -> Result<T, OperationError> {
         self.own("/*d3b*/BEGIN")?.execute([])?;
         let result = read(self);
-        self.connection.progress_handler(0, None::<fn() -> bool>)?;
+        // A cancelled read must still end its transaction.
+        quick::limit_steps(&mut self.connection)?;
         // SQLite rolls back automatically when it runs out of memory.
         if !self.connection.is_autocommit() {
             self.own("/*d3b*/COMMIT")?.execute([])?;
