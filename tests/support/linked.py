@@ -1,13 +1,28 @@
-"""Runs each line of input on the database in the first argument, and prints the result as one line of JSON."""
+"""Runs each line of input on the database in the first argument, and prints the result as one line of JSON.
 
+A line is SQL, or `.dbconfig OPTION VALUE` with the arguments of `sqlite3_db_config`.
+"""
+
+import ctypes
 import json
 import sqlite3
 import sys
 
 db = sqlite3.connect(sys.argv[1], isolation_level=None)
-for sql in sys.stdin:
+
+
+def run(line):
+    if not line.startswith(".dbconfig "):
+        return db.execute(line)
+    # `Connection.setconfig` needs Python 3.12. The handle is the object's first field.
+    handle = ctypes.c_void_p.from_address(id(db) + object.__basicsize__)
+    assert ctypes.CDLL(None).sqlite3_db_config(handle, *map(int, line.split()[1:]), None) == 0
+    return []
+
+
+for line in sys.stdin:
     try:
-        result = {"Ok": [value if value is None else str(value) for row in db.execute(sql) for value in row]}
+        result = {"Ok": [value if value is None else str(value) for row in run(line) for value in row]}
     except sqlite3.Error as error:
         result = {"Err": f"{error.sqlite_errorname}: {error}"}
     print(json.dumps([result, db.in_transaction]), flush=True)

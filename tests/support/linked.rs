@@ -56,6 +56,11 @@ impl LinkedProgram {
         }
     }
 
+    /// Turns on an option with `sqlite3_db_config`.
+    pub fn enable(&mut self, option: rusqlite::config::DbConfig) {
+        self.run_all(&format!(".dbconfig {} 1", option as i32));
+    }
+
     /// Returns whether the program has a thread with this name.
     pub fn has_thread(&self, name: &str) -> bool {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.id())).expect("the program has exited");

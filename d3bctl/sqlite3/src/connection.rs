@@ -1,12 +1,12 @@
 //! The state of a linked connection.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet};
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::functions::{CallValue, Declaration, Functions};
-use d3b::sql::{Sql, TransactionControl};
+use d3b::sql::Sql;
 use d3b::{ApiError, Code, Reason, Value};
 use libsqlite3_sys as ffi;
 
@@ -29,8 +29,6 @@ pub(crate) struct Connection {
     pub values: ValueFactory,
     pub stream: Stream,
     pub is_readonly: bool,
-    /// PRAGMAs to send before the next statement. Opening and configuring a connection needs no network.
-    settings: RefCell<VecDeque<String>>,
     /// The program's functions, with lowercase names.
     functions: RefCell<Vec<Declaration>>,
     /// Those that replace a built-in function.
@@ -50,14 +48,16 @@ impl Connection {
         functions::install(&schema);
         let foreign_keys = schema.prepare("PRAGMA foreign_keys")?;
         foreign_keys.step()?;
+        let stream = Stream::new(cluster);
         // The server enforces them by default, but most builds of SQLite do not.
-        let setting = (foreign_keys.value(0)? == Value::Integer(0)).then(|| "PRAGMA foreign_keys=0".to_owned());
+        if foreign_keys.value(0)? == Value::Integer(0) {
+            stream.configure("foreign_keys", 0);
+        }
         Ok(Connection {
             schema,
             values: ValueFactory::new()?,
-            stream: Stream::new(cluster),
+            stream,
             is_readonly,
-            settings: RefCell::new(setting.into_iter().collect()),
             functions: RefCell::default(),
             overrides: RefCell::default(),
             is_in_function: Cell::new(false),
@@ -66,14 +66,6 @@ impl Connection {
             hooks: RefCell::default(),
             is_interrupted: AtomicBool::new(false),
         })
-    }
-
-    /// Sets a PRAGMA before the next statement.
-    pub fn configure(&self, name: &str, value: c_int) {
-        let prefix = format!("PRAGMA {name}=");
-        let mut settings = self.settings.borrow_mut();
-        settings.retain(|setting| !setting.starts_with(&prefix));
-        settings.push_back(format!("{prefix}{value}"));
     }
 
     /// Records that the program has created a function or, unless `is_defined`, deleted it.
@@ -113,21 +105,8 @@ impl Connection {
 
     /// Runs one of the library's own queries on the cluster.
     pub fn query(&self, sql: &str) -> Result<Vec<Vec<Value>>> {
-        let mut rows = self.send(&Stmt::new(&sql.into()), &|| false)?;
+        let mut rows = self.stream.execute(&Stmt::new(&sql.into()), &|| false)?;
         Ok(std::iter::from_fn(|| rows.next(&|| false).transpose()).collect::<Result<_, _>>()?)
-    }
-
-    fn send(&self, stmt: &Stmt<'_>, poll: &dyn Fn() -> bool) -> Result<Rows, Failure> {
-        // This ends an unsettled commit, and some settings have no effect inside the new transaction.
-        if let Some(TransactionControl::Begin(_)) = stmt.sql.info().control() {
-            self.stream.follow_failed_commit(stmt.sql).map_err(Failure::Local)?;
-        }
-        let next_setting = || self.settings.borrow().front().cloned().filter(|_| !self.stream.has_unsettled_commit());
-        while let Some(setting) = next_setting() {
-            self.stream.execute(&Stmt::new(&setting.into()), poll)?;
-            self.settings.borrow_mut().pop_front();
-        }
-        self.stream.execute(stmt, poll)
     }
 
     /// Fails if this connection must not change the database.
@@ -171,7 +150,7 @@ impl Connection {
         let mut is_refreshed = false;
         // The server limits the rounds, and the program its busy handler.
         loop {
-            let error = match (self.send(&stmt, &|| self.should_stop()), &mut stmt.functions) {
+            let error = match (self.stream.execute(&stmt, &|| self.should_stop()), &mut stmt.functions) {
                 (Err(Failure::Calls(missing)), Some(Functions { declared, results, context })) => {
                     let was_in_function = self.is_in_function.replace(true);
                     results.extend(functions::evaluate(&self.schema, &self.values, declared, &missing.calls));

@@ -364,6 +364,21 @@ fn failed_commit_leaves_a_program_with_a_usable_connection() {
 }
 
 #[test]
+fn setting_does_not_keep_a_program_from_rolling_back() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (cluster, [_, mut writer, _]) = shop("50s");
+    let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+    program.run_all("BEGIN; SELECT n FROM t");
+    writer.run("UPDATE t SET n = 1");
+    assert!(program.run("UPDATE t SET n = 2").unwrap_err().starts_with("SQLITE_BUSY_SNAPSHOT"));
+    program.enable(rusqlite::config::DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE);
+    program.run_all("ROLLBACK");
+    assert_eq!(program.run("PRAGMA legacy_alter_table"), Ok(vec![json!("1")]));
+}
+
+#[test]
 fn repeated_commit_with_temporary_objects_is_not_reported_as_lost() {
     let (cluster, [mut client, ..]) = shop("50s");
     client.run("CREATE TEMP TABLE u(a); BEGIN; UPDATE t SET n = 1");

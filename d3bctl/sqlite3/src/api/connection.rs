@@ -59,13 +59,13 @@ export! {
 
     fn sqlite3_busy_timeout(handle: Db, milliseconds: c_int) -> c_int = |db, _| {
         db.busy_handler.set(None);
-        db.configure("busy_timeout", milliseconds.max(0));
+        db.stream.configure("busy_timeout", milliseconds.max(0));
         ffi::SQLITE_OK
     };
     // The handler does the waiting. Ruby's lets other threads run, one of which may hold the lock.
     fn sqlite3_busy_handler(handle: Db, handler: Option<BusyHandler>, context: Opaque) -> c_int = |db, _| {
         db.busy_handler.set(handler.map(|handler| (handler, context)));
-        db.configure("busy_timeout", 0);
+        db.stream.configure("busy_timeout", 0);
         ffi::SQLITE_OK
     };
     fn sqlite3_progress_handler(handle: Db, steps: c_int, handler: Option<ProgressHandler>, context: Opaque) -> () = |db, _| {
@@ -110,8 +110,8 @@ export! {
     // This function is variadic. On both supported architectures, such arguments are passed like fixed ones.
     fn sqlite3_db_config(handle: Db, option: c_int, first: usize, second: usize, third: usize) -> c_int = |db, real| {
         match (option, first as c_int) {
-            (ffi::SQLITE_DBCONFIG_ENABLE_FKEY, value @ 0..) => db.configure("foreign_keys", value.min(1)),
-            (ffi::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, value @ 0..) => db.configure("legacy_alter_table", value.min(1)),
+            (ffi::SQLITE_DBCONFIG_ENABLE_FKEY, value @ 0..) => db.stream.configure("foreign_keys", value.min(1)),
+            (ffi::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, value @ 0..) => db.stream.configure("legacy_alter_table", value.min(1)),
             // These would change how statements run, rather than how they are prepared.
             (ffi::SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
             | (ffi::SQLITE_DBCONFIG_RESET_DATABASE | ffi::SQLITE_DBCONFIG_REVERSE_SCANORDER, 1..)

@@ -10,6 +10,7 @@
 //! Once an attempt of a write or `COMMIT` is in doubt, a refusal of the next one is never reported as such.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::io::{BufRead, Cursor};
 use std::time::{Duration, Instant};
 
@@ -144,6 +145,8 @@ pub(crate) struct Stream {
     transaction: RefCell<Option<Transaction>>,
     /// A transaction whose `COMMIT` has failed, with its last state. Another `COMMIT` or a `ROLLBACK` still refers to it.
     failed_commit: RefCell<Option<(StreamState, Transaction)>>,
+    /// PRAGMAs to send before the next statement. Opening and configuring a connection needs no network.
+    settings: RefCell<VecDeque<(&'static str, i32)>>,
 }
 
 impl Stream {
@@ -154,7 +157,28 @@ impl Stream {
             state: RefCell::new(state),
             transaction: RefCell::new(None),
             failed_commit: RefCell::new(None),
+            settings: RefCell::default(),
         }
+    }
+
+    /// Sets a PRAGMA before the next statement.
+    pub fn configure(&self, name: &'static str, value: i32) {
+        let mut settings = self.settings.borrow_mut();
+        settings.retain(|(other, _)| *other != name);
+        settings.push_back((name, value));
+    }
+
+    /// Sends the queued settings before a statement, unless they could keep it from ending a failed or unsettled transaction.
+    fn send_settings(&self, next: Kind, poll: Poll<'_>) -> Result<(), Failure> {
+        if next == Kind::Rollback || self.is_in_doubt() || self.has_unsettled_commit() {
+            return Ok(());
+        }
+        let first = || self.settings.borrow().front().copied();
+        while let Some((name, value)) = first() {
+            self.run(&Stmt::new(&format!("PRAGMA {name}={value}").into()), poll)?;
+            self.settings.borrow_mut().pop_front();
+        }
+        Ok(())
     }
 
     /// Replaces the state, and returns the previous one.
@@ -181,7 +205,7 @@ impl Stream {
         self.follow_failed_commit(stmt.sql).map_err(Failure::Local)?;
         let kind = self.kind_of(stmt.sql);
         let is_concurrent = self.state.borrow().transaction.as_ref().is_some_and(|it| it.is_concurrent);
-        let outcome = self.run(stmt, poll);
+        let outcome = self.send_settings(kind, poll).and_then(|()| self.run(stmt, poll));
         match outcome {
             _ if self.is_autocommit() => outcome,
             Err(failure) if matches!(kind, Kind::Commit | Kind::Rollback) => {
@@ -196,7 +220,7 @@ impl Stream {
     }
 
     /// Reopens the transaction of a failed `COMMIT` if `sql` would end it, or forgets it if the program has moved on.
-    pub fn follow_failed_commit(&self, sql: &Sql) -> Result<()> {
+    fn follow_failed_commit(&self, sql: &Sql) -> Result<()> {
         let Some((state, transaction)) = self.failed_commit.take() else { return Ok(()) };
         let info = sql.info();
         let is_setting = Setting::of(info).and(info.pragma()).is_some_and(|pragma| pragma.value.is_some());

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use d3b_tests::faults::needs::are_met;
 use d3b_tests::{Cluster, ClusterOptions, Http, linked, wait_for, wait_until};
+use rusqlite::config::DbConfig;
 use serde_json::json;
 
 use clients::{Claim, Connection, Protocol};
@@ -308,6 +309,22 @@ fn program_settles_an_unknown_commit_later() {
     assert!(program.run("ROLLBACK").unwrap_err().contains("the transaction was committed"));
     program.run_all("INSERT INTO u VALUES(1)");
     assert!(!program.in_transaction);
+}
+
+#[test]
+fn setting_waits_until_an_unknown_commit_is_settled_or_abandoned() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    for (begin, commit, next) in
+        [("BEGIN", "COMMIT", "COMMIT"), ("BEGIN", "COMMIT", "BEGIN"), ("SAVEPOINT a", "RELEASE a", "SAVEPOINT b")]
+    {
+        let (mut program, _proxy, _cluster) = program_in_doubt(begin, commit);
+        // This one would have no effect inside the next transaction.
+        program.enable(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY);
+        program.run_all(&format!("SELECT n FROM t; {next}"));
+        assert_eq!(program.run("PRAGMA foreign_keys"), Ok(vec![json!("1")]), "{next}");
+    }
 }
 
 #[test]
