@@ -816,6 +816,7 @@ impl Stream {
             shown,
             may_write: self.author.is_ok(),
             after: Some(statements),
+            key: self.request.clone(),
             busy_timeout: self.busy_timeout(),
             extension: self.extension(),
         };

@@ -5,7 +5,7 @@
 //! | A read | It is repeated, unless the program has seen a row |
 //! | An autocommit write | It is repeated with the same idempotency key |
 //! | `COMMIT` | It is repeated; the transaction ID is its idempotency key |
-//! | Anything else in a transaction | It is repeated, and its host refuses to run it twice. After that, or without the host, the transaction is replayed. If a result differs from what the program has seen, it can only be rolled back |
+//! | Anything else in a transaction | It is repeated with the same key, and its host repeats the response. If that was too large to keep, or without the host, the transaction is replayed. If a result differs from what the program has seen, it can only be rolled back |
 //!
 //! Once an attempt of a write or `COMMIT` is in doubt, a refusal of the next one is never reported as such.
 
@@ -85,9 +85,9 @@ struct Transaction {
 struct Call<'a> {
     json: &'a str,
     kind: Kind,
-    /// Set if the statement can change the database, or depends on whether an earlier one has.
+    /// Set if the statement can change the database or its transaction, or depends on whether an earlier one has committed.
     key: Option<IdempotencyKey>,
-    /// Whether an attempt may have taken effect.
+    /// Whether an attempt may have changed the database.
     is_in_doubt: bool,
 }
 
@@ -100,14 +100,39 @@ enum Kind {
 }
 
 /// What to do about a failure.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Recovery {
     None,
     Repeat,
     Replay,
 }
 
+/// Limits the retries of a statement to [`RETRY_TIMEOUT`] after its first failure. A replay gets that time again, because the need
+/// for one may only show when a long statement ends.
+#[derive(Default)]
+struct RetryBudget {
+    first_failure: Option<Instant>,
+    first_replay: Option<Instant>,
+}
+
+impl RetryBudget {
+    fn permits(&mut self, recovery: Recovery, now: Instant) -> bool {
+        let since = match recovery {
+            Recovery::None => return false,
+            Recovery::Repeat => self.first_replay.unwrap_or(*self.first_failure.get_or_insert(now)),
+            Recovery::Replay => *self.first_replay.get_or_insert(now),
+        };
+        now < since + RETRY_TIMEOUT
+    }
+}
+
 impl Call<'_> {
+    /// Whether a lost attempt leaves the database's state in doubt. Within a transaction, nothing can commit a statement whose
+    /// response was lost.
+    fn may_commit(&self) -> bool {
+        self.key.is_some() && self.kind != Kind::InTransaction
+    }
+
     fn recovery(&self, failure: &Failure) -> Recovery {
         let error = match failure {
             Failure::Server(error) => error,
@@ -128,7 +153,7 @@ impl Call<'_> {
 
     /// Records what a failed attempt says about all attempts so far.
     fn note(&mut self, failure: &Failure) {
-        self.is_in_doubt = self.key.is_some()
+        self.is_in_doubt = self.may_commit()
             && match failure {
                 Failure::Server(error) => error.effect == Effect::Unknown || self.is_in_doubt && error.is_refusal(),
                 Failure::Transport(_) => true,
@@ -341,13 +366,13 @@ impl Stream {
         let is_in_doubt = self.is_in_doubt();
         let needs_key = match kind {
             Kind::Autocommit => stmt.sql.info().may_write(),
-            Kind::InTransaction => false,
+            Kind::InTransaction => true,
             Kind::Commit => self.has_written(),
             Kind::Rollback => is_in_doubt,
         };
         let mut call = Call { json: &json, kind, key: needs_key.then(new_key), is_in_doubt };
         let started = Instant::now();
-        let mut deadline = None;
+        let mut budget = RetryBudget::default();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut must_replay = false;
         loop {
@@ -376,8 +401,7 @@ impl Stream {
                 self.abandon();
                 return Ok(Rows::default());
             }
-            let is_late = Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
-            if recovery == Recovery::None || is_late {
+            if !budget.permits(recovery, Instant::now()) {
                 return Err(self.give_up(failure, &call, must_replay));
             }
             self.cluster.rotate();
@@ -399,7 +423,10 @@ impl Stream {
     fn exchange(&self, call: &mut Call<'_>, pace: Pace, poll: Poll<'_>) -> Result<Reply, Failure> {
         let baton = json!(self.state.borrow().baton);
         let body = format!(r#"{{"baton":{baton},"batch":{{"steps":[{{"stmt":{}}}]}}}}"#, call.json);
-        let mut response = self.cluster.send(self.cluster.hrana("cursor", body, call.key.as_ref()), pace)?;
+        let mut request = self.cluster.hrana("cursor", body, call.key.as_ref());
+        // The header stays, but the HTTP client must not report an unknown outcome.
+        request.key.take_if(|_| !call.may_commit());
+        let mut response = self.cluster.send(request, pace)?;
         call.is_in_doubt |= response.follows_lost_attempt();
         let mut digest = None;
         let (state, body): (StreamState, Box<dyn BufRead>) = if response.header("content-length").is_some() {
@@ -469,9 +496,9 @@ impl Stream {
         };
         let journal = self.transaction.borrow().as_ref().and_then(|transaction| transaction.journal.clone());
         for (index, (json, digest)) in journal.ok_or_else(|| lost("cannot be replayed"))?.iter().enumerate() {
-            // The key keeps the server from committing an autocommit write.
-            let (key, kind) =
-                if index == 0 { (Some(new_key()), Kind::Autocommit) } else { (None, Kind::InTransaction) };
+            // The key also keeps the server from committing an autocommit write.
+            let key = Some(new_key());
+            let kind = if index == 0 { Kind::Autocommit } else { Kind::InTransaction };
             let reply = self.attempt(&mut Call { json, kind, key, is_in_doubt: false }, pace, &|| false)?;
             self.set_state(reply.state);
             if reply.digest.is_none() || reply.digest != *digest {
@@ -496,7 +523,13 @@ impl Stream {
             let message = format!("{}; the {subject} may or may not have committed", cause.message);
             Failure::Local(Error::new(ffi::SQLITE_IOERR, message))
         } else {
-            failure
+            match failure {
+                // The server says so of every refused request with a key.
+                Failure::Server(error) if error.effect == Effect::Unknown => {
+                    Failure::Server(Box::new(ApiError { effect: Effect::None, ..*error }))
+                }
+                other => other,
+            }
         };
         let Some(transaction) = &mut *self.transaction.borrow_mut() else { return failure };
         transaction.is_in_doubt = call.is_in_doubt;
@@ -509,6 +542,16 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replay_after_a_long_statement_gets_its_own_time() {
+        let start = Instant::now();
+        let mut budget = RetryBudget::default();
+        let mut permits = |recovery, seconds| budget.permits(recovery, start + Duration::from_secs(seconds));
+        assert_eq!([0, 29, 30].map(|at| permits(Recovery::Repeat, at)), [true, true, false]);
+        assert_eq!([60, 89, 90].map(|at| permits(Recovery::Replay, at)), [true, true, false]);
+        assert_eq!([89, 90].map(|at| permits(Recovery::Repeat, at)), [true, false]);
+    }
 
     /// Checks the table at the top of this file.
     #[test]

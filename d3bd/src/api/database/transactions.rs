@@ -104,6 +104,7 @@ pub(crate) async fn query(
         functions: None,
         context: None,
         after: None,
+        key: None,
         busy_timeout: None,
         extension,
     };

@@ -267,6 +267,53 @@ fn proposals_are_chosen_under_the_next_leader() {
     run(|scene| propose_alone(scene, false), |_| {});
 }
 
+#[test]
+fn program_keeps_its_transaction_when_a_response_is_lost() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    // With these pauses, the long statement takes twice the request timeout. An election would release the lock.
+    let options = ClusterOptions::replicas(3).environment("D3B_TEST_PAUSE", "25").flag("--request-timeout", "2s");
+    let cluster = Cluster::with(options.flag("--election-timeout", "1s"));
+    let long = "WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s LIMIT 10000) SELECT max(i) FROM s";
+    cluster.create_with("shop", "t(n UNIQUE)");
+    let host = cluster.replica(1);
+    let proxy = Proxy::start(host.address());
+    // The statement, the replica that gets its retry, a part of its result, and how the transaction ends.
+    for (sql, next, expected, end) in [
+        ("INSERT INTO t SELECT count(*) FROM t RETURNING 'row ' || n", 1, "row 0", "COMMIT"),
+        ("INSERT INTO t SELECT count(*) FROM t RETURNING 'row ' || n", 2, "row 1", "COMMIT"),
+        ("INSERT OR FAIL INTO t VALUES(2), (0)", 1, "SQLITE_CONSTRAINT_UNIQUE", "COMMIT"),
+        (long, 2, "10000", "ROLLBACK"),
+        ("SELECT hex(zeroblob(32500))", 1, "0000", "ROLLBACK"),
+        ("SELECT hex(zeroblob(33000))", 1, "SQLITE_BUSY_SNAPSHOT", "ROLLBACK"),
+    ] {
+        let mut program = linked::LinkedProgram::start(&[proxy.url.clone(), cluster.replica(next).url("")], "shop");
+        // A replay would get another result.
+        program.run_all("BEGIN IMMEDIATE; SELECT random(), count(*) FROM t");
+        let (sender, intercepted) = mpsc::channel();
+        proxy.intercept(sender, host.address());
+        let result = std::thread::scope(|scope| {
+            let statement = scope.spawn(|| program.run(sql));
+            let request = intercepted.recv_timeout(TIMEOUT).unwrap();
+            let response = request.deliver().unwrap();
+            response.set_nonblocking(true).unwrap();
+            wait_until("the statement has ended, or the long one is running", || {
+                response.peek(&mut [0]).is_ok() || host.get("/v1/requests").text().contains("RECURSIVE")
+            });
+            drop((request, response));
+            statement.join().unwrap()
+        });
+        assert!(format!("{result:?}").contains(expected), "{sql}: {result:?}");
+        if result.is_ok() {
+            let (claim, response) = clients::connect(Protocol::Hrana, &host.url(""), "shop")("DELETE FROM t");
+            assert!(claim == Claim::Refusal && response.contains("SQLITE_BUSY"), "{sql}: {response}");
+        }
+        program.run_all(end);
+    }
+    assert_eq!(read_rows(host.address(), "shop"), [0, 1, 2]);
+}
+
 /// Returns a program whose transaction has committed without its knowledge.
 fn program_in_doubt(begin: &str, commit: &str) -> (linked::LinkedProgram, Proxy, Cluster) {
     let cluster = Cluster::with(ClusterOptions::replicas(1));

@@ -23,6 +23,7 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::retry::{LastReply, StatementId};
 use super::sequences::{Sequences, TransactionRowids};
 use super::{BeginOptions, StatementReply, StatementRequest, TransactionAction, TransactionReply};
 use crate::services::driver::DriverClient;
@@ -92,6 +93,7 @@ struct Workspace {
     statement_memory: Option<Permit>,
     /// The memory size of the statements, in bytes.
     statement_bytes: u64,
+    last_reply: Option<LastReply>,
 }
 
 enum Contents {
@@ -211,6 +213,7 @@ impl Executor {
             overlay_permit: None,
             statement_memory: None,
             statement_bytes: 0,
+            last_reply: None,
         }));
         let workspace = Arc::clone(&shared).lock_owned().await;
         let (turn, step) = {
@@ -239,7 +242,14 @@ impl Executor {
         let deadline = Instant::now() + time_max;
         match action {
             TransactionAction::Run(statement) => {
-                self.enter(id, db, deadline).await?.run(statement, deadline, time_max, cancelled, thread).await
+                let mut cancelled = std::pin::pin!(cancelled);
+                let request = tokio::select! {
+                    biased;
+                    // A retry waits for its first attempt, which may be a long statement.
+                    request = self.enter(id, db, deadline + statement.extension) => request?,
+                    () = &mut cancelled => return Err(timed_out()),
+                };
+                request.run(statement, time_max, cancelled, thread).await
             }
             TransactionAction::Inspect { sql } => {
                 self.enter(id, db, deadline).await?.inspect(sql, time_max).await?.1.map(TransactionReply::Inspected)
@@ -534,18 +544,21 @@ impl Request {
     async fn run(
         mut self,
         request: StatementRequest,
-        deadline: Instant,
         time_max: Duration,
         cancelled: impl Future<Output = ()>,
         thread: Thread,
     ) -> Result<TransactionReply, Rejection> {
+        let id = StatementId::of(&request);
+        if let Some(reply) = id.as_ref().and_then(|id| self.workspace.last_reply.as_ref()?.to(id)) {
+            return Ok(TransactionReply::Ran(reply));
+        }
         let StatementRequest { statement, functions, context, shown, extension, .. } = request;
         let mut intent = Intent {
             predicate: self.turn.predicate_of(&statement),
             needs_lock: statement.sql.info().may_write(),
             may_write: request.may_write,
             after: request.after,
-            timeouts: self.executor.timeouts(deadline, request.busy_timeout),
+            timeouts: self.executor.timeouts(Instant::now() + time_max, request.busy_timeout),
         };
         let mut cancelled = std::pin::pin!(cancelled);
         // This only decides about the lock. Taking it may change the snapshot, so the overlay decides what the statement did.
@@ -568,7 +581,7 @@ impl Request {
             && functions.is_none()
             && let Some(result) = self.workspace.overlay()?.run_now(&statement, shown, stamp)
         {
-            return self.reply(execution, Ok(StepResult { result: Ok(result), open: true }));
+            return self.reply(id, execution, Ok(StepResult { result: Ok(result), open: true }));
         }
         let stop = self.workspace.ended.child_token();
         let interrupter = spawn_interrupter(stop.clone(), self.workspace.overlay()?.canceller());
@@ -581,7 +594,7 @@ impl Request {
                 Some(functions) => overlay.run_round(&statement, *functions, round, shown, stamp, time_max),
             };
             drop(interrupter);
-            self.reply(execution, outcome)
+            self.reply(id, execution, outcome)
         });
         tokio::select! {
             biased;
@@ -596,6 +609,7 @@ impl Request {
     /// Reports a statement's result, or its missing function results, to the host.
     fn reply(
         mut self,
+        id: Option<StatementId>,
         execution: Execution,
         outcome: Result<StepResult, Vec<Call>>,
     ) -> Result<TransactionReply, Rejection> {
@@ -616,7 +630,9 @@ impl Request {
                 Ok(Round::Incomplete(MissingResults { calls, context }))
             }
         })?;
-        Ok(TransactionReply::Ran(StatementReply { round, named, is_concurrent }))
+        let reply = StatementReply { round, named, is_concurrent };
+        self.workspace.last_reply = id.and_then(|id| LastReply::new(id, &reply));
+        Ok(TransactionReply::Ran(reply))
     }
 
     /// Inspects a statement against the transaction's overlay, if it has one. After the outer error, the transaction can only be

@@ -3,6 +3,7 @@
 
 pub(crate) mod executor;
 pub(crate) mod remote;
+mod retry;
 mod sequences;
 
 use std::collections::HashMap;
@@ -14,8 +15,8 @@ use d3b::api::TransactionMode;
 use d3b::functions::{Round, StepFunctions};
 use d3b::sql::Sql;
 use d3b::{
-    ApiError, Author, Client, Code, Counters, DatabaseName, DatabaseOperation, Digest, Effect, Rejection, ReplicaId,
-    ResultParts, Slot, Statement, Transaction,
+    ApiError, Author, Client, Code, Counters, DatabaseName, DatabaseOperation, Digest, Effect, IdempotencyKey,
+    Rejection, ReplicaId, ResultParts, Slot, Statement, Transaction,
 };
 use d3b_driver::transactions::{Commit, Finished, Settlement, TransactionId, not_found};
 use d3b_engine::overlay::StepResult;
@@ -59,6 +60,9 @@ pub struct StatementRequest {
     pub may_write: bool,
     /// The number of statements that the client has seen complete. It prevents a statement from running twice.
     pub after: Option<u64>,
+    /// The idempotency key and digest of the client's request. A retry of the transaction's last statement gets the same reply,
+    /// unless that was large.
+    pub key: Option<(IdempotencyKey, Digest)>,
     /// How long to wait for the write lock. Defaults to the request timeout.
     pub busy_timeout: Option<Duration>,
     /// How long the statement may run, or wait for a long write, beyond the request timeout.
