@@ -120,6 +120,15 @@ export async function withRetries(send, signal) {
   }
 }
 
+// Awaits a response or its body. A response that is cut off is lost too.
+async function receive(promise, signal) {
+  try {
+    return await promise;
+  } catch (error) {
+    throw signal?.aborted ? error : ApiError.unreachable();
+  }
+}
+
 // Sends a request once. Returns the response or throws a ApiError.
 export async function send(method, url, { query, json, headers, signal } = {}) {
   const parameters = Object.entries(query ?? {}).filter(([, value]) => value !== undefined && value !== "");
@@ -129,14 +138,9 @@ export async function send(method, url, { query, json, headers, signal } = {}) {
     options.body = JSON.stringify(json);
     options.headers["Content-Type"] = "application/json";
   }
-  let response;
-  try {
-    response = await fetch(url, options);
-  } catch (error) {
-    throw signal?.aborted ? error : ApiError.unreachable();
-  }
+  const response = await receive(fetch(url, options), signal);
   if (response.ok) return response;
-  throw ApiError.from(response.status, await response.text(), response.headers.get("Retry-After"));
+  throw ApiError.from(response.status, await receive(response.text(), signal), response.headers.get("Retry-After"));
 }
 
 let staleUntil = 0;
@@ -175,12 +179,7 @@ export function change(method, url, { headers, ...options } = {}) {
   headers = { "Idempotency-Key": newKey(), ...headers };
   async function attempt() {
     const response = await send(method, url, { ...options, headers });
-    try {
-      // A response that is cut off is lost too.
-      await response.clone().arrayBuffer();
-    } catch (error) {
-      throw options.signal?.aborted ? error : ApiError.unreachable();
-    }
+    await receive(response.clone().arrayBuffer(), options.signal);
     return response;
   }
   return write(attempt, headers["Idempotency-Key"], options.signal);

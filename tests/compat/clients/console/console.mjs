@@ -7,6 +7,7 @@ import { resolve } from "node:path";
 import { Browser } from "./browser.mjs";
 import { useEditor } from "./editor.mjs";
 import { compareImports } from "./import.mjs";
+import { loseResponses } from "./outcomes.mjs";
 import { useTables } from "./tables.mjs";
 
 const PASSWORD = "correct horse battery";
@@ -22,6 +23,7 @@ try {
   await useTables(browser, server);
   await useEditor(browser);
   await compareImports(browser, server, process.argv[3]);
+  await loseResponses(browser, server);
   await cluster();
   await log();
   await remove();

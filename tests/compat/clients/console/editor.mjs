@@ -2,8 +2,6 @@
 
 import assert from "node:assert/strict";
 
-import { loseResponseAndRefuseRetry } from "./tables.mjs";
-
 const TEXT = `document.querySelector(".editor textarea").value`;
 
 let browser;
@@ -65,11 +63,6 @@ async function results() {
   await write("SELECT count(*) FROM kinds; EXPLAIN SELECT * FROM kinds WHERE id = 1");
   await browser.click("Run");
   await browser.shows(".results td:last-child, .plan .fast", ["5", "index lookup"]);
-
-  await browser.value(`(${loseResponseAndRefuseRetry})(true)`);
-  await write("SELECT 1; UPDATE kinds SET stock = stock");
-  await browser.click("Run");
-  await browser.see("The change may or may not have been saved.");
 }
 
 async function write(sql) {

@@ -106,24 +106,6 @@ async function edit() {
   ]);
 }
 
-// Runs in the page, and disturbs its next write as a proxy might.
-export function loseResponseAndRefuseRetry(isCutOff) {
-  const forward = window.fetch;
-  let isRetry = false;
-  window.fetch = async (url, options) => {
-    if (!url.endsWith("/batch")) return forward(url, options);
-    if (isRetry) {
-      window.fetch = forward;
-      return new Response("", { status: 408 });
-    }
-    isRetry = true;
-    await forward(url, options);
-    const lost = new TypeError("the response was lost");
-    if (!isCutOff) throw lost;
-    return new Response(new ReadableStream({ pull: (stream) => stream.error(lost) }));
-  };
-}
-
 // If another client changes a row while the user edits it, none of the user's changes are saved.
 async function conflict() {
   await write(1, 4, "10");
@@ -133,12 +115,6 @@ async function conflict() {
   await browser.see("name is now 'IT''S'.");
   assert.deepEqual(await column("SELECT stock FROM kinds WHERE stock > 0"), [1, 3, 5]);
   await browser.click("Keep my change");
-  // The last attempt must have the same key, or it would conflict with the first.
-  await browser.value(`(${loseResponseAndRefuseRetry})()`);
-  await browser.click("Save");
-  await browser.see("may or may not have been saved");
-  await browser.click("Undo");
-  await browser.see("The last save may have taken effect");
   await browser.click("Save");
   await browser.shows(cells(7, "odd"), ["20", "60"]);
   await saved();
