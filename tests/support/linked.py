@@ -16,8 +16,7 @@ def run(line):
         return db.execute(line)
     # `Connection.setconfig` needs Python 3.12. The handle is the object's first field.
     handle = ctypes.c_void_p.from_address(id(db) + object.__basicsize__)
-    assert ctypes.CDLL(None).sqlite3_db_config(handle, *map(int, line.split()[1:]), None) == 0
-    return []
+    return [[ctypes.CDLL(None).sqlite3_db_config(handle, *map(int, line.split()[1:]), None)]]
 
 
 for line in sys.stdin:

@@ -56,9 +56,9 @@ impl LinkedProgram {
         }
     }
 
-    /// Turns on an option with `sqlite3_db_config`.
-    pub fn enable(&mut self, option: rusqlite::config::DbConfig) {
-        self.run_all(&format!(".dbconfig {} 1", option as i32));
+    /// Turns on an option with `sqlite3_db_config`. Returns whether that has succeeded.
+    pub fn enable(&mut self, option: rusqlite::config::DbConfig) -> bool {
+        self.run(&format!(".dbconfig {} 1", option as i32)) == Ok(vec!["0".into()])
     }
 
     /// Returns whether the program has a thread with this name.

@@ -7,6 +7,7 @@ use d3b::Code;
 use d3b_tests::faults::needs::are_met;
 use d3b_tests::linked::{self, LinkedProgram};
 use d3b_tests::{Cluster, ClusterOptions, Http, wait_for, wait_until};
+use rusqlite::config::DbConfig;
 use serde_json::{Value, json};
 
 use crate::cli::shell::ctl;
@@ -373,7 +374,8 @@ fn setting_does_not_keep_a_program_from_rolling_back() {
     program.run_all("BEGIN; SELECT n FROM t");
     writer.run("UPDATE t SET n = 1");
     assert!(program.run("UPDATE t SET n = 2").unwrap_err().starts_with("SQLITE_BUSY_SNAPSHOT"));
-    program.enable(rusqlite::config::DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE);
+    assert!(!program.enable(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY), "it would have no effect");
+    assert!(program.enable(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE));
     program.run_all("ROLLBACK");
     assert_eq!(program.run("PRAGMA legacy_alter_table"), Ok(vec![json!("1")]));
 }

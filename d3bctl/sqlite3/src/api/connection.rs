@@ -110,6 +110,10 @@ export! {
     // This function is variadic. On both supported architectures, such arguments are passed like fixed ones.
     fn sqlite3_db_config(handle: Db, option: c_int, first: usize, second: usize, third: usize) -> c_int = |db, real| {
         match (option, first as c_int) {
+            // SQLite would apply this at once, but the PRAGMA has no effect there.
+            (ffi::SQLITE_DBCONFIG_ENABLE_FKEY, 0..) if !db.stream.is_autocommit() => {
+                return db.report(Err(Error::unsupported("setting SQLITE_DBCONFIG_ENABLE_FKEY inside a transaction")));
+            }
             (ffi::SQLITE_DBCONFIG_ENABLE_FKEY, value @ 0..) => db.stream.configure("foreign_keys", value.min(1)),
             (ffi::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, value @ 0..) => db.stream.configure("legacy_alter_table", value.min(1)),
             // These would change how statements run, rather than how they are prepared.

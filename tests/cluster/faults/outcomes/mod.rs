@@ -368,7 +368,7 @@ fn setting_waits_until_an_unknown_commit_is_settled_or_abandoned() {
     {
         let (mut program, _proxy, _cluster) = program_in_doubt(begin, commit);
         // This one would have no effect inside the next transaction.
-        program.enable(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY);
+        assert!(program.enable(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY));
         program.run_all(&format!("SELECT n FROM t; {next}"));
         assert_eq!(program.run("PRAGMA foreign_keys"), Ok(vec![json!("1")]), "{next}");
     }
