@@ -1,6 +1,6 @@
 //! Write locks and `BEGIN CONCURRENT`, through the libsql protocol. Each connection uses a different replica.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::time::Duration;
 
 use d3b::Code;
@@ -194,6 +194,25 @@ fn rollback_ends_a_statement_that_waits_for_the_lock() {
         assert!(waiting.join().unwrap().unwrap_err().contains("transaction not found"));
     });
     assert_eq!(holder.run("COMMIT; SELECT n FROM t"), Some(0));
+}
+
+#[test]
+fn client_that_disconnects_leaves_the_queue_for_the_lock() {
+    let (cluster, [_, mut writer, mut holder]) = shop("50s");
+    holder.run("BEGIN IMMEDIATE");
+    for sql in ["BEGIN IMMEDIATE", "BEGIN; UPDATE t SET n = 1"] {
+        let body = json!({"requests": [{"type": "sequence", "sql": sql}]}).to_string();
+        let mut socket = std::net::TcpStream::connect(cluster.replica(1).address()).unwrap();
+        let head = "POST /v1/db/shop/v3/pipeline HTTP/1.1\r\nhost: localhost\r\nconnection: close";
+        write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
+        // The server cannot tell this from a closed connection.
+        socket.shutdown(std::net::Shutdown::Write).unwrap();
+        let mut response = String::new();
+        socket.read_to_string(&mut response).unwrap();
+        assert!(response.contains("stopped waiting for the write lock"), "{response}");
+    }
+    holder.run("COMMIT");
+    assert_eq!(writer.run("PRAGMA busy_timeout = 2000; BEGIN IMMEDIATE; SELECT n FROM t"), Some(0));
 }
 
 #[test]

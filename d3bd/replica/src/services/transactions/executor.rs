@@ -28,6 +28,7 @@ use super::sequences::{Sequences, TransactionRowids};
 use super::{BeginOptions, StatementReply, StatementRequest, TransactionAction, TransactionReply};
 use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
+use crate::services::request::client;
 use crate::services::request::errors::{busy, unavailable};
 use crate::services::writes::Writes;
 use crate::settings::ReplicaSettings;
@@ -318,7 +319,16 @@ impl Executor {
 
     async fn acquire_lock(&self, owner: LockOwner, busy_until: Ticks, deadline: Ticks) -> Result<LockGrant, ApiError> {
         let request = |ticket| Event::Lock(LockRequest { ticket, owner, busy_until, deadline });
-        match self.driver.ask(|replies| &replies.locks, request).await? {
+        let current = client::current();
+        let reply = tokio::select! {
+            biased;
+            reply = self.driver.ask(|replies| &replies.locks, request) => reply?,
+            // Otherwise each such transaction would get the lock in turn, and keep it until the idle timeout.
+            () = client::gone(current.as_deref()) => {
+                return Err(ApiError::new(Code::Cancelled, "the client stopped waiting for the write lock"));
+            }
+        };
+        match reply {
             Ok(grant) => Ok(grant),
             Err(LockFailure::Busy) => Err(busy()),
             Err(LockFailure::Unavailable(reason)) => Err(unavailable(reason)),
