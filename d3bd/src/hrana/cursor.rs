@@ -44,6 +44,18 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
         }
         stream.request = Some((key, request_digest(&[b"cursor", ctx.json.get().map_or(&[], |body| body)])));
     }
+    let no_memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
+    let body = std::mem::replace(&mut ctx.body_memory, no_memory);
+    // The library gives up on a replica that is silent, and with it on the statement's place in the queue or its write lock.
+    if dialect == Dialect::Extended && steps.last().is_some_and(|last| !can_stream(&stream, last)) {
+        let response = Box::pin(run(stream, steps, dialect, body));
+        return Ok(streams::with_keep_alive(dialect.cursor_type(), ctx.is_large(), response).await);
+    }
+    Ok(run(stream, steps, dialect, body).await)
+}
+
+/// Runs the steps that cannot be streamed, and starts the response. `_body` is the memory reservation for `steps`.
+async fn run(mut stream: Stream, steps: Vec<Step>, dialect: Dialect, _body: Memory) -> Response {
     let mut outcomes = Vec::new();
     while let Some(last) = last_to_run(&mut stream, &steps, outcomes.len()).await {
         // These steps may start a transaction, so re-check the remaining ones.
@@ -71,10 +83,8 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
         out.extend(take_entries(outcome, step, dialect));
     }
     if outcomes.len() == steps.len() {
-        return Ok(streams::whole(dialect.cursor_type(), out, stream.take_memory()));
+        return streams::whole(dialect.cursor_type(), out, stream.take_memory());
     }
-    let no_memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
-    let _body = std::mem::replace(&mut ctx.body_memory, no_memory);
     let memory = stream.take_memory();
     let reads = CursorReads { stream, steps, outcomes, dialect, level, running: None, _body };
     let is_single = reads.steps.len() == 1;
@@ -85,20 +95,23 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     let mut rest = Box::pin(rest.peekable());
     if is_single && let Ok(Some((chunk, true))) = tokio::time::timeout(FIRST_ROWS_TIMEOUT, rest.as_mut().peek()).await {
         out.extend_from_slice(chunk);
-        return Ok(respond(dialect.cursor_type(), out));
+        return respond(dialect.cursor_type(), out);
     }
     let rest = rest.map(|(chunk, _)| chunk);
     let mut response = streams::response(futures_util::stream::iter([held(out, memory)]).chain(rest).map(Ok));
     set_header(&mut response, "content-type", dialect.cursor_type());
-    Ok(response)
+    response
+}
+
+fn can_stream(stream: &Stream, step: &Step) -> bool {
+    step.functions.is_none() && step.statement.as_ref().is_ok_and(|statement| stream.can_stream(&statement.sql))
 }
 
 /// Returns the last step from `first` on that cannot be streamed.
 async fn last_to_run(stream: &mut Stream, steps: &[Step], first: usize) -> Option<usize> {
     for (at, step) in steps.iter().enumerate().skip(first).rev() {
         stream.cooperate().await;
-        if step.functions.is_some() || !step.statement.as_ref().is_ok_and(|statement| stream.can_stream(&statement.sql))
-        {
+        if !can_stream(stream, step) {
             return Some(at);
         }
     }

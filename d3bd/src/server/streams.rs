@@ -3,15 +3,18 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use d3b_replica::Permit;
+use d3b::session::{KEEP_ALIVE_HEADER, KEEP_ALIVE_INTERVAL};
 use d3b_replica::client::StreamContext;
-use futures_util::{Stream, StreamExt as _};
+use d3b_replica::{Permit, blocking_future};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
+use hyper::body::Body as _;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use warp::reply::{Reply, Response};
 
 use super::memory::{Memory, SMALL, held};
-use crate::api::context::respond;
+use crate::api::context::{respond, set_header};
 
 /// Returns a streaming response. An error aborts the connection, which is the only way to signal an incomplete body
 /// after a 200 status.
@@ -37,6 +40,41 @@ pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, mut memory: Memo
     let mut response = self::response(futures_util::stream::once(std::future::ready(Ok(held(bytes, memory)))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response.headers_mut().insert(CONTENT_LENGTH, length.into());
+    response
+}
+
+/// Awaits a [`whole`] response whose body starts with JSON. If that takes long, responds early, and sends a space every
+/// [`KEEP_ALIVE_INTERVAL`] until the body is ready. The work on a [large](crate::api::context::Head::is_large) request stays off the
+/// async threads.
+pub(crate) async fn with_keep_alive(
+    content_type: &'static str,
+    is_large: bool,
+    mut pending: BoxFuture<'static, Response>,
+) -> Response {
+    if let Ok(response) = tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut pending).await {
+        return response;
+    }
+    let request = StreamContext::begin();
+    let pending = std::future::poll_fn(move |cx| request.work(|| pending.poll_unpin(cx)));
+    let body = async move {
+        let response = if is_large { blocking_future(pending).await? } else { pending.await };
+        // `whole` has found no memory for it, and the dispatcher can no longer substitute an error.
+        if response.body().size_hint().lower() > SMALL as u64 {
+            return Err(std::io::ErrorKind::OutOfMemory.into());
+        }
+        Ok(response.into_body().collect().await.map_err(std::io::Error::other)?.to_bytes())
+    };
+    let chunks = futures_util::stream::unfold(Some(body.boxed()), |body| async {
+        let mut body = body?;
+        Some(match tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut body).await {
+            Ok(bytes) => (bytes, None),
+            Err(_) => (Ok(Bytes::from_static(b" ")), Some(body)),
+        })
+    });
+    let mut response = self::response(chunks);
+    set_header(&mut response, "content-type", content_type);
+    set_header(&mut response, KEEP_ALIVE_HEADER, "1");
+    set_header(&mut response, "x-accel-buffering", "no");
     response
 }
 

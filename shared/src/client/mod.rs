@@ -35,6 +35,7 @@ use crate::client::tls::ClientTls;
 use crate::{ApiError, Code, InvalidId, Retry};
 
 use error::{AttemptError, FailedAttempt};
+use request::Pauses;
 
 pub use endpoint::Endpoint;
 pub use error::{ClientError, EndpointFailure};
@@ -260,7 +261,11 @@ impl EndpointAttempt<'_> {
         }
         let connect = wait.min(CONNECT_MAX);
         let timeout = if request.is_limited_by_replica() { wait + GRACE } else { wait };
-        let stall = if request.endless { None } else { Some(RECEIVE_STALL_MAX.max(timeout)) };
+        let stall = match request.pauses {
+            Pauses::Short => Some(timeout),
+            Pauses::Usual => Some(RECEIVE_STALL_MAX.max(timeout)),
+            Pauses::Unlimited => None,
+        };
         let configured = client
             .agent
             .configure_request(head)

@@ -37,6 +37,15 @@ impl WriteKey {
     }
 }
 
+/// How long a response body may make no progress.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Pauses {
+    Short,
+    #[default]
+    Usual,
+    Unlimited,
+}
+
 /// A request that can be sent to any replica.
 #[derive(Clone, Default)]
 #[must_use]
@@ -60,7 +69,7 @@ pub struct Request {
     /// See [`Request::reading`].
     pub(super) is_long_read: bool,
     pub(super) once: bool,
-    pub(super) endless: bool,
+    pub(super) pauses: Pauses,
     pub(super) progress: Option<Arc<SendProgress>>,
 }
 
@@ -150,7 +159,12 @@ impl Request {
 
     /// Disables the inactivity timeout for the response body.
     pub fn endless(self) -> Request {
-        Request { endless: true, ..self }
+        Request { pauses: Pauses::Unlimited, ..self }
+    }
+
+    /// Limits each pause in the response body like the wait for its headers, because the replica keeps sending while it works.
+    pub fn kept_alive(self) -> Request {
+        Request { pauses: Pauses::Short, ..self }
     }
 
     /// Sets an upload progress callback.

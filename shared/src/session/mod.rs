@@ -48,6 +48,11 @@ pub struct Session {
     expects_no_keys: bool,
 }
 
+/// How often a replica sends a space to the drop-in library, while a statement waits or runs.
+pub const KEEP_ALIVE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+/// Marks a response that has started for that reason. Its rows are not streamed, although it has no `Content-Length`.
+pub const KEEP_ALIVE_HEADER: &str = "d3b-keep-alive";
+
 /// What a Hrana stream reports to the drop-in library about its session, in the first line of a cursor's response.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StreamState {

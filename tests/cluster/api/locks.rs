@@ -358,6 +358,31 @@ fn program_keeps_its_lock_until_it_dies() {
     writer.run("PRAGMA busy_timeout = 50000; BEGIN IMMEDIATE");
 }
 
+/// The statement takes about 17 seconds, and the library gives up on a replica that is silent for 15.
+#[test]
+fn programs_outwait_a_long_statement() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let options = ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s");
+    let cluster = Cluster::with(options.environment(crate::limits::slow_queries::PAUSE_VARIABLE, "100"));
+    cluster.create_with("shop", "t(n)");
+    let [mut holder, mut patient, mut impatient] = [(); 3].map(|()| LinkedProgram::start(&cluster.endpoints(), "shop"));
+    // Neither a replay nor a repeated reply could save this transaction.
+    holder.run_all("BEGIN IMMEDIATE; SELECT random()");
+    let long = "WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s LIMIT 10000) \
+                SELECT max(i), zeroblob(70000) FROM s";
+    std::thread::scope(|scope| {
+        scope.spawn(|| patient.run_all("PRAGMA busy_timeout = 120000; INSERT INTO t VALUES(1)"));
+        impatient.run_all("PRAGMA busy_timeout = 16000");
+        let refused = scope.spawn(|| impatient.run("INSERT INTO t VALUES(2)"));
+        holder.run_all(long);
+        assert_eq!(refused.join().unwrap(), Err(format!("SQLITE_BUSY: {LOCKED}")));
+        holder.run_all("ROLLBACK");
+    });
+    assert_eq!(holder.run("SELECT n FROM t"), Ok(vec![json!("1")]));
+}
+
 #[test]
 fn failed_commit_leaves_a_program_with_a_usable_connection() {
     if !are_met(&[linked::NEEDS]) {

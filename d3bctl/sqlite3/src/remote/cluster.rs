@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
 use d3b::marker::Marker;
-use d3b::session::StreamTransaction;
+use d3b::session::{KEEP_ALIVE_INTERVAL, StreamTransaction};
 use d3b::{DatabaseName, IdempotencyKey};
 use libsqlite3_sys as ffi;
 use uuid::{NoContext, Timestamp, Uuid};
@@ -16,17 +16,10 @@ use super::heartbeat::Heartbeat;
 use super::spool::Spool;
 use crate::error::{Error, Result};
 
-/// How long a replica may take to respond before it is presumed dead. This exceeds the server's default request timeout.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for a request that is known to be slow.
+/// How long a replica may be silent before it is presumed dead. Every request is safe to repeat on the next one.
+const RESPONSE_TIMEOUT: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(3);
+/// The same for a request about a whole database.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// How long each replica has to respond. Every request is safe to repeat on the next one.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pace {
-    Usual,
-    Slow,
-}
 
 /// Returns a unique ID. Unlike `Uuid::now_v7`, it takes no lock that a forked process could inherit.
 pub(crate) fn unique_id() -> Uuid {
@@ -35,6 +28,10 @@ pub(crate) fn unique_id() -> Uuid {
 
 pub(super) fn new_key() -> IdempotencyKey {
     IdempotencyKey::new(unique_id().to_string()).expect("a UUID is a valid key")
+}
+
+fn slow(request: Request) -> Request {
+    request.waiting(SLOW_TIMEOUT, false).probing("readyz").once()
 }
 
 pub(crate) struct Cluster {
@@ -81,20 +78,16 @@ impl Cluster {
     pub(super) fn hrana(&self, endpoint: &str, json: String, key: Option<&IdempotencyKey>) -> Request {
         let request = self.request(Method::POST, &["v3", endpoint]).header("d3b-extensions", "library");
         let request = request.body("application/json", Body::bytes(json));
+        let request = request.waiting(RESPONSE_TIMEOUT * self.client.borrow().endpoints().len() as u32, false);
         match key {
-            Some(key) => request.write(key, self.database.as_str()),
+            // Only a streamed read, which has no key, can pause for longer.
+            Some(key) => request.write(key, self.database.as_str()).kept_alive(),
             None => request,
         }
     }
 
-    pub(super) fn send(&self, request: Request, pace: Pace) -> Result<Response, ClientError> {
-        let client = self.client();
-        let request = if pace == Pace::Slow {
-            request.waiting(SLOW_TIMEOUT, false).probing("readyz").once()
-        } else {
-            request.waiting(RESPONSE_TIMEOUT * client.endpoints().len() as u32, false)
-        };
-        let response = client.send(&request)?;
+    pub(super) fn send(&self, request: Request) -> Result<Response, ClientError> {
+        let response = self.client().send(&request)?;
         self.client.borrow_mut().prefer(response.endpoint());
         Ok(response)
     }
@@ -109,7 +102,7 @@ impl Cluster {
     /// Writes a current copy of the database to `file`.
     pub fn download(&self, file: &mut File) -> Result<()> {
         let request = self.request(Method::GET, &["file"]);
-        let mut response = self.send(request, Pace::Slow)?;
+        let mut response = self.send(slow(request))?;
         io::copy(&mut response, file).map(drop).map_err(|error| Error::io(format_args!("download failed: {error}")))
     }
 
@@ -124,7 +117,7 @@ impl Cluster {
 
     fn change(&self, request: Request) -> Result<()> {
         let request = request.write(&new_key(), DatabaseName::catalogue().as_str());
-        self.send(request, Pace::Slow)?;
+        self.send(slow(request))?;
         Ok(())
     }
 }

@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::functions::{CallValue, Functions};
-use d3b::session::{Action, Nesting, Setting, StreamState};
+use d3b::session::{Action, KEEP_ALIVE_HEADER, Nesting, Setting, StreamState};
 use d3b::sql::{Sql, TransactionControl};
 use d3b::{ApiError, Code, Counters, Digest, Effect, IdempotencyKey, Reason, Retry};
 use libsqlite3_sys as ffi;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::cluster::{Cluster, Pace, RESPONSE_TIMEOUT, new_key};
+use super::cluster::{Cluster, new_key};
 use super::rows::{Column, Failure, Poll, Rows, read_line};
 use crate::error::{Error, Result};
 
@@ -305,7 +305,7 @@ impl Stream {
     pub fn describe(&self, sql: &str) -> Result<Description, Failure> {
         let body = json!({"baton": self.state.borrow().baton, "requests": [{"type": "describe", "sql": sql}]});
         let request = self.cluster.hrana("pipeline", body.to_string(), None);
-        let response = self.cluster.send(request, Pace::Usual)?;
+        let response = self.cluster.send(request)?;
         let response: serde_json::Value = response.json()?;
         let result = &response["results"][0];
         Description::deserialize(&result["response"]["result"]).map_err(|_| Failure::decode(result["error"].clone()))
@@ -329,7 +329,7 @@ impl Stream {
         let StreamState { baton, is_autocommit: false, .. } = self.set_state(origin) else { return };
         let body = json!({"baton": baton, "requests": [{"type": "close"}]}).to_string();
         let request = self.cluster.hrana("pipeline", body, None).once();
-        let _ = self.cluster.send(request, Pace::Usual);
+        let _ = self.cluster.send(request);
     }
 
     fn kind_of(&self, sql: &Sql) -> Kind {
@@ -371,16 +371,13 @@ impl Stream {
             Kind::Rollback => is_in_doubt,
         };
         let mut call = Call { json: &json, kind, key: needs_key.then(new_key), is_in_doubt };
-        let started = Instant::now();
         let mut budget = RetryBudget::default();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut must_replay = false;
         loop {
-            let can_replay = self.transaction.borrow().as_ref().is_none_or(|it| it.journal.is_some());
-            let pace = if can_replay && started.elapsed() < RESPONSE_TIMEOUT { Pace::Usual } else { Pace::Slow };
-            let replayed = if must_replay { self.replay(pace) } else { Ok(()) };
+            let replayed = if must_replay { self.replay() } else { Ok(()) };
             must_replay = replayed.is_err();
-            let failure = match replayed.and_then(|()| self.attempt(&mut call, pace, poll)) {
+            let failure = match replayed.and_then(|()| self.attempt(&mut call, poll)) {
                 Ok(reply) => return self.accept(stmt.sql, kind, json, reply),
                 Err(failure) => failure,
             };
@@ -410,8 +407,8 @@ impl Stream {
     }
 
     /// Sends a statement. A reply is final: it may hold an SQL error, but nothing that [`Recovery`] handles.
-    fn attempt(&self, call: &mut Call<'_>, pace: Pace, poll: Poll<'_>) -> Result<Reply, Failure> {
-        let reply = self.exchange(call, pace, poll).inspect_err(|failure| call.note(failure))?;
+    fn attempt(&self, call: &mut Call<'_>, poll: Poll<'_>) -> Result<Reply, Failure> {
+        let reply = self.exchange(call, poll).inspect_err(|failure| call.note(failure))?;
         let Err(failure) = reply.outcome else { return Ok(reply) };
         call.note(&failure);
         if call.is_in_doubt || call.recovery(&failure) != Recovery::None {
@@ -420,16 +417,17 @@ impl Stream {
         Ok(Reply { outcome: Err(failure), ..reply })
     }
 
-    fn exchange(&self, call: &mut Call<'_>, pace: Pace, poll: Poll<'_>) -> Result<Reply, Failure> {
+    fn exchange(&self, call: &mut Call<'_>, poll: Poll<'_>) -> Result<Reply, Failure> {
         let baton = json!(self.state.borrow().baton);
         let body = format!(r#"{{"baton":{baton},"batch":{{"steps":[{{"stmt":{}}}]}}}}"#, call.json);
         let mut request = self.cluster.hrana("cursor", body, call.key.as_ref());
         // The header stays, but the HTTP client must not report an unknown outcome.
         request.key.take_if(|_| !call.may_commit());
-        let mut response = self.cluster.send(request, pace)?;
+        let mut response = self.cluster.send(request)?;
         call.is_in_doubt |= response.follows_lost_attempt();
         let mut digest = None;
-        let (state, body): (StreamState, Box<dyn BufRead>) = if response.header("content-length").is_some() {
+        let is_whole = response.header("content-length").or(response.header(KEEP_ALIVE_HEADER)).is_some();
+        let (state, body): (StreamState, Box<dyn BufRead>) = if is_whole {
             let mut body = Cursor::new(response.read_all()?);
             let state: StreamState = read_line(&mut body, poll)?;
             digest = (!state.is_autocommit).then(|| Digest::of(&body.get_ref()[body.position() as usize..]));
@@ -487,7 +485,7 @@ impl Stream {
     }
 
     /// Repeats the transaction's statements in a new one.
-    fn replay(&self, pace: Pace) -> Result<(), Failure> {
+    fn replay(&self) -> Result<(), Failure> {
         self.rewind();
         let lost = |cause| {
             let message =
@@ -499,7 +497,7 @@ impl Stream {
             // The key also keeps the server from committing an autocommit write.
             let key = Some(new_key());
             let kind = if index == 0 { Kind::Autocommit } else { Kind::InTransaction };
-            let reply = self.attempt(&mut Call { json, kind, key, is_in_doubt: false }, pace, &|| false)?;
+            let reply = self.attempt(&mut Call { json, kind, key, is_in_doubt: false }, &|| false)?;
             self.set_state(reply.state);
             if reply.digest.is_none() || reply.digest != *digest {
                 return Err(lost("its results have changed since"));
