@@ -425,6 +425,26 @@ fn setting_does_not_keep_a_program_from_rolling_back() {
 }
 
 #[test]
+fn settings_outlast_a_transaction_that_ends_without_the_cluster() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n)");
+    for end in ["COMMIT", "ROLLBACK"] {
+        let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+        program.run_all("BEGIN; PRAGMA query_only = 1; PRAGMA foreign_keys = 1; PRAGMA legacy_alter_table = 0");
+        assert!(program.enable(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE));
+        cluster.kill_all();
+        program.run_all(end);
+        cluster.start_all();
+        for (name, expected) in [("query_only", "1"), ("foreign_keys", "0"), ("legacy_alter_table", "1")] {
+            assert_eq!(program.run(&format!("PRAGMA {name}")), Ok(vec![json!(expected)]), "{end}: {name}");
+        }
+    }
+}
+
+#[test]
 fn repeated_commit_with_temporary_objects_is_not_reported_as_lost() {
     let (cluster, [mut client, ..]) = shop("50s");
     client.run("CREATE TEMP TABLE u(a); BEGIN; UPDATE t SET n = 1");

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::functions::{CallValue, Functions};
-use d3b::session::{Action, KEEP_ALIVE_HEADER, Nesting, Setting, StreamState};
+use d3b::session::{Action, Flag, KEEP_ALIVE_HEADER, Nesting, Setting, StreamState};
 use d3b::sql::{Sql, TransactionControl};
 use d3b::{ApiError, Code, Counters, Digest, Effect, IdempotencyKey, Reason, Retry};
 use libsqlite3_sys as ffi;
@@ -64,9 +64,26 @@ struct Reply {
     outcome: Result<Rows, Failure>,
 }
 
+/// The last PRAGMA that has changed each setting.
+#[derive(Default)]
+struct Settings(VecDeque<Sql>);
+
+impl Settings {
+    fn add(&mut self, pragma: Sql) {
+        self.0.retain(|other| changed_setting(other) != changed_setting(&pragma));
+        self.0.push_back(pragma);
+    }
+}
+
+fn changed_setting(sql: &Sql) -> Option<Setting> {
+    Setting::of(sql.info()).filter(|_| sql.info().pragma().is_some_and(|pragma| pragma.value.is_some()))
+}
+
 struct Transaction {
     /// The state before it started.
     origin: StreamState,
+    /// The settings that have changed since, and that outlast it.
+    settings: Settings,
     /// The process that started it.
     process: u32,
     /// Tells which statement commits it. The rest of the session is in the baton.
@@ -171,7 +188,7 @@ pub(crate) struct Stream {
     /// A transaction whose `COMMIT` has failed, with its last state. Another `COMMIT` or a `ROLLBACK` still refers to it.
     failed_commit: RefCell<Option<(StreamState, Transaction)>>,
     /// PRAGMAs to send before the next statement. Opening and configuring a connection needs no network.
-    settings: RefCell<VecDeque<(&'static str, i32)>>,
+    settings: RefCell<Settings>,
 }
 
 impl Stream {
@@ -187,21 +204,20 @@ impl Stream {
     }
 
     /// Sets a PRAGMA before the next statement.
-    pub fn configure(&self, name: &'static str, value: i32) {
-        let mut settings = self.settings.borrow_mut();
-        settings.retain(|(other, _)| *other != name);
-        settings.push_back((name, value));
+    pub fn configure(&self, name: &str, value: i32) {
+        self.settings.borrow_mut().add(format!("PRAGMA {name}={value}").into());
     }
 
-    /// Sends the queued settings before a statement, unless they could keep it from ending a failed or unsettled transaction.
+    /// Sends the queued settings before a statement, unless they could keep it from ending or settling a transaction.
     fn send_settings(&self, next: Kind, poll: Poll<'_>) -> Result<(), Failure> {
-        if next == Kind::Rollback || self.is_in_doubt() || self.has_unsettled_commit() {
+        let needs_no_replica = next == Kind::Rollback || next == Kind::Commit && !self.has_written();
+        if needs_no_replica || self.is_in_doubt() || self.has_unsettled_commit() {
             return Ok(());
         }
-        let first = || self.settings.borrow().front().copied();
-        while let Some((name, value)) = first() {
-            self.run(&Stmt::new(&format!("PRAGMA {name}={value}").into()), poll)?;
-            self.settings.borrow_mut().pop_front();
+        let first = || self.settings.borrow().0.front().cloned();
+        while let Some(pragma) = first() {
+            self.run(&Stmt::new(&pragma), poll)?;
+            self.settings.borrow_mut().0.pop_front();
         }
         Ok(())
     }
@@ -248,7 +264,7 @@ impl Stream {
     fn follow_failed_commit(&self, sql: &Sql) -> Result<()> {
         let Some((state, transaction)) = self.failed_commit.take() else { return Ok(()) };
         let info = sql.info();
-        let is_setting = Setting::of(info).and(info.pragma()).is_some_and(|pragma| pragma.value.is_some());
+        let is_setting = changed_setting(sql).is_some();
         match info.control().map(|control| (control, transaction.nesting.route(control))) {
             Some((_, Ok(Action::Commit | Action::Rollback))) => {
                 let origin = self.state.replace(state);
@@ -320,7 +336,11 @@ impl Stream {
         if self.transaction.borrow().as_ref().is_some_and(|transaction| transaction.process == std::process::id()) {
             self.rewind();
         }
-        self.transaction.take().inspect(|transaction| drop(self.set_state(transaction.origin.clone())))
+        let mut transaction = self.transaction.take()?;
+        self.set_state(transaction.origin.clone());
+        let newer = self.settings.replace(std::mem::take(&mut transaction.settings));
+        newer.0.into_iter().for_each(|pragma| self.settings.borrow_mut().add(pragma));
+        Some(transaction)
     }
 
     /// Returns to the state before the transaction. If the server does not hear of it, the transaction times out there.
@@ -454,6 +474,7 @@ impl Stream {
         let transaction = transaction.get_or_insert_with(|| Transaction {
             // The rounds of an autocommit statement precede its transaction.
             origin: StreamState { transaction: None, ..origin },
+            settings: Settings::default(),
             process: std::process::id(),
             nesting: if sql.info().is_savepoint() { Nesting::Autocommit } else { Nesting::Begun },
             has_written: false,
@@ -465,6 +486,10 @@ impl Stream {
         transaction.is_in_doubt = false;
         if let Some(control) = sql.info().control().filter(|_| outcome.is_ok()) {
             transaction.nesting.follow(control);
+        }
+        let is_lasting = |setting| !matches!(setting, Setting::Flag(Flag::ForeignKeys | Flag::DeferForeignKeys));
+        if outcome.is_ok() && changed_setting(sql).is_some_and(is_lasting) {
+            transaction.settings.add(sql.clone());
         }
         let has_run = match &outcome {
             Err(Failure::Server(error)) => !matches!(error.code, Code::Busy | Code::RequestTimeout),
