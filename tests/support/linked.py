@@ -9,6 +9,7 @@ import sqlite3
 import sys
 
 db = sqlite3.connect(sys.argv[1], isolation_level=None)
+db.create_function("twice", 1, lambda value: 2 * value)
 
 
 def run(line):

@@ -104,6 +104,8 @@ struct Call<'a> {
     kind: Kind,
     /// Set if the statement can change the database or its transaction, or depends on whether an earlier one has committed.
     key: Option<IdempotencyKey>,
+    /// Whether a lost attempt leaves the database's state in doubt. No later `COMMIT` covers a statement whose response was lost.
+    may_commit: bool,
     /// Whether an attempt may have changed the database.
     is_in_doubt: bool,
 }
@@ -144,12 +146,6 @@ impl RetryBudget {
 }
 
 impl Call<'_> {
-    /// Whether a lost attempt leaves the database's state in doubt. Within a transaction, nothing can commit a statement whose
-    /// response was lost.
-    fn may_commit(&self) -> bool {
-        self.key.is_some() && self.kind != Kind::InTransaction
-    }
-
     fn recovery(&self, failure: &Failure) -> Recovery {
         let error = match failure {
             Failure::Server(error) => error,
@@ -170,7 +166,7 @@ impl Call<'_> {
 
     /// Records what a failed attempt says about all attempts so far.
     fn note(&mut self, failure: &Failure) {
-        self.is_in_doubt = self.may_commit()
+        self.is_in_doubt = self.may_commit
             && match failure {
                 Failure::Server(error) => error.effect == Effect::Unknown || self.is_in_doubt && error.is_refusal(),
                 Failure::Transport(_) => true,
@@ -390,7 +386,9 @@ impl Stream {
             Kind::Commit => self.has_written(),
             Kind::Rollback => is_in_doubt,
         };
-        let mut call = Call { json: &json, kind, key: needs_key.then(new_key), is_in_doubt };
+        let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());
+        let may_commit = needs_key && kind != Kind::InTransaction && !is_later_round;
+        let mut call = Call { json: &json, kind, key: needs_key.then(new_key), may_commit, is_in_doubt };
         let mut budget = RetryBudget::default();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut must_replay = false;
@@ -405,7 +403,6 @@ impl Stream {
             if kind == Kind::Autocommit {
                 self.cluster.keep_alive(None);
             }
-            let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());
             if kind == Kind::Autocommit && is_later_round && recovery != Recovery::None {
                 // The rounds share a hidden transaction, which has not committed. The caller starts over.
                 self.cluster.rotate();
@@ -442,7 +439,7 @@ impl Stream {
         let body = format!(r#"{{"baton":{baton},"batch":{{"steps":[{{"stmt":{}}}]}}}}"#, call.json);
         let mut request = self.cluster.hrana("cursor", body, call.key.as_ref());
         // The header stays, but the HTTP client must not report an unknown outcome.
-        request.key.take_if(|_| !call.may_commit());
+        request.key.take_if(|_| !call.may_commit);
         let mut response = self.cluster.send(request)?;
         call.is_in_doubt |= response.follows_lost_attempt();
         let mut digest = None;
@@ -522,7 +519,8 @@ impl Stream {
             // The key also keeps the server from committing an autocommit write.
             let key = Some(new_key());
             let kind = if index == 0 { Kind::Autocommit } else { Kind::InTransaction };
-            let reply = self.attempt(&mut Call { json, kind, key, is_in_doubt: false }, &|| false)?;
+            let reply =
+                self.attempt(&mut Call { json, kind, key, may_commit: false, is_in_doubt: false }, &|| false)?;
             self.set_state(reply.state);
             if reply.digest.is_none() || reply.digest != *digest {
                 return Err(lost("its results have changed since"));
@@ -595,7 +593,7 @@ mod tests {
             (server(Code::Constraint), Kind::InTransaction, Recovery::None),
             (server(Code::DiskFull), Kind::Autocommit, Recovery::None),
         ] {
-            let call = Call { json: "", kind, key: None, is_in_doubt: false };
+            let call = Call { json: "", kind, key: None, may_commit: false, is_in_doubt: false };
             assert_eq!(call.recovery(&failure), expected, "{kind:?}: {:?}", Error::from(failure));
         }
     }

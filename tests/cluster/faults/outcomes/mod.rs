@@ -314,6 +314,33 @@ fn program_keeps_its_transaction_when_a_response_is_lost() {
     assert_eq!(read_rows(host.address(), "shop"), [0, 1, 2]);
 }
 
+#[test]
+fn lost_round_of_function_calls_leaves_no_doubt() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n UNIQUE)");
+    let replica = cluster.replica(1).address();
+    let proxy = Proxy::start(replica);
+    let mut program = linked::LinkedProgram::start(std::slice::from_ref(&proxy.url), "shop");
+    program.run_all("SELECT * FROM t");
+    let results = [(); 2].map(|()| {
+        let (sender, intercepted) = mpsc::channel();
+        proxy.intercept(sender.clone(), replica);
+        std::thread::scope(|scope| {
+            let statement = scope.spawn(|| program.run("INSERT INTO t VALUES(twice(1))"));
+            let mut first = intercepted.recv_timeout(TIMEOUT).unwrap();
+            proxy.intercept(sender, replica);
+            std::io::copy(&mut first.deliver().unwrap(), &mut first.client.take().unwrap()).unwrap();
+            assert!(intercepted.recv_timeout(TIMEOUT).unwrap().deliver().unwrap().read(&mut [0]).unwrap() > 0);
+            statement.join().unwrap()
+        })
+    });
+    assert_eq!(results, [Ok(vec![]), Err("SQLITE_CONSTRAINT_UNIQUE: UNIQUE constraint failed: t.n".to_owned())]);
+    assert_eq!(read_rows(replica, "shop"), [2]);
+}
+
 /// Returns a program whose transaction has committed without its knowledge.
 fn program_in_doubt(begin: &str, commit: &str) -> (linked::LinkedProgram, Proxy, Cluster) {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
