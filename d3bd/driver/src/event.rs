@@ -166,7 +166,7 @@ pub struct LockRequest {
     pub owner: LockOwner,
     /// Until when the transaction waits if the lock is held.
     pub busy_until: Ticks,
-    /// When the request fails if no leader has replied. It must be later than `busy_until`.
+    /// When the request fails if no leader has replied. While there is a leader, the request lasts until `busy_until` anyway.
     pub deadline: Ticks,
 }
 

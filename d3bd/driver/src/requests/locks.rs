@@ -32,6 +32,10 @@ use crate::requests::writes::HOLD_MAX;
 pub const LOCK_LEASE: Ticks = Ticks(3_000);
 /// A predicate lock expires this long after its grant.
 const PREDICATE_LEASE: Ticks = Ticks(1_000);
+/// How long the leader's reply to a lock request may take after the busy timeout.
+const REPLY_TIMEOUT: Ticks = Ticks(2_000);
+/// How long a request that is past its deadline waits without a leader. Its client may then find one through another replica.
+const LEADERLESS_MAX: Ticks = Ticks(10_000);
 /// How many recent lock holders each database remembers, for round-robin between clients.
 const SERVED_MAX: usize = 64;
 /// A deadlock between more transactions ends with a lease instead.
@@ -368,6 +372,8 @@ pub(crate) struct LockRequests {
     pub(crate) pending: Deadlines<LockRequest>,
     /// The requests that the current leader may not have.
     unsent: BTreeSet<Ticket>,
+    /// When this replica last knew a leader.
+    leader_seen_at: Ticks,
 }
 
 impl LockRequests {
@@ -379,6 +385,18 @@ impl LockRequests {
         self.unsent.insert(request.ticket);
         self.pending.insert(request.ticket, request.deadline, request);
         true
+    }
+
+    /// Postpones the deadlines of the requests that are waiting for a lock rather than for a leader.
+    pub(crate) fn extend_waiting(&mut self, has_leader: bool, now: Ticks) {
+        if has_leader {
+            self.leader_seen_at = now;
+        }
+        for ticket in self.pending.due(now) {
+            let request = self.pending.get_mut(ticket).expect("a request that is due is pending");
+            let until = request.busy_until.after(REPLY_TIMEOUT).min(self.leader_seen_at.after(LEADERLESS_MAX));
+            self.pending.postpone(ticket, until);
+        }
     }
 
     /// Returns the requests to send to the leader.
@@ -569,6 +587,21 @@ mod tests {
         leader.advance(0);
         assert_eq!(leader.advance(LOCK_LEASE.0), Some((4, 0)));
         assert_eq!(leader.refused, [(2, LockResult::Returned), (3, LockResult::Returned)]);
+    }
+
+    #[test]
+    fn request_outlasts_its_deadline_only_while_there_is_a_leader() {
+        // In seconds: the deadline, the time without a leader, and when the request fails.
+        for (deadline, leaderless, expected) in [(5, 0..0, 62), (5, 20..29, 62), (5, 21..99, 30), (40, 0..99, 40)] {
+            let mut requests = LockRequests::default();
+            let deadline = Ticks(1_000 * deadline);
+            requests.add(LockRequest { ticket: Ticket(1), owner: owner(1, 1), busy_until: LATE, deadline });
+            let failed_at = (0..99).find(|second| {
+                requests.extend_waiting(!leaderless.contains(second), Ticks(1_000 * second));
+                !requests.pending.due(Ticks(1_000 * second)).is_empty()
+            });
+            assert_eq!(failed_at, Some(expected), "{leaderless:?}");
+        }
     }
 
     #[test]

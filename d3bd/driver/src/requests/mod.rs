@@ -369,6 +369,7 @@ impl<S: Storage> Active<S> {
         for (ticket, failure) in self.writes.take_expired(ctx.now.ticks) {
             ctx.effects.push(Effect::WriteDone { ticket, result: Err(failure) });
         }
+        self.lock_requests.extend_waiting(self.leadership.leader.is_some(), ctx.now.ticks);
         self.fail_waiters(ctx.now.ticks, &Unavailable::NoQuorum, ctx.effects);
     }
 

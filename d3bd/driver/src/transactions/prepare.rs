@@ -15,8 +15,6 @@ use super::contention::Advice;
 use super::{Host, HostEffect, Hosted, Isolation, Predicate, Stage, Turn, elapsed};
 use crate::message::{LockGrant, LockOwner, LockUpdate};
 
-/// How long the leader's reply to a lock request may take after the busy timeout.
-const LOCK_REPLY_TIMEOUT: Ticks = Ticks(2_000);
 /// See <https://sqlite.org/rescode.html#busy_snapshot>.
 const SQLITE_BUSY_SNAPSHOT: i32 = 517;
 
@@ -53,7 +51,7 @@ pub enum Step {
     Lock {
         owner: LockOwner,
         busy_until: Ticks,
-        /// When the request fails if no leader has replied.
+        /// See [`LockRequest::deadline`](crate::LockRequest::deadline).
         deadline: Ticks,
         /// If set, also perform [`Step::CatchUp`] with this deadline, at the same time.
         catch_up: Option<Ticks>,
@@ -255,13 +253,12 @@ impl Hosted {
         // No busy handler can repeat the request for an advisory lock, so a short busy timeout must not end it.
         let busy_until = if self.isolation == Isolation::Concurrent { busy_until.max(deadline) } else { busy_until };
         let busy_until = advice.map_or(busy_until, |advice| advice.until.min(busy_until));
-        let reply_by = busy_until.after(LOCK_REPLY_TIMEOUT);
         turn.preparation = Some(Preparation { pending: Pending::Lock, ..preparation });
         turn.requested_lock = Some(owner.clone());
         Step::Lock {
             owner,
             busy_until,
-            deadline: if advice.is_some() { reply_by } else { deadline.max(reply_by) },
+            deadline: if advice.is_some() { busy_until } else { deadline },
             // The grant covers all earlier writes, unless it comes from a deposed leader.
             catch_up: (self.stage == Stage::New).then_some(deadline.max(busy_until)),
         }
