@@ -80,7 +80,7 @@ impl Cluster {
         let request = request.body("application/json", Body::bytes(json));
         let request = request.waiting(RESPONSE_TIMEOUT * self.client.borrow().endpoints().len() as u32, false);
         match key {
-            // Only a streamed read, which has no key, can pause for longer.
+            // An autocommit read has no key, and may pause between its rows.
             Some(key) => request.write(key, self.database.as_str()).kept_alive(),
             None => request,
         }

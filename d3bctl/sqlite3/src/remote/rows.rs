@@ -89,6 +89,16 @@ pub(super) fn read_line<T: DeserializeOwned>(body: &mut dyn BufRead, poll: Poll<
     serde_json::from_slice(&line).map_err(|error| cut_off(&error))
 }
 
+/// Fails if a response ends among its rows. Behind a proxy that uses HTTP/1.0, as nginx does by default, a body of unknown length
+/// can be cut off without an error.
+pub(super) fn check_complete(body: &[u8]) -> Result<(), Failure> {
+    let mut last = body.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+    match read_line(&mut last, &|| false)? {
+        Entry { cols: None, row: None, .. } => Ok(()),
+        Entry { .. } => Err(Failure::Transport(Error::io("incomplete result"))),
+    }
+}
+
 /// The result of a statement.
 #[derive(Default)]
 pub(crate) struct Rows {

@@ -9,12 +9,13 @@
 //!
 //! Once an attempt of a write or `COMMIT` is in doubt, a refusal of the next one is never reported as such.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io::{BufRead, Cursor};
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
+use d3b::client::Response;
 use d3b::functions::{CallValue, Functions};
 use d3b::session::{Action, Flag, KEEP_ALIVE_HEADER, Nesting, Setting, StreamState};
 use d3b::sql::{Sql, TransactionControl};
@@ -24,10 +25,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::cluster::{Cluster, new_key};
-use super::rows::{Column, Failure, Poll, Rows, read_line};
+use super::rows::{Column, Failure, Poll, Rows, check_complete, read_line};
 use crate::error::{Error, Result};
 
-/// How long a statement is retried after its first failure.
+/// How long a statement is retried after its first failure, by [`Stream::retry_clock`].
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -102,7 +103,7 @@ struct Transaction {
 struct Call<'a> {
     json: &'a str,
     kind: Kind,
-    /// Set if the statement can change the database or its transaction, or depends on whether an earlier one has committed.
+    /// Set unless the statement is an autocommit read.
     key: Option<IdempotencyKey>,
     /// Whether a lost attempt leaves the database's state in doubt. No later `COMMIT` covers a statement whose response was lost.
     may_commit: bool,
@@ -119,30 +120,11 @@ enum Kind {
 }
 
 /// What to do about a failure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum Recovery {
     None,
     Repeat,
     Replay,
-}
-
-/// Limits the retries of a statement to [`RETRY_TIMEOUT`] after its first failure. A replay gets that time again, because the need
-/// for one may only show when a long statement ends.
-#[derive(Default)]
-struct RetryBudget {
-    first_failure: Option<Instant>,
-    first_replay: Option<Instant>,
-}
-
-impl RetryBudget {
-    fn permits(&mut self, recovery: Recovery, now: Instant) -> bool {
-        let since = match recovery {
-            Recovery::None => return false,
-            Recovery::Repeat => self.first_replay.unwrap_or(*self.first_failure.get_or_insert(now)),
-            Recovery::Replay => *self.first_replay.get_or_insert(now),
-        };
-        now < since + RETRY_TIMEOUT
-    }
 }
 
 impl Call<'_> {
@@ -185,6 +167,8 @@ pub(crate) struct Stream {
     failed_commit: RefCell<Option<(StreamState, Transaction)>>,
     /// PRAGMAs to send before the next statement. Opening and configuring a connection needs no network.
     settings: RefCell<Settings>,
+    /// The total time spent reading responses that were kept alive.
+    kept_alive: Cell<Duration>,
 }
 
 impl Stream {
@@ -196,6 +180,7 @@ impl Stream {
             transaction: RefCell::new(None),
             failed_commit: RefCell::new(None),
             settings: RefCell::default(),
+            kept_alive: Cell::default(),
         }
     }
 
@@ -380,16 +365,16 @@ impl Stream {
         }
         let json = serde_json::to_string(stmt).expect("a statement serializes to JSON");
         let is_in_doubt = self.is_in_doubt();
-        let needs_key = match kind {
-            Kind::Autocommit => stmt.sql.info().may_write(),
-            Kind::InTransaction => true,
+        let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());
+        let may_commit = match kind {
+            Kind::Autocommit => stmt.sql.info().may_write() && !is_later_round,
+            Kind::InTransaction => false,
             Kind::Commit => self.has_written(),
             Kind::Rollback => is_in_doubt,
         };
-        let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());
-        let may_commit = needs_key && kind != Kind::InTransaction && !is_later_round;
+        let needs_key = kind != Kind::Autocommit || stmt.sql.info().may_write() || stmt.sql.info().control().is_some();
         let mut call = Call { json: &json, kind, key: needs_key.then(new_key), may_commit, is_in_doubt };
-        let mut budget = RetryBudget::default();
+        let mut deadline = None;
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut must_replay = false;
         loop {
@@ -411,16 +396,36 @@ impl Stream {
             }
             must_replay |= recovery == Recovery::Replay;
             // Nothing can take effect, and the transaction has only seen committed data, so its host is not needed.
-            if matches!(kind, Kind::Commit | Kind::Rollback) && call.key.is_none() {
+            if matches!(kind, Kind::Commit | Kind::Rollback) && !may_commit {
                 self.abandon();
                 return Ok(Rows::default());
             }
-            if !budget.permits(recovery, Instant::now()) {
+            let now = self.retry_clock();
+            if recovery == Recovery::None || now >= *deadline.get_or_insert(now + RETRY_TIMEOUT) {
                 return Err(self.give_up(failure, &call, must_replay));
             }
             self.cluster.rotate();
             std::thread::sleep(backoff.next_delay());
         }
+    }
+
+    /// A clock that stops during a response that is kept alive. It still advances with every attempt, because such a response
+    /// starts late.
+    fn retry_clock(&self) -> Instant {
+        Instant::now() - self.kept_alive.get()
+    }
+
+    /// Returns the body of a response, unless its rows are streamed.
+    fn read_whole(&self, response: &mut Response) -> Result<Option<Vec<u8>>, Failure> {
+        if response.header(KEEP_ALIVE_HEADER).is_none() {
+            return Ok(response.header("content-length").is_some().then(|| response.read_all()).transpose()?);
+        }
+        let started = Instant::now();
+        let body = response.read_all();
+        self.kept_alive.update(|total| total + started.elapsed());
+        let body = body?;
+        check_complete(&body)?;
+        Ok(Some(body))
     }
 
     /// Sends a statement. A reply is final: it may hold an SQL error, but nothing that [`Recovery`] handles.
@@ -443,9 +448,8 @@ impl Stream {
         let mut response = self.cluster.send(request)?;
         call.is_in_doubt |= response.follows_lost_attempt();
         let mut digest = None;
-        let is_whole = response.header("content-length").or(response.header(KEEP_ALIVE_HEADER)).is_some();
-        let (state, body): (StreamState, Box<dyn BufRead>) = if is_whole {
-            let mut body = Cursor::new(response.read_all()?);
+        let (state, body): (StreamState, Box<dyn BufRead>) = if let Some(body) = self.read_whole(&mut response)? {
+            let mut body = Cursor::new(body);
             let state: StreamState = read_line(&mut body, poll)?;
             digest = (!state.is_autocommit).then(|| Digest::of(&body.get_ref()[body.position() as usize..]));
             (state, Box::new(body))
@@ -563,16 +567,6 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn replay_after_a_long_statement_gets_its_own_time() {
-        let start = Instant::now();
-        let mut budget = RetryBudget::default();
-        let mut permits = |recovery, seconds| budget.permits(recovery, start + Duration::from_secs(seconds));
-        assert_eq!([0, 29, 30].map(|at| permits(Recovery::Repeat, at)), [true, true, false]);
-        assert_eq!([60, 89, 90].map(|at| permits(Recovery::Replay, at)), [true, true, false]);
-        assert_eq!([89, 90].map(|at| permits(Recovery::Repeat, at)), [true, false]);
-    }
 
     /// Checks the table at the top of this file.
     #[test]
