@@ -205,7 +205,7 @@ fn client_that_disconnects_leaves_the_queue_for_the_lock() {
         let mut socket = std::net::TcpStream::connect(cluster.replica(1).address()).unwrap();
         let head = "POST /v1/db/shop/v3/pipeline HTTP/1.1\r\nhost: localhost\r\nconnection: close";
         write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
-        // The server cannot tell this from a closed connection.
+        // The server treats a half-close as a disconnect.
         socket.shutdown(std::net::Shutdown::Write).unwrap();
         let mut response = String::new();
         socket.read_to_string(&mut response).unwrap();
