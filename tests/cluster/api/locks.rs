@@ -200,8 +200,13 @@ fn rollback_ends_a_statement_that_waits_for_the_lock() {
 fn client_that_disconnects_leaves_the_queue_for_the_lock() {
     let (cluster, [_, mut writer, mut holder]) = shop("50s");
     holder.run("BEGIN IMMEDIATE");
-    for sql in ["BEGIN IMMEDIATE", "BEGIN; UPDATE t SET n = 1"] {
-        let body = json!({"requests": [{"type": "sequence", "sql": sql}]}).to_string();
+    // Replica 1 forwards the statements of this transaction.
+    let mut remote = Connection::to(&cluster, 1);
+    remote.run("PRAGMA busy_timeout = 40000; BEGIN; SELECT 1");
+    let update = "UPDATE t SET n = 1";
+    for (baton, sql) in [(None, "BEGIN IMMEDIATE"), (None, &format!("BEGIN; {update}")), (Some(&remote.baton), update)]
+    {
+        let body = json!({"baton": baton, "requests": [{"type": "sequence", "sql": sql}]}).to_string();
         let mut socket = std::net::TcpStream::connect(cluster.replica(1).address()).unwrap();
         let head = "POST /v1/db/shop/v3/pipeline HTTP/1.1\r\nhost: localhost\r\nconnection: close";
         write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
@@ -209,10 +214,32 @@ fn client_that_disconnects_leaves_the_queue_for_the_lock() {
         socket.shutdown(std::net::Shutdown::Write).unwrap();
         let mut response = String::new();
         socket.read_to_string(&mut response).unwrap();
-        assert!(response.contains("stopped waiting for the write lock"), "{response}");
+        assert!(response.contains("the client stopped waiting"), "{response}");
     }
+    assert_eq!(remote.run("SELECT n FROM t"), Some(0));
     holder.run("COMMIT");
     assert_eq!(writer.run("PRAGMA busy_timeout = 2000; BEGIN IMMEDIATE; SELECT n FROM t"), Some(0));
+}
+
+#[test]
+fn transaction_stops_waiting_for_the_lock_on_a_replica_without_a_leader() {
+    let (mut cluster, [mut writer, _, mut holder]) = shop("50s");
+    let leader = cluster.leader();
+    let followers = cluster.ids_except(leader);
+    let host = cluster.replica(followers[0]);
+    holder.url = cluster.replica(leader).url("/v1/db/shop/v3/pipeline");
+    holder.run("BEGIN IMMEDIATE");
+    writer.url = host.url("/v1/db/shop/v3/pipeline");
+    // This is longer than the client waits for a response.
+    writer.run("PRAGMA busy_timeout = 300000; BEGIN; SELECT n FROM t");
+    writer.url += "?timeout=2s";
+    let update = std::thread::spawn(move || writer.try_run("UPDATE t SET n = 1"));
+    wait_until("the statement waits", || host.get("/v1/requests").text().contains("UPDATE"));
+    // In the other order, a new leader could grant the lock.
+    cluster.replica_mut(followers[1]).kill();
+    cluster.replica_mut(leader).kill();
+    let error = update.join().unwrap().unwrap_err();
+    assert!(error.contains("NO_QUORUM"), "{error}");
 }
 
 #[test]
@@ -425,15 +452,16 @@ fn setting_does_not_keep_a_program_from_rolling_back() {
 }
 
 #[test]
-fn settings_outlast_a_transaction_that_ends_without_the_cluster() {
+fn settings_but_not_counters_outlast_a_transaction_that_ends_without_the_cluster() {
     if !are_met(&[linked::NEEDS]) {
         return;
     }
     let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(n)");
-    for end in ["COMMIT", "ROLLBACK"] {
+    for (sql, end) in [("SELECT 1", "COMMIT"), ("INSERT INTO t VALUES(2)", "ROLLBACK")] {
         let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
-        program.run_all("BEGIN; PRAGMA query_only = 1; PRAGMA foreign_keys = 1; PRAGMA legacy_alter_table = 0");
+        program.run_all(&format!("INSERT INTO t VALUES(1); BEGIN; {sql}"));
+        program.run_all("PRAGMA query_only = 1; PRAGMA foreign_keys = 1; PRAGMA legacy_alter_table = 0");
         assert!(program.enable(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE));
         cluster.kill_all();
         program.run_all(end);
@@ -441,6 +469,7 @@ fn settings_outlast_a_transaction_that_ends_without_the_cluster() {
         for (name, expected) in [("query_only", "1"), ("foreign_keys", "0"), ("legacy_alter_table", "1")] {
             assert_eq!(program.run(&format!("PRAGMA {name}")), Ok(vec![json!(expected)]), "{end}: {name}");
         }
+        assert_eq!(program.run("SELECT total_changes()"), Ok(vec![json!("1")]), "{end}");
     }
 }
 

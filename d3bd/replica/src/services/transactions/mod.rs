@@ -20,7 +20,7 @@ use d3b::{
 };
 use d3b_driver::transactions::{Commit, Finished, Settlement, TransactionId, not_found};
 use d3b_engine::overlay::StepResult;
-use d3b_engine::reader::{Inspection, timed_out};
+use d3b_engine::reader::Inspection;
 use serde::{Deserialize, Serialize};
 
 use super::driver::DriverClient;
@@ -386,15 +386,19 @@ impl Transactions {
         let time_max = deadline.saturating_duration_since(Instant::now());
         // Only statements can be cancelled. The other actions finish quickly.
         let request = client::current().filter(|_| matches!(action, TransactionAction::Run(_)));
-        let cancelled = client::cancelled(request.as_deref());
         if id.replica() == self.driver.replica {
+            let cancelled = client::cancelled(request.as_deref());
             return self.executor.act(*id, db, time_max, cancelled, Thread::Client, action).await;
         }
         let _permit = acquire_permit(&self.remote, None).await.map_err(Rejection::from)?;
         tokio::select! {
             reply = remote::act(&self.peers, id, db, time_max, action) => reply,
-            // The rollback that follows interrupts the statement on the remote replica.
-            () = cancelled => Err(timed_out()),
+            // Closing the connection ends any wait on the host. A running statement finishes, so that a retry can get its
+            // reply, unless the rollback after a cancellation interrupts it.
+            () = client::gone(request.as_deref()) => {
+                let rejection = Rejection::new(Code::Cancelled, "the client stopped waiting for the statement");
+                Err(Rejection { effect: Effect::Unknown, ..rejection })
+            }
             () = self.lose(id.replica(), deadline) => Err(unreachable_host(id, &"it has stopped responding")),
         }
     }
