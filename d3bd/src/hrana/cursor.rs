@@ -46,20 +46,29 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
     }
     let no_memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
     let body = std::mem::replace(&mut ctx.body_memory, no_memory);
+    let last = last_to_run(&mut stream, &steps, 0).await;
     // The library gives up on a replica that is silent, and with it on the statement's place in the queue or its write lock.
-    if dialect == Dialect::Extended && steps.last().is_some_and(|last| !can_stream(&stream, last)) {
-        let response = Box::pin(run(stream, steps, dialect, body));
+    if dialect == Dialect::Extended && last.is_some_and(|last| last + 1 == steps.len()) {
+        let response = Box::pin(run(stream, steps, last, dialect, body));
         return Ok(streams::with_keep_alive(dialect.cursor_type(), ctx.is_large(), response).await);
     }
-    Ok(run(stream, steps, dialect, body).await)
+    Ok(run(stream, steps, last, dialect, body).await)
 }
 
-/// Runs the steps that cannot be streamed, and starts the response. `_body` is the memory reservation for `steps`.
-async fn run(mut stream: Stream, steps: Vec<Step>, dialect: Dialect, _body: Memory) -> Response {
+/// Runs the steps up to the [`last`](last_to_run) that cannot be streamed, and starts the response.
+/// `_body` is the memory reservation for `steps`.
+async fn run(
+    mut stream: Stream,
+    steps: Vec<Step>,
+    mut last: Option<usize>,
+    dialect: Dialect,
+    _body: Memory,
+) -> Response {
     let mut outcomes = Vec::new();
-    while let Some(last) = last_to_run(&mut stream, &steps, outcomes.len()).await {
-        // These steps may start a transaction, so re-check the remaining ones.
-        outcomes = steps::resume(&mut stream, &steps[..=last], Encoding::Entries(dialect), outcomes).await;
+    while let Some(end) = last {
+        outcomes = steps::resume(&mut stream, &steps[..=end], Encoding::Entries(dialect), outcomes).await;
+        // These steps may have started a transaction, so re-check the remaining ones.
+        last = last_to_run(&mut stream, &steps, outcomes.len()).await;
     }
     let mut level = None;
     if outcomes.len() < steps.len() {
@@ -103,15 +112,11 @@ async fn run(mut stream: Stream, steps: Vec<Step>, dialect: Dialect, _body: Memo
     response
 }
 
-fn can_stream(stream: &Stream, step: &Step) -> bool {
-    step.functions.is_none() && step.statement.as_ref().is_ok_and(|statement| stream.can_stream(&statement.sql))
-}
-
 /// Returns the last step from `first` on that cannot be streamed.
 async fn last_to_run(stream: &mut Stream, steps: &[Step], first: usize) -> Option<usize> {
     for (at, step) in steps.iter().enumerate().skip(first).rev() {
         stream.cooperate().await;
-        if !can_stream(stream, step) {
+        if step.functions.is_some() || !step.statement.as_ref().is_ok_and(|it| stream.can_stream(&it.sql)) {
             return Some(at);
         }
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use d3b::{Code, DatabaseName, Effect, Operation, Rejection};
 use d3b_driver::transactions::TransactionId;
 use http_body_util::{BodyExt as _, Limited};
@@ -45,9 +45,16 @@ pub(crate) async fn handle_request(request: Request<Incoming>, executor: &Arc<Ex
     encode(reply).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
+/// Encodes `value`, or returns `None` as soon as it exceeds `bytes_max`.
+pub(super) fn encode_within(value: &impl Serialize, bytes_max: usize) -> Option<Vec<u8>> {
+    let mut encoded = Vec::new();
+    postcard::to_io(value, (&mut encoded).limit(bytes_max).writer()).ok()?;
+    Some(encoded)
+}
+
 async fn encode(value: impl Serialize + Send + 'static) -> io::Result<Bytes> {
-    if let Ok(encoded) = postcard::to_slice(&value, &mut [0; INLINE_BYTES_MAX]) {
-        return Ok(Bytes::copy_from_slice(encoded));
+    if let Some(encoded) = encode_within(&value, INLINE_BYTES_MAX) {
+        return Ok(encoded.into());
     }
     blocking(move || postcard::to_allocvec(&value)).await?.map(Bytes::from).map_err(io::Error::other)
 }

@@ -3,6 +3,7 @@
 
 use d3b::{Digest, IdempotencyKey};
 
+use super::remote::encode_within;
 use super::{StatementReply, StatementRequest};
 
 /// Maximum size of an encoded reply that is kept, in bytes.
@@ -30,8 +31,7 @@ pub(super) struct LastReply {
 impl LastReply {
     /// Returns `None` if the reply is too large.
     pub fn new(id: StatementId, reply: &StatementReply) -> Option<LastReply> {
-        let encoded = postcard::to_slice(reply, &mut [0; REPLY_BYTES_MAX]).ok()?.to_vec();
-        Some(LastReply { id, encoded })
+        Some(LastReply { id, encoded: encode_within(reply, REPLY_BYTES_MAX)? })
     }
 
     /// Returns the reply if it belongs to this statement.
