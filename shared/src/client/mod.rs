@@ -262,7 +262,7 @@ impl EndpointAttempt<'_> {
         let connect = wait.min(CONNECT_MAX);
         let timeout = if request.is_limited_by_replica() { wait + GRACE } else { wait };
         let stall = match request.pauses {
-            Pauses::Short => Some(timeout),
+            Pauses::AtMost(limit) => Some(limit),
             Pauses::Usual => Some(RECEIVE_STALL_MAX.max(timeout)),
             Pauses::Unlimited => None,
         };

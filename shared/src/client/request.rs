@@ -40,7 +40,7 @@ impl WriteKey {
 /// How long a response body may make no progress.
 #[derive(Clone, Copy, Default)]
 pub(super) enum Pauses {
-    Short,
+    AtMost(Duration),
     #[default]
     Usual,
     Unlimited,
@@ -162,9 +162,9 @@ impl Request {
         Request { pauses: Pauses::Unlimited, ..self }
     }
 
-    /// Limits each pause in the response body like the wait for its headers, because the replica keeps sending while it works.
-    pub fn kept_alive(self) -> Request {
-        Request { pauses: Pauses::Short, ..self }
+    /// Sets the inactivity timeout for the response, including its headers.
+    pub fn read_timeout(self, timeout: Duration) -> Request {
+        Request { pauses: Pauses::AtMost(timeout), ..self }
     }
 
     /// Sets an upload progress callback.

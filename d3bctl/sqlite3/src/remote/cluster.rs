@@ -75,14 +75,22 @@ impl Cluster {
     }
 
     /// Builds a request for a Hrana 3 endpoint.
-    pub(super) fn hrana(&self, endpoint: &str, json: String, key: Option<&IdempotencyKey>) -> Request {
+    pub(super) fn hrana(&self, endpoint: &str, json: String) -> Request {
         let request = self.request(Method::POST, &["v3", endpoint]).header("d3b-extensions", "library");
         let request = request.body("application/json", Body::bytes(json));
-        let request = request.waiting(RESPONSE_TIMEOUT * self.client.borrow().endpoints().len() as u32, false);
-        match key {
-            // An autocommit read has no key, and may pause between its rows.
-            Some(key) => request.write(key, self.database.as_str()).kept_alive(),
-            None => request,
+        request.waiting(RESPONSE_TIMEOUT * self.client.borrow().endpoints().len() as u32, false)
+    }
+
+    /// Builds the request for a statement. Only one that `may_commit` can fail with an unknown outcome.
+    pub(super) fn cursor(&self, json: String, key: Option<&IdempotencyKey>, may_commit: bool) -> Request {
+        let request = self.hrana("cursor", json);
+        // An autocommit read has no key, and may pause between its rows. Every other response is kept alive.
+        let Some(key) = key else { return request };
+        let request = request.read_timeout(RESPONSE_TIMEOUT);
+        if may_commit {
+            request.write(key, self.database.as_str())
+        } else {
+            request.header("idempotency-key", key.as_str())
         }
     }
 

@@ -87,7 +87,7 @@ struct Transaction {
     settings: Settings,
     /// The process that started it.
     process: u32,
-    /// Tells which statement commits it. The rest of the session is in the baton.
+    /// Determines which statement commits it. The rest of the session is in the baton.
     nesting: Nesting,
     has_written: bool,
     /// Each statement as JSON, with the digest of its result. `None` if it must not be replayed.
@@ -301,7 +301,7 @@ impl Stream {
     /// Describes a statement without running it.
     pub fn describe(&self, sql: &str) -> Result<Description, Failure> {
         let body = json!({"baton": self.state.borrow().baton, "requests": [{"type": "describe", "sql": sql}]});
-        let request = self.cluster.hrana("pipeline", body.to_string(), None);
+        let request = self.cluster.hrana("pipeline", body.to_string());
         let response = self.cluster.send(request)?;
         let response: serde_json::Value = response.json()?;
         let result = &response["results"][0];
@@ -329,7 +329,7 @@ impl Stream {
         let Some(origin) = self.transaction.borrow().as_ref().map(|it| it.origin.clone()) else { return };
         let StreamState { baton, is_autocommit: false, .. } = self.set_state(origin) else { return };
         let body = json!({"baton": baton, "requests": [{"type": "close"}]}).to_string();
-        let request = self.cluster.hrana("pipeline", body, None).once();
+        let request = self.cluster.hrana("pipeline", body).once();
         let _ = self.cluster.send(request);
     }
 
@@ -442,9 +442,7 @@ impl Stream {
     fn exchange(&self, call: &mut Call<'_>, poll: Poll<'_>) -> Result<Reply, Failure> {
         let baton = json!(self.state.borrow().baton);
         let body = format!(r#"{{"baton":{baton},"batch":{{"steps":[{{"stmt":{}}}]}}}}"#, call.json);
-        let mut request = self.cluster.hrana("cursor", body, call.key.as_ref());
-        // The header stays, but the HTTP client must not report an unknown outcome.
-        request.key.take_if(|_| !call.may_commit);
+        let request = self.cluster.cursor(body, call.key.as_ref(), call.may_commit);
         let mut response = self.cluster.send(request)?;
         call.is_in_doubt |= response.follows_lost_attempt();
         let mut digest = None;
@@ -549,7 +547,7 @@ impl Stream {
             Failure::Local(Error::new(ffi::SQLITE_IOERR, message))
         } else {
             match failure {
-                // The server says so of every refused request with a key.
+                // A replica that refuses a request has not read it, so it cannot know that the statement commits nothing.
                 Failure::Server(error) if error.effect == Effect::Unknown => {
                     Failure::Server(Box::new(ApiError { effect: Effect::None, ..*error }))
                 }
