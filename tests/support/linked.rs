@@ -23,8 +23,17 @@ pub struct LinkedProgram {
 impl LinkedProgram {
     /// Connects to `db`, trying `endpoints` in order.
     pub fn start(endpoints: &[String], db: &str) -> LinkedProgram {
+        LinkedProgram::start_with(endpoints, db, &[])
+    }
+
+    /// Like [`LinkedProgram::start`], with environment variables.
+    pub fn start_with(endpoints: &[String], db: &str, environment: &[(&str, &str)]) -> LinkedProgram {
         let directory = tempfile::tempdir().expect("cannot create a directory");
-        let command = || d3bctl(directory.path());
+        let command = || {
+            let mut command = d3bctl(directory.path());
+            command.envs(environment.iter().copied());
+            command
+        };
         let linked = command().args(["-e", &endpoints.join(","), "link", db, "app.db"]).output();
         assert!(linked.as_ref().is_ok_and(|output| output.status.success()), "{linked:?}");
         let arguments = ["run", "--", "python3", "-c", include_str!("linked.py"), "app.db"];

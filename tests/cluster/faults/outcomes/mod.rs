@@ -4,9 +4,10 @@
 //! Each [`Case`] has its own database. All cases stop at their step, and then meet the same fault.
 
 mod clients;
+mod keep_alive;
 mod proxy;
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
@@ -284,6 +285,7 @@ fn program_keeps_its_transaction_when_a_response_is_lost() {
         ("INSERT INTO t SELECT count(*) FROM t RETURNING 'row ' || n", 1, "row 0", "COMMIT"),
         ("INSERT INTO t SELECT count(*) FROM t RETURNING 'row ' || n", 2, "row 1", "COMMIT"),
         ("INSERT OR FAIL INTO t VALUES(2), (0)", 1, "SQLITE_CONSTRAINT_UNIQUE", "COMMIT"),
+        ("INSERT OR ROLLBACK INTO t VALUES(3), (0)", 1, "SQLITE_BUSY_SNAPSHOT", "ROLLBACK"),
         (long, 2, "10000", "ROLLBACK"),
         ("SELECT hex(zeroblob(32500))", 1, "0000", "ROLLBACK"),
         ("SELECT hex(zeroblob(33000))", 1, "SQLITE_BUSY_SNAPSHOT", "ROLLBACK"),
@@ -312,46 +314,6 @@ fn program_keeps_its_transaction_when_a_response_is_lost() {
         program.run_all(end);
     }
     assert_eq!(read_rows(host.address(), "shop"), [0, 1, 2]);
-}
-
-/// The wait outlasts the 30 seconds for which the library retries.
-#[test]
-fn statement_is_repeated_if_its_response_is_cut_off_after_a_long_wait() {
-    if !are_met(&[linked::NEEDS]) {
-        return;
-    }
-    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s"));
-    cluster.create_with("shop", "t(n)");
-    let replica = cluster.replica(1).address();
-    let proxy = Proxy::start(replica);
-    let [mut holder, mut program] =
-        [(); 2].map(|()| linked::LinkedProgram::start(std::slice::from_ref(&proxy.url), "shop"));
-    holder.run_all("BEGIN IMMEDIATE");
-    program.run_all("PRAGMA busy_timeout = 100000; BEGIN; SELECT * FROM t");
-    let (sender, intercepted) = mpsc::channel();
-    proxy.intercept(sender.clone(), replica);
-    let statement = std::thread::spawn(move || (program.run("INSERT INTO t VALUES(0), (1) RETURNING n"), program));
-    // Without a length or chunks, the end of the connection is the end of the body.
-    let head = format!("HTTP/1.0 200 OK\r\n{}: 1\r\n\r\n", d3b::session::KEEP_ALIVE_HEADER);
-    let first = intercepted.recv_timeout(TIMEOUT).unwrap();
-    proxy.intercept(sender, replica);
-    first.client.unwrap().write_all(head.as_bytes()).unwrap();
-
-    let mut second = intercepted.recv_timeout(TIMEOUT).unwrap();
-    let mut client = second.client.take().unwrap();
-    client.write_all(head.as_bytes()).unwrap();
-    let mut lines = BufReader::new(second.deliver().unwrap()).lines().map(Result::unwrap);
-    let spaces = lines.by_ref().inspect(|_| write!(client, " ").unwrap()).filter(|line| line == " ");
-    assert_eq!(spaces.take(5).count(), 5);
-    holder.run_all("COMMIT");
-    // The stream's state, the columns and the first row.
-    lines.filter(|line| line.starts_with('{')).take(3).for_each(|line| writeln!(client, "{line}").unwrap());
-    drop(client);
-
-    let (result, mut program) = statement.join().unwrap();
-    assert_eq!(result, Ok(vec![json!("0"), json!("1")]));
-    program.run_all("COMMIT");
-    assert_eq!(read_rows(replica, "shop"), [0, 1]);
 }
 
 #[test]

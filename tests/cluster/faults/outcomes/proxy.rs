@@ -68,7 +68,7 @@ impl Proxy {
 fn serve(mut client: TcpStream, state: &Mutex<State>) -> io::Result<()> {
     let mut reader = BufReader::new(&client);
     let head: Vec<String> = (&mut reader).lines().map_while(|line| line.ok().filter(|it| !it.is_empty())).collect();
-    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let length = head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
     let mut bytes = format!("{}\r\nconnection: close\r\n\r\n", head.join("\r\n")).into_bytes();
     reader.take(length.unwrap_or(0)).read_to_end(&mut bytes)?;
     let mut state = lock(state);

@@ -7,7 +7,7 @@ import { buffer } from "node:stream/consumers";
 
 const UNKNOWN = "The change may or may not have been saved.";
 
-// What happens to the next writes: "cut" off the response, or "refuse" the request.
+// What happens to the next writes: "cut" off the response, "drop" all of it, or "refuse" the request.
 const faults = [];
 
 export async function loseResponses(browser, server) {
@@ -32,7 +32,7 @@ export async function loseResponses(browser, server) {
     await editRow(browser);
     await expect([2]);
     await runScripts(browser);
-    await expect([4]);
+    await expect([5]);
     await browser.send("Page.navigate", { url: `${server}/` });
     await browser.see("New database");
   } finally {
@@ -76,10 +76,13 @@ async function runScripts(browser) {
     ["n + 1", ["cut"], "1 row changed"],
     ["n + 1", ["cut", "refuse"], UNKNOWN],
     ["0", ["cut"], "CHECK constraint failed"],
+    // Chromium also repeats such a request by itself, once for each idle connection.
+    ["n + 1", Array(50).fill("drop"), UNKNOWN],
+    ["0", ["drop"], "CHECK constraint failed"],
   ]) {
     await browser.value(`((text) => (text.focus(), text.select()))(document.querySelector(".editor textarea"))`);
     await browser.type(`SELECT 1; UPDATE t SET n = ${value}`);
-    faults.push(...planned);
+    faults.splice(0, Infinity, ...planned);
     await browser.click("Run");
     await browser.see(expected);
   }
@@ -94,6 +97,7 @@ async function forward(server, from, to) {
   if (fault === "refuse") return to.writeHead(404).end();
   const [response] = await once(request(new URL(url, server), { method, headers, agent: false }).end(body), "response");
   const content = await buffer(response);
+  if (fault === "drop") return to.destroy();
   to.writeHead(response.statusCode, response.headers);
   if (fault === "cut") to.write(content.subarray(0, 10), () => to.destroy());
   else to.end(content);
