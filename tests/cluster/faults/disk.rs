@@ -140,6 +140,31 @@ fn rejects_write_that_does_not_fit_on_disk() {
     drop(disks);
 }
 
+#[test]
+fn lost_transaction_can_be_rolled_back_while_writes_are_refused() {
+    if !are_met(&[needs::MOUNTS]) {
+        return;
+    }
+    let (cluster, disks) = small_disks(64);
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    let opened: d3b::api::OpenedTransaction = replica.post("/v1/db/shop/transactions", &json!({})).json();
+    let roll_back = || replica.delete(&format!("/v1/db/shop/transactions/{}", opened.transaction));
+    roll_back().expect(204);
+    for id in cluster.ids() {
+        let directory = &cluster.replica(id).data_dir;
+        let space = rustix::fs::statvfs(directory).unwrap();
+        std::fs::write(directory.join("filler"), vec![0; (space.f_bavail * space.f_frsize) as usize - (2 << 20)])
+            .unwrap();
+    }
+    let insert = || replica.try_sql("shop", "INSERT INTO t VALUES(1)", json!([]));
+    wait_until("writes are refused", || insert().status != 200);
+    // This needs a log entry, because the replica has forgotten the transaction.
+    roll_back().expect_error(Code::TransactionNotFound);
+    insert().expect_error(Code::DiskFull);
+    drop(disks);
+}
+
 /// After a failed fsync, the kernel may discard the data and still report success for the next fsync.
 #[test]
 fn single_fsync_failure_stops_replica() {
