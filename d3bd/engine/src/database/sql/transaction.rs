@@ -275,13 +275,11 @@ pub(crate) fn digest(outcome: &StepOutcome, shown: ResultParts) -> ResultDigest 
         let names = (shown.rows || shown.summary).then_some(columns);
         (names, shown.rows.then_some(rows), shown.summary.then_some((types, rows_affected, counters.last_insert_rowid)))
     });
-    // A message spells a missing collation as the connection first saw it.
-    let seen = seen.map_err(|rejection| Rejection {
-        detail: rejection.detail.to_ascii_lowercase(),
-        name: rejection.name.as_deref().map(str::to_ascii_lowercase),
-        hint: None,
-        counters: None,
-        ..*rejection
+    // Digests are in the log, so a new field of `Rejection` must not change them.
+    let seen = seen.map_err(|Rejection { code, reason, name, effect, detail, sqlite_code, offset, .. }| {
+        // A message spells a missing collation as the connection first saw it.
+        let name = name.as_deref().map(str::to_ascii_lowercase);
+        (code, reason, name, effect, detail.to_ascii_lowercase(), sqlite_code, offset)
     });
     let bytes = postcard::to_allocvec(&seen).expect("serializing to a Vec cannot fail");
     let mut digest = [0; 16];

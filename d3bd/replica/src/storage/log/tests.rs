@@ -186,7 +186,7 @@ fn rejects_directory_of_other_version_or_program() {
     let connection = connect(directory.path());
     connection.execute("UPDATE meta SET value = '7' WHERE key = 'format'", []).unwrap();
     drop(connection);
-    assert!(fails(directory.path(), 1).contains("format version 7, but this build supports version 2"));
+    assert!(fails(directory.path(), 1).contains("format version 7, but this build supports version 3"));
     let foreign = tempfile::tempdir().unwrap();
     std::fs::write(foreign.path().join("thesis.txt"), "years of work").unwrap();
     assert!(fails(foreign.path(), 1).contains("thesis.txt"));
