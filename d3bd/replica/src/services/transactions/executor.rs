@@ -626,21 +626,23 @@ impl Request {
         let overlay = self.workspace.overlay()?;
         let named = overlay.named();
         let index = overlay.transaction().steps.len().saturating_sub(1);
-        let is_concurrent = lock(&self.executor.state).host.is_concurrent(&self.turn);
-        let round = self.executor.decide(|host, now| match outcome {
-            Ok(StepResult { result: Err(rejection), open: false }) if rejection.code == Code::Conflict => {
-                Err(host.conflict(now, &self.turn, rejection))
-            }
-            Ok(step) => {
-                host.observe(now, &self.turn, index, step.result.as_ref().ok());
-                host.executed(&self.turn, execution, step.open).map(|()| Round::Complete(step))
-            }
-            Err(calls) => {
-                let context = host.suspend(&self.turn, execution)?;
-                Ok(Round::Incomplete(MissingResults { calls, context }))
-            }
+        let reply = self.executor.decide(|host, now| {
+            let is_concurrent = host.is_concurrent(&self.turn);
+            let round = match outcome {
+                Ok(StepResult { result: Err(rejection), open: false }) if rejection.code == Code::Conflict => {
+                    Err(host.conflict(now, &self.turn, rejection))
+                }
+                Ok(step) => {
+                    host.observe(now, &self.turn, index, step.result.as_ref().ok());
+                    host.executed(&self.turn, execution, step.open).map(|()| Round::Complete(step))
+                }
+                Err(calls) => {
+                    let context = host.suspend(&self.turn, execution)?;
+                    Ok(Round::Incomplete(MissingResults { calls, context }))
+                }
+            };
+            round.map(|round| StatementReply { round, named, is_concurrent })
         })?;
-        let reply = StatementReply { round, named, is_concurrent };
         self.workspace.last_reply = id.and_then(|id| LastReply::new(id, &reply));
         Ok(TransactionReply::Ran(reply))
     }
