@@ -40,11 +40,17 @@ fn retry_after_a_rename_does_not_deny_the_commit() {
     commit().expect(200);
     assert_eq!(roll_back().expect_error(Code::Precondition).effect, Effect::Kept);
     ctl(&cluster, 0, &["rename", "shop", "old"], "");
-    for retry in [post(&cluster, "query", "key", &insert()), commit(), roll_back()] {
-        assert_eq!(retry.expect_error(Code::DatabaseNotFound).effect, Effect::Unknown);
-    }
+    let check_retries = || {
+        for retry in [post(&cluster, "query", "key", &insert()), commit(), roll_back()] {
+            let error = retry.expect_error(Code::DatabaseNotFound);
+            assert_eq!((error.effect, error.settled), (Effect::Unknown, true));
+        }
+    };
+    check_retries();
     let first = post(&cluster, "query", "other", &insert()).expect_error(Code::DatabaseNotFound);
     assert_eq!((first.effect, first.settled), (Effect::None, true));
+    cluster.create_with("shop", "t(n)");
+    check_retries();
 }
 
 /// The second request stands for an earlier attempt that was delayed.

@@ -192,6 +192,30 @@ fn reader_cannot_write_through_any_endpoint() {
 }
 
 #[test]
+fn former_writer_learns_the_outcomes_of_its_transactions() {
+    let auth = AuthCluster::new(1);
+    auth.sql(&auth.root, "shop", "CREATE TABLE t(n)").expect(200);
+    let token = auth.account("ann", "writer", &["shop"]);
+    let send = |method, path: &str, body| auth.send(1, &token, method, &format!("/v1/db/shop/{path}"), &body);
+    let begin = || {
+        let id = send("POST", "transactions", json!({})).json::<d3b::api::OpenedTransaction>().transaction;
+        send("POST", &format!("query?transaction={id}"), json!({"sql": "INSERT INTO t VALUES(1)"})).expect(200);
+        id
+    };
+    let commit = |id| send("POST", &format!("transactions/{id}/commit"), json!({}));
+    let roll_back = |id| send("DELETE", &format!("transactions/{id}"), Value::Null);
+    let committed = begin();
+    let slot = commit(&committed).expect(200).slot();
+    let open = begin();
+    auth.send(1, &auth.root, "PATCH", "/v1/accounts/ann", &json!({"role": "reader"})).expect(200);
+    assert_eq!(commit(&committed).expect(200).slot(), slot);
+    assert_eq!(roll_back(&committed).expect_error(Code::Precondition).effect, d3b::Effect::Kept);
+    roll_back(&open).expect(204);
+    assert!(commit(&open).expect_error(Code::TransactionNotFound).settled);
+    assert_eq!(auth.sql(&token, "shop", "SELECT n FROM t").rows(), json!([[1]]));
+}
+
+#[test]
 fn database_is_owned_by_its_creator() {
     let auth = AuthCluster::new(1);
     let ann = auth.account("ann", "writer", &[]);

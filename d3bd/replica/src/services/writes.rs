@@ -260,10 +260,8 @@ impl Writes {
             write_failure(failure, &db, stored.as_ref()).with_db(db.as_str())
         })?;
         running.set_outcome(slot, &outcome);
-        let result = outcome.map_err(|rejection| {
-            let settled = has_key && !precedes_key_lookup(rejection.code) && rejection.code != Code::KeyExpired;
-            ApiError { settled, ..about(&db, rejection) }
-        })?;
+        let result = outcome
+            .map_err(|rejection| ApiError { settled: has_key && is_final(&rejection), ..about(&db, rejection) })?;
         Ok(WriteResponse { result, slot, key: stored })
     }
 
@@ -360,6 +358,12 @@ impl Writes {
             }
         }
     }
+}
+
+/// Whether the log's rejection of an entry also holds for every other attempt with its idempotency key.
+fn is_final(rejection: &d3b::Rejection) -> bool {
+    // Only the lookup of the key can find an effect. Without one, `key-expired` means that the key is not valid yet.
+    rejection.effect != Effect::None || !precedes_key_lookup(rejection.code) && rejection.code != Code::KeyExpired
 }
 
 /// Whether an error leaves open what earlier attempts have done, and the client is allowed to learn that.

@@ -388,6 +388,22 @@ fn program_settles_an_unknown_commit_later() {
 }
 
 #[test]
+fn rollback_ends_a_transaction_whose_outcome_was_erased() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (mut program, _proxy, cluster) = program_in_doubt("BEGIN", "COMMIT");
+    cluster.replica(1).run("shop", "VACUUM ERASE");
+    for (sql, stays_open) in [("COMMIT", true), ("ROLLBACK", false)] {
+        let error = program.run(sql).unwrap_err();
+        assert!(error.starts_with("SQLITE_IOERR") && error.contains("VACUUM ERASE"), "{sql}: {error}");
+        assert_eq!(program.in_transaction, stays_open, "{sql}");
+    }
+    program.run_all(INSERTS[1]);
+    assert_eq!(read_rows(cluster.replica(1).address(), "shop"), [0, 1]);
+}
+
+#[test]
 fn setting_waits_until_an_unknown_commit_is_settled_or_abandoned() {
     if !are_met(&[linked::NEEDS]) {
         return;
