@@ -33,8 +33,6 @@ pub(crate) struct Connection {
     functions: RefCell<Vec<Declaration>>,
     /// Those that replace a built-in function.
     overrides: RefCell<HashSet<String>>,
-    /// Whether one of them is running.
-    is_in_function: Cell<bool>,
     pub busy_handler: Cell<Option<(BusyHandler, *mut c_void)>>,
     pub progress_handler: Cell<Option<(ProgressHandler, *mut c_void)>>,
     /// The installed hooks, by function name. The cluster cannot call them, so writes fail while there are any.
@@ -60,7 +58,6 @@ impl Connection {
             is_readonly,
             functions: RefCell::default(),
             overrides: RefCell::default(),
-            is_in_function: Cell::new(false),
             busy_handler: Cell::new(None),
             progress_handler: Cell::new(None),
             hooks: RefCell::default(),
@@ -115,7 +112,7 @@ impl Connection {
             return Err(Error::new(ffi::SQLITE_READONLY, "attempt to write a readonly database"));
         }
         // A function can be called for an attempt that is discarded, but its writes would stay.
-        if self.is_in_function.get() {
+        if self.stream.is_in_function.get() {
             return Err(Error::unsupported("writing from a user-defined function"));
         }
         self.hooks.borrow().first().map_or(Ok(()), |hook| Err(Error::unsupported(&format!("writing with {hook}"))))
@@ -152,9 +149,9 @@ impl Connection {
         loop {
             let error = match (self.stream.execute(&stmt, &|| self.should_stop()), &mut stmt.functions) {
                 (Err(Failure::Calls(missing)), Some(Functions { declared, results, context })) => {
-                    let was_in_function = self.is_in_function.replace(true);
+                    let was_in_function = self.stream.is_in_function.replace(true);
                     results.extend(functions::evaluate(&self.schema, &self.values, declared, &missing.calls));
-                    self.is_in_function.set(was_in_function);
+                    self.stream.is_in_function.set(was_in_function);
                     *context = Some(missing.context);
                     continue;
                 }

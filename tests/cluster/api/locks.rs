@@ -385,6 +385,28 @@ fn program_keeps_its_lock_until_it_dies() {
     writer.run("PRAGMA busy_timeout = 50000; BEGIN IMMEDIATE");
 }
 
+#[test]
+fn program_keeps_its_lock_during_statements_that_do_not_reach_its_transaction() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (cluster, [_, mut writer, _]) = shop("3s");
+    let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+    writer.run("PRAGMA busy_timeout = 100");
+    for (begin, sql, end) in [
+        ("BEGIN IMMEDIATE", "PRAGMA foreign_keys", "COMMIT"),
+        ("INSERT INTO t(n) VALUES(nested())", "SELECT count(*) FROM t", ".return"),
+    ] {
+        program.run_all(begin);
+        for _ in 0..40 {
+            program.run_all(sql);
+            writer.fails("BEGIN IMMEDIATE", LOCKED);
+        }
+        program.run_all(end);
+    }
+    assert_eq!(writer.run("SELECT count(*) FROM t"), Some(2));
+}
+
 /// The statement takes about 17 seconds, and the library gives up on a replica that is silent for 15.
 #[test]
 fn programs_outwait_a_long_statement() {

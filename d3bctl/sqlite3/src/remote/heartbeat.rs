@@ -30,8 +30,6 @@ struct Shared {
 #[derive(Default)]
 struct State {
     transaction: Option<StreamTransaction>,
-    /// Whether a statement has completed during the current interval, which makes its heartbeat unnecessary.
-    is_fresh: bool,
     has_thread: bool,
 }
 
@@ -47,7 +45,6 @@ impl Heartbeat {
         }
         let mut state = lock(&self.shared.state);
         state.transaction = transaction.cloned();
-        state.is_fresh = true;
         if transaction.is_some() && !state.has_thread {
             let shared = Arc::clone(&self.shared);
             let client = client.renewed();
@@ -61,7 +58,7 @@ impl Heartbeat {
 impl Shared {
     fn run(&self, mut client: HttpClient, database: &DatabaseName) {
         let timeout = RESPONSE_TIMEOUT * client.endpoints().len() as u32;
-        while let Some(id) = self.next_idle_transaction() {
+        while let Some(id) = self.next_due() {
             let request = Request::post(&["v1", "db", database.as_str(), "transactions", &id, "heartbeat"]);
             let request = request.body("application/json", Body::bytes("{}")).waiting(timeout, false).once();
             match client.send(&request) {
@@ -75,15 +72,16 @@ impl Shared {
         }
     }
 
-    /// Waits until a heartbeat is due. Returns `None` if the thread must end.
-    fn next_idle_transaction(&self) -> Option<String> {
+    /// Waits until a transaction has been open for a whole interval, and returns its ID. Returns `None` if the thread must end.
+    fn next_due(&self) -> Option<String> {
         let mut state = lock(&self.state);
         while let Some(transaction) = &state.transaction {
             let interval = Duration::from_millis(transaction.heartbeat_ms).max(INTERVAL_MIN);
-            state.is_fresh = false;
+            let id = transaction.id.clone();
             state = self.closed.wait_timeout(state, interval).unwrap_or_else(PoisonError::into_inner).0;
-            if let Some(idle) = state.transaction.as_ref().filter(|_| !state.is_fresh) {
-                return Some(idle.id.clone());
+            // Statements do not replace heartbeats, because some never reach the transaction's host.
+            if state.transaction.as_ref().is_some_and(|current| current.id == id) {
+                return Some(id);
             }
         }
         state.has_thread = false;

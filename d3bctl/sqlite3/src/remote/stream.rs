@@ -163,6 +163,8 @@ impl Call<'_> {
 /// The equivalent of an SQLite connection. Callbacks may use it while it waits, so no borrow is held across a request.
 pub(crate) struct Stream {
     pub cluster: Cluster,
+    /// Whether one of the program's functions is running, between two rounds of a statement.
+    pub is_in_function: Cell<bool>,
     state: RefCell<StreamState>,
     transaction: RefCell<Option<Transaction>>,
     /// A transaction whose `COMMIT` has failed, with its last state. Another `COMMIT` or a `ROLLBACK` still refers to it.
@@ -178,6 +180,7 @@ impl Stream {
         let state = StreamState { baton: None, is_autocommit: true, counters: Counters::default(), transaction: None };
         Stream {
             cluster,
+            is_in_function: Cell::new(false),
             state: RefCell::new(state),
             transaction: RefCell::new(None),
             failed_commit: RefCell::new(None),
@@ -387,7 +390,7 @@ impl Stream {
                 Err(failure) => failure,
             };
             let recovery = call.recovery(&failure);
-            if kind == Kind::Autocommit {
+            if kind == Kind::Autocommit && !self.is_in_function.get() {
                 self.cluster.keep_alive(None);
             }
             if kind == Kind::Autocommit && is_later_round && recovery != Recovery::None {
@@ -465,7 +468,8 @@ impl Stream {
         let Reply { mut state, digest, outcome } = reply;
         let is_autocommit = state.is_autocommit;
         // A statement that was abandoned between its rounds must time out.
-        state.transaction.take_if(|_| is_autocommit && !matches!(outcome, Err(Failure::Calls(_))));
+        let has_next_round = self.is_in_function.get() || matches!(outcome, Err(Failure::Calls(_)));
+        state.transaction.take_if(|_| is_autocommit && !has_next_round);
         let origin = self.set_state(state);
         let mut transaction = self.transaction.borrow_mut();
         if is_autocommit {
