@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use bytes::BufMut as _;
 use d3b::api::TransactionMode;
 use d3b::functions::{Round, StepFunctions};
 use d3b::sql::Sql;
@@ -414,6 +415,13 @@ impl Transactions {
 fn with_time_left(options: WriteOptions) -> WriteOptions {
     let now = Instant::now();
     if now < options.deadline { options } else { WriteOptions { deadline: now + NOTIFY_TIMEOUT, ..options } }
+}
+
+/// Encodes `value`, or returns `None` as soon as it exceeds `bytes_max`.
+fn encode_within(value: &impl Serialize, bytes_max: usize) -> Option<Vec<u8>> {
+    let mut encoded = Vec::new();
+    postcard::to_io(value, (&mut encoded).limit(bytes_max).writer()).ok()?;
+    Some(encoded)
 }
 
 fn unexpected(reply: &TransactionReply) -> ApiError {

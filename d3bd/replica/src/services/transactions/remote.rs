@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut as _, Bytes};
+use bytes::Bytes;
 use d3b::{Code, DatabaseName, Effect, Operation, Rejection};
 use d3b_driver::transactions::TransactionId;
 use http_body_util::{BodyExt as _, Limited};
@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::executor::{Executor, Thread};
-use super::{TransactionAction, TransactionReply};
+use super::{TransactionAction, TransactionReply, encode_within};
 use crate::net::http_client::PeerConnector;
 use crate::tasks::blocking::{blocking, blocking_if};
 
@@ -43,13 +43,6 @@ pub(crate) async fn handle_request(request: Request<Incoming>, executor: &Arc<Ex
     let RemoteCall { id, db, time_max, action } = decode(body).await.map_err(|_| StatusCode::BAD_REQUEST)?;
     let reply = executor.act(id, &db, time_max, std::future::pending(), Thread::Peer, action).await;
     encode(reply).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
-}
-
-/// Encodes `value`, or returns `None` as soon as it exceeds `bytes_max`.
-pub(super) fn encode_within(value: &impl Serialize, bytes_max: usize) -> Option<Vec<u8>> {
-    let mut encoded = Vec::new();
-    postcard::to_io(value, (&mut encoded).limit(bytes_max).writer()).ok()?;
-    Some(encoded)
 }
 
 async fn encode(value: impl Serialize + Send + 'static) -> io::Result<Bytes> {

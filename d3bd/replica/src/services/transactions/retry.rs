@@ -3,8 +3,7 @@
 
 use d3b::{Digest, IdempotencyKey};
 
-use super::remote::encode_within;
-use super::{StatementReply, StatementRequest};
+use super::{StatementReply, StatementRequest, encode_within};
 
 /// Maximum size of an encoded reply that is kept, in bytes.
 const REPLY_BYTES_MAX: usize = 64 << 10;
