@@ -75,8 +75,8 @@ pub(super) struct Stream {
     state: Baton,
     /// Whether the stream is closed right after the steps that it is running.
     pub is_ending: bool,
-    /// Whether this request has found another database under the stream's name. Its remaining statements fail.
-    has_lost_database: bool,
+    /// The error for this request's remaining statements, once it has lost its database or its client.
+    failure: Option<Box<ApiError>>,
     /// The idempotency key and digest of a request that the client may retry. It has a single statement.
     pub request: Option<(IdempotencyKey, Digest)>,
     /// Covers this request's results.
@@ -112,7 +112,7 @@ impl Stream {
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
-            has_lost_database: false,
+            failure: None,
             request: None,
             memory: ctx.result_memory(),
             copies: Memory::new(&ctx.shared.body_memory, ctx.caller.client()),
@@ -258,13 +258,11 @@ impl Stream {
         if self.is_successor(named) {
             Box::pin(self.end_if_replaced(named)).await?;
         }
-        if self.has_lost_database {
-            let detail =
-                format!("database {} was replaced, renamed or dropped while this connection was open", self.db);
-            let hint = "its temporary objects are gone; roll back any transaction, then retry to use the new database";
-            return Err(ApiError::new(Code::Conflict, detail).with_hint(hint));
-        }
-        Ok(())
+        self.check_failure()
+    }
+
+    fn check_failure(&self) -> Result<()> {
+        self.failure.as_deref().cloned().map_or(Ok(()), Err)
     }
 
     /// Discards the state that came from the stream's database, unless this replica has only missed the start of the stream's log.
@@ -289,7 +287,9 @@ impl Stream {
         self.state.origin = None;
         self.state.temporary.clear();
         self.state.session.counters = Counters::default();
-        self.has_lost_database = true;
+        let detail = format!("database {} was replaced, renamed or dropped while this connection was open", self.db);
+        let hint = "its temporary objects are gone; roll back any transaction, then retry to use the new database";
+        self.failure = Some(Box::new(ApiError::new(Code::Conflict, detail).with_hint(hint)));
         Ok(())
     }
 
@@ -480,6 +480,9 @@ impl Stream {
         }
         let info = statement.sql.info().clone();
         let action = self.state.session.route(&info)?;
+        if !matches!(action, Action::Rollback) {
+            self.check_failure()?;
+        }
         if functions.is_none() && info.may_write() {
             self.abandon_rounds().await;
         }
@@ -493,6 +496,11 @@ impl Stream {
         match &result {
             // SQLite has started such a statement when it finds the lock taken.
             Err(error) if error.code == Code::Busy && info.is_dml() => self.state.session.counters.changes = 0,
+            // Otherwise a disconnect would commit the rest of a transaction without this statement, or without its BEGIN.
+            Err(error) if error.code == Code::Cancelled => {
+                let detail = "an earlier statement of this request was cancelled";
+                self.failure = Some(Box::new(ApiError::new(Code::Cancelled, detail)));
+            }
             Err(error) => self.follow_error(error),
             Ok(_) => {}
         }

@@ -206,7 +206,8 @@ fn client_that_disconnects_leaves_the_queue_for_the_lock() {
     let update = "UPDATE t SET n = 1";
     for (baton, sql) in [(None, "BEGIN IMMEDIATE"), (None, &format!("BEGIN; {update}")), (Some(&remote.baton), update)]
     {
-        let body = json!({"baton": baton, "requests": [{"type": "sequence", "sql": sql}]}).to_string();
+        let requests = [sql, "DELETE FROM t", "COMMIT"].map(|sql| json!({"type": "sequence", "sql": sql}));
+        let body = json!({"baton": baton, "requests": requests}).to_string();
         let mut socket = std::net::TcpStream::connect(cluster.replica(1).address()).unwrap();
         let head = "POST /v1/db/shop/v3/pipeline HTTP/1.1\r\nhost: localhost\r\nconnection: close";
         write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
@@ -215,6 +216,7 @@ fn client_that_disconnects_leaves_the_queue_for_the_lock() {
         let mut response = String::new();
         socket.read_to_string(&mut response).unwrap();
         assert!(response.contains("the client stopped waiting"), "{response}");
+        assert_eq!(response.matches("an earlier statement of this request was cancelled").count(), 2, "{response}");
     }
     assert_eq!(remote.run("SELECT n FROM t"), Some(0));
     holder.run("COMMIT");
