@@ -153,8 +153,9 @@ fn lost_transaction_can_be_rolled_back_while_writes_are_refused() {
     roll_back().expect(204);
     for id in cluster.ids() {
         let directory = &cluster.replica(id).data_dir;
+        // This leaves only the reserve, a part of which deletions may use.
         let space = rustix::fs::statvfs(directory).unwrap();
-        std::fs::write(directory.join("filler"), vec![0; (space.f_bavail * space.f_frsize) as usize - (2 << 20)])
+        std::fs::write(directory.join("filler"), vec![0; (space.f_bavail * space.f_frsize) as usize - (4 << 20)])
             .unwrap();
     }
     let insert = || replica.try_sql("shop", "INSERT INTO t VALUES(1)", json!([]));

@@ -125,8 +125,8 @@ fn database_need(operation: &DatabaseOperation) -> Need {
         },
         D::Compare | D::ReserveRowids { .. } | D::SetTransactionMode { .. } => Need::Little,
         D::KeepChanges { keep: false } => Need::Removal,
-        // An abort. Without it, a client could not end a transaction that its host has lost.
-        D::Transaction(transaction) if transaction.steps.is_empty() => Need::Little,
+        // An abort. A client must be able to end a lost transaction before it can delete rows.
+        D::Transaction(transaction) if transaction.steps.is_empty() => Need::Removal,
         D::Transaction(_) | D::KeepChanges { keep: true } => Need::Write,
         D::Script(_) | D::Large { .. } => operation.blob().map_or(Need::Write, copied_blob),
     }
