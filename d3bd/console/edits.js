@@ -194,9 +194,9 @@ export function editsPanel(edits, reload, signal) {
       toast(`Saved ${count(length, "change")}.`);
     } catch (error) {
       draw(error.edit);
-      error.hint = error.isInDoubt
-        ? "It is safe to save again: the changes are applied only once."
-        : `Nothing was saved. ${error.hint ?? ""}`;
+      if (!error.isInDoubt) error.hint = `Nothing was saved. ${error.hint ?? ""}`;
+      else if (error.settled) error.hint = "Discard the changes, then check the rows.";
+      else error.hint = "It is safe to save again: the changes are applied only once.";
       notice.replaceChildren(error.conflict ? await conflict(error.edit) : errorBox(error));
       list.querySelector(".failed")?.scrollIntoView({ block: "nearest" });
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::endpoint::Endpoint;
 use super::request::WriteKey;
-use crate::{ApiError, Reason, tls};
+use crate::{ApiError, Effect, Reason, tls};
 
 const TIMEOUT_OPTION: &str = "set the timeout with --timeout (such as --timeout 5m)";
 
@@ -99,6 +99,8 @@ impl ClientError {
     /// Returns the `d3bctl` exit code for this error.
     pub fn exit_code(&self) -> u8 {
         match self {
+            // The write was executed, but its result is gone. The error's own code would invite a retry.
+            ClientError::ApiError { error, .. } if error.settled && error.effect == Effect::Unknown => 8,
             ClientError::ApiError { error, .. } => error.code.exit_code(),
             ClientError::Unreachable(_) => 3,
             ClientError::Timeout(_)

@@ -151,6 +151,20 @@ fn interrupted_import_resumes_only_if_its_rows_remain() {
     assert_eq!(count(), 10);
 }
 
+#[test]
+fn rerun_after_an_erasure_repeats_nothing() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(n INTEGER UNIQUE)");
+    let text = two_batches();
+    let insert = ["--idempotency-key", "k", "query", "shop", "INSERT INTO t VALUES(-1)"];
+    ctl(&cluster, 0, &insert, "");
+    import(&cluster, 1, "t.csv", &text, "");
+    cluster.replica(1).run("shop", "VACUUM ERASE");
+    assert!(ctl(&cluster, 8, &insert, "").errors.contains("VACUUM ERASE"));
+    assert!(import(&cluster, 6, "t.csv", &text, "").errors.contains("VACUUM ERASE"));
+    import(&cluster, 0, "t.csv", &text, "--restart --skip-existing");
+}
+
 /// `.import` creates a missing table, so the first run has --create and the second does not.
 #[test]
 fn shell_resumes_an_import_that_created_the_table() {

@@ -7,7 +7,7 @@
 use d3b::api::RequestOutcome;
 use d3b::api::log::{IMPORT_FILE_ID_BYTES, IMPORT_ID_BYTES, IMPORT_KEY};
 use d3b::client::Request;
-use d3b::{Code, Digest, IdempotencyKey};
+use d3b::{ApiError, Code, Digest, IdempotencyKey};
 use serde::Deserialize;
 
 use crate::cli::Import;
@@ -101,6 +101,11 @@ impl Run {
                 return Err(Exit::Conflict.with_hint(cause, hint));
             }
             print_error("note: the rows of an interrupted import are gone, so the import starts over");
+        } else if count > 0 && !restart && latest.as_ref().is_some_and(is_erased) {
+            let cause = format!(
+                "{table} may already have rows of this file, but VACUUM ERASE has removed that import's progress"
+            );
+            return Err(Exit::Conflict.with_hint(cause, "delete those rows, then use --restart to import every row"));
         } else if *resume && key.is_none() {
             let cause = "no import of this file was interrupted in the last 24 hours";
             return Err(Exit::NotFound.with_hint(cause, "omit --resume to import every row"));
@@ -123,6 +128,10 @@ impl Run {
         }
         Err(rejected(format!("a batch was rejected {ATTEMPTS_MAX} times; use a different --idempotency-key")))
     }
+}
+
+fn is_erased(request: &RequestOutcome) -> bool {
+    ApiError::from_json(request.answer.to_string().as_bytes()).is_some_and(|error| error.code == Code::KeyExpired)
 }
 
 fn look_up(request: &Request, session: &Session) -> Result<Option<RequestOutcome>> {

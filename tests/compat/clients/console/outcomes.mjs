@@ -33,6 +33,13 @@ export async function loseResponses(browser, server) {
     await expect([2]);
     await runScripts(browser);
     await expect([5]);
+    await browser.send("Page.navigate", { url: url.href });
+    await saveInDoubt(browser, "5", "6");
+    await column("VACUUM ERASE");
+    await browser.click("Save");
+    await browser.see("Discard the changes, then check the rows.");
+    await browser.click("Discard");
+    await expect([6]);
     await browser.send("Page.navigate", { url: `${server}/` });
     await browser.see("New database");
   } finally {
@@ -52,16 +59,20 @@ async function importFile(browser) {
   await browser.see("Imported 1 row.");
 }
 
-async function editRow(browser) {
-  await browser.shows(".sheet tbody td:not(.open)", ["1"]);
-  await browser.tabTo("1");
+async function saveInDoubt(browser, before, after) {
+  await browser.shows(".sheet tbody td:not(.open)", [before]);
+  await browser.tabTo(before);
   await browser.press("Enter");
   await browser.until(`document.activeElement.tagName === "TEXTAREA"`);
-  await browser.type("2");
+  await browser.type(after);
   await browser.press("Enter");
   faults.push("cut", "refuse");
   await browser.click("Save");
   await browser.see(UNKNOWN);
+}
+
+async function editRow(browser) {
+  await saveInDoubt(browser, "1", "2");
   await browser.click("Undo");
   await browser.see("The last save may have taken effect");
   // With another key, this would conflict with the first attempt.
