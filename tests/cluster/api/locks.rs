@@ -204,8 +204,13 @@ fn client_that_disconnects_leaves_the_queue_for_the_lock() {
     let mut remote = Connection::to(&cluster, 1);
     remote.run("PRAGMA busy_timeout = 40000; BEGIN; SELECT 1");
     let update = "UPDATE t SET n = 1";
-    for (baton, sql) in [(None, "BEGIN IMMEDIATE"), (None, &format!("BEGIN; {update}")), (Some(&remote.baton), update)]
-    {
+    let slow_read = "WITH s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s LIMIT 100000000) SELECT max(i) FROM s";
+    for (baton, sql) in [
+        (None, slow_read),
+        (None, "BEGIN IMMEDIATE"),
+        (None, &format!("BEGIN; {update}")),
+        (Some(&remote.baton), update),
+    ] {
         let requests = [sql, "DELETE FROM t", "COMMIT"].map(|sql| json!({"type": "sequence", "sql": sql}));
         let body = json!({"baton": baton, "requests": requests}).to_string();
         let mut socket = std::net::TcpStream::connect(cluster.replica(1).address()).unwrap();

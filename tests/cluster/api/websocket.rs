@@ -125,6 +125,24 @@ fn checks_origin_host_and_permissions() {
 }
 
 #[test]
+fn queued_statements_do_not_run_after_a_disconnect_has_failed_their_begin() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s"));
+    cluster.create_with("shop", "t(n)");
+    let [mut holder, mut socket] = [(); 2].map(|()| TestSocket::greeted(cluster.replica(1), ""));
+    holder.value("BEGIN IMMEDIATE");
+    // With this many requests in flight, the server stops reading before it reaches the end of the connection.
+    for sql in ["BEGIN IMMEDIATE", "INSERT INTO t VALUES(1)", "ROLLBACK"].into_iter().chain(["SELECT 1"; 200]) {
+        socket.send(execute(0, sql));
+    }
+    socket.0.get_ref().shutdown(std::net::Shutdown::Write).unwrap();
+    // The server may reset the connection instead of responding.
+    let _failed_begin = socket.0.read();
+    holder.value("COMMIT");
+    let _rest = std::io::copy(socket.0.get_mut(), &mut std::io::sink());
+    assert_eq!(holder.value("SELECT count(*) FROM t"), "0");
+}
+
+#[test]
 fn rejects_bad_messages_and_enforces_limits() {
     let cluster = with_shop();
     let replica = cluster.replica(1);

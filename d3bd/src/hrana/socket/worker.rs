@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use d3b::{ApiError, Code};
-use d3b_replica::Permit;
+use d3b_replica::{Permit, client};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
 use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
@@ -51,7 +51,9 @@ pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<Stre
     let baton = Baton::new(&link.upgrade.db);
     let mut worker = StreamWorker { link: Arc::clone(&link), dialect, baton, cursor: None };
     let mut last_hello = None;
-    while let Some(job) = jobs.recv().await.filter(|_| !link.ended.is_cancelled()) {
+    // A disconnect can fail a statement, such as BEGIN, before the socket's reader notices it. The next ones must not run then.
+    let is_connected = || !link.ended.is_cancelled() && !client::is_closed(link.client.socket);
+    while let Some(job) = jobs.recv().await.filter(|_| is_connected()) {
         let result = worker.execute(&job).await;
         let response = result.clone().unwrap_or_else(|error| job.request.status_response(Err(&error), dialect));
         link.send(response, job.permit).await;

@@ -282,13 +282,16 @@ pub(crate) async fn run_cancellable<T: Send + 'static>(
     // This future is dropped when the client disconnects.
     let cancel = scopeguard::guard(token.clone(), |token| token.cancel());
     let mut running = blocking(move || read(&token));
-    tokio::select! {
+    let is_gone = tokio::select! {
         finished = &mut running => return finished?,
-        () = tokio::time::sleep_until(deadline.into()) => {}
-        () = client::gone(request.as_deref()) => {}
-    }
+        () = tokio::time::sleep_until(deadline.into()) => false,
+        () = client::gone(request.as_deref()) => true,
+    };
     cancel.cancel();
     let finished = tokio::time::timeout(CANCEL_TIMEOUT, running).await;
     client::check(request.as_deref())?;
+    if is_gone {
+        return Err(client::stopped_waiting());
+    }
     finished.map_err(|_| timed_out())??
 }

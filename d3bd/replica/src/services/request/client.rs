@@ -174,7 +174,14 @@ pub(crate) async fn gone(request: Option<&ClientRequest>) {
     }
 }
 
-fn is_closed(socket: RawFd) -> bool {
+/// The error for work that ends because its client is [`gone`].
+pub(crate) fn stopped_waiting() -> Rejection {
+    Rejection::new(Code::Cancelled, "the client stopped waiting for the response")
+}
+
+/// Whether the client has closed `socket`, even if some of its data is still unread.
+#[must_use]
+pub fn is_closed(socket: RawFd) -> bool {
     #[cfg(target_os = "linux")]
     let events = libc::POLLRDHUP;
     // macOS has no POLLRDHUP. It reports POLLHUP to callers that poll for input.

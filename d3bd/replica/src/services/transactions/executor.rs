@@ -324,9 +324,7 @@ impl Executor {
             biased;
             reply = self.driver.ask(|replies| &replies.locks, request) => reply?,
             // Otherwise each such transaction would get the lock in turn, and keep it until the idle timeout.
-            () = client::gone(current.as_deref()) => {
-                return Err(ApiError::new(Code::Cancelled, "the client stopped waiting for the write lock"));
-            }
+            () = client::gone(current.as_deref()) => return Err(client::stopped_waiting().into()),
         };
         match reply {
             Ok(grant) => Ok(grant),

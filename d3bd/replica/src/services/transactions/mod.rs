@@ -396,10 +396,7 @@ impl Transactions {
             reply = remote::act(&self.peers, id, db, time_max, action) => reply,
             // Closing the connection ends any wait on the host. A running statement finishes, so that a retry can get its
             // reply, unless the rollback after a cancellation interrupts it.
-            () = client::gone(request.as_deref()) => {
-                let rejection = Rejection::new(Code::Cancelled, "the client stopped waiting for the statement");
-                Err(Rejection { effect: Effect::Unknown, ..rejection })
-            }
+            () = client::gone(request.as_deref()) => Err(Rejection { effect: Effect::Unknown, ..client::stopped_waiting() }),
             () = self.lose(id.replica(), deadline) => Err(unreachable_host(id, &"it has stopped responding")),
         }
     }
