@@ -141,28 +141,37 @@ fn rejects_write_that_does_not_fit_on_disk() {
 }
 
 #[test]
-fn lost_transaction_can_be_rolled_back_while_writes_are_refused() {
+fn lost_transaction_can_be_rolled_back_as_long_as_rows_can_be_deleted() {
     if !are_met(&[needs::MOUNTS]) {
         return;
     }
     let (cluster, disks) = small_disks(64);
     cluster.create_with("shop", "t(x)");
     let replica = cluster.replica(1);
-    let opened: d3b::api::OpenedTransaction = replica.post("/v1/db/shop/transactions", &json!({})).json();
-    let roll_back = || replica.delete(&format!("/v1/db/shop/transactions/{}", opened.transaction));
-    roll_back().expect(204);
-    for id in cluster.ids() {
-        let directory = &cluster.replica(id).data_dir;
-        // This leaves only the reserve, a part of which deletions may use.
-        let space = rustix::fs::statvfs(directory).unwrap();
-        std::fs::write(directory.join("filler"), vec![0; (space.f_bavail * space.f_frsize) as usize - (4 << 20)])
-            .unwrap();
-    }
+    let roll_back = |id: &str| replica.delete(&format!("/v1/db/shop/transactions/{id}"));
+    let [first, second] = [(); 2].map(|()| {
+        let opened: d3b::api::OpenedTransaction = replica.post("/v1/db/shop/transactions", &json!({})).json();
+        roll_back(&opened.transaction).expect(204);
+        opened.transaction
+    });
+    let fill = |free: u64| {
+        for id in cluster.ids() {
+            let directory = &cluster.replica(id).data_dir;
+            let space = rustix::fs::statvfs(directory).unwrap();
+            let filler = vec![0; (space.f_bavail * space.f_frsize - free) as usize];
+            std::fs::write(directory.join(format!("filler-{free}")), filler).unwrap();
+        }
+    };
+    // Only deletions may use this reserve, down to half of it.
+    fill(4 << 20);
     let insert = || replica.try_sql("shop", "INSERT INTO t VALUES(1)", json!([]));
     wait_until("writes are refused", || insert().status != 200);
     // This needs a log entry, because the replica has forgotten the transaction.
-    roll_back().expect_error(Code::TransactionNotFound);
+    roll_back(&first).expect_error(Code::TransactionNotFound);
     insert().expect_error(Code::DiskFull);
+    fill(2 << 20);
+    wait_until("deletions are refused", || replica.try_sql("shop", "DELETE FROM t", json!([])).status != 200);
+    roll_back(&second).expect_error(Code::OutcomeUnknown);
     drop(disks);
 }
 
