@@ -23,6 +23,7 @@ pub enum Exit {
     /// Something already exists, or a precondition failed.
     Conflict = 6,
     NoQuorum = 7,
+    /// Also any other unknown outcome.
     Timeout = 8,
     /// Data is corrupt.
     Integrity = 9,

@@ -161,7 +161,7 @@ fn rerun_after_an_erasure_repeats_nothing() {
     import(&cluster, 1, "t.csv", &text, "");
     cluster.replica(1).run("shop", "VACUUM ERASE");
     assert!(ctl(&cluster, 8, &insert, "").errors.contains("VACUUM ERASE"));
-    assert!(import(&cluster, 6, "t.csv", &text, "").errors.contains("VACUUM ERASE"));
+    assert!(import(&cluster, 8, "t.csv", &text, "").errors.contains("VACUUM ERASE"));
     import(&cluster, 0, "t.csv", &text, "--restart --skip-existing");
 }
 

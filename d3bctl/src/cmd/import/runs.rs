@@ -105,7 +105,9 @@ impl Run {
             let cause = format!(
                 "{table} may already have rows of this file, but VACUUM ERASE has removed that import's progress"
             );
-            return Err(Exit::Conflict.with_hint(cause, "delete those rows, then use --restart to import every row"));
+            let option = if key.is_some() { "a different --idempotency-key" } else { "--restart" };
+            let hint = format!("check the table; to import every row, use {option}, perhaps with --skip-existing");
+            return Err(Exit::Timeout.with_hint(cause, &hint));
         } else if *resume && key.is_none() {
             let cause = "no import of this file was interrupted in the last 24 hours";
             return Err(Exit::NotFound.with_hint(cause, "omit --resume to import every row"));
