@@ -162,7 +162,7 @@ fn detects_bit_flip_in_key_or_identity() {
     connect(directory.path()).execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
     let path = directory.path().join(store::FILE);
     let intact = std::fs::read(&path).unwrap();
-    for text in ["base", "replica1", "format2"] {
+    for text in ["base", "replica1", "format3"] {
         let mut bytes = intact.clone();
         bytes[intact.windows(text.len()).rposition(|window| window == text.as_bytes()).unwrap() + text.len() - 1] ^= 2;
         std::fs::write(&path, bytes).unwrap();
