@@ -31,6 +31,9 @@ fn fill(cluster: &Cluster) {
     let id = started["transaction"].as_str().expect("missing ID");
     let update = json!({"sql": "UPDATE t SET x = x + 1 WHERE id = 2"});
     replica.post(&format!("/v1/db/shop/query?transaction={id}"), &update).expect(200);
+    // The log has a digest of this error, which a replay must reproduce.
+    let duplicate = json!({"sql": "INSERT INTO t(id) VALUES(1)"});
+    replica.post(&format!("/v1/db/shop/query?transaction={id}"), &duplicate).expect_error(d3b::Code::Constraint);
     replica.post(&format!("/v1/db/shop/transactions/{id}/commit"), &json!({})).expect(200);
     replica.put("/v1/db/shop/media/cat.txt", b"purr").expect(201);
     let account = json!({"account": "root", "password": "correct horse battery", "role": "admin"});
