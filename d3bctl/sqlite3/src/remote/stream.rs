@@ -150,7 +150,7 @@ impl Call<'_> {
     fn note(&mut self, failure: &Failure) {
         self.is_in_doubt = self.may_commit
             && match failure {
-                // Even if the outcome is lost for good, the program must be able to end its transaction.
+                // Even if the outcome is permanently lost, the program must be able to end its transaction.
                 Failure::Server(error) if error.settled && self.kind == Kind::Rollback => false,
                 Failure::Server(error) => error.effect == Effect::Unknown || self.is_in_doubt && error.is_refusal(),
                 Failure::Transport(_) => true,

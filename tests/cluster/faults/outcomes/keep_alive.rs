@@ -113,7 +113,7 @@ fn write_and_then_read_fail_over_from_a_replica_that_freezes_during_their_respon
     holder.run_all("COMMIT");
     for (statement, forwarding) in statements {
         assert_eq!(statement.join().unwrap(), Ok(vec![json!("100")]));
-        assert!(!forwarding.is_finished(), "the library must give up by itself");
+        assert!(!forwarding.is_finished(), "the library must time out before the proxy does");
     }
     follower.resume();
     assert_eq!(read_rows(follower.address(), "shop"), [100]);

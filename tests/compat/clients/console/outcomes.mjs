@@ -87,7 +87,7 @@ async function runScripts(browser) {
     ["n + 1", ["cut"], "1 row changed"],
     ["n + 1", ["cut", "refuse"], UNKNOWN],
     ["0", ["cut"], "CHECK constraint failed"],
-    // Chromium also repeats such a request by itself, once for each idle connection.
+    // Chromium also repeats such a request automatically, once for each idle connection.
     ["n + 1", Array(50).fill("drop"), UNKNOWN],
     ["0", ["drop"], "CHECK constraint failed"],
   ]) {
