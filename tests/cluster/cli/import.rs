@@ -165,6 +165,21 @@ fn rerun_after_an_erasure_repeats_nothing() {
     import(&cluster, 0, "t.csv", &text, "--restart --skip-existing");
 }
 
+#[test]
+fn import_with_a_key_starts_over_only_with_another_key() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(n INTEGER UNIQUE)");
+    let text = two_batches();
+    import(&cluster, 1, "t.csv", &text, "--idempotency-key first");
+    for (sql, code) in [("DELETE FROM t WHERE n >= 10", 6), ("VACUUM ERASE", 8)] {
+        cluster.replica(1).run("shop", sql);
+        let errors = import(&cluster, code, "t.csv", &text, "--idempotency-key first").errors;
+        assert!(errors.contains("a different --idempotency-key") && !errors.contains("--restart"), "{errors}");
+    }
+    import(&cluster, 0, "t.csv", &text, "--idempotency-key second --skip-existing");
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 9_000);
+}
+
 /// `.import` creates a missing table, so the first run has --create and the second does not.
 #[test]
 fn shell_resumes_an_import_that_created_the_table() {

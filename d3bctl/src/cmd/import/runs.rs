@@ -86,6 +86,7 @@ impl Run {
         let latest = look_up(&session.read(&["v1", "db", db, "import"]).parameter("file", &file), session)?;
         let latest_key = latest.as_ref().map_or("", |request| &request.key);
         let stored = latest.as_ref().and_then(Checkpoint::stored);
+        let start_over = if key.is_some() { "a different --idempotency-key" } else { "--restart" };
         if let Some((start, is_finished)) = stored.filter(|(_, is_finished)| key.is_some() || !is_finished && !restart)
         {
             let expected = start.rows_before + start.inserted;
@@ -96,17 +97,17 @@ impl Run {
                 let cause = format!(
                     "an interrupted import of this file left {expected} rows in {table}, but it now has {count}"
                 );
-                let hint =
-                    "use d3bctl import --resume if the imported rows are still there, or --restart to import every row";
-                return Err(Exit::Conflict.with_hint(cause, hint));
+                let hint = format!(
+                    "use d3bctl import --resume if the imported rows are still there, or {start_over} to import every row"
+                );
+                return Err(Exit::Conflict.with_hint(cause, &hint));
             }
             print_error("note: the rows of an interrupted import are gone, so the import starts over");
         } else if count > 0 && !restart && latest.as_ref().is_some_and(is_erased) {
             let cause = format!(
                 "{table} may already have rows of this file, but VACUUM ERASE has removed that import's progress"
             );
-            let option = if key.is_some() { "a different --idempotency-key" } else { "--restart" };
-            let hint = format!("check the table; to import every row, use {option}, perhaps with --skip-existing");
+            let hint = format!("check the table; to import every row, use {start_over}, perhaps with --skip-existing");
             return Err(Exit::Timeout.with_hint(cause, &hint));
         } else if *resume && key.is_none() {
             let cause = "no import of this file was interrupted in the last 24 hours";
