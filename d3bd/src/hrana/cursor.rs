@@ -156,6 +156,7 @@ impl CursorReads {
             Ok(chunk) if self.running.is_some() => return Some(chunk),
             Ok(chunk) => (chunk, HranaOutcome::Done(Vec::new())),
             Err(error) => {
+                self.stream.follow_error(&error);
                 let entry = Error::new(&error, self.dialect).step_entry(self.outcomes.len(), self.dialect);
                 // Later conditions need only the status.
                 (entry.into(), HranaOutcome::Failed(ApiError::new(error.code, "")))
@@ -177,7 +178,7 @@ impl CursorReads {
         let is_first = self.running.is_none();
         let mut result = match self.running.take() {
             Some(result) => result,
-            None if shown.rows => self.stream.streamed(statement.clone()?, form, level),
+            None if shown.rows => self.stream.streamed(statement.clone()?, form, level)?,
             // No rows are returned, so no streaming permit is needed.
             None => return self.stream.run(statement.clone()?, None, form).await?.complete().map(Bytes::from),
         };

@@ -176,10 +176,15 @@ impl Stream {
         self.state.session.counters
     }
 
-    /// Updates the counters after an error that the client receives.
+    /// Updates the stream after an error that the client receives.
     pub fn follow_error(&mut self, error: &ApiError) {
         if let Some(counters) = &error.counters {
             self.state.session.counters = **counters;
+        }
+        // Otherwise a disconnect would commit the rest of a transaction without this statement, or without its BEGIN.
+        if error.code == Code::Cancelled {
+            let detail = "an earlier statement of this request was cancelled";
+            self.failure = Some(Box::new(ApiError::new(Code::Cancelled, detail)));
         }
     }
 
@@ -455,11 +460,16 @@ impl Stream {
     }
 
     /// Starts a statement for which [`Stream::can_stream`] is true.
-    pub fn streamed(&self, statement: Statement, form: Form, level: Level) -> StreamedResult {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request has lost its database or its client.
+    pub fn streamed(&self, statement: Statement, form: Form, level: Level) -> Result<StreamedResult> {
+        self.check_failure()?;
         let options = self.write_options();
         let run =
             Run { db: self.db.clone(), statement, options: self.options, write: Some(Box::new(move || options)), form };
-        run.begin(Arc::clone(self.services()), level, Memory::new(&self.shared.result_memory, self.client.clone()))
+        Ok(run.begin(Arc::clone(self.services()), level, Memory::new(&self.shared.result_memory, self.client.clone())))
     }
 
     /// Runs a statement and encodes its result.
@@ -496,11 +506,6 @@ impl Stream {
         match &result {
             // SQLite has started such a statement when it finds the lock taken.
             Err(error) if error.code == Code::Busy && info.is_dml() => self.state.session.counters.changes = 0,
-            // Otherwise a disconnect would commit the rest of a transaction without this statement, or without its BEGIN.
-            Err(error) if error.code == Code::Cancelled => {
-                let detail = "an earlier statement of this request was cancelled";
-                self.failure = Some(Box::new(ApiError::new(Code::Cancelled, detail)));
-            }
             Err(error) => self.follow_error(error),
             Ok(_) => {}
         }

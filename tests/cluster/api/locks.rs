@@ -205,16 +205,10 @@ fn client_that_disconnects_leaves_the_queue_for_the_lock() {
     remote.run("PRAGMA busy_timeout = 40000; BEGIN; SELECT 1");
     let update = "UPDATE t SET n = 1";
     let slow_read = "WITH s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s LIMIT 100000000) SELECT max(i) FROM s";
-    for (baton, sql) in [
-        (None, slow_read),
-        (None, "BEGIN IMMEDIATE"),
-        (None, &format!("BEGIN; {update}")),
-        (Some(&remote.baton), update),
-    ] {
-        let requests = [sql, "DELETE FROM t", "COMMIT"].map(|sql| json!({"type": "sequence", "sql": sql}));
-        let body = json!({"baton": baton, "requests": requests}).to_string();
+    let abandon = |path: &str, body: Value| {
+        let body = body.to_string();
         let mut socket = std::net::TcpStream::connect(cluster.replica(1).address()).unwrap();
-        let head = "POST /v1/db/shop/v3/pipeline HTTP/1.1\r\nhost: localhost\r\nconnection: close";
+        let head = format!("POST /v1/db/shop/v3/{path} HTTP/1.1\r\nhost: localhost\r\nconnection: close");
         write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
         // The server treats a half-close as a disconnect.
         socket.shutdown(std::net::Shutdown::Write).unwrap();
@@ -222,7 +216,18 @@ fn client_that_disconnects_leaves_the_queue_for_the_lock() {
         socket.read_to_string(&mut response).unwrap();
         assert!(response.contains("the client stopped waiting"), "{response}");
         assert_eq!(response.matches("an earlier statement of this request was cancelled").count(), 2, "{response}");
+    };
+    for (baton, sql) in [
+        (None, slow_read),
+        (None, "BEGIN IMMEDIATE"),
+        (None, &format!("BEGIN; {update}")),
+        (Some(&remote.baton), update),
+    ] {
+        let requests = [sql, "DELETE FROM t", "COMMIT"].map(|sql| json!({"type": "sequence", "sql": sql}));
+        abandon("pipeline", json!({"baton": baton, "requests": requests}));
     }
+    let steps = [slow_read, "SELECT 1", "SELECT 2"].map(|sql| json!({"stmt": {"sql": sql}}));
+    abandon("cursor", json!({"batch": {"steps": steps}}));
     assert_eq!(remote.run("SELECT n FROM t"), Some(0));
     holder.run("COMMIT");
     assert_eq!(writer.run("PRAGMA busy_timeout = 2000; BEGIN IMMEDIATE; SELECT n FROM t"), Some(0));
