@@ -318,6 +318,18 @@ fn lock_survives_leadership_transfers_and_membership_changes() {
 }
 
 #[test]
+fn removal_of_a_replica_ends_its_transactions() {
+    let (cluster, [_, mut writer, mut holder]) = shop("600s");
+    holder.run("BEGIN IMMEDIATE; UPDATE t SET n = 1");
+    ctl(&cluster, 0, &["--yes", "cluster", "remove", "3"], "");
+    writer.run("UPDATE t SET n = n + 2");
+    let mut holder = Connection { baton: holder.baton, ..Connection::to(&cluster, 0) };
+    let error = holder.try_run("COMMIT").unwrap_err();
+    assert!(error.contains("TRANSACTION_TIMEOUT"), "{error}");
+    assert_eq!(holder.run("ROLLBACK; SELECT n FROM t"), Some(2));
+}
+
+#[test]
 fn stopping_replica_lets_its_transactions_finish_elsewhere() {
     if !are_met(&[linked::NEEDS]) {
         return;
@@ -417,6 +429,24 @@ fn program_keeps_its_lock_during_statements_that_do_not_reach_its_transaction() 
         program.run_all(end);
     }
     assert_eq!(writer.run("SELECT count(*) FROM t"), Some(2));
+}
+
+#[test]
+fn nested_query_with_its_own_transaction_releases_the_lock() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (cluster, [_, mut writer, _]) = shop("600s");
+    for (setup, query) in [("SELECT 1", "SELECT twice(n) FROM t"), ("CREATE TEMP TABLE u(n)", "SELECT * FROM t, u")] {
+        let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+        program.run_all(&format!("{setup}; INSERT INTO t(n) VALUES(coalesce(nested(), 1))"));
+        writer.run("PRAGMA busy_timeout = 0");
+        writer.fails("BEGIN IMMEDIATE", LOCKED);
+        program.run_all(query);
+        writer.run("PRAGMA busy_timeout = 40000; INSERT INTO t(n) VALUES(10)");
+        program.run_all(".return");
+    }
+    assert_eq!(writer.run("SELECT sum(n) FROM t"), Some(22));
 }
 
 /// The statement takes about 17 seconds, and the library gives up on a replica that is silent for 15.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use d3b::Code;
-use d3b::api::DatabaseInfo;
 use d3b::api::access::{CreatedToken, TokenList};
+use d3b::api::{DatabaseInfo, OpenedTransaction};
 use d3b::time::now_ms;
 use d3b_tests::raw::{connect, read_to_end};
 use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_until};
@@ -186,6 +186,32 @@ fn rejections_name_the_cause() {
     for path in ["/v1/tokens", "/v1/log?args=true&limit=1000", "/v1/admin/debug"] {
         assert!(!auth.get(&auth.root, path).expect(200).text().contains(&key.token), "{path}");
     }
+}
+
+#[test]
+fn only_a_valid_token_that_can_write_stops_a_commit() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1).flag("--lock-idle-timeout", "600s"));
+    let [key, old_key] = [(); 2].map(|()| new_key(&auth));
+    let [reader, writer] = ["reader", "writer"].map(|role| sign(&key, &claims("shop", role)));
+    let revoked = sign(&old_key, &claims("shop", "writer"));
+    auth.send(1, &auth.root, "DELETE", &format!("/v1/tokens/{}", old_key.id), &Value::Null).expect(200);
+    let post = |path: &str, body| auth.send(1, &writer, "POST", &format!("/v1/db/shop/{path}"), &body);
+    let begin = |mode| post("transactions", json!({ "mode": mode })).json::<OpenedTransaction>().transaction;
+    let roll_back =
+        |token, id: &str| auth.send(1, token, "DELETE", &format!("/v1/db/shop/transactions/{id}"), &Value::Null);
+    for (token, status, commits) in [(&writer, 204, false), (&revoked, 401, true), (&reader, 204, true)] {
+        let [holder, id] = ["immediate", "concurrent"].map(begin);
+        let run = |sql| post(&format!("query?transaction={id}"), json!({ "sql": sql }));
+        run(INSERT).expect(200);
+        std::thread::scope(|scope| {
+            let commit = scope.spawn(|| post(&format!("transactions/{id}/commit?timeout=60s"), json!({})));
+            wait_until("the commit is waiting for the lock", || run("SELECT 1").text().contains("being committed"));
+            roll_back(token, &id).expect(status);
+            roll_back(&writer, &holder).expect(204);
+            assert_eq!(commit.join().expect("a thread panicked").status == 200, commits);
+        });
+    }
+    assert_eq!(auth.sql(&reader, "shop", COUNT).rows(), json!([[2]]));
 }
 
 #[test]

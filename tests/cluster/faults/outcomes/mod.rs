@@ -343,6 +343,37 @@ fn lost_round_of_function_calls_leaves_no_doubt() {
     assert_eq!(read_rows(replica, "shop"), [2]);
 }
 
+#[test]
+fn write_in_doubt_waits_for_the_lock_without_the_busy_handler() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--lock-idle-timeout", "600s"));
+    cluster.create_with("shop", "t(n)");
+    let replica = cluster.replica(1).address();
+    let proxy = Proxy::start(replica);
+    let mut holder = clients::connect(Protocol::Hrana, &cluster.replica(1).url(""), "shop");
+    holder("BEGIN IMMEDIATE");
+    let mut program = linked::LinkedProgram::start(std::slice::from_ref(&proxy.url), "shop");
+    program.run_all(".busy; PRAGMA foreign_keys = ON");
+    assert!(program.run(INSERTS[0]).unwrap_err().starts_with("SQLITE_BUSY"));
+    let (sender, intercepted) = mpsc::channel();
+    proxy.intercept(sender.clone(), replica);
+    std::thread::scope(|scope| {
+        scope.spawn(|| program.run_all(INSERTS[1]));
+        let lost = intercepted.recv_timeout(TIMEOUT).unwrap();
+        proxy.intercept(sender, replica);
+        drop(lost);
+        let retry = intercepted.recv_timeout(TIMEOUT).unwrap();
+        let response = std::io::read_to_string(retry.deliver().unwrap()).unwrap();
+        assert!(response.contains("database is locked"), "{response}");
+        retry.client.unwrap().write_all(response.as_bytes()).unwrap();
+        holder("COMMIT");
+    });
+    assert_eq!(program.run(".busy"), Ok(vec![json!("1")]), "only the first insert calls the handler");
+    assert_eq!(read_rows(replica, "shop"), [1]);
+}
+
 /// Returns a program whose transaction has committed without its knowledge.
 fn program_in_doubt(begin: &str, commit: &str) -> (linked::LinkedProgram, Proxy, Cluster) {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
