@@ -19,8 +19,10 @@ pub(crate) fn write_out(response: Response, request_id: &str) -> Response {
     })
 }
 
-/// Whether the operation was definitely rejected, as opposed to a cluster or availability failure.
+/// Whether the operation was definitely rejected, as opposed to a cancellation or a cluster or availability failure.
 pub(super) fn is_rejection(error: &ApiError) -> bool {
     let status = error.code.status();
-    status < 500 && error.effect != Effect::Unknown && !matches!(error.code, Code::Overloaded | Code::RequestTimeout)
+    status < 500
+        && error.effect != Effect::Unknown
+        && !matches!(error.code, Code::Overloaded | Code::RequestTimeout | Code::Cancelled)
 }

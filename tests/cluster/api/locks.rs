@@ -226,8 +226,10 @@ fn client_that_disconnects_leaves_the_queue_for_the_lock() {
         let requests = [sql, "DELETE FROM t", "COMMIT"].map(|sql| json!({"type": "sequence", "sql": sql}));
         abandon("pipeline", json!({"baton": baton, "requests": requests}));
     }
-    let steps = [slow_read, "SELECT 1", "SELECT 2"].map(|sql| json!({"stmt": {"sql": sql}}));
-    abandon("cursor", json!({"batch": {"steps": steps}}));
+    for first in [&[slow_read][..], &["BEGIN", slow_read, "COMMIT"]] {
+        let steps = first.iter().chain(&["SELECT 1", "SELECT 2"]).map(|sql| json!({"stmt": {"sql": sql}}));
+        abandon("cursor", json!({"batch": {"steps": Value::from_iter(steps)}}));
+    }
     assert_eq!(remote.run("SELECT n FROM t"), Some(0));
     holder.run("COMMIT");
     assert_eq!(writer.run("PRAGMA busy_timeout = 2000; BEGIN IMMEDIATE; SELECT n FROM t"), Some(0));
