@@ -117,12 +117,12 @@ fn similar_name(api_error: &ApiError, session: &Session) -> Option<String> {
     if is_table { near(name, tables.names()) } else { near(name, tables.columns()) }
 }
 
-/// Returns the closest match among `names`, if it is similar enough.
+/// Returns the closest match among `names`, if it is similar enough and not `name` itself.
 pub fn near<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<String> {
-    let name = name.to_lowercase();
-    let scored = names.map(|other| (strsim::jaro(&name, &other.to_lowercase()), other));
+    let lowercase = name.to_lowercase();
+    let scored = names.map(|other| (strsim::jaro(&lowercase, &other.to_lowercase()), other));
     let best = scored.filter(|(score, _)| *score > SIMILARITY_MIN).max_by(|one, other| one.0.total_cmp(&other.0));
-    best.map(|(_, name)| name.to_owned())
+    best.map(|(_, best)| best.to_owned()).filter(|best| best != name)
 }
 
 /// Adds the closest match among `names` to an error.
