@@ -114,7 +114,9 @@ fn similar_name(api_error: &ApiError, session: &Session) -> Option<String> {
     let name = missing(api_error)?;
     let tables = Tables::fetch(session, db).ok()?;
     let is_table = api_error.reason == Some(Reason::NoSuchTable);
-    if is_table { near(name, tables.names()) } else { near(name, tables.columns()) }
+    let similar = if is_table { near(name, tables.names()) } else { near(name, tables.columns()) };
+    // SQL ignores case, so the same identifier would fail again.
+    similar.filter(|similar| !similar.eq_ignore_ascii_case(name))
 }
 
 /// Returns the closest match among `names`, if it is similar enough and not `name` itself.

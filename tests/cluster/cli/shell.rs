@@ -307,6 +307,8 @@ fn sql_file_is_atomic() {
     assert!(wrong.errors.contains("error[sql-error]: statement 2, line 3: no such table: "), "{wrong:?}");
     assert!(wrong.errors.contains("  4 |   tt VALUES(4);\n    |   ^^\n"), "{wrong:?}");
     assert!(wrong.errors.contains("did you mean t?"), "{wrong:?}");
+    let same = ctl(&cluster, 1, &["query", "shop", "SELECT * FROM temp.T"], "");
+    assert!(same.errors.contains("no such table") && !same.errors.contains("did you mean"), "{same:?}");
     assert_eq!(value(&cluster, "SELECT count(*) FROM t"), "2\n");
 
     for text in ["7", "null", "blob:@/etc/passwd", "--yes", "-", "it's \"x\""] {
