@@ -20,13 +20,20 @@ const EXIT_USAGE: u8 = 2;
 /// The command failed, or the replica stopped because of an error.
 const EXIT_FAILED: u8 = 1;
 
-/// Limits the number of glibc malloc arenas. Memory is often freed by a different thread than the one that allocated
-/// it, so per-thread arenas would retain a lot of unused memory.
-fn limit_malloc_arenas() {
-    // SAFETY: no other threads are running yet, and the call only changes an allocator setting.
+/// Configures glibc's allocator. See [mallopt(3)](https://man7.org/linux/man-pages/man3/mallopt.3.html).
+fn configure_malloc() {
+    // SAFETY: no other threads are running yet, and the calls only change allocator settings.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     unsafe {
+        const MMAP_THRESHOLD: i32 = 1 << 20;
+        // Memory is often freed by another thread than the one that allocated it, so per-thread arenas would retain a lot.
         libc::mallopt(libc::M_ARENA_MAX, 2);
+        // By default, this threshold grows to 32 MiB. A low-priority thread would then copy or release a large value while it
+        // holds an arena's lock. On a busy machine, that can block heartbeats for longer than the election timeout.
+        // A large value can still be placed in free space that an arena already has.
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD);
+        // glibc keeps this ratio only while it chooses the thresholds itself.
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD);
     }
 }
 
@@ -38,7 +45,7 @@ fn enlarge_stacks() {
 
 fn main() -> ExitCode {
     assert!(CountingAllocator::is_installed(), "the memory limits of statements need it");
-    limit_malloc_arenas();
+    configure_malloc();
     enlarge_stacks();
     let cli = match DaemonCli::try_parse_from(command_first(std::env::args_os())) {
         Ok(cli) => cli,
@@ -115,5 +122,21 @@ fn print(text: &str) -> std::io::Result<()> {
         // The pipe was closed, for example by `head`. This is not an error.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         other => other,
+    }
+}
+
+#[cfg(all(test, target_os = "linux", target_env = "gnu"))]
+mod tests {
+    #[test]
+    fn shared_arenas_do_not_grow_for_large_values() {
+        super::configure_malloc();
+        // SAFETY: the call only reads statistics.
+        let mapped_blocks = || unsafe { libc::mallinfo() }.hblks;
+        let before = mapped_blocks();
+        // With glibc's defaults, freeing the first value raises the threshold for the second.
+        for size in [9 << 20, 2 << 20] {
+            let _value = std::hint::black_box(vec![0_u8; size]);
+            assert_eq!(mapped_blocks(), before + 1, "{size} bytes");
+        }
     }
 }
