@@ -1,6 +1,6 @@
 //! Write locks and `BEGIN CONCURRENT`, through the libsql protocol. Each connection uses a different replica.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Write as _, read_to_string};
 use std::time::Duration;
 
 use d3b::Code;
@@ -196,6 +196,43 @@ fn rollback_ends_a_statement_that_waits_for_the_lock() {
     assert_eq!(holder.run("COMMIT; SELECT n FROM t"), Some(0));
 }
 
+/// Posts to a Hrana route of `shop` on replica 1, and half-closes the connection. The server treats that as a disconnect.
+fn send_and_disconnect(cluster: &Cluster, path: &str, body: &Value) -> std::net::TcpStream {
+    let body = body.to_string();
+    let mut socket = std::net::TcpStream::connect(cluster.replica(1).address()).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
+    let head = format!("POST /v1/db/shop/v3/{path} HTTP/1.1\r\nhost: localhost\r\nconnection: close");
+    write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
+    socket.shutdown(std::net::Shutdown::Write).unwrap();
+    socket
+}
+
+#[test]
+fn complete_write_that_waits_for_the_lock_survives_a_disconnect() {
+    let (cluster, [mut client, _, mut holder]) = shop("50s");
+    let add = |n: u32| format!("UPDATE t SET n = n + {n}");
+    let execute = |sql: &str| json!({"type": "execute", "stmt": {"sql": sql}});
+    let pipeline = |baton: &Value, request: Value| {
+        let requests = [execute("PRAGMA busy_timeout = 40000"), request];
+        send_and_disconnect(&cluster, "pipeline?timeout=60s", &json!({"baton": baton, "requests": requests}))
+    };
+    client.run(&format!("BEGIN CONCURRENT; {}", add(1)));
+    holder.run("BEGIN IMMEDIATE");
+    let steps = ["BEGIN", &add(100), "COMMIT"].map(|sql| json!({"stmt": {"sql": sql}}));
+    let writes = [
+        pipeline(&client.baton, execute("COMMIT")),
+        pipeline(&Value::Null, execute(&add(10))),
+        pipeline(&Value::Null, json!({"type": "batch", "batch": {"steps": steps}})),
+    ];
+    // Waiting for the cancellation of a later request gives the server time to cancel the writes too.
+    let cancelled = read_to_string(pipeline(&Value::Null, execute("BEGIN IMMEDIATE"))).unwrap();
+    assert!(cancelled.contains("the client stopped waiting"), "{cancelled}");
+    assert_eq!(cluster.replica(1).value("shop", "SELECT n FROM t"), 0);
+    holder.run("COMMIT");
+    let responses = writes.map(|socket| read_to_string(socket).unwrap());
+    assert_eq!(holder.run("SELECT n FROM t"), Some(111), "{responses:#?}");
+}
+
 #[test]
 fn client_that_disconnects_leaves_the_queue_for_the_lock() {
     let (cluster, [_, mut writer, mut holder]) = shop("50s");
@@ -206,14 +243,7 @@ fn client_that_disconnects_leaves_the_queue_for_the_lock() {
     let update = "UPDATE t SET n = 1";
     let slow_read = "WITH s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s LIMIT 100000000) SELECT max(i) FROM s";
     let abandon = |path: &str, body: Value| {
-        let body = body.to_string();
-        let mut socket = std::net::TcpStream::connect(cluster.replica(1).address()).unwrap();
-        let head = format!("POST /v1/db/shop/v3/{path} HTTP/1.1\r\nhost: localhost\r\nconnection: close");
-        write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
-        // The server treats a half-close as a disconnect.
-        socket.shutdown(std::net::Shutdown::Write).unwrap();
-        let mut response = String::new();
-        socket.read_to_string(&mut response).unwrap();
+        let response = read_to_string(send_and_disconnect(&cluster, path, &body)).unwrap();
         assert!(response.contains("the client stopped waiting"), "{response}");
         assert_eq!(response.matches("an earlier statement of this request was cancelled").count(), 2, "{response}");
     };
