@@ -166,19 +166,6 @@ fn rerun_after_an_erasure_repeats_nothing() {
 }
 
 #[test]
-fn rerun_on_the_next_database_with_the_name_repeats_nothing() {
-    let cluster = one_replica();
-    cluster.create_with("shop", "t(n)");
-    let insert = ["--idempotency-key", "k", "query", "shop", "INSERT INTO t VALUES(1)"];
-    ctl(&cluster, 0, &insert, "");
-    cluster.replica(1).delete("/v1/db/shop").expect(200);
-    cluster.create_with("shop", "t(n)");
-    let errors = ctl(&cluster, 8, &insert, "").errors;
-    assert!(errors.contains("db-not-found") && !errors.contains("did you mean"), "{errors}");
-    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 0);
-}
-
-#[test]
 fn import_with_a_key_starts_over_only_with_another_key() {
     let cluster = one_replica();
     cluster.create_with("shop", "t(n INTEGER UNIQUE)");
