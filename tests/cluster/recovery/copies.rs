@@ -107,11 +107,26 @@ fn rejoin_decides_between_copies() {
 
     let transcript = heal(&mut cluster);
     assert!(transcript.contains("host2$ sudo -u d3b d3bd rejoin"), "{transcript}");
-    assert_eq!(cluster.replica(2).cluster_info().replica, 4);
+    assert_eq!(cluster.replica(2).cluster_info().replica, 4, "{transcript}");
     assert_eq!(cluster.replica(2).value("shop", "SELECT count(*) FROM t"), 1);
     let is_kept =
         |path: &std::path::PathBuf| path.to_string_lossy().contains("/removed-") && path.ends_with("log.sqlite3");
     assert!(cluster.replica(2).files().iter().any(is_kept));
+}
+
+/// Otherwise `status` would advise giving up the new disk as well.
+#[test]
+fn successor_is_not_taken_for_the_evicted_replica_at_its_address() {
+    let cluster = start_old_copy();
+    let members = || [1, 3].into_iter().flat_map(|id| cluster.replica(id).cluster_info().replicas);
+    wait_until("both know of the eviction", || members().filter(|member| member.evicted).count() == 2);
+    wait_until("it may rejoin", || cluster.replica(2).subcommand(&["rejoin"]).output().unwrap().status.success());
+    wait_until("the successor is reachable", || {
+        members().filter(|member| member.id == 4).any(|successor| {
+            assert!(!successor.evicted && !successor.disk_lost, "{successor:?}");
+            successor.reachable
+        })
+    });
 }
 
 /// Its members may be outdated too, so only the operator can know that nothing better is left.

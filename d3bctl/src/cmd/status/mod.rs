@@ -170,6 +170,8 @@ fn endpoint_status(session: &Session, endpoint: &Endpoint) -> (EndpointStatus, R
     };
     let cluster: ClusterInfo = match get(&["v1", "cluster"]).and_then(|response| Ok(response.json()?)) {
         Ok(cluster) => cluster,
+        // The process has ended between the two requests, so its first response is out of date.
+        Err(error) if error.api_error().is_none() => return failed(error, None),
         Err(error) => return failed(error, unready),
     };
     let status = EndpointStatus {

@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::enroll::Enroller;
 use super::protocol::Invitation;
 use crate::error::io_error;
-use crate::services::cluster::status::{Claim, Occupant};
+use crate::services::cluster::status::{Claim, Observation, Occupant};
 use crate::settings::{Enrollment, is_wildcard};
 use crate::storage::markers;
 use crate::tasks::blocking::blocking;
@@ -46,8 +46,11 @@ impl Enroller {
     /// Sends an invitation, and notes what has responded.
     async fn invite(self: Arc<Enroller>, invitation: Invitation) {
         let address = invitation.address.clone();
+        let next_id = self.driver.status().next_id;
         let Ok(occupant) = self.client.invite(invitation).await else { return };
-        self.cluster.current_occupants().insert(address, (occupant, Instant::now()));
+        self.cluster
+            .current_occupants()
+            .insert(address, Observation { occupant, received_at: Instant::now(), next_id });
     }
 
     fn due_invitations(&self) -> Vec<Invitation> {

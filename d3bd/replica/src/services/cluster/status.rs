@@ -54,6 +54,15 @@ pub(crate) struct Occupant {
     pub(crate) is_successor: bool,
 }
 
+/// A response to an invitation.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Observation {
+    pub(crate) occupant: Occupant,
+    pub(crate) received_at: Instant,
+    /// The next free replica ID when the invitation was sent. If a replica has joined since, it may have taken over the address.
+    pub(crate) next_id: ReplicaId,
+}
+
 /// This replica's view of the cluster, and of its own place in it.
 pub struct ClusterView {
     pub(crate) driver: Arc<DriverClient>,
@@ -71,8 +80,8 @@ pub struct ClusterView {
     pub(crate) removal: Arc<Removal>,
     pub(crate) vacancies: Vacancies,
     pub(crate) claim: Mutex<Option<Claim>>,
-    /// The last response to an invitation from the address of each missing member, and when it came.
-    pub(crate) occupants: Mutex<BTreeMap<String, (Occupant, Instant)>>,
+    /// The last response to an invitation from the address of each missing member.
+    pub(crate) occupants: Mutex<BTreeMap<String, Observation>>,
     /// The ID of the cluster that `d3bd recover` has replaced on this replica.
     pub(crate) recovered_from: Option<String>,
     pub(crate) data_dir: String,
@@ -96,10 +105,10 @@ impl ClusterView {
             let me = member.id == self.driver.replica;
             let applied = if me { Some(status.applied) } else { member.applied };
             let peer = self.given_addresses.get(&member.id).unwrap_or(&member.peer).clone();
-            let occupant = occupants.get(&peer).filter(|_| !member.reachable);
+            let observation = occupants.get(&peer).filter(|it| !member.reachable && it.next_id == status.next_id);
             ReplicaInfo {
-                disk_lost: occupant.is_some_and(|(it, _)| it.disk != member.disk),
-                evicted: occupant.is_some_and(|(it, _)| it.disk.is_none()),
+                disk_lost: observation.is_some_and(|it| it.occupant.disk != member.disk),
+                evicted: observation.is_some_and(|it| it.occupant.disk.is_none()),
                 replaces: member.replaces.filter(is_member).map(|id| id.0),
                 replaced: member.replaces.filter(|id| !is_member(id)).map(|id| id.0),
                 files_missing: member.missing_files,
@@ -135,7 +144,7 @@ impl ClusterView {
             claimed_by: self.invited_by(),
             other_cluster_at: occupants
                 .iter()
-                .filter(|(_, (it, _))| it.serves_other_cluster)
+                .filter(|(_, it)| it.occupant.serves_other_cluster)
                 .map(|(peer, _)| peer.clone())
                 .collect(),
             lacks_seeds: !self.has_seeds && status.members.len() > 1,
@@ -190,16 +199,16 @@ impl ClusterView {
     }
 
     /// Locks the responses to invitations, and drops those that have expired.
-    pub(crate) fn current_occupants(&self) -> MutexGuard<'_, BTreeMap<String, (Occupant, Instant)>> {
+    pub(crate) fn current_occupants(&self) -> MutexGuard<'_, BTreeMap<String, Observation>> {
         let mut occupants = lock(&self.occupants);
-        occupants.retain(|_, (_, at)| at.elapsed() < INVITATION_VALID);
+        occupants.retain(|_, it| it.received_at.elapsed() < INVITATION_VALID);
         occupants
     }
 
     /// Returns the peer address of a replica on which `d3bd recover` has replaced this cluster. Either may have invited the other.
     fn replaced_by(&self) -> Option<String> {
         let invitee =
-            self.current_occupants().iter().find(|(_, (it, _))| it.is_successor).map(|(peer, _)| peer.clone());
+            self.current_occupants().iter().find(|(_, it)| it.occupant.is_successor).map(|(peer, _)| peer.clone());
         let is_current = |claim: &&Claim| claim.is_successor && claim.at.elapsed() < INVITATION_VALID;
         invitee.or_else(|| lock(&self.claim).as_ref().filter(is_current).map(|claim| claim.seed.clone()))
     }
