@@ -371,6 +371,7 @@ impl OpenReplica {
             next_ticket: (incarnation >> 1).into(),
             local_read_due: 0.into(),
         });
+        readers.activity.throttle.enable();
         let reads = Arc::new(Reads {
             driver: Arc::clone(&driver_client),
             watchers: EntryWatchers::of(&readers.progress),

@@ -35,8 +35,7 @@ impl<'p> Scratch<'p> {
         };
         let mut scratch = Scratch { plan, connection, guard };
         scratch.run("BEGIN")?;
-        let token = token.clone();
-        scratch.connection.progress_handler(STEPS_PER_CALL, Some(move || token.is_cancelled()))?;
+        scratch.connection.progress_handler(STEPS_PER_CALL, Some(token.probe()))?;
         Ok(scratch)
     }
 

@@ -96,6 +96,12 @@ impl Dispatcher {
             Ok(caller) => caller,
             Err(error) => return error::response(error),
         };
+        if route.permission != Permission::Nothing {
+            let delay = self.shared.services.reads.cpu_delay(&caller.client());
+            if !delay.is_zero() {
+                Box::pin(tokio::time::sleep(delay)).await;
+            }
+        }
         let rights = (route.permission != Permission::Nothing).then(|| caller.rights().clone());
         let request = ClientRequest::new(head.request_id.clone(), caller.author(), caller.client(), rights, link);
         let mut ctx = RequestContext::new(Arc::clone(&self.shared), Arc::clone(head), caller, route.permission, body);

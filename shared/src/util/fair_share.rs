@@ -16,7 +16,7 @@ pub fn may_take(held: u64, amount: u64, free: u64, total: u64) -> bool {
 }
 
 /// The unit of fair-share accounting: an account, a tenant, or otherwise an address.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
 pub enum Client {
     /// All requests from one account, regardless of address.
     #[display("account {_0}")]
@@ -27,6 +27,7 @@ pub enum Client {
     Address(IpAddr),
     /// Unauthenticated requests over the Unix socket, and the replica's own work.
     #[display("this machine")]
+    #[default]
     Host,
     /// All tenant tokens for one database that one account's keys have signed. Boxed to keep this type small.
     #[display("tenant {}/{}", _0.0, _0.1)]

@@ -41,7 +41,7 @@ use crate::database::sql::{statement, transaction};
 use crate::database::storage::files::{self, fenced_rejection};
 use crate::database::{Database, apply};
 use crate::entry;
-use crate::reader::activity::{Activity, CpuTimer};
+use crate::reader::activity::{Activity, CpuAccount};
 use crate::reader::catalogue::{CatalogueReader, Origin};
 use crate::reader::pool::{Pool, failed, timed_out};
 use crate::reader::query::inspect::Inspection;
@@ -59,6 +59,7 @@ pub struct Overlay {
     slice: Arc<TimeSlice>,
     catalogue: Arc<CatalogueReader>,
     activity: Arc<Activity>,
+    account: CpuAccount,
     db: DatabaseName,
     /// The statements to replay at commit.
     transaction: Transaction,
@@ -199,6 +200,7 @@ impl Overlay {
             slice,
             catalogue: Arc::clone(&overlays.catalogue),
             activity: Arc::clone(&overlays.activity),
+            account: CpuAccount::default(),
             db: db.clone(),
             transaction: Transaction { began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },
             limits: None,
@@ -231,6 +233,11 @@ impl Overlay {
     /// Replaces the default limits of the transaction's statements.
     pub fn set_limits(&mut self, limits: WriteLimits) {
         self.limits = limits.stamp();
+    }
+
+    /// Charges the transaction's CPU time to `account`.
+    pub fn charge_to(&mut self, account: CpuAccount) {
+        self.account = account;
     }
 
     /// Makes the transaction concurrent: its new rows take their rowids from `source`.
@@ -302,8 +309,12 @@ impl Overlay {
         let meter = self.database.meter(self.limits, None);
         self.slice.begin(Some(time_max));
         let start = SqliteBaseline::now();
+        let id = self.database.id;
         let work = || work(&mut self.database).map_err(|error| self.database.guard.limit_failure(error));
-        let (result, report) = OperationContext { meter: Some(&meter), ..context }.run(work);
+        let used = self.account.used();
+        let context = OperationContext { meter: Some(&meter), ..context };
+        let (result, report) = self.activity.run(id, &self.account, || context.run(work));
+        self.took += self.account.used() - used;
         let is_full = self.database.charge(start).is_err() || report.is_overlay_full;
         let is_preempted = self.slice.has_preempted();
         self.slice.begin(None);
@@ -420,7 +431,7 @@ impl Overlay {
         };
         let step = self.new_step(statement, shown, stamp, is_no_op);
         let deadline = Instant::now() + time_max;
-        let timer = CpuTimer::start(true);
+        self.activity.add(self.database.id, step.reads.into(), 0, Duration::ZERO);
         let (outcome, rowids) = self.in_step(
             &step,
             |source, id, table| source.take(id, table, deadline),
@@ -430,7 +441,6 @@ impl Overlay {
                 })
             },
         );
-        self.took += self.activity.add(self.database.id, u64::from(step.reads), 0, timer);
         let outcome = outcome.map(|result| result.map_err(|it| it.with_counters(self.database.counters())));
         match outcome.and_then(|result| Ok((result, rowids?))) {
             Ok((result, _)) if self.database.has_ended() => StepResult { result, open: false },
@@ -511,7 +521,6 @@ impl Overlay {
 
     fn replay(&mut self, steps: Vec<TransactionStep>, time_max: Duration) -> Result<(), Rejection> {
         debug_assert!(self.transaction.steps.is_empty(), "a replay precedes all new statements");
-        let timer = CpuTimer::start(true);
         let txid = steps.first().map(|first| TxidSource { seed: first.seed, offset: self.database.id.offset() });
         let execution = self.execution;
         let repeated =
@@ -519,7 +528,6 @@ impl Overlay {
                 let repeat = |step: &TransactionStep| transaction::repeat(database, step, step.time_ms, execution);
                 steps.iter().map(repeat).find(|outcome| !matches!(outcome, Ok(Ok(())))).unwrap_or(Ok(Ok(())))
             });
-        self.took += timer.elapsed();
         self.transaction.steps = steps;
         repeated?
     }

@@ -5,7 +5,7 @@
 //! [`Overlay::run`] reports errors.
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use d3b::{ResultParts, Statement, StatementResult, TransactionStep};
 use d3b_sqlite::context::OperationContext;
@@ -16,7 +16,6 @@ use d3b_sqlite::quick;
 use super::{Overlay, StepStamp};
 use crate::database::Database;
 use crate::database::sql::transaction::{self, StepOutcome};
-use crate::reader::activity::CpuTimer;
 
 /// An attempt that takes longer than this has waited, for a core or the disk.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(1);
@@ -36,7 +35,8 @@ impl Overlay {
         let step = self.new_step(statement.clone(), shown, stamp, false);
         // It needs no savepoint.
         let step = TransactionStep { failed: false, ..step };
-        let timer = CpuTimer::start(false);
+        // Reading the CPU clock would cost two system calls.
+        let started_at = Instant::now();
         let lacks_rowid = Cell::new(false);
         let (outcome, rowids) = self.in_step(
             &step,
@@ -48,7 +48,10 @@ impl Overlay {
             |overlay, context| overlay.attempt(context, &step),
         );
         let is_counted = step.reads && outcome.as_ref().is_some_and(Result::is_ok);
-        self.took += self.activity.add(self.database.id, is_counted.into(), 0, timer).min(ATTEMPT_TIME_MAX);
+        let used = started_at.elapsed();
+        self.activity.add(self.database.id, is_counted.into(), 0, used);
+        self.account.add(used);
+        self.took += used.min(ATTEMPT_TIME_MAX);
         let (Some(Ok(result)), Ok(rowids), false) = (outcome, rowids, lacks_rowid.get()) else {
             self.is_interrupted = true;
             self.database.parts().2.pause(&statement.sql);

@@ -31,12 +31,12 @@ use crate::database::storage::integrity::IntegrityWarnings;
 use crate::database::storage::watermarks::Watermarks;
 use crate::image::snapshot::Images;
 use crate::overlay::Overlays;
-use activity::Activity;
 use scrub::Scrubber;
 
 pub use crate::database::InternalSql;
 pub use crate::database::keys::requests::StoredRequest;
 pub use crate::database::sql::statement::size as value_bytes;
+pub use activity::{Activity, CpuAccount, CpuThrottle};
 pub use catalogue::{CatalogueReader, Origin};
 pub use changes::{ChangeFeeds, ChangedEntry, ChangesPage, SinkPage};
 pub use describe::{DatabasePage, Describer};
@@ -74,7 +74,7 @@ pub struct ReadServices {
     pub outcomes: Arc<LastOutcomes>,
     pub warnings: Arc<IntegrityWarnings>,
     pub(crate) watermarks: Arc<Watermarks>,
-    pub(crate) activity: Arc<Activity>,
+    pub activity: Arc<Activity>,
 }
 
 impl ReadServices {

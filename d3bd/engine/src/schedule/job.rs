@@ -16,7 +16,7 @@ use d3b_sqlite::rejection::inconsistent_schema;
 use d3b_sqlite::time_slice::TimeSlice;
 use rusqlite::ffi;
 
-use super::record::{Backlog, DatabaseRecord, RecordState};
+use super::record::{Backlog, DatabaseRecord, QueuedEntry, RecordState};
 use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
 use crate::catalogue::file_task::{TaskKind, TaskProgress, TaskStage};
@@ -27,7 +27,7 @@ use crate::database::storage::files::fenced_rejection;
 use crate::database::{Database, script};
 use crate::error::{ApplyError, CorruptionKind, DatabaseError, FailureKind, InstallError};
 use crate::reader::Readers;
-use crate::reader::activity::CpuTimer;
+use crate::reader::activity::CpuAccount;
 
 /// Maximum number of results per job, after which it yields to other databases.
 const RESULTS_MAX: usize = 1024;
@@ -143,7 +143,14 @@ impl Job {
     ///
     /// Errors and panics are recorded in the job, and only affect its database.
     pub fn run(&mut self, blobs: &dyn Blobs) {
-        let timer = CpuTimer::start(true);
+        // All databases may be waiting for the catalogue, so it is never throttled.
+        let entry = self.backlog.next().filter(|_| self.catalogue.is_none());
+        let account = CpuAccount::new(entry.map(QueuedEntry::client).unwrap_or_default());
+        let activity = Arc::clone(&self.readers.activity);
+        activity.run(self.id, &account, || self.run_to_end(blobs));
+    }
+
+    fn run_to_end(&mut self, blobs: &dyn Blobs) {
         let slice = Arc::clone(&self.slice);
         let context = OperationContext { slice: Some(&slice), ..OperationContext::default() };
         let mut done = catch_failures(context, || self.try_run(blobs));
@@ -165,7 +172,7 @@ impl Job {
             self.roll_back();
         }
         let writes = self.results.iter().filter(|it| it.fingerprint.is_some() && it.database == Some(self.id)).count();
-        self.readers.activity.add(self.id, 0, writes as u64, timer);
+        self.readers.activity.add(self.id, 0, writes as u64, Duration::ZERO);
     }
 
     fn try_run(&mut self, blobs: &dyn Blobs) -> Result<(), ApplyError> {

@@ -101,7 +101,8 @@ fn charges_concurrent_reads_to_their_client() {
     let slot = insert(&mut lab, 100);
     let subset = Shape { subset: Some(Subset::default()), ..whole_table() };
     // Must not share a bucket with the client that all other tests use.
-    let mut tokens = (0..=u8::MAX).map(|last| soon().of_client(&Client::Address([10, 0, 0, last].into())));
+    let mut tokens = (0..=u8::MAX)
+        .map(|last| soon().charged_to(crate::reader::CpuAccount::new(Client::Address([10, 0, 0, last].into()))));
     let token =
         tokens.find(|token| format!("{:?}", token.reservation()) != format!("{:?}", soon().reservation())).unwrap();
     // This only increments a counter. It leaves the client 16 MiB, and each page takes about 200 KiB.

@@ -40,6 +40,9 @@ thread_local! {
     static CURRENT: Cell<*const Scope<'static>> = const { Cell::new(std::ptr::null()) };
 }
 
+/// Pauses running SQL while its client has had its share of CPU time, or until the argument says that it must stop.
+pub type Throttle<'a> = &'a dyn Fn(&dyn Fn() -> bool);
+
 /// The inputs of SQL that runs on this thread. The default inherits everything.
 #[derive(Clone, Copy, Default)]
 pub struct OperationContext<'a> {
@@ -47,6 +50,7 @@ pub struct OperationContext<'a> {
     pub meter: Option<&'a Meter>,
     /// The job's time slice, which receives its heartbeats.
     pub slice: Option<&'a TimeSlice>,
+    pub throttle: Option<Throttle<'a>>,
     /// The [CPU time of the thread](time_slice::thread_cpu_time) at which SQLite's allocations begin to fail.
     pub cpu_deadline: Option<&'a Duration>,
     /// The log time and random seed. Without them, SQL sees the wall clock and system randomness.
@@ -145,6 +149,7 @@ impl<'a> OperationContext<'a> {
         OperationContext {
             meter: self.meter.or(outer.meter),
             slice: self.slice.or(outer.slice),
+            throttle: self.throttle.or(outer.throttle),
             cpu_deadline: self.cpu_deadline.or(outer.cpu_deadline),
             entry: self.entry.or(outer.entry),
             txid: self.txid.or(outer.txid),

@@ -128,11 +128,14 @@ impl TimeSlice {
         self.end.store(0, Ordering::Relaxed);
     }
 
-    /// Whether the slice has ended. If so, the caller must stop the operation. Each call is a heartbeat.
+    /// Whether the slice has ended. If so, the caller must stop the operation. Each call is a heartbeat, and may
+    /// [pause](throttle).
     pub fn is_over(&self) -> bool {
         self.beat();
-        let end = self.end.load(Ordering::Relaxed);
-        let over = end != NEVER && now() >= end;
+        let over = throttle(|| {
+            let end = self.end.load(Ordering::Relaxed);
+            end != NEVER && now() >= end
+        });
         if over {
             self.preempted.store(true, Ordering::Relaxed);
         }
@@ -143,6 +146,13 @@ impl TimeSlice {
     pub fn has_preempted(&self) -> bool {
         self.preempted.load(Ordering::Relaxed)
     }
+}
+
+/// Lets the context's [`Throttle`](context::Throttle) pause this thread, and then returns `must_stop()`. The caller must hold no lock
+/// that other databases need.
+pub fn throttle(must_stop: impl Fn() -> bool) -> bool {
+    context::get(|context| context.throttle.map(|throttle| throttle(&must_stop)));
+    must_stop()
 }
 
 /// Sends a heartbeat for this thread's job, if it has one. Call it for each piece of a file.
@@ -199,9 +209,18 @@ impl ThreadPriority {
 
 /// The CPU time that this thread has used.
 pub fn thread_cpu_time() -> Duration {
+    cpu_time(libc::CLOCK_THREAD_CPUTIME_ID)
+}
+
+/// The CPU time that all threads of this process have used.
+pub fn process_cpu_time() -> Duration {
+    cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID)
+}
+
+fn cpu_time(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a live value. If the call fails, the value stays zero.
-    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    unsafe { libc::clock_gettime(clock, &raw mut time) };
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 

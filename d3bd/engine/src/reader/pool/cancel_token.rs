@@ -4,17 +4,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use d3b::{Client, lock};
+use d3b::lock;
 use d3b_sqlite::limits::{Meter, ReadingClient};
 use d3b_sqlite::reservation::Reservation;
+use d3b_sqlite::time_slice::throttle;
 use rusqlite::InterruptHandle;
 
-/// A read's deadline, cancellation flag and memory account. Clones refer to the same read.
+use crate::reader::CpuAccount;
+
+/// A read's deadline, cancellation flag and accounts. Clones refer to the same read.
 #[derive(Clone, derive_more::Debug)]
 #[debug("CancelToken {{ deadline: {deadline:?}, .. }}")]
 pub struct CancelToken {
     deadline: Instant,
     client: ReadingClient,
+    pub(crate) account: CpuAccount,
     shared: Arc<CancelState>,
 }
 
@@ -28,13 +32,18 @@ struct CancelState {
 impl CancelToken {
     #[must_use]
     pub fn until(deadline: Instant) -> CancelToken {
-        CancelToken { deadline, client: ReadingClient::default(), shared: Arc::default() }
+        CancelToken {
+            deadline,
+            client: ReadingClient::default(),
+            account: CpuAccount::default(),
+            shared: Arc::default(),
+        }
     }
 
-    /// Charges the read's memory to `client`.
+    /// Charges the read's memory to the account's client, and its CPU time to the account.
     #[must_use]
-    pub fn of_client(self, client: &Client) -> CancelToken {
-        CancelToken { client: ReadingClient::of(client), ..self }
+    pub fn charged_to(self, account: CpuAccount) -> CancelToken {
+        CancelToken { client: ReadingClient::of(account.client()), account, ..self }
     }
 
     /// A meter that charges SQLite's memory to the read's client, and stops when the read is cancelled.
@@ -42,10 +51,10 @@ impl CancelToken {
         Meter::read(self.client, self.probe())
     }
 
-    /// Returns a function that calls [`CancelToken::is_cancelled`].
-    pub(crate) fn probe(&self) -> impl Fn() -> bool + Send + use<> {
+    /// Returns a function for running SQL, which may pause it and then calls [`CancelToken::is_cancelled`].
+    pub fn probe(&self) -> impl Fn() -> bool + Send + use<> {
         let token = self.clone();
-        move || token.is_cancelled()
+        move || throttle(|| token.is_cancelled())
     }
 
     /// An empty reservation that is charged to the read's client.

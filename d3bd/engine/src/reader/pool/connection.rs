@@ -119,10 +119,10 @@ impl ReadConnection {
         // The progress handler only runs between steps. The interrupt handle also aborts a long step, if SQLite checks
         // for interrupts during it.
         let running = token.running(self.connection.get_interrupt_handle());
-        let handler = token.clone();
+        let is_cancelled = token.probe();
         let should_interrupt = move || {
             limits::pause_in_tests();
-            handler.is_cancelled()
+            is_cancelled()
         };
         self.connection.progress_handler(STEPS_PER_CALL, Some(should_interrupt))?;
         let (result, _) = token.meter().context().run(|| read(self));

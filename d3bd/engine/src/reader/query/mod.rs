@@ -5,12 +5,13 @@ pub(crate) mod inspect;
 pub(super) mod run;
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use d3b::sql::Sql;
 use d3b::{DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
 use d3b_sqlite::error::OperationError;
 
-use super::activity::{Activity, CpuTimer};
+use super::activity::Activity;
 use super::{CancelToken, CatalogueReader, CommitProgress, Inspection, Pool, ReadConnection};
 use cache::{Kind, StatementCache};
 
@@ -40,7 +41,7 @@ impl Queries {
             return Ok(kind);
         }
         let kind = self.pool.read(id, token.deadline(), |connection| {
-            connection.run_cancellable(token, |connection| run::classify(connection, sql))
+            self.charge(connection, token, |connection| run::classify(connection, sql))
         })?;
         self.cache.set_kind(id, sql, kind);
         Ok(kind)
@@ -102,9 +103,8 @@ impl Queries {
             if statements.iter().any(|statement| run::lists_registrations(&statement.sql)) {
                 *connection = self.pool.open(id)?;
             }
-            let timer = CpuTimer::start(true);
-            let result = connection.run_cancellable(token, |connection| connection.named_snapshot(named, run));
-            self.activity.add(id, statements.len() as u64, 0, timer);
+            self.activity.add(id, statements.len() as u64, 0, Duration::ZERO);
+            let result = self.charge(connection, token, |connection| connection.named_snapshot(named, run));
             result.map(|(value, slot)| (value, slot.max(applied)))
         })
     }
@@ -118,7 +118,8 @@ impl Queries {
         let (id, named) = self.catalogue.known_origin(db)?;
         let mut lease = self.pool.take_idle(id)?;
         let connection = lease.connection();
-        let timer = CpuTimer::start(false);
+        // Reading the CPU clock would cost two system calls.
+        let started_at = Instant::now();
         let (sqlite, _, admission) = connection.parts();
         let result = if let Some(program) = admission.quick_program(sqlite, &statement.sql) {
             let result = connection.at_once(|it| run::query_quick(it, statement, &program, named, sink))?;
@@ -131,7 +132,7 @@ impl Queries {
         };
         lease.release();
         if result.is_some() {
-            self.activity.add(id, 1, 0, timer);
+            self.activity.add(id, 1, 0, started_at.elapsed());
         }
         result
     }
@@ -148,7 +149,7 @@ impl Queries {
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, Rejection> {
         self.catalogue.read_database(db, token.deadline(), |connection| {
-            connection.run_cancellable(token, |connection| connection.snapshot(read))
+            self.charge(connection, token, |connection| connection.snapshot(read))
         })
     }
 
@@ -159,7 +160,17 @@ impl Queries {
     /// Fails if the statement is invalid or not allowed, or the database does not exist.
     pub fn inspect(&self, db: &DatabaseName, sql: &Sql, token: &CancelToken) -> Result<Inspection, Rejection> {
         self.catalogue.read_database(db, token.deadline(), |connection| {
-            connection.run_cancellable(token, |connection| inspect::inspect(connection, sql))
+            self.charge(connection, token, |connection| inspect::inspect(connection, sql))
         })
+    }
+
+    /// Runs a cancellable read, and charges its CPU time.
+    fn charge<T>(
+        &self,
+        connection: &mut ReadConnection,
+        token: &CancelToken,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Result<T, OperationError> {
+        self.activity.run(connection.id, &token.account, || connection.run_cancellable(token, read))
     }
 }

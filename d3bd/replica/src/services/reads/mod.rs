@@ -58,6 +58,12 @@ impl Reads {
         self.readers.progress.queued()
     }
 
+    /// Returns how long a client's new request must wait, because the client has had its share of CPU time.
+    #[must_use]
+    pub fn cpu_delay(&self, client: &d3b::Client) -> Duration {
+        self.readers.activity.throttle.admit(client)
+    }
+
     /// Describes one database.
     ///
     /// # Errors
@@ -278,7 +284,7 @@ pub(crate) async fn run_cancellable<T: Send + 'static>(
 ) -> Result<T, Rejection> {
     let request = client::current();
     client::check(request.as_deref())?;
-    let token = CancelToken::until(deadline).of_client(&client::current_client());
+    let token = CancelToken::until(deadline).charged_to(request.as_ref().map(|it| it.cpu.clone()).unwrap_or_default());
     // This future is dropped when the client disconnects.
     let cancel = scopeguard::guard(token.clone(), |token| token.cancel());
     let mut running = blocking(move || read(&token));

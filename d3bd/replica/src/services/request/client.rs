@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use d3b::access::{Accounts, Tenant};
 use d3b::time::now_ms;
 use d3b::{ApiError, Author, Client, Code, Rejection, Rights};
+use d3b_engine::reader::CpuAccount;
 use futures_util::{Stream, StreamExt as _};
 use tokio_util::sync::CancellationToken;
 
@@ -30,8 +31,8 @@ pub struct ClientRequest {
     pub author: Author,
     /// The author's rights when the request arrived, or `None` if the request requires none.
     rights: Option<Rights>,
-    /// The client whose fair-share limits apply.
-    client: Client,
+    /// Names the client whose fair-share limits apply.
+    pub(crate) cpu: CpuAccount,
     link: ClientLink,
 }
 
@@ -65,7 +66,7 @@ impl ClientLink {
 impl ClientRequest {
     #[must_use]
     pub fn new(id: String, author: Author, client: Client, rights: Option<Rights>, link: ClientLink) -> ClientRequest {
-        ClientRequest { id, author, rights, client, link }
+        ClientRequest { id, author, rights, cpu: CpuAccount::new(client), link }
     }
 
     pub(crate) fn cancel(&self) {
@@ -96,7 +97,7 @@ pub(crate) fn tenant() -> Option<Box<Tenant>> {
 
 /// Returns the client whose fair-share limits apply to the current task.
 pub(crate) fn current_client() -> Client {
-    REQUEST.try_with(|request| request.client.clone()).unwrap_or(Client::Host)
+    REQUEST.try_with(|request| request.cpu.client().clone()).unwrap_or(Client::Host)
 }
 
 /// Acquires one permit for the current task's client.

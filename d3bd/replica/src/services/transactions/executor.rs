@@ -17,7 +17,7 @@ use d3b_driver::transactions::{
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::{Overlay, StepResult, name_lost};
-use d3b_engine::reader::{Demand, Inspection, timed_out};
+use d3b_engine::reader::{CpuAccount, Demand, Inspection, timed_out};
 use d3b_paxos::types::Ticks;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -85,6 +85,7 @@ struct Resources {
 struct Workspace {
     db: DatabaseName,
     options: BeginOptions,
+    cpu: CpuAccount,
     contents: Contents,
     /// Cancelled when the transaction ends, which stops the request that is using it.
     ended: CancellationToken,
@@ -207,6 +208,7 @@ impl Executor {
         let ended = CancellationToken::new();
         let shared = Arc::new(tokio::sync::Mutex::new(Workspace {
             db,
+            cpu: CpuAccount::new(options.client.clone()),
             options,
             contents: Contents::Empty,
             ended: ended.clone(),
@@ -475,6 +477,7 @@ impl Request {
                 let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
                 debug_assert!(self.workspace.overlay_permit.is_some(), "every overlay holds a permit");
                 overlay.set_limits(executor.writes.limits);
+                overlay.charge_to(self.workspace.cpu.clone());
                 if let Some(began) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).map(|it| it.began) {
                     let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
                     let abandoned = CancellationToken::new().drop_guard();

@@ -2,40 +2,22 @@
 //!
 //! Only databases that were used since the process started take memory, and nothing visits all of them.
 
+mod cpu;
+mod shares;
+
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use d3b::{DatabaseId, lock};
-use d3b_sqlite::time_slice::thread_cpu_time;
 use foldhash::HashMap;
+
+pub use cpu::{CpuAccount, CpuThrottle};
 
 /// Number of databases that [`Activity::busiest`] returns.
 const BUSIEST_MAX: usize = 10;
 
 /// Minimum duration of the period over which the busiest databases are ranked.
 const PERIOD: Duration = Duration::from_secs(60);
-
-/// Measures the CPU time of work on this thread.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum CpuTimer {
-    /// The thread's CPU time at the start.
-    Thread(Duration),
-    /// For work that never blocks and takes microseconds. Reading the CPU clock would cost two system calls.
-    Elapsed(Instant),
-}
-
-impl CpuTimer {
-    pub fn start(may_block: bool) -> CpuTimer {
-        if may_block { CpuTimer::Thread(thread_cpu_time()) } else { CpuTimer::Elapsed(Instant::now()) }
-    }
-
-    pub fn elapsed(self) -> Duration {
-        match self {
-            CpuTimer::Thread(start) => thread_cpu_time().saturating_sub(start),
-            CpuTimer::Elapsed(start) => start.elapsed(),
-        }
-    }
-}
 
 /// One database's counters since the process started.
 #[derive(Debug, Clone, Copy, Default)]
@@ -55,7 +37,10 @@ impl Counts {
 }
 
 #[derive(Default)]
-pub(crate) struct Activity(Mutex<ActivityState>);
+pub struct Activity {
+    state: Mutex<ActivityState>,
+    pub throttle: CpuThrottle,
+}
 
 #[derive(Default)]
 struct ActivityState {
@@ -69,38 +54,34 @@ struct ActivityState {
 }
 
 impl Activity {
-    /// Records work on a database. Work without reads or writes, such as a commit, counts only if the database has had some.
-    /// Returns the timer's result.
-    pub fn add(&self, id: DatabaseId, reads: u64, writes: u64, timer: CpuTimer) -> Duration {
-        let time = timer.elapsed();
-        self.add_time(id, reads, writes, time.as_nanos() as u64);
-        time
+    /// Runs `work` on a database. Its CPU time counts for the database and for `account` while it runs, and it pauses if the client
+    /// exceeds its share.
+    pub(crate) fn run<T>(&self, id: DatabaseId, account: &CpuAccount, work: impl FnOnce() -> T) -> T {
+        let report = |used| {
+            account.add(used);
+            lock(&self.state).add(id, 0, 0, used);
+        };
+        let (value, rest) = self.throttle.run(account.client(), report, work);
+        account.add(rest);
+        self.add(id, 0, 0, rest);
+        value
     }
 
-    fn add_time(&self, id: DatabaseId, reads: u64, writes: u64, cpu_ns: u64) {
-        let state = &mut *lock(&self.0);
-        let counts = match state.databases.get_mut(&id) {
-            Some(counts) => counts,
-            None if reads + writes == 0 || id == DatabaseId::catalogue() => return,
-            None => state.databases.entry(id).or_default(),
-        };
-        counts.reads += reads;
-        counts.writes += writes;
-        counts.cpu_ns += cpu_ns;
-        counts.recent_ns = counts.ns_in(state.period) + cpu_ns;
-        counts.period = state.period;
-        if counts.recent_ns >= state.floor_ns && !state.busiest.contains(&id) {
-            state.promote(id);
+    /// Records work on a database. Work without reads or writes, such as a commit, counts only if the database has had some.
+    pub(crate) fn add(&self, id: DatabaseId, reads: u64, writes: u64, cpu: Duration) {
+        let mut state = lock(&self.state);
+        if reads + writes > 0 || state.databases.contains_key(&id) {
+            state.add(id, reads, writes, cpu);
         }
     }
 
     pub(super) fn of(&self, id: DatabaseId) -> Counts {
-        lock(&self.0).databases.get(&id).copied().unwrap_or_default()
+        lock(&self.state).databases.get(&id).copied().unwrap_or_default()
     }
 
     /// Returns the databases that have recently used the most CPU time. Starts a new period if one is due.
     pub(super) fn busiest(&self, now: Instant) -> Vec<DatabaseId> {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         if now - *state.period_started_at.get_or_insert(now) >= PERIOD {
             state.period = state.period.wrapping_add(1);
             state.period_started_at = Some(now);
@@ -110,14 +91,14 @@ impl Activity {
     }
 
     /// Moves the counters to a database's successor, so that a rollback or replacement does not reset them.
-    pub fn transfer(&self, from: DatabaseId, to: DatabaseId) {
+    pub(crate) fn transfer(&self, from: DatabaseId, to: DatabaseId) {
         let Counts { reads, writes, cpu_ns, .. } = self.of(from);
         self.forget(from);
-        self.add_time(to, reads, writes, cpu_ns);
+        self.add(to, reads, writes, Duration::from_nanos(cpu_ns));
     }
 
-    pub fn forget(&self, id: DatabaseId) {
-        let mut state = lock(&self.0);
+    pub(crate) fn forget(&self, id: DatabaseId) {
+        let mut state = lock(&self.state);
         if state.databases.remove(&id).is_some() && state.busiest.contains(&id) {
             state.busiest.retain(|other| *other != id);
             state.floor_ns = 0;
@@ -126,6 +107,22 @@ impl Activity {
 }
 
 impl ActivityState {
+    fn add(&mut self, id: DatabaseId, reads: u64, writes: u64, cpu: Duration) {
+        if id == DatabaseId::catalogue() {
+            return;
+        }
+        let cpu_ns = cpu.as_nanos() as u64;
+        let counts = self.databases.entry(id).or_default();
+        counts.reads += reads;
+        counts.writes += writes;
+        counts.cpu_ns += cpu_ns;
+        counts.recent_ns = counts.ns_in(self.period) + cpu_ns;
+        counts.period = self.period;
+        if counts.recent_ns >= self.floor_ns && !self.busiest.contains(&id) {
+            self.promote(id);
+        }
+    }
+
     /// Adds a database to `busiest`, and removes the least busy one if there are too many.
     fn promote(&mut self, id: DatabaseId) {
         self.busiest.push(id);
@@ -146,11 +143,11 @@ mod tests {
         let id = |n: u64| DatabaseId::derive(&d3b::DatabaseName::new("db").unwrap(), &n.to_string());
         let activity = Activity::default();
         let start = Instant::now();
-        (1..=30).rev().for_each(|n| activity.add_time(id(n), 1, 0, n * 1_000));
+        (1..=30).rev().for_each(|n| activity.add(id(n), 1, 0, Duration::from_nanos(n * 1_000)));
         assert_eq!(activity.busiest(start), (21..=30).rev().map(id).collect::<Vec<_>>());
-        activity.add_time(id(1), 0, 1, 5);
+        activity.add(id(1), 0, 1, Duration::from_nanos(5));
         assert!(!activity.busiest(start + PERIOD).contains(&id(1)));
-        activity.add_time(id(1), 0, 1, 5);
+        activity.add(id(1), 0, 1, Duration::from_nanos(5));
         assert_eq!(activity.busiest(start + PERIOD)[0], id(1));
         assert_eq!((activity.of(id(1)).writes, activity.of(id(1)).cpu_ns), (2, 1_010));
         activity.forget(id(1));

@@ -1,0 +1,138 @@
+//! Charges running SQL to its client, and pauses it as the [`CpuShares`] decide.
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use d3b::{Client, lock};
+use d3b_sqlite::context::OperationContext;
+use d3b_sqlite::time_slice::{process_cpu_time, thread_cpu_time};
+
+use super::shares::{CpuShares, RunTimes};
+
+/// How long SQL runs between two charges. Shorter work never pauses.
+const QUANTUM: Duration = Duration::from_millis(1);
+/// How often paused SQL checks whether it must stop.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The CPU time of one request or transaction. Clones share the total.
+#[derive(Debug, Clone, Default)]
+pub struct CpuAccount(Arc<(Client, AtomicU64)>);
+
+impl CpuAccount {
+    #[must_use]
+    pub fn new(client: Client) -> CpuAccount {
+        CpuAccount(Arc::new((client, AtomicU64::new(0))))
+    }
+
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.0.0
+    }
+
+    /// The CPU time of its SQL so far, including a statement that is still running.
+    #[must_use]
+    pub fn used(&self) -> Duration {
+        Duration::from_nanos(self.0.1.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn add(&self, used: Duration) {
+        self.0.1.fetch_add(used.as_nanos() as u64, Ordering::Relaxed);
+    }
+}
+
+/// Throttles the clients that use more than their share of the CPUs, once it is [enabled](CpuThrottle::enable).
+#[derive(Default)]
+pub struct CpuThrottle {
+    shares: OnceLock<Mutex<CpuShares>>,
+    paused_ns: AtomicU64,
+}
+
+impl CpuThrottle {
+    /// Starts dividing the CPUs of this process.
+    pub fn enable(&self) {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        self.shares.get_or_init(|| Mutex::new(CpuShares::new(cores, Instant::now())));
+    }
+
+    /// Notes that a client has sent a request, and returns how long that must wait. It is at most a second.
+    pub fn admit(&self, client: &Client) -> Duration {
+        self.count_pause(self.charge(client, Duration::ZERO, Instant::now()))
+    }
+
+    /// The sum of all pauses so far.
+    pub fn paused(&self) -> Duration {
+        Duration::from_nanos(self.paused_ns.load(Ordering::Relaxed))
+    }
+
+    /// Runs `work`, which may block, and returns its result with the CPU time after its last quantum. `report` receives the CPU time of
+    /// each quantum.
+    pub(super) fn run<T>(&self, client: &Client, report: impl Fn(Duration), work: impl FnOnce() -> T) -> (T, Duration) {
+        let charged = Cell::new(thread_cpu_time());
+        let uncharged = || {
+            let total = thread_cpu_time();
+            total.saturating_sub(charged.replace(total))
+        };
+        let resumed_at = Cell::new(None);
+        let throttle = |must_stop: &dyn Fn() -> bool| {
+            let now = Instant::now();
+            resumed_at.update(|at| at.or(Some(now)));
+            if resumed_at.get().is_some_and(|at| now < at + QUANTUM) {
+                return;
+            }
+            let used = uncharged();
+            report(used);
+            let until = now + self.count_pause(self.charge(client, used, now));
+            while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| !must_stop()) {
+                std::thread::sleep(left.min(STOP_POLL_INTERVAL));
+            }
+            resumed_at.set(Some(Instant::now()));
+        };
+        let (value, _) = OperationContext { throttle: Some(&throttle), ..OperationContext::default() }.run(work);
+        let used = uncharged();
+        // The client's next request waits instead.
+        self.charge(client, used, Instant::now());
+        (value, used)
+    }
+
+    fn charge(&self, client: &Client, used: Duration, now: Instant) -> Duration {
+        let Some(shares) = self.shares.get().filter(|_| *client != Client::Host) else { return Duration::ZERO };
+        let mut locked = lock(shares);
+        locked.tick(now, process_cpu_time);
+        let pause = locked.charge(client, used, now);
+        let is_shared = locked.is_shared();
+        drop(locked);
+        if is_shared && let Some(times) = recent_run_times(now) {
+            lock(shares).observe(times);
+        }
+        pause
+    }
+
+    fn count_pause(&self, pause: Duration) -> Duration {
+        if !pause.is_zero() {
+            self.paused_ns.fetch_add(pause.as_nanos() as u64, Ordering::Relaxed);
+        }
+        pause
+    }
+}
+
+/// Returns what has happened to this thread since the last result, unless that was very recent. Only Linux has
+/// [these statistics](https://docs.kernel.org/scheduler/sched-stats.html#proc-pid-schedstat), so nothing is throttled elsewhere.
+fn recent_run_times(now: Instant) -> Option<RunTimes> {
+    const SAMPLE_INTERVAL: Duration = Duration::from_millis(4);
+    thread_local! {
+        static LAST: Cell<Option<(Instant, RunTimes)>> = const { Cell::new(None) };
+    }
+    if LAST.get().is_some_and(|(at, _)| now < at + SAMPLE_INTERVAL) {
+        return None;
+    }
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    let mut fields = text.split(' ').map_while(|field| field.parse().ok().map(Duration::from_nanos));
+    let total = RunTimes { running: fields.next().unwrap_or_default(), waiting: fields.next().unwrap_or_default() };
+    let (_, last) = LAST.replace(Some((now, total)))?;
+    Some(RunTimes {
+        running: total.running.checked_sub(last.running)?,
+        waiting: total.waiting.checked_sub(last.waiting)?,
+    })
+}
