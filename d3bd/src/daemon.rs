@@ -121,9 +121,13 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     Ok(if cause == StopCause::Signal { ReplicaEnd::Stopped } else { ended })
 }
 
+/// More than all permits for reads and transactions together, so that long statements never leave other work without a thread.
+const BLOCKING_THREADS_MAX: usize = 1_024;
+
 fn multi_threaded_runtime(thread_name: &str) -> Result<tokio::runtime::Runtime, DaemonError> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
         .thread_name(thread_name)
         .build()
         .map_err(system_error("threads"))

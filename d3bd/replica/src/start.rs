@@ -377,7 +377,7 @@ impl OpenReplica {
             watchers: EntryWatchers::of(&readers.progress),
             readers: readers.clone(),
             progress: progress_watch,
-            permits: PermitPool::new("read permits", 96),
+            permits: PermitPool::new("read permits", d3b::fair_share::Capacity { shared: 96, reserve: 256 }),
         });
         let view = Arc::new(ClusterView {
             driver: driver_client,

@@ -1,7 +1,8 @@
 //! The fair-share rule for limited resources such as memory and read permits.
 //!
 //! A client may acquire more only if its new total is at most what was free beforehand, and at most half of the
-//! resource. That leaves capacity for the next client, so half of a pool must hold the largest request.
+//! resource. That leaves capacity for the next client, so half of a pool must hold the largest request. A few clients together can still
+//! take all of it, so a [`Capacity`] also has a reserve.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,6 +14,44 @@ use crate::{AccountName, DatabaseName, Identity};
 #[must_use]
 pub fn may_take(held: u64, amount: u64, free: u64, total: u64) -> bool {
     held.saturating_add(amount) <= free.min(total.div_ceil(2))
+}
+
+/// The size of a pool, in any unit.
+#[derive(Debug, Clone, Copy)]
+pub struct Capacity {
+    /// What clients share by [`may_take`].
+    pub shared: u64,
+    /// An additional amount for newcomers: clients that then hold only one unit, or 1/256 of the reserve if that is more.
+    pub reserve: u64,
+}
+
+impl Capacity {
+    /// Returns true if a client that holds `held` may acquire `amount` more while all clients together hold `taken`.
+    #[must_use]
+    pub fn admits(self, held: u64, amount: u64, taken: u64) -> bool {
+        may_take(held, amount, self.shared.saturating_sub(taken), self.shared)
+            || held.saturating_add(amount) <= self.reserve.div_ceil(256) && taken + amount <= self.shared + self.reserve
+    }
+
+    /// Like [`Capacity::admits`], for a known client. There can be any number of tenants and addresses, so they leave an eighth of
+    /// the reserve to accounts, which includes the admins.
+    #[must_use]
+    pub fn admits_client(self, client: &Client, held: u64, amount: u64, taken: u64) -> bool {
+        match client {
+            Client::Account(_) | Client::Host => self.admits(held, amount, taken),
+            Client::Address(_) | Client::Tenant(_) => {
+                Capacity { reserve: self.reserve * 7 / 8, ..self }.admits(held, amount, taken)
+            }
+            Client::Proxy => amount <= self.shared.saturating_sub(taken),
+        }
+    }
+}
+
+/// Adds a quarter as the reserve.
+impl From<u64> for Capacity {
+    fn from(shared: u64) -> Capacity {
+        Capacity { shared, reserve: shared / 4 }
+    }
 }
 
 /// The unit of fair-share accounting: an account, a tenant, or otherwise an address.
@@ -32,6 +71,9 @@ pub enum Client {
     /// All tenant tokens for one database that one account's keys have signed. Boxed to keep this type small.
     #[display("tenant {}/{}", _0.0, _0.1)]
     Tenant(Box<(AccountName, DatabaseName)>),
+    /// The connections of trusted proxies. They have no limit of their own, because each request is charged to its sender.
+    #[display("a trusted proxy")]
+    Proxy,
 }
 
 impl Client {
@@ -55,7 +97,7 @@ impl Client {
         match self {
             Client::Account(account) => Some(account),
             Client::Tenant(tenant) => Some(&tenant.0),
-            Client::Address(_) | Client::Host => None,
+            Client::Address(_) | Client::Host | Client::Proxy => None,
         }
     }
 }
@@ -87,6 +129,20 @@ mod tests {
         }
         assert_eq!(allocations, [32, 16, 8, 4, 2, 1, 1]);
         assert!(may_take(0, 1, 1, 1) && !may_take(0, 2, 1, 64) && !may_take(u64::MAX, 1, u64::MAX, u64::MAX));
+    }
+
+    #[test]
+    fn greedy_clients_leave_the_reserve_to_newcomers_and_accounts() {
+        let capacity = Capacity { shared: 64, reserve: 256 };
+        let mut taken = 0;
+        let mut take_all = |client: Client| {
+            let held = (0..).find(|held| !capacity.admits_client(&client, *held, 1, taken + held)).unwrap();
+            taken += held;
+            held
+        };
+        let held: Vec<u64> = (0..=255).map(|n| take_all(Client::Address([10, 0, 0, n].into()))).collect();
+        assert_eq!(held, [&[32, 16, 8, 4, 2, 1, 1][..], &[1; 224], &[0; 25]].concat());
+        assert_eq!(take_all(Client::Account(AccountName::new("root").unwrap())), 1);
     }
 
     #[test]

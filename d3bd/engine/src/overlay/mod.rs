@@ -235,9 +235,15 @@ impl Overlay {
         self.limits = limits.stamp();
     }
 
-    /// Charges the transaction's CPU time to `account`.
-    pub fn charge_to(&mut self, account: CpuAccount) {
+    /// Charges the transaction's CPU time to `account`, and its memory to that client. Call it before the first statement.
+    ///
+    /// # Errors
+    ///
+    /// Returns `too-large` if the client has no memory left for the schema.
+    pub fn charge_to(&mut self, account: CpuAccount) -> Result<(), Rejection> {
+        let client = d3b_sqlite::limits::ClientBucket::of(account.client());
         self.account = account;
+        vfs::pages_of(&mut self.database).set_client(client).map_err(|_| too_large())
     }
 
     /// Makes the transaction concurrent: its new rows take their rowids from `source`.

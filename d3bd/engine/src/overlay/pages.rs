@@ -5,14 +5,14 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use d3b_sqlite::connection::WAL_MARKS;
+use d3b_sqlite::limits::{ClientBucket, MemoryPool};
 use d3b_sqlite::pages;
 use rusqlite::Connection;
 
 /// Maximum memory of all overlays together, in bytes: their dirty pages, and what [their connections retain](Pages::set_extra).
 static BYTES_MAX: AtomicUsize = AtomicUsize::new(128 << 20);
 
-/// The current amount of that memory, in bytes.
-static BYTES: AtomicUsize = AtomicUsize::new(0);
+static MEMORY: MemoryPool = MemoryPool::empty();
 
 /// Offsets of the file change counter in the database header, and of the copy that validates the header's page count.
 const CHANGE_COUNTERS: [Range<usize>; 2] = [24..28, 92..96];
@@ -22,7 +22,7 @@ pub fn set_page_memory(bytes: u64) {
     BYTES_MAX.store(usize::try_from(bytes).unwrap_or(usize::MAX), Ordering::Relaxed);
 }
 
-/// Maximum memory of one overlay, in bytes. The first 2 MB of dirty pages stay in SQLite's page cache and are not counted.
+/// Maximum memory of one client's overlays, in bytes. The first 2 MB of dirty pages stay in SQLite's page cache and are not counted.
 pub(super) fn overlay_bytes_max() -> usize {
     BYTES_MAX.load(Ordering::Relaxed) / 2
 }
@@ -34,6 +34,7 @@ pub(super) struct Pages {
     page_size: usize,
     /// See [`Pages::set_extra`].
     extra: usize,
+    client: ClientBucket,
     /// The overlay's page count.
     count: u32,
     /// The number of pages that come from the snapshot unless they are written. Any others are holes.
@@ -43,7 +44,7 @@ pub(super) struct Pages {
     snapshots: u32,
 }
 
-/// The per-overlay or global limit on memory would be exceeded.
+/// The client's fair share of the memory would be exceeded.
 pub(super) struct Full;
 
 impl Pages {
@@ -59,6 +60,7 @@ impl Pages {
             written: HashMap::new(),
             page_size,
             extra: 0,
+            client: ClientBucket::default(),
             count: 0,
             inherited: 0,
             schema_version: 0,
@@ -161,7 +163,7 @@ impl Pages {
     ///
     /// # Errors
     ///
-    /// Returns [`Full`] if the page would exceed the per-overlay or process-wide memory limit.
+    /// Returns [`Full`] if the page would exceed the client's fair share of the memory.
     pub fn write(&mut self, offset: usize, from: &[u8]) -> Result<(), Full> {
         let (page, within) = self.locate(offset);
         debug_assert_eq!((within, from.len()), (0, self.page_size), "SQLite writes whole pages");
@@ -183,7 +185,7 @@ impl Pages {
     pub fn set_extra(&mut self, bytes: usize) -> Result<(), Full> {
         match bytes.cmp(&self.extra) {
             std::cmp::Ordering::Greater => self.claim(bytes - self.extra)?,
-            std::cmp::Ordering::Less => _ = BYTES.fetch_sub(self.extra - bytes, Ordering::Relaxed),
+            std::cmp::Ordering::Less => self.release(self.extra - bytes),
             std::cmp::Ordering::Equal => {}
         }
         self.extra = bytes;
@@ -191,14 +193,24 @@ impl Pages {
     }
 
     fn claim(&self, bytes: usize) -> Result<(), Full> {
-        if self.written.len() * self.page_size + self.extra + bytes > overlay_bytes_max() {
-            return Err(Full);
-        }
-        if BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes > BYTES_MAX.load(Ordering::Relaxed) {
-            BYTES.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(Full);
-        }
-        Ok(())
+        MEMORY.claim(self.client, bytes as u64, BYTES_MAX.load(Ordering::Relaxed) as u64).then_some(()).ok_or(Full)
+    }
+
+    fn release(&self, bytes: usize) {
+        MEMORY.release(self.client, bytes as u64);
+    }
+
+    /// Charges the memory to `client`, before the first write.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Pages::write`].
+    pub fn set_client(&mut self, client: ClientBucket) -> Result<(), Full> {
+        debug_assert!(self.written.is_empty(), "pages are released by the client that was charged for them");
+        let extra = std::mem::take(&mut self.extra);
+        self.release(extra);
+        self.client = client;
+        self.set_extra(extra)
     }
 
     pub fn truncate(&mut self, size: usize) {
@@ -206,7 +218,7 @@ impl Pages {
         self.inherited = self.inherited.min(self.count);
         let before = self.written.len();
         self.written.retain(|page, _| *page <= self.count);
-        BYTES.fetch_sub((before - self.written.len()) * self.page_size, Ordering::Relaxed);
+        self.release((before - self.written.len()) * self.page_size);
     }
 
     /// Converts a file offset to a page number and an offset within that page.
@@ -219,7 +231,7 @@ impl Pages {
 impl Drop for Pages {
     fn drop(&mut self) {
         self.truncate(0);
-        BYTES.fetch_sub(self.extra, Ordering::Relaxed);
+        self.release(self.extra);
     }
 }
 

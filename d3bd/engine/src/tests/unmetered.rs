@@ -1180,7 +1180,7 @@ fn refused_allocation_ends_its_statement() {
     connection
         .create_scalar_function("allocate", 1, rusqlite::functions::FunctionFlags::SQLITE_UTF8, allocate)
         .unwrap();
-    let meter = d3b_sqlite::limits::Meter::read(d3b_sqlite::limits::ReadingClient::default(), || false);
+    let meter = d3b_sqlite::limits::Meter::read(d3b_sqlite::limits::ClientBucket::default(), || false);
     let run = |bytes: i32| meter.context().run(|| connection.query_row("SELECT allocate(?)", [bytes], |_| Ok(()))).0;
     assert!(d3b_sqlite::error::has_code(&run(1 << 30).unwrap_err(), rusqlite::ErrorCode::OutOfMemory));
     assert_eq!(run(100_000), Ok(()));

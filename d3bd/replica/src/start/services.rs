@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use d3b::api::Version;
+use d3b::fair_share::Capacity;
 use tokio::sync::mpsc;
 
 use crate::backup::api::{Backups, Restores};
@@ -72,7 +73,7 @@ impl Services {
     ) -> Services {
         let ClusterView { driver, reads, backup, blobs, .. } = &**cluster;
         let EffectRunner { reader: log, peers, fetcher, applier_requests: applier, .. } = effects;
-        let remote = PermitPool::new("peer request permits", 256);
+        let remote = PermitPool::new("peer request permits", Capacity { shared: 256, reserve: 128 });
         let exports = PermitPool::new("export permits", 16);
         let statements = Arc::new(StatementList::new(driver.replica, settings.slow));
         let uploads = Arc::new(Uploads {
@@ -127,7 +128,7 @@ impl Services {
                 reads: Arc::clone(reads),
                 writes: Arc::clone(&writes),
                 statements: Arc::clone(&statements),
-                streams: PermitPool::new("streaming read permits", 64),
+                streams: PermitPool::new("streaming read permits", Capacity { shared: 64, reserve: 128 }),
             },
             media: Media {
                 driver: Arc::clone(driver),

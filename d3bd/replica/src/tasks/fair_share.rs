@@ -1,11 +1,12 @@
 //! A semaphore with per-client fair-share limits, as defined by [`d3b::fair_share`].
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use d3b::fair_share::may_take;
+use d3b::fair_share::Capacity;
 use d3b::{ApiError, Client, Code, lock};
+use foldhash::HashMap;
 use tokio::sync::oneshot;
 
 /// A pool of permits that limits how many each client may hold. Clones refer to the same pool.
@@ -16,9 +17,9 @@ pub struct PermitPool(Arc<Mutex<PoolState>>);
 struct PoolState {
     /// Name of the resource in error messages, such as "read permits".
     what: &'static str,
-    total: u64,
-    /// Permits not held by any client.
-    free: u64,
+    capacity: Capacity,
+    /// Permits held by all clients.
+    taken: u64,
     /// Clients that hold or are waiting for permits.
     clients: HashMap<Client, ClientState>,
     /// Waiting clients, in round-robin order.
@@ -48,10 +49,16 @@ pub struct Permit {
 }
 
 impl PermitPool {
-    /// Creates a pool of `total` permits. `what` names them in error messages, such as "read permits".
+    /// Creates a pool of permits. `what` names them in error messages, such as "read permits".
     #[must_use]
-    pub fn new(what: &'static str, total: u64) -> PermitPool {
-        let state = PoolState { what, total, free: total, clients: HashMap::new(), waiting: VecDeque::new() };
+    pub fn new(what: &'static str, capacity: impl Into<Capacity>) -> PermitPool {
+        let state = PoolState {
+            what,
+            capacity: capacity.into(),
+            taken: 0,
+            clients: HashMap::default(),
+            waiting: VecDeque::new(),
+        };
         PermitPool(Arc::new(Mutex::new(state)))
     }
 
@@ -78,7 +85,7 @@ impl PermitPool {
                 drop(state);
                 return Ok(self.permit(client, amount));
             }
-            if !may_take(0, amount, state.total, state.total) {
+            if !state.capacity.admits(0, amount, 0) {
                 drop(state);
                 return Err(self.overloaded(client, amount));
             }
@@ -93,8 +100,7 @@ impl PermitPool {
     /// Returns the number of permits held by all clients.
     #[must_use]
     pub fn taken(&self) -> u64 {
-        let state = self.lock();
-        state.total - state.free
+        self.lock().taken
     }
 
     fn permit(&self, client: &Client, amount: u64) -> Permit {
@@ -107,9 +113,10 @@ impl PermitPool {
 
     fn overloaded(&self, client: &Client, amount: u64) -> ApiError {
         let state = self.lock();
-        let PoolState { what, total, .. } = *state;
+        let PoolState { what, capacity, .. } = *state;
+        let total = capacity.shared;
         match state.clients.get(client).map_or(0, |holder| holder.held) {
-            _ if !may_take(0, amount, total, total) => {
+            _ if !capacity.admits(0, amount, 0) => {
                 ApiError::new(Code::Overloaded, format!("the request needs {amount} of {total} {what}"))
                     .with_hint("one client can hold half; send or select less data at a time")
             }
@@ -151,11 +158,7 @@ impl Drop for Permit {
             state.release(&self.client, self.amount);
             let granted = state.grant();
             let held = || state.clients.values().map(|holder| holder.held).sum::<u64>();
-            debug_assert_eq!(
-                state.free + held(),
-                state.total,
-                "every permit must be either free or held by one client"
-            );
+            debug_assert_eq!(held(), state.taken, "every permit that is taken is held by one client");
             granted
         };
         for (client, amount, reply) in granted {
@@ -167,19 +170,20 @@ impl Drop for Permit {
 
 impl PoolState {
     fn take(&mut self, client: &Client, amount: u64) -> bool {
+        let admits = |held| self.capacity.admits_client(client, held, amount, self.taken);
         match self.clients.get_mut(client) {
-            Some(holder) if may_take(holder.held, amount, self.free, self.total) => holder.held += amount,
-            None if may_take(0, amount, self.free, self.total) => {
+            Some(holder) if admits(holder.held) => holder.held += amount,
+            None if admits(0) => {
                 self.clients.insert(client.clone(), ClientState { held: amount, requests: VecDeque::new() });
             }
             Some(_) | None => return false,
         }
-        self.free -= amount;
+        self.taken += amount;
         true
     }
 
     fn release(&mut self, client: &Client, amount: u64) {
-        self.free += amount;
+        self.taken -= amount;
         if let Some(holder) = self.clients.get_mut(client) {
             holder.held -= amount;
             if holder.held == 0 && holder.requests.is_empty() {
@@ -210,17 +214,18 @@ impl PoolState {
         let mut granted = Vec::new();
         // Number of consecutive waiting clients that could not be served.
         let mut skipped = 0;
-        while self.free > 0
+        while self.taken < self.capacity.shared + self.capacity.reserve
             && skipped < self.waiting.len()
             && let Some(client) = self.waiting.pop_front()
         {
             let holder = self.clients.get_mut(&client).expect("a waiting client is registered");
             debug_assert!(!holder.requests.is_empty(), "a client waits only while it has requests");
             while holder.requests.pop_front_if(|request| request.reply.is_closed()).is_some() {}
-            match holder.requests.pop_front_if(|next| may_take(holder.held, next.amount, self.free, self.total)) {
+            let fits = |next: &mut Waiter| self.capacity.admits_client(&client, holder.held, next.amount, self.taken);
+            match holder.requests.pop_front_if(fits) {
                 Some(Waiter { amount, reply }) => {
                     holder.held += amount;
-                    self.free -= amount;
+                    self.taken += amount;
                     granted.push((client.clone(), amount, reply));
                     skipped = 0;
                 }

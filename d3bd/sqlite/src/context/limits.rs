@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use d3b::Client;
 use d3b::entry::{WriteBudget, WriteLimits};
-use d3b::fair_share::may_take;
+use d3b::fair_share::Capacity;
 use rusqlite::Connection;
 
 use crate::context::{self, OperationContext};
@@ -155,7 +155,7 @@ const BYTES_PER_CHECK: u64 = 8 << 20;
 /// Fixed cost of a function call, in steps. Most calls take one to four times this long, even with short arguments.
 const STEPS_PER_CALL: u64 = 50;
 
-/// Precedes a large allocation and stores its owner and [`ReadingClient`]. Two words preserve malloc's alignment.
+/// Precedes a large allocation and stores its owner and [`ClientBucket`]. Two words preserve malloc's alignment.
 type AllocationHeader = [u64; 2];
 
 /// Owner ID for allocations that are not limited.
@@ -183,23 +183,23 @@ const QUICK_PAGE_WORK: u64 = 8 << 10;
 /// What a quick statement is charged for each batch of small allocations, in bytes.
 const QUICK_BATCH_WORK: u64 = 32 << 10;
 
-/// Number of [`ReadingClient`] buckets.
+/// Number of [`ClientBucket`] buckets.
 const CLIENTS: usize = 1024;
 
-/// Memory that concurrent reads share, in bytes.
-pub(crate) struct ReadPool {
+/// Memory that clients share, in bytes.
+pub struct MemoryPool {
     total: AtomicU64,
     clients: [AtomicU64; CLIENTS],
 }
 
-impl ReadPool {
-    pub const fn new() -> ReadPool {
-        ReadPool { total: AtomicU64::new(0), clients: [const { AtomicU64::new(0) }; CLIENTS] }
+impl MemoryPool {
+    pub const fn empty() -> MemoryPool {
+        MemoryPool { total: AtomicU64::new(0), clients: [const { AtomicU64::new(0) }; CLIENTS] }
     }
 
     /// Charges `size` bytes to a client. Returns false if that exceeds its fair share of `total_max`.
-    pub fn claim(&self, client: ReadingClient, size: u64, total_max: u64) -> bool {
-        let fits = |held, total| may_take(held, size, total_max.saturating_sub(total), total_max);
+    pub fn claim(&self, client: ClientBucket, size: u64, total_max: u64) -> bool {
+        let fits = |held, total| Capacity::from(total_max).admits(held, size, total);
         // Checking after the addition would let a refused claim fail concurrent reads.
         let add_if = |bytes: &AtomicU64, fits: &dyn Fn(u64) -> bool| {
             bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |old| fits(old).then(|| old + size))
@@ -213,24 +213,24 @@ impl ReadPool {
         is_allowed
     }
 
-    pub fn release(&self, client: ReadingClient, size: u64) {
+    pub fn release(&self, client: ClientBucket, size: u64) {
         self.clients[client.0].fetch_sub(size, Ordering::Relaxed);
         self.total.fetch_sub(size, Ordering::Relaxed);
     }
 }
 
 /// SQLite's large allocations for reads.
-static READS_MEMORY: ReadPool = ReadPool::new();
+static READS_MEMORY: MemoryPool = MemoryPool::empty();
 
-/// The client that a read runs for, as a hash bucket. Collisions are rare, and the random hash key keeps clients from
+/// The client that memory is charged to, as a hash bucket. Collisions are rare, and the random hash key keeps clients from
 /// choosing them.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct ReadingClient(usize);
+pub struct ClientBucket(usize);
 
-impl ReadingClient {
-    pub fn of(client: &Client) -> ReadingClient {
+impl ClientBucket {
+    pub fn of(client: &Client) -> ClientBucket {
         static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        ReadingClient(KEYS.hash_one(client) as usize % CLIENTS)
+        ClientBucket(KEYS.hash_one(client) as usize % CLIENTS)
     }
 }
 
@@ -292,7 +292,7 @@ pub struct Meter {
     /// [`UNOWNED`], [`READS`], [`QUICK`], or a write's owner ID.
     owner: u64,
     /// The client that a read runs for.
-    client: ReadingClient,
+    client: ClientBucket,
     limits: WriteLimits,
     result_bytes_max: u64,
     /// Memory beyond [`memory_bytes_max`], in bytes.
@@ -314,7 +314,7 @@ impl Meter {
     fn unlimited() -> Meter {
         Meter {
             owner: UNOWNED,
-            client: ReadingClient::default(),
+            client: ClientBucket::default(),
             limits: default_limits(),
             result_bytes_max: default_result_bytes_max(),
             extra_memory: 0,
@@ -360,7 +360,7 @@ impl Meter {
     }
 
     /// A meter for a read, which ends once `is_cancelled` returns true.
-    pub fn read(client: ReadingClient, is_cancelled: impl Fn() -> bool + 'static) -> Meter {
+    pub fn read(client: ClientBucket, is_cancelled: impl Fn() -> bool + 'static) -> Meter {
         Meter { owner: READS, client, must_stop: Some(Rc::new(is_cancelled)), ..Meter::unlimited() }
     }
 
@@ -621,7 +621,7 @@ fn claim(size: u64) -> Option<AllocationHeader> {
 /// Releases the charge for a large allocation.
 fn release([owner, client]: AllocationHeader, size: u64) {
     if owner == READS {
-        READS_MEMORY.release(ReadingClient(client as usize), size);
+        READS_MEMORY.release(ClientBucket(client as usize), size);
     }
     with_meter(|meter| {
         if meter.owner == owner {
@@ -780,10 +780,10 @@ mod tests {
 
     #[test]
     fn refused_claims_do_not_affect_concurrent_ones() {
-        let pool = ReadPool::new();
+        let pool = MemoryPool::empty();
         let granted = |size| {
-            let claims = (0..1_000_000).filter(|_| pool.claim(ReadingClient(0), size, 1_000));
-            claims.inspect(|_| pool.release(ReadingClient(0), size)).count()
+            let claims = (0..1_000_000).filter(|_| pool.claim(ClientBucket(0), size, 1_000));
+            claims.inspect(|_| pool.release(ClientBucket(0), size)).count()
         };
         std::thread::scope(|scope| {
             let greedy = scope.spawn(|| granted(2_000));

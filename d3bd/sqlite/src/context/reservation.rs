@@ -2,7 +2,7 @@
 
 use d3b::{Code, Rejection};
 
-use crate::limits::{ReadPool, ReadingClient};
+use crate::limits::{ClientBucket, MemoryPool};
 
 /// The limit for all reads together, in bytes. One client gets half.
 const TOTAL_BYTES_MAX: u64 = 512 << 20;
@@ -13,19 +13,19 @@ const STEP_BYTES: u64 = 64 << 10;
 /// Up to this many bytes need no reservation, so that small reads succeed under memory pressure.
 const FREE_BYTES: u64 = 16 << 10;
 
-static POOL: ReadPool = ReadPool::new();
+static POOL: MemoryPool = MemoryPool::empty();
 
 /// Memory that is charged to a client until this is dropped. Keep it next to the data, and grow it before the data grows.
 #[derive(Debug, Default)]
 pub struct Reservation {
-    client: ReadingClient,
+    client: ClientBucket,
     used: u64,
     reserved: u64,
 }
 
 impl Reservation {
     /// An empty reservation.
-    pub fn new(client: ReadingClient) -> Reservation {
+    pub fn new(client: ClientBucket) -> Reservation {
         Reservation { client, used: 0, reserved: 0 }
     }
 

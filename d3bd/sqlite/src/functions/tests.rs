@@ -6,7 +6,7 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, ffi};
 
 use super::pattern::{Wildcards, matches};
-use crate::limits::{self, Meter, ReadingClient};
+use crate::limits::{self, ClientBucket, Meter};
 
 /// Returns the work that is charged for `work`, in steps.
 fn steps_of(work: impl FnOnce()) -> u64 {
@@ -14,7 +14,7 @@ fn steps_of(work: impl FnOnce()) -> u64 {
         work();
         limits::steps()
     };
-    Meter::read(ReadingClient::default(), || false).context().run(measure).0
+    Meter::read(ClientBucket::default(), || false).context().run(measure).0
 }
 
 #[track_caller]

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use d3b::lock;
-use d3b_sqlite::limits::{Meter, ReadingClient};
+use d3b_sqlite::limits::{ClientBucket, Meter};
 use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::time_slice::throttle;
 use rusqlite::InterruptHandle;
@@ -17,7 +17,7 @@ use crate::reader::CpuAccount;
 #[debug("CancelToken {{ deadline: {deadline:?}, .. }}")]
 pub struct CancelToken {
     deadline: Instant,
-    client: ReadingClient,
+    client: ClientBucket,
     pub(crate) account: CpuAccount,
     shared: Arc<CancelState>,
 }
@@ -34,7 +34,7 @@ impl CancelToken {
     pub fn until(deadline: Instant) -> CancelToken {
         CancelToken {
             deadline,
-            client: ReadingClient::default(),
+            client: ClientBucket::default(),
             account: CpuAccount::default(),
             shared: Arc::default(),
         }
@@ -43,7 +43,7 @@ impl CancelToken {
     /// Charges the read's memory to the account's client, and its CPU time to the account.
     #[must_use]
     pub fn charged_to(self, account: CpuAccount) -> CancelToken {
-        CancelToken { client: ReadingClient::of(account.client()), account, ..self }
+        CancelToken { client: ClientBucket::of(account.client()), account, ..self }
     }
 
     /// A meter that charges SQLite's memory to the read's client, and stops when the read is cancelled.

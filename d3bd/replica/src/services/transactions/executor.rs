@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
+use d3b::fair_share::Capacity;
 use d3b::functions::{Call, MissingResults, Round};
 use d3b::sql::Sql;
 use d3b::{ApiError, Code, DatabaseName, Operation, Reason, Rejection, Slot, Transaction, TransactionStep, lock};
@@ -39,7 +40,7 @@ use crate::tasks::worker::{Next, Worker};
 /// Maximum number of open transactions per replica. A single client may use half.
 const TRANSACTIONS_MAX: u64 = 4_096;
 /// How many of them may use an overlay. Those that wait for a write lock before their first read do not need one.
-const OVERLAYS_MAX: u64 = 256;
+const OVERLAYS_MAX: Capacity = Capacity { shared: 256, reserve: 128 };
 /// How long a transaction waits for one of those.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// An async thread copies the statements of a transaction if they take at most this much memory.
@@ -477,7 +478,7 @@ impl Request {
                 let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
                 debug_assert!(self.workspace.overlay_permit.is_some(), "every overlay holds a permit");
                 overlay.set_limits(executor.writes.limits);
-                overlay.charge_to(self.workspace.cpu.clone());
+                overlay.charge_to(self.workspace.cpu.clone())?;
                 if let Some(began) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).map(|it| it.began) {
                     let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
                     let abandoned = CancellationToken::new().drop_guard();
