@@ -241,6 +241,8 @@ impl LogSearch<'_> {
             return true;
         }
         self.view.complete(&mut entry, outcome_database);
+        // Only selected entries are worth looking up, but what that adds must be redacted too.
+        entry.fingerprint.take_if(|_| entry.db.is_none());
         if groups && entry.join(&mut self.entries) {
             return true;
         }
