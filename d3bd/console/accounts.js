@@ -5,6 +5,7 @@ import { dialog, field, h, nameInput, pageOf, reload, time, toast } from "./dom.
 import { may, openSession, session } from "./session.js";
 
 const ROLES = {
+  monitor: "monitor: can read metrics, but no data",
   reader: "reader: can read databases",
   writer: "writer: can also modify and create databases",
   admin: "admin: can also replace and delete other users' databases",
@@ -248,7 +249,7 @@ async function remove(account) {
 
 // Creates a token, which is limited to `db` if that is given. Resolves to the response, or undefined if cancelled.
 export function createToken(account, db) {
-  const roles = Object.keys(ROLES).filter((role) => may(role, db));
+  const roles = Object.keys(ROLES).filter((role) => role !== "monitor" && may(role, db));
   const role = h(
     "select",
     {},

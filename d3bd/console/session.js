@@ -4,7 +4,7 @@ import { getJson, onUnauthorized, send } from "./api.js";
 import { dialog, field, h } from "./dom.js";
 import { clearHistory } from "./history.js";
 
-const RANKS = ["reader", "writer", "admin"];
+const RANKS = ["monitor", "reader", "writer", "admin"];
 
 // The latest response from GET /v1/session.
 export let session;

@@ -209,6 +209,7 @@ impl Caller {
         match entry.db.as_deref() {
             None => true,
             Some(DatabaseName::CATALOGUE) => self.is_admin(),
+            Some(_) if self.rights.role < Role::Reader => false,
             Some(_) if self.rights.databases.is_empty() => true,
             Some(db) => !entry.gone && self.rights.databases.iter().any(|known| known.as_str() == db),
         }
@@ -434,7 +435,7 @@ impl Authenticator {
         match grant {
             None => Ok(caller(Identity::Account(name), proof, account.rights.clone(), None)),
             Some(Grant::Shapes(shapes)) => {
-                let rights = Rights { role: Role::Reader, ..account.rights.clone() };
+                let rights = Rights { role: Role::Reader.min(account.rights.role), ..account.rights.clone() };
                 Ok(caller(Identity::Account(name), proof, rights, Some(shapes)))
             }
             Some(Grant::Tenant(tenant)) => {

@@ -7,7 +7,7 @@
 use d3b::access::{Accounts, NewToken, Proof, SINGLE_JWT_PREFIX, Tenant, Token};
 use d3b::shape::ShapeGrant;
 use d3b::time::rfc3339;
-use d3b::{ApiError, Code, DatabaseName};
+use d3b::{ApiError, Code, DatabaseName, Role};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, Validation};
 use serde::Deserialize;
@@ -19,6 +19,9 @@ use crate::Result;
 
 /// A time claim at or above this is in milliseconds. Read as seconds, it would be 30,000 years away.
 const SECONDS_MAX: f64 = 1e12;
+
+/// How far `iat` may be ahead of this replica's clock. Some libraries round it up to a whole second.
+const CLOCK_SKEW_MAX_MS: u64 = 2_000;
 
 const CLAIMS_HINT: &str = r#"a tenant token needs claims such as {"db":"shop","role":"writer","exp":UNIX_SECONDS}"#;
 
@@ -75,6 +78,11 @@ pub(crate) fn verify<'a>(token: &str, accounts: &'a Accounts, now_ms: u64) -> Re
     if now_ms < milliseconds(nbf) {
         return Err(invalid(&format!("it is not valid before {}", rfc3339(milliseconds(nbf))), &clock()));
     }
+    // A revocation goes by this time, so it would miss such a token.
+    if let Some(issued_ms) = iat.map(milliseconds).filter(|issued_ms| *issued_ms > now_ms + CLOCK_SKEW_MAX_MS) {
+        let cause = format!("it was issued in the future, at {}", rfc3339(issued_ms));
+        return Err(invalid(&cause, &format!("synchronize the clock of the application that signs it; {}", clock())));
+    }
     let proof = Proof::Token { id: key.id.clone(), expires_ms };
     if let Some(grants) = claims.shapes {
         // Libraries round `iat` down to whole seconds, so the token may be up to a second newer.
@@ -86,7 +94,7 @@ pub(crate) fn verify<'a>(token: &str, accounts: &'a Accounts, now_ms: u64) -> Re
     }
     let db = claims.db.as_str().and_then(|name| DatabaseName::new(name).ok()).filter(|db| !db.is_catalogue());
     let db = db.ok_or_else(|| bad_claim("db", &claims.db, "a database name"))?;
-    let role = claims.role.as_str().and_then(|role| role.parse().ok());
+    let role = claims.role.as_str().and_then(|role| role.parse().ok()).filter(|role| *role >= Role::Reader);
     let role = role.ok_or_else(|| bad_claim("role", &claims.role, "reader, writer or admin"))?;
     if exp.is_none() {
         return Err(bad_claim("exp", &claims.exp, "a number"));

@@ -20,7 +20,7 @@ pub mod sinks;
 pub mod usage;
 
 /// Response to `GET /v1/db`: all databases except the catalogue, or one page of them.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DatabaseList {
     /// The databases, ordered by name unless `sort` is given.
     pub databases: Vec<DatabaseInfo>,

@@ -17,7 +17,9 @@ use crate::{AccountName, DatabaseName, Digest, Slot};
 #[display(rename_all = "lowercase")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Role {
-    /// Can read databases and their media.
+    /// Can read metrics, including the names and usage of databases, but no data.
+    Monitor,
+    /// Can also read databases and their media.
     Reader,
     /// Can also write to databases and create new ones.
     Writer,
@@ -27,7 +29,7 @@ pub enum Role {
 
 impl Role {
     /// All roles.
-    pub const ALL: [Role; 3] = [Role::Reader, Role::Writer, Role::Admin];
+    pub const ALL: [Role; 4] = [Role::Monitor, Role::Reader, Role::Writer, Role::Admin];
 }
 
 impl std::str::FromStr for Role {
@@ -36,7 +38,7 @@ impl std::str::FromStr for Role {
     fn from_str(text: &str) -> Result<Role, crate::InvalidId> {
         Role::ALL.into_iter().find(|role| role.to_string() == text).ok_or_else(|| crate::InvalidId {
             what: "role",
-            reason: format!("must be reader, writer or admin, not {text:?}"),
+            reason: format!("must be monitor, reader, writer or admin, not {text:?}"),
         })
     }
 }

@@ -160,6 +160,10 @@ async fn check_tenant_grant(ctx: &RequestContext, account: &AccountName, role: R
     if db.is_catalogue() {
         return Err(bad_request(format!("a tenant token cannot grant access to the catalogue, {db}")));
     }
+    if role < Role::Reader {
+        return Err(bad_request(format!("a tenant token cannot have the {role} role"))
+            .with_hint("create an account with that role, and a token for it"));
+    }
     ctx.caller.check(role, db)?;
     let known = ctx.services().reads.accounts(ctx.deadline()).await?;
     // Only an admin may learn the rights of another account.

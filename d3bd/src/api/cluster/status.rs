@@ -32,7 +32,7 @@ async fn livez(_ctx: &mut RequestContext) -> Result<Response> {
 
 async fn metrics(ctx: &mut RequestContext) -> Result<Response> {
     let mut busiest = ctx.services().quotas.busiest().await;
-    busiest.retain(|(db, _)| ctx.caller.rights().include(Role::Reader, db));
+    busiest.retain(|(db, _)| ctx.caller.rights().include(Role::Monitor, db));
     let text = text(&cluster_with_sinks(ctx), &ctx.services().monitor.measurements(), &ctx.shared.requests, &busiest);
     Ok(respond("text/plain; version=0.0.4; charset=utf-8", text))
 }

@@ -89,6 +89,9 @@ impl SortKey {
 }
 
 async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
+    if ctx.caller.rights().role < d3b::Role::Reader {
+        return Ok(ctx.read_response(&DatabaseName::catalogue(), DatabaseList::default()).await);
+    }
     let after = query.after.unwrap_or_default();
     let find = query.find.unwrap_or_default();
     let limit = page_size(query.limit, PAGE_MAX)?;
