@@ -17,6 +17,14 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("info", &["d3bctl info shop"]),
     ("settings", &["d3bctl settings shop", "d3bctl settings shop --begin-concurrent true"]),
     ("quota", &["d3bctl quota shop --size 500MB", "d3bctl quota --default --size 1GiB", "d3bctl quota shop"]),
+    (
+        "limits",
+        &[
+            "d3bctl limits shop --access suspended",
+            "d3bctl limits --default --timeout-max 5s --concurrency 16 --rate 500",
+            "d3bctl limits shop",
+        ],
+    ),
     ("schema", &["d3bctl schema shop users"]),
     (
         "migrate",
@@ -116,6 +124,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
             "d3bctl token create --for bob --signing-key",
         ],
     ),
+    ("token revoke", &["d3bctl token revoke --db shop"]),
     ("token list", &["d3bctl token list"]),
     ("token rotate", &["d3bctl token rotate key-5f0c2a17b9e4"]),
     ("token delete", &["d3bctl token delete 5f0c2a17b9e4"]),

@@ -28,7 +28,7 @@ pub use login::LoginArguments;
 pub use programs::{Link, Run, Unlink};
 pub use sinks::{SinkAdd, SinkCommand, SinkId};
 pub use sql::{Migrate, Query, ShellArguments, Watch};
-pub use usage::{List, Quota, SortKey};
+pub use usage::{Limits, List, Quota, SortKey};
 
 /// Command-line client for d3b, a RESTful distributed database server.
 ///
@@ -98,6 +98,8 @@ pub enum RemoteCommand {
     Settings(DatabaseSettings),
     /// Show or change a database's storage quota, or the cluster default
     Quota(Quota),
+    /// Limit the requests for a database, make it read-only or suspend it, or show its limits
+    Limits(Limits),
     /// Show a database's schema
     Schema(TableArguments),
     /// Run one SQL statement, or several atomically
@@ -537,6 +539,12 @@ pub enum TokenCommand {
     Delete {
         /// Token ID
         id: String,
+    },
+    /// Revoke all tenant and shape tokens that have been issued for one database
+    Revoke {
+        /// Database name
+        #[arg(long)]
+        db: String,
     },
 }
 

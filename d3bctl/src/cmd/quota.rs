@@ -1,5 +1,6 @@
-//! The `quota` command.
+//! The `quota` and `limits` commands.
 
+use d3b::api::limits::{LimitChanges, Limits};
 use d3b::api::usage::{Quota, QuotaInfo, QuotaSetting};
 use d3b::client::{Method, Request, Response};
 
@@ -16,7 +17,7 @@ pub(super) fn run(arguments: &cli::Quota, session: &Session, output: &mut Output
     if let Some(warning) = &quota.warning {
         print_error(&format!("warning: {}", escaped(warning, false)));
     }
-    output.object(&body, fields(&quota, columns!["size" = |quota| size(quota.size), is_default, used]))
+    output.object(&body, fields(&quota, columns!["size" = |quota| limit(quota.size), is_default, used]))
 }
 
 fn run_default(setting: Option<QuotaSetting>, session: &Session, output: &mut Output) -> Result<()> {
@@ -25,8 +26,8 @@ fn run_default(setting: Option<QuotaSetting>, session: &Session, output: &mut Ou
     }
     let Some(response) = send(&["v1", "quota"], setting, session)? else { return Ok(()) };
     let (quota, body): (Quota, _) = response.json_and_bytes()?;
-    output.object(&body, vec![("size", size(quota.size))])?;
-    if !matches!(setting, Some(QuotaSetting::Bytes(_))) {
+    output.object(&body, vec![("size", limit(quota.size))])?;
+    if !matches!(setting, Some(QuotaSetting::AtMost(_))) {
         return Ok(());
     }
     let mut over = Vec::new();
@@ -47,11 +48,31 @@ fn send(path: &[&str], setting: Option<QuotaSetting>, session: &Session) -> Resu
         None => return session.send(&session.read(path)).map(Some),
         Some(QuotaSetting::Default) => return session.delete(path, CATALOGUE),
         Some(QuotaSetting::Unlimited) => None,
-        Some(QuotaSetting::Bytes(bytes)) => Some(bytes),
+        Some(QuotaSetting::AtMost(bytes)) => Some(bytes),
     };
     session.write(&session.change(Request::new(Method::PUT, path).json(&Quota { size }), CATALOGUE))
 }
 
-fn size(bytes: Option<u64>) -> d3b::Value {
-    bytes.map_or_else(|| text("unlimited"), cell)
+pub(super) fn limits(arguments: &cli::Limits, session: &Session, output: &mut Output) -> Result<()> {
+    let cli::Limits { access, timeout_max, concurrency, rate, .. } = *arguments;
+    let changes = LimitChanges { access, timeout_ms: timeout_max, concurrency, rate };
+    let path = arguments.db.as_deref().map_or(vec!["v1", "limits"], |db| vec!["v1", "db", db, "limits"]);
+    let response = if changes == LimitChanges::default() {
+        Some(session.send(&session.read(&path))?)
+    } else {
+        session.write(&session.change(Request::new(Method::PATCH, &path).json(&changes), CATALOGUE))?
+    };
+    let Some(response) = response else { return Ok(()) };
+    let (limits, body): (Limits, _) = response.json_and_bytes()?;
+    let shown = vec![
+        ("access", text(limits.access.to_string())),
+        ("timeout_ms", limit(limits.timeout_ms)),
+        ("concurrency", limit(limits.concurrency)),
+        ("rate", limit(limits.rate)),
+    ];
+    output.object(&body, shown)
+}
+
+fn limit(value: Option<u64>) -> d3b::Value {
+    value.map_or_else(|| text("unlimited"), cell)
 }

@@ -55,6 +55,7 @@ pub use backup::{BackupStream, RestoreTarget};
 pub use fatal::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
 pub use net::{handshakes, http_client, tls};
+pub use services::admission::Admission;
 pub use services::cluster::metrics::Measurements;
 pub use services::cluster::relay::Relay;
 pub use services::files::media::MediaFile;

@@ -100,6 +100,8 @@ pub static LOG_WRITES: Histogram = Histogram::new();
 pub static APPLIES: Histogram = Histogram::new();
 /// Number of commits rejected because a concurrent write changed data that the transaction had read.
 pub static CONFLICTS: AtomicU64 = AtomicU64::new(0);
+/// Number of requests refused because of a fair-share limit, or a database's limit on concurrency or rate.
+pub static THROTTLED: AtomicU64 = AtomicU64::new(0);
 /// Number of databases open for writing.
 pub static DATABASES_OPEN: AtomicU64 = AtomicU64::new(0);
 

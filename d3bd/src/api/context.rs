@@ -1,12 +1,12 @@
 //! The request context passed to handlers, and common response helpers.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::position::History;
 use d3b::sink::StoredSink;
-use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, Hasher, IdempotencyKey, Slot};
+use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, Hasher, IdempotencyKey, Role, Slot};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http_body_util::BodyExt as _;
 use hyper::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
@@ -27,7 +27,7 @@ use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
 use crate::server::options::HttpOptions;
 use crate::shapes::feeds::Feeds;
-use d3b_replica::{Level, PermitPool, ReadOptions, Services, WriteOptions};
+use d3b_replica::{Admission, Level, PermitPool, ReadOptions, Services, WriteOptions};
 
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
 static D3B_HISTORY: HeaderName = HeaderName::from_static("d3b-history");
@@ -45,6 +45,7 @@ pub(crate) struct Shared {
     pub(crate) drain: CancellationToken,
     /// Permits for connections and HTTP/2 streams.
     pub(crate) connections: PermitPool,
+    pub(crate) admission: Admission,
     /// Memory budget for JSON bodies, in KiB.
     pub(crate) body_memory: PermitPool,
     /// Memory budget for buffered results, in KiB. A result is charged until the client has received it.
@@ -116,6 +117,19 @@ impl RequestContext {
         let json_bytes_max = if permission == Permission::Nothing { UNAUTHENTICATED_BYTES_MAX } else { JSON_BYTES_MAX };
         let options = Options { timeout: shared.options.timeout, ..Options::default() };
         RequestContext { shared, head, caller, options, body: Some(body), json_bytes_max, body_memory }
+    }
+
+    /// Admits the request under the limits of its database, if that has any.
+    pub(crate) fn apply_limits(&mut self) -> Result<()> {
+        let Some((db, limits)) = self.caller.limits() else { return Ok(()) };
+        self.options.timeout.max = limits.timeout_ms.map(Duration::from_millis);
+        self.shared.admission.admit_to_database(db, *limits)
+    }
+
+    /// Authorizes and admits a request whose database is not in its path.
+    pub(crate) async fn admit_to(&mut self, role: Role, db: &DatabaseName) -> Result<()> {
+        self.shared.authenticator.authorize_on(&mut self.caller, role, db.clone()).await?;
+        self.apply_limits()
     }
 
     /// Returns an empty reservation against the result memory budget.

@@ -349,12 +349,14 @@ pub(crate) struct Timeout {
     given: Option<Duration>,
     default: Duration,
     default_extension: Duration,
+    /// The limit of the request's database.
+    pub(crate) max: Option<Duration>,
 }
 
 impl Timeout {
     /// Returns the timeout of a request without the `timeout` parameter.
     pub(crate) fn configured(default: Duration, default_extension: Duration) -> Timeout {
-        Timeout { given: None, default, default_extension }
+        Timeout { given: None, default, default_extension, max: None }
     }
 
     /// Combines a request's parameter with the configured defaults.
@@ -364,7 +366,11 @@ impl Timeout {
 
     /// Returns how long a running write is awaited after the deadline. A client's own timeout is never extended.
     pub(crate) fn extension(self) -> Duration {
-        if self.given.is_some() { Duration::ZERO } else { self.default_extension }
+        if self.given.is_some() {
+            Duration::ZERO
+        } else {
+            self.limit(self.default + self.default_extension) - self.duration()
+        }
     }
 
     /// Returns the deadline for work that starts now.
@@ -373,12 +379,27 @@ impl Timeout {
     }
 
     pub(crate) fn duration(self) -> Duration {
-        self.given.unwrap_or(self.default)
+        self.limit(self.given.unwrap_or(self.default))
     }
 
     /// Like [`Timeout::deadline`], with a longer default timeout.
     pub(crate) fn deadline_or(self, default: Duration) -> Instant {
-        Instant::now() + self.given.unwrap_or(default.max(self.default))
+        Instant::now() + self.limit(self.given.unwrap_or(default.max(self.default)))
+    }
+
+    fn limit(self, timeout: Duration) -> Duration {
+        self.max.map_or(timeout, |max| timeout.min(max))
+    }
+
+    /// Replaces the advice to increase the timeout, if that would not help.
+    pub(crate) fn explain(self, error: ApiError) -> ApiError {
+        match self.max {
+            Some(max) if max == self.duration() && error.reason == Some(d3b::Reason::DeadlineExceeded) => error
+                .with_hint(format!(
+                    "this database's maximum timeout is {max:?}; an admin can raise it with `d3bctl limits`"
+                )),
+            Some(_) | None => error,
+        }
     }
 }
 

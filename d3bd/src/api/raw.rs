@@ -75,7 +75,7 @@ async fn post(ctx: &mut RequestContext) -> Result<Response> {
         }
         request => request?,
     };
-    ctx.caller.check(Role::Reader, &table)?;
+    ctx.admit_to(Role::Reader, &table).await?;
     if let Some(media) = media {
         return Box::pin(with_media(table, statement, media, &body, ctx)).await;
     }
@@ -89,12 +89,12 @@ async fn with_media(
     statement: Option<Statement>,
     media: MediaRequest,
     body: &[u8],
-    ctx: &RequestContext,
+    ctx: &mut RequestContext,
 ) -> Result<Response> {
     match media {
         MediaRequest::Get(file_id) if table.is_catalogue() => {
             let db = find_database(ctx, &file_id).await?;
-            ctx.caller.check(Role::Reader, &db)?;
+            ctx.admit_to(Role::Reader, &db).await?;
             super::database::db::send_copy(ctx, db).await
         }
         MediaRequest::Get(file_id) => {
@@ -118,9 +118,9 @@ async fn with_media(
 }
 
 /// Handles older libsql clients, which post statements to the same path.
-async fn run_libsql(body: &str, ctx: &RequestContext) -> Result<Response> {
+async fn run_libsql(body: &str, ctx: &mut RequestContext) -> Result<Response> {
     let db = ctx.default_database.clone().ok_or_else(no_database)?;
-    ctx.caller.check(Role::Reader, &db)?;
+    ctx.admit_to(Role::Reader, &db).await?;
     legacy::run_plain(db, body, ctx).await
 }
 
@@ -138,6 +138,7 @@ async fn upload(ctx: &mut RequestContext) -> Result<Response> {
     })
     .await?;
     let (table, statement, file_id) = received.json;
+    ctx.admit_to(Role::Writer, &table).await?;
     let options =
         ctx.write_options(&table, &[b"raw", &received.text, received.media_type.as_bytes(), &received.blob.digest.0])?;
     let services = ctx.services();

@@ -193,6 +193,7 @@ fn route_filter<P: Send + 'static, A: Send + 'static, Q: QueryArgument>(
                 let (query, options) = query?;
                 ctx.options = options;
                 ctx.options.timeout = ctx.options.timeout.or(ctx.shared.options.timeout);
+                ctx.apply_limits()?;
                 Ok(handler(prefix, path?, query, ctx))
             }),
         };

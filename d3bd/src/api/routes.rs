@@ -9,7 +9,7 @@ use warp::reply::Response;
 use super::cluster::{accounts, admin, backup, log, members, status};
 use super::context::{RequestContext, respond};
 use super::database::{
-    branches, changes, db, import, libsql, media, query, quotas, settings, shape, sinks, transactions,
+    branches, changes, db, import, libsql, limits, media, query, quotas, settings, shape, sinks, transactions,
 };
 use super::openapi::{self, AnyObject};
 use super::route::{JSON, Route};
@@ -40,6 +40,7 @@ fn declare(root: &mut Router) {
         changes::routes(api);
         settings::routes(api);
         quotas::database_routes(api);
+        limits::database_routes(api);
         branches::routes(api);
         import::routes(api);
         sinks::database_routes(api);
@@ -52,6 +53,7 @@ fn declare(root: &mut Router) {
         accounts::routes(api);
         sinks::routes(api);
         quotas::routes(api);
+        limits::routes(api);
         admin::routes(api);
         backup::routes(api);
     });

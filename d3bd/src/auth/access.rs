@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use d3b::access::{Accounts, Proof, Tenant};
 use d3b::api::LogEntryInfo;
+use d3b::api::limits::Limits;
 use d3b::shape::ShapeGrant;
 use d3b::time::now_ms;
 use d3b::{AccountName, ApiError, Author, Client, Code, DatabaseName, Identity, Rights, Role};
@@ -124,6 +125,8 @@ pub(crate) struct Caller {
     sender: Sender,
     /// Set only for shape tokens.
     grants: Option<ShapeAccess>,
+    /// The request's database, if it has limits that apply to this caller.
+    limits: Option<Box<(DatabaseName, Limits)>>,
 }
 
 impl Caller {
@@ -168,12 +171,17 @@ impl Caller {
         self.rights.include_everywhere(Role::Admin)
     }
 
-    /// Checks that the caller has `role` on `db`.
+    pub(crate) fn limits(&self) -> Option<&(DatabaseName, Limits)> {
+        self.limits.as_deref()
+    }
+
+    /// Checks that the caller has `role` on `db`, and that the request's limits allow using it.
     pub(crate) fn check(&self, role: Role, db: &DatabaseName) -> Result<()> {
-        if self.rights.include(role, db) {
-            return Ok(());
+        if !self.rights.include(role, db) {
+            return Err(self.missing_role(&format!("the {role} role on database {db}")).with_db(db.as_str()));
         }
-        Err(self.missing_role(&format!("the {role} role on database {db}")).with_db(db.as_str()))
+        let Some((_, limits)) = self.limits().filter(|(limited, _)| limited == db) else { return Ok(()) };
+        limits.access.check(role, db).map_err(|rejection| ApiError::from(rejection).with_db(db.as_str()))
     }
 
     /// What the caller's shape token may read; `None` for other callers.
@@ -312,7 +320,7 @@ impl Authenticator {
             let author = Author::anyone(address);
             // The catalogue's name is reserved, so this grants access to no user database.
             let rights = Rights { role: Role::Reader, databases: vec![DatabaseName::catalogue()] };
-            return Ok(Caller { author, rights, sender, grants: None });
+            return Ok(Caller { author, rights, sender, grants: None, limits: None });
         }
         let is_diagnostic = DIAGNOSTIC_PATHS.contains(&uri.path());
         let accounts =
@@ -354,7 +362,7 @@ impl Authenticator {
         url_token: Option<&str>,
         accounts: &Arc<Accounts>,
     ) -> Result<Caller> {
-        let caller = self.identify(sender, headers, url_token, accounts).await?;
+        let mut caller = self.identify(sender, headers, url_token, accounts).await?;
         if let Some(tenant) = caller.tenant() {
             if url_token.is_some() {
                 return Err(not_a_shape_token());
@@ -383,10 +391,18 @@ impl Authenticator {
             Permission::Owner if caller.tenant().is_some() => Role::Admin,
             Permission::Owner => Role::Writer,
         };
-        if !caller.is_admin() {
-            caller.check(role, &parameters::database(uri.path())?)?;
+        if !caller.is_admin() || accounts.has_limits {
+            self.authorize_on(&mut caller, role, parameters::database(uri.path())?).await?;
         }
         Ok(caller)
+    }
+
+    /// Looks up the caller's limits on `db`, and checks that it may use `role` there.
+    pub(crate) async fn authorize_on(&self, caller: &mut Caller, role: Role, db: DatabaseName) -> Result<()> {
+        caller.check(role, &db)?;
+        let limits = self.services.reads.limits(&caller.author, &db).await?;
+        caller.limits = (limits != Limits::default()).then(|| Box::new((db.clone(), limits)));
+        caller.check(role, &db)
     }
 
     async fn identify(
@@ -396,9 +412,10 @@ impl Authenticator {
         url_token: Option<&str>,
         accounts: &Arc<Accounts>,
     ) -> Result<Caller> {
-        let caller = |identity, proof, rights, grants| {
-            let author = Author { identity, address: sender.address, proof, checked_at: accounts.changed };
-            Caller { author, rights, sender, grants }
+        let caller = |identity, proof, rights: Rights, grants| {
+            let is_exempt = identity != Identity::Anyone && rights.include_everywhere(Role::Admin);
+            let author = Author { identity, address: sender.address, proof, checked_at: accounts.changed, is_exempt };
+            Caller { author, rights, sender, grants, limits: None }
         };
         if accounts.by_name.is_empty() {
             if sender.is_local || self.insecure {
@@ -561,7 +578,7 @@ mod tests {
         let author = Author { identity, ..Author::anyone(None) };
         let rights = Rights { role: Role::Reader, databases: vec![DatabaseName::new("shop").unwrap()] };
         let sender = Sender { address: None, server: None, is_local: true, is_operator: false, is_encrypted: false };
-        let caller = Caller { author, rights, sender, grants: None };
+        let caller = Caller { author, rights, sender, grants: None, limits: None };
         let mut own = entry("shop");
         caller.redact(&mut own);
         assert_eq!(own, entry("shop"));

@@ -96,17 +96,17 @@ impl Dispatcher {
             Ok(caller) => caller,
             Err(error) => return error::response(error),
         };
-        if route.permission != Permission::Nothing {
-            let delay = self.shared.services.reads.cpu_delay(&caller.client());
-            if !delay.is_zero() {
-                Box::pin(tokio::time::sleep(delay)).await;
-            }
-        }
         let rights = (route.permission != Permission::Nothing).then(|| caller.rights().clone());
         let request = ClientRequest::new(head.request_id.clone(), caller.author(), caller.client(), rights, link);
         let mut ctx = RequestContext::new(Arc::clone(&self.shared), Arc::clone(head), caller, route.permission, body);
         client::serve(request, async {
             let services = &self.shared.services;
+            // Probes and static files are always served.
+            if (route.permission != Permission::Nothing || route.method != Method::GET)
+                && let Err(error) = self.shared.admission.admit_client().await
+            {
+                return error::response(error);
+            }
             // The relay paths are rare, and boxed so that they do not enlarge every request's future.
             if may_relay
                 && !(services.driver.takes_requests() && services.reads.serves_all())
@@ -208,5 +208,5 @@ async fn run(endpoint: Endpoint, ctx: &mut RequestContext) -> Response {
         tracing::error!(panic = message, "request handler panicked");
         Err(ApiError::new(Code::Internal, "the request failed because of a bug in the server"))
     });
-    result.unwrap_or_else(error::response)
+    result.unwrap_or_else(|error| error::response(ctx.options.timeout.explain(error)))
 }

@@ -6,6 +6,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use d3b::fair_share::Capacity;
 use d3b::sink::StoredSink;
 use d3b::{ApiError, Client, Code, Identity};
 use hyper::Request;
@@ -36,7 +37,7 @@ use crate::auth::access::{Authenticator, Sender};
 use crate::hrana;
 use crate::shapes::feeds::Feeds;
 use d3b_replica::client::ClientLink;
-use d3b_replica::{PeerStream, PermitPool, Services};
+use d3b_replica::{Admission, PeerStream, PermitPool, Services};
 
 /// Upper bound for [`HttpServer::spare`], which is otherwise a quarter of the connection limit.
 const SPARE_MAX: u64 = 1_024;
@@ -74,7 +75,9 @@ pub(crate) async fn serve(
         options,
         lame_duck,
         drain: drain.clone(),
-        connections: PermitPool::new("connections", connections_max),
+        // Evicting idle connections makes room for newcomers.
+        connections: PermitPool::new("connections", Capacity { shared: connections_max, reserve: 0 }),
+        admission: Admission::new(&services.reads, connections_max),
         body_memory: PermitPool::new("KiB of request body memory", body_kib),
         result_memory: PermitPool::new("KiB of result memory", 1 << 20),
         socket_memory: PermitPool::new("KiB of WebSocket memory", 2 * body_kib),
@@ -214,9 +217,10 @@ impl HttpServer {
     }
 
     fn connect(&mut self, socket: RawFd, stream: ClientStream, sender: Sender, is_replica: bool) {
-        let client = Client::of(&Identity::Anyone, sender.address);
+        let is_proxy = self.service.shared.options.proxies.include(sender.address);
+        let client = if is_proxy { Client::Proxy } else { Client::of(&Identity::Anyone, sender.address) };
         let pool = &self.service.shared.connections;
-        if pool.take(&client, self.spare).is_err() {
+        if !pool.has_room(&client, self.spare) {
             self.connections.evict();
         }
         let permit = match pool.take(&client, 1) {

@@ -33,7 +33,7 @@ impl Proxies {
     }
 
     /// Whether `address` is a trusted proxy. `None` stands for the Unix socket.
-    fn include(&self, address: Option<IpAddr>) -> bool {
+    pub(crate) fn include(&self, address: Option<IpAddr>) -> bool {
         address.map_or(self.unix, |address| self.networks.iter().any(|network| network.contains(&address)))
     }
 

@@ -39,9 +39,18 @@ static HOP_BY_HOP_HEADERS: [HeaderName; 6] =
     [CONNECTION, HeaderName::from_static("keep-alive"), TE, TRAILER, TRANSFER_ENCODING, UPGRADE];
 /// Timeout for a peer's response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Path prefixes of the routes that write to the catalogue without naming a database.
-const CATALOGUE_PATHS: [&str; 6] =
-    ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore", "/v1/sinks", "/v1/quota"];
+/// Path prefixes of the routes that write to the catalogue, and need no other database.
+const CATALOGUE_PATHS: [&str; 9] = [
+    "/v1/accounts",
+    "/v1/tokens",
+    "/v1/session",
+    "/v1/restore",
+    "/v1/sinks",
+    "/v1/quota",
+    "/v1/limits",
+    "/v1/db/{db}/limits",
+    "/v1/db/{db}/tokens",
+];
 /// Maximum number of idle connections per replica.
 const IDLE_MAX: usize = 64;
 /// Kept short so that a write is unlikely to be sent over a dead connection, which would leave its outcome unknown.

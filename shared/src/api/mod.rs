@@ -14,6 +14,7 @@ pub mod access;
 pub mod backup;
 pub mod branches;
 pub mod history;
+pub mod limits;
 pub mod log;
 pub mod shape;
 pub mod sinks;

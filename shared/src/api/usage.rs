@@ -65,14 +65,13 @@ pub enum QuotaSetting {
     /// No limit, whatever the default is.
     #[display("unlimited")]
     Unlimited,
-    /// A limit in bytes.
-    #[display("{_0} bytes")]
-    Bytes(u64),
+    /// A limit, in the unit of its [kind](super::limits::LimitKind).
+    AtMost(u64),
 }
 
 impl From<Quota> for QuotaSetting {
     fn from(quota: Quota) -> QuotaSetting {
-        quota.size.map_or(QuotaSetting::Unlimited, QuotaSetting::Bytes)
+        quota.size.map_or(QuotaSetting::Unlimited, QuotaSetting::AtMost)
     }
 }
 

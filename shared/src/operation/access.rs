@@ -9,6 +9,8 @@ use rpds::HashTrieMapSync;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::api::limits::LimitKind;
+use crate::api::usage::QuotaSetting;
 use crate::{AccountName, DatabaseName, Digest, Slot};
 
 /// An account's permission level. Each role includes the preceding ones.
@@ -155,8 +157,8 @@ impl Tenant {
         Rights { role: self.role, databases: vec![self.db.clone()] }
     }
 
-    /// Returns true if the token was issued for an earlier database with this name. `released_ms` is the last time that a
-    /// drop or a rename released the name.
+    /// Returns true if the token is revoked. `released_ms` is the last time that a drop, a rename or an admin revoked the
+    /// tokens for its database.
     pub fn predates(&self, released_ms: Option<u64>) -> bool {
         released_ms.is_some_and(|released_ms| self.issued_ms <= released_ms)
     }
@@ -194,17 +196,19 @@ pub struct Author {
     /// The slot of the latest account change the replica had applied when it authorized the write. If accounts have
     /// changed since, the write is authorized again when it is applied.
     pub checked_at: Slot,
+    /// Whether it had authenticated as an admin of all databases. [Limits](crate::api::limits::Limits) do not apply to those.
+    pub is_exempt: bool,
 }
 
 impl Author {
     /// Creates the author of writes that a replica proposes on its own behalf.
     pub fn operator() -> Author {
-        Author { identity: Identity::Operator, ..Author::anyone(None) }
+        Author { identity: Identity::Operator, is_exempt: true, ..Author::anyone(None) }
     }
 
     /// Creates an anonymous author.
     pub fn anyone(address: Option<IpAddr>) -> Author {
-        Author { identity: Identity::Anyone, address, proof: Proof::None, checked_at: Slot::ZERO }
+        Author { identity: Identity::Anyone, address, proof: Proof::None, checked_at: Slot::ZERO, is_exempt: false }
     }
 }
 
@@ -328,7 +332,7 @@ impl NewToken {
     }
 }
 
-/// A change to accounts or tokens.
+/// A change to accounts, tokens or limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessChange {
     /// Creates an account. The first account is an admin of all databases and enables access control.
@@ -362,6 +366,18 @@ pub enum AccessChange {
     DeleteToken {
         /// Token ID.
         id: String,
+    },
+    /// Revokes the tenant and shape tokens that have been issued for a database so far.
+    RevokeTenantTokens {
+        /// Database name.
+        db: DatabaseName,
+    },
+    /// Changes limits for the entries after this one.
+    SetLimits {
+        /// The database name, or `None` for the cluster defaults.
+        db: Option<DatabaseName>,
+        /// The settings that change.
+        settings: Vec<(LimitKind, QuotaSetting)>,
     },
 }
 
@@ -448,6 +464,8 @@ pub struct Accounts {
     pub by_name: HashTrieMapSync<AccountName, Account>,
     /// The tokens of all accounts.
     pub tokens: Tokens,
+    /// Whether any [limits](crate::api::limits::Limits) have been set. If not, requests need not look them up.
+    pub has_limits: bool,
 }
 
 impl Accounts {

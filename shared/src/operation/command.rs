@@ -237,7 +237,13 @@ mod tests {
         assert_eq!(decode(&encode(&stamped)), Ok(stamped));
         let identity = Identity::Account(AccountName::new("ada").unwrap());
         let proof = Proof::Token { id: "a1".to_owned(), expires_ms: None };
-        let author = Some(Author { identity, address: Some([10, 0, 0, 7].into()), proof, checked_at: Slot(300) });
+        let author = Some(Author {
+            identity,
+            address: Some([10, 0, 0, 7].into()),
+            proof,
+            checked_at: Slot(300),
+            is_exempt: false,
+        });
         let signed = Command { author, ..command() };
         assert_eq!(decode(&encode(&signed)), Ok(signed.clone()));
         let after_insert =

@@ -154,7 +154,7 @@ impl<M: Machine> World<M> {
             TenantRequest::Insert(name) => sql(name, TOKEN, &[token], self.draw_binding(name)),
             TenantRequest::Quota(name, bytes) => Operation::Catalogue(CatalogueOperation::Quota {
                 db: Some(workload::name(name)),
-                setting: bytes.map_or(QuotaSetting::Default, QuotaSetting::Bytes),
+                setting: bytes.map_or(QuotaSetting::Default, QuotaSetting::AtMost),
             }),
             TenantRequest::Rename(name, to) => {
                 Operation::from(CatalogueChange::Rename { name: workload::name(name), to: workload::name(to), file_id })

@@ -22,7 +22,7 @@ use d3b_sqlite::error::{OperationError, sqlite_error};
 use rusqlite::{Connection, Row, params};
 use serde::{Deserialize, Serialize};
 
-use super::released;
+use super::{quotas, released};
 use crate::database::Database;
 use crate::database::rows::{InternalSql, decode, encode, parse};
 use crate::entry::Entry;
@@ -120,6 +120,15 @@ pub(crate) fn change(
             }
             if revoked.is_empty() {
                 return reject(Code::NotFound, format!("token {id} does not exist"));
+            }
+        }
+        AccessChange::RevokeTenantTokens { db } => {
+            super::live(catalogue, db)?.ok_or_else(|| super::not_found(db))?;
+            released::record(catalogue, entry, db)?;
+        }
+        AccessChange::SetLimits { db, settings } => {
+            for (kind, setting) in settings {
+                quotas::change(catalogue, entry, db.as_ref(), *kind, *setting)?;
             }
         }
     }
@@ -244,7 +253,7 @@ fn token_row(row: &Row<'_>) -> rusqlite::Result<Token> {
 fn load(catalogue: &impl InternalSql) -> rusqlite::Result<Accounts> {
     let by_name = catalogue.own(ACCOUNTS)?.query_map([], account_row)?.collect::<rusqlite::Result<_>>()?;
     let tokens = catalogue.own(TOKENS)?.query_map([], token_row)?.collect::<rusqlite::Result<_>>()?;
-    Ok(Accounts { changed: Slot::ZERO, by_name, tokens })
+    Ok(Accounts { by_name, tokens, ..Accounts::default() })
 }
 
 /// The accounts and tokens as of one row of the journal.
@@ -269,7 +278,8 @@ impl LoadedAccounts {
             Some(earlier) => earlier.update(catalogue)?,
             None => load(catalogue)?,
         };
-        Ok(LoadedAccounts { accounts: Arc::new(Accounts { changed, ..accounts }), last_row })
+        let has_limits = quotas::has_limits(catalogue)?;
+        Ok(LoadedAccounts { accounts: Arc::new(Accounts { changed, has_limits, ..accounts }), last_row })
     }
 
     fn update(&self, catalogue: &impl InternalSql) -> rusqlite::Result<Accounts> {
@@ -320,7 +330,11 @@ fn check_credential(catalogue: &Database, entry: Entry<'_>, change: &AccessChang
             let is_raised = !before.include_all_of(&rights.applied_to(&before));
             if is_raised { check_not_expiring(entry, "raise an account's rights") } else { Ok(()) }
         }
-        AccessChange::DeleteAccount { .. } | AccessChange::CreateToken(_) | AccessChange::DeleteToken { .. } => Ok(()),
+        AccessChange::DeleteAccount { .. }
+        | AccessChange::CreateToken(_)
+        | AccessChange::DeleteToken { .. }
+        | AccessChange::RevokeTenantTokens { .. }
+        | AccessChange::SetLimits { .. } => Ok(()),
     }
 }
 
@@ -339,8 +353,10 @@ pub(crate) enum AuthFailure {
     Unknown,
     /// The account no longer has the role that the operation requires.
     Forbidden,
-    /// The tenant token was issued for an earlier database with the same name.
+    /// The tenant token was revoked, or issued for an earlier database with the same name.
     NameReleased,
+    /// The database is read-only or suspended.
+    NotWritable,
 }
 
 impl From<AuthFailure> for Rejection {
@@ -350,9 +366,11 @@ impl From<AuthFailure> for Rejection {
                 Code::Unauthorized,
                 "the account, its password or its token was changed or deleted before the request took effect",
             ),
-            AuthFailure::NameReleased => {
-                (Code::Unauthorized, "the token's database was dropped or renamed before the request took effect")
-            }
+            AuthFailure::NameReleased => (
+                Code::Unauthorized,
+                "the token was revoked, or its database was dropped or renamed, before the request took effect",
+            ),
+            AuthFailure::NotWritable => (Code::Forbidden, "permission denied: the database is read-only or suspended"),
             AuthFailure::Forbidden => (
                 Code::Forbidden,
                 "permission denied: the account lost the required role before the request took effect",
@@ -410,7 +428,9 @@ fn check_author(catalogue: &Database, author: Option<&Author>, change: &AccessCh
         AccessChange::DeleteToken { .. } => return Ok(()),
         AccessChange::CreateAccount { .. }
         | AccessChange::ChangeAccount { .. }
-        | AccessChange::DeleteAccount { .. } => None,
+        | AccessChange::DeleteAccount { .. }
+        | AccessChange::RevokeTenantTokens { .. }
+        | AccessChange::SetLimits { .. } => None,
     };
     let is_own = own.is_some() && account_of(author) == own;
     if is_own { Ok(()) } else { check_admin(catalogue, author) }

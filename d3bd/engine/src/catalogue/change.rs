@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 
 use d3b::api::ByteSize;
+use d3b::api::limits::LimitKind;
 use d3b::{
     CatalogueChange, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Effect, Operation, OperationResult,
     Rejection, StatementResult,
@@ -107,7 +108,9 @@ impl CatalogueWork {
             }
             CatalogueOperation::Refusal(rejection) => (Err((**rejection).clone().into()), String::new()),
             CatalogueOperation::Quota { db, setting } => {
-                let set = atomically(catalogue, entry, false, |it| quotas::change(it, entry, db.as_ref(), *setting));
+                let set = atomically(catalogue, entry, false, |it| {
+                    quotas::change(it, entry, db.as_ref(), LimitKind::Size, *setting)
+                });
                 (set.map(|()| Vec::new()), format!("quota {} {setting}", db.as_ref().map_or("", DatabaseName::as_str)))
             }
         };

@@ -191,11 +191,12 @@ const TABLES: &str = "
         UNIQUE(expires_ms, id)
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_quotas(
+        kind INTEGER NOT NULL,
         name TEXT NOT NULL,
         slot INTEGER NOT NULL,
         time_ms INTEGER NOT NULL,
-        size INTEGER,
-        PRIMARY KEY(name, slot)
+        value INTEGER,
+        PRIMARY KEY(kind, name, slot)
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_released(
         name TEXT NOT NULL,

@@ -1,8 +1,9 @@
-//! Storage quotas, stored in a catalogue table. See [`crate::database::size`] for what they limit.
+//! Quotas on the [size](crate::database::size) of a database and on its [requests](Limits), stored in a catalogue table.
 //!
 //! A quota belongs to a name, so it outlasts a replacement of the database. After a crash the catalogue may be ahead of
 //! the other databases, and their entries must get the same quota as before. The table therefore keeps earlier settings.
 
+use d3b::api::limits::{Access, LimitKind, Limits};
 use d3b::api::usage::QuotaSetting;
 use d3b::{Code, DatabaseName, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
@@ -16,7 +17,7 @@ use crate::entry::Entry;
 /// The `name` of the cluster default. No database has an empty name.
 pub(crate) const DEFAULT: &str = "";
 
-/// The `size` of [`QuotaSetting::Unlimited`]. [`QuotaSetting::Default`] is NULL.
+/// The `value` of [`QuotaSetting::Unlimited`]. [`QuotaSetting::Default`] is NULL.
 const UNLIMITED: i64 = -1;
 
 /// A setting is removed once this many later ones are older than [`RETAINED_MS`].
@@ -26,11 +27,12 @@ const RETAINED_MS: u64 = 30 * 24 * 3_600_000;
 /// Capacity of the [`QuotaCache`]. It is cleared when full.
 const CACHED_MAX: usize = 16 * 1024;
 
-/// Sets the quota of a database, or the cluster default.
+/// Sets a quota of a database, or the cluster default.
 pub(crate) fn change(
     catalogue: &Database,
     entry: Entry<'_>,
     db: Option<&DatabaseName>,
+    kind: LimitKind,
     setting: QuotaSetting,
 ) -> Result<(), OperationError> {
     access::check_admin(catalogue, entry.author)?;
@@ -40,19 +42,19 @@ pub(crate) fn change(
         }
         super::live(catalogue, db)?.ok_or_else(|| super::not_found(db))?;
     }
-    let size = match setting {
+    let value = match setting {
         QuotaSetting::Default => None,
         QuotaSetting::Unlimited => Some(UNLIMITED),
-        QuotaSetting::Bytes(bytes) => Some(i64::try_from(bytes).unwrap_or(i64::MAX)),
+        QuotaSetting::AtMost(value) => Some(i64::try_from(value).unwrap_or(i64::MAX)),
     };
-    Ok(store(catalogue, entry, db.map_or(DEFAULT, DatabaseName::as_str), size)?)
+    Ok(store(catalogue, entry, kind, db.map_or(DEFAULT, DatabaseName::as_str), value)?)
 }
 
 /// Removes the quota of a name that no longer has a database, if the author could have removed it anyway. Otherwise an owner
 /// could shed its quota by dropping its database and creating it again.
 pub(crate) fn release(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName) -> rusqlite::Result<()> {
     match access::check_admin(catalogue, entry.author) {
-        Ok(()) => store(catalogue, entry, db.as_str(), None),
+        Ok(()) => LimitKind::ALL.into_iter().try_for_each(|kind| store(catalogue, entry, kind, db.as_str(), None)),
         Err(OperationError::Rejected(_)) => Ok(()),
         Err(OperationError::Failed(error)) => Err(error),
     }
@@ -66,58 +68,93 @@ pub(crate) fn inherit(
     from: &DatabaseName,
     to: &DatabaseName,
 ) -> rusqlite::Result<()> {
-    store(catalogue, entry, to.as_str(), stored(catalogue, inherited_from(catalogue, from, to)?)?)
+    LimitKind::ALL.into_iter().try_for_each(|kind| {
+        let value = stored(catalogue, kind, inherited_from(catalogue, kind, from, to)?)?;
+        store(catalogue, entry, kind, to.as_str(), value)
+    })
 }
 
 /// Returns the name whose quota [`inherit`] chooses.
 pub(crate) fn inherited_from<'n>(
     catalogue: &impl InternalSql,
+    kind: LimitKind,
     from: &'n DatabaseName,
     to: &'n DatabaseName,
 ) -> rusqlite::Result<&'n str> {
-    let (source, _) = current(catalogue, from.as_str())?;
-    let is_smaller = limit(stored(catalogue, to.as_str())?).is_some_and(|own| source.is_none_or(|source| own < source));
+    let (source, _) = current(catalogue, kind, from.as_str())?;
+    let is_smaller =
+        limit(stored(catalogue, kind, to.as_str())?).is_some_and(|own| source.is_none_or(|source| own < source));
     Ok(if is_smaller { to.as_str() } else { from.as_str() })
 }
 
 /// Copies the quotas of a backup's catalogue.
 pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
     let malformed = || Rejection::new(Code::NotADatabase, "the backup's quotas are malformed");
-    let mut select = from.prepare("SELECT name, size, max(slot) FROM sqlite_d3b_quotas GROUP BY name ORDER BY name")?;
-    let mut rows = select.query([])?;
-    while let Some(row) = rows.next()? {
-        let (Ok(name), Ok(size)) = (row.get::<_, String>(0), row.get(1)) else { return Err(malformed().into()) };
-        store(to, entry, &name, size)?;
+    let mut select = from
+        .prepare("SELECT name, value, max(slot) FROM sqlite_d3b_quotas WHERE kind = ? GROUP BY name ORDER BY name")?;
+    for kind in LimitKind::ALL {
+        let mut rows = select.query([kind as u8])?;
+        while let Some(row) = rows.next()? {
+            let (Ok(name), Ok(value)) = (row.get::<_, String>(0), row.get(1)) else { return Err(malformed().into()) };
+            store(to, entry, kind, &name, value)?;
+        }
     }
     Ok(())
 }
 
-fn stored(catalogue: &impl InternalSql, name: &str) -> rusqlite::Result<Option<i64>> {
-    let sql = "/*d3b*/SELECT size FROM sqlite_d3b_quotas WHERE name = ? ORDER BY slot DESC LIMIT 1";
-    Ok(catalogue.find(sql, [name], |row| row.get(0))?.flatten())
+fn stored(catalogue: &impl InternalSql, kind: LimitKind, name: &str) -> rusqlite::Result<Option<i64>> {
+    let sql = "/*d3b*/SELECT value FROM sqlite_d3b_quotas WHERE kind = ? AND name = ? ORDER BY slot DESC LIMIT 1";
+    Ok(catalogue.find(sql, params![kind as u8, name], |row| row.get(0))?.flatten())
 }
 
-fn store(catalogue: &Database, entry: Entry<'_>, name: &str, size: Option<i64>) -> rusqlite::Result<()> {
-    if stored(catalogue, name)? == size {
+fn store(
+    catalogue: &Database,
+    entry: Entry<'_>,
+    kind: LimitKind,
+    name: &str,
+    value: Option<i64>,
+) -> rusqlite::Result<()> {
+    if stored(catalogue, kind, name)? == value {
         return Ok(());
     }
-    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_quotas(name, slot, time_ms, size) VALUES(?, ?, ?, ?)";
-    catalogue.own(sql)?.execute(params![name, entry.slot.0, entry.time_ms, size])?;
-    let sql = "/*d3b*/DELETE FROM sqlite_d3b_quotas WHERE name = ?1 AND slot <= \
-               (SELECT slot FROM sqlite_d3b_quotas WHERE name = ?1 AND time_ms < ?2 ORDER BY slot DESC LIMIT 1 OFFSET ?3)";
-    catalogue.own(sql)?.execute(params![name, entry.time_ms.saturating_sub(RETAINED_MS), RETAINED_COUNT]).map(drop)
+    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_quotas(kind, name, slot, time_ms, value) VALUES(?, ?, ?, ?, ?)";
+    catalogue.own(sql)?.execute(params![kind as u8, name, entry.slot.0, entry.time_ms, value])?;
+    let sql = "/*d3b*/DELETE FROM sqlite_d3b_quotas WHERE kind = ?1 AND name = ?2 AND slot <= (SELECT slot \
+               FROM sqlite_d3b_quotas WHERE kind = ?1 AND name = ?2 AND time_ms < ?3 ORDER BY slot DESC LIMIT 1 OFFSET ?4)";
+    let before_ms = entry.time_ms.saturating_sub(RETAINED_MS);
+    catalogue.own(sql)?.execute(params![kind as u8, name, before_ms, RETAINED_COUNT]).map(drop)
 }
 
-fn limit(size: Option<i64>) -> Option<u64> {
-    size?.try_into().ok()
+fn limit(value: Option<i64>) -> Option<u64> {
+    value?.try_into().ok()
 }
 
-/// Returns the limit of a name in bytes, and whether it follows the cluster default.
-pub(crate) fn current(catalogue: &impl InternalSql, name: &str) -> rusqlite::Result<(Option<u64>, bool)> {
-    match stored(catalogue, name)? {
-        None => Ok((limit(stored(catalogue, DEFAULT)?), true)),
+/// Returns a limit of a name, and whether it follows the cluster default.
+pub(crate) fn current(
+    catalogue: &impl InternalSql,
+    kind: LimitKind,
+    name: &str,
+) -> rusqlite::Result<(Option<u64>, bool)> {
+    match stored(catalogue, kind, name)? {
+        None => Ok((limit(stored(catalogue, kind, DEFAULT)?), true)),
         own => Ok((limit(own), false)),
     }
+}
+
+/// Returns the limits on the requests for a name.
+pub(crate) fn limits(catalogue: &impl InternalSql, name: &str) -> rusqlite::Result<Limits> {
+    let get = |kind| current(catalogue, kind, name).map(|(limit, _)| limit);
+    Ok(Limits {
+        access: Access::from_limit(get(LimitKind::Access)?),
+        timeout_ms: get(LimitKind::TimeoutMs)?,
+        concurrency: get(LimitKind::Concurrency)?,
+        rate: get(LimitKind::Rate)?,
+    })
+}
+
+/// Whether any of those limits has been set.
+pub(crate) fn has_limits(catalogue: &impl InternalSql) -> rusqlite::Result<bool> {
+    catalogue.own("/*d3b*/SELECT 1 FROM sqlite_d3b_quotas WHERE kind > ?")?.exists([LimitKind::Size as u8])
 }
 
 /// The settings of one name, in slot order.
@@ -126,28 +163,32 @@ struct QuotaHistory(Vec<(Slot, Option<i64>)>);
 
 impl QuotaHistory {
     /// Loads the settings of a database, or of the cluster default.
-    fn load(catalogue: &Database, name: &str) -> rusqlite::Result<QuotaHistory> {
-        let sql = "/*d3b*/SELECT slot, size FROM sqlite_d3b_quotas WHERE name = ? ORDER BY slot";
-        catalogue.list(sql, [name], |row| Ok((Slot(row.get(0)?), row.get(1)?))).map(QuotaHistory)
+    fn load(catalogue: &Database, kind: LimitKind, name: &str) -> rusqlite::Result<QuotaHistory> {
+        let sql = "/*d3b*/SELECT slot, value FROM sqlite_d3b_quotas WHERE kind = ? AND name = ? ORDER BY slot";
+        catalogue.list(sql, params![kind as u8, name], |row| Ok((Slot(row.get(0)?), row.get(1)?))).map(QuotaHistory)
     }
 
-    /// Returns the limit for the entry at `slot`, in bytes.
+    /// Returns the limit for the entry at `slot`.
     fn limit_at(&self, slot: Slot, default: &QuotaHistory) -> Option<u64> {
-        let size = |history: &QuotaHistory| history.0.iter().rfind(|(set_at, _)| *set_at < slot)?.1;
-        limit(size(self).or_else(|| size(default)))
+        let value = |history: &QuotaHistory| history.0.iter().rfind(|(set_at, _)| *set_at < slot)?.1;
+        limit(value(self).or_else(|| value(default)))
     }
 }
 
-/// Finds the quota of each entry. It must be replaced after every catalogue change.
-#[derive(Default)]
+/// Finds one kind of quota for each entry. It must be replaced after every catalogue change.
 pub(crate) struct QuotaCache {
+    kind: LimitKind,
     /// The cluster default, and whether any database has had a quota of its own.
     cluster: Option<(QuotaHistory, bool)>,
     databases: HashMap<DatabaseName, QuotaHistory>,
 }
 
 impl QuotaCache {
-    /// Returns the limit for an entry, in bytes. The catalogue must have applied the earlier entries that affect `db`.
+    pub fn new(kind: LimitKind) -> QuotaCache {
+        QuotaCache { kind, cluster: None, databases: HashMap::default() }
+    }
+
+    /// Returns the limit for an entry. The catalogue must have applied the earlier entries that affect `db`.
     ///
     /// # Errors
     ///
@@ -156,8 +197,9 @@ impl QuotaCache {
         let (default, has_others) = match &mut self.cluster {
             Some(cluster) => cluster,
             unknown @ None => {
-                let has_others = catalogue.own("/*d3b*/SELECT 1 FROM sqlite_d3b_quotas WHERE name > ''")?.exists([])?;
-                unknown.insert((QuotaHistory::load(catalogue, DEFAULT)?, has_others))
+                let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_quotas WHERE kind = ? AND name > ''";
+                let has_others = catalogue.own(sql)?.exists([self.kind as u8])?;
+                unknown.insert((QuotaHistory::load(catalogue, self.kind, DEFAULT)?, has_others))
             }
         };
         if !*has_others {
@@ -169,7 +211,7 @@ impl QuotaCache {
         if self.databases.len() >= CACHED_MAX {
             self.databases.clear();
         }
-        let history = QuotaHistory::load(catalogue, db.as_str())?;
+        let history = QuotaHistory::load(catalogue, self.kind, db.as_str())?;
         Ok(self.databases.entry(db.clone()).or_insert(history).limit_at(slot, default))
     }
 }

@@ -1,5 +1,5 @@
 //! Records when a drop or a rename released a database name, so that a tenant token cannot reach a later database with
-//! that name.
+//! that name. An admin revokes the tokens for a database in the same way.
 //!
 //! A token is never older than its signing key, so a release matters only while an older key exists. Rows are deleted only
 //! by account changes, which also store the verdicts for all earlier entries, see [`super::revoked`].

@@ -265,7 +265,7 @@ impl Describer {
         self.pool.read(DatabaseId::catalogue(), deadline(), |catalogue| {
             catalogue.snapshot(|catalogue| {
                 for info in databases.iter_mut().filter(|info| info.name != DatabaseName::CATALOGUE) {
-                    info.usage.quota = quotas::current(catalogue, &info.name)?.0;
+                    info.usage.quota = quotas::current(catalogue, d3b::api::limits::LimitKind::Size, &info.name)?.0;
                     info.usage = info.id.parse().map_or(info.usage, |id| self.with_activity(id, info.usage));
                 }
                 Ok(())

@@ -6,6 +6,7 @@
 //! the catalogue has applied it. That is brief, because the catalogue never waits for a database, see
 //! [`super::handover`].
 
+use d3b::api::limits::{Access, LimitKind};
 use d3b::entry::{Applied, ChosenEntry};
 use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot, command, mutant};
 use foldhash::HashMap;
@@ -14,12 +15,14 @@ use super::Scheduler;
 use super::handover::{Handovers, NewTask};
 use super::job::{Ending, Job};
 use super::record::{DatabaseRecord, QueuedEntry, RecordState};
+use crate::catalogue::access::AuthFailure;
 use crate::catalogue::change::CatalogueWork;
 use crate::catalogue::quotas::QuotaCache;
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
 use crate::catalogue::{self, Lifetime};
 use crate::database::{self, Database};
+use crate::entry::Entry;
 
 /// Capacity of the name cache. It is cleared when full.
 const NAMES_MAX: usize = 16 * 1024;
@@ -33,6 +36,7 @@ pub(crate) struct Router {
     /// Cached name resolutions, each valid for the slots in its lifetime.
     names: HashMap<DatabaseName, (DatabaseId, Lifetime)>,
     quotas: QuotaCache,
+    access: QuotaCache,
     /// A catalogue entry that may affect any database. No later entry can be routed until it is applied.
     pub barrier: Option<Slot>,
     pub handovers: Handovers,
@@ -54,7 +58,8 @@ impl Router {
             serials,
             revoked,
             names: HashMap::default(),
-            quotas: QuotaCache::default(),
+            quotas: QuotaCache::new(LimitKind::Size),
+            access: QuotaCache::new(LimitKind::Access),
             barrier: None,
             handovers: Handovers::default(),
             executing: None,
@@ -88,7 +93,7 @@ impl Router {
         if !is_changing || mutant!(PendingChangeOvertaken) {
             entry.database = self.resolve(&name, slot)?;
             if entry.auth_failure.is_none() && !name.is_catalogue() {
-                entry.auth_failure = self.revoked.check_name(&self.catalogue, entry.entry())?;
+                entry.auth_failure = self.check_names(entry.entry(), &name)?;
             }
             entry.quota = self.quotas.limit_at(&self.catalogue, &name, slot)?;
         }
@@ -101,6 +106,21 @@ impl Router {
         }
         scheduler.push(id, entry);
         Ok(())
+    }
+
+    /// Checks that an entry's author may write to its `subject` and to any new name. The catalogue must have applied all earlier
+    /// entries for them.
+    fn check_names(&mut self, entry: Entry<'_>, subject: &DatabaseName) -> rusqlite::Result<Option<AuthFailure>> {
+        let failure = self.revoked.check_name(&self.catalogue, entry)?;
+        if failure.is_some() || subject.is_catalogue() || entry.author.is_none_or(|author| author.is_exempt) {
+            return Ok(failure);
+        }
+        for name in std::iter::once(subject).chain(entry.keyed.operation.new_name()) {
+            if Access::from_limit(self.access.limit_at(&self.catalogue, name, entry.slot)?) != Access::ReadWrite {
+                return Ok(Some(AuthFailure::NotWritable));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the next catalogue job, if one can run.
@@ -119,7 +139,7 @@ impl Router {
             self.executing = first.operation().change().map(|_| first.for_task());
             let name = first.operation().database();
             let auth_failure = match first.auth_failure {
-                None => self.revoked.check_name(&self.catalogue, first.entry())?,
+                None => self.check_names(first.entry(), &subject)?,
                 failure => failure,
             };
             let found = self.resolve(&name, slot)?;
@@ -167,7 +187,8 @@ impl Router {
         self.owes_turn = self.barrier.is_none();
         scheduler.readers.catalogue.invalidate(self.revoked.changed != work.revoked.changed);
         self.revoked.changed = work.revoked.changed;
-        self.quotas = QuotaCache::default();
+        self.quotas = QuotaCache::new(LimitKind::Size);
+        self.access = QuotaCache::new(LimitKind::Access);
         task.into_iter().for_each(|task| self.handovers.queue(task, scheduler));
     }
 

@@ -94,7 +94,7 @@ fn quota_is_exact_and_rejects_every_kind_of_growth() {
     results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)", "INSERT INTO f VALUES('a b c'), ('d')"])));
     // A row counts 8 bytes, and this one has a record header of 4.
     let full = used(&mut lab) + 1_012;
-    lab.one(quota(Some("shop"), QuotaSetting::Bytes(full)));
+    lab.one(quota(Some("shop"), QuotaSetting::AtMost(full)));
     check_code(&lab.one(insert("shop", 1_001)), Code::QuotaExceeded);
     results(&lab.one(insert("shop", 1_000)));
     assert_eq!(used(&mut lab), full);
@@ -115,7 +115,7 @@ fn quota_is_exact_and_rejects_every_kind_of_growth() {
     check_code(&commit(&mut lab, overlay), Code::QuotaExceeded);
     assert_eq!((used(&mut lab), count(&mut lab)), (full, Value::Integer(1)));
 
-    lab.one(quota(Some("shop"), QuotaSetting::Bytes(1)));
+    lab.one(quota(Some("shop"), QuotaSetting::AtMost(1)));
     for text in ["UPDATE t SET x = zeroblob(1000)", "DELETE FROM f WHERE rowid = 1", "DELETE FROM t", "DROP TABLE f"] {
         results(&lab.one(script(text)));
     }
@@ -131,7 +131,7 @@ fn deletes_may_grow_a_full_database_within_a_bound() {
         INSERT INTO t(x) VALUES(100), (200), (1000000); CREATE TABLE audit(x); CREATE TABLE p(p, x);
         CREATE TRIGGER audit AFTER DELETE ON t BEGIN INSERT INTO audit VALUES(zeroblob(old.x)); END";
     results(&lab.one(script(schema)));
-    lab.one(quota(Some("shop"), QuotaSetting::Bytes(1)));
+    lab.one(quota(Some("shop"), QuotaSetting::AtMost(1)));
     let deletes = [
         "DELETE FROM t WHERE id = 1",
         "WITH old(id) AS (VALUES(2)) DELETE FROM t WHERE id IN old",
@@ -172,11 +172,11 @@ fn replayed_entries_get_the_quota_of_their_slot() {
     let checkpointed = checkpointed.path().join("databases");
     copy_directory(&lab.databases(), &checkpointed);
     let settings = [
-        (None, QuotaSetting::Bytes(500), false),
+        (None, QuotaSetting::AtMost(500), false),
         (Some("shop"), QuotaSetting::Unlimited, true),
         (Some("shop"), QuotaSetting::Default, false),
         (None, QuotaSetting::Unlimited, true),
-        (Some("shop"), QuotaSetting::Bytes(500), false),
+        (Some("shop"), QuotaSetting::AtMost(500), false),
     ];
     for (db, setting, fits) in settings {
         lab.one(quota(db, setting));

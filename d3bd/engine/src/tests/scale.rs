@@ -94,7 +94,7 @@ fn delete_token(id: &str) -> Operation {
 }
 
 fn set_quota(db: Option<&str>) -> Operation {
-    Operation::Catalogue(CatalogueOperation::Quota { db: db.map(name), setting: QuotaSetting::Bytes(1 << 30) })
+    Operation::Catalogue(CatalogueOperation::Quota { db: db.map(name), setting: QuotaSetting::AtMost(1 << 30) })
 }
 
 /// Applies an operation that must succeed. Its author is the operator, or the account of a token.
@@ -104,7 +104,7 @@ fn run(lab: &mut Lab, token: Option<(&str, &str)>, operation: Operation) -> Appl
     });
     lab.append(operation);
     let bytes = lab.log.last_mut().unwrap().command.as_mut().unwrap();
-    let author = Some(Author { identity, address: None, proof, checked_at: Slot::ZERO });
+    let author = Some(Author { identity, address: None, proof, checked_at: Slot::ZERO, is_exempt: false });
     *bytes = command::encode(&Command { author, ..command::decode(bytes).unwrap() });
     let applied = lab.catch_up(1).pop().unwrap();
     assert!(matches!(applied.outcome, Some(Ok(_))), "{applied:?}");
@@ -136,7 +136,7 @@ fn with_tenants(count: u32) -> Lab {
         "sqlite_d3b_former_names(until_slot, named_slot, id, name) SELECT -substr(name, 8), 0, id, id FROM tenant",
         "sqlite_d3b_watermarks(id, slot, fingerprint) SELECT id, 1, zeroblob(16) FROM tenant",
         "sqlite_d3b_lineage(id, parent, lineage) SELECT id, id, x'' FROM tenant",
-        "sqlite_d3b_quotas(name, slot, time_ms, size) SELECT name, 1, 0, 1 FROM tenant",
+        "sqlite_d3b_quotas(kind, name, slot, time_ms, value) SELECT 0, name, 1, 0, 1 FROM tenant",
         "sqlite_d3b_accounts(name, password, rights, created_ms, slot, is_admin) \
          SELECT tenant.name, id, rights, 0, 1, 0 FROM tenant, sqlite_d3b_accounts AS a WHERE a.name = 'model'",
         "sqlite_d3b_tokens(id, account, secret, note, created_ms, is_session, slot, is_key) \

@@ -359,6 +359,7 @@ fn one_client_cannot_occupy_all_jobs() {
             address: Some([10, 0, 0, host].into()),
             proof: d3b::access::Proof::None,
             checked_at: Slot::ZERO,
+            is_exempt: false,
         });
         *bytes = command::encode(&Command { author, ..command::decode(bytes).unwrap() });
     }

@@ -4,6 +4,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `admission` | Fair shares and limits for new requests |
 //! | `cluster` | Status, membership, relaying, maintenance and metrics |
 //! | `catalogue` | Databases, quotas and sinks |
 //! | `transactions` | Interactive transactions |
@@ -15,6 +16,7 @@
 //! | `driver` | Requests to the driver, and its status |
 //! | `request` | The client, options and errors of a request |
 
+pub(crate) mod admission;
 pub(crate) mod catalogue;
 pub(crate) mod cluster;
 pub(crate) mod driver;

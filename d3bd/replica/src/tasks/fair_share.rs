@@ -97,6 +97,13 @@ impl PermitPool {
         }
     }
 
+    /// Whether [`PermitPool::take`] would succeed.
+    #[must_use]
+    pub fn has_room(&self, client: &Client, amount: u64) -> bool {
+        let state = self.lock();
+        state.capacity.admits_client(client, state.clients.get(client).map_or(0, |it| it.held), amount, state.taken)
+    }
+
     /// Returns the number of permits held by all clients.
     #[must_use]
     pub fn taken(&self) -> u64 {
@@ -112,6 +119,7 @@ impl PermitPool {
     }
 
     fn overloaded(&self, client: &Client, amount: u64) -> ApiError {
+        crate::metrics::THROTTLED.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let state = self.lock();
         let PoolState { what, capacity, .. } = *state;
         let total = capacity.shared;

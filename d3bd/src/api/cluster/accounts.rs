@@ -257,7 +257,7 @@ async fn revoke(ctx: &RequestContext, id: String, author: Author) -> Result<Resp
 fn author(ctx: &RequestContext, known: &Accounts, account: &AccountName, proof: Proof) -> Author {
     let identity = Identity::Account(account.clone());
     let address = ctx.caller.author().address;
-    Author { identity, address, proof, checked_at: known.changed }
+    Author { identity, address, proof, checked_at: known.changed, is_exempt: false }
 }
 
 async fn session(ctx: &mut RequestContext) -> Result<Response> {
@@ -315,7 +315,7 @@ fn set_cookie(response: &mut Response, ctx: &RequestContext, secret: &str, secon
 
 /// Returns the write options for an access change. `request` must not include the password: its digest is stored and
 /// would enable offline guessing.
-fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOptions> {
+pub(crate) fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOptions> {
     let parts: Vec<&[u8]> = std::iter::once(&b"access"[..]).chain(request.iter().map(|part| part.as_bytes())).collect();
     let options = ctx.write_options(&DatabaseName::catalogue(), &parts)?;
     // Authorization is checked when the change is applied.
@@ -323,7 +323,7 @@ fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOptions> {
 }
 
 /// Applies `change` and reports its slot and the number of tokens that it revoked.
-async fn apply(ctx: &RequestContext, change: AccessChange, options: WriteOptions) -> Result<Response> {
+pub(crate) async fn apply(ctx: &RequestContext, change: AccessChange, options: WriteOptions) -> Result<Response> {
     let (slot, tokens_ended) = ctx.services().writes.change_access(change, options).await?;
     Ok(with_slot(json(&AccessChanged { slot: slot.0, tokens_ended }), slot))
 }

@@ -5,6 +5,7 @@ pub(crate) mod changes;
 pub(crate) mod db;
 pub(crate) mod import;
 pub(crate) mod libsql;
+pub(crate) mod limits;
 pub(crate) mod media;
 pub(crate) mod query;
 pub(crate) mod quotas;

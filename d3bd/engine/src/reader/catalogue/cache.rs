@@ -31,6 +31,13 @@ impl<K: Hash + Eq + Clone, V: Clone> Cache<K, V> {
         entries.get(key).cloned().ok_or(*generation)
     }
 
+    /// # Errors
+    ///
+    /// Fails if the value is not cached and `read` fails.
+    pub fn get_or_read<E>(&self, key: &K, read: impl FnOnce() -> Result<V, E>) -> Result<V, E> {
+        self.get(key).or_else(|generation| read().inspect(|value| self.set(key, value.clone(), generation)))
+    }
+
     /// Caches a value that was read after the miss in generation `read_in`, unless the catalogue has changed since.
     pub fn set(&self, key: &K, value: V, read_in: u64) {
         let (entries, generation) = &mut *lock(&self.0);

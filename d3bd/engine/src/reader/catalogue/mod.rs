@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b::access::Accounts;
+use d3b::api::limits::Limits;
 use d3b::{DatabaseId, DatabaseName, Rejection, Slot, lock};
 use d3b_sqlite::error::OperationError;
 use rusqlite::OptionalExtension as _;
@@ -34,6 +35,7 @@ pub struct CatalogueReader {
     names: Cache<DatabaseName, Origin>,
     /// When each name was last released, in milliseconds since the Unix epoch.
     releases: Cache<DatabaseName, Option<u64>>,
+    limits: Cache<DatabaseName, Limits>,
     accounts: Cache<(), Arc<Accounts>>,
     /// An earlier state of the accounts, to which a read applies the later changes.
     last_accounts: Mutex<Option<LoadedAccounts>>,
@@ -46,6 +48,7 @@ impl CatalogueReader {
             progress,
             names: Cache::new(),
             releases: Cache::new(),
+            limits: Cache::new(),
             accounts: Cache::new(),
             last_accounts: Mutex::default(),
         }
@@ -55,6 +58,7 @@ impl CatalogueReader {
     pub(crate) fn invalidate(&self, has_changed_accounts: bool) {
         self.names.invalidate();
         self.releases.invalidate();
+        self.limits.invalidate();
         if has_changed_accounts {
             self.accounts.invalidate();
         }

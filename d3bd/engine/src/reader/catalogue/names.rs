@@ -119,6 +119,15 @@ impl CatalogueReader {
         self.read(|catalogue| catalogue.find(sql, [db], |row| row.get(0).map(Slot)))
     }
 
+    /// Checks that the catalogue lists a database, even if its file is not ready yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `db-not-found`, or if the catalogue cannot be read.
+    pub fn check_exists(&self, db: &DatabaseName) -> Result<(), Rejection> {
+        self.created(db.as_str())?.map(drop).ok_or_else(|| not_found(db))
+    }
+
     /// Checks that this replica may propose a rename onto `name` at Unix time `now_ms`. Replicas without the name's idempotency keys fence
     /// the renamed database, so at least one must have them.
     ///
@@ -141,13 +150,8 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn is_outdated(&self, tenant: &Tenant) -> Result<bool, Rejection> {
-        let generation = match self.releases.get(&tenant.db) {
-            Ok(released_ms) => return Ok(tenant.predates(released_ms)),
-            Err(generation) => generation,
-        };
-        let released_ms = self.read(|catalogue| released::last_before(catalogue, &tenant.db, END))?;
-        self.releases.set(&tenant.db, released_ms, generation);
-        Ok(tenant.predates(released_ms))
+        let read = || self.read(|catalogue| released::last_before(catalogue, &tenant.db, END));
+        Ok(tenant.predates(self.releases.get_or_read(&tenant.db, read)?))
     }
 
     /// Like [`Self::is_outdated`], from the cache only. Does not block.

@@ -116,6 +116,7 @@ impl Reference {
             address: None,
             proof: d3b::access::Proof::None,
             checked_at: Slot::ZERO,
+            is_exempt: false,
         };
         *bytes = command::encode(&Command { author: Some(author), ..command::decode(bytes).unwrap() });
         let results = lab.catch_up(100);

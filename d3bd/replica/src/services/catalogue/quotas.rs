@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use d3b::api::ByteSize;
+use d3b::api::limits::Limits;
 use d3b::api::usage::{QuotaInfo, Usage, quota_exceeded};
 use d3b::lineage::RestoreOrigin;
 use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Slot};
@@ -68,6 +69,20 @@ impl Quotas {
     pub async fn default_quota(&self, options: ReadOptions) -> Result<Option<u64>, ApiError> {
         let read = |readers: &d3b_engine::Readers, _: &_, _: &_| readers.catalogue.default_quota();
         self.reads.on_database(DatabaseName::catalogue(), options, read).await
+    }
+
+    /// Returns the limits of a database, or the cluster defaults. This waits neither for that database nor for a read permit.
+    ///
+    /// # Errors
+    ///
+    /// Returns `db-not-found`, or fails if the cluster is unavailable.
+    pub async fn limits(&self, db: Option<DatabaseName>, options: ReadOptions) -> Result<Limits, ApiError> {
+        self.reads.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
+        let read = move |readers: &Readers| {
+            db.iter().try_for_each(|db| readers.catalogue.check_exists(db))?;
+            readers.catalogue.limits(db.as_ref())
+        };
+        Ok(self.reads.look_up(read).await?)
     }
 
     /// Returns the activity of the few databases that have recently used the most CPU time on this replica.

@@ -58,12 +58,6 @@ impl Reads {
         self.readers.progress.queued()
     }
 
-    /// Returns how long a client's new request must wait, because the client has had its share of CPU time.
-    #[must_use]
-    pub fn cpu_delay(&self, client: &d3b::Client) -> Duration {
-        self.readers.activity.throttle.admit(client)
-    }
-
     /// Describes one database.
     ///
     /// # Errors
@@ -189,7 +183,7 @@ impl Reads {
             self.check_served(db, options.deadline).await?;
         }
         self.wait(Demand::All(db), slot, options.deadline).await?;
-        self.recheck_tenant().await?;
+        self.recheck(client::current().as_deref(), db).await?;
         Ok(Level::AtLeast(slot))
     }
 

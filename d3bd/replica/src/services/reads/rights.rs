@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use d3b::access::{Accounts, Tenant};
+use d3b::api::limits::Limits;
 use d3b::{ApiError, Author, Code, DatabaseName, Role};
 
 use super::Reads;
-use crate::services::request::client;
+use crate::services::request::client::ClientRequest;
 use crate::services::request::options::ReadOptions;
 
 impl Reads {
@@ -54,7 +55,7 @@ impl Reads {
         Ok(is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)))
     }
 
-    /// Checks, as of this replica's last applied entry, that a tenant token was not issued for an earlier database.
+    /// Checks, as of this replica's last applied entry, that a tenant token was neither revoked nor issued for an earlier database.
     ///
     /// # Errors
     ///
@@ -71,17 +72,44 @@ impl Reads {
         if !is_outdated {
             return Ok(());
         }
-        let detail = format!("invalid token: database {} was dropped or renamed after the token was issued", tenant.db);
+        let detail = format!(
+            "invalid token: it was revoked, or database {} was dropped or renamed after it was issued",
+            tenant.db
+        );
         Err(ApiError::new(Code::Unauthorized, detail)
-            .with_hint("if the name is in use again, sign a new token with the current time in its \"iat\" claim"))
+            .with_hint("if the database exists, sign a new token with the current time in its \"iat\" claim"))
     }
 
-    /// Repeats [`Self::check_tenant`] for the current request, which this replica may have admitted while it was lagging.
-    pub(crate) async fn recheck_tenant(&self) -> Result<(), ApiError> {
-        match client::tenant() {
-            Some(tenant) => Box::pin(self.check_tenant(&tenant)).await,
-            None => Ok(()),
+    /// Returns the limits on an author's requests for `db`, as of this replica's last applied entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub async fn limits(&self, author: &Author, db: &DatabaseName) -> Result<Limits, ApiError> {
+        let catalogue = &self.readers.catalogue;
+        if author.is_exempt || catalogue.known_accounts().is_some_and(|accounts| !accounts.has_limits) {
+            return Ok(Limits::default());
         }
+        if let Some(known) = catalogue.known_limits(db) {
+            return Ok(known);
+        }
+        let db = db.clone();
+        Ok(self.look_up(move |readers| readers.catalogue.limits(Some(&db))).await?)
+    }
+
+    /// Checks that a request's tenant token has not been revoked, and that `db` is not suspended. This replica may have admitted the
+    /// request long ago, or while it was lagging.
+    pub(crate) async fn recheck(
+        &self,
+        request: Option<&ClientRequest>,
+        db: Option<&DatabaseName>,
+    ) -> Result<(), ApiError> {
+        let Some(author) = request.and_then(ClientRequest::authorized) else { return Ok(()) };
+        if let Some(tenant) = author.identity.tenant() {
+            Box::pin(self.check_tenant(tenant)).await?;
+        }
+        let Some(db) = db else { return Ok(()) };
+        Ok(self.limits(author, db).await?.access.check(Role::Reader, db)?)
     }
 
     /// `VACUUM ERASE` destroys changes and results that other clients still need, so the writer role is not enough.

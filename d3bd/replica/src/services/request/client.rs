@@ -4,7 +4,7 @@ use std::os::fd::RawFd;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use d3b::access::{Accounts, Tenant};
+use d3b::access::Accounts;
 use d3b::time::now_ms;
 use d3b::{ApiError, Author, Client, Code, Rejection, Rights};
 use d3b_engine::reader::CpuAccount;
@@ -34,6 +34,10 @@ pub struct ClientRequest {
     /// Names the client whose fair-share limits apply.
     pub(crate) cpu: CpuAccount,
     link: ClientLink,
+    /// Set when the request is [admitted](crate::Admission), and held until its response has been produced.
+    pub(crate) permit: OnceLock<Permit>,
+    /// Likewise, if its database has limits. Each clone of the value is one request in progress.
+    pub(crate) database_permit: OnceLock<Arc<()>>,
 }
 
 /// Detects that a client has abandoned a request, by disconnecting or by cancelling it.
@@ -66,7 +70,20 @@ impl ClientLink {
 impl ClientRequest {
     #[must_use]
     pub fn new(id: String, author: Author, client: Client, rights: Option<Rights>, link: ClientLink) -> ClientRequest {
-        ClientRequest { id, author, rights, cpu: CpuAccount::new(client), link }
+        ClientRequest {
+            id,
+            author,
+            rights,
+            cpu: CpuAccount::new(client),
+            link,
+            permit: OnceLock::new(),
+            database_permit: OnceLock::new(),
+        }
+    }
+
+    /// Returns the author, unless the request requires no rights.
+    pub(crate) fn authorized(&self) -> Option<&Author> {
+        self.rights.as_ref().map(|_| &self.author)
     }
 
     pub(crate) fn cancel(&self) {
@@ -88,11 +105,6 @@ pub fn detach<R>(work: impl Future<Output = R>) -> impl Future<Output = R> {
 /// Returns the current task's request.
 pub(crate) fn current() -> Option<Arc<ClientRequest>> {
     REQUEST.try_with(Arc::clone).ok()
-}
-
-/// Returns the claims of the current request's tenant token.
-pub(crate) fn tenant() -> Option<Box<Tenant>> {
-    REQUEST.try_with(|request| request.author.identity.tenant().cloned().map(Box::new)).ok().flatten()
 }
 
 /// Returns the client whose fair-share limits apply to the current task.

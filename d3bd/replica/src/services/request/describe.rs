@@ -290,8 +290,10 @@ fn describe_catalogue_operation(operation: &CatalogueOperation) -> (&'static str
         C::Access(change) => ("access", Some(describe_access_change(change))),
         C::Refusal(rejection) => ("refusal", Some(rejection.code.to_string())),
         C::Sink(change) => ("sink", Some(describe_sink_change(change))),
-        C::Quota { db: Some(db), setting } => ("quota", Some(format!("set the quota of {db} to {setting}"))),
-        C::Quota { db: None, setting } => ("quota", Some(format!("set the default quota to {setting}"))),
+        C::Quota { db, setting } => {
+            let subject = db.as_ref().map_or("the default quota".to_owned(), |db| format!("the quota of {db}"));
+            ("quota", Some(format!("set {subject} to {}", d3b::api::limits::LimitKind::Size.describe(*setting))))
+        }
     }
 }
 
@@ -355,6 +357,12 @@ fn describe_access_change(change: &AccessChange) -> String {
         }
         AccessChange::CreateToken(NewToken { id, account, .. }) => format!("create token {id} of {account}"),
         AccessChange::DeleteToken { id } => format!("delete token {id}"),
+        AccessChange::RevokeTenantTokens { db } => format!("revoke the tenant tokens of {db}"),
+        AccessChange::SetLimits { db, settings } => {
+            let subject = db.as_ref().map_or("the default limits".to_owned(), |db| format!("the limits of {db}"));
+            let settings: Vec<_> = settings.iter().map(|(kind, it)| format!("{kind} {}", kind.describe(*it))).collect();
+            format!("set {subject}: {}", settings.join(", "))
+        }
     }
 }
 

@@ -317,7 +317,7 @@ impl Executor {
             let deadline = if self.driver.has_full_disk() { deadline } else { deadline + extension };
             self.reads.wait(Demand::All(Some(db)), slot, deadline).await?;
         }
-        self.reads.recheck_tenant().await
+        self.reads.recheck(client::current().as_deref(), Some(db)).await
     }
 
     async fn acquire_lock(&self, owner: LockOwner, busy_until: Ticks, deadline: Ticks) -> Result<LockGrant, ApiError> {

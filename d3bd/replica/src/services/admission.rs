@@ -1,0 +1,121 @@
+//! Admission control: decides whether a request may start. It never affects a write that is already in the log.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use d3b::api::limits::Limits;
+use d3b::fair_share::Capacity;
+use d3b::{ApiError, Code, DatabaseName, lock};
+use d3b_engine::Readers;
+use foldhash::HashMap;
+
+use super::reads::Reads;
+use super::request::client;
+use crate::metrics;
+use crate::tasks::fair_share::PermitPool;
+
+/// A database that has been idle may use its rate for this long at once.
+const BURST: Duration = Duration::from_secs(1);
+
+/// Applies the fair shares of clients and the limits of databases to new requests.
+pub struct Admission {
+    readers: Readers,
+    /// Connections are charged to an address, which many clients can share. So their requests have fair shares too.
+    requests: PermitPool,
+    /// The databases with a limit on their concurrency or rate, if they have been used recently.
+    databases: Mutex<HashMap<DatabaseName, DatabaseLoad>>,
+}
+
+struct DatabaseLoad {
+    /// Each request in progress holds a clone.
+    permit: Arc<()>,
+    /// The theoretical arrival time of the [GCRA](https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm).
+    due_at: Instant,
+}
+
+impl Admission {
+    /// Requests can occupy 15/16 of `connections_max`, which leaves some for probes.
+    #[must_use]
+    pub fn new(reads: &Reads, connections_max: u64) -> Admission {
+        let requests = PermitPool::new("request permits", Capacity::from(connections_max * 3 / 4));
+        Admission { readers: reads.readers.clone(), requests, databases: Mutex::default() }
+    }
+
+    /// Charges the current request to its client. Waits for up to a second if that has had its share of CPU time.
+    ///
+    /// # Errors
+    ///
+    /// Returns `overloaded` if the client has too many requests in progress.
+    pub async fn admit_client(&self) -> Result<(), ApiError> {
+        let Some(request) = client::current() else { return Ok(()) };
+        let permit = self.requests.take(request.cpu.client(), 1)?;
+        request.permit.get_or_init(|| permit);
+        if request.authorized().is_some()
+            && let delay = self.readers.activity.throttle.admit(request.cpu.client())
+            && !delay.is_zero()
+        {
+            Box::pin(tokio::time::sleep(delay)).await;
+        }
+        Ok(())
+    }
+
+    /// Charges the current request to its database.
+    ///
+    /// # Errors
+    ///
+    /// Returns `overloaded` if that exceeds `limits`.
+    pub fn admit_to_database(&self, db: &DatabaseName, limits: Limits) -> Result<(), ApiError> {
+        let Some(request) = limits.concurrency.or(limits.rate).and_then(|_| client::current()) else { return Ok(()) };
+        let now = Instant::now();
+        let mut databases = lock(&self.databases);
+        // Only before the map would grow, to amortize the cost.
+        if databases.len() == databases.capacity() {
+            databases.retain(|_, load| load.in_progress() > 0 || load.due_at > now);
+        }
+        let load = databases.entry(db.clone()).or_insert_with(|| DatabaseLoad { permit: Arc::default(), due_at: now });
+        let permit = load.admit(limits, now).map_err(|(limit, unit)| {
+            metrics::THROTTLED.fetch_add(1, Relaxed);
+            ApiError::new(Code::Overloaded, format!("database {db} has reached its limit of {limit} {unit}"))
+                .with_hint("retry shortly; an admin can raise the limit with `d3bctl limits`")
+                .with_db(db.as_str())
+        })?;
+        request.database_permit.get_or_init(|| permit);
+        Ok(())
+    }
+}
+
+impl DatabaseLoad {
+    fn in_progress(&self) -> u64 {
+        Arc::strong_count(&self.permit) as u64 - 1
+    }
+
+    /// Fails with the limit that is reached, and its unit.
+    fn admit(&mut self, limits: Limits, now: Instant) -> Result<Arc<()>, (u64, &'static str)> {
+        if let Some(limit) = limits.concurrency.filter(|limit| self.in_progress() >= *limit) {
+            return Err((limit, "concurrent requests"));
+        }
+        if let Some(rate) = limits.rate {
+            let due_at = self.due_at.max(now) + Duration::from_nanos(1_000_000_000 / rate.max(1));
+            if due_at > now + BURST {
+                return Err((rate, "requests per second"));
+            }
+            self.due_at = due_at;
+        }
+        Ok(Arc::clone(&self.permit))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_allows_a_burst_of_one_second_and_does_not_count_refusals() {
+        let start = Instant::now();
+        let mut load = DatabaseLoad { permit: Arc::default(), due_at: start };
+        let limits = Limits { rate: Some(30), ..Limits::default() };
+        let admitted = |ms| (0..100).filter(|_| load.admit(limits, start + Duration::from_millis(ms)).is_ok()).count();
+        assert_eq!([0, 10, 100, 600, 60_000].map(admitted), [30, 0, 3, 15, 30]);
+    }
+}
