@@ -311,6 +311,12 @@ impl TestReplica {
         self.get("/v1/db?level=linearizable&timeout=5m").expect(200).json::<DatabaseList>().databases
     }
 
+    /// Whether it is handling a statement that contains `text`.
+    pub fn has_statement(&self, text: &str) -> bool {
+        let list: d3b::api::RequestList = self.get("/v1/requests").expect(200).json();
+        list.requests.iter().any(|it| it.kind != d3b::api::RequestKind::Transaction && it.statement.contains(text))
+    }
+
     /// Whether this replica has an outgoing connection to `other`. Both must run on virtual network hosts.
     #[track_caller]
     pub fn is_connected_to(&self, other: &TestReplica) -> bool {

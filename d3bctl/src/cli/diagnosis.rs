@@ -2,17 +2,27 @@
 
 use std::path::PathBuf;
 
-use clap::{Subcommand, ValueHint};
+use clap::{Args, Subcommand, ValueHint};
 
 #[derive(Debug, Subcommand)]
 pub enum Requests {
-    /// List in-flight requests on all replicas; non-admins see only their own
-    List,
-    /// Cancel a read; a write that has been proposed cannot be cancelled
-    Cancel {
-        /// Request ID, from the list or the D3b-Request-Id header
-        id: String,
-    },
+    /// Same as top
+    List(Top),
+    /// Same as kill
+    Cancel(Kill),
+}
+
+#[derive(Debug, Args)]
+pub struct Top {
+    /// Show only this database
+    #[arg(long)]
+    pub db: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct Kill {
+    /// Request ID, from top or the D3b-Request-Id header
+    pub id: String,
 }
 
 #[derive(Debug, Subcommand)]

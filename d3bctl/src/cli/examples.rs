@@ -77,6 +77,8 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("log status", &["d3bctl log status"]),
     ("log verify", &["d3bctl log verify"]),
     ("log void", &["d3bctl log void 1043   # read d3b-recovery(7) first"]),
+    ("top", &["d3bctl top", "d3bctl top --db shop"]),
+    ("kill", &["d3bctl kill 1-5f0c2a17-912"]),
     ("requests list", &["d3bctl requests list"]),
     ("requests cancel", &["d3bctl requests cancel 1-5f0c2a17-912"]),
     ("backup", &["d3bctl backup monday.d3b", "d3bctl backup --verify monday.d3b"]),

@@ -21,7 +21,7 @@ mod usage;
 
 pub use branches::{Branch, Rename, Rollback};
 pub use context::{ContextCommand, ContextName};
-pub use diagnosis::{DebugCommand, Requests};
+pub use diagnosis::{DebugCommand, Kill, Requests, Top};
 pub use globals::{Format, Globals, ReadLevel};
 pub use import::Import;
 pub use login::LoginArguments;
@@ -136,7 +136,11 @@ pub enum RemoteCommand {
     /// Manage access tokens for applications
     #[command(subcommand)]
     Token(TokenCommand),
-    /// List and cancel in-flight requests
+    /// Show running statements, open transactions and lock waits on all replicas; non-admins see only their own
+    Top(Top),
+    /// End a read, a transaction, or a write that is waiting for a lock
+    Kill(Kill),
+    /// Aliases of top and kill
     #[command(subcommand)]
     Requests(Requests),
     /// Collect diagnostics for a bug report

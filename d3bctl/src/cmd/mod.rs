@@ -132,8 +132,12 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
             TokenCommand::Revoke { db } => accounts::revoke_tenant_tokens(db, session, output),
             TokenCommand::Delete { id } => accounts::delete_token(id, session, output),
         },
-        RemoteCommand::Requests(Requests::List) => requests::list(session, output),
-        RemoteCommand::Requests(Requests::Cancel { id }) => requests::cancel(id, session, output),
+        RemoteCommand::Top(top) | RemoteCommand::Requests(Requests::List(top)) => {
+            requests::list(top.db.as_deref(), session, output)
+        }
+        RemoteCommand::Kill(kill) | RemoteCommand::Requests(Requests::Cancel(kill)) => {
+            requests::cancel(&kill.id, session, output)
+        }
         RemoteCommand::Debug(DebugCommand::Bundle { file }) => debug::bundle(file, session),
         RemoteCommand::Status => status::status(session, output),
         RemoteCommand::Wait { condition, db } => status::wait(*condition, db.as_deref(), session),

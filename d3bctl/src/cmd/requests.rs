@@ -1,4 +1,4 @@
-//! The `requests` commands, which list and cancel in-flight requests.
+//! The `top` and `kill` commands.
 
 use d3b::api::{Cancelled, RequestList, RunningRequest};
 use d3b::client::{Method, Request};
@@ -6,12 +6,22 @@ use d3b::sync::parallel_map;
 
 use super::{FAN_OUT, all_serve};
 use crate::error::Result;
-use crate::output::{Column, Output, columns, json, text};
+use crate::output::{Column, Output, cell, columns, json, text};
 use crate::session::{Session, print_error};
 
-const COLUMNS: &[Column<RunningRequest>] = columns![id, account, db, since, kind, statement,];
+const COLUMNS: &[Column<RunningRequest>] = columns![
+    id,
+    db,
+    account,
+    kind,
+    state,
+    holds_lock,
+    age_ms,
+    "cpu_ms" = |it| cell(it.cpu_us.map(|us| us / 1_000)),
+    statement
+];
 
-pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {
+pub(super) fn list(db: Option<&str>, session: &Session, output: &mut Output) -> Result<()> {
     let replicas = session.cluster()?.replicas;
     let lists = parallel_map(FAN_OUT, &replicas, |replica| {
         session.ask::<RequestList>(replica, Request::get(&["v1", "requests"]))
@@ -27,7 +37,8 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<()> {
             }
         }
     }
-    requests.sort_by(|a, b| a.since.cmp(&b.since));
+    requests.retain(|request| db.is_none_or(|db| request.db == db));
+    requests.sort_by_key(|request| std::cmp::Reverse(request.age_ms));
     let list = RequestList { requests };
     output.list(&json(&list), COLUMNS, &list.requests)?;
     all_serve(unreachable)

@@ -52,6 +52,8 @@ pub enum Event<D> {
     /// A client is doing stale reads or following a change feed. It is enough to report this once per half
     /// [`CLIENT_ACTIVITY_WINDOW`](crate::CLIENT_ACTIVITY_WINDOW).
     LocalRead,
+    /// Ends a write's busy timeout now. If it is waiting for a lock, it soon fails with [`WriteFailure::Busy`].
+    CancelLockWait(Ticket),
     /// A transaction requests the write lock. Completed by [`Effect::LockDone`].
     Lock(LockRequest),
     /// A transaction renews or releases its write lock.

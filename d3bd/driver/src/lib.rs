@@ -314,6 +314,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::Write(request) => self.local.begin_write(request),
             Event::Read(request) => self.local.begin_read(&request),
             Event::LocalRead => self.local.with_active(|active, _| active.batching.suspend(now.ticks)),
+            Event::CancelLockWait(ticket) => self.local.with_active(|active, _| active.writes.cancel_lock_wait(ticket)),
             Event::Lock(request) => self.local.request_lock(request),
             Event::LockUpdate(owner, update) => {
                 self.local.with_active(|active, ctx| active.update_lock(ctx, owner, update))

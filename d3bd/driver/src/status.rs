@@ -161,6 +161,8 @@ pub struct DriverStatus {
     pub stalled: Option<Slot>,
     /// The member whose disk limits writes from local clients.
     pub limiting_disk: Option<(ReplicaId, DiskReport)>,
+    /// The local writes that a leader has returned because of a lock, and has not proposed since.
+    pub lock_waits: std::collections::BTreeSet<d3b::Ticket>,
 }
 
 impl DriverStatus {
@@ -366,6 +368,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             incidents: self.fingerprints.incidents,
             stalled: self.local.stalled().map(|stall| stall.slot),
             limiting_disk: self.local.client_limiting_disk(),
+            lock_waits: active.map(|it| it.writes.lock_waits.clone()).unwrap_or_default(),
         }
     }
 

@@ -487,6 +487,7 @@ impl OpenReplica {
             let watch = continuous::watch(Arc::clone(&services.backups), published, held, Arc::clone(&stop));
             host.runtime.spawn(stop.cancels(watch));
         }
+        host.runtime.spawn(stop.cancels(Arc::clone(&services.requests).end_revoked()));
         media_mover::spawn(&services.reads, blobs.clone(), &stop, host.runtime)?;
         let scrubber = Scrubber {
             driver: Arc::clone(&services.driver),

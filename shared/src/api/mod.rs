@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use crate::sql::TransactionMode;
+pub use requests::{Cancelled, RequestKind, RequestList, RunningRequest, WaitState};
 
 pub mod access;
 pub mod backup;
@@ -16,6 +17,7 @@ pub mod branches;
 pub mod history;
 pub mod limits;
 pub mod log;
+mod requests;
 pub mod shape;
 pub mod sinks;
 pub mod usage;
@@ -251,39 +253,6 @@ pub struct EntrySteps {
     /// When the entry was applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applied: Option<String>,
-}
-
-/// Response to `GET /v1/requests`: the requests in flight on the responding replica, except those that take only
-/// microseconds.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct RequestList {
-    /// The requests, oldest first.
-    pub requests: Vec<RunningRequest>,
-}
-
-/// A statement or other operation in flight on a replica.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct RunningRequest {
-    /// The request ID, as shown in the `D3b-Request-Id` response header and the server log.
-    pub id: String,
-    /// The account that sent the request, or `(operator)` for the local system administrator.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub account: Option<String>,
-    /// The database name.
-    pub db: String,
-    /// Start time, RFC 3339 with milliseconds.
-    pub since: String,
-    /// `read`, or `write` for an operation that has been proposed and cannot be cancelled.
-    pub kind: String,
-    /// The SQL text, or a description of a non-SQL operation. Truncated if long.
-    pub statement: String,
-}
-
-/// Response to `DELETE /v1/requests/{id}`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct Cancelled {
-    /// The ID of the cancelled request.
-    pub cancelled: String,
 }
 
 /// Response to `GET /v1/admin/debug`: diagnostics for a bug report.

@@ -126,7 +126,7 @@ codes! {
     Conflict = "conflict", 409, 6, Never, "Transaction conflict";
     /// The transaction is not open. In response to a commit, this means that none of it took effect.
     TransactionNotFound = "transaction-not-found", 404, 5, Never, "Transaction not found";
-    /// The request was cancelled with `DELETE /v1/requests/{id}`.
+    /// The request was cancelled with `DELETE /v1/requests/{id}`, or by a suspension or revocation.
     Cancelled = "cancelled", 409, 1, Never, "Request cancelled";
     /// A transaction held the database's write lock for the whole busy timeout. The request had no effect.
     Busy = "busy", 409, 6, Never, "Database is locked";

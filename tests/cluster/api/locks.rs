@@ -189,7 +189,7 @@ fn rollback_ends_a_statement_that_waits_for_the_lock() {
     std::thread::scope(|scope| {
         let waiting = scope.spawn(move || abandoned.try_run("UPDATE t SET n = 1"));
         let replica = cluster.replica(cluster.ids()[0]);
-        wait_for("the statement has arrived", || replica.get("/v1/requests").text().contains("UPDATE t").then_some(()));
+        wait_for("the statement has arrived", || replica.has_statement("UPDATE t").then_some(()));
         client.run("ROLLBACK");
         assert!(waiting.join().unwrap().unwrap_err().contains("transaction not found"));
     });
@@ -278,7 +278,7 @@ fn transaction_stops_waiting_for_the_lock_on_a_replica_without_a_leader() {
     writer.run("PRAGMA busy_timeout = 300000; BEGIN; SELECT n FROM t");
     writer.url += "?timeout=2s";
     let update = std::thread::spawn(move || writer.try_run("UPDATE t SET n = 1"));
-    wait_until("the statement waits", || host.get("/v1/requests").text().contains("UPDATE"));
+    wait_until("the statement waits", || host.has_statement("UPDATE"));
     // In the other order, a new leader could grant the lock.
     cluster.replica_mut(followers[1]).kill();
     cluster.replica_mut(leader).kill();
@@ -796,9 +796,7 @@ fn waiting_write_does_not_reach_the_next_database() {
     holder.run("BEGIN IMMEDIATE; INSERT INTO t(n) VALUES(1)");
     std::thread::scope(|scope| {
         scope.spawn(|| writer.fails("INSERT INTO t(n) VALUES(2)", REPLACED));
-        d3b_tests::wait_until("the write is waiting", || {
-            cluster.replica(2).get("/v1/requests").text().contains("INSERT INTO t")
-        });
+        d3b_tests::wait_until("the write is waiting", || cluster.replica(2).has_statement("INSERT INTO t"));
         cluster.replica(1).put("/v1/db/shop/file", &replacement).expect(200);
     });
     assert_eq!(reader.run("SELECT count(*) FROM t"), Some(0));

@@ -109,7 +109,7 @@ fn fill_result_memory(cluster: &Cluster) -> Vec<TcpStream> {
         import.write_all(request.as_bytes()).expect("failed to send request");
     }
     wait_until("all imports are waiting", || {
-        replica.get("/v1/requests").expect(200).json::<RequestList>().requests.len() == IMPORTS
+        replica.get("/v1/requests").expect(200).json::<RequestList>().requests.len() == 1 + IMPORTS
     });
     imports
 }

@@ -156,7 +156,7 @@ fn statement_in_a_transaction_leaves_the_async_thread_free() {
     let replica = cluster.replica(1);
     let execute = |sql| json!({ "type": "execute", "stmt": { "sql": sql } });
     let _socket = start_pipeline(replica, &["BEGIN", "SELECT x FROM t", LASTING].map(execute));
-    wait_until("the statement is running", || replica.get("/v1/requests").expect(200).text().contains("RECURSIVE"));
+    wait_until("the statement is running", || replica.has_statement("RECURSIVE"));
     for _ in 0..3 {
         replica.run("shop", "INSERT INTO t VALUES(1)");
     }
@@ -176,7 +176,7 @@ fn forwarded_statement_leaves_the_peer_thread_free() {
     let practice = json!({ "requests": [begin, join("0"), join("0"), join("0")] });
     let response: Value = host.post("/v1/db/shop/v3/pipeline", &practice).expect(200).json();
     let _socket = continue_stream(other, &response["baton"], &[join("1")]);
-    wait_until("the statement is running", || other.get("/v1/requests").expect(200).text().contains("CROSS JOIN"));
+    wait_until("the statement is running", || other.has_statement("CROSS JOIN"));
     for _ in 0..3 {
         host.run("shop", "INSERT INTO t VALUES(1)");
     }

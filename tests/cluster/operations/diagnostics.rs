@@ -51,7 +51,10 @@ fn proposed_write_is_listed_but_not_cancellable() {
         let request = wait_for("the write is listed", || {
             replica.get("/v1/requests").expect(200).json::<RequestList>().requests.pop()
         });
-        assert_eq!((request.kind.as_str(), request.statement.as_str()), ("write", "INSERT INTO t VALUES(1)"));
+        assert_eq!(
+            (request.kind, request.statement.as_str()),
+            (d3b::api::RequestKind::Write, "INSERT INTO t VALUES(1)")
+        );
         replica.delete(&format!("/v1/requests/{}", request.id)).expect_error(Code::Precondition);
         assert_ne!(write.join().expect("a thread panicked").error().code, Code::Cancelled);
     });

@@ -7,7 +7,7 @@ use std::process::{Output, Stdio};
 
 use d3b::Code;
 use d3b::api::access::{AccessChanged, AccountList, CreatedToken, SessionInfo, TokenList};
-use d3b::api::{DatabaseInfo, DatabaseList, LogPage, RequestList};
+use d3b::api::{DatabaseInfo, DatabaseList, LogPage, RequestKind, RequestList};
 use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_for, wait_until};
 use serde_json::{Value, json};
@@ -601,14 +601,14 @@ fn accounts_list_and_cancel_only_their_own_requests() {
     let list = |token: &str| auth.get(token, "/v1/requests").expect(200).json::<RequestList>().requests;
     let started: Value = auth.send(1, &ann, "POST", "/v1/db/shop/transactions", &json!({})).expect(201).json();
     let transaction = format!("&transaction={}", started["transaction"].as_str().expect("expected an ID"));
-    for parameter in ["", &transaction] {
+    for (parameter, kind, remaining) in [("", RequestKind::Read, 1), (&transaction, RequestKind::Statement, 0)] {
         let path = format!("/v1/db/shop/query?timeout=600s{parameter}");
         std::thread::scope(|scope| {
             let read = scope.spawn(|| auth.send(1, &ann, "POST", &path, &json!({ "sql": LASTING })));
-            let request = wait_for("the read is listed", || list(&ann).pop());
+            let request = wait_for("the read is listed", || list(&ann).pop().filter(|it| it.kind == kind));
             assert_eq!((request.account.as_deref(), request.db.as_str()), (Some("ann"), "shop"));
-            assert!(request.kind == "read" && request.statement == LASTING, "{request:?}");
-            assert_eq!((list(&bob), list(&auth.root)), (Vec::new(), vec![request.clone()]));
+            assert_eq!(request.statement, LASTING);
+            assert_eq!((list(&bob), &list(&auth.root)[1].id), (Vec::new(), &request.id));
             let cancel =
                 |token: &str| auth.send(1, token, "DELETE", &format!("/v1/requests/{}", request.id), &Value::Null);
             cancel(&bob).expect_error(Code::NotFound);
@@ -616,7 +616,7 @@ fn accounts_list_and_cancel_only_their_own_requests() {
             cancel(&ann).expect(200);
             read.join().expect("a thread panicked").expect_error(Code::Cancelled);
         });
-        assert!(list(&auth.root).is_empty());
+        assert_eq!(list(&auth.root).len(), remaining, "only an open transaction stays listed");
     }
 }
 

@@ -21,6 +21,7 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::Read(_) => 7,
         Event::TransferLeadership => 8,
         Event::LocalRead => 8 | 1 << 8,
+        Event::CancelLockWait(_) => 6 | 1 << 8,
         Event::MemberRequest { .. } => 10,
         Event::MissingFiles { .. } => 11,
         Event::SnapshotTaken { .. } => 12,
@@ -65,6 +66,7 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::LockUpdate(..)
         | Event::TransferLeadership
         | Event::LocalRead
+        | Event::CancelLockWait(_)
         | Event::MemberRequest { .. }
         | Event::MissingFiles { .. }
         | Event::SnapshotTaken { .. }

@@ -99,6 +99,8 @@ pub(crate) struct Writes {
     rejected: BTreeSet<Ticket>,
     /// Every write in [`WriteStage::Offering`], grouped by blob.
     offering: BTreeMap<Digest, BTreeSet<Ticket>>,
+    /// See [`DriverStatus::lock_waits`](crate::DriverStatus::lock_waits).
+    pub(crate) lock_waits: BTreeSet<Ticket>,
     bytes: usize,
     /// When a long transfer to or from the leader last made progress.
     pub(crate) transfer_at: Ticks,
@@ -231,6 +233,7 @@ impl Writes {
             && *to == by
         {
             *proposed = Some(slot);
+            self.lock_waits.remove(&ticket);
         }
     }
 
@@ -269,6 +272,7 @@ impl Writes {
         if !pending.returned(by) {
             return None;
         }
+        self.lock_waits.insert(ticket);
         if pending.busy_until.is_some_and(|until| now < until) {
             pending.stage = WriteStage::Routing;
             self.routing.insert(ticket);
@@ -281,6 +285,13 @@ impl Writes {
             return Some(WriteFailure::Busy);
         }
         None
+    }
+
+    /// Makes a write fail the next time that it is returned as [locked](Writes::locked).
+    pub(crate) fn cancel_lock_wait(&mut self, ticket: Ticket) {
+        if let Some(PendingWrite { busy_until: Some(until), .. }) = self.pending.get_mut(ticket) {
+            *until = Ticks(0);
+        }
     }
 
     /// Requeues all sent writes after a change of leader or ballot, since the old leader may have lost them.
@@ -316,6 +327,7 @@ impl Writes {
         self.bytes -= pending.command.len();
         self.routing.remove(&ticket);
         self.rejected.remove(&ticket);
+        self.lock_waits.remove(&ticket);
         if let (WriteStage::Offering, Some(reference)) = (pending.stage, pending.blob)
             && let Some(waiting) = self.offering.get_mut(&reference.digest)
         {

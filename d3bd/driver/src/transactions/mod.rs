@@ -29,7 +29,7 @@ mod wal;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use d3b::api::TransactionMode;
+use d3b::api::{TransactionMode, WaitState};
 use d3b::{Client, Code, DatabaseName, Rejection, Slot, Statement};
 use d3b_paxos::types::Ticks;
 
@@ -299,6 +299,24 @@ impl Host {
     /// Ends a transaction whose overlay is unusable.
     pub fn abort(&mut self, turn: &Turn) {
         self.end(turn.id);
+    }
+
+    /// Ends a transaction against its client's will. Its later requests fail with `transaction-not-found`, which names `cause`.
+    /// Returns false, and does nothing, if it has ended or if a commit request may take effect.
+    pub fn cancel(&mut self, now: Ticks, id: TransactionId, cause: &str) -> bool {
+        let Some(hosted) = self.open.get(&id).filter(|hosted| hosted.commits == 0) else { return false };
+        let rejection = Rejection::new(Code::TransactionNotFound, format!("the transaction was rolled back: {cause}"));
+        push_bounded(&mut self.failed, Failed { id, db: hosted.owner.db.clone(), at: now, rejection }, FAILED_MAX);
+        self.end(id);
+        true
+    }
+
+    /// Returns whether an open transaction holds a lock, and its state unless a request has its turn.
+    #[must_use]
+    pub fn describe(&self, id: TransactionId) -> Option<(bool, Option<WaitState>)> {
+        let hosted = self.open.get(&id)?;
+        let state = if hosted.commits > 0 { WaitState::Committing } else { WaitState::Idle };
+        Some((hosted.renewed_at.is_some() || !hosted.contender.keys.is_empty(), (!hosted.has_turn).then_some(state)))
     }
 
     /// Records that a transaction's client is alive, which restarts its idle timeouts. See [`Intent::may_write`].

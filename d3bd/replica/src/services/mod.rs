@@ -7,6 +7,7 @@
 //! | `admission` | Fair shares and limits for new requests |
 //! | `cluster` | Status, membership, relaying, maintenance and metrics |
 //! | `catalogue` | Databases, quotas and sinks |
+//! | `requests` | Listing and ending the work in progress |
 //! | `transactions` | Interactive transactions |
 //! | `queries` | Statements outside a transaction |
 //! | `writes` | Proposing an operation and waiting for its outcome |
@@ -25,5 +26,6 @@ pub(crate) mod log;
 pub(crate) mod queries;
 pub(crate) mod reads;
 pub(crate) mod request;
+pub(crate) mod requests;
 pub(crate) mod transactions;
 pub(crate) mod writes;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use d3b::api::WaitState;
 use d3b::{ApiError, Batch, Code, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
 use d3b_engine::reader::Kind;
 
@@ -188,11 +189,12 @@ impl Queries {
                 Some(acquire_permit(&self.streams, Some(deadline)).await?)
             }
         };
-        let running = self.statements.begin(&db, StatementKind::read(&statement.sql));
+        let running = self.statements.begin(&db, StatementKind::Read, &statement.sql);
         let listed = Arc::clone(&running);
         self.reads
             .on_database(db, options, move |readers, db, token| {
                 let _stream = stream;
+                listed.set_state(WaitState::Running);
                 let mut counted = Counted { sink: &mut sink, statement: &listed };
                 let slot = readers.queries.query(db, &statement, token, options.result_bytes_max, &mut counted)?;
                 Ok((sink, slot))
@@ -212,9 +214,13 @@ impl Queries {
         options: ReadOptions,
     ) -> Result<(Vec<StatementResult>, Slot), ApiError> {
         let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
-        let _running = self.statements.begin(&db, StatementKind::read(&texts.join("; ")));
+        let running = self.statements.begin(&db, StatementKind::Read, &texts.join("; "));
+        let listed = Arc::clone(&running);
         self.reads
-            .on_database(db, options, move |readers, db, token| readers.queries.batch(db, &statements, token))
+            .on_database(db, options, move |readers, db, token| {
+                listed.set_state(WaitState::Running);
+                readers.queries.batch(db, &statements, token)
+            })
             .await
     }
 }

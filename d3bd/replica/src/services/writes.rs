@@ -23,9 +23,10 @@ use super::driver::DriverClient;
 use super::files::upload::Uploads;
 use super::reads::Reads;
 use super::request::client;
+use super::request::describe::excerpt;
 use super::request::errors::{about, busy, unavailable};
 use super::request::options::{ReadOptions, WriteOptions};
-use super::request::statements::{StatementKind, StatementList};
+use super::request::statements::{StatementKind, StatementList, TEXT_BYTES_MAX};
 use crate::error::stopping;
 use crate::storage::blobs::BlobStore;
 use crate::tasks::fair_share::{Permit, PermitPool};
@@ -230,14 +231,14 @@ impl Writes {
             None => secret_key()?,
         };
         let stored = (!has_serial).then(|| key.clone());
-        let listed = StatementKind::write(&operation);
+        let text = excerpt(&operation, TEXT_BYTES_MAX);
         let keyed = KeyedOperation { key, request: options.request, operation };
         let limits = self.limits.stamp();
         let counters = options.counters;
         let command = Bytes::from(d3b::command::encode(&Command { origin, author, serial, counters, limits, keyed }));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
         let permit = self.admit_write(&db, command.len().max(statement_bytes), options.deadline).await?;
-        let running = self.statements.begin(&db, listed);
+        let running = self.statements.begin(&db, StatementKind::Write(ticket), &text);
         self.driver.check_disk_space(need, command.len())?;
         let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
         let reply = self.driver.replies.expect_write(ticket, (pin, permit));
@@ -255,6 +256,10 @@ impl Writes {
         // Without a reply, the process is shutting down. The write may have been proposed.
         let outcome = reply.await.unwrap_or(Err(WriteFailure::OutcomeUnknown));
         crate::metrics::PROPOSALS.add_since(started_at);
+        if matches!(outcome, Err(WriteFailure::Busy)) {
+            running.is_withdrawn.store(true, Ordering::Relaxed);
+            client::check(running.request.as_deref()).map_err(|cancelled| about(&db, cancelled))?;
+        }
         let (slot, outcome) = outcome.map_err(|failure| {
             crate::metrics::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
             write_failure(failure, &db, stored.as_ref()).with_db(db.as_str())

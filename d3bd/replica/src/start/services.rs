@@ -28,6 +28,7 @@ use crate::services::log::LogBrowser;
 use crate::services::queries::Queries;
 use crate::services::reads::Reads;
 use crate::services::request::statements::StatementList;
+use crate::services::requests::Requests;
 use crate::services::transactions::Transactions;
 use crate::services::transactions::executor::Executor;
 use crate::services::writes::Writes;
@@ -43,7 +44,7 @@ pub struct Services {
     pub writes: Arc<Writes>,
     pub queries: Queries,
     pub transactions: Arc<Transactions>,
-    pub statements: Arc<StatementList>,
+    pub requests: Arc<Requests>,
     pub uploads: Arc<Uploads>,
     pub databases: Arc<Databases>,
     pub quotas: Arc<Quotas>,
@@ -75,7 +76,7 @@ impl Services {
         let EffectRunner { reader: log, peers, fetcher, applier_requests: applier, .. } = effects;
         let remote = PermitPool::new("peer request permits", Capacity { shared: 256, reserve: 128 });
         let exports = PermitPool::new("export permits", 16);
-        let statements = Arc::new(StatementList::new(driver.replica, settings.slow));
+        let statements = Arc::new(StatementList::new(settings.slow));
         let uploads = Arc::new(Uploads {
             driver: Arc::clone(driver),
             blobs: blobs.clone(),
@@ -100,6 +101,12 @@ impl Services {
             peers: fetcher.peers.clone(),
             remote: remote.clone(),
             committing: Arc::default(),
+        });
+        let requests = Arc::new(Requests {
+            driver: Arc::clone(driver),
+            reads: Arc::clone(reads),
+            statements: Arc::clone(&statements),
+            executor: Arc::clone(&transactions.executor),
         });
         let quotas = Arc::new(Quotas { reads: Arc::clone(reads), blobs: blobs.clone() });
         let databases = Arc::new(Databases {
@@ -209,7 +216,7 @@ impl Services {
             cluster: Arc::clone(cluster),
             writes,
             transactions,
-            statements,
+            requests,
             uploads,
             databases,
             quotas,

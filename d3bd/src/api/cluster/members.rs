@@ -29,9 +29,9 @@ pub(crate) fn routes(api: &mut Router) {
     api.post(path!("cluster" / "transfer"), Admin, transfer, "Transfer leadership")
         .takes::<TransferRequest>()
         .returns::<MembersChanged>();
-    api.get(path!("requests"), AccountOrTenant, requests, "List in-flight requests on this replica")
+    api.get(path!("requests"), AccountOrTenant, requests, "List the statements and transactions on this replica")
         .returns::<RequestList>();
-    api.delete(path!("requests" / { id: String }), AccountOrTenant, cancel, "Cancel an in-flight request")
+    api.delete(path!("requests" / { id: String }), AccountOrTenant, cancel, "End a statement or transaction")
         .without_timeout()
         .returns::<Cancelled>();
 }
@@ -76,12 +76,12 @@ async fn history(query: HistoryQuery, ctx: &mut RequestContext) -> Result<Respon
 }
 
 async fn requests(ctx: &mut RequestContext) -> Result<Response> {
-    let requests = ctx.services().statements.requests(|identity| ctx.caller.may_see_requests_of(identity));
-    Ok(json(&requests))
+    let requests = ctx.services().requests.list(|identity| ctx.caller.may_see_requests_of(identity));
+    Ok(json(&RequestList { requests }))
 }
 
 async fn cancel(id: String, ctx: &mut RequestContext) -> Result<Response> {
-    ctx.services().statements.cancel_request(&id, |identity| ctx.caller.may_see_requests_of(identity))?;
+    ctx.services().requests.cancel(&id, |identity| ctx.caller.may_see_requests_of(identity)).await?;
     Ok(json(&Cancelled { cancelled: id }))
 }
 

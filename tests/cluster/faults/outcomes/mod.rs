@@ -301,7 +301,7 @@ fn program_keeps_its_transaction_when_a_response_is_lost() {
             let response = request.deliver().unwrap();
             response.set_nonblocking(true).unwrap();
             wait_until("the statement has ended, or the long one is running", || {
-                response.peek(&mut [0]).is_ok() || host.get("/v1/requests").text().contains("RECURSIVE")
+                response.peek(&mut [0]).is_ok() || host.has_statement("RECURSIVE")
             });
             drop((request, response));
             statement.join().unwrap()

@@ -19,6 +19,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for a permit if the request has no deadline.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The kernel never reports a negative socket as closed.
+const NO_SOCKET: RawFd = -1;
+
 tokio::task_local! {
     static REQUEST: Arc<ClientRequest>;
 }
@@ -34,6 +37,8 @@ pub struct ClientRequest {
     /// Names the client whose fair-share limits apply.
     pub(crate) cpu: CpuAccount,
     link: ClientLink,
+    /// The error of a request that the server has cancelled.
+    cause: OnceLock<Box<Rejection>>,
     /// Set when the request is [admitted](crate::Admission), and held until its response has been produced.
     pub(crate) permit: OnceLock<Permit>,
     /// Likewise, if its database has limits. Each clone of the value is one request in progress.
@@ -76,6 +81,7 @@ impl ClientRequest {
             rights,
             cpu: CpuAccount::new(client),
             link,
+            cause: OnceLock::new(),
             permit: OnceLock::new(),
             database_permit: OnceLock::new(),
         }
@@ -86,7 +92,22 @@ impl ClientRequest {
         self.rights.as_ref().map(|_| &self.author)
     }
 
-    pub(crate) fn cancel(&self) {
+    /// Returns the context for a transaction that this request starts. It holds neither the request's permits nor its connection.
+    pub(crate) fn fork(&self) -> ClientRequest {
+        let client = self.cpu.client().clone();
+        ClientRequest::new(
+            self.id.clone(),
+            self.author.clone(),
+            client,
+            self.rights.clone(),
+            ClientLink::new(NO_SOCKET),
+        )
+    }
+
+    /// Makes the request fail with `cancelled`.
+    pub(crate) fn cancel(&self, cause: &str) {
+        self.cause
+            .get_or_init(|| Box::new(Rejection::new(Code::Cancelled, format!("the request was cancelled: {cause}"))));
         self.link.token().cancel();
     }
 }
@@ -98,8 +119,10 @@ pub fn serve<R>(request: ClientRequest, work: impl Future<Output = R>) -> impl F
 
 /// Runs work that outlives the current request, under the same client's fair-share limits.
 pub fn detach<R>(work: impl Future<Output = R>) -> impl Future<Output = R> {
-    // The kernel never reports a negative socket as closed.
-    serve(ClientRequest::new(String::new(), Author::anyone(None), current_client(), None, ClientLink::new(-1)), work)
+    serve(
+        ClientRequest::new(String::new(), Author::anyone(None), current_client(), None, ClientLink::new(NO_SOCKET)),
+        work,
+    )
 }
 
 /// Returns the current task's request.
@@ -149,7 +172,7 @@ impl StreamContext {
 /// Fails if the request has been cancelled.
 pub(crate) fn check(request: Option<&ClientRequest>) -> Result<(), Rejection> {
     if request.and_then(|request| request.link.cancelled.get()).is_some_and(CancellationToken::is_cancelled) {
-        return Err(Rejection::new(Code::Cancelled, "the request was cancelled"));
+        return Err(request.and_then(|it| it.cause.get()).map_or_else(stopped_waiting, |cause| (**cause).clone()));
     }
     Ok(())
 }

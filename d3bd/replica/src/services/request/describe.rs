@@ -154,7 +154,7 @@ fn encoded(value: &Value) -> Vec<u8> {
 }
 
 /// Describes an operation as SQL or in words, in at most `bytes_max` bytes. The time does not depend on its size.
-pub(super) fn excerpt(operation: &Operation, bytes_max: usize) -> String {
+pub(crate) fn excerpt(operation: &Operation, bytes_max: usize) -> String {
     if let Some(bytes) = inline_script(operation) {
         let start = String::from_utf8_lossy(&bytes[..bytes.len().min(bytes_max)]);
         return d3b::truncate_bytes(&start, bytes_max).to_owned();

@@ -1,50 +1,31 @@
-//! Tracks running statements, to list them, cancel reads and log slow statements.
+//! Tracks running statements and open transactions, to list and cancel them, and to log slow statements.
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use d3b::api::{RequestList, RunningRequest};
-use d3b::{
-    ApiError, Code, DatabaseName, Identity, Operation, OperationResult, Outcome, ReplicaId, RowSink, SinkClosed, Slot,
-    ValueRef, lock,
-};
+use d3b::api::{RequestKind, RunningRequest, WaitState};
+use d3b::{DatabaseName, OperationResult, Outcome, RowSink, SinkClosed, Slot, Ticket, ValueRef, lock};
+use d3b_driver::transactions::TransactionId;
 
-use super::client;
-use super::describe::excerpt;
-use crate::services::request::client::ClientRequest;
+use super::client::{self, ClientRequest};
 
 /// Maximum length of a statement in listings and log messages, in bytes.
-const TEXT_BYTES_MAX: usize = 2_000;
+pub(crate) const TEXT_BYTES_MAX: usize = 2_000;
 
+/// A [`RequestKind`], with what identifies it to the driver or the transaction host.
+#[derive(Clone, Copy)]
 pub(crate) enum StatementKind {
-    /// The start of the SQL text.
-    Read(String),
-    /// The start of the SQL text, or a description.
-    Write(String),
+    Read,
+    Write(Ticket),
+    Transaction(TransactionId),
+    InTransaction,
 }
 
-impl StatementKind {
-    pub fn read(sql: &str) -> StatementKind {
-        StatementKind::Read(d3b::truncate_bytes(sql, TEXT_BYTES_MAX).to_owned())
-    }
-
-    pub fn write(operation: &Operation) -> StatementKind {
-        StatementKind::Write(excerpt(operation, TEXT_BYTES_MAX))
-    }
-
-    fn text(&self) -> &str {
-        let (StatementKind::Read(text) | StatementKind::Write(text)) = self;
-        text
-    }
-}
-
-/// The statements that are running on this replica.
-pub struct StatementList {
-    replica: ReplicaId,
+/// The statements that are running on this replica, and the transactions that it hosts.
+pub(crate) struct StatementList {
     /// Threshold for logging slow statements.
     slow: Option<Duration>,
     next: AtomicU64,
@@ -54,46 +35,112 @@ pub struct StatementList {
 
 pub(crate) struct RunningStatement {
     /// `None` for internal work.
-    request: Option<Arc<ClientRequest>>,
-    db: DatabaseName,
+    pub request: Option<Arc<ClientRequest>>,
+    pub db: DatabaseName,
+    pub kind: StatementKind,
     started_at: Instant,
     /// Unix time of the start, in milliseconds. The first listing computes it, so that all listings agree.
     since_ms: OnceLock<u64>,
-    work: StatementKind,
+    /// The start of the SQL text, or a description.
+    text: Mutex<String>,
+    state: Mutex<WaitState>,
     rows: AtomicU64,
     /// The slot of a write, or 0 until it has an outcome.
     slot: AtomicU64,
+    /// Whether a write has stopped waiting for a lock without being proposed.
+    pub is_withdrawn: AtomicBool,
+}
+
+/// Keeps a statement listed.
+#[derive(derive_more::Deref)]
+pub(crate) struct Listed {
+    list: Arc<StatementList>,
+    number: u64,
+    #[deref]
+    statement: Arc<RunningStatement>,
+}
+
+impl Drop for Listed {
+    fn drop(&mut self) {
+        lock(&self.list.statements).remove(&self.number);
+        if !matches!(self.kind, StatementKind::Transaction(_)) {
+            self.log(self.list.slow);
+        }
+    }
 }
 
 impl StatementList {
-    pub(crate) fn new(replica: ReplicaId, slow: Option<Duration>) -> StatementList {
-        StatementList { replica, slow, next: AtomicU64::new(0), statements: Mutex::default() }
+    pub fn new(slow: Option<Duration>) -> StatementList {
+        StatementList { slow, next: AtomicU64::new(0), statements: Mutex::default() }
     }
 
-    /// Registers a statement for the current request until the returned guard is dropped.
-    pub(crate) fn begin(
-        &self,
-        db: &DatabaseName,
-        work: StatementKind,
-    ) -> impl Deref<Target = Arc<RunningStatement>> + use<'_> {
-        let rows = AtomicU64::new(0);
-        let slot = AtomicU64::new(0);
-        let request = client::current();
-        let db = db.clone();
-        let started_at = Instant::now();
-        let statement =
-            Arc::new(RunningStatement { request, db, started_at, since_ms: OnceLock::new(), work, rows, slot });
+    /// Registers a statement or transaction of the current request.
+    pub fn begin(self: &Arc<Self>, db: &DatabaseName, kind: StatementKind, text: &str) -> Listed {
+        let current = client::current();
+        let (request, state) = match kind {
+            StatementKind::Read => (current, WaitState::Queued),
+            StatementKind::Write(_) => (current, WaitState::Committing),
+            StatementKind::Transaction(_) => (current.map(|it| Arc::new(it.fork())), WaitState::Queued),
+            StatementKind::InTransaction => (current, WaitState::InTransaction),
+        };
+        let statement = Arc::new(RunningStatement {
+            request,
+            db: db.clone(),
+            kind,
+            started_at: Instant::now(),
+            since_ms: OnceLock::new(),
+            text: Mutex::new(d3b::truncate_bytes(text, TEXT_BYTES_MAX).to_owned()),
+            state: Mutex::new(state),
+            rows: AtomicU64::new(0),
+            slot: AtomicU64::new(0),
+            is_withdrawn: AtomicBool::new(false),
+        });
         let number = self.next.fetch_add(1, Relaxed);
         lock(&self.statements).insert(number, Arc::clone(&statement));
-        scopeguard::guard(statement, move |statement| {
-            let listed = lock(&self.statements).remove(&number);
-            debug_assert!(listed.is_some(), "a statement is listed until its guard is dropped");
-            statement.log(self.slow);
-        })
+        Listed { list: Arc::clone(self), number, statement }
+    }
+
+    /// Returns the statements whose request satisfies `is_wanted`, oldest first.
+    pub fn find(&self, is_wanted: impl Fn(&ClientRequest) -> bool) -> Vec<Arc<RunningStatement>> {
+        lock(&self.statements).values().filter(|it| it.request.as_deref().is_some_and(&is_wanted)).cloned().collect()
     }
 }
 
 impl RunningStatement {
+    pub fn set_state(&self, state: WaitState) {
+        *lock(&self.state) = state;
+    }
+
+    pub fn set_text(&self, text: &str) {
+        d3b::truncate_bytes(text, TEXT_BYTES_MAX).clone_into(&mut lock(&self.text));
+    }
+
+    /// Describes a client's statement, without what only the driver or the transaction host knows.
+    pub fn describe(&self) -> Option<RunningRequest> {
+        let request = self.request.as_ref()?;
+        let age_ms = self.started_at.elapsed().as_millis() as u64;
+        let since_ms = self.since_ms.get_or_init(|| d3b::time::now_ms().saturating_sub(age_ms));
+        let cpu_us = Some(request.cpu.used().as_micros() as u64);
+        let (kind, cpu_us) = match self.kind {
+            StatementKind::Read => (RequestKind::Read, cpu_us),
+            StatementKind::Write(_) => (RequestKind::Write, None),
+            StatementKind::Transaction(_) => (RequestKind::Transaction, cpu_us),
+            StatementKind::InTransaction => (RequestKind::Statement, None),
+        };
+        Some(RunningRequest {
+            id: request.id.clone(),
+            account: request.author.identity.name(),
+            db: self.db.to_string(),
+            since: d3b::time::rfc3339(*since_ms),
+            age_ms,
+            cpu_us,
+            kind,
+            state: *lock(&self.state),
+            holds_lock: false,
+            statement: lock(&self.text).clone(),
+        })
+    }
+
     pub fn set_rows(&self, rows: u64) {
         self.rows.store(rows, Relaxed);
     }
@@ -124,7 +171,7 @@ impl RunningStatement {
         if is_slow {
             let slot = Some(slot).filter(|slot| *slot > 0);
             let rows = self.rows.load(Relaxed);
-            let statement = d3b::sql::without_values(self.work.text(), TEXT_BYTES_MAX);
+            let statement = d3b::sql::without_values(&lock(&self.text), TEXT_BYTES_MAX);
             tracing::warn!(request_id, account, db, slot, microseconds, rows, statement, "slow statement");
         }
     }
@@ -144,54 +191,5 @@ impl<S: RowSink> RowSink for Counted<'_, S> {
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
         self.statement.rows.fetch_add(1, Relaxed);
         self.sink.row(values)
-    }
-}
-
-impl StatementList {
-    /// Lists the running requests whose author satisfies `is_visible`.
-    #[must_use]
-    pub fn requests(&self, is_visible: impl Fn(&Identity) -> bool) -> RequestList {
-        let statements: Vec<_> = lock(&self.statements).values().cloned().collect();
-        let requests = statements.iter().filter_map(|statement| {
-            let request = statement.request.as_ref().filter(|request| is_visible(&request.author.identity))?;
-            let age_ms = u64::try_from(statement.started_at.elapsed().as_millis()).ok()?;
-            let since_ms = statement.since_ms.get_or_init(|| d3b::time::now_ms().saturating_sub(age_ms));
-            Some(RunningRequest {
-                id: request.id.clone(),
-                account: request.author.identity.name(),
-                db: statement.db.to_string(),
-                since: d3b::time::rfc3339(*since_ms),
-                kind: if matches!(statement.work, StatementKind::Write(_)) { "write" } else { "read" }.to_owned(),
-                statement: statement.work.text().to_owned(),
-            })
-        });
-        RequestList { requests: requests.collect() }
-    }
-
-    /// Cancels a running request whose author satisfies `is_visible`.
-    ///
-    /// # Errors
-    ///
-    /// Returns `not-found` if there is no such request, or `precondition` if it is a write awaiting its outcome.
-    pub fn cancel_request(&self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
-        let statements = lock(&self.statements);
-        let of_request = |statement: &&Arc<RunningStatement>| {
-            statement.request.as_ref().is_some_and(|request| request.id == id && is_visible(&request.author.identity))
-        };
-        let Some(statement) = statements.values().find(of_request) else {
-            return Err(ApiError::new(
-                Code::NotFound,
-                format!("request {id} is not running on replica {}", self.replica),
-            )
-            .with_hint("it has finished or is running on another replica; a request ID starts with its replica's ID"));
-        };
-        if matches!(statement.work, StatementKind::Write(_)) {
-            return Err(ApiError::new(Code::Precondition, "cannot cancel a write that has already been proposed")
-                .with_hint("its outcome will appear in the log; see d3bctl log tail"));
-        }
-        if let Some(request) = &statement.request {
-            request.cancel();
-        }
-        Ok(())
     }
 }

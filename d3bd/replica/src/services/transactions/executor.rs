@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use d3b::api::TransactionMode;
+use d3b::api::{TransactionMode, WaitState};
 use d3b::entry::StepStamp;
 use d3b::fair_share::Capacity;
 use d3b::functions::{Call, MissingResults, Round};
@@ -18,7 +18,7 @@ use d3b_driver::transactions::{
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::{Overlay, StepResult, name_lost};
-use d3b_engine::reader::{CpuAccount, Demand, Inspection, timed_out};
+use d3b_engine::reader::{Demand, Inspection, timed_out};
 use d3b_paxos::types::Ticks;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -31,6 +31,7 @@ use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
 use crate::services::request::client;
 use crate::services::request::errors::{busy, unavailable};
+use crate::services::request::statements::{Listed, StatementKind};
 use crate::services::writes::Writes;
 use crate::settings::ReplicaSettings;
 use crate::tasks::blocking::{blocking, blocking_if, drop_blocking};
@@ -86,7 +87,7 @@ struct Resources {
 struct Workspace {
     db: DatabaseName,
     options: BeginOptions,
-    cpu: CpuAccount,
+    listed: Listed,
     contents: Contents,
     /// Cancelled when the transaction ends, which stops the request that is using it.
     ended: CancellationToken,
@@ -159,7 +160,7 @@ impl Executor {
     }
 
     /// Calls the host with the current time, and executes its effects.
-    fn decide<T>(&self, call: impl FnOnce(&mut Host, Ticks) -> T) -> T {
+    pub fn decide<T>(&self, call: impl FnOnce(&mut Host, Ticks) -> T) -> T {
         let mut state = lock(&self.state);
         let result = call(&mut state.host, self.driver.clock.ticks(Instant::now()));
         let effects = state.host.take_effects();
@@ -208,8 +209,8 @@ impl Executor {
         };
         let ended = CancellationToken::new();
         let shared = Arc::new(tokio::sync::Mutex::new(Workspace {
+            listed: self.writes.statements.begin(&db, StatementKind::Transaction(id), "BEGIN"),
             db,
-            cpu: CpuAccount::new(options.client.clone()),
             options,
             contents: Contents::Empty,
             ended: ended.clone(),
@@ -229,8 +230,12 @@ impl Executor {
             }
             state.host.begin(self.driver.clock.ticks(Instant::now()), begin)
         };
-        Request { executor: Arc::clone(self), turn, workspace }.prepare(step, extension).await?;
-        Ok(id)
+        let ended = workspace.ended.clone();
+        let mut request = Request { executor: Arc::clone(self), turn, workspace };
+        match ended.run_until_cancelled(request.prepare(step, extension)).await {
+            Some(prepared) => prepared.map(|()| id),
+            None => Err(Rejection::new(Code::Cancelled, "the transaction was cancelled before it had started")),
+        }
     }
 
     /// Executes an action on a local transaction. `cancelled` interrupts a running statement.
@@ -427,9 +432,15 @@ impl Request {
     async fn prepare(&mut self, mut step: Step, extension: Duration) -> Result<(), Rejection> {
         let mut opened = scopeguard::guard(None, |opened| opened.into_iter().for_each(discard));
         while step != Step::Ready {
+            self.workspace.listed.set_state(match step {
+                Step::Lock { .. } => WaitState::LockWait,
+                Step::Adopt { .. } => WaitState::Running,
+                _ => WaitState::Queued,
+            });
             let done = Box::pin(self.perform(step, extension, &mut opened)).await;
             step = self.executor.decide(|host, now| host.advance(now, &mut self.turn, done))?;
         }
+        self.workspace.listed.set_state(WaitState::Running);
         Ok(())
     }
 
@@ -478,7 +489,8 @@ impl Request {
                 let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
                 debug_assert!(self.workspace.overlay_permit.is_some(), "every overlay holds a permit");
                 overlay.set_limits(executor.writes.limits);
-                overlay.charge_to(self.workspace.cpu.clone())?;
+                overlay
+                    .charge_to(self.workspace.listed.request.as_ref().map(|it| it.cpu.clone()).unwrap_or_default())?;
                 if let Some(began) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).map(|it| it.began) {
                     let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
                     let abandoned = CancellationToken::new().drop_guard();
@@ -565,6 +577,7 @@ impl Request {
             return Ok(TransactionReply::Ran(reply));
         }
         let StatementRequest { statement, functions, context, shown, extension, .. } = request;
+        self.workspace.listed.set_text(&statement.sql);
         let mut intent = Intent {
             predicate: self.turn.predicate_of(&statement),
             needs_lock: statement.sql.info().may_write(),

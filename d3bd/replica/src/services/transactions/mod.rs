@@ -183,7 +183,7 @@ impl Transactions {
         request: StatementRequest,
         deadline: Instant,
     ) -> Result<StatementReply, ApiError> {
-        let running = self.statements.begin(&db, StatementKind::read(&request.statement.sql));
+        let running = self.statements.begin(&db, StatementKind::InTransaction, &request.statement.sql);
         let reply = self.act(&db, id, TransactionAction::Run(request), deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
             self.notify(&db, id, TransactionAction::RollBack).await;
