@@ -89,3 +89,17 @@ groups:
         expr: d3b_sink_backlog_bytes > 48 * 1024 * 1024 or delta(d3b_sink_gaps[1h]) > 0
         labels: { severity: critical }
         annotations: { summary: "A sink has dropped changes, or its backlog is nearly full; run d3bctl sink list" }
+      - alert: D3bQuotaExceeded
+        expr: increase(d3b_quota_rejections_total[15m]) > 0
+        labels: { severity: warning }
+        annotations: { summary: "A database has reached its storage quota; run d3bctl list --sort bytes" }
+      - alert: D3bThrottling
+        expr: rate(d3b_throttled_requests_total[5m]) > 1 or rate(d3b_cpu_throttled_seconds_total[5m]) > 4
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.instance }} keeps throttling a client; run d3bctl top" }
+      - alert: D3bLockWaits
+        expr: increase(d3b_lock_timeouts_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "Requests on {{ $labels.instance }} keep timing out on a lock; run d3bctl top" }

@@ -102,6 +102,10 @@ pub static APPLIES: Histogram = Histogram::new();
 pub static CONFLICTS: AtomicU64 = AtomicU64::new(0);
 /// Number of requests refused because of a fair-share limit, or a database's limit on concurrency or rate.
 pub static THROTTLED: AtomicU64 = AtomicU64::new(0);
+/// Number of writes and uploads rejected because of a storage quota.
+pub static OVER_QUOTA: AtomicU64 = AtomicU64::new(0);
+/// Number of requests whose busy timeout expired.
+pub static LOCK_TIMEOUTS: AtomicU64 = AtomicU64::new(0);
 /// Number of databases open for writing.
 pub static DATABASES_OPEN: AtomicU64 = AtomicU64::new(0);
 

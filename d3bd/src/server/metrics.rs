@@ -8,7 +8,10 @@ use d3b::DatabaseName;
 use d3b::api::usage::Usage;
 use d3b::api::{ClusterInfo, ReplicaInfo};
 use d3b_replica::Measurements;
-use d3b_replica::metrics::{APPLIES, CONFLICTS, DATABASES_OPEN, Histogram, LOG_WRITES, PROPOSALS, PROPOSALS_FAILED};
+use d3b_replica::metrics::{
+    APPLIES, CONFLICTS, DATABASES_OPEN, Histogram, LOCK_TIMEOUTS, LOG_WRITES, OVER_QUOTA, PROPOSALS, PROPOSALS_FAILED,
+    THROTTLED,
+};
 use hyper::StatusCode;
 use prometheus::TextEncoder;
 use prometheus::proto::{self, MetricFamily, MetricType};
@@ -149,12 +152,16 @@ pub(crate) fn text(
     for (name, help, value) in [
         ("d3b_proposal_failures_total", "Proposed writes that ended without an outcome.", &PROPOSALS_FAILED),
         ("d3b_transaction_conflicts_total", "Commits rejected because of a write conflict.", &CONFLICTS),
+        ("d3b_lock_timeouts_total", "Requests whose busy timeout expired.", &LOCK_TIMEOUTS),
+        ("d3b_quota_rejections_total", "Writes and uploads rejected because of a storage quota.", &OVER_QUOTA),
+        ("d3b_throttled_requests_total", "Refusals because of a fair share or a database's limits.", &THROTTLED),
     ] {
         scrape.counter(name, help, &[], value.load(Relaxed));
     }
     for (name, help, value) in [
         ("d3b_reads_running", "Reads in progress, excluding those that take microseconds.", measured.reads_running),
         ("d3b_transactions_open", "Open interactive transactions.", measured.transactions_open as u64),
+        ("d3b_lock_waiters", "Writes and transactions that are waiting for a lock.", measured.lock_waiters as u64),
         ("d3b_databases_open", "Databases open for writing.", DATABASES_OPEN.load(Relaxed)),
         ("d3b_log_size_bytes", "Approximate size of the replicated log.", measured.log_bytes),
         ("d3b_media_absent_files", "Large media files missing from the media bucket.", measured.media_absent),
@@ -162,6 +169,8 @@ pub(crate) fn text(
     ] {
         scrape.gauge(name, help, &[], value);
     }
+    let help = "Time that requests have paused because their client had used its share of CPU time.";
+    scrape.real_counter("d3b_cpu_throttled_seconds_total", help, &[], measured.cpu_throttled.as_secs_f64());
     for (queue, length) in measured.queues {
         let help = "Queued driver events, writes and read index requests.";
         scrape.gauge("d3b_queue_length", help, &[("queue", queue)], length as u64);
@@ -249,6 +258,8 @@ mod tests {
         }))
         .unwrap();
         let measured = Measurements {
+            lock_waiters: 0,
+            cpu_throttled: Duration::ZERO,
             reads_running: 0,
             queues: [("events", 0), ("writes", 5), ("read_indexes", 0)],
             transactions_open: 0,

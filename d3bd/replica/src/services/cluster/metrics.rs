@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use d3b::api::WaitState;
+
 use super::history::SampleRing;
 use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
@@ -18,6 +20,10 @@ pub struct Measurements {
     /// Name and length of each queue.
     pub queues: [(&'static str, usize); 3],
     pub transactions_open: usize,
+    /// Number of writes and transactions that are waiting for a lock.
+    pub lock_waiters: usize,
+    /// The sum of all pauses of clients that had used their share of CPU time.
+    pub cpu_throttled: std::time::Duration,
     /// Free and total space of the file system in bytes, if it reports them.
     pub disk: Option<(u64, u64)>,
     /// Size of the retained log in bytes. Excludes older entries until they have been measured, shortly after startup.
@@ -46,6 +52,9 @@ impl Monitor {
             reads_running: self.reads.permits.taken(),
             queues: [("events", self.driver.events.len()), ("writes", writes), ("read_indexes", reads)],
             transactions_open: self.transactions.executor.count(),
+            lock_waiters: self.driver.status().lock_waits.len()
+                + self.transactions.statements.count(WaitState::LockWait),
+            cpu_throttled: self.reads.readers.activity.throttle.paused(),
             disk: self.blobs.space().ok().and_then(|space| space.bytes()),
             log_bytes: self.log.bytes(),
             media_absent: self.blobs.bucket().map_or(0, |bucket| bucket.absent.load(Relaxed)),

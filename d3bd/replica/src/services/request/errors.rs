@@ -1,13 +1,21 @@
-//! Errors that several services return.
+//! Errors that several services return and count.
+
+use std::sync::atomic::Ordering::Relaxed;
 
 use d3b::{ApiError, Code, DatabaseName, Rejection};
 use d3b_driver::Unavailable;
 
+use crate::metrics;
+
 pub(crate) fn about(db: &DatabaseName, rejection: Rejection) -> ApiError {
+    if rejection.code == Code::QuotaExceeded {
+        metrics::OVER_QUOTA.fetch_add(1, Relaxed);
+    }
     ApiError::from(rejection).with_db(db.as_str())
 }
 
 pub(crate) fn busy() -> ApiError {
+    metrics::LOCK_TIMEOUTS.fetch_add(1, Relaxed);
     let error = ApiError::new(Code::Busy, "database is locked")
         .with_hint("another transaction holds the write lock; retry, or raise the timeout or PRAGMA busy_timeout");
     ApiError { sqlite_code: Some(rusqlite::ffi::SQLITE_BUSY), ..error }

@@ -100,6 +100,11 @@ impl StatementList {
         Listed { list: Arc::clone(self), number, statement }
     }
 
+    /// Returns how many have [set](RunningStatement::set_state) this state.
+    pub fn count(&self, state: WaitState) -> usize {
+        lock(&self.statements).values().filter(|it| *lock(&it.state) == state).count()
+    }
+
     /// Returns the statements whose request satisfies `is_wanted`, oldest first.
     pub fn find(&self, is_wanted: impl Fn(&ClientRequest) -> bool) -> Vec<Arc<RunningStatement>> {
         lock(&self.statements).values().filter(|it| it.request.as_deref().is_some_and(&is_wanted)).cloned().collect()

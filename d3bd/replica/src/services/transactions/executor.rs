@@ -709,6 +709,7 @@ impl Request {
 
 impl Drop for Request {
     fn drop(&mut self) {
+        self.workspace.listed.set_state(WaitState::Queued);
         self.executor.decide(|host, now| {
             // The overlay may hold half of a statement.
             if std::thread::panicking() {
