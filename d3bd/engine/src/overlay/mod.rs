@@ -319,7 +319,7 @@ impl Overlay {
         let work = || work(&mut self.database).map_err(|error| self.database.guard.limit_failure(error));
         let used = self.account.used();
         let context = OperationContext { meter: Some(&meter), ..context };
-        let (result, report) = self.activity.run(id, &self.account, || context.run(work));
+        let (result, report) = self.activity.run(id, &self.account, false, || context.run(work));
         self.took += self.account.used() - used;
         let is_full = self.database.charge(start).is_err() || report.is_overlay_full;
         let is_preempted = self.slice.has_preempted();

@@ -147,7 +147,7 @@ impl Job {
         let entry = self.backlog.next().filter(|_| self.catalogue.is_none());
         let account = CpuAccount::new(entry.map(QueuedEntry::client).unwrap_or_default());
         let activity = Arc::clone(&self.readers.activity);
-        activity.run(self.id, &account, || self.run_to_end(blobs));
+        activity.run(self.id, &account, self.backlog.waiting() > 1, || self.run_to_end(blobs));
     }
 
     fn run_to_end(&mut self, blobs: &dyn Blobs) {

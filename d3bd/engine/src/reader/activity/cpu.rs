@@ -1,6 +1,6 @@
 //! Charges running SQL to its client, and pauses it as the [`CpuShares`] decide.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -9,10 +9,12 @@ use d3b::{Client, lock};
 use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::time_slice::{process_cpu_time, thread_cpu_time};
 
-use super::shares::{CpuShares, RunTimes};
+use super::shares::{CpuShares, RunTimes, Work};
 
 /// How long SQL runs between two charges. Shorter work never pauses.
 const QUANTUM: Duration = Duration::from_millis(1);
+/// SQL that has used this much CPU time is bulk work, even if its client runs nothing else.
+const INTERACTIVE_MAX: Duration = Duration::from_millis(25);
 /// How often paused SQL checks whether it must stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -58,7 +60,7 @@ impl CpuThrottle {
 
     /// Notes that a client has sent a request, and returns how long that must wait. It is at most a second.
     pub fn admit(&self, client: &Client) -> Duration {
-        self.count_pause(self.charge(client, Duration::ZERO, Instant::now()))
+        self.count_pause(self.charge(client, Duration::ZERO, Work::Interactive, Instant::now()))
     }
 
     /// The sum of all pauses so far.
@@ -67,14 +69,23 @@ impl CpuThrottle {
     }
 
     /// Runs `work`, which may block, and returns its result with the CPU time after its last quantum. `report` receives the CPU time of
-    /// each quantum.
-    pub(super) fn run<T>(&self, client: &Client, report: impl Fn(Duration), work: impl FnOnce() -> T) -> (T, Duration) {
-        let charged = Cell::new(thread_cpu_time());
+    /// each quantum. `has_queue` says whether the client has more work waiting behind it.
+    pub(super) fn run<T>(
+        &self,
+        client: &Client,
+        has_queue: bool,
+        report: impl Fn(Duration),
+        work: impl FnOnce() -> T,
+    ) -> (T, Duration) {
+        let start = thread_cpu_time();
+        let charged = Cell::new(start);
         let uncharged = || {
             let total = thread_cpu_time();
             total.saturating_sub(charged.replace(total))
         };
         let resumed_at = Cell::new(None);
+        let registration = OnceCell::new();
+        let kind = Cell::new(Work::Interactive);
         let throttle = |must_stop: &dyn Fn() -> bool| {
             let now = Instant::now();
             resumed_at.update(|at| at.or(Some(now)));
@@ -83,7 +94,12 @@ impl CpuThrottle {
             }
             let used = uncharged();
             report(used);
-            let until = now + self.count_pause(self.charge(client, used, now));
+            let register = || self.shares.get().map(|shares| lock(shares).register(client)).unwrap_or_default();
+            let is_one_of_several = Arc::strong_count(registration.get_or_init(register)) > 2;
+            if has_queue || is_one_of_several || charged.get() - start > INTERACTIVE_MAX {
+                kind.set(Work::Bulk);
+            }
+            let until = now + self.count_pause(self.charge(client, used, kind.get(), now));
             while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| !must_stop()) {
                 std::thread::sleep(left.min(STOP_POLL_INTERVAL));
             }
@@ -92,18 +108,21 @@ impl CpuThrottle {
         let (value, _) = OperationContext { throttle: Some(&throttle), ..OperationContext::default() }.run(work);
         let used = uncharged();
         // The client's next request waits instead.
-        self.charge(client, used, Instant::now());
+        self.charge(client, used, kind.get(), Instant::now());
         (value, used)
     }
 
-    fn charge(&self, client: &Client, used: Duration, now: Instant) -> Duration {
+    fn charge(&self, client: &Client, used: Duration, work: Work, now: Instant) -> Duration {
         let Some(shares) = self.shares.get().filter(|_| *client != Client::Host) else { return Duration::ZERO };
         let mut locked = lock(shares);
         locked.tick(now, process_cpu_time);
-        let pause = locked.charge(client, used, now);
+        let pause = locked.charge(client, used, work, now);
         let is_shared = locked.is_shared();
         drop(locked);
-        if is_shared && let Some(times) = recent_run_times(now) {
+        if is_shared
+            && work == Work::Bulk
+            && let Some(times) = recent_run_times(now)
+        {
             lock(shares).observe(times);
         }
         pause

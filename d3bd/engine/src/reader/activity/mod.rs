@@ -55,13 +55,13 @@ struct ActivityState {
 
 impl Activity {
     /// Runs `work` on a database. Its CPU time counts for the database and for `account` while it runs, and it pauses if the client
-    /// exceeds its share.
-    pub(crate) fn run<T>(&self, id: DatabaseId, account: &CpuAccount, work: impl FnOnce() -> T) -> T {
+    /// exceeds its share. `has_queue` says whether more work is waiting behind it.
+    pub(crate) fn run<T>(&self, id: DatabaseId, account: &CpuAccount, has_queue: bool, work: impl FnOnce() -> T) -> T {
         let report = |used| {
             account.add(used);
             lock(&self.state).add(id, 0, 0, used);
         };
-        let (value, rest) = self.throttle.run(account.client(), report, work);
+        let (value, rest) = self.throttle.run(account.client(), has_queue, report, work);
         account.add(rest);
         self.add(id, 0, 0, rest);
         value

@@ -1,12 +1,14 @@
 //! Divides CPU time between clients, however many statements each of them runs.
 //!
 //! The kernel shares CPUs between threads. To share them between clients, each client has a token bucket of CPU time, and its work
-//! pauses while the bucket is empty. All buckets have the same rate, which falls while threads wait for a CPU and rises while they do
-//! not. That converges to [max-min fairness](https://en.wikipedia.org/wiki/Max-min_fairness): clients that need less than the rate never
-//! pause, and the others split the rest. It also keeps the run queues short, so that a short request finds a free CPU.
+//! pauses while the bucket is empty. A client that is alone never pauses.
 //!
-//! A client that is alone is never throttled.
+//! All buckets have the same rate, which falls while threads wait for a CPU and rises while they do not. That converges to
+//! [max-min fairness](https://en.wikipedia.org/wiki/Max-min_fairness): *light* clients need less than the rate and never pause, and
+//! the *busy* ones split the rest. While a light client is active, the rate of [bulk](Work::Bulk) work may fall below an equal share,
+//! so that a short request finds a free CPU.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::Client;
@@ -16,8 +18,10 @@ use foldhash::HashMap;
 const PERIOD: Duration = Duration::from_millis(25);
 /// A client competes for this long after its last work.
 const ACTIVE_FOR: Duration = Duration::from_millis(500);
-/// The CPU time that a full bucket holds.
-const BURST: Duration = Duration::from_millis(10);
+/// CPUs are kept free for a light client for this long after its last work.
+const PROTECTED_FOR: Duration = Duration::from_millis(50);
+/// How long an empty bucket takes to fill.
+const BURST: Duration = Duration::from_millis(20);
 /// The longest pause. It is well below the timeouts for locks and for hung jobs.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The CPUs are congested if threads wait for more than this fraction of the time that they run.
@@ -25,7 +29,16 @@ const WAIT_RATIO_MAX: f64 = 0.2;
 const DECREASE: f64 = 0.8;
 const INCREASE: f64 = 1.05;
 /// The fraction of the CPUs that is divided even if other processes keep them congested.
-const CAPACITY_MIN: f64 = 0.25;
+const CAPACITY_MIN: f64 = 0.125;
+
+/// The kind of work that a client is charged for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Work {
+    /// Someone is waiting for it, and for little else.
+    Interactive,
+    /// It is long, or one of several statements that are not short.
+    Bulk,
+}
 
 /// What the kernel's scheduler has done with a thread.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,6 +53,8 @@ pub(super) struct CpuShares {
     cores: f64,
     /// What each client may use, in cores.
     rate: f64,
+    /// The cores divided by the number of busy clients.
+    equal_share: f64,
     clients: HashMap<Client, Bucket>,
     period: Period,
 }
@@ -50,6 +65,8 @@ struct Bucket {
     full_at: Instant,
     /// When its last pause ends, or else when it last did anything.
     active_at: Instant,
+    /// See [`CpuShares::register`].
+    statements: Arc<()>,
 }
 
 #[derive(Debug)]
@@ -57,20 +74,31 @@ struct Period {
     started_at: Instant,
     /// The CPU time of the process at the start.
     process: Duration,
-    charged: Duration,
+    bulk: Duration,
     threads: RunTimes,
 }
 
 impl Period {
     fn new(started_at: Instant, process: Duration) -> Period {
-        Period { started_at, process, charged: Duration::ZERO, threads: RunTimes::default() }
+        Period { started_at, process, bulk: Duration::ZERO, threads: RunTimes::default() }
     }
 }
 
 impl CpuShares {
     pub fn new(cores: usize, now: Instant) -> CpuShares {
         let cores = cores as f64;
-        CpuShares { cores, rate: cores, clients: HashMap::default(), period: Period::new(now, Duration::ZERO) }
+        CpuShares {
+            cores,
+            rate: cores,
+            equal_share: cores,
+            clients: HashMap::default(),
+            period: Period::new(now, Duration::ZERO),
+        }
+    }
+
+    /// Returns a value for a statement to hold. Its reference count is one more than the number of the client's holders.
+    pub fn register(&self, client: &Client) -> Arc<()> {
+        self.clients.get(client).map(|bucket| Arc::clone(&bucket.statements)).unwrap_or_default()
     }
 
     /// Whether several clients compete.
@@ -79,25 +107,31 @@ impl CpuShares {
     }
 
     /// Charges a client for CPU time, and returns how long its work must pause.
-    pub fn charge(&mut self, client: &Client, used: Duration, now: Instant) -> Duration {
-        self.period.charged += used;
+    pub fn charge(&mut self, client: &Client, used: Duration, work: Work, now: Instant) -> Duration {
         let is_shared = self.is_shared();
         let Some(bucket) = self.clients.get_mut(client) else {
-            self.clients.insert(client.clone(), Bucket { full_at: now, active_at: now });
+            self.clients.insert(client.clone(), Bucket { full_at: now, active_at: now, statements: Arc::default() });
             return Duration::ZERO;
         };
         if !is_shared {
-            *bucket = Bucket { full_at: now, active_at: now };
+            bucket.full_at = now;
+            bucket.active_at = now;
             return Duration::ZERO;
         }
-        let empty_after = now + BURST.div_f64(self.rate);
-        bucket.full_at = (bucket.full_at.max(now) + used.div_f64(self.rate)).min(empty_after + PAUSE_MAX);
-        let pause = bucket.full_at.saturating_duration_since(empty_after);
+        let rate = match work {
+            Work::Interactive => self.rate.max(self.equal_share),
+            Work::Bulk => {
+                self.period.bulk += used;
+                self.rate
+            }
+        };
+        bucket.full_at = (bucket.full_at.max(now) + used.div_f64(rate)).min(now + BURST + PAUSE_MAX);
+        let pause = bucket.full_at.saturating_duration_since(now + BURST);
         bucket.active_at = now + pause;
         pause
     }
 
-    /// Records what has happened to a thread since its last report.
+    /// Records what has happened to a thread with bulk work since its last report.
     pub fn observe(&mut self, times: RunTimes) {
         self.period.threads.running += times.running;
         self.period.threads.waiting += times.waiting;
@@ -111,18 +145,23 @@ impl CpuShares {
         }
         let last = std::mem::replace(&mut self.period, Period::new(now, process()));
         self.clients.retain(|_, bucket| now < bucket.active_at + ACTIVE_FOR);
-        // Short requests mostly cause work that is charged to nobody. Their clients together count as one more busy client.
-        let uncharged = self.period.process.saturating_sub(last.process + last.charged).div_duration_f64(length);
-        let half_empty = now + BURST.div_f64(2.0 * self.rate);
-        let busy = 1 + self.clients.values().filter(|bucket| bucket.full_at > half_empty).count().max(1);
-        let rate_min = uncharged.max(CAPACITY_MIN * self.cores) / busy as f64;
+        let is_busy = |bucket: &&Bucket| bucket.full_at > now + BURST / 2;
+        let busy = self.clients.values().filter(is_busy).count().max(1) as f64;
+        let has_light = self.clients.values().any(|it| !is_busy(&it) && now < it.active_at + PROTECTED_FOR);
+        // The light clients together count as one more.
+        let parts = busy + f64::from(has_light);
+        self.equal_share = self.cores / parts;
+        // A flood of short requests must not starve bulk work.
+        let other_work = self.period.process.saturating_sub(last.process + last.bulk).div_duration_f64(length);
+        let rate_min =
+            if has_light { (other_work / 2.0).max(CAPACITY_MIN * self.cores) / parts } else { self.equal_share };
         let is_congested = last.threads.waiting > last.threads.running.mul_f64(WAIT_RATIO_MAX);
+        let increased = (self.rate * INCREASE).min(self.cores);
         self.rate = match (self.is_shared(), is_congested) {
             (false, _) => self.cores / 2.0,
-            (true, true) => (self.rate * DECREASE).max(rate_min.min(self.rate * INCREASE)),
-            (true, false) => self.rate * INCREASE,
-        }
-        .min(self.cores);
+            (true, true) => (self.rate * DECREASE).max(rate_min.min(increased)),
+            (true, false) => increased,
+        };
     }
 }
 
@@ -152,7 +191,7 @@ mod tests {
                 *at = now + QUANTUM;
                 let Some(client) = *owner else { continue };
                 shares.observe(RunTimes { running: QUANTUM, waiting });
-                *at += shares.charge(&Client::Address([10, 0, 0, client as u8].into()), QUANTUM, now);
+                *at += shares.charge(&Client::Address([10, 0, 0, client as u8].into()), QUANTUM, Work::Bulk, now);
                 process += QUANTUM;
                 used[client] += f64::from(step / STEPS) / f64::from(STEPS);
             }

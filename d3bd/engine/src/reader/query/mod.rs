@@ -171,6 +171,6 @@ impl Queries {
         token: &CancelToken,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, OperationError> {
-        self.activity.run(connection.id, &token.account, || connection.run_cancellable(token, read))
+        self.activity.run(connection.id, &token.account, false, || connection.run_cancellable(token, read))
     }
 }
