@@ -56,6 +56,7 @@ mod limits {
     pub mod isolation;
     pub mod large_files;
     pub mod lists;
+    pub mod operator;
     pub mod quotas;
     pub mod sizes;
     pub mod slow_queries;

@@ -29,6 +29,7 @@ name="O'Hara"
 const SKIPPED: &[&str] = &[
     "log void",
     "requests cancel",
+    "d3bctl kill",
     "restore",
     "cluster add",
     "cluster replace",

@@ -110,6 +110,10 @@ pub enum Step {
         db: Option<String>,
         size: Option<u64>,
     },
+    /// Suspends a database, lets it continue with generous limits, and revokes its tokens.
+    Suspend {
+        db: String,
+    },
     PutMedia {
         db: String,
         id: String,

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use d3b::Code;
-use d3b::api::RequestList;
+use d3b::api::{DatabaseInfo, OpenedTransaction, RequestList};
 use d3b_tests::raw::{connect, exchange};
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::{Value, json};
@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
 use crate::security::access::AuthCluster;
 use crate::security::escalation::sign;
-use crate::security::tenant_tokens::{claims, new_key};
+use crate::security::tenant_tokens::{claims, new_key, open};
 
 /// Longer than any daemon timeout, even on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
 /// Starts a cluster with the read-only account `eve` and returns its token.
 fn with_eve(options: ClusterOptions) -> (AuthCluster, String) {
@@ -25,25 +25,30 @@ fn with_eve(options: ClusterOptions) -> (AuthCluster, String) {
     (auth, token)
 }
 
-/// Number of reads running on the replica.
-fn reads_running(auth: &AuthCluster) -> u64 {
-    let numbers = String::from_utf8(auth.get(&auth.root, "/metrics").expect(200).body).expect("expected UTF-8 text");
-    let running = numbers.lines().find_map(|line| line.strip_prefix("d3b_reads_running "));
-    running.and_then(|running| running.parse().ok()).expect("missing metric")
+/// A read that keeps a CPU busy until it is cancelled.
+pub(super) const ENDLESS: &str = "SELECT count(*) FROM generate_series(1, 1000000000000)";
+
+/// Returns a metric of replica 1.
+pub(super) fn metric(auth: &AuthCluster, name: &str) -> f64 {
+    let text = String::from_utf8(auth.get(&auth.root, "/metrics").expect(200).body).unwrap();
+    text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect("missing metric")
 }
 
-/// Starts a long read without waiting for the response.
-fn start_read(auth: &AuthCluster, token: &str, accept: &str) -> TcpStream {
-    let address = auth.cluster.replica(1).address();
-    let body = json!({ "sql": LASTING }).to_string();
-    let mut stream = connect(address);
-    let request = format!(
-        "POST /v1/db/other/query?timeout=600s HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {token}\r\n\
-         Accept: {accept}\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(request.as_bytes()).expect("failed to send request");
+fn reads_running(auth: &AuthCluster) -> u64 {
+    metric(auth, "d3b_reads_running") as u64
+}
+
+/// Sends a statement without waiting for the response.
+pub(super) fn start_query(auth: &AuthCluster, token: &str, db: &str, sql: &str, accept: &str) -> TcpStream {
+    let body = json!({ "sql": sql }).to_string();
+    let headers = format!("Accept: {accept}\r\nContent-Length: {}\r\n", body.len());
+    let mut stream = open(auth, token, &format!("POST /v1/db/{db}/query?timeout=600s"), &headers);
+    stream.write_all(body.as_bytes()).expect("failed to send request");
     stream
+}
+
+fn start_read(auth: &AuthCluster, token: &str, accept: &str) -> TcpStream {
+    start_query(auth, token, "other", LASTING, accept)
 }
 
 #[test]
@@ -80,6 +85,76 @@ fn each_tenant_is_one_client() {
     let rejected = auth.send(1, &token("other"), "POST", "/v1/db/other/query?timeout=1s", &body);
     let rejected = rejected.expect_error(Code::Overloaded);
     assert!(rejected.detail.contains("tenant root/other holds 48 of"), "{rejected}");
+}
+
+#[test]
+fn hundred_greedy_tenants_leave_permits_for_a_newcomer_and_an_admin() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, "200"));
+    let key = new_key(&auth);
+    let mut reads = Vec::new();
+    for (number, count) in [48, 24, 12, 6, 3, 2].into_iter().chain([1; 94]).enumerate() {
+        let db = format!("greedy-{number}");
+        auth.create(&auth.root, &db).expect(201);
+        let token = sign(&key, &claims(&db, "reader"));
+        // The last one has to wait.
+        reads.extend((0..=count).map(|_| start_query(&auth, &token, &db, LASTING, "*/*")));
+        wait_until("it has its share", || reads_running(&auth) as usize == reads.len() - number - 1);
+    }
+    let quiet = sign(&key, &claims("shop", "writer"));
+    for sql in ["CREATE TABLE t(x)", "SELECT count(*) FROM t"] {
+        auth.sql(&quiet, "shop", sql).expect(200);
+    }
+    auth.get(&auth.root, "/v1/db?sort=cpu").expect(200);
+    auth.get("", "/readyz").expect(200);
+}
+
+#[test]
+fn tenants_behind_a_proxy_leave_connections_for_each_other_and_for_probes() {
+    let options = ClusterOptions::replicas(1).flag("--connections-max", "32").flag("--trusted-proxies", "127.0.0.1");
+    let auth = AuthCluster::with(options.environment(PAUSE_VARIABLE, PAUSE));
+    let key = new_key(&auth);
+    let mut reads = Vec::new();
+    // Together they hold more than an ordinary address may.
+    for (db, share) in [("other", 12), ("shop", 6)] {
+        let token = sign(&key, &claims(db, "reader"));
+        for _ in 0..share {
+            reads.push(start_query(&auth, &token, db, LASTING, "*/*"));
+            wait_until("the read runs", || reads_running(&auth) as usize == reads.len());
+        }
+        let refused = auth.sql(&token, db, "SELECT 1").expect_error(Code::Overloaded);
+        assert_eq!(refused.detail, format!("tenant root/{db} holds {share} of 24 request permits"));
+    }
+    auth.get("", "/livez").expect(200);
+}
+
+/// This compares two amounts of CPU time, so it does not depend on the speed of the machine.
+#[test]
+fn many_statements_get_no_more_cpu_time_than_few() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1));
+    let key = new_key(&auth);
+    let few = std::thread::available_parallelism().unwrap().get().div_ceil(2).min(32);
+    let start = |db| start_query(&auth, &sign(&key, &claims(db, "reader")), db, ENDLESS, "*/*");
+    let _reads: Vec<_> =
+        [vec!["shop"; few], vec!["other"; (12 * few).min(32)]].concat().into_iter().map(start).collect();
+    let used = |db| auth.get(&auth.root, &format!("/v1/db/{db}")).expect(200).json::<DatabaseInfo>().usage.cpu_us;
+    wait_until("the shares have settled", || {
+        let [quiet, noisy] = ["shop", "other"].map(used);
+        wait_until("time has passed", || used("other") > noisy + 300_000);
+        3 * (used("shop") - quiet) > used("other") - noisy
+    });
+}
+
+#[test]
+fn one_tenant_cannot_take_all_transaction_memory() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1).flag("--transaction-memory", "16MiB"));
+    let key = new_key(&auth);
+    let fill = |db: &str| {
+        let token = sign(&key, &claims(db, "reader"));
+        let begun = auth.send(1, &token, "POST", &format!("/v1/db/{db}/transactions"), &json!({})).expect(201);
+        let path = format!("/v1/db/{db}/query?transaction={}", begun.json::<OpenedTransaction>().transaction);
+        auth.send(1, &token, "POST", &path, &json!({"sql": "CREATE TABLE big AS SELECT zeroblob(6500000)"})).status
+    };
+    assert_eq!(["other", "other", "other", "shop"].map(fill), [200, 413, 413, 200]);
 }
 
 /// Starts a replica with an empty table `shop.t`. [`fill_result_memory`] needs its long timeouts.

@@ -100,6 +100,7 @@ fn permissions_match_documented_table() {
     let auth = AuthCluster::new(1);
     let callers = [
         ("unauthenticated", String::new()),
+        ("monitor", auth.account("monitor", "monitor", &[])),
         ("reader of another database", auth.account("stranger", "reader", &["other"])),
         ("reader", auth.account("reader", "reader", &["shop"])),
         ("writer", auth.account("writer", "writer", &["shop"])),

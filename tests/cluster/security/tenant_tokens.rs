@@ -37,7 +37,7 @@ pub(crate) fn claims(db: &str, role: &str) -> Value {
 }
 
 /// Signs a token once the clock has passed every earlier change.
-fn sign_later(key: &CreatedToken, db: &str, role: &str) -> String {
+pub(crate) fn sign_later(key: &CreatedToken, db: &str, role: &str) -> String {
     let now = now_ms();
     wait_until("the clock has advanced", || now_ms() > now + 10);
     sign(key, &claims(db, role))
@@ -49,7 +49,7 @@ fn check_error(response: &TestResponse, code: Code, cause: &str) {
     assert!(error.detail.contains(cause) && error.hint.is_some(), "{error:?}");
 }
 
-fn open(auth: &AuthCluster, token: &str, line: &str, headers: &str) -> TcpStream {
+pub(crate) fn open(auth: &AuthCluster, token: &str, line: &str, headers: &str) -> TcpStream {
     let mut stream = connect(auth.cluster.replica(1).address());
     let head = format!("{line} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\nConnection: close\r\n");
     write!(stream, "{head}{headers}\r\n").expect("failed to send request");
@@ -355,4 +355,17 @@ fn shape_token_does_not_reach_a_later_database_with_its_name() {
     }
     assert_eq!(earlier.map(status), [401, 401]);
     wait_until("new tokens work", || [signed(), stored()].map(status) == [200, 200]);
+}
+
+#[test]
+fn token_from_a_fast_clock_is_refused() {
+    let auth = start();
+    let key = new_key(&auth);
+    let read = |ahead_seconds: u64| {
+        let mut claims = claims("shop", "reader");
+        claims["iat"] = (now_ms() / 1_000 + ahead_seconds).into();
+        auth.sql(&sign(&key, &claims), "shop", COUNT)
+    };
+    read(1).expect(200);
+    check_error(&read(30), Code::Unauthorized, "issued in the future");
 }

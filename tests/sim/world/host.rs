@@ -320,7 +320,18 @@ impl<M: Machine> Executor<'_, M> {
         self.world.after(delay, SimEvent::HostTick { at: self.at, start });
     }
 
-    /// Runs the host's timers, and now and then pretends that the WAL has grown or the database has lost its name.
+    /// Does what `d3bctl kill` would do to each transaction and each write that waits for a lock.
+    fn kill_everything(&mut self) {
+        for id in self.process().transactions.workspaces.keys().copied().collect::<Vec<_>>() {
+            self.decide(|host, now| host.cancel(now, id, "it was killed"));
+        }
+        for ticket in self.process().driver.status().lock_waits {
+            self.send(Event::CancelLockWait(ticket));
+        }
+    }
+
+    /// Runs the host's timers, and now and then pretends that the WAL has grown, the database has lost its name, or an operator
+    /// intervenes.
     pub fn tick(&mut self) -> Result<(), Violation> {
         if !self.process().paused {
             self.decide(Host::tick);
@@ -332,6 +343,9 @@ impl<M: Machine> Executor<'_, M> {
                 _ => Some(Slot::ZERO),
             };
             self.decide(|host, now| host.name_resolved(now, &db, named, name_lost));
+            if bytes % 16 == 3 {
+                self.kill_everything();
+            }
             if self.decide(|host, now| host.wals_to_measure().contains(&db) && host.wal_measured(now, &db, bytes)) {
                 self.process().transactions.is_resetting_wal = true;
             }

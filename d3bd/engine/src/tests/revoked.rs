@@ -313,3 +313,27 @@ fn replay_denies_previously_denied_entries() {
     assert!(matches!(lab.catch_up(10)[2].outcome, Some(Err(_))));
     watermarks::lose_wal_and_replay(&mut lab);
 }
+
+#[test]
+fn writes_get_the_access_of_their_slot_whatever_was_known_at_admission() {
+    use d3b::api::limits::{Access, LimitKind};
+    use d3b::api::usage::QuotaSetting;
+    let mut lab = guarded();
+    let known = lab.last();
+    let set = |access: Access| QuotaSetting::AtMost(access as u64);
+    let steps = [
+        (Some("shop"), set(Access::ReadOnly), false),
+        (Some("shop"), QuotaSetting::Default, true),
+        (None, set(Access::Suspended), false),
+        (Some("shop"), set(Access::ReadWrite), true),
+    ];
+    for (db, setting, _) in steps {
+        by_root(&mut lab, AccessChange::SetLimits { db: db.map(name), settings: vec![(LimitKind::Access, setting)] });
+        lab.append_by("ann", token("t"), known, sql("shop", INSERT));
+    }
+    for (applied, (.., is_allowed)) in lab.catch_up(100).chunks(2).zip(steps) {
+        let code = applied[1].outcome.clone().unwrap().err().map(|rejection| rejection.code);
+        assert_eq!(code, (!is_allowed).then_some(Code::Forbidden));
+    }
+    assert_eq!(lab.replica(1).fingerprints(), lab.fingerprints());
+}

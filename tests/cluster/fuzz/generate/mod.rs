@@ -88,6 +88,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (8, |it, target| Step::Rename { db: target.db(), name: it.name() }),
     (6, |it, _| Step::Drop { db: it.name() }),
     (10, |it, target| Step::Quota { db: Some(target.db()), size: it.quota() }),
+    (6, |_, target| Step::Suspend { db: target.db() }),
     (4, |it, _| Step::Quota { db: None, size: it.quota() }),
     (12, |it, target| Step::PutMedia { db: target.db(), id: it.pick(MEDIA_IDS), size: it.size(0, 18) as usize - 1 }),
     (6, |it, target| Step::DeleteMedia { db: target.db(), id: it.pick(MEDIA_IDS) }),

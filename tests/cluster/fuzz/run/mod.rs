@@ -140,6 +140,7 @@ impl<'a> Run<'a> {
             Step::Rollback { db, mark } => self.rollback(db, *mark),
             Step::Rename { db, name } => self.rename(db, name),
             Step::Drop { db } => self.drop_database(db),
+            Step::Suspend { db } => self.suspend(db),
             Step::Quota { db, size } => self.set_quota(db.as_deref(), *size),
             Step::PutMedia { db, id, size } => self.put_media(db, id, *size),
             Step::DeleteMedia { db, id } => self.delete_media(db, id),

@@ -1,0 +1,223 @@
+//! The operator can see, end and limit the work of a tenant.
+
+use std::io::Read as _;
+
+use d3b::Code;
+use d3b::api::{DatabaseInfo, OpenedTransaction, RequestKind, RequestList, RunningRequest, WaitState};
+use d3b_tests::raw::read_to_end;
+use d3b_tests::{ClusterOptions, TestResponse, wait_for, wait_until};
+use serde_json::{Value, json};
+
+use super::fair_share::{ENDLESS, LIMIT, metric, start_query};
+use crate::api::websocket::TestSocket;
+use crate::cli::shell::run;
+use crate::security::access::AuthCluster;
+use crate::security::escalation::sign;
+use crate::security::tenant_tokens::{claims, new_key, open, sign_later};
+
+const INSERT: &str = "INSERT INTO orders(user, total) VALUES(1, 4111)";
+const COUNT: &str = "SELECT count(*) FROM orders WHERE total = 4111";
+
+/// Returns a cluster and a tenant token for `shop`. No timeout ends a wait during a test.
+fn start(replicas: u32) -> (AuthCluster, String) {
+    let options =
+        ClusterOptions::replicas(replicas).flag("--lock-idle-timeout", "50s").flag("--request-timeout", "60s");
+    let auth = AuthCluster::with(options);
+    let token = sign(&new_key(&auth), &claims("shop", "admin"));
+    (auth, token)
+}
+
+/// Runs d3bctl as an admin.
+#[track_caller]
+fn ctl(auth: &AuthCluster, arguments: &str) -> Value {
+    let printed = run(auth.cluster.d3bctl().env("D3B_TOKEN", &auth.root).arg("-y").args(arguments.split(' ')), "");
+    assert_eq!(printed.code, 0, "{arguments}: {printed:?}");
+    serde_json::from_str(&printed.out).unwrap()
+}
+
+#[track_caller]
+fn wait_listed(auth: &AuthCluster, kind: RequestKind, state: WaitState) -> RunningRequest {
+    wait_for(&format!("top shows a {kind:?} in state {state:?}"), || {
+        let list: RequestList = serde_json::from_value(ctl(auth, "top --db shop")).unwrap();
+        list.requests.into_iter().find(|it| it.kind == kind && it.state == state)
+    })
+}
+
+fn begin(auth: &AuthCluster, replica: u32, token: &str) -> TestResponse {
+    auth.send(replica, token, "POST", "/v1/db/shop/transactions", &json!({"mode": "immediate"}))
+}
+
+/// Leaves a transaction idle after an insert, and returns the path of its commit.
+fn hold_lock(auth: &AuthCluster, token: &str) -> String {
+    let id = begin(auth, 1, token).expect(201).json::<OpenedTransaction>().transaction;
+    auth.send(1, token, "POST", &format!("/v1/db/shop/query?transaction={id}"), &json!({"sql": INSERT})).expect(200);
+    format!("/v1/db/shop/transactions/{id}/commit")
+}
+
+#[test]
+fn top_shows_lock_holders_and_waiters_and_kill_ends_each() {
+    let (auth, tenant) = &start(3);
+    let commit = hold_lock(auth, tenant);
+    let holder = wait_listed(auth, RequestKind::Transaction, WaitState::Idle);
+    assert_eq!((holder.account.as_deref(), holder.holds_lock, &*holder.statement), (Some("root/shop"), true, INSERT));
+    assert!(holder.cpu_us > Some(0), "{holder:?}");
+    assert_eq!(ctl(auth, "requests list --db other")["requests"], json!([]));
+    let insert = |replica| auth.send(replica, tenant, "POST", "/v1/db/shop/query", &json!({"sql": INSERT}));
+    std::thread::scope(|scope| {
+        // The leader keeps the queue, so wait both there and elsewhere.
+        for replica in 1..=3 {
+            let write = scope.spawn(move || insert(replica));
+            let transaction = scope.spawn(move || begin(auth, replica, tenant));
+            for (kind, request) in [(RequestKind::Write, write), (RequestKind::Transaction, transaction)] {
+                let waiter = wait_listed(auth, kind, WaitState::LockWait);
+                assert!(!waiter.holds_lock && (replica > 1 || metric(auth, "d3b_lock_waiters") > 0.0));
+                ctl(auth, &format!("kill {}", waiter.id));
+                request.join().unwrap().expect_error(Code::Cancelled);
+            }
+        }
+    });
+    auth.send(1, tenant, "POST", "/v1/db/shop/query?timeout=1s", &json!({"sql": INSERT})).expect_error(Code::Busy);
+    assert_eq!(["d3b_lock_timeouts_total", "d3b_lock_waiters"].map(|name| metric(auth, name)), [1.0, 0.0]);
+    ctl(auth, &format!("requests cancel {}", holder.id));
+    insert(2).expect(200);
+    auth.send(3, tenant, "POST", &commit, &json!({})).expect_error(Code::TransactionNotFound);
+    assert_eq!(auth.sql(tenant, "shop", COUNT).rows(), json!([[1]]));
+}
+
+#[test]
+fn running_statement_counts_in_top_and_in_usage() {
+    let (auth, tenant) = &start(1);
+    let _read = start_query(auth, tenant, "shop", ENDLESS, "*/*");
+    wait_until("top counts it", || wait_listed(auth, RequestKind::Read, WaitState::Running).cpu_us > Some(110_000));
+    let usage = auth.get(tenant, "/v1/db/shop").json::<DatabaseInfo>().usage;
+    assert!(usage.reads == 1 && usage.cpu_us > 100_000, "{usage:?}");
+}
+
+#[test]
+fn suspension_and_revocation_end_running_work_of_that_tenant_only() {
+    let (auth, _) = &start(1);
+    let key = new_key(auth);
+    let neighbour = sign(&new_key(auth), &claims("other", "reader"));
+    let same_key = sign(&key, &claims("other", "reader"));
+    auth.send(1, &neighbour, "POST", "/v1/db/other/transactions", &json!({})).expect(201);
+    auth.send(1, &auth.root, "PUT", "/v1/db/shop/changes", &json!({})).expect(200);
+    let delete = format!("token delete {}", key.id);
+    for (command, code) in [
+        ("limits shop --access suspended", Code::Forbidden),
+        ("token revoke --db shop", Code::Unauthorized),
+        (&delete, Code::Unauthorized),
+    ] {
+        auth.sql(&same_key, "other", COUNT).expect(200);
+        let tenant = &sign_later(&key, "shop", "writer");
+        let commit = hold_lock(auth, tenant);
+        let mut feed = open(auth, tenant, "GET /v1/db/shop/changes", "");
+        let mut status = [0; 12];
+        feed.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        let mut socket = TestSocket::greeted(auth.cluster.replica(1), tenant);
+        assert_eq!(socket.value(COUNT), "0");
+        let [mut read, mut write] = [ENDLESS, INSERT].map(|sql| start_query(auth, tenant, "shop", sql, "*/*"));
+        wait_listed(auth, RequestKind::Read, WaitState::Running);
+        wait_listed(auth, RequestKind::Write, WaitState::LockWait);
+
+        ctl(auth, command);
+        assert_eq!(read_to_end(&mut read, LIMIT).code().as_deref(), Some("cancelled"), "{command}");
+        assert!(read_to_end(&mut write, LIMIT).code().is_some_and(|it| it == "cancelled" || it == code.name()));
+        assert!(read_to_end(&mut feed, LIMIT).closed, "{command}");
+        auth.sql(tenant, "shop", COUNT).expect_error(code);
+        auth.send(1, tenant, "POST", "/", &json!({"table": "shop", "query": COUNT, "args": []})).expect_error(code);
+        let reply = socket.call(json!({"type": "execute", "stream_id": 1, "stmt": {"sql": COUNT}}));
+        assert_eq!(reply["type"], "response_error", "{command}");
+        auth.send(1, &auth.root, "POST", &commit, &json!({})).expect_error(Code::TransactionNotFound);
+        assert_eq!(auth.sql(&auth.root, "shop", COUNT).rows(), json!([[0]]));
+        assert_eq!(ctl(auth, "top")["requests"][0]["db"], "other");
+        ctl(auth, "limits shop --access default");
+    }
+}
+
+#[test]
+fn read_only_database_accepts_writes_only_from_admins() {
+    let (auth, tenant) = &start(1);
+    let owner = &auth.account("ann", "admin", &["shop", "copy"]);
+    let commit = hold_lock(auth, tenant);
+    assert_eq!(ctl(auth, "limits shop --access read-only")["access"], "read-only");
+    for (token, method, path, body) in [
+        (tenant, "POST", &*commit, json!({})),
+        (tenant, "POST", "/v1/db/shop/query", json!({"sql": INSERT})),
+        (tenant, "POST", "/", json!({"table": "shop", "query": INSERT, "args": []})),
+        (tenant, "PUT", "/v1/db/shop/media/cat", json!("a cat")),
+        (tenant, "DELETE", "/v1/db/shop", json!({})),
+        (owner, "POST", "/v1/db/shop/rename", json!({"name": "copy"})),
+    ] {
+        let error = auth.send(1, token, method, path, &body).expect_error(Code::Forbidden);
+        assert!(error.detail.contains("database shop is read-only"), "{path}: {error}");
+    }
+    auth.sql(&auth.root, "shop", INSERT).expect(200);
+    assert_eq!(auth.sql(tenant, "shop", COUNT).rows(), json!([[1]]));
+}
+
+#[test]
+fn limits_apply_at_admission_and_follow_the_defaults() {
+    let (auth, tenant) = &start(1);
+    let check_refused = |response: TestResponse, limit: &str| {
+        assert!(response.expect_error(Code::Overloaded).detail.contains(limit), "{}", response.text());
+        assert_eq!(response.header("retry-after"), Some("1"));
+    };
+    ctl(auth, "limits --default --concurrency 1");
+    let read = start_query(auth, tenant, "shop", ENDLESS, "application/x-ndjson");
+    wait_listed(auth, RequestKind::Read, WaitState::Running);
+    check_refused(auth.sql(tenant, "shop", COUNT), "limit of 1 concurrent requests");
+    check_refused(
+        auth.send(1, tenant, "POST", "/", &json!({"table": "shop", "query": COUNT, "args": []})),
+        "concurrent",
+    );
+    auth.sql(&auth.root, "shop", COUNT).expect(200);
+    assert_eq!(metric(auth, "d3b_throttled_requests_total"), 2.0);
+    drop(read);
+    wait_until("the read has ended", || auth.sql(tenant, "shop", COUNT).status == 200);
+
+    ctl(auth, "limits shop --concurrency unlimited --timeout-max 500ms");
+    for accept in ["*/*", "text/csv"] {
+        let response = read_to_end(&mut start_query(auth, tenant, "shop", ENDLESS, accept), LIMIT);
+        let text = String::from_utf8_lossy(&response.bytes);
+        assert!(response.status() == Some(408) && text.contains("maximum timeout is 500ms"), "{text}");
+    }
+
+    let limits = json!({"access": "read-write", "timeout_ms": null, "concurrency": null, "rate": 1});
+    assert_eq!(ctl(auth, "limits shop --rate 1 --timeout-max default"), limits);
+    let refusal = || Some(auth.sql(tenant, "shop", COUNT)).filter(|it| it.status != 200);
+    check_refused(wait_for("the rate is exceeded", refusal), "limit of 1 requests per second");
+
+    // Neither a drop nor a new name lifts a limit.
+    wait_until("the tenant drops it", || auth.send(1, tenant, "DELETE", "/v1/db/shop", &json!({})).status == 200);
+    auth.get(&auth.root, "/v1/db/shop/limits").expect_error(Code::DatabaseNotFound);
+    ["create shop", "rename shop moved", "branch moved copy"].iter().for_each(|command| _ = ctl(auth, command));
+    assert_eq!(ctl(auth, "limits copy"), limits);
+    assert_eq!(ctl(auth, "limits other"), ctl(auth, "limits --default"));
+    for body in [json!({"rate": 0}), json!({"access": "off"}), json!({"size": 1})] {
+        auth.send(1, &auth.root, "PATCH", "/v1/limits", &body).expect_error(Code::BadRequest);
+    }
+}
+
+#[test]
+fn monitor_reads_metrics_and_no_data() {
+    let (auth, tenant) = &start(1);
+    let slot = auth.sql(tenant, "shop", INSERT).expect(200).slot();
+    ctl(auth, "quota shop --size 1");
+    auth.sql(tenant, "shop", INSERT).expect_error(Code::QuotaExceeded);
+    let monitor = &auth.account("prometheus", "monitor", &[]);
+    let metrics = String::from_utf8(auth.get(monitor, "/metrics").expect(200).body).unwrap();
+    for series in ["d3b_database_writes_total{db=\"shop\"} 2", "d3b_quota_rejections_total 1"] {
+        assert!(metrics.contains(series), "{metrics}");
+    }
+    let entry = format!("/v1/log/{slot}");
+    let fingerprint = auth.get(&auth.root, &entry).json::<Value>()["fingerprint"].take().to_string();
+    for path in [&entry, "/v1/log?full=true", "/v1/db"] {
+        let text = String::from_utf8(auth.get(monitor, path).expect(200).body).unwrap();
+        assert!(!text.contains("orders") && !text.contains(&fingerprint) && !text.contains("shop"), "{path}: {text}");
+    }
+    let key = crate::security::escalation::mint(auth, monitor, &json!({"signing_key": true}));
+    for claims in [claims("shop", "reader"), json!({"shapes": [{"db": "shop", "table": "orders"}]})] {
+        auth.get(&sign(&key, &claims), "/v1/db/shop/shape?table=orders&offset=-1").expect_error(Code::Forbidden);
+    }
+}
