@@ -132,7 +132,7 @@ settings! {
     "http.shutdown_delay", "shutdown-delay", "DURATION", "0",
         "How long to keep serving after SIGTERM while /readyz fails, so that load balancers can stop sending requests.";
     "http.connections_max", "connections-max", "N", "32768",
-        "Maximum number of client connections, subject to the open file limit; one address may use half of them.";
+        "Maximum number of client connections, subject to the open file limit; one address, except a trusted proxy, may use half.";
     "tls.cert", "tls-cert", "FILE", "", "Certificate for HTTPS; without it, HTTP is not encrypted.";
     "tls.key", "tls-key", "FILE", "", "Private key for the certificate, if it is in a separate file.";
     "tls.ca", "tls-ca", "FILE", "", "CA certificates for mutual TLS; HTTP clients must present a certificate signed by one of them.";
@@ -169,7 +169,7 @@ settings! {
     "transactions.lock_idle_timeout", "lock-idle-timeout", "DURATION", "5s",
         "How long a transaction may hold a database's write lock without sending a statement or a heartbeat.";
     "transactions.memory", "transaction-memory", "SIZE", "512MiB",
-        "Memory for open transactions' changed pages and large schemas, and again for their statements; one may use half.";
+        "Memory for open transactions' changed pages and large schemas, and again for their statements; one client may use half.";
     "blobs.grace", "blob-grace", "DURATION", "15min", "How long unreferenced files are kept before deletion.";
     "repair.auto", "repair-auto", "true|false", "false",
         "Automatically rebuild this replica from a peer if its catalogue diverges from the majority.";
