@@ -44,13 +44,14 @@ fn run_default(setting: Option<QuotaSetting>, session: &Session, output: &mut Ou
 
 /// Reads or changes a quota. Returns `None` in a dry run.
 fn send(path: &[&str], setting: Option<QuotaSetting>, session: &Session) -> Result<Option<Response>> {
+    let db = if let ["v1", "db", db, _] = path { db } else { CATALOGUE };
     let size = match setting {
         None => return session.send(&session.read(path)).map(Some),
-        Some(QuotaSetting::Default) => return session.delete(path, CATALOGUE),
+        Some(QuotaSetting::Default) => return session.delete(path, db),
         Some(QuotaSetting::Unlimited) => None,
         Some(QuotaSetting::AtMost(bytes)) => Some(bytes),
     };
-    session.write(&session.change(Request::new(Method::PUT, path).json(&Quota { size }), CATALOGUE))
+    session.write(&session.change(Request::new(Method::PUT, path).json(&Quota { size }), db))
 }
 
 pub(super) fn limits(arguments: &cli::Limits, session: &Session, output: &mut Output) -> Result<()> {

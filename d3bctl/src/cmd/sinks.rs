@@ -47,7 +47,7 @@ fn add(arguments: &SinkAdd, session: &Session) -> Result<Option<Response>> {
         secret: secret_file.as_deref().map(read).transpose()?,
         ca: receiver_ca.as_deref().map(read).transpose()?,
     };
-    let request = session.change(Request::post(&["v1", "db", db, "sinks"]).json(&target), CATALOGUE);
+    let request = session.change(Request::post(&["v1", "db", db, "sinks"]).json(&target), db);
     // Omit the body from the curl command, because it contains secrets.
     match session.write_with(&request, &["-d", "@-"]) {
         Err(error) if error.is(Code::Exists) => Err(Exit::Conflict.with_hint(error, "see d3bctl sink list")),

@@ -33,7 +33,12 @@ pub enum CatalogueOperation {
     },
     /// Stores the error of a request that failed before it became an operation, so that no other attempt with its idempotency key
     /// can take effect.
-    Refusal(Box<Rejection>),
+    Refusal {
+        /// The [`Operation::key_scope`] that the request would have had.
+        db: DatabaseName,
+        /// The error.
+        rejection: Box<Rejection>,
+    },
 }
 
 impl<T: Into<CatalogueOperation>> From<T> for Operation {

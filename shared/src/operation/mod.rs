@@ -103,6 +103,19 @@ impl Operation {
         self.change().and_then(CatalogueChange::name).cloned().unwrap_or_else(|| self.database())
     }
 
+    /// Returns the name to which the operation's idempotency key belongs. Other names may use the same key.
+    #[must_use]
+    pub fn key_scope(&self) -> DatabaseName {
+        match self {
+            Operation::Catalogue(
+                CatalogueOperation::Refusal { db, .. }
+                | CatalogueOperation::Quota { db: Some(db), .. }
+                | CatalogueOperation::Sink(sink::SinkChange::Add { db, .. }),
+            ) => db.clone(),
+            _ => self.subject(),
+        }
+    }
+
     /// Returns the new name if the operation is a rename. It affects that name as well as [`Operation::subject`].
     #[must_use]
     pub fn new_name(&self) -> Option<&DatabaseName> {
@@ -127,7 +140,7 @@ impl Operation {
     pub fn may_concern_any(&self) -> bool {
         match self {
             Operation::Database(..)
-            | Operation::Catalogue(CatalogueOperation::Sink(_) | CatalogueOperation::Refusal(_)) => false,
+            | Operation::Catalogue(CatalogueOperation::Sink(_) | CatalogueOperation::Refusal { .. }) => false,
             Operation::Catalogue(CatalogueOperation::Databases(change)) => change.name().is_none(),
             Operation::Catalogue(_) => true,
         }

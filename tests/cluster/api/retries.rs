@@ -81,6 +81,39 @@ fn refused_branch_or_rename_never_takes_effect() {
 }
 
 #[test]
+fn keys_of_catalogue_changes_belong_to_one_name() {
+    let cluster = one_replica();
+    let replica = cluster.replica(1);
+    // The last column is the name that has the key.
+    let requests = [
+        ("POST", "DB/query", r#"{"sql": "DROP TABLE t"}"#, 404, "DB"),
+        ("PUT", "DB/file", "", 201, "DB"),
+        ("PUT", "DB/quota", r#"{"size": 100000}"#, 200, "DB"),
+        ("POST", "DB/sinks", r#"{"url": "http://127.0.0.1:9/"}"#, 201, "DB"),
+        ("POST", "DB/branches", r#"{"name": "DB-copy"}"#, 201, "DB-copy"),
+        ("POST", "DB/rename", r#"{"name": "DB-copy"}"#, 409, "DB"),
+        ("POST", "DB/rename", r#"{"name": "DB-old"}"#, 200, "DB"),
+        ("DELETE", "DB-old", "", 200, "DB-old"),
+    ];
+    for (key, (method, path, body, status, scope)) in requests.into_iter().enumerate() {
+        let key = key.to_string();
+        let headers = [("idempotency-key", &*key), ("content-type", "application/json")];
+        for db in ["ann", "bob"] {
+            let [path, body, scope] = [path, body, scope].map(|text| text.replace("DB", db));
+            let url = replica.url(&format!("/v1/db/{path}"));
+            let headers = &headers[..if body.is_empty() { 1 } else { 2 }];
+            let send = || cluster.http.send(method, &url, headers, body.as_bytes()).expect(status);
+            let look_up = || replica.get(&format!("/v1/db/{scope}/requests/{key}"));
+            look_up().expect_error(Code::NotFound);
+            assert_eq!(send().text(), send().text());
+            look_up().expect(200);
+        }
+    }
+    post(&cluster, "rename", "key", &json!({"name": "one"})).expect_error(Code::DatabaseNotFound);
+    post(&cluster, "rename", "key", &json!({"name": "two"})).expect_error(Code::KeyReused);
+}
+
+#[test]
 fn refused_upload_never_takes_effect() {
     let cluster = one_replica();
     let file = database_bytes("CREATE TABLE t AS SELECT zeroblob(20000)");

@@ -380,18 +380,20 @@ fn owner_reaches_only_own_past() {
 
 #[test]
 fn rollback_does_not_apply_a_change_that_was_refused_for_its_key() {
-    check_rollback_after_reused_key("/v1/db/other/sinks", &json!({ "url": "http://127.0.0.1:9/" }), 201);
-    check_rollback_after_reused_key("/v1/db/missing/batch", &json!({ "statements": [{ "sql": "DROP TABLE t" }] }), 404);
+    check_rollback_after_reused_key("/v1/db/shop/sinks", &json!({ "url": "http://127.0.0.1:9/" }), 201);
+    check_rollback_after_reused_key("/v1/db/shop/batch", &json!({ "statements": [{ "sql": "DROP TABLE t" }] }), 404);
 }
 
 fn check_rollback_after_reused_key(path: &str, body: &serde_json::Value, status: u16) {
     let bucket = TestBucket::new();
     let cluster = with_backup(&bucket);
+    // The catalogue stores the key of a write only while its database is missing.
+    let early = (status == 404).then(|| keyed(&cluster, "key", path, body));
     cluster.create_with("shop", "t(x)");
     cluster.create_with("other", "t(x)");
     let replica = cluster.replica(1);
     insert(replica, "shop", 1);
-    keyed(&cluster, "key", path, body).expect(status);
+    early.unwrap_or_else(|| keyed(&cluster, "key", path, body)).expect(status);
     let replace = cluster.http.send("PUT", &replica.url("/v1/db/shop/file"), &[("idempotency-key", "key")], &b""[..]);
     replace.expect_error(Code::KeyReused);
     let slot = insert(replica, "other", 1);

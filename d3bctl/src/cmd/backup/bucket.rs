@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use crate::cli::{BackupCommand, RestoreArguments, StoreOptions, TIMEOUT_MAX};
 use crate::error::{CliError, Exit, Result, at, usage};
 use crate::output::{Column, Output, columns, fields, json, progress};
-use crate::session::{CATALOGUE, Session, print_error};
+use crate::session::{Session, print_error};
 
 /// Larger files are spooled to a temporary file on their way to the cluster.
 const MEMORY_BYTES_MAX: u64 = 32 << 20;
@@ -203,7 +203,7 @@ pub(super) fn stage(url: &str, arguments: &RestoreArguments, session: &Session) 
     } else {
         request.parameter("staged", Stager { session: &replica, repository: &repository }.send(&plan)?)
     };
-    let request = session.change(super::with_target(request, arguments), CATALOGUE);
+    let request = super::with_target(request, arguments, session);
     Ok(Some((replica, request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), true).probing("livez"))))
 }
 

@@ -122,10 +122,11 @@ fn archive_error(error: ArchiveError, unreadable: impl FnOnce(io::Error) -> CliE
 }
 
 /// Adds the parameters that do not depend on the kind of backup.
-fn with_target(request: Request, arguments: &RestoreArguments) -> Request {
+fn with_target(request: Request, arguments: &RestoreArguments, session: &Session) -> Request {
     let RestoreArguments { db, name, accept_mismatch, .. } = arguments;
     let request = request.optional("db", db.as_ref()).optional("as", name.as_ref());
-    request.optional("accept_mismatch", accept_mismatch.then_some(true))
+    let request = request.optional("accept_mismatch", accept_mismatch.then_some(true));
+    session.change(request, name.as_deref().or(db.as_deref()).unwrap_or(CATALOGUE))
 }
 
 fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Option<Response>> {
@@ -135,12 +136,12 @@ fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Opti
         body = body.then(InputFile::open(later)?.into_body());
     }
     let mut request = Request::post(&["v1", "restore"]).optional("slot", *to_slot).optional("time", to_time.as_ref());
-    request = with_target(request, arguments);
+    request = with_target(request, arguments, session);
     request = request.optional("log", (!log.is_empty()).then_some(true));
     let data = format!("@{}", file.display());
     let curl = if log.is_empty() { ["--data-binary", &data] } else { ["-T", "-"] };
     let wait = RESTORE_WAIT + Duration::from_secs(body.length() / RESTORE_BYTES_PER_SECOND);
-    let request = session.change(request.body(archive::MEDIA_TYPE, body), CATALOGUE);
+    let request = request.body(archive::MEDIA_TYPE, body);
     session.upload(request, &format!("restoring {}", file.display()), wait, &curl)
 }
 

@@ -108,7 +108,7 @@ pub fn need(operation: &Operation) -> Need {
         Operation::Catalogue(
             CatalogueOperation::Access(_)
             | CatalogueOperation::Sink(_)
-            | CatalogueOperation::Refusal(_)
+            | CatalogueOperation::Refusal { .. }
             | CatalogueOperation::Quota { .. },
         ) => Need::Little,
     }

@@ -407,7 +407,7 @@ pub(crate) fn auth_failure(
         _ if tenant_of(author).is_some_and(|tenant| !rights.include(tenant.role, &tenant.db)) => false,
         // Authorized separately, by `check_author` and `check_admin`.
         Operation::Catalogue(
-            CatalogueOperation::Access(_) | CatalogueOperation::Sink(_) | CatalogueOperation::Refusal(_),
+            CatalogueOperation::Access(_) | CatalogueOperation::Sink(_) | CatalogueOperation::Refusal { .. },
         ) => true,
         _ if operation.may_concern_any() => rights.include_everywhere(Role::Admin),
         _ => rights.include(Role::Writer, &operation.subject()),

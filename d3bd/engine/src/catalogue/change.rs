@@ -106,7 +106,7 @@ impl CatalogueWork {
             CatalogueOperation::Sink(change) => {
                 (atomically(catalogue, entry, false, |it| sinks::change(it, entry, change)), sinks::describe(change))
             }
-            CatalogueOperation::Refusal(rejection) => (Err((**rejection).clone().into()), String::new()),
+            CatalogueOperation::Refusal { rejection, .. } => (Err((**rejection).clone().into()), String::new()),
             CatalogueOperation::Quota { db, setting } => {
                 let set = atomically(catalogue, entry, false, |it| {
                     quotas::change(it, entry, db.as_ref(), LimitKind::Size, *setting)

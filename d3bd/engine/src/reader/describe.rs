@@ -204,12 +204,26 @@ impl Describer {
     }
 
     /// Looks up the stored request for an idempotency key. If the database did not exist when the key was used, the
-    /// request is in the catalogue.
+    /// request is in the catalogue, like the catalogue changes of that name.
     ///
     /// # Errors
     ///
     /// Fails if a database cannot be read.
     pub fn request(&self, db: &DatabaseName, key: &IdempotencyKey) -> Result<Option<StoredRequest>, Rejection> {
+        self.scoped_request(db, db, key)
+    }
+
+    /// Like [`Self::request`], for an operation's [database](d3b::Operation::database) and [scope](d3b::Operation::key_scope).
+    ///
+    /// # Errors
+    ///
+    /// Fails if a database cannot be read.
+    pub fn scoped_request(
+        &self,
+        db: &DatabaseName,
+        scope: &DatabaseName,
+        key: &IdempotencyKey,
+    ) -> Result<Option<StoredRequest>, Rejection> {
         self.find_request(db, |connection, id| {
             // A retry that has found no database must not hide an execution.
             if id == DatabaseId::catalogue()
@@ -218,10 +232,7 @@ impl Describer {
                 return Ok(Some(dropped));
             }
             let created = connection.value("/*d3b*/SELECT created FROM sqlite_d3b_state", [])?;
-            let found = requests::find(connection, Slot(created), key)?;
-            // The catalogue also stores requests for other databases. A database stores those for its former names.
-            let is_own = id != DatabaseId::catalogue() || db.is_catalogue();
-            Ok(found.filter(|found| is_own || found.subject.as_ref().is_none_or(|subject| subject == db)))
+            Ok(requests::find(connection, Slot(created), &requests::scoped_key(id, scope, key.as_str()))?)
         })
     }
 
@@ -231,12 +242,12 @@ impl Describer {
     ///
     /// Fails if a database cannot be read.
     pub fn latest_key(&self, db: &DatabaseName, prefix: &str) -> Result<Option<String>, Rejection> {
-        self.find_request(db, |connection, _| {
+        self.find_request(db, |connection, id| {
             // Keys are printable ASCII until they are released. The unary plus makes SQLite use their index.
-            let sql = "/*d3b*/SELECT key FROM sqlite_d3b_requests \
+            let sql = "/*d3b*/SELECT ?2 || substr(key, length(?1) + 1) FROM sqlite_d3b_requests \
                        WHERE key >= ?1 AND key < ?1 || char(127) AND code = 'ok' AND NOT instr(key, char(10)) \
                        ORDER BY +slot DESC LIMIT 1";
-            Ok(connection.find(sql, [prefix], |row| row.get(0))?)
+            Ok(connection.find(sql, [&requests::scoped_key(id, db, prefix), prefix], |row| row.get(0))?)
         })
     }
 

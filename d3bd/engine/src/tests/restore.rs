@@ -256,7 +256,7 @@ fn replay_distrusts_a_database_that_only_it_has_replaced() {
     let mut lab = Lab::new();
     lab.append(create("shop"));
     lab.append(create("other"));
-    lab.append_keyed("key", sql("missing", &["DROP TABLE t"]));
+    lab.append_keyed("key", upload("shop", None, InsertMode::CreateOnly));
     lab.append_keyed("key", upload("shop", None, InsertMode::Replace));
     let applied = lab.catch_up(1);
     check_code(&applied[3], Code::KeyReused);

@@ -188,8 +188,9 @@ impl Restores {
             return Ok(());
         }
         // A retry of a successful request gets the original result instead of this error.
+        let scope = target.database.as_ref().map_or_else(DatabaseName::catalogue, |(_, name)| name.clone());
         if let Some(key) = key
-            && self.databases.request_outcome(DatabaseName::catalogue(), key, read).await.is_ok()
+            && self.databases.request_outcome(scope, key, read).await.is_ok()
         {
             return Ok(());
         }

@@ -99,9 +99,9 @@ impl Branches {
             };
             let (root, owner) = source.map_or((copy.id, String::new()), |it| (it.lineage.root, it.owner));
             let origin = RestoreOrigin::Branch(Parent { name: db.clone(), root, time_ms: copy.time_ms });
-            self.install(name, owner, origin, copy, options.clone()).await
+            self.install(name.clone(), owner, origin, copy, options.clone()).await
         };
-        self.once(&options, deadline, Box::pin(attempt)).await
+        self.once(&name, &options, deadline, Box::pin(attempt)).await
     }
 
     /// Replaces the database with its state at `point`.
@@ -121,7 +121,7 @@ impl Branches {
             let copy = self.copy_past(db, Some(lineage), point, options.deadline).await?;
             self.install(db.clone(), owner, RestoreOrigin::Rollback(id), copy, options.clone()).await
         };
-        self.once(&options, deadline, Box::pin(attempt)).await
+        self.once(db, &options, deadline, Box::pin(attempt)).await
     }
 
     /// Renames the database.
@@ -144,7 +144,7 @@ impl Branches {
             let change = CatalogueChange::Rename { name: db.clone(), file_id: file_id(&to), to };
             self.writes.write(Operation::from(change), options.clone()).await
         };
-        self.once(&options, deadline, Box::pin(attempt)).await
+        self.once(db, &options, deadline, Box::pin(attempt)).await
     }
 
     /// Describes the database's origin, its branches that `may_read` accepts, and the times that can be restored.
@@ -204,19 +204,22 @@ impl Branches {
         Ok(windows.filter(|window| window.from <= window.to).collect())
     }
 
-    /// Runs `attempt`, unless the request is a retry of one that has been executed.
+    /// Runs `attempt`, unless the request is a retry of one that has been executed. `scope` is its [`Operation::key_scope`].
     async fn once(
         &self,
+        scope: &DatabaseName,
         options: &WriteOptions,
         deadline: Instant,
         attempt: impl Future<Output = Result<WriteResponse, ApiError>>,
     ) -> Result<WriteResponse, ApiError> {
         author_of(options)?;
-        let stored = match self.writes.stored(DatabaseName::catalogue(), options, deadline).await? {
+        let stored = match self.writes.stored(DatabaseName::catalogue(), scope.clone(), options, deadline).await? {
             Some(stored) => stored?,
             None => match attempt.await {
                 Ok(response) => return Ok(response),
-                Err(error) => self.writes.refuse(error, WriteOptions { deadline, ..options.clone() }).await?,
+                Err(error) => {
+                    self.writes.refuse(scope.clone(), error, WriteOptions { deadline, ..options.clone() }).await?
+                }
             },
         };
         if let OperationResult::Catalogue { name, .. } = &stored.result {

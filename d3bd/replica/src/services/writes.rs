@@ -124,12 +124,13 @@ impl Writes {
     /// Any write with a key may be a retry. If it is refused, the outcome of an earlier attempt takes precedence.
     async fn write_with_key(&self, operation: Operation, options: WriteOptions) -> Result<WriteResponse, ApiError> {
         let db = operation.database();
+        let scope = operation.key_scope();
         let refusal = match self.propose(operation, options.clone()).await {
             // An unavailable replica cannot look anything up.
             Err(error) if may_look_up(&error) && error.code.status() != 503 => error,
             outcome => return outcome,
         };
-        match self.stored(db, &options, Instant::now() + LOOKUP_TIMEOUT).await {
+        match self.stored(db, scope, &options, Instant::now() + LOOKUP_TIMEOUT).await {
             Ok(stored) => stored.unwrap_or(Err(refusal)),
             // These codes never claim that a write with a key had no effect.
             Err(_) if refusal.code.retry() != d3b::Retry::Never => Err(refusal),
@@ -137,10 +138,11 @@ impl Writes {
         }
     }
 
-    /// Returns the outcome that `db` has stored for an identical request with the same idempotency key.
+    /// Returns the outcome that `db` has stored for an identical request with the same idempotency key and [scope](Operation::key_scope).
     pub(crate) async fn stored(
         &self,
         db: DatabaseName,
+        scope: DatabaseName,
         options: &WriteOptions,
         deadline: Instant,
     ) -> Result<Option<Result<WriteResponse, ApiError>>, ApiError> {
@@ -152,7 +154,7 @@ impl Writes {
             if readers.catalogue.origin(db)?.is_none() {
                 readers.catalogue.check_has_keys(db, time_ms)?;
             }
-            Ok(readers.metadata.request(db, &key)?.filter(|stored| !stored.has_expired(time_ms)))
+            Ok(readers.metadata.scoped_request(db, &scope, &key)?.filter(|stored| !stored.has_expired(time_ms)))
         });
         Ok(stored.await?.filter(|stored| stored.request == options.request).map(|stored| match stored.outcome {
             Ok(result) => Ok(WriteResponse { result, slot: stored.slot, key: options.key.clone() }),
@@ -161,13 +163,19 @@ impl Writes {
     }
 
     /// Ends a catalogue request that has failed a check outside the log. The log decides between that error and any other
-    /// attempt with the same idempotency key.
-    pub(crate) async fn refuse(&self, error: ApiError, options: WriteOptions) -> Result<WriteResponse, ApiError> {
+    /// attempt with the same idempotency key and [scope](Operation::key_scope).
+    pub(crate) async fn refuse(
+        &self,
+        scope: DatabaseName,
+        error: ApiError,
+        options: WriteOptions,
+    ) -> Result<WriteResponse, ApiError> {
         if options.key.is_none() || !may_look_up(&error) || error.is_transient() {
             return Err(error);
         }
         let db = error.db.clone();
-        let refusal = Operation::Catalogue(CatalogueOperation::Refusal(Box::new(error.into())));
+        let refusal =
+            Operation::Catalogue(CatalogueOperation::Refusal { db: scope, rejection: Box::new(error.into()) });
         let deadline = options.deadline.max(Instant::now() + LOOKUP_TIMEOUT);
         self.write(refusal, WriteOptions { deadline, ..options }).await.map_err(|error| ApiError { db, ..error })
     }
@@ -230,6 +238,7 @@ impl Writes {
             None if has_serial => origin.key(),
             None => secret_key()?,
         };
+        let scope = operation.key_scope();
         let stored = (!has_serial).then(|| key.clone());
         let text = excerpt(&operation, TEXT_BYTES_MAX);
         let keyed = KeyedOperation { key, request: options.request, operation };
@@ -262,7 +271,7 @@ impl Writes {
         }
         let (slot, outcome) = outcome.map_err(|failure| {
             crate::metrics::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
-            write_failure(failure, &db, stored.as_ref()).with_db(db.as_str())
+            write_failure(failure, &scope, stored.as_ref()).with_db(db.as_str())
         })?;
         running.set_outcome(slot, &outcome);
         let result = outcome

@@ -244,7 +244,8 @@ fn fresh_keys(unapplied: &[KeyRow], database: &Connection) -> rusqlite::Result<V
     let mut fresh = Vec::new();
     for row in unapplied {
         let key = row.key.parse().expect("the key comes from a decoded command");
-        let verdict = requests::check_key(database, Slot::ZERO, &key, Digest(row.request), row.time_ms)?;
+        let found = requests::find(database, Slot::ZERO, &row.key)?;
+        let verdict = requests::check_key(database, found, &key, Digest(row.request), row.time_ms)?;
         if verdict == Verdict::Fresh && seen.insert(&row.key) {
             fresh.push(row.clone());
         }
@@ -352,8 +353,9 @@ pub(crate) fn store_rejected_key(
     // The key belongs to the first write that used it for this name.
     let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_dropped_requests \
                WHERE name = ?1 AND key = ?2 AND released = slot \
-               AND slot = (SELECT slot FROM sqlite_d3b_requests WHERE key = ?2)";
-    if entry.has_serial || catalogue.own(sql)?.exists([name.as_str(), entry.keyed.key.as_str()])? {
+               AND slot = (SELECT slot FROM sqlite_d3b_requests WHERE key = ?3)";
+    let scoped_key = requests::scoped_key_of(catalogue, entry);
+    if entry.has_serial || catalogue.own(sql)?.exists([name.as_str(), entry.keyed.key.as_str(), &scoped_key])? {
         return Ok(());
     }
     let row = KeyRow { code: code.name().to_owned(), fingerprint: catalogue.state.fingerprint, ..KeyRow::of(entry) };

@@ -12,7 +12,9 @@
 //!
 //! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
 
-use d3b::{Code, DatabaseName, Digest, Effect, IdempotencyKey, Outcome, Rejection, Slot, mutant};
+use std::borrow::Cow;
+
+use d3b::{Code, DatabaseId, DatabaseName, Digest, Effect, IdempotencyKey, Outcome, Rejection, Slot, mutant};
 use rusqlite::params;
 use rusqlite::types::{FromSqlError, FromSqlResult};
 use serde::{Deserialize, Serialize};
@@ -161,23 +163,33 @@ pub(crate) fn slot_of(stored: i64, created: Slot) -> Slot {
     u64::try_from(stored).map_or(created, Slot)
 }
 
+/// Returns `sqlite_d3b_requests.key` in database `id`. The catalogue stores the requests of all tenants, so it prefixes each key with
+/// its [scope](d3b::Operation::key_scope). No name contains a slash.
+pub(crate) fn scoped_key<'k>(id: DatabaseId, scope: &DatabaseName, key: &'k str) -> Cow<'k, str> {
+    if id == DatabaseId::catalogue() { format!("{}/{key}", scope.as_str()).into() } else { key.into() }
+}
+
+pub(super) fn scoped_key_of<'e>(database: &Database, entry: Entry<'e>) -> Cow<'e, str> {
+    scoped_key(database.id, &entry.keyed.operation.key_scope(), entry.keyed.key.as_str())
+}
+
 pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result<Verdict> {
     if entry.has_serial {
         return Ok(Verdict::Fresh);
     }
     let time_ms = mutants::wall_clock_if(mutant!(KeysExpireByWallClock), entry.time_ms);
-    check_key(database, database.state.created, &entry.keyed.key, entry.keyed.request, time_ms)
+    let found = find(database, database.state.created, &scoped_key_of(database, entry))?;
+    check_key(database, found, &entry.keyed.key, entry.keyed.request, time_ms)
 }
 
-/// Decides on a request at log time `time_ms`, in the database that was created at slot `created`.
+/// Decides on a request at log time `time_ms`. `found` is what the database has stored under its key.
 pub(super) fn check_key(
     database: &impl InternalSql,
-    created: Slot,
+    found: Option<StoredRequest>,
     key: &IdempotencyKey,
     request: Digest,
     time_ms: u64,
 ) -> rusqlite::Result<Verdict> {
-    let found = find(database, created, key)?;
     let has_expired = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
     if let Some(found) = found.filter(|_| !has_expired) {
         if found.request != request {
@@ -259,14 +271,10 @@ impl StoredRequest {
     }
 }
 
-/// Looks up a key in the database that was created at slot `created`.
-pub(crate) fn find(
-    database: &impl InternalSql,
-    created: Slot,
-    key: &IdempotencyKey,
-) -> rusqlite::Result<Option<StoredRequest>> {
+/// Looks up a [`scoped_key`] in the database that was created at slot `created`.
+pub(crate) fn find(database: &impl InternalSql, created: Slot, key: &str) -> rusqlite::Result<Option<StoredRequest>> {
     let sql = "/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?";
-    database.find(sql, [key.as_str()], |row| {
+    database.find(sql, [key], |row| {
         let slot = slot_of(row.get(0)?, created);
         let (subject, outcome) = decode_result(row.get_ref(3)?.as_blob()?, slot)?;
         Ok(StoredRequest { slot, subject, request: Digest(row.get(1)?), time_ms: row.get(2)?, outcome })
@@ -293,9 +301,10 @@ pub(crate) fn store(
     let sql = "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
                VALUES(?, ?, ?, ?, ?, ?, ?)";
     let result = encode_result(keyed.operation.subject(), outcome);
-    let row = params![slot.0, keyed.key.as_str(), keyed.request.0, time_ms, code(outcome), result, fingerprint];
+    let key = scoped_key_of(database, entry);
+    let row = params![slot.0, key, keyed.request.0, time_ms, code(outcome), result, fingerprint];
     if database.own(sql)?.execute(row)? == 0 {
-        release(database, keyed.key.as_str(), i64::MAX.unsigned_abs())?;
+        release(database, &key, i64::MAX.unsigned_abs())?;
         database.own(sql)?.execute(row)?;
     }
     Ok(())

@@ -27,6 +27,7 @@ struct Known {
 /// Describes the first outcome that differs.
 pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
     let mut keys: HashMap<DatabaseId, HashMap<IdempotencyKey, Known>> = HashMap::new();
+    let mut in_catalogue: HashMap<DatabaseName, HashMap<IdempotencyKey, Known>> = HashMap::new();
     let mut latest: HashMap<DatabaseName, DatabaseId> = HashMap::new();
     let mut refused: HashMap<DatabaseName, HashMap<IdempotencyKey, Known>> = HashMap::new();
     let mut numbers = HashSet::new();
@@ -41,8 +42,10 @@ pub(crate) fn check(builder: &LogBuilder<'_>) -> Result<(), String> {
         }
         let Some(outcome) = applied.outcome.clone() else { return Err(format!("slot {} has no outcome", entry.slot)) };
         let keyed = command.keyed;
-        let id = applied.database.unwrap_or_else(DatabaseId::catalogue);
-        let known = keys.entry(id).or_default();
+        let known = match applied.database.filter(|id| *id != DatabaseId::catalogue()) {
+            Some(id) => keys.entry(id).or_default(),
+            None => in_catalogue.entry(keyed.operation.key_scope()).or_default(),
+        };
         let is_valid = |known: &Known| entry.time_ms <= known.time_ms + KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
         let found = known.get(&keyed.key).filter(|found| is_valid(found));
         let executed = match found {

@@ -253,10 +253,10 @@ impl Databases {
             self.reads.check_served(&name, options.deadline).await.map_err(explain)?;
         }
         let file_id = file_id(&name);
-        let change = CatalogueChange::Upload { name, owner, file_id, blob, mode };
+        let change = CatalogueChange::Upload { name: name.clone(), owner, file_id, blob, mode };
         let response = match self.quotas.check_file(&change, Some(size), &mut options.deadline).await {
             Ok(()) => self.writes.write(Operation::from(change), options).await,
-            Err(error) => self.writes.refuse(error, options).await,
+            Err(error) => self.writes.refuse(name, error, options).await,
         };
         Ok((response?, notices))
     }

@@ -281,7 +281,7 @@ impl Transactions {
             Commit::First => self.writes.propose(operation, options).await,
             // This client cannot propose anything. If it has lost that right, the log rejects its earlier requests from now on.
             Commit::Abort if options.author.is_err() => {
-                let stored = Box::pin(self.writes.stored(db.clone(), &options, options.deadline)).await;
+                let stored = Box::pin(self.writes.stored(db.clone(), db.clone(), &options, options.deadline)).await;
                 stored.and_then(|stored| stored.unwrap_or(Err(ApiError { settled: true, ..about(&db, not_found()) })))
             }
             Commit::Repeat | Commit::Abort => self.writes.write(operation, options).await,
