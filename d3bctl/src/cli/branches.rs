@@ -8,6 +8,9 @@ pub struct Branch {
     pub db: String,
     /// Name for the copy
     pub new: String,
+    /// Atomically replace an existing database and its media; asks for confirmation on a terminal
+    #[arg(long)]
+    pub replace: bool,
     /// Copy the state at this time, such as 2026-11-24T08:15:00Z or '10m ago'; needs a continuous backup
     #[arg(long, value_name = "TIME")]
     pub at: Option<String>,
@@ -34,4 +37,7 @@ pub struct Rename {
     pub db: String,
     /// New name
     pub new: String,
+    /// Atomically replace an existing database and its media; asks for confirmation on a terminal
+    #[arg(long)]
+    pub replace: bool,
 }

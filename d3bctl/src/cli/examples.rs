@@ -107,7 +107,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("download", &["d3bctl download shop copy-of-shop.sqlite3"]),
     ("branch", &["d3bctl branch shop shop-test", "d3bctl branch shop shop-before --at '10m ago'"]),
     ("rollback", &["d3bctl rollback shop --at 2026-11-24T08:14:59Z"]),
-    ("rename", &["d3bctl rename shop-test shop-staging"]),
+    ("rename", &["d3bctl rename shop-test shop-staging", "d3bctl rename shop-staging shop-demo --replace"]),
     ("lineage", &["d3bctl lineage shop"]),
     ("delete", &["d3bctl delete blog"]),
     ("account create", &["d3bctl account create ann", "d3bctl account create bob --role reader --db shop"]),

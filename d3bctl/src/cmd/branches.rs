@@ -6,7 +6,7 @@ use d3b::api::DatabaseChange;
 use d3b::api::branches::{self, BranchInfo, LineageInfo};
 use d3b::client::Request;
 
-use super::confirm;
+use super::{confirm, database};
 use crate::cli::{Branch, Rename, Rollback};
 use crate::error::Result;
 use crate::output::{Output, columns, fields, progress, text};
@@ -16,8 +16,9 @@ use crate::session::Session;
 const COPY_WAIT: Duration = Duration::from_secs(1800);
 
 pub(super) fn branch(arguments: &Branch, session: &Session, output: &mut Output) -> Result<()> {
-    let Branch { db, new, at, at_slot } = arguments;
-    let body = branches::NewBranch { name: new.clone(), at: at.clone(), slot: *at_slot };
+    let Branch { db, new, replace, at, at_slot } = arguments;
+    confirm_target(new, *replace, session)?;
+    let body = branches::NewBranch { name: new.clone(), replace: *replace, at: at.clone(), slot: *at_slot };
     let request = Request::post(&["v1", "db", db, "branches"]).json(&body);
     send(session.change(request, new), &format!("{new} branched from {db}"), session, output)
 }
@@ -32,9 +33,21 @@ pub(super) fn roll_back(arguments: &Rollback, session: &Session, output: &mut Ou
 }
 
 pub(super) fn rename(arguments: &Rename, session: &Session, output: &mut Output) -> Result<()> {
-    let Rename { db, new } = arguments;
-    let request = Request::post(&["v1", "db", db, "rename"]).json(&branches::Rename { name: new.clone() });
+    let Rename { db, new, replace } = arguments;
+    confirm_target(new, *replace, session)?;
+    let request =
+        Request::post(&["v1", "db", db, "rename"]).json(&branches::Rename { name: new.clone(), replace: *replace });
     send(session.change(request, db), &format!("{db} renamed to {new}"), session, output)
+}
+
+fn confirm_target(db: &str, replace: bool, session: &Session) -> Result<()> {
+    if replace
+        && !session.settings.flags.dry_run
+        && let Some(what) = database::describe(session, db)?
+    {
+        database::confirm_replacement(session, &what, "replaced too")?;
+    }
+    Ok(())
 }
 
 /// Sends a request that may copy a database, and reports that `what` has happened.

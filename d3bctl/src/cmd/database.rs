@@ -61,7 +61,7 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
             Some(_) if !replace => {
                 return Err(Exit::Conflict.with_hint(format!("database {db} already exists"), REPLACE));
             }
-            Some(what) => confirm_replacement(session, &what)?,
+            Some(what) => confirm_replacement(session, &what, "kept")?,
         }
     }
     let (digest, wait) = prepare_upload(&source, file, session)?;
@@ -94,12 +94,12 @@ pub(super) fn put_file(db: &str, file: Body, replace: bool) -> Request {
 }
 
 /// Confirms replacing a database. Without a terminal, `--replace` is sufficient and only a notice is printed.
-fn confirm_replacement(session: &Session, what: &str) -> Result<()> {
+pub(super) fn confirm_replacement(session: &Session, what: &str, media: &str) -> Result<()> {
     if session.settings.flags.yes || !can_ask(session) {
         session.note(&format!("replacing {what}"));
         return Ok(());
     }
-    ask(&format!("Really replace {what}? Its media files are kept."))
+    ask(&format!("Really replace {what}? Its media files are {media}."))
 }
 
 /// Returns the database's WAL or rollback journal, if a non-empty one exists.
@@ -109,7 +109,7 @@ pub(super) fn find_journal(file: &Path) -> Option<PathBuf> {
 }
 
 /// Describes a database for a confirmation prompt, or returns `None` if it does not exist.
-fn describe(session: &Session, db: &str) -> Result<Option<String>> {
+pub(super) fn describe(session: &Session, db: &str) -> Result<Option<String>> {
     let request = Request::get(&["v1", "db", db]).waiting(session.settings.wait(), true);
     match session.client.send(&request).map_err(CliError::from) {
         Ok(response) => {

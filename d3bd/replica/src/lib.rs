@@ -51,6 +51,7 @@ pub use d3b_engine::{CountingAllocator, SQL_BYTES_MAX, STACK_BYTES, ensure_patch
 pub use d3b_shapes::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 
 pub use backup::api::RestoreSource;
+pub use backup::branches::NewName;
 pub use backup::{BackupStream, RestoreTarget};
 pub use fatal::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};

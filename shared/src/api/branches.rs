@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct NewBranch {
     /// The name of the copy.
     pub name: String,
+    /// Atomically replace the database that has this name, if there is one.
+    #[serde(default)]
+    pub replace: bool,
     /// Copy the state at this time: RFC 3339 (UTC if it has no offset), or a duration such as `10m ago`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
@@ -35,6 +38,9 @@ pub struct Rollback {
 pub struct Rename {
     /// The new name.
     pub name: String,
+    /// Atomically replace the database that has this name, if there is one.
+    #[serde(default)]
+    pub replace: bool,
 }
 
 /// Response to `GET /v1/db/{db}/lineage`. All times are RFC 3339.

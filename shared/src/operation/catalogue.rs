@@ -98,7 +98,7 @@ pub enum CatalogueChange {
         /// The client-chosen file ID.
         file_id: FileId,
     },
-    /// Creates a database from a copy of another. Unless it is a rollback, fails with `exists` if the name is taken.
+    /// Creates a database from a copy of another. Unless it is a rollback or a reset, fails with `exists` if the name is taken.
     RestoreDatabase {
         /// The new name.
         name: DatabaseName,
@@ -113,7 +113,7 @@ pub enum CatalogueChange {
         /// Where the copy comes from.
         origin: Box<RestoreOrigin>,
     },
-    /// Gives a database another name. Fails with `exists` if that name is taken.
+    /// Gives a database another name.
     Rename {
         /// The current name.
         name: DatabaseName,
@@ -121,6 +121,8 @@ pub enum CatalogueChange {
         to: DatabaseName,
         /// The new value of the catalogue's `fileid` column.
         file_id: FileId,
+        /// Whether it replaces a database named `to`, which must then exist. Otherwise that name must be unused.
+        replaces: bool,
     },
 }
 

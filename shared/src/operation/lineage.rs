@@ -56,6 +56,8 @@ pub enum RestoreOrigin {
     /// An earlier state of the database with this ID, which it replaces. Idempotency keys and the change feed setting are
     /// not rolled back.
     Rollback(DatabaseId),
+    /// A branch that replaces the database with this ID, in the same way as a rollback.
+    Reset(DatabaseId, Parent),
 }
 
 impl Lineage {

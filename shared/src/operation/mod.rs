@@ -122,6 +122,12 @@ impl Operation {
         if let CatalogueChange::Rename { to, .. } = self.change()? { Some(to) } else { None }
     }
 
+    /// Returns true if the operation is a rename that replaces a database.
+    #[must_use]
+    pub fn is_replacing_rename(&self) -> bool {
+        matches!(self.change(), Some(CatalogueChange::Rename { replaces: true, .. }))
+    }
+
     /// Returns the origin if the operation is a [`CatalogueChange::RestoreDatabase`].
     #[must_use]
     pub fn restore_origin(&self) -> Option<&RestoreOrigin> {

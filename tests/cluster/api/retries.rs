@@ -105,7 +105,7 @@ fn keys_of_catalogue_changes_belong_to_one_name() {
             let send = || cluster.http.send(method, &url, headers, body.as_bytes()).expect(status);
             let look_up = || replica.get(&format!("/v1/db/{scope}/requests/{key}"));
             look_up().expect_error(Code::NotFound);
-            assert_eq!(send().text(), send().text());
+            assert_eq!(send().json::<Value>()["slot"], send().json::<Value>()["slot"]);
             look_up().expect(200);
         }
     }

@@ -285,6 +285,24 @@ fn sink_follows_renamed_database() {
 }
 
 #[test]
+fn replaced_database_keeps_its_sinks() {
+    let cluster = shop(1);
+    let [source, target] = [(); 2].map(|()| TestWebhook::new(Behavior::Accepts));
+    add(&cluster, &target.url, &[]);
+    d3bctl(&cluster, &["rename", "shop", "live"]);
+    cluster.create_with("shop", "t(n)");
+    add(&cluster, &source.url, &[]);
+    d3bctl(&cluster, &["branch", "shop", "live", "--replace"]);
+    target.wait_for_ops(&["gap"]);
+    cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
+    source.wait_for_ops(&["insert"]);
+    d3bctl(&cluster, &["rename", "shop", "live", "--replace"]);
+    cluster.replica(1).run("live", "DELETE FROM t");
+    target.wait_for_ops(&["gap", "gap", "delete"]);
+    source.wait_for_ops(&["insert", "dropped"]);
+}
+
+#[test]
 fn receiver_is_notified_of_gaps() {
     let cluster = shop(1);
     let hook = TestWebhook::new(Behavior::Accepts);

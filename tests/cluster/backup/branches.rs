@@ -177,6 +177,79 @@ fn rollback_and_restore_cross_renames() {
 }
 
 #[test]
+fn replacement_is_atomic_and_can_be_rolled_back() {
+    let bucket = TestBucket::new();
+    let cluster = with_backup(&bucket);
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(x)");
+    ctl(&cluster, 0, "branch shop next --replace");
+    insert(replica, "next", 2);
+    replica.put("/v1/db/next/media/dog", b"a dog").expect(201);
+    replica.put("/v1/db/shop/media/cat", b"a cat").expect(201);
+    let write =
+        || keyed(&cluster, "write", "/v1/db/shop/query", &json!({ "sql": "INSERT INTO t VALUES(1)" })).expect(200);
+    let before = write().slot();
+    let media = || ["cat", "dog"].map(|id| replica.get(&format!("/v1/db/shop/media/{id}")).status);
+    for command in ["branch", "rename"] {
+        ctl(&cluster, 6, &format!("{command} shop shop --replace"));
+        let shape = replica.get("/v1/db/shop/shape?table=t&offset=now").expect(200);
+        std::thread::scope(|scope| {
+            let replace = scope.spawn(|| ctl(&cluster, 0, &format!("{command} next shop --replace")));
+            while !replace.is_finished() {
+                replica.get("/v1/db/shop?level=stale").expect(200);
+                assert_eq!(write().slot(), before);
+            }
+        });
+        assert_eq!((write().slot(), rows(replica, "shop"), media()), (before, json!("2"), [404, 200]));
+        let [offset, handle] = ["electric-offset", "electric-handle"].map(|name| shape.header(name).expect(name));
+        replica.get(&format!("/v1/db/shop/shape?table=t&offset={offset}&handle={handle}&live=true")).expect(409);
+        let after = insert(replica, "shop", 3);
+        ctl(&cluster, 0, &format!("branch shop replayed --replace --at-slot {after}"));
+        assert_eq!(rows(replica, "replayed"), "2,3");
+        ctl(&cluster, 0, &format!("rollback shop --yes --at-slot {before}"));
+        assert_eq!((rows(replica, "shop"), media()), (json!("1"), [200, 404]));
+    }
+    replica.get("/v1/db/next").expect_error(Code::DatabaseNotFound);
+    ctl(&cluster, 0, &format!("branch next source --at-slot {before}"));
+    assert_eq!(rows(replica, "source"), "2");
+}
+
+#[test]
+fn replaced_database_keeps_its_owner_tokens_and_quota() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1));
+    let ann = auth.account("ann", "writer", &["live", "next", "foreign"]);
+    auth.create(&ann, "live").expect(201);
+    auth.create(&ann, "next").expect(201);
+    auth.sql(&ann, "next", "CREATE TABLE t AS SELECT zeroblob(9000)").expect(200);
+    auth.create(&auth.root, "foreign").expect(201);
+    auth.send(1, &auth.root, "PUT", "/v1/db/live/quota", &json!({ "size": 5000 })).expect(200);
+    let [live, foreign] = ["live", "foreign"].map(|db| {
+        let created = auth.send(1, &auth.root, "POST", "/v1/tokens", &json!({ "db": db, "role": "admin" }));
+        created.json::<Value>()["token"].as_str().expect("expected a token").to_owned()
+    });
+    for (route, status) in [("branches", 201), ("rename", 200)] {
+        let replace = |token: &str, db: &str, name: &str| {
+            auth.send(1, token, "POST", &format!("/v1/db/{db}/{route}"), &json!({ "name": name, "replace": true }))
+        };
+        replace(&ann, "next", "foreign").expect_error(Code::Forbidden);
+        replace(&foreign, "foreign", "live").expect_error(Code::Forbidden);
+        replace(&ann, "next", "live").expect_error(Code::QuotaExceeded);
+        replace(&auth.root, "foreign", "live").expect(status);
+        assert_eq!(auth.get(&live, "/v1/db/live").expect(200).json::<DatabaseInfo>().owner, "ann");
+        auth.sql(&ann, "live", "CREATE TABLE t AS SELECT zeroblob(9000)").expect_error(Code::QuotaExceeded);
+    }
+    auth.create(&foreign, "foreign").expect_error(Code::Unauthorized);
+
+    let swap = || auth.send(1, &ann, "POST", "/v1/db/next/rename", &json!({ "name": "live", "replace": true }));
+    auth.sql(&ann, "next", "DELETE FROM t").expect(200);
+    assert!(swap().expect_error(Code::Forbidden).detail.contains("larger quota"));
+    auth.send(1, &auth.root, "PUT", "/v1/db/next/quota", &json!({ "size": 5000 })).expect(200);
+    swap().expect(200);
+    auth.create(&ann, "next").expect(201);
+    auth.sql(&ann, "next", "CREATE TABLE t AS SELECT zeroblob(9000)").expect_error(Code::QuotaExceeded);
+}
+
+#[test]
 fn branch_does_not_read_segments_of_other_databases() {
     let bucket = TestBucket::new();
     let cluster = with_backup(&bucket);

@@ -156,9 +156,12 @@ impl<M: Machine> World<M> {
                 db: Some(workload::name(name)),
                 setting: bytes.map_or(QuotaSetting::Default, QuotaSetting::AtMost),
             }),
-            TenantRequest::Rename(name, to) => {
-                Operation::from(CatalogueChange::Rename { name: workload::name(name), to: workload::name(to), file_id })
-            }
+            TenantRequest::Rename(name, to) => Operation::from(CatalogueChange::Rename {
+                name: workload::name(name),
+                to: workload::name(to),
+                file_id,
+                replaces: false,
+            }),
             TenantRequest::Branch(name, to) => {
                 self.copy_tenant(name);
                 let copy = self.tenants.copies.iter().rfind(|copy| copy.name == name)?;

@@ -20,9 +20,9 @@ use rusqlite::Connection;
 use crate::Blobs;
 use crate::database::keys::inheritance::{self, KeyExport, KeyRow};
 use crate::database::storage::watermarks::Watermarks;
-use crate::database::{changes, media};
+use crate::database::{Database, apply, changes, media};
 use crate::entry::Entry;
-use crate::error::InstallError;
+use crate::error::{ApplyError, FailureKind, InstallError};
 use crate::image::{DatabaseImage, install};
 
 pub(crate) struct FileTask {
@@ -91,14 +91,17 @@ impl FileTask {
         match (&self.stage, self.kind) {
             (TaskStage::Blocked, _) => Ok(TaskProgress::Waiting),
             (TaskStage::Exported, _) => Ok(TaskProgress::Finished),
-            (_, TaskKind::Drop | TaskKind::Rename) => self.export(watermarks, entry).map(|()| TaskProgress::Waiting),
+            (_, TaskKind::Drop | TaskKind::Rename) => {
+                self.export(watermarks, id, entry).map(|()| TaskProgress::Waiting)
+            }
             (_, TaskKind::Create) => self.create(watermarks, id, entry, blobs).map(|()| TaskProgress::Finished),
         }
     }
 
     /// Reads the next batch of keys. After a failure the export starts over, which only stores some keys twice.
-    fn export(&mut self, watermarks: &Watermarks, entry: Entry<'_>) -> Result<(), InstallError> {
-        let Inheritance { source, unapplied } = &self.inheritance;
+    fn export(&mut self, watermarks: &Watermarks, id: DatabaseId, entry: Entry<'_>) -> Result<(), InstallError> {
+        let own = Inheritance { source: InheritanceSource::Database(id), unapplied: Vec::new() };
+        let Inheritance { source, unapplied } = if self.kind == TaskKind::Rename { &own } else { &self.inheritance };
         let discards_keys = self.is_voided
             || matches!(entry.keyed.operation.change(), Some(CatalogueChange::Delete { discard_keys: true, .. }));
         let mut export = match (std::mem::replace(&mut self.stage, TaskStage::Started), source) {
@@ -130,20 +133,14 @@ impl FileTask {
         if install::is_installed(directory, id)? {
             return Ok(());
         }
-        let from = match &self.inheritance.source {
-            InheritanceSource::Database(source) => open(watermarks, *source)?,
-            InheritanceSource::DroppedKeys => open(watermarks, DatabaseId::catalogue())?,
-            InheritanceSource::Lost(reason) => return Err(InstallError::Unusable(reason.clone())),
-        };
+        let from = self.open_source(watermarks)?;
         if self.is_voided && self.inheritance.source != InheritanceSource::DroppedKeys {
             return install::install_unchanged(directory, id, entry.slot, from);
         }
         let from = from.into_connection()?;
-        let is_replacement = self.inheritance.source != InheritanceSource::DroppedKeys;
         let origin = operation.restore_origin();
         let has_own_keys = origin == Some(&RestoreOrigin::Backup);
-        let inherits_keys = !is_replacement && !has_own_keys;
-        if inherits_keys && inheritance::incomplete_export(&from, &self.name, entry.slot, entry.time_ms)?.is_some() {
+        if !has_own_keys && self.lacks_keys(&from, entry)? {
             let reason = "its idempotency keys were lost; if no peer repairs this, drop the database again";
             return Err(InstallError::Unusable(reason.to_owned()));
         }
@@ -167,20 +164,63 @@ impl FileTask {
         })
     }
 
+    /// Gives a renamed database what its new name inherits, in the open transaction. The replay of a backup has no peer that could
+    /// repair it, so there it takes what is left.
+    ///
+    /// # Errors
+    /// Same as [`FileTask::run`].
+    pub fn take_name(
+        &self,
+        watermarks: &Watermarks,
+        database: &mut Database,
+        entry: Entry<'_>,
+        replays_backup: bool,
+    ) -> Result<(), ApplyError> {
+        if entry.keyed.operation.is_replacing_rename() {
+            // The sinks and subscribers of the name must see a gap, not the earlier changes of this database.
+            changes::set_enabled(database, entry.slot, false)?;
+        }
+        let inherit = || -> Result<(), InstallError> {
+            let from = self.open_source(watermarks)?.into_connection()?;
+            // The replica that proposed the rename has the keys, so it can repair this one.
+            if !replays_backup && self.lacks_keys(&from, entry)? {
+                return Err(InstallError::Unusable("its idempotency keys were lost".to_owned()));
+            }
+            Ok(self.inherit(&from, entry, database.connection())?)
+        };
+        match inherit().map_err(ApplyError::from) {
+            Err(error) if !replays_backup || error.kind() != FailureKind::Corruption => Err(error),
+            _ => Ok(apply::take_name(database, entry.slot)?),
+        }
+    }
+
+    fn open_source(&self, watermarks: &Watermarks) -> Result<DatabaseImage, InstallError> {
+        match &self.inheritance.source {
+            InheritanceSource::Database(source) => open(watermarks, *source),
+            InheritanceSource::DroppedKeys => open(watermarks, DatabaseId::catalogue()),
+            InheritanceSource::Lost(reason) => Err(InstallError::Unusable(reason.clone())),
+        }
+    }
+
+    fn lacks_keys(&self, from: &Connection, entry: Entry<'_>) -> rusqlite::Result<bool> {
+        Ok(self.inheritance.source == InheritanceSource::DroppedKeys
+            && inheritance::incomplete_export(from, &self.name, entry.slot, entry.time_ms)?.is_some())
+    }
+
     /// `from` is a connection to the database being inherited from.
     fn inherit(&self, from: &Connection, entry: Entry<'_>, to: &Connection) -> rusqlite::Result<()> {
-        // A copy of a database comes with its own media.
-        let inherits_media = entry.keyed.operation.restore_origin().is_none();
-        if self.inheritance.source == InheritanceSource::DroppedKeys {
+        let Inheritance { source, unapplied } = &self.inheritance;
+        if *source == InheritanceSource::DroppedKeys {
             inheritance::copy_dropped_keys(from, &self.name, to, entry)?;
-        } else {
-            inheritance::copy_keys(from, to, entry)?;
-            changes::inherit(from, to, entry.slot)?;
-            if inherits_media {
-                media::inherit(from, to)?;
-            }
+            return inheritance::add_unapplied(unapplied, to, to, entry.slot);
         }
-        inheritance::add_unapplied(&self.inheritance.unapplied, to, entry.slot)
+        inheritance::copy_keys(from, to, entry)?;
+        changes::inherit(from, to, entry.slot)?;
+        // A copied or renamed database comes with its own media.
+        if self.kind == TaskKind::Create && entry.keyed.operation.restore_origin().is_none() {
+            media::inherit(from, to)?;
+        }
+        inheritance::add_unapplied(unapplied, from, to, entry.slot)
     }
 }
 

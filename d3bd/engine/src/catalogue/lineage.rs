@@ -3,21 +3,28 @@
 //! A database keeps its ID, file and history for life, so a rename only changes rows. A rollback starts a new history: it ends the
 //! current database and creates a successor, whose file a [`FileTask`](super::file_task::FileTask) builds.
 //!
+//! If a branch or a rename replaces a database, the name keeps its owner, quota, sinks and lineage. So a rollback can undo the
+//! replacement, and the owner does not reach the past of the source.
+//!
 //! `sqlite_d3b_lineage` has a row for each existing database that is a branch or a successor, or has been renamed. `parent` is the
 //! root of the lineage that a branch was copied from.
 
-use d3b::lineage::{FormerName, Lineage, Parent};
+use d3b::lineage::{FormerName, Lineage, Parent, RestoreOrigin};
 use d3b::{Code, DatabaseId, DatabaseName, FileId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use rusqlite::{Row, params};
 
-use super::{Changed, access, check_reserved, live, new_id, not_found, quotas, record_created, release_name, sinks};
+use super::{
+    Changed, access, check_reserved, live, new_id, not_found, quotas, record_created, record_ended, release_name, sinks,
+};
 use crate::database::Database;
 use crate::database::rows::{InternalSql, decode, encode, parse};
 use crate::entry::Entry;
 
 /// Number of renames per database that are retained below the durable mark, for local repairs.
 const RETAINED_RENAMES: u32 = 1024;
+
+const SET_ID: &str = "/*d3b*/UPDATE tables SET id = ? WHERE name = ?";
 
 /// An existing database with its lineage.
 #[derive(Debug, Clone)]
@@ -60,20 +67,23 @@ pub(super) fn remove(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<(
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_lineage WHERE id = ?")?.execute([id.to_string()]).map(drop)
 }
 
-/// Replaces the database `name`, if it is still the one with ID `expected`.
-pub(super) fn roll_back(
+/// Replaces the database `name` with a copy, if it is still the one with ID `expected`.
+pub(super) fn replace(
     catalogue: &Database,
     entry: Entry<'_>,
     name: &DatabaseName,
     expected: DatabaseId,
 ) -> Result<Changed, OperationError> {
-    let current = find_owned(catalogue, entry, name)?;
+    let mut current = find_owned(catalogue, entry, name)?;
     if current.id != expected {
-        let detail = format!("database {name} was replaced while its rollback was being prepared");
+        let detail = format!("database {name} was replaced while the copy was being prepared");
         return Err(Rejection::new(Code::Conflict, detail).with_hint("nothing was changed; try again").into());
     }
+    if let Some(RestoreOrigin::Reset(_, parent)) = entry.keyed.operation.restore_origin() {
+        current.lineage.parent = Some(parent.clone());
+    }
     let id = new_id(name, entry.keyed.key.as_str(), entry.slot).with_offset(expected.offset());
-    catalogue.own("/*d3b*/UPDATE tables SET id = ? WHERE name = ?")?.execute([&id.to_string(), name.as_str()])?;
+    catalogue.own(SET_ID)?.execute([&id.to_string(), name.as_str()])?;
     record_created(catalogue, name, id, Some(expected), entry.slot)?;
     store(catalogue, id, &current.lineage)?;
     Ok(Changed { id, name: name.clone(), replaced: Some(expected), result: None })
@@ -85,23 +95,32 @@ pub(super) fn rename(
     name: &DatabaseName,
     to: &DatabaseName,
     file_id: &FileId,
+    replaces: bool,
 ) -> Result<Changed, OperationError> {
     check_reserved(to)?;
     let mut current = find_owned(catalogue, entry, name)?;
     access::check_may_create(catalogue, entry.author, to)?;
-    if live(catalogue, to)?.is_some() {
+    let replaced = (replaces && name != to).then(|| find_owned(catalogue, entry, to)).transpose()?;
+    if let Some(replaced) = &replaced {
+        record_ended(catalogue, replaced.id, entry.slot)?;
+        store(catalogue, current.id, &replaced.lineage)?;
+        catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
+        catalogue.own(SET_ID)?.execute([&current.id.to_string(), to.as_str()])?;
+        sinks::note_dropped(catalogue, name, entry.slot)?;
+    } else if live(catalogue, to)?.is_some() {
         let rejection = Rejection::new(Code::Exists, format!("database {to} already exists"));
         return Err(rejection.with_hint("nothing was changed; choose another name").into());
+    } else {
+        current.lineage.add_former_name(FormerName { name: name.clone(), until: entry.slot, until_ms: entry.time_ms });
+        store(catalogue, current.id, &current.lineage)?;
+        let sql = "/*d3b*/UPDATE tables SET name = ?, fileid = ? WHERE name = ?";
+        catalogue.own(sql)?.execute([to.as_str(), file_id.as_str(), name.as_str()])?;
+        sinks::note_renamed(catalogue, name, to)?;
+        quotas::inherit(catalogue, entry, name, to)?;
     }
-    current.lineage.add_former_name(FormerName { name: name.clone(), until: entry.slot, until_ms: entry.time_ms });
-    store(catalogue, current.id, &current.lineage)?;
     record_renamed(catalogue, current.id, to, entry.slot)?;
-    let sql = "/*d3b*/UPDATE tables SET name = ?, fileid = ? WHERE name = ?";
-    catalogue.own(sql)?.execute([to.as_str(), file_id.as_str(), name.as_str()])?;
-    sinks::note_renamed(catalogue, name, to)?;
-    quotas::inherit(catalogue, entry, name, to)?;
     release_name(catalogue, entry, name)?;
-    Ok(Changed { id: current.id, name: to.clone(), replaced: None, result: None })
+    Ok(Changed { id: current.id, name: to.clone(), replaced: replaced.map(|it| it.id), result: None })
 }
 
 fn record_renamed(catalogue: &Database, id: DatabaseId, to: &DatabaseName, slot: Slot) -> rusqlite::Result<()> {

@@ -311,8 +311,8 @@ pub(crate) fn change(
 ) -> Result<Changed, OperationError> {
     let Entry { slot, keyed, .. } = entry;
     let origin = keyed.operation.restore_origin();
-    if let Some(RestoreOrigin::Rollback(id)) = origin {
-        return lineage::roll_back(catalogue, entry, &keyed.operation.subject(), *id);
+    if let Some(RestoreOrigin::Rollback(id) | RestoreOrigin::Reset(id, _)) = origin {
+        return lineage::replace(catalogue, entry, &keyed.operation.subject(), *id);
     }
     match change {
         CatalogueChange::Upload { name, owner, file_id, .. }
@@ -354,7 +354,9 @@ pub(crate) fn change(
             catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
             Ok(record_drop(catalogue, entry, id, name.clone())?)
         }
-        CatalogueChange::Rename { name, to, file_id } => lineage::rename(catalogue, entry, name, to, file_id),
+        CatalogueChange::Rename { name, to, file_id, replaces } => {
+            lineage::rename(catalogue, entry, name, to, file_id, *replaces)
+        }
         CatalogueChange::RawUpload { statement, file_id, .. } => raw_upload(catalogue, statement, file_id, entry),
         CatalogueChange::RawDelete { statement, file_id } => raw_delete(catalogue, statement, file_id, entry),
     }

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use d3b::api::usage::quota_exceeded;
 use d3b::script::ScriptText;
 use d3b::{
-    Batch, BlobReference, Code, DatabaseId, DatabaseName, DatabaseOperation, Operation, OperationResult, Outcome,
-    Reason, Rejection, Slot, StatementResult, Transaction, mutant,
+    Batch, BlobReference, Code, DatabaseId, DatabaseOperation, Operation, OperationResult, Outcome, Reason, Rejection,
+    Slot, StatementResult, Transaction, mutant,
 };
 use d3b_sqlite::context::{self, OperationContext};
 use d3b_sqlite::error::{OperationError, has_code, sqlite_failure};
@@ -234,19 +234,13 @@ pub(crate) fn conclude(
     Ok(Conclusion { outcome, executed_at: entry.slot, fingerprint })
 }
 
-/// Applies a rename that the catalogue has committed, in the open transaction. The database inherits the idempotency keys of its new
-/// name. A replica must have all of them.
-pub(crate) fn take_name(
-    database: &mut Database,
-    catalogue: &rusqlite::Connection,
-    name: &DatabaseName,
-    entry: Entry<'_>,
-) -> rusqlite::Result<()> {
-    database.own("/*d3b*/UPDATE sqlite_d3b_state SET named = ?")?.execute([entry.slot.0])?;
-    super::keys::inheritance::copy_dropped_keys(catalogue, name, &database.connection, entry)?;
+/// Concludes a rename in the open transaction, after the database has inherited from its new name.
+pub(crate) fn take_name(database: &mut Database, slot: Slot) -> rusqlite::Result<()> {
+    database.own("/*d3b*/UPDATE sqlite_d3b_state SET named = ?")?.execute([slot.0])?;
     database.keys_expire_at = None;
-    database.state.named = entry.slot;
-    advance(database, entry.slot, "ok", "rename").map(drop)
+    database.keeps_changes = database.read_change_feed_enabled()?;
+    database.state.named = slot;
+    advance(database, slot, "ok", "rename").map(drop)
 }
 
 /// Advances the database state to `slot` and returns the new fingerprint.

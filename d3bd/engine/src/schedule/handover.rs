@@ -46,6 +46,9 @@ enum Need {
     Everything,
     /// The database is dropped.
     Keys,
+    /// The database is replaced by a rename, whose queue cannot be repaired while it waits. So it is fenced instead if the
+    /// predecessor is out of service.
+    EverythingOrRepair,
     /// The database, or a later replacement, came from a peer.
     Nothing,
 }
@@ -81,8 +84,9 @@ impl Handovers {
         let is_rename = kind == TaskKind::Rename;
         let ended = ended.map(|(id, _)| id);
         let earlier = self.0.iter().rfind(|(_, earlier)| earlier.concerns(&name));
-        // A rename inherits only keys from the catalogue, and its queue stays in use, so it neither has nor is a predecessor.
-        let precedes = |earlier: &Handover| !is_rename && earlier.name == name;
+        // A rename to an unused name inherits only keys from the catalogue, so it has no predecessor. The queue of a rename stays in
+        // use, so it is no predecessor for the old name.
+        let precedes = |earlier: &Handover| (!is_rename || ended.is_some()) && earlier.name == name;
         let handover = Handover {
             name: name.clone(),
             released,
@@ -93,8 +97,13 @@ impl Handovers {
             kind,
             is_repaired: false,
         };
-        let source = if is_rename { Some(queue) } else { ended };
-        let source = source.map_or(InheritanceSource::DroppedKeys, InheritanceSource::Database);
+        let source = match ended {
+            Some(id) => InheritanceSource::Database(id),
+            None if entry.operation().is_replacing_rename() => {
+                InheritanceSource::Lost("the database that it replaced has been deleted".to_owned())
+            }
+            None => InheritanceSource::DroppedKeys,
+        };
         let mut result = result.clone();
         // A rename reads no user data, so there is nothing to void.
         let is_voided = entry.voided && !is_rename;
@@ -147,8 +156,9 @@ impl Handovers {
         for (slot, handover) in self.0.iter_mut().rev() {
             let need = match handover.kind {
                 TaskKind::Drop => Need::Keys,
-                _ if handover.is_repaired => Need::Nothing,
-                _ => needs.get(&handover.queue).copied().unwrap_or(Need::Everything),
+                TaskKind::Rename => Need::EverythingOrRepair,
+                TaskKind::Create if handover.is_repaired => Need::Nothing,
+                TaskKind::Create => needs.get(&handover.queue).copied().unwrap_or(Need::Everything),
             };
             needs.extend(handover.predecessor.map(|predecessor| (predecessor, need)));
             handover.after.take_if(|after| finished.contains(after));
@@ -295,6 +305,10 @@ impl Handover {
             if queued.task.as_ref().is_some_and(|task| task.kind == TaskKind::Rename) {
                 // The predecessor has not inherited the keys of this name yet.
                 is_predictable = false;
+                if queued.operation().is_replacing_rename() {
+                    // Nor does the catalogue have them.
+                    inheritance.source = InheritanceSource::Lost("its predecessor failed before a rename".to_owned());
+                }
             } else if let Some(task) = &queued.task {
                 // The predecessor was never built.
                 inheritance = task.inheritance.clone();
@@ -316,8 +330,9 @@ impl Handover {
             _ if is_predictable => Some(inheritance),
             Need::Everything => None,
             Need::Keys => Some(inheritance),
-            Need::Nothing => {
-                let reason = "its predecessor failed, and a peer has provided its replacement".to_owned();
+            Need::EverythingOrRepair if !scheduler.failures.is_out_of_service(id) => None,
+            Need::EverythingOrRepair | Need::Nothing => {
+                let reason = "its predecessor failed, so it must come from a peer".to_owned();
                 Some(Inheritance { source: InheritanceSource::Lost(reason), unapplied: Vec::new() })
             }
         }

@@ -21,7 +21,7 @@ use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
 use crate::catalogue::file_task::{TaskKind, TaskProgress, TaskStage};
 use crate::database::apply::{self, Execution};
-use crate::database::keys::{inheritance, requests};
+use crate::database::keys::requests;
 use crate::database::sql::vacuum;
 use crate::database::storage::files::fenced_rejection;
 use crate::database::{Database, script};
@@ -453,19 +453,17 @@ impl Job {
         if queued.slot <= database.state.slot {
             return Ok(());
         }
-        let (catalogue, _guard, _) = self.readers.watermarks.open_reader(DatabaseId::catalogue())?;
-        let name = queued.name();
-        // The replica that proposed the rename has the keys, so it can repair this one.
-        if !self.replays_backup
-            && inheritance::incomplete_export(&catalogue, &name, queued.slot, queued.time_ms)?.is_some()
-        {
-            return Err(InstallError::Unusable("its idempotency keys were lost".to_owned()).into());
-        }
+        let task = queued.task.as_ref().expect("checked by the caller");
         let warnings = &self.readers.warnings;
-        warnings.set(self.id, warnings.of(self.id).map(|warning| (name.to_string(), warning)));
+        warnings.set(self.id, warnings.of(self.id).map(|warning| (task.name.to_string(), warning)));
         database.begin()?;
-        apply::take_name(database, &catalogue, &name, queued.entry())?;
-        Ok(database.commit()?)
+        task.take_name(&self.readers.watermarks, database, queued.entry(), self.replays_backup)?;
+        database.commit()?;
+        if queued.operation().is_replacing_rename() {
+            // If the WAL is lost, a local repair cannot repeat this without the replaced database.
+            database.truncate_wal(Duration::ZERO)?;
+        }
+        Ok(())
     }
 
     fn commit(&mut self) -> Result<(), ApplyError> {

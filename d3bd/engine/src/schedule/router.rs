@@ -135,6 +135,7 @@ impl Router {
             let Some(first) = record.and_then(|record| record.backlog.next()) else { return Ok(None) };
             let slot = first.slot;
             let subject = first.operation().subject();
+            let new_name = first.operation().new_name().cloned();
             let is_any = first.operation().may_concern_any();
             self.executing = first.operation().change().map(|_| first.for_task());
             let name = first.operation().database();
@@ -153,8 +154,9 @@ impl Router {
                 scheduler.change(id, DatabaseRecord::pop).into_iter().for_each(|entry| scheduler.push(other, entry));
                 continue;
             }
-            // No entry for this name is resolved until the job has ended.
+            // No entry for these names is resolved until the job has ended.
             self.names.remove(&subject);
+            new_name.and_then(|name| self.names.remove(&name));
             if is_any && self.executing.is_some() {
                 self.names.clear();
             }

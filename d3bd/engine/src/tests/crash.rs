@@ -32,6 +32,10 @@ fn append_mixed_workload(lab: &mut Lab) {
         lab.append_keyed(&format!("{round}b"), sql("b", &["INSERT INTO t(x) VALUES('one') RETURNING id"]));
         lab.append(sql("c", &["SELECT 1"]));
         lab.append(if round == 1 { delete("b") } else { rename("b", "c") });
+        if round == 1 {
+            lab.append(create("d"));
+            lab.append(rename_over("d", "a"));
+        }
     }
 }
 

@@ -516,7 +516,21 @@ pub(crate) fn create(database: &str) -> Operation {
 }
 
 pub(crate) fn rename(database: &str, to: &str) -> Operation {
-    Operation::from(CatalogueChange::Rename { name: name(database), to: name(to), file_id: file_id(to) })
+    Operation::from(CatalogueChange::Rename {
+        name: name(database),
+        to: name(to),
+        file_id: file_id(to),
+        replaces: false,
+    })
+}
+
+pub(crate) fn rename_over(database: &str, to: &str) -> Operation {
+    Operation::from(CatalogueChange::Rename {
+        name: name(database),
+        to: name(to),
+        file_id: file_id(to),
+        replaces: true,
+    })
 }
 
 /// Drops a database and discards its keys, as a replica does when the database is out of service.

@@ -50,6 +50,10 @@ fn busy(lab: &mut Lab, seed: u64) {
             5 => lab.append_bytes(Some(vec![0xff])),
             6 => lab.append_keyed(&format!("again {}", rng.below(4)), sql(database, &["INSERT INTO t DEFAULT VALUES"])),
             7 => lab.append(rename(database, rng.one_of(&DATABASES))),
+            8 => {
+                lab.append(rename_over(database, rng.one_of(&DATABASES)));
+                lab.append(upload(database, Some(image), InsertMode::CreateOnly));
+            }
             _ => {
                 let texts: Vec<&str> = (0..=rng.below(3)).map(|_| rng.one_of(TEXTS)).collect();
                 lab.append(sql(database, &texts));

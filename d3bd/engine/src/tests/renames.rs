@@ -300,6 +300,7 @@ fn transaction_ends_when_its_database_loses_its_name() {
         vec![rename("shop", "store"), rename("other", "shop")],
         vec![upload("shop", None, InsertMode::Replace)],
         vec![delete("shop")],
+        vec![rename_over("other", "shop")],
     ];
     for change in changes {
         let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
@@ -348,4 +349,69 @@ fn rename_exports_the_same_keys_from_a_later_copy() {
     lab.catch_up(7);
     assert_eq!(lab.fingerprints(), reference.fingerprints());
     assert_eq!(rows(&mut lab, "a"), Value::Integer(0));
+}
+
+#[test]
+fn replacement_keeps_the_keys_of_both_names() {
+    let mut lab = Lab::with_tables(Options::default(), ["next", "shop"]);
+    let id = lab.id("next");
+    let prepared = lab.one_keyed("once", insert("next"));
+    lab.clock_ms += 1;
+    let live = lab.one_keyed("once", insert("shop"));
+    check_code(&lab.one(rename_over("next", "next")), Code::Exists);
+    check_code(&lab.one(rename_over("next", "missing")), Code::DatabaseNotFound);
+    assert_eq!(catalogue_result(&lab.one(rename_over("next", "shop"))), (id, true));
+    lab.one(insert("shop"));
+    watermarks::lose_wal_and_replay(&mut lab);
+    let retry = lab.one_keyed("once", insert("shop"));
+    assert_eq!((retry.executed_at, retry.outcome), (live.slot, live.outcome));
+    lab.one(create("next"));
+    assert_eq!(lab.one_keyed("once", insert("next")).executed_at, prepared.slot);
+    assert_eq!(rows(&mut lab, "shop"), Value::Integer(2));
+}
+
+#[test]
+fn recovers_across_replacements() {
+    let append = |lab: &mut Lab| {
+        for database in ["a", "b", "live"] {
+            lab.append(create(database));
+            lab.append(sql(database, &["CREATE TABLE t(x)"]));
+            lab.append_keyed("migration", insert(database));
+        }
+        lab.append(DatabaseOperation::KeepChanges { keep: true }.on(name("live")));
+        for database in ["a", "b"] {
+            lab.append_keyed(database, insert("live"));
+            lab.append(rename_over(database, "live"));
+            lab.append_keyed("a", insert("live"));
+        }
+        lab.append(insert("live"));
+    };
+    check_mixed_recovery(append, 9);
+}
+
+#[test]
+fn name_resolves_while_its_replacement_is_slow() {
+    let mut lab = Lab::with_tables(Options::default(), ["first", "second"]);
+    let [first, second] = ["first", "second"].map(|database| lab.id(database));
+    lab.slow = Some(second);
+    [insert("second"), rename("first", "shop"), rename_over("second", "shop")]
+        .into_iter()
+        .for_each(|it| lab.append(it));
+    lab.pull(3);
+    let readers = lab.engine().readers();
+    assert!(!lab.ask("shop", 7));
+    assert_eq!(readers.catalogue.resolve(&name("shop")), Ok(Some(first)));
+    lab.finish();
+    assert_eq!(readers.catalogue.resolve(&name("shop")), Ok(Some(second)));
+}
+
+#[test]
+fn replacement_of_a_corrupt_database_needs_a_repair_except_in_a_backup() {
+    for is_replay in [false, true] {
+        let mut lab = Lab::with_tables(Options { is_replay, ..Options::default() }, ["shop", "next"]);
+        let [lost, id] = ["shop", "next"].map(|database| lab.id(database));
+        lab.engine().set_corrupt(lost, "a test".to_owned()).unwrap();
+        catalogue_result(&lab.one(rename_over("next", "shop")));
+        assert_eq!(lab.engine().in_need_of_repair().contains(&id), !is_replay);
+    }
 }

@@ -179,6 +179,7 @@ fn work_among(count: u32) -> Vec<(String, Work)> {
         Operation::from(restore("branch", RestoreOrigin::Branch(parent))),
         Operation::from(restore("shop", RestoreOrigin::Rollback(id))),
         rename("blog", "news"),
+        rename_over("branch", "news"),
         set_quota(Some("news")),
         set_quota(None),
         delete("news"),

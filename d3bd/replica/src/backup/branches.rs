@@ -54,6 +54,14 @@ pub struct Branches {
     pub(crate) exports: PermitPool,
 }
 
+/// The target of a branch or rename.
+#[derive(Debug)]
+pub struct NewName {
+    pub name: DatabaseName,
+    /// Whether to replace the database that has the name. That requires its owner or an admin of it.
+    pub replace: bool,
+}
+
 /// A state of a database, in this replica's blob store.
 struct DatabaseCopy {
     id: DatabaseId,
@@ -65,7 +73,7 @@ struct DatabaseCopy {
 }
 
 impl Branches {
-    /// Copies the database as of `point` to `name`. [`RestorePoint::End`] is the current state, and needs no backup. An
+    /// Copies the database as of `point` to `target`. [`RestorePoint::End`] is the current state, and needs no backup. An
     /// admin of all databases can also branch from the past of a database that has been dropped.
     ///
     /// # Errors
@@ -75,7 +83,7 @@ impl Branches {
     pub async fn branch(
         &self,
         db: &DatabaseName,
-        name: DatabaseName,
+        target: NewName,
         point: RestorePoint,
         deadline: Instant,
         options: WriteOptions,
@@ -84,24 +92,27 @@ impl Branches {
             let author = author_of(&options)?;
             let source = match self.find_owned(db, &author, deadline).await {
                 Err(error) if error.code == Code::DatabaseNotFound && point != RestorePoint::End => {
-                    let rights = self.reads.local_accounts().await?.rights_of(&author, now_ms());
-                    if !rights.is_some_and(|rights| rights.include_everywhere(Role::Admin)) {
+                    if !self.is_cluster_admin(&author).await? {
                         return Err(error);
                     }
                     None
                 }
                 found => Some(found?),
             };
-            self.check_unused(&name, deadline).await?;
+            let replaced = self.find_replaced(db, &target, &author, deadline).await?;
             let copy = match &source {
                 Some(source) if point == RestorePoint::End => self.copy_current(source.id, options.deadline).await?,
                 _ => self.copy_past(db, source.as_ref().map(|it| it.lineage.clone()), point, options.deadline).await?,
             };
             let (root, owner) = source.map_or((copy.id, String::new()), |it| (it.lineage.root, it.owner));
-            let origin = RestoreOrigin::Branch(Parent { name: db.clone(), root, time_ms: copy.time_ms });
-            self.install(name.clone(), owner, origin, copy, options.clone()).await
+            let parent = Parent { name: db.clone(), root, time_ms: copy.time_ms };
+            let origin = match replaced {
+                Some(id) => RestoreOrigin::Reset(id, parent),
+                None => RestoreOrigin::Branch(parent),
+            };
+            self.install(target.name.clone(), owner, origin, copy, options.clone()).await
         };
-        self.once(&name, &options, deadline, Box::pin(attempt)).await
+        self.once(&target.name, &options, deadline, Box::pin(attempt)).await
     }
 
     /// Replaces the database with its state at `point`.
@@ -128,20 +139,27 @@ impl Branches {
     ///
     /// # Errors
     ///
-    /// Returns `forbidden` unless the author is the owner or an admin, or `exists` if the name is taken.
+    /// Returns `forbidden` unless the author is the owner or an admin, `exists` if the name is taken, or `quota-exceeded` if the
+    /// database is too large to replace the target.
     pub async fn rename(
         &self,
         db: &DatabaseName,
-        to: DatabaseName,
+        target: NewName,
         deadline: Instant,
         options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
         let attempt = async {
-            self.find_owned(db, &author_of(&options)?, deadline).await?;
-            self.check_unused(&to, deadline).await?;
-            let name = to.clone();
-            self.on_catalogue(deadline, move |readers| readers.catalogue.check_has_keys(&name, now_ms())).await?;
-            let change = CatalogueChange::Rename { name: db.clone(), file_id: file_id(&to), to };
+            let author = author_of(&options)?;
+            self.find_owned(db, &author, deadline).await?;
+            let replaces = self.find_replaced(db, &target, &author, deadline).await?.is_some();
+            let to = target.name;
+            if replaces {
+                self.quotas.check_replacement(db, &to, self.is_cluster_admin(&author).await?, deadline).await?;
+            } else {
+                let name = to.clone();
+                self.on_catalogue(deadline, move |readers| readers.catalogue.check_has_keys(&name, now_ms())).await?;
+            }
+            let change = CatalogueChange::Rename { name: db.clone(), file_id: file_id(&to), to, replaces };
             self.writes.write(Operation::from(change), options.clone()).await
         };
         self.once(db, &options, deadline, Box::pin(attempt)).await
@@ -260,15 +278,33 @@ impl Branches {
         Err(ApiError::new(Code::Forbidden, detail).with_db(db.as_str()))
     }
 
-    /// Fails before the slow work if the catalogue would reject the name.
-    async fn check_unused(&self, name: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
+    /// Returns the database that a branch or rename of `db` replaces. Fails before the slow work if the catalogue would reject it.
+    async fn find_replaced(
+        &self,
+        db: &DatabaseName,
+        target: &NewName,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<Option<DatabaseId>, ApiError> {
+        let NewName { name, replace } = target;
         fence_catalogue(name)?;
         let wanted = name.clone();
         if self.on_catalogue(deadline, move |readers| readers.catalogue.find(&wanted)).await?.is_none() {
-            return Ok(());
+            return Ok(None);
+        }
+        if *replace && name != db {
+            // The replacement inherits its idempotency keys, so it must be readable.
+            self.reads.check_served(name, deadline).await?;
+            return Ok(Some(self.find_owned(name, author, deadline).await?.id));
         }
         let error = ApiError::new(Code::Exists, format!("database {name} already exists"));
-        Err(error.with_hint("nothing was changed; choose another name").with_db(name.as_str()))
+        let alternative = if name == db { "" } else { ", or replace it explicitly" };
+        Err(error.with_hint(format!("nothing was changed; choose another name{alternative}")).with_db(name.as_str()))
+    }
+
+    async fn is_cluster_admin(&self, author: &Author) -> Result<bool, ApiError> {
+        let rights = self.reads.local_accounts().await?.rights_of(author, now_ms());
+        Ok(rights.is_some_and(|rights| rights.include_everywhere(Role::Admin)))
     }
 
     fn check_configured(&self) -> Result<(), ApiError> {

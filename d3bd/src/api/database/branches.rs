@@ -6,7 +6,7 @@ use d3b::api::DatabaseChange;
 use d3b::api::branches::{LineageInfo, NewBranch, Rename, Rollback};
 use d3b::restore::RestorePoint;
 use d3b::{DatabaseName, Role};
-use d3b_replica::WriteOptions;
+use d3b_replica::{NewName, WriteOptions};
 use hyper::StatusCode;
 use warp::reply::Response;
 
@@ -46,7 +46,8 @@ async fn branch(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     let name = DatabaseName::new(body.name.clone())?;
     let options = write_options(ctx, "branch", &db, &name, &body)?;
     let location = format!("/v1/db/{}", name.in_path());
-    let write = ctx.services().branches.branch(&db, name, point, ctx.deadline(), options).await?;
+    let target = NewName { name, replace: body.replace };
+    let write = ctx.services().branches.branch(&db, target, point, ctx.deadline(), options).await?;
     let mut response = with_status(changed(&write, ctx), StatusCode::CREATED);
     set_header(&mut response, "location", &location);
     Ok(response)
@@ -67,7 +68,8 @@ async fn rename(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     let body: Rename = ctx.read_json().await?;
     let to = DatabaseName::new(body.name.clone())?;
     let options = write_options(ctx, "rename", &db, &to, &body)?;
-    let write = ctx.services().branches.rename(&db, to, ctx.deadline(), options).await?;
+    let target = NewName { name: to, replace: body.replace };
+    let write = ctx.services().branches.rename(&db, target, ctx.deadline(), options).await?;
     Ok(changed(&write, ctx))
 }
 

@@ -178,7 +178,7 @@ impl Cutoffs {
     }
 }
 
-/// Copies a database's keys into the replacement that `entry` creates.
+/// Copies a database's keys into the replacement that `entry` creates or renames. If both have a key, the last use wins.
 pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) -> rusqlite::Result<()> {
     if mutant!(KeysLostOnReplace) {
         return Ok(());
@@ -188,11 +188,13 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
     let sql =
         format!("SELECT {columns}, iif(slot > ?2, answer) FROM sqlite_d3b_requests WHERE slot > ?1 ORDER BY slot");
     let mut read = from.prepare(&sql)?;
-    let mut write = to.prepare(&format!("INSERT {INSERT}"))?;
+    let mut write = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
     let dropped = requests::dropped_result();
     let mut rows = read.query([cutoffs.keys_after, cutoffs.results_after])?;
     while let Some(row) = rows.next()? {
-        KeyRow::read(row)?.insert(&mut write, row.get_ref(6)?.as_blob_or_null()?.unwrap_or(&dropped), entry.slot)?;
+        let key = KeyRow::read(row)?;
+        requests::release(to, &key.key, key.time_ms)?;
+        key.insert(&mut write, row.get_ref(6)?.as_blob_or_null()?.unwrap_or(&dropped), entry.slot)?;
     }
     Ok(())
 }
@@ -253,12 +255,17 @@ fn fresh_keys(unapplied: &[KeyRow], database: &Connection) -> rusqlite::Result<V
     Ok(fresh)
 }
 
-/// Adds the keys of unapplied writes to the database created at slot `created`, which has inherited all earlier keys.
-pub(crate) fn add_unapplied(keys: &[KeyRow], to: &Connection, created: Slot) -> rusqlite::Result<()> {
+/// Adds the keys of unapplied writes to the database that got its name at slot `named`. `earlier` has all earlier keys of that name.
+pub(crate) fn add_unapplied(
+    keys: &[KeyRow],
+    earlier: &Connection,
+    to: &Connection,
+    named: Slot,
+) -> rusqlite::Result<()> {
     let mut insert = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
-    for row in fresh_keys(keys, to)? {
+    for row in fresh_keys(keys, earlier)? {
         requests::release(to, &row.key, row.time_ms)?;
-        row.insert(&mut insert, &requests::dropped_result(), created)?;
+        row.insert(&mut insert, &requests::dropped_result(), named)?;
     }
     Ok(())
 }
@@ -315,7 +322,7 @@ impl KeyExport {
         debug_assert!(!self.is_finished, "the marker row is the last batch");
         let mut keys = Vec::new();
         if let Some(source) = &self.source {
-            // A key that was released before the marker's slot had expired by then.
+            // A key that was released before the marker's slot had expired by then, or has a later use.
             let sql = format!(
                 "/*d3b*/SELECT slot, {ORIGINAL_KEY}, request, time_ms, code, fingerprint {KEYS_AS_OF} AND slot > ?2 \
                  ORDER BY slot LIMIT ?3"

@@ -40,7 +40,11 @@ impl CatalogueReader {
                 let origin @ (id, named) = (parse(row, 0)?, Slot(row.get(1)?));
                 // The file of a renamed database may not have the writes to its old name yet.
                 let is_first_name: bool = row.get(2)?;
-                if named <= committed || is_first_name && has_file(id) || self.pool.fenced(id).is_some() {
+                // The earlier writes of a renamed replacement hold back `committed`, although they do not concern this database.
+                let has_applied =
+                    replaced_at.is_some() && self.pool.watermarks.get(id)?.is_some_and(|it| named <= it.slot);
+                if named <= committed || is_first_name && has_file(id) || has_applied || self.pool.fenced(id).is_some()
+                {
                     if replaced_at.is_none() {
                         self.names.set(name, origin, generation);
                     }

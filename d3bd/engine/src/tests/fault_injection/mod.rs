@@ -92,6 +92,10 @@ impl Reference {
             lab.append(upload("shop", None, InsertMode::Replace));
             lab.append_keyed("once", sql("shop", &["INSERT INTO parent(name) VALUES(hex(randomblob(4))) RETURNING *"]));
         });
+        self.stage("replace by a rename", false, |lab| {
+            lab.append(create("next"));
+            lab.append(rename_over("next", "shop"));
+        });
         self.stage("drop and create", false, |lab| {
             lab.append(delete("shop"));
             lab.append(create("shop"));
@@ -354,7 +358,11 @@ fn missing_features_are_listed_completely_or_not_at_all() {
 #[test]
 fn replacing_or_dropping_failing_database_preserves_its_keys() {
     for fault in [Fault::DiskFull, Fault::Allocation] {
-        for removal in [vec![upload("busy", None, InsertMode::Replace)], vec![delete("busy"), create("busy")]] {
+        for removal in [
+            vec![upload("busy", None, InsertMode::Replace)],
+            vec![delete("busy"), create("busy")],
+            vec![rename_over("shop", "busy")],
+        ] {
             let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
             let busy = lab.id("busy");
             lab.append_keyed("once", sql("busy", &["INSERT INTO t VALUES(1)"]));
@@ -377,7 +385,11 @@ fn unapplied_write_passes_on_its_key_only_if_it_would_have_been_stored() {
     let write = |value: u8| sql("busy", &[&format!("INSERT INTO t VALUES({value})")]);
     let future = "7fffffff-ffff-7000-8000-000000000000";
     for key in ["expired", "applied", "queued", future] {
-        for removal in [vec![upload("busy", None, InsertMode::Replace)], vec![delete("busy"), create("busy")]] {
+        for removal in [
+            vec![upload("busy", None, InsertMode::Replace)],
+            vec![delete("busy"), create("busy")],
+            vec![rename_over("shop", "busy")],
+        ] {
             let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
             let busy = lab.id("busy");
             lab.one_keyed("expired", write(1));
@@ -430,6 +442,29 @@ fn unapplied_media_change_blocks_replacement_but_not_drop() {
     lab.append(delete("busy"));
     catalogue_result(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
     assert_eq!(lab.engine().checkpoint().unwrap(), Slot(7));
+}
+
+#[test]
+fn rename_over_an_unapplied_change_waits_for_space_but_not_for_a_repair() {
+    for fault in [Fault::DiskFull, Fault::Allocation] {
+        let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+        let [busy, shop] = ["busy", "shop"].map(|database| lab.id(database));
+        lab.append(DatabaseOperation::KeepChanges { keep: true }.on(name("busy")));
+        lab.append(rename_over("shop", "busy"));
+        let waits = matches!(fault, Fault::DiskFull);
+        assert_eq!(apply_with_fault(&mut lab, busy, fault).is_empty(), waits);
+        assert_eq!(lab.engine().in_need_of_repair().contains(&shop), !waits);
+    }
+}
+
+#[test]
+fn drop_of_a_failing_replacement_does_not_pass_on_incomplete_keys() {
+    let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+    let busy = lab.id("busy");
+    lab.append(sql("busy", &["INSERT INTO t VALUES(1)"]));
+    [rename_over("busy", "shop"), delete("shop"), create("shop")].into_iter().for_each(|it| lab.append(it));
+    let (next, _) = catalogue_result(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
+    assert_eq!(lab.engine().in_need_of_repair(), [next].into());
 }
 
 #[test]

@@ -136,6 +136,30 @@ impl Quotas {
         Err(about(db, quota_exceeded(db, size, quota)))
     }
 
+    /// Like [`Quotas::check_file`], for a rename of `db` that replaces `target`.
+    pub(crate) async fn check_replacement(
+        &self,
+        db: &DatabaseName,
+        target: &DatabaseName,
+        may_set_quotas: bool,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let options = ReadOptions::linearizable(deadline);
+        let before = self.quota(target.clone(), options).await?;
+        let Some(quota) = before.size else { return Ok(()) };
+        let source = self.quota(db.clone(), options).await?;
+        if source.used > quota.max(before.used) {
+            return Err(about(target, quota_exceeded(target, source.used, quota)));
+        }
+        // The source can grow to its own quota before the rename is logged.
+        if may_set_quotas || source.size.is_some_and(|own| own <= quota) {
+            return Ok(());
+        }
+        let detail = format!("permission denied: database {db} has a larger quota than {target}");
+        let hint = "nothing was changed; replace it with a branch instead, or ask an admin of all databases";
+        Err(ApiError::new(Code::Forbidden, detail).with_hint(hint).with_db(db.as_str()))
+    }
+
     async fn measure(&self, blob: &BlobReference) -> Result<u64, ApiError> {
         let _pin = self.blobs.pin_uploaded(blob)?;
         let unreadable = |cause: String| ApiError::new(Code::Internal, format!("cannot measure the file: {cause}"));

@@ -335,8 +335,10 @@ fn describe_catalogue_change(change: &CatalogueChange) -> String {
         CatalogueChange::RestoreDatabase { blob, origin, .. } => match **origin {
             RestoreOrigin::Backup => format!("restore database from a backup of {} bytes", blob.size),
             RestoreOrigin::Branch(_) => format!("create a branch of {} bytes", blob.size),
+            RestoreOrigin::Reset(..) => format!("replace database with a branch of {} bytes", blob.size),
             RestoreOrigin::Rollback(_) => format!("roll back database to a copy of {} bytes", blob.size),
         },
+        CatalogueChange::Rename { to, replaces: true, .. } => format!("rename database to {to}, replacing it"),
         CatalogueChange::Rename { to, .. } => format!("rename database to {to}"),
         CatalogueChange::RawDelete { file_id, .. } => format!("drop the database of {file_id}"),
     }
