@@ -102,6 +102,12 @@ pub enum Step {
         db: String,
         name: String,
     },
+    /// Replaces `name`, if both databases exist, by a rename or a branch.
+    ReplaceDatabase {
+        db: String,
+        name: String,
+        by_rename: bool,
+    },
     Drop {
         db: String,
     },

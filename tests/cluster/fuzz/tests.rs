@@ -95,6 +95,8 @@ fn voided_entry_stays_void_in_restores_and_rollbacks() {
         Step::Poison { db: db(), delay_ms: 20, meanwhile: vec![query("INSERT INTO t VALUES(1)")] },
         Step::Mark { db: db() },
         Step::Restore { continuous: true },
+        Step::Upload { db: "next".to_owned(), like: None, statements: vec!["CREATE TABLE u(x)".to_owned()] },
+        Step::ReplaceDatabase { db: "next".to_owned(), name: db(), by_rename: true },
         Step::Rollback { db: db(), mark: 0 },
     ]
     .into_iter();
@@ -104,6 +106,7 @@ fn voided_entry_stays_void_in_restores_and_rollbacks() {
         panic!("{failure}");
     }
     assert_eq!(counts.get("poison entries: voided"), Some(&1), "{counts:#?}");
+    assert_eq!(counts.get("checks: replacement"), Some(&1));
     assert_eq!(counts.get("checks: rollback"), Some(&1));
 }
 

@@ -86,6 +86,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (4, |it, target| Step::Branch { db: target.db(), name: it.name(), mark: Some(it.mark()) }),
     (8, |it, target| it.rollback(target)),
     (8, |it, target| Step::Rename { db: target.db(), name: it.name() }),
+    (10, |it, target| Step::ReplaceDatabase { db: target.db(), name: it.name(), by_rename: it.random.percent(50) }),
     (6, |it, _| Step::Drop { db: it.name() }),
     (10, |it, target| Step::Quota { db: Some(target.db()), size: it.quota() }),
     (6, |_, target| Step::Suspend { db: target.db() }),
@@ -343,10 +344,14 @@ impl<'a> Planner<'a> {
         let db = || target.db();
         let name = self.name();
         let back = Step::Rename { db: name.clone(), name: db() };
-        self.queued.extend(match self.random.below(4) {
+        self.queued.extend(match self.random.below(5) {
             0 => vec![Step::Rename { db: db(), name }, back],
             1 => vec![Step::Branch { db: db(), name, mark: None }, Step::Drop { db: db() }, back],
             2 => vec![Step::Mark { db: db() }, Step::Rollback { db: db(), mark: 0 }],
+            3 => vec![
+                Step::Branch { db: db(), name: name.clone(), mark: None },
+                Step::ReplaceDatabase { db: name, name: db(), by_rename: true },
+            ],
             _ => vec![Step::Upload { db: db(), like: Some(db()), statements: Vec::new() }],
         });
         let commit = self.commit();

@@ -130,6 +130,29 @@ impl Run<'_> {
         Ok(())
     }
 
+    pub(super) fn replace_database(&mut self, db: &str, name: &str, by_rename: bool) -> Checked {
+        let (Some(source), Some(target)) = (self.model.get(db), self.model.get(name)) else { return Ok(()) };
+        let mut state = source.copy();
+        state.may_have_quota = target.may_have_quota;
+        let path = format!("/v1/db/{db}/{}", if by_rename { "rename" } else { "branches" });
+        let body = json!({ "name": name, "replace": true }).to_string();
+        let response = self.system.write("POST", &path, body.as_bytes())?;
+        let history = response.header("d3b-history").map(str::to_owned);
+        let required = if db == name { Required::Error("exists") } else { Required::Success };
+        if self.took_effect(name, response, true, required)? {
+            state.marks = std::mem::take(&mut self.database(name).marks);
+            if by_rename {
+                self.rename_in_model(db, name);
+                self.end_feeds(&history.expect("missing history ID"));
+            }
+            self.model.insert(name.to_owned(), state);
+            self.orphan_transactions(name);
+            self.check_database(name)?;
+            self.count("checks: replacement");
+        }
+        Ok(())
+    }
+
     pub(super) fn rename_in_model(&mut self, db: &str, name: &str) {
         let database = self.model.remove(db).expect("the database exists");
         self.model.insert(name.to_owned(), database);

@@ -138,6 +138,7 @@ impl<'a> Run<'a> {
             Step::Mark { db } => self.mark(db),
             Step::Branch { db, name, mark } => self.branch(db, name, *mark),
             Step::Rollback { db, mark } => self.rollback(db, *mark),
+            Step::ReplaceDatabase { db, name, by_rename } => self.replace_database(db, name, *by_rename),
             Step::Rename { db, name } => self.rename(db, name),
             Step::Drop { db } => self.drop_database(db),
             Step::Suspend { db } => self.suspend(db),

@@ -45,6 +45,13 @@ impl Run<'_> {
         self.check_subscriber(db)
     }
 
+    /// A database that replaces another keeps its history ID, but not its change feed.
+    pub(super) fn end_feeds(&mut self, history: &str) {
+        for subscriber in self.subscribers.values_mut() {
+            subscriber.feed.take_if(|feed| feed.history == history);
+        }
+    }
+
     pub(super) fn check_subscriber(&mut self, db: &str) -> Checked {
         let Some(database) = self.model.get(db).filter(|database| database.is_exact) else { return Ok(()) };
         let session = database.connect();
