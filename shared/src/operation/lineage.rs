@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::restore::RestorePoint;
 use crate::{DatabaseId, DatabaseName, Slot};
 
 /// Maximum number of former names. States from before the oldest one cannot be restored by the owner.
@@ -74,6 +75,16 @@ impl Lineage {
             let oldest = self.former_names.remove(0);
             self.since = oldest.until;
             self.since_ms = oldest.until_ms;
+        }
+    }
+
+    /// Whether `point` precedes the lineage.
+    #[must_use]
+    pub fn starts_after(&self, point: RestorePoint) -> bool {
+        match point {
+            RestorePoint::End => false,
+            RestorePoint::Slot(slot) => slot < self.since.0,
+            RestorePoint::Time(time_ms) => time_ms < self.since_ms,
         }
     }
 

@@ -444,6 +444,14 @@ fn owner_reaches_only_own_past() {
     let own = auth.sql(&ann, "notes", "CREATE TABLE t(x)").expect(200).slot();
     auth.create(&ann, "notes").expect(200);
     post(&ann, "notes/branches", from_foreign("draft")).expect_error(Code::NotFound);
+    let admin_of_name = auth.account("bob", "admin", &["notes", "draft"]);
+    post(&admin_of_name, "notes/branches", from_foreign("draft")).expect_error(Code::NotFound);
+    // A rollback would hand the rows to the new owner.
+    post(&auth.root, "notes/rollback", json!({ "slot": foreign })).expect_error(Code::NotFound);
+    post(&auth.root, "notes/branches", json!({ "name": "early", "slot": foreign - 2 })).expect_error(Code::NotFound);
+    post(&auth.root, "notes/branches", from_foreign("rescued")).expect(201);
+    auth.sql(&auth.root, "rescued", "SELECT * FROM secret").expect(200);
+    assert_eq!(auth.get(&auth.root, "/v1/db/rescued").expect(200).json::<DatabaseInfo>().owner, "root");
     post(&ann, "notes/branches", json!({ "name": "ungranted" })).expect_error(Code::Forbidden);
     post(&ann, "notes/rename", json!({ "name": "ungranted" })).expect_error(Code::Forbidden);
     post(&ann, "notes/branches", json!({ "name": "draft", "slot": own })).expect(201);

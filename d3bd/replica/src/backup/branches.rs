@@ -74,7 +74,7 @@ struct DatabaseCopy {
 
 impl Branches {
     /// Copies the database as of `point` to `target`. [`RestorePoint::End`] is the current state, and needs no backup. An
-    /// admin of all databases can also branch from the past of a database that has been dropped.
+    /// admin of all databases can also branch from the past of a database that has been dropped, even if a later one has its name.
     ///
     /// # Errors
     ///
@@ -90,19 +90,21 @@ impl Branches {
     ) -> Result<WriteResponse, ApiError> {
         let attempt = async {
             let author = author_of(&options)?;
-            let source = match self.find_owned(db, &author, deadline).await {
-                Err(error) if error.code == Code::DatabaseNotFound && point != RestorePoint::End => {
-                    if !self.is_cluster_admin(&author).await? {
-                        return Err(error);
-                    }
-                    None
-                }
+            let reaches_dropped = point != RestorePoint::End && self.is_cluster_admin(&author).await?;
+            let current = match self.find_owned(db, &author, deadline).await {
+                Err(error) if reaches_dropped && error.code == Code::DatabaseNotFound => None,
                 found => Some(found?),
             };
+            let since_ms = current.as_ref().map(|it| it.lineage.since_ms);
+            let source = current.filter(|it| !(reaches_dropped && it.lineage.starts_after(point)));
             let replaced = self.find_replaced(db, &target, &author, deadline).await?;
             let copy = match &source {
                 Some(source) if point == RestorePoint::End => self.copy_current(source.id, options.deadline).await?,
-                _ => self.copy_past(db, source.as_ref().map(|it| it.lineage.clone()), point, options.deadline).await?,
+                Some(source) => self.copy_past(db, Some(source.lineage.clone()), point, options.deadline).await?,
+                None => self.copy_past(db, None, point, options.deadline).await.map_err(|error| match since_ms {
+                    Some(since_ms) if error.code == Code::DatabaseNotFound => created_later(db, point, since_ms),
+                    _ => error,
+                })?,
             };
             let (root, owner) = source.map_or((copy.id, String::new()), |it| (it.lineage.root, it.owner));
             let parent = Parent { name: db.clone(), root, time_ms: copy.time_ms };
@@ -457,13 +459,9 @@ fn plan_restore(
     };
     let name = match lineage {
         None => db,
-        Some(lineage) => lineage.name_after(Slot(slot), db).ok_or_else(|| {
-            not_found(format!(
-                "database {db} did not exist at {}; it was created at {}",
-                describe(point),
-                rfc3339(lineage.since_ms)
-            ))
-        })?,
+        Some(lineage) => {
+            lineage.name_after(Slot(slot), db).ok_or_else(|| created_later(db, point, lineage.since_ms))?
+        }
     };
     match inventory.plan(point, Some(name.as_str()), now_ms()) {
         // The name and the permission apply to that slot only.
@@ -471,6 +469,11 @@ fn plan_restore(
         Err(error) if error.code != Code::NotFound => Err(hide_store(error)),
         Ok(_) | Err(_) => Err(not_covered()),
     }
+}
+
+fn created_later(db: &DatabaseName, point: RestorePoint, since_ms: u64) -> ApiError {
+    let detail = format!("database {db} did not exist at {}; it was created at {}", describe(point), rfc3339(since_ms));
+    ApiError::new(Code::NotFound, detail).with_hint(WINDOWS_HINT)
 }
 
 fn describe(point: RestorePoint) -> String {
