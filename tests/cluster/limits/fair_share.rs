@@ -142,6 +142,7 @@ fn many_statements_get_no_more_cpu_time_than_few() {
         wait_until("time has passed", || used("other") > noisy + 300_000);
         3 * (used("shop") - quiet) > used("other") - noisy
     });
+    assert!(few >= 16 || metric(&auth, "d3b_cpu_throttled_seconds_total") > 0.0);
 }
 
 #[test]

@@ -65,6 +65,8 @@ struct Bucket {
     full_at: Instant,
     /// When its last pause ends, or else when it last did anything.
     active_at: Instant,
+    /// The same for its bulk work.
+    bulk_at: Option<Instant>,
     /// See [`CpuShares::register`].
     statements: Arc<()>,
 }
@@ -110,7 +112,10 @@ impl CpuShares {
     pub fn charge(&mut self, client: &Client, used: Duration, work: Work, now: Instant) -> Duration {
         let is_shared = self.is_shared();
         let Some(bucket) = self.clients.get_mut(client) else {
-            self.clients.insert(client.clone(), Bucket { full_at: now, active_at: now, statements: Arc::default() });
+            self.clients.insert(
+                client.clone(),
+                Bucket { full_at: now, active_at: now, bulk_at: None, statements: Arc::default() },
+            );
             return Duration::ZERO;
         };
         if !is_shared {
@@ -128,6 +133,9 @@ impl CpuShares {
         bucket.full_at = (bucket.full_at.max(now) + used.div_f64(rate)).min(now + BURST + PAUSE_MAX);
         let pause = bucket.full_at.saturating_duration_since(now + BURST);
         bucket.active_at = now + pause;
+        if work == Work::Bulk {
+            bucket.bulk_at = Some(now + pause);
+        }
         pause
     }
 
@@ -149,8 +157,10 @@ impl CpuShares {
         let busy = self.clients.values().filter(is_busy).count().max(1) as f64;
         let has_light = self.clients.values().any(|it| !is_busy(&it) && now < it.active_at + PROTECTED_FOR);
         // The light clients together count as one more.
-        let parts = busy + f64::from(has_light);
-        self.equal_share = self.cores / parts;
+        self.equal_share = self.cores / (busy + f64::from(has_light));
+        // If the run queues are long, a client may not get enough CPU time to look busy.
+        let has_bulk = |bucket: &&Bucket| bucket.bulk_at.is_some_and(|at| now < at + ACTIVE_FOR);
+        let parts = 1.0 + self.clients.values().filter(has_bulk).count() as f64;
         // A flood of short requests must not starve bulk work.
         let other_work = self.period.process.saturating_sub(last.process + last.bulk).div_duration_f64(length);
         let rate_min =
