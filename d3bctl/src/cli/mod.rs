@@ -544,7 +544,7 @@ pub enum TokenCommand {
         /// Token ID
         id: String,
     },
-    /// Revoke all tenant and shape tokens that have been issued for one database
+    /// Revoke the tenant tokens of one database, and its shape tokens except those signed without an iat claim
     Revoke {
         /// Database name
         #[arg(long)]

@@ -119,17 +119,22 @@ impl RequestContext {
         RequestContext { shared, head, caller, options, body: Some(body), json_bytes_max, body_memory }
     }
 
-    /// Admits the request under the limits of its database, if that has any.
-    pub(crate) fn apply_limits(&mut self) -> Result<()> {
-        let Some((db, limits)) = self.caller.limits() else { return Ok(()) };
-        self.options.timeout.max = limits.timeout_ms.map(Duration::from_millis);
-        self.shared.admission.admit_to_database(db, *limits)
+    /// Applies the maximum timeout of the request's database.
+    pub(crate) fn limit_timeout(&mut self) {
+        self.options.timeout.max =
+            self.caller.limits().and_then(|(_, limits)| limits.timeout_ms).map(Duration::from_millis);
+    }
+
+    /// Admits the request under the concurrency and rate limits of its database.
+    pub(crate) fn admit(&self) -> Result<()> {
+        self.caller.limits().map_or(Ok(()), |(db, limits)| self.shared.admission.admit_to_database(db, *limits))
     }
 
     /// Authorizes and admits a request whose database is not in its path.
     pub(crate) async fn admit_to(&mut self, role: Role, db: &DatabaseName) -> Result<()> {
         self.shared.authenticator.authorize_on(&mut self.caller, role, db.clone()).await?;
-        self.apply_limits()
+        self.limit_timeout();
+        self.admit()
     }
 
     /// Returns an empty reservation against the result memory budget.

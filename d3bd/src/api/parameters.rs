@@ -387,7 +387,7 @@ impl Timeout {
         Instant::now() + self.limit(self.given.unwrap_or(default.max(self.default)))
     }
 
-    fn limit(self, timeout: Duration) -> Duration {
+    pub(crate) fn limit(self, timeout: Duration) -> Duration {
         self.max.map_or(timeout, |max| timeout.min(max))
     }
 

@@ -126,6 +126,10 @@ async fn run_libsql(body: &str, ctx: &mut RequestContext) -> Result<Response> {
 
 async fn upload(ctx: &mut RequestContext) -> Result<Response> {
     let caller = ctx.caller.clone();
+    // The database of any other caller is only known from the body.
+    if let Some(tenant) = caller.tenant() {
+        ctx.admit_to(Role::Writer, &tenant.db).await?;
+    }
     let received = multipart::receive(ctx, |text| {
         let request = read_request(text)?;
         caller.check(Role::Writer, &request.table)?;

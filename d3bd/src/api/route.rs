@@ -30,6 +30,8 @@ pub(crate) struct Route {
     pub(crate) response: Vec<Content>,
     /// Whether errors are formatted for Hrana clients.
     pub(crate) is_hrana: bool,
+    /// See [`Route::continues_transactions`].
+    pub(crate) continues_transactions: bool,
 }
 
 impl Route {
@@ -65,9 +67,15 @@ impl Route {
         self
     }
 
+    /// Leaves it to the handler to [admit](super::context::RequestContext::admit) any work outside an open transaction.
+    pub(crate) fn continues_transactions(&mut self) -> &mut Route {
+        self.continues_transactions = true;
+        self
+    }
+
     pub(crate) fn hrana(&mut self) -> &mut Route {
         self.is_hrana = true;
-        self
+        self.continues_transactions()
     }
 
     pub(crate) fn takes<T: JsonSchema>(&mut self) -> &mut Route {

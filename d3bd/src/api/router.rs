@@ -193,7 +193,10 @@ fn route_filter<P: Send + 'static, A: Send + 'static, Q: QueryArgument>(
                 let (query, options) = query?;
                 ctx.options = options;
                 ctx.options.timeout = ctx.options.timeout.or(ctx.shared.options.timeout);
-                ctx.apply_limits()?;
+                ctx.limit_timeout();
+                if !route.continues_transactions {
+                    ctx.admit()?;
+                }
                 Ok(handler(prefix, path?, query, ctx))
             }),
         };

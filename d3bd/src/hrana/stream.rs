@@ -70,6 +70,7 @@ pub(super) struct Stream {
     /// The author of writes, or the error to return if the caller may not write.
     author: Result<Author, Box<ApiError>>,
     client: Client,
+    limits: d3b::api::limits::Limits,
     /// The options of the request, without `level`: Hrana reads are always linearizable.
     options: Options,
     state: Baton,
@@ -100,15 +101,19 @@ impl Stream {
     ///
     /// # Errors
     ///
-    /// Fails if `baton` is not valid for this database.
+    /// Fails if `baton` is not valid for this database, or if the request is not admitted.
     pub fn open(ctx: &RequestContext, db: DatabaseName, baton: Option<&str>) -> Result<Stream> {
         let mut state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
         state.session.settings.default_busy_timeout = ctx.options.timeout.duration();
+        if state.transaction.is_none() && state.suspended.is_none() {
+            ctx.admit()?;
+        }
         Ok(Stream {
             shared: Arc::clone(&ctx.shared),
             author: ctx.caller.author_for(&db),
             db,
             client: ctx.caller.client(),
+            limits: ctx.caller.limits().map(|(_, limits)| *limits).unwrap_or_default(),
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
@@ -139,6 +144,14 @@ impl Stream {
         &self.shared.services
     }
 
+    /// Admits work outside the transaction that the request has continued. After a refused `BEGIN`, no later statement may run.
+    fn admit(&mut self) -> Result<()> {
+        if let Err(refusal) = self.shared.admission.admit_to_database(&self.db, self.limits) {
+            self.failure = Some(Box::new(refusal));
+        }
+        self.check_failure()
+    }
+
     fn deadline(&self) -> Instant {
         self.options.timeout.deadline()
     }
@@ -148,7 +161,7 @@ impl Stream {
     }
 
     fn busy_timeout(&self) -> Option<Duration> {
-        self.state.session.settings.busy_timeout().map(|timeout| timeout.min(TIMEOUT_MAX))
+        self.state.session.settings.busy_timeout().map(|timeout| self.options.timeout.limit(timeout.min(TIMEOUT_MAX)))
     }
 
     /// Returns the baton for the next request.
@@ -453,6 +466,7 @@ impl Stream {
     ///
     /// Fails if the cluster is unavailable, or if another database has taken the stream's name.
     pub async fn prepare_streaming(&mut self) -> Result<Level> {
+        self.admit()?;
         let level = self.services().reads.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
         self.check_database().await?;
         self.bind_to_current().await;
@@ -486,6 +500,9 @@ impl Stream {
         self.check_results()?;
         // An open transaction is bound to its database by its host.
         if self.is_autocommit() {
+            if functions.is_none() || self.state.suspended.is_none() {
+                self.admit()?;
+            }
             self.check_database().await?;
         }
         let info = statement.sql.info().clone();
@@ -609,6 +626,7 @@ impl Stream {
     ///
     /// Fails if the write fails, or if earlier results already exceed their limit.
     pub async fn write(&mut self, statements: Vec<Statement>, autocommit: bool) -> Result<Vec<StatementResult>> {
+        self.admit()?;
         self.check_results()?;
         self.check_database().await?;
         self.abandon_rounds().await;
@@ -680,6 +698,7 @@ impl Stream {
 
     async fn begin(&mut self, mode: TransactionMode) -> Result<()> {
         self.abandon_rounds().await;
+        self.admit()?;
         let options = BeginOptions {
             mode,
             foreign_keys: self.state.session.settings.is_on(Flag::ForeignKeys),

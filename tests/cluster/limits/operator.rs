@@ -126,7 +126,7 @@ fn suspension_and_revocation_end_running_work_of_that_tenant_only() {
         assert!(read_to_end(&mut feed, LIMIT).closed, "{command}");
         auth.sql(tenant, "shop", COUNT).expect_error(code);
         auth.send(1, tenant, "POST", "/", &json!({"table": "shop", "query": COUNT, "args": []})).expect_error(code);
-        let reply = socket.call(json!({"type": "execute", "stream_id": 1, "stmt": {"sql": COUNT}}));
+        let reply = socket.call(json!({"type": "execute", "stream_id": 0, "stmt": {"sql": COUNT}}));
         assert_eq!(reply["type"], "response_error", "{command}");
         auth.send(1, &auth.root, "POST", &commit, &json!({})).expect_error(Code::TransactionNotFound);
         assert_eq!(auth.sql(&auth.root, "shop", COUNT).rows(), json!([[0]]));
@@ -220,4 +220,25 @@ fn monitor_reads_metrics_and_no_data() {
     for claims in [claims("shop", "reader"), json!({"shapes": [{"db": "shop", "table": "orders"}]})] {
         auth.get(&sign(&key, &claims), "/v1/db/shop/shape?table=orders&offset=-1").expect_error(Code::Forbidden);
     }
+}
+
+#[test]
+fn limits_count_a_transaction_once_and_never_refuse_its_requests() {
+    let (auth, tenant) = &start(1);
+    ctl(auth, "limits shop --concurrency 1");
+    let commit = hold_lock(auth, tenant);
+    auth.sql(tenant, "shop", COUNT).expect_error(Code::Overloaded);
+    auth.send(1, tenant, "POST", &commit.replace("commit", "heartbeat"), &json!({})).expect(204);
+    auth.send(1, tenant, "POST", &commit, &json!({})).expect(200);
+
+    ctl(auth, "limits shop --concurrency 2");
+    let pipeline = |baton: &Value, statements: &[&str]| {
+        let requests: Vec<_> = statements.iter().map(|sql| json!({"type": "execute", "stmt": {"sql": sql}})).collect();
+        auth.send(1, tenant, "POST", "/v1/db/shop/v3/pipeline", &json!({"baton": baton, "requests": requests}))
+    };
+    let [begun, _] = [(); 2].map(|()| pipeline(&Value::Null, &["BEGIN"]).expect(200).json::<Value>());
+    pipeline(&Value::Null, &[COUNT]).expect(429);
+    ctl(auth, "limits shop --concurrency 1");
+    let ended: Value = pipeline(&begun["baton"], &[INSERT, "COMMIT", COUNT]).expect(200).json();
+    assert_eq!([0, 1, 2].map(|at| &ended["results"][at]["type"]), ["ok", "ok", "error"], "{ended}");
 }

@@ -11,7 +11,7 @@ use d3b_engine::Readers;
 use foldhash::HashMap;
 
 use super::reads::Reads;
-use super::request::client;
+use super::request::client::{self, DatabasePermit};
 use crate::metrics;
 use crate::tasks::fair_share::PermitPool;
 
@@ -28,8 +28,7 @@ pub struct Admission {
 }
 
 struct DatabaseLoad {
-    /// Each request in progress holds a clone.
-    permit: Arc<()>,
+    permit: DatabasePermit,
     /// The theoretical arrival time of the [GCRA](https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm).
     due_at: Instant,
 }
@@ -60,13 +59,15 @@ impl Admission {
         Ok(())
     }
 
-    /// Charges the current request to its database.
+    /// Charges the current request to its database, once. A transaction is charged only when it begins, because its locks would stay
+    /// taken if it could not continue.
     ///
     /// # Errors
     ///
     /// Returns `overloaded` if that exceeds `limits`.
     pub fn admit_to_database(&self, db: &DatabaseName, limits: Limits) -> Result<(), ApiError> {
-        let Some(request) = limits.concurrency.or(limits.rate).and_then(|_| client::current()) else { return Ok(()) };
+        let request = limits.concurrency.or(limits.rate).and_then(|_| client::current());
+        let Some(request) = request.filter(|it| it.database_permit.get().is_none()) else { return Ok(()) };
         let now = Instant::now();
         let mut databases = lock(&self.databases);
         // Only before the map would grow, to amortize the cost.
@@ -80,7 +81,7 @@ impl Admission {
                 .with_hint("retry shortly; an admin can raise the limit with `d3bctl limits`")
                 .with_db(db.as_str())
         })?;
-        request.database_permit.get_or_init(|| permit);
+        request.database_permit.get_or_init(|| Arc::new(permit));
         Ok(())
     }
 }
@@ -91,7 +92,7 @@ impl DatabaseLoad {
     }
 
     /// Fails with the limit that is reached, and its unit.
-    fn admit(&mut self, limits: Limits, now: Instant) -> Result<Arc<()>, (u64, &'static str)> {
+    fn admit(&mut self, limits: Limits, now: Instant) -> Result<DatabasePermit, (u64, &'static str)> {
         if let Some(limit) = limits.concurrency.filter(|limit| self.in_progress() >= *limit) {
             return Err((limit, "concurrent requests"));
         }

@@ -21,6 +21,7 @@ use crate::{Result, encode};
 pub(crate) fn routes(api: &mut DatabaseRouter) {
     // Readers may use POST too. A statement that turns out to write is rejected when its write options are built.
     api.post(path!("query"), READ, post, "Execute a statement")
+        .continues_transactions()
         .read_options()
         .format()
         .takes::<statement::QueryBody<'_>>()
@@ -64,6 +65,9 @@ struct PostQuery {
 }
 
 async fn post(db: DatabaseName, query: PostQuery, ctx: &mut RequestContext) -> Result<Response> {
+    if query.transaction.is_none() {
+        ctx.admit()?;
+    }
     let form = ctx.form();
     let body = ctx.sql_body().await?;
     let statement = statement::read_query(&utf8(&body)?)?;

@@ -23,10 +23,14 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
         .takes::<BeginTransaction>()
         .returns::<OpenedTransaction>()
         .status(201);
-    api.delete(path!("transactions" / { id: String }), READ, roll_back, "Roll back a transaction").status(204);
+    api.delete(path!("transactions" / { id: String }), READ, roll_back, "Roll back a transaction")
+        .continues_transactions()
+        .status(204);
     api.post(path!("transactions" / { id: String } / "commit"), READ, commit, "Commit a transaction")
+        .continues_transactions()
         .returns::<SlotResponse>();
     api.post(path!("transactions" / { id: String } / "heartbeat"), READ, heartbeat, "Keep an idle transaction open")
+        .continues_transactions()
         .status(204);
 }
 

@@ -26,6 +26,9 @@ tokio::task_local! {
     static REQUEST: Arc<ClientRequest>;
 }
 
+/// Each clone is one unit of a database's concurrency.
+pub(crate) type DatabasePermit = Arc<()>;
+
 /// Context of one client request.
 #[derive(Debug)]
 pub struct ClientRequest {
@@ -41,8 +44,8 @@ pub struct ClientRequest {
     cause: OnceLock<Box<Rejection>>,
     /// Set when the request is [admitted](crate::Admission), and held until its response has been produced.
     pub(crate) permit: OnceLock<Permit>,
-    /// Likewise, if its database has limits. Each clone of the value is one request in progress.
-    pub(crate) database_permit: OnceLock<Arc<()>>,
+    /// Likewise, if its database has limits. The transaction that it starts shares it.
+    pub(crate) database_permit: OnceLock<Arc<DatabasePermit>>,
 }
 
 /// Detects that a client has abandoned a request, by disconnecting or by cancelling it.
@@ -92,16 +95,17 @@ impl ClientRequest {
         self.rights.as_ref().map(|_| &self.author)
     }
 
-    /// Returns the context for a transaction that this request starts. It holds neither the request's permits nor its connection.
+    /// Returns the context for a transaction that this request starts. It may outlive the connection.
     pub(crate) fn fork(&self) -> ClientRequest {
-        let client = self.cpu.client().clone();
-        ClientRequest::new(
+        let link = ClientLink::new(NO_SOCKET);
+        let fork = ClientRequest::new(
             self.id.clone(),
             self.author.clone(),
-            client,
+            self.cpu.client().clone(),
             self.rights.clone(),
-            ClientLink::new(NO_SOCKET),
-        )
+            link,
+        );
+        ClientRequest { database_permit: self.database_permit.clone(), ..fork }
     }
 
     /// Makes the request fail with `cancelled`.
