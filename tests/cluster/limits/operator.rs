@@ -242,3 +242,19 @@ fn limits_count_a_transaction_once_and_never_refuse_its_requests() {
     let ended: Value = pipeline(&begun["baton"], &[INSERT, "COMMIT", COUNT]).expect(200).json();
     assert_eq!([0, 1, 2].map(|at| &ended["results"][at]["type"]), ["ok", "ok", "error"], "{ended}");
 }
+
+#[test]
+fn killed_retry_reports_the_outcome_of_its_first_attempt() {
+    let (auth, tenant) = &start(1);
+    let url = auth.cluster.replica(1).url("/v1/db/shop/query");
+    let headers = [("authorization", &*format!("Bearer {tenant}")), ("idempotency-key", "once")];
+    let insert =
+        || auth.cluster.http.send("POST", &url, &headers, json!({"sql": INSERT}).to_string()).expect(200).slot();
+    let slot = insert();
+    hold_lock(auth, tenant);
+    std::thread::scope(|scope| {
+        let retry = scope.spawn(insert);
+        ctl(auth, &format!("kill {}", wait_listed(auth, RequestKind::Write, WaitState::LockWait).id));
+        assert_eq!(retry.join().unwrap(), slot);
+    });
+}

@@ -409,7 +409,9 @@ pub(crate) fn auth_failure(
         Operation::Catalogue(
             CatalogueOperation::Access(_) | CatalogueOperation::Sink(_) | CatalogueOperation::Refusal { .. },
         ) => true,
-        _ if operation.may_concern_any() => rights.include_everywhere(Role::Admin),
+        _ if operation.may_concern_any() || author.is_some_and(|it| it.is_exempt) => {
+            rights.include_everywhere(Role::Admin)
+        }
         _ => rights.include(Role::Writer, &operation.subject()),
     };
     Ok(match (is_valid, is_allowed) {

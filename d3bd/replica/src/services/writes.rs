@@ -130,7 +130,8 @@ impl Writes {
             Err(error) if may_look_up(&error) && error.code.status() != 503 => error,
             outcome => return outcome,
         };
-        match self.stored(db, scope, &options, Instant::now() + LOOKUP_TIMEOUT).await {
+        let lookup = self.stored(db, scope, &options, Instant::now() + LOOKUP_TIMEOUT);
+        match client::despite_cancellation(lookup).await {
             Ok(stored) => stored.unwrap_or(Err(refusal)),
             // These codes never claim that a write with a key had no effect.
             Err(_) if refusal.code.retry() != d3b::Retry::Never => Err(refusal),
@@ -170,7 +171,7 @@ impl Writes {
         error: ApiError,
         options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
-        if options.key.is_none() || !may_look_up(&error) || error.is_transient() {
+        if options.key.is_none() || !may_look_up(&error) || error.is_transient() || error.code == Code::Cancelled {
             return Err(error);
         }
         let db = error.db.clone();
@@ -382,9 +383,7 @@ fn is_final(rejection: &d3b::Rejection) -> bool {
 
 /// Whether an error leaves open what earlier attempts have done, and the client is allowed to learn that.
 fn may_look_up(error: &ApiError) -> bool {
-    error.is_refusal()
-        && error.effect == Effect::None
-        && !matches!(error.code, Code::Unauthorized | Code::Forbidden | Code::Cancelled)
+    error.is_refusal() && error.effect == Effect::None && !matches!(error.code, Code::Unauthorized | Code::Forbidden)
 }
 
 /// Explains a timeout while a write was waiting for capacity in the engine's queues.

@@ -95,7 +95,7 @@ impl ClientRequest {
         self.rights.as_ref().map(|_| &self.author)
     }
 
-    /// Returns the context for a transaction that this request starts. It may outlive the connection.
+    /// Returns the context for work that may outlive this request and its connection, such as a transaction.
     pub(crate) fn fork(&self) -> ClientRequest {
         let link = ClientLink::new(NO_SOCKET);
         let fork = ClientRequest::new(
@@ -127,6 +127,14 @@ pub fn detach<R>(work: impl Future<Output = R>) -> impl Future<Output = R> {
         ClientRequest::new(String::new(), Author::anyone(None), current_client(), None, ClientLink::new(NO_SOCKET)),
         work,
     )
+}
+
+/// Runs `work` with the rights of the current request, even if that has been cancelled.
+pub(crate) async fn despite_cancellation<R>(work: impl Future<Output = R>) -> R {
+    match current() {
+        Some(request) => serve(request.fork(), work).await,
+        None => work.await,
+    }
 }
 
 /// Returns the current task's request.
