@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use d3b::Client;
@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) client: Client,
+    /// Who has authenticated on a WebSocket. Behind a proxy, `client` is the same for all.
+    pub(crate) user: OnceLock<Client>,
     opened: Instant,
     /// When the server last sent data, in milliseconds since `opened`, or `BUSY` while a request is being handled.
     last_sent: AtomicU64,
@@ -77,6 +79,10 @@ impl Connection {
         }
     }
 
+    fn owner(&self) -> &Client {
+        self.user.get().unwrap_or(&self.client)
+    }
+
     fn age(&self) -> u64 {
         u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(BUSY - 1)
     }
@@ -106,7 +112,14 @@ impl Connections {
         let opened = Instant::now();
         let last_sent = AtomicU64::new(0);
         let evicted = CancellationToken::new();
-        let connection = Arc::new(Connection { client, opened, last_sent, evicted, is_closed: AtomicBool::new(false) });
+        let connection = Arc::new(Connection {
+            client,
+            user: OnceLock::new(),
+            opened,
+            last_sent,
+            evicted,
+            is_closed: AtomicBool::new(false),
+        });
         self.open.push(Arc::downgrade(&connection));
         connection
     }
@@ -121,9 +134,9 @@ impl Connections {
     pub(crate) fn evict(&mut self) {
         let open: Vec<Arc<Connection>> = self.open.iter().filter_map(Weak::upgrade).collect();
         let mut counts: HashMap<&Client, usize> = HashMap::new();
-        open.iter().for_each(|connection| *counts.entry(&connection.client).or_default() += 1);
+        open.iter().for_each(|connection| *counts.entry(connection.owner()).or_default() += 1);
         let idle =
-            open.iter().filter_map(|connection| Some(((counts[&connection.client], connection.idle()?), connection)));
+            open.iter().filter_map(|connection| Some(((counts[connection.owner()], connection.idle()?), connection)));
         if let Some((_, connection)) = idle.rev().max_by_key(|(rank, _)| *rank) {
             connection.evicted.cancel();
             self.evicted.push(Arc::clone(connection));

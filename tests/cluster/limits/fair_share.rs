@@ -127,6 +127,17 @@ fn tenants_behind_a_proxy_leave_connections_for_each_other_and_for_probes() {
     auth.get("", "/livez").expect(200);
 }
 
+#[test]
+fn idle_websockets_behind_a_proxy_evict_only_each_other() {
+    let options = ClusterOptions::replicas(1).flag("--connections-max", "32").flag("--trusted-proxies", "127.0.0.1");
+    let auth = AuthCluster::with(options);
+    let connect = |token: &str| crate::api::websocket::TestSocket::greeted(auth.cluster.replica(1), token);
+    let mut quiet = connect(&auth.root);
+    let greedy = sign(&new_key(&auth), &claims("shop", "reader"));
+    let _idle: Vec<_> = (0..40).map(|_| connect(&greedy)).collect();
+    assert_eq!(quiet.value("SELECT 1"), "1");
+}
+
 /// This compares two amounts of CPU time, so it does not depend on the speed of the machine.
 #[test]
 fn many_statements_get_no_more_cpu_time_than_few() {

@@ -109,6 +109,7 @@ impl SocketSession {
         if self.client().is_some_and(|client| *client != hello.client) {
             return Err(ApiError::new(Code::Forbidden, "a repeated hello must use the same account"));
         }
+        self.link.client.connection.user.get_or_init(|| hello.client.clone());
         self.hello = Some(Arc::new(hello));
         Ok(())
     }
