@@ -355,9 +355,8 @@ fn rename_exports_the_same_keys_from_a_later_copy() {
 fn replacement_keeps_the_keys_of_both_names() {
     let mut lab = Lab::with_tables(Options::default(), ["next", "shop"]);
     let id = lab.id("next");
-    let prepared = lab.one_keyed("once", insert("next"));
-    lab.clock_ms += 1;
     let live = lab.one_keyed("once", insert("shop"));
+    let prepared = lab.one_keyed("once", insert("next"));
     check_code(&lab.one(rename_over("next", "next")), Code::Exists);
     check_code(&lab.one(rename_over("next", "missing")), Code::DatabaseNotFound);
     assert_eq!(catalogue_result(&lab.one(rename_over("next", "shop"))), (id, true));
@@ -368,6 +367,19 @@ fn replacement_keeps_the_keys_of_both_names() {
     lab.one(create("next"));
     assert_eq!(lab.one_keyed("once", insert("next")).executed_at, prepared.slot);
     assert_eq!(rows(&mut lab, "shop"), Value::Integer(2));
+}
+
+#[test]
+fn replacement_brings_no_keys_of_its_other_name() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let first = lab.one_keyed("first", insert("shop"));
+    lab.one(rename("shop", "old"));
+    lab.one_keyed("private", insert("old"));
+    lab.one(create("shop"));
+    lab.one(rename_over("old", "shop"));
+    assert_eq!(lab.one_keyed("first", insert("shop")).executed_at, first.slot);
+    results(&lab.one_keyed("private", insert("shop")));
+    assert_eq!(rows(&mut lab, "shop"), Value::Integer(3));
 }
 
 #[test]

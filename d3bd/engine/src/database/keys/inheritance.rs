@@ -178,7 +178,7 @@ impl Cutoffs {
     }
 }
 
-/// Copies a database's keys into the replacement that `entry` creates or renames. If both have a key, the last use wins.
+/// Copies a database's keys into the replacement that `entry` creates or renames. That must have released any keys of its own.
 pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) -> rusqlite::Result<()> {
     if mutant!(KeysLostOnReplace) {
         return Ok(());
@@ -188,12 +188,14 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
     let sql =
         format!("SELECT {columns}, iif(slot > ?2, answer) FROM sqlite_d3b_requests WHERE slot > ?1 ORDER BY slot");
     let mut read = from.prepare(&sql)?;
-    let mut write = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
+    // Both have the same row if the replacement has had this name before.
+    let upsert =
+        "ON CONFLICT(slot) DO UPDATE SET key = excluded.key, answer = excluded.answer WHERE time_ms = excluded.time_ms";
+    let mut write = to.prepare(&format!("INSERT {INSERT} {upsert}"))?;
     let dropped = requests::dropped_result();
     let mut rows = read.query([cutoffs.keys_after, cutoffs.results_after])?;
     while let Some(row) = rows.next()? {
         let key = KeyRow::read(row)?;
-        requests::release(to, &key.key, key.time_ms)?;
         key.insert(&mut write, row.get_ref(6)?.as_blob_or_null()?.unwrap_or(&dropped), entry.slot)?;
     }
     Ok(())

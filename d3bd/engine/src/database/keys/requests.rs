@@ -318,6 +318,12 @@ pub(super) fn release(database: &impl InternalSql, key: &str, before_ms: u64) ->
     database.own(sql)?.execute((key, before_ms)).map(drop)
 }
 
+/// [Releases](release) all keys, and removes their results.
+pub(crate) fn release_all(database: &Database) -> rusqlite::Result<()> {
+    let sql = format!("/*d3b*/UPDATE sqlite_d3b_requests SET key = {ORIGINAL_KEY} || '\nslot ' || slot, answer = ?");
+    database.own(&sql)?.execute([dropped_result()]).map(drop)
+}
+
 /// Replaces the stored outcome of an entry, in the open transaction.
 pub(crate) fn overwrite(database: &Database, entry: Entry<'_>, outcome: &Outcome) -> rusqlite::Result<()> {
     let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET code = ?, answer = ? WHERE slot = ?";
