@@ -215,6 +215,24 @@ fn replacement_is_atomic_and_can_be_rolled_back() {
 }
 
 #[test]
+fn corrupt_target_does_not_take_its_replacement_out_of_service() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--scrub-bytes-per-second", "0"));
+    ["shop", "next"].into_iter().for_each(|db| cluster.create_with(db, "t(x)"));
+    let write = json!({ "sql": "INSERT INTO t VALUES(1) RETURNING zeroblob(9000), 'a result'" });
+    keyed(&cluster, "write", "/v1/db/shop/query", &write).expect(200);
+    let replica = cluster.replica_mut(1);
+    let path = replica.file_of("shop");
+    replica.stop();
+    let mut bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(8).rposition(|text| text == b"a result").unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    replica.start_ready();
+    replica.post("/v1/db/next/rename", &json!({ "name": "shop", "replace": true })).expect_error(Code::DatabaseFenced);
+    insert(replica, "next", 1);
+}
+
+#[test]
 fn replaced_database_keeps_its_owner_tokens_and_quota() {
     let auth = AuthCluster::with(ClusterOptions::replicas(1));
     let ann = auth.account("ann", "writer", &["live", "next", "foreign"]);
@@ -449,6 +467,8 @@ fn owner_reaches_only_own_past() {
     // A rollback would hand the rows to the new owner.
     post(&auth.root, "notes/rollback", json!({ "slot": foreign })).expect_error(Code::NotFound);
     post(&auth.root, "notes/branches", json!({ "name": "early", "slot": foreign - 2 })).expect_error(Code::NotFound);
+    post(&auth.root, "notes/branches", json!({ "name": "shop", "slot": foreign, "replace": true }))
+        .expect_error(Code::NotFound);
     post(&auth.root, "notes/branches", from_foreign("rescued")).expect(201);
     auth.sql(&auth.root, "rescued", "SELECT * FROM secret").expect(200);
     assert_eq!(auth.get(&auth.root, "/v1/db/rescued").expect(200).json::<DatabaseInfo>().owner, "root");

@@ -296,6 +296,18 @@ impl Describer {
         Usage { reads: counts.reads, writes: counts.writes, cpu_us: counts.cpu_ns / 1_000, ..usage }
     }
 
+    /// Reads all idempotency keys and stored results of a database, which verifies their pages.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `database-fenced` if one is corrupt.
+    pub fn check_requests(&self, db: &DatabaseName, token: &CancelToken) -> Result<(), Rejection> {
+        let sql = "/*d3b*/SELECT count(answer || fingerprint) FROM sqlite_d3b_requests";
+        self.catalogue.read_database(db, token.deadline(), |connection| {
+            connection.run_cancellable(token, |connection| Ok(connection.value::<i64>(sql, []).map(drop)?))
+        })
+    }
+
     /// Looks for a request in a database, then in the catalogue. Fails with `db-not-found` after a concurrent rename.
     fn find_request<T>(
         &self,

@@ -96,8 +96,10 @@ impl Branches {
                 found => Some(found?),
             };
             let since_ms = current.as_ref().map(|it| it.lineage.since_ms);
-            let source = current.filter(|it| !(reaches_dropped && it.lineage.starts_after(point)));
             let replaced = self.find_replaced(db, &target, &author, deadline).await?;
+            // A mistaken time must not hand an earlier tenant's rows to the owner of the target.
+            let source =
+                current.filter(|it| !(reaches_dropped && replaced.is_none() && it.lineage.starts_after(point)));
             let copy = match &source {
                 Some(source) if point == RestorePoint::End => self.copy_current(source.id, options.deadline).await?,
                 Some(source) => self.copy_past(db, Some(source.lineage.clone()), point, options.deadline).await?,
@@ -156,6 +158,11 @@ impl Branches {
             let replaces = self.find_replaced(db, &target, &author, deadline).await?.is_some();
             let to = target.name;
             if replaces {
+                // If the target's keys proved corrupt later, the source would be out of service too.
+                let read = ReadOptions::linearizable(options.deadline);
+                self.reads
+                    .on_database(to.clone(), read, |readers, db, token| readers.metadata.check_requests(db, token))
+                    .await?;
                 self.quotas.check_replacement(db, &to, self.is_cluster_admin(&author).await?, deadline).await?;
             } else {
                 let name = to.clone();
