@@ -150,7 +150,7 @@ pub(super) fn delete_token(id: &str, session: &Session, output: &mut Output) -> 
 pub(super) fn revoke_tenant_tokens(db: &str, session: &Session, output: &mut Output) -> Result<()> {
     let tokens = format!("the tenant and shape tokens of {db}");
     confirm(session, &format!("revoke {tokens}"))?;
-    report(session.delete(&["v1", "db", db, "tokens"], CATALOGUE)?, &format!("revoked {tokens}"), output)
+    report(session.delete(&["v1", "db", db, "tokens"], db)?, &format!("revoked {tokens}"), output)
 }
 
 /// Switches from a saved login to the account's password, for commands that grant long-lived access. A login is an

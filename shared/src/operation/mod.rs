@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::operation::lineage::RestoreOrigin;
 use crate::sql::{StatementInfo, Vacuum};
-use crate::{DatabaseId, DatabaseName, Digest, IdempotencyKey, Rejection};
+use crate::{AccessChange, DatabaseId, DatabaseName, Digest, IdempotencyKey, Rejection};
 
 pub use catalogue::{CatalogueChange, CatalogueOperation, InsertMode};
 pub use database::{Batch, DatabaseOperation, MediaChange};
@@ -110,6 +110,9 @@ impl Operation {
             Operation::Catalogue(
                 CatalogueOperation::Refusal { db, .. }
                 | CatalogueOperation::Quota { db: Some(db), .. }
+                | CatalogueOperation::Access(
+                    AccessChange::SetLimits { db: Some(db), .. } | AccessChange::RevokeTenantTokens { db },
+                )
                 | CatalogueOperation::Sink(sink::SinkChange::Add { db, .. }),
             ) => db.clone(),
             _ => self.subject(),
