@@ -109,6 +109,7 @@ impl CatalogueWork {
             CatalogueOperation::Refusal { rejection, .. } => (Err((**rejection).clone().into()), String::new()),
             CatalogueOperation::Quota { db, setting } => {
                 let set = atomically(catalogue, entry, false, |it| {
+                    access::check_admin(it, entry.author)?;
                     quotas::change(it, entry, db.as_ref(), LimitKind::Size, *setting)
                 });
                 (set.map(|()| Vec::new()), format!("quota {} {setting}", db.as_ref().map_or("", DatabaseName::as_str)))

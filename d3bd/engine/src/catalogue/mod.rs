@@ -425,7 +425,11 @@ fn record_drop(
 /// Records that a drop or a rename has left a name without a database.
 fn release_name(catalogue: &Database, entry: Entry<'_>, name: &DatabaseName) -> rusqlite::Result<()> {
     released::record(catalogue, entry, name)?;
-    quotas::release(catalogue, entry, name)?;
+    match access::check_admin(catalogue, entry.author) {
+        Ok(()) => quotas::release(catalogue, entry, name)?,
+        Err(OperationError::Rejected(_)) => {}
+        Err(OperationError::Failed(error)) => return Err(error),
+    }
     inheritance::begin_export(catalogue, name, entry)
 }
 

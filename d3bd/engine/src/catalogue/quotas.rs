@@ -10,7 +10,6 @@ use d3b_sqlite::error::OperationError;
 use foldhash::HashMap;
 use rusqlite::{Connection, params};
 
-use super::access;
 use crate::database::{Database, InternalSql};
 use crate::entry::Entry;
 
@@ -27,7 +26,7 @@ const RETAINED_MS: u64 = 30 * 24 * 3_600_000;
 /// Capacity of the [`QuotaCache`]. It is cleared when full.
 const CACHED_MAX: usize = 16 * 1024;
 
-/// Sets a quota of a database, or the cluster default.
+/// Sets a quota of a database, or the cluster default. The caller authorizes the change.
 pub(crate) fn change(
     catalogue: &Database,
     entry: Entry<'_>,
@@ -35,7 +34,6 @@ pub(crate) fn change(
     kind: LimitKind,
     setting: QuotaSetting,
 ) -> Result<(), OperationError> {
-    access::check_admin(catalogue, entry.author)?;
     if let Some(db) = db {
         if db.is_catalogue() {
             return Err(Rejection::new(Code::StatementDenied, "the catalogue has no quota").into());
@@ -50,14 +48,10 @@ pub(crate) fn change(
     Ok(store(catalogue, entry, kind, db.map_or(DEFAULT, DatabaseName::as_str), value)?)
 }
 
-/// Removes the quota of a name that no longer has a database, if the author could have removed it anyway. Otherwise an owner
-/// could shed its quota by dropping its database and creating it again.
+/// Removes the quota of a name that no longer has a database. Call it only if the author could have removed it anyway.
+/// Otherwise an owner could shed its quota by dropping its database and creating it again.
 pub(crate) fn release(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName) -> rusqlite::Result<()> {
-    match access::check_admin(catalogue, entry.author) {
-        Ok(()) => LimitKind::ALL.into_iter().try_for_each(|kind| store(catalogue, entry, kind, db.as_str(), None)),
-        Err(OperationError::Rejected(_)) => Ok(()),
-        Err(OperationError::Failed(error)) => Err(error),
-    }
+    LimitKind::ALL.into_iter().try_for_each(|kind| store(catalogue, entry, kind, db.as_str(), None))
 }
 
 /// Gives a branch or a renamed database the quota of its source. A quota that was left on the name `to` takes precedence if it
