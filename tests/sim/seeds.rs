@@ -64,7 +64,7 @@ fn fixed_seeds_with_read_replicas() {
 #[test]
 fn fixed_seeds_with_transactions() {
     let mut covered = Vec::new();
-    for (engine, seeds) in [(MachineKind::Fake, 0..25), (MachineKind::Real, 0..3)] {
+    for (engine, seeds) in [(MachineKind::Fake, 0..60), (MachineKind::Real, 0..3)] {
         let options = RunOptions { scale: Scale::Transactions, ..options(engine) };
         let reports = seeds.map(|seed| run(seed, options).unwrap_or_else(|failure| panic!("{engine:?}: {failure}")));
         let runs: Vec<_> = reports.map(|report| report.transactions).collect();
