@@ -704,7 +704,7 @@ fn first_subset_replays_recent_changes() {
         (text(&stored["token"]), &[3][..]),
         (issued_at(json!(1)), &[2, 3]),
         (issued_at(json!(now_ms / 1_000)), &[]),
-        (issued_at(json!(u32::MAX)), &[]),
+        (issued_at(json!(now_ms / 1_000 + 1)), &[]),
         (issued_at(Value::Null), &[]),
     ] {
         assert_eq!(replayed(&[("token", &token)]), expected);
