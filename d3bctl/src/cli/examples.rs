@@ -21,6 +21,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
         "limits",
         &[
             "d3bctl limits shop --access suspended",
+            "d3bctl limits shop --access read-write",
             "d3bctl limits --default --timeout-max 5s --concurrency 16 --rate 500",
             "d3bctl limits shop",
         ],
