@@ -383,6 +383,16 @@ fn replacement_brings_no_keys_of_its_other_name() {
 }
 
 #[test]
+fn replacement_regains_its_keys_with_its_former_name() {
+    let mut lab = Lab::with_tables(Options::default(), ["next", "shop"]);
+    let first = lab.one_keyed("once", insert("next"));
+    lab.one(rename_over("next", "shop"));
+    lab.one(rename("shop", "next"));
+    assert_eq!(lab.one_keyed("once", insert("next")).executed_at, first.slot);
+    assert_eq!(rows(&mut lab, "next"), Value::Integer(1));
+}
+
+#[test]
 fn recovers_across_replacements() {
     let append = |lab: &mut Lab| {
         for database in ["a", "b", "live"] {

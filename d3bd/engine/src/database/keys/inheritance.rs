@@ -218,7 +218,10 @@ pub(crate) fn copy_dropped_keys(
         KeyRow::COLUMNS
     );
     let mut read = catalogue.prepare(&sql)?;
-    let mut write = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
+    // The database still has the row, with a released key, if it left this name to replace another database.
+    let upsert = "ON CONFLICT(slot) DO UPDATE SET key = excluded.key WHERE time_ms = excluded.time_ms \
+                  AND NOT EXISTS (SELECT 1 FROM sqlite_d3b_requests WHERE key = excluded.key)";
+    let mut write = to.prepare(&format!("INSERT OR IGNORE {INSERT} {upsert}"))?;
     let dropped = requests::dropped_result();
     let markers = markers(catalogue, name, entry.slot, entry.time_ms)?;
     let after = markers.iter().rfind(|(_, code)| code == DISCARDED).map_or(i64::MIN, |(slot, _)| *slot);
