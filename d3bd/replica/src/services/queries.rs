@@ -12,7 +12,7 @@ use super::reads::Reads;
 use super::request::client::acquire_permit;
 use super::request::errors::about;
 use super::request::options::{Level, ReadOptions, WriteOptions};
-use super::request::statements::{Counted, StatementKind, StatementList};
+use super::request::statements::{Counted, StatementKind, StatementList, listed_text};
 use super::writes::{WriteResponse, Writes};
 use crate::metrics;
 use crate::tasks::fair_share::PermitPool;
@@ -189,7 +189,7 @@ impl Queries {
                 Some(acquire_permit(&self.streams, Some(deadline)).await?)
             }
         };
-        let running = self.statements.begin(&db, StatementKind::Read, &statement.sql);
+        let running = self.statements.begin(&db, StatementKind::Read, listed_text(&statement.sql));
         let listed = Arc::clone(&running);
         self.reads
             .on_database(db, options, move |readers, db, token| {
@@ -214,7 +214,7 @@ impl Queries {
         options: ReadOptions,
     ) -> Result<(Vec<StatementResult>, Slot), ApiError> {
         let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
-        let running = self.statements.begin(&db, StatementKind::Read, &texts.join("; "));
+        let running = self.statements.begin(&db, StatementKind::Read, listed_text(&texts.join("; ")));
         let listed = Arc::clone(&running);
         self.reads
             .on_database(db, options, move |readers, db, token| {

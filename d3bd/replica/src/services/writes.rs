@@ -248,7 +248,7 @@ impl Writes {
         let command = Bytes::from(d3b::command::encode(&Command { origin, author, serial, counters, limits, keyed }));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
         let permit = self.admit_write(&db, command.len().max(statement_bytes), options.deadline).await?;
-        let running = self.statements.begin(&db, StatementKind::Write(ticket), &text);
+        let running = self.statements.begin(&db, StatementKind::Write(ticket), text);
         self.driver.check_disk_space(need, command.len())?;
         let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
         let reply = self.driver.replies.expect_write(ticket, (pin, permit));

@@ -15,6 +15,11 @@ use super::client::{self, ClientRequest};
 /// Maximum length of a statement in listings and log messages, in bytes.
 pub(crate) const TEXT_BYTES_MAX: usize = 2_000;
 
+/// Returns the part of a statement that is listed.
+pub(crate) fn listed_text(sql: &str) -> String {
+    d3b::truncate_bytes(sql, TEXT_BYTES_MAX).to_owned()
+}
+
 /// A [`RequestKind`], with what identifies it to the driver or the transaction host.
 #[derive(Clone, Copy)]
 pub(crate) enum StatementKind {
@@ -74,8 +79,8 @@ impl StatementList {
         StatementList { slow, next: AtomicU64::new(0), statements: Mutex::default() }
     }
 
-    /// Registers a statement or transaction of the current request.
-    pub fn begin(self: &Arc<Self>, db: &DatabaseName, kind: StatementKind, text: &str) -> Listed {
+    /// Registers a statement or transaction of the current request. `text` has at most [`TEXT_BYTES_MAX`] bytes.
+    pub fn begin(self: &Arc<Self>, db: &DatabaseName, kind: StatementKind, text: String) -> Listed {
         let current = client::current();
         let (request, state) = match kind {
             StatementKind::Read => (current, WaitState::Queued),
@@ -89,7 +94,7 @@ impl StatementList {
             kind,
             started_at: Instant::now(),
             since_ms: OnceLock::new(),
-            text: Mutex::new(d3b::truncate_bytes(text, TEXT_BYTES_MAX).to_owned()),
+            text: Mutex::new(text),
             state: Mutex::new(state),
             rows: AtomicU64::new(0),
             slot: AtomicU64::new(0),

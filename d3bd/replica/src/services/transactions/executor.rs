@@ -209,7 +209,7 @@ impl Executor {
         };
         let ended = CancellationToken::new();
         let shared = Arc::new(tokio::sync::Mutex::new(Workspace {
-            listed: self.writes.statements.begin(&db, StatementKind::Transaction(id), "BEGIN"),
+            listed: self.writes.statements.begin(&db, StatementKind::Transaction(id), "BEGIN".to_owned()),
             db,
             options,
             contents: Contents::Empty,

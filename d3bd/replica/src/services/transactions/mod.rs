@@ -30,7 +30,7 @@ use super::request::client;
 use super::request::client::acquire_permit;
 use super::request::errors::about;
 use super::request::options::{ReadOptions, WriteOptions};
-use super::request::statements::{StatementKind, StatementList};
+use super::request::statements::{StatementKind, StatementList, listed_text};
 use super::writes::Writes;
 use crate::metrics;
 use crate::net::http_client::PeerConnector;
@@ -183,7 +183,7 @@ impl Transactions {
         request: StatementRequest,
         deadline: Instant,
     ) -> Result<StatementReply, ApiError> {
-        let running = self.statements.begin(&db, StatementKind::InTransaction, &request.statement.sql);
+        let running = self.statements.begin(&db, StatementKind::InTransaction, listed_text(&request.statement.sql));
         let reply = self.act(&db, id, TransactionAction::Run(request), deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
             self.notify(&db, id, TransactionAction::RollBack).await;
