@@ -570,7 +570,7 @@ pub struct TokenCreate {
     /// Create a tenant token, which can only access this database; by default it expires after 3650 days
     #[arg(long, value_name = "DB", requires = "role", conflicts_with_all = ["shapes", "signing_key"])]
     pub db: Option<DatabaseName>,
-    /// Role of the tenant token
+    /// Role of the tenant token; it cannot be monitor
     #[arg(long, requires = "db")]
     pub role: Option<Role>,
     /// Print a key ID and an HS256 signing key instead, so that your server can issue tenant and shape tokens itself

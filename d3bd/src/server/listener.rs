@@ -75,7 +75,7 @@ pub(crate) async fn serve(
         options,
         lame_duck,
         drain: drain.clone(),
-        // Evicting idle connections makes room for newcomers.
+        // Evicting idle connections frees capacity for newcomers.
         connections: PermitPool::new("connections", Capacity { shared: connections_max, reserve: 0 }),
         admission: Admission::new(&services.reads, connections_max),
         body_memory: PermitPool::new("KiB of request body memory", body_kib),

@@ -140,6 +140,7 @@ impl CpuThrottle {
 /// [these statistics](https://docs.kernel.org/scheduler/sched-stats.html#proc-pid-schedstat), so nothing is throttled elsewhere.
 fn recent_run_times(now: Instant) -> Option<RunTimes> {
     const SAMPLE_INTERVAL: Duration = Duration::from_millis(4);
+    // The kernel's counters belong to the thread, and one sample may span several statements.
     thread_local! {
         static LAST: Cell<Option<(Instant, RunTimes)>> = const { Cell::new(None) };
     }
