@@ -153,7 +153,7 @@ impl LoggedEntry {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LogSegment {
     pub entries: Vec<LoggedEntry>,
-    /// The slots that had been voided when the segment was written.
+    /// The latest voided slots when the segment was written, oldest first.
     pub voided: Vec<u64>,
 }
 

@@ -17,8 +17,6 @@ use crate::repository::{
 };
 use crate::retention::unless_corrupt;
 
-/// How many of the newest segments to try for the list of voided slots, in case some are corrupt.
-const SEGMENTS_TRIED: usize = 3;
 /// Approximate size of each log part of a [`StagedRestore`], in bytes.
 const LOG_PART_BYTES: usize = 4 << 20;
 /// How many parts of one file are read at a time. Several files are read concurrently.
@@ -209,17 +207,12 @@ impl Inventory {
         Ok(RestorePlan { snapshot, slot, voided, index, selection, hash: name.hash, segments, reader })
     }
 
-    /// Returns the voided slots for a restore to `slot`. An entry is voided after it is chosen, so the newest segment
-    /// has the most complete list.
+    /// Returns the voided slots for a restore to `slot`. An entry is voided after it is chosen, so any later segment may be the first
+    /// to list it.
     fn voided(&self, slot: u64) -> Result<Vec<u64>, ApiError> {
         let mut later: Vec<_> = self.segments.iter().filter(|it| it.last >= slot).collect();
         later.sort_by_key(|it| it.last);
-        for name in later.iter().rev().take(SEGMENTS_TRIED).chain(later.first()) {
-            if let Some(segment) = unless_corrupt(self.repository.read_segment(name))? {
-                return Ok(segment.voided);
-            }
-        }
-        Ok(Vec::new())
+        all_voids(later.len(), |at| Ok(unless_corrupt(self.repository.read_segment(later[at]))?.map(|it| it.voided)))
     }
 
     /// Reads and verifies every object needed for the latest restore point, or with `all` for any restore point.
@@ -477,5 +470,52 @@ impl RestorePlan {
         }
         let key = keys.first().map_or("an empty file", |key| key);
         if hasher.finish() == file.blob.digest { Ok(()) } else { Err(corrupt(key, "file digest mismatch").into()) }
+    }
+}
+
+/// Returns the union of the lists of `count` segments. Each lists the latest voids, oldest first, so the segments between two whose
+/// lists overlap need not be read. `read` returns `None` for a corrupt segment.
+fn all_voids(
+    count: usize,
+    mut read: impl FnMut(usize) -> Result<Option<Vec<u64>>, ApiError>,
+) -> Result<Vec<u64>, ApiError> {
+    let mut voided = Vec::new();
+    // The segments before this one are covered.
+    let mut next = 0;
+    let mut candidates = Vec::from_iter(count.checked_sub(1));
+    while let Some(&at) = candidates.last() {
+        let list = read(at)?;
+        let continues = |list: &Vec<u64>| list.is_empty() || voided.last().is_some_and(|last| list.contains(last));
+        if at == next || list.as_ref().is_some_and(continues) {
+            voided.extend(list.unwrap_or_default());
+            next = at + 1;
+            candidates.pop();
+        } else {
+            candidates.push(if next == 0 { 0 } else { next.midpoint(at) });
+        }
+    }
+    voided.sort_unstable();
+    voided.dedup();
+    Ok(voided)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_voids_that_the_newest_segment_has_dropped() {
+        const SEGMENTS: usize = 1_000;
+        // Each list has at most 256 voids, and every 97th segment is corrupt.
+        for (per_segment, reads_max) in [(0.0, 1), (0.1, 25), (3.0, 70), (120.0, 1_600)] {
+            let voids_at = |at: usize| (at as f64 * per_segment) as u64;
+            let mut reads = 0;
+            let found = all_voids(SEGMENTS, |at| {
+                reads += 1;
+                Ok((at % 97 != 96).then(|| (voids_at(at).saturating_sub(256)..voids_at(at)).collect()))
+            });
+            assert_eq!(found.unwrap(), Vec::from_iter(0..voids_at(SEGMENTS - 1)), "{per_segment} per segment");
+            assert!(reads <= reads_max, "{reads} reads for {per_segment} per segment");
+        }
     }
 }
