@@ -19,6 +19,8 @@ use crate::transfer::{Expected, InputFile, OutputFile, default_target, with_suff
 
 /// The magic bytes at the start of every SQLite 3 database.
 pub(super) const HEADER: &[u8] = b"SQLite format 3\0";
+/// How long a confirmation prompt waits for a database's long-running writes. Its drop or replacement may be meant to end them.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Base timeout for validating an upload and replicating it to a majority. One second is added per 4 MiB.
 const UPLOAD_WAIT: Duration = Duration::from_secs(10);
 const UPLOAD_BYTES_PER_SECOND: u64 = 4 << 20;
@@ -110,8 +112,20 @@ pub(super) fn find_journal(file: &Path) -> Option<PathBuf> {
 
 /// Describes a database for a confirmation prompt, or returns `None` if it does not exist.
 pub(super) fn describe(session: &Session, db: &str) -> Result<Option<String>> {
-    let request = Request::get(&["v1", "db", db]).waiting(session.settings.wait(), true);
-    match session.client.send(&request).map_err(CliError::from) {
+    let wait = session.settings.wait();
+    let is_unavailable = |error: &CliError| {
+        [Exit::Unreachable, Exit::NoQuorum, Exit::Unhealthy].map(|it| it as u8).contains(&error.exit_code())
+    };
+    match describe_within(session, db, wait.min(DESCRIBE_TIMEOUT)) {
+        Err(error) if wait > DESCRIBE_TIMEOUT && is_unavailable(&error) => {
+            describe_within(session, db, wait - DESCRIBE_TIMEOUT)
+        }
+        described => described,
+    }
+}
+
+fn describe_within(session: &Session, db: &str, wait: Duration) -> Result<Option<String>> {
+    match session.client.send(&Request::get(&["v1", "db", db]).waiting(wait, true)).map_err(CliError::from) {
         Ok(response) => {
             let DatabaseInfo { size, media, .. } = response.json()?;
             let files = if media == 1 { "file" } else { "files" };
@@ -119,6 +133,7 @@ pub(super) fn describe(session: &Session, db: &str) -> Result<Option<String>> {
         }
         Err(error) if error.is(Code::DatabaseNotFound) => Ok(None),
         Err(error) if error.is(Code::DatabaseFenced) => Ok(Some(format!("corrupt database {db}"))),
+        Err(error) if error.is(Code::RequestTimeout) => Ok(Some(format!("busy database {db}"))),
         Err(error) => Err(error),
     }
 }
