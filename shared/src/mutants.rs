@@ -128,6 +128,8 @@ define_mutants! {
         UploadDeletedEarly,
         /// An entry is voided once a majority is stalled on it, even though another member may have applied it.
         VoidByMajority,
+        /// A write is cancelled once a majority has promised not to apply it.
+        CancelledByMajority,
         /// A write lock is held until its transaction ends, without a time limit.
         WriteLockNeverExpires,
         /// A write lock is granted although another transaction holds it.

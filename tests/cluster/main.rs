@@ -56,6 +56,7 @@ mod limits {
     pub mod isolation;
     pub mod large_files;
     pub mod lists;
+    pub mod logged_writes;
     pub mod operator;
     pub mod quotas;
     pub mod sizes;

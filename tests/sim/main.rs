@@ -51,6 +51,8 @@ enum RunSize {
     Files,
     /// A few seconds, with poison entries
     Poison,
+    /// A few seconds, with cancellations of logged writes
+    Cancellations,
     /// A few seconds, with SQLite upgrades
     Releases,
     /// A few seconds, with read replicas
@@ -109,6 +111,7 @@ fn run(arguments: &SimCli, seed: u64) -> Result<RunReport, RunFailure> {
         RunSize::Long => Scale::Long,
         RunSize::Files => Scale::Files,
         RunSize::Poison => Scale::Poison,
+        RunSize::Cancellations => Scale::Cancellations,
         RunSize::Releases => Scale::Releases,
         RunSize::Readers => Scale::Readers,
         RunSize::Disks => Scale::Disks,
@@ -246,6 +249,7 @@ fn replay_command(arguments: &SimCli, seed: u64) -> String {
         RunSize::Long => "long",
         RunSize::Files => "files",
         RunSize::Poison => "poison",
+        RunSize::Cancellations => "cancellations",
         RunSize::Releases => "releases",
         RunSize::Readers => "readers",
         RunSize::Disks => "disks",

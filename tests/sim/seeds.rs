@@ -79,6 +79,14 @@ fn fixed_seeds_with_transactions() {
 }
 
 #[test]
+fn fixed_seeds_with_cancellations() {
+    let options = RunOptions { scale: Scale::Cancellations, ..options(MachineKind::Fake) };
+    let reports = (0..effort::count(30, 200)).map(|seed| run(seed, options).unwrap_or_else(|it| panic!("{it}")));
+    let voided: usize = reports.map(|report| report.voided).sum();
+    assert!(voided > 30, "only {voided} writes were cancelled");
+}
+
+#[test]
 fn fixed_seeds_with_tenants() {
     let options = RunOptions { scale: Scale::Tenants, ..options(MachineKind::Real) };
     let run = |seed| run(seed, options).unwrap_or_else(|failure| panic!("{failure}"));
@@ -262,7 +270,7 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("CopySpeaksForOriginal", 460),
     ("ExecutionUpgradeByMajority", 14),
     ("ExecutionWaitsForReaders", 37),
-    ("InactiveVersionOutvotes", 912),
+    ("InactiveVersionOutvotes", 925),
     ("NoPromiseCheck", 147),
     ("OldDiskVotes", 42),
     ("ProposalsAfterConfiguration", 659),
@@ -271,7 +279,7 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("ReadBeforeBarrier", 52),
     ("ReadIndexWithoutQuorum", 3_233),
     ("ReadWithoutRound", 79),
-    ("VoidByMajority", 68),
+    ("VoidByMajority", 71),
 ];
 
 /// Tries seeds until the mutant is caught.
@@ -298,6 +306,7 @@ fn catches_driver_mutants() {
             Mutant::UploadDeletedEarly => Scale::Files,
             Mutant::ExecutionWaitsForReaders => Scale::Readers,
             Mutant::VoidByMajority => Scale::Poison,
+            Mutant::CancelledByMajority => Scale::Cancellations,
             Mutant::WriteLockNeverExpires => Scale::Transactions,
             // See `catches_transaction_mutants`.
             Mutant::WriteLockGrantedTwice

@@ -138,7 +138,7 @@ pub enum RemoteCommand {
     Token(TokenCommand),
     /// Show running statements, open transactions and lock waits on all replicas; non-admins see only their own
     Top(Top),
-    /// End a read, a transaction, or a write that is waiting for a lock
+    /// End a read, a transaction, or a write that no replica has applied yet
     Kill(Kill),
     /// Aliases of top and kill
     #[command(subcommand)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use d3b::entry::FailedEntry;
+use d3b::entry::{FailedEntry, Hold};
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Now, PersistId, ProposalId, Ticks};
@@ -46,6 +46,8 @@ pub(crate) struct Active<S> {
     pub(crate) consumed: Slot,
     /// The last slot that was dispatched to the engine, or applied before this process started.
     pub(crate) dispatched: Slot,
+    /// The last hold that the engine was told about.
+    pub(crate) hold: Hold,
 }
 
 /// The part of [`Local`](crate::Local) that the methods of [`Active`] can access.
@@ -89,6 +91,7 @@ impl<S: Storage> Active<S> {
             batching: Batching::default(),
             consumed: applied,
             dispatched: applied,
+            hold: Hold::default(),
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use d3b::entry::{Applied, FailedEntry, FingerprintRead};
+use d3b::entry::{Applied, FailedEntry, FingerprintRead, Hold, HoldReport};
 use d3b::{BlobReference, DatabaseId, Digest, Outcome, ReplicaId, Slot, SqliteVersion, Ticket};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
@@ -117,6 +117,8 @@ pub enum Event<D> {
     Corrupt(BTreeSet<DatabaseId>),
     /// The complete list of entries that the engine repeatedly fails to apply.
     FailedEntries(Vec<FailedEntry>),
+    /// The engine has decided about more entries of an [`Effect::Hold`].
+    HoldReport(HoldReport),
     /// The engine has applied an account or token change in this slot.
     AccountsChanged(Slot),
     /// The result of replacing a corrupt database with a peer's copy: the last slot that modified the copy, and its
@@ -250,6 +252,12 @@ pub enum Effect<D> {
     Apply(ApplyRange),
     /// Reject an entry from [`Event::FailedEntries`] instead of executing it, because the cluster has voided it.
     Void(FailedEntry),
+    /// Replace the engine's hold, before it receives any later range. Produces [`Event::HoldReport`].
+    Hold {
+        hold: Hold,
+        /// The entries of the previous hold that the cluster has voided.
+        voided: Vec<Slot>,
+    },
     /// Fetch a blob from the peer that offered it. Completed by [`Event::BlobFetched`], or by [`Event::BlobFetching`]
     /// if it is already being fetched.
     FetchBlob { from: ReplicaId, reference: BlobReference },

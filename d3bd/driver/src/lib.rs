@@ -5,7 +5,7 @@
 //! A replica is [`Phase::Forming`] until it has a cluster configuration, and then starts the consensus core. The driver
 //! tracks the state around the core:
 //!
-//! - `requests`: client writes, reads and write locks, and blob replication.
+//! - `requests`: client writes and their cancellation, reads, write locks, and blob replication.
 //! - `apply`: dispatching chosen entries to the engine.
 //! - `membership`: bootstrap, membership changes, disk rollback detection and SQLite upgrades.
 //! - `health`: divergence, corruption, poison entries and disk space.
@@ -30,6 +30,7 @@ pub mod transactions;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use d3b::entry::HoldReport;
 use d3b::{ReplicaId, Slot, SqliteVersion, mutant};
 use d3b_paxos::formation::Formation;
 use d3b_paxos::starts::Starts;
@@ -199,6 +200,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 first_with_members: None,
                 applied: start.applied,
                 failed: Vec::new(),
+                hold_report: HoldReport::default(),
                 unserved: 0,
                 has_heard: false,
                 snapshot_failure: None,
@@ -323,6 +325,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::Rebuild { force } => self.snapshots().handle_rebuild(force),
             Event::Corrupt(databases) => self.health().handle_corrupt(&databases),
             Event::FailedEntries(entries) => self.local.handle_failed(entries),
+            Event::HoldReport(report) => {
+                self.local.hold_report = report;
+                self.local.broadcast_hold_report();
+            }
             Event::AccountsChanged(slot) => self.local.send_to_members(&PeerMessage::AccountsChanged(slot)),
             Event::DatabaseRepaired { database, result } => self.health().handle_repaired(database, result),
             Event::ChainsRead { .. } if self.local.core().is_none() => {}
@@ -477,6 +483,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             self.start_exchange().announce_start();
             self.broadcast_stall();
             self.local.broadcast_failed();
+            self.local.broadcast_hold_report();
             self.local.links.report(self.local.unavailable().is_none(), now.ticks);
         }
         Ok(())
@@ -568,6 +575,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             PeerMessage::FailedEntries(entries) => {
                 self.local.peers.entry(from).failed = Some((entries, self.local.now.ticks));
             }
+            PeerMessage::HoldReport(report) => self.local.peers.entry(from).hold_report = report,
             PeerMessage::AccountsChanged(slot) => self.local.peers.entry(from).accounts_changed = slot,
             PeerMessage::ChainsRequest(_) if self.local.core().is_none() => {}
             PeerMessage::ChainsRequest(databases) => {

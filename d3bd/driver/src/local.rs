@@ -1,6 +1,6 @@
 //! State shared by all driver subsystems: the current stage, the time, peer state and pending effects.
 
-use d3b::entry::FailedEntry;
+use d3b::entry::{FailedEntry, HoldReport};
 use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::types::{Ballot, Configuration, Now, Ticks};
@@ -39,6 +39,7 @@ pub(crate) struct Local<S, D> {
     pub(crate) applied: Slot,
     /// The entries that the engine repeatedly fails to apply, in slot order.
     pub(crate) failed: Vec<FailedEntry>,
+    pub(crate) hold_report: HoldReport,
     /// See [`About::unserved`].
     pub(crate) unserved: u64,
     /// Whether any peer has sent something to this process.
@@ -200,7 +201,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
             unserved: self.disks.is_audited.then_some(self.unserved),
             disk: self.disks.disk,
             sqlite,
+            log_base: self.core().map_or(self.inactive_log.base, |core| core.status().base),
         }
+    }
+
+    /// Returns a slot before which no member's log starts.
+    pub(crate) fn lowest_log_base(&self) -> Slot {
+        let members = self.configuration().into_iter().flat_map(|it| it.members.keys());
+        members.map(|id| self.about_member(*id).map_or(Slot::ZERO, |about| about.log_base)).min().unwrap_or_default()
     }
 
     /// Returns a member's last known [`Local::about`].

@@ -1,7 +1,7 @@
 //! Messages between replicas, including the wrapped consensus messages.
 
 use bytes::Bytes;
-use d3b::entry::FailedEntry;
+use d3b::entry::{FailedEntry, HoldReport};
 use d3b::{
     BlobReference, Client, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot, SqliteVersion,
     Ticket,
@@ -122,6 +122,8 @@ pub enum PeerMessage {
     LocksHandedOver(Vec<HeldLock>),
     /// A write lock from [`PeerMessage::LocksHandedOver`] has ended.
     HandedOverLockEnded(HeldLock),
+    /// The sender's promises for a cancellation. Repeated with every gossip round while the hold lasts.
+    HoldReport(HoldReport),
 }
 
 impl PeerMessage {
@@ -203,6 +205,8 @@ pub struct About {
     /// The member's disk space, or `None` before its first measurement.
     pub disk: Option<DiskReport>,
     pub sqlite: UpgradeStatus,
+    /// The first slot in the member's log.
+    pub log_base: Slot,
 }
 
 /// A member's SQLite upgrade status.
@@ -243,6 +247,9 @@ pub enum MemberRequest {
     Join(JoinRequest),
     /// Void a poison entry. The leader knows which members have promised not to apply it.
     Void(Slot),
+    /// Start to cancel these chosen entries, at most [`HELD_MAX`](d3b_paxos::types::HELD_MAX). The change holds them, and the next one
+    /// voids those that no member has applied.
+    Cancel(Vec<Slot>),
 }
 
 /// A request to add an empty disk to the cluster.
@@ -304,6 +311,15 @@ pub enum MemberFailure {
     /// The joining replica is configured with the ID of a member at another address.
     #[error("replica ID {0} belongs to a member at another address")]
     IdInUse(ReplicaId),
+    /// A write cannot be cancelled without the promise of this member.
+    #[error("cannot cancel the write: replica {0} is unreachable, and may have applied it")]
+    Unreachable(ReplicaId),
+    /// A current or former member has applied the write, or cannot rule that out.
+    #[error("cannot cancel the write: a replica has applied it, or could not confirm in time that it has not")]
+    TooLate,
+    /// The configuration has no room for more voids.
+    #[error("cannot cancel the write: too many were cancelled since the replicas last compacted their logs")]
+    TooManyVoids,
 }
 
 /// The leader's response to a forwarded command.

@@ -4,11 +4,12 @@
 //! one member, so quorums of consecutive configurations always intersect.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use d3b::{ClusterId, DiskId, ReplicaId, Slot, SqliteVersion, mutant};
 use serde::{Deserialize, Serialize};
 
-pub use crate::voided::{VOIDED_MAX, Void, Voided};
+pub use crate::voided::{HELD_MAX, VOIDED_MAX, Void, Voided};
 
 /// The maximum number of voters.
 pub const REPLICAS_MAX: usize = 9;
@@ -115,10 +116,24 @@ pub enum Change {
     Remove { id: ReplicaId },
     /// Raises the execution version. Every voter and learner must support the new version.
     Execution { version: u32 },
-    /// Voids a chosen poison entry, so that replicas reject it. The list of voided slots is opaque to the core.
-    Void(Void),
+    /// Voids chosen entries, so that replicas reject them. The list of voided slots is opaque to the core.
+    Void {
+        voids: Vec<Void>,
+        /// No member's log starts before this slot. See [`Voided::room`].
+        log_base: Slot,
+    },
+    /// Sets [`Voided::held`]. Every other change clears it.
+    Hold(Vec<Slot>),
     /// Activates a SQLite version. See [`ActiveSqlite`].
     Sqlite { release: SqliteVersion, source: ReplicaId, exact: Slot },
+}
+
+impl Change {
+    /// Returns the change that voids one entry, and drops no older void.
+    #[must_use]
+    pub fn void(slot: Slot, unpromised: Vec<ReplicaId>) -> Change {
+        Change::Void { voids: vec![Void { slot, unpromised }], log_base: Slot::ZERO }
+    }
 }
 
 /// The reason that a configuration change was rejected.
@@ -153,6 +168,8 @@ pub enum ChangeError {
          replica"
     )]
     Reader(ReplicaId),
+    #[error("too many entries have been voided since the members last compacted their logs")]
+    TooManyVoids,
 }
 
 impl Configuration {
@@ -209,7 +226,8 @@ impl Configuration {
             && self.members.keys().all(|id| *id < self.next_id)
             && self.members.values().all(|member| member.peer.len() <= PEER_ADDRESS_MAX)
             && self.voided.voids.len() <= VOIDED_MAX
-            && self.voided.voids.iter().all(|void| void.unpromised.len() <= MEMBERS_MAX + READERS_MAX)
+            && self.voided.held.len() <= HELD_MAX
+            && self.voided.voids.iter().all(|(void, _)| void.unpromised.len() <= MEMBERS_MAX + READERS_MAX)
     }
 
     /// Returns the slot of the most recent member removal. A former member may have applied earlier slots.
@@ -227,6 +245,7 @@ impl Configuration {
         let mut next = self.clone();
         next.epoch = Epoch(self.epoch.0 + 1);
         next.slot = slot;
+        next.voided.held.clear();
         match change {
             Change::Add { id, disk, peer, replaces } => {
                 if *id < self.next_id && !mutant!(JoinReusesId) {
@@ -272,15 +291,19 @@ impl Configuration {
             &Change::Sqlite { release, source, exact } => {
                 next.sqlite = ActiveSqlite { release, since: slot, source, exact };
             }
-            Change::Void(void) => {
-                if self.voided.contains(void.slot) {
+            Change::Void { voids, log_base } => {
+                if let Some(void) = voids.iter().find(|void| self.voided.contains(void.slot)) {
                     return Err(ChangeError::Voided(void.slot));
                 }
-                next.voided.voids.push(void.clone());
-                if next.voided.voids.len() > VOIDED_MAX {
-                    next.voided.voids.remove(0);
+                if voids.len() > self.voided.room(*log_base) {
+                    return Err(ChangeError::TooManyVoids);
                 }
+                let kept = self.voided.voids[self.voided.obsolete(*log_base)..].iter().cloned();
+                // A recovery voids entries that follow its configuration.
+                let added = voids.iter().map(|void| (void.clone(), slot.max(void.slot)));
+                next.voided.voids = Arc::new(kept.chain(added).collect());
             }
+            Change::Hold(slots) => next.voided.held.clone_from(slots),
         }
         if next.is_valid() { Ok(next) } else { Err(ChangeError::TooMany) }
     }
@@ -360,7 +383,7 @@ mod tests {
     }
 
     fn void(configuration: &Configuration, voided: u64, slot: u64) -> Configuration {
-        configuration.changed(&Change::Void(Void { slot: Slot(voided), unpromised: Vec::new() }), Slot(slot)).unwrap()
+        configuration.changed(&Change::void(Slot(voided), Vec::new()), Slot(slot)).unwrap()
     }
 
     #[test]
@@ -374,15 +397,25 @@ mod tests {
     }
 
     #[test]
-    fn voided_list_rejects_duplicates_and_drops_oldest_void() {
-        let error = void(&cluster(3), 7, 9)
-            .changed(&Change::Void(Void { slot: Slot(7), unpromised: Vec::new() }), Slot(10))
-            .unwrap_err();
-        assert_eq!(error, ChangeError::Voided(Slot(7)));
-        let count = VOIDED_MAX as u64 + 1;
-        let full = (1..=count).fold(cluster(3), |configuration, slot| void(&configuration, slot, slot + count));
-        assert!(full.is_valid() && !full.voided.contains(Slot(1)) && full.voided.contains(Slot(2)));
-        let late = void(&full, 1, 3 * count);
-        assert!(late.voided.contains(Slot(1)), "the leader would propose a forgotten void again and again");
+    fn void_is_kept_until_every_log_is_compacted_past_it() {
+        let again = Change::void(Slot(7), Vec::new());
+        assert_eq!(void(&cluster(3), 7, 9).changed(&again, Slot(10)), Err(ChangeError::Voided(Slot(7))));
+        let count = VOIDED_MAX as u64;
+        let full = (1..=count).fold(cluster(3), |configuration, slot| void(&configuration, slot, 2_000 + slot));
+        let oldest_after = |log_base| {
+            let voids = vec![Void { slot: Slot(count + 1), unpromised: Vec::new() }];
+            full.changed(&Change::Void { voids, log_base }, Slot(5_000)).map(|it| it.voided.slots().next())
+        };
+        assert_eq!(oldest_after(Slot(2_001)), Err(ChangeError::TooManyVoids));
+        assert_eq!(oldest_after(Slot(2_002)), Ok(Some(Slot(2))));
+        assert_eq!(oldest_after(full.voided.wanted_log_base().unwrap()), Ok(Some(Slot(769))));
+        assert_eq!(oldest_after(Slot(4_999)), Ok(Some(Slot(769))));
+    }
+
+    #[test]
+    fn hold_lasts_for_one_configuration() {
+        let held = cluster(3).changed(&Change::Hold(vec![Slot(7)]), Slot(9)).unwrap();
+        assert_eq!(held.voided.held, [Slot(7)]);
+        assert_eq!(held.changed(&add(4), Slot(10)).unwrap().voided.held, []);
     }
 }

@@ -8,7 +8,7 @@ use d3b::{ReplicaId, Slot};
 use serde::{Deserialize, Serialize};
 
 pub use crate::configuration::{
-    ActiveSqlite, Change, ChangeError, Configuration, Epoch, Member, VOIDED_MAX, Void, Voided,
+    ActiveSqlite, Change, ChangeError, Configuration, Epoch, HELD_MAX, Member, VOIDED_MAX, Void, Voided,
 };
 
 /// A Paxos proposal number. Ballots are ordered by round and then by replica ID, so no two replicas share one.

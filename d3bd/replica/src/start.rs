@@ -488,6 +488,7 @@ impl OpenReplica {
             host.runtime.spawn(stop.cancels(watch));
         }
         host.runtime.spawn(stop.cancels(Arc::clone(&services.requests).end_revoked()));
+        host.runtime.spawn(stop.cancels(Arc::clone(&services.requests).void_abandoned()));
         media_mover::spawn(&services.reads, blobs.clone(), &stop, host.runtime)?;
         let scrubber = Scrubber {
             driver: Arc::clone(&services.driver),

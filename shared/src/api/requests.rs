@@ -14,7 +14,8 @@ pub struct RequestList {
 /// A statement, transaction or other operation in progress on a replica.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct RunningRequest {
-    /// The ID of the request that started it, as shown in the `D3b-Request-Id` response header and the server log.
+    /// The ID of the request that started it, as shown in the `D3b-Request-Id` response header and the server log. A write that
+    /// has outlived its request has the ID `REPLICA-slot-SLOT`.
     pub id: String,
     /// The account that sent the request, or `(operator)` for the local system administrator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -25,7 +26,7 @@ pub struct RunningRequest {
     pub since: String,
     /// The time since then, in milliseconds.
     pub age_ms: u64,
-    /// The CPU time of a read's request or of a transaction so far, in microseconds. Null for the other kinds.
+    /// The CPU time of a read's request, a transaction or a running write so far, in microseconds. Null for anything else.
     pub cpu_us: Option<u64>,
     /// What it is.
     pub kind: RequestKind,

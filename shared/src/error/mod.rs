@@ -120,8 +120,8 @@ codes! {
     OutcomeUnknown = "outcome-unknown", 504, 8, Later, "Outcome unknown";
     /// The disk is full. The write was not proposed.
     DiskFull = "disk-full", 507, 10, Elsewhere, "Disk full";
-    /// The cluster voided the operation because it crashed every replica that applied it.
-    Voided = "voided", 422, 1, Never, "Operation voided after failing on every replica";
+    /// The cluster voided the operation because it was cancelled, or crashed every replica that applied it.
+    Voided = "voided", 422, 1, Never, "Operation voided after a cancellation, or after failing on every replica";
     /// A concurrent write changed data that the transaction read. Roll it back and retry it.
     Conflict = "conflict", 409, 6, Never, "Transaction conflict";
     /// The transaction is not open. In response to a commit, this means that none of it took effect.

@@ -139,6 +139,26 @@ pub struct FailedEntry {
     pub is_promised: bool,
 }
 
+/// The entries that replicas must not finish while the cluster decides whether to cancel them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Hold {
+    /// The epoch of the configuration that holds them.
+    pub epoch: u64,
+    /// Their slots, or none if there is no hold.
+    pub slots: Vec<Slot>,
+}
+
+/// What a replica knows about the entries of a [`Hold`]. It has not decided about the others yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HoldReport {
+    /// See [`Hold::epoch`].
+    pub epoch: u64,
+    /// The entries that it has never applied, and will not apply in this epoch.
+    pub promised: Vec<Slot>,
+    /// The entries that it has applied, may have applied, or cannot hold.
+    pub refused: Vec<Slot>,
+}
+
 /// The result of reading a fingerprint from a database file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FingerprintRead {

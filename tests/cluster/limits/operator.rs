@@ -29,14 +29,14 @@ fn start(replicas: u32) -> (AuthCluster, String) {
 
 /// Runs d3bctl as an admin.
 #[track_caller]
-fn ctl(auth: &AuthCluster, arguments: &str) -> Value {
+pub(super) fn ctl(auth: &AuthCluster, arguments: &str) -> Value {
     let printed = run(auth.cluster.d3bctl().env("D3B_TOKEN", &auth.root).arg("-y").args(arguments.split(' ')), "");
     assert_eq!(printed.code, 0, "{arguments}: {printed:?}");
     serde_json::from_str(&printed.out).unwrap()
 }
 
 #[track_caller]
-fn wait_listed(auth: &AuthCluster, kind: RequestKind, state: WaitState) -> RunningRequest {
+pub(super) fn wait_listed(auth: &AuthCluster, kind: RequestKind, state: WaitState) -> RunningRequest {
     wait_for(&format!("top shows a {kind:?} in state {state:?}"), || {
         let list: RequestList = serde_json::from_value(ctl(auth, "top --db shop")).unwrap();
         list.requests.into_iter().find(|it| it.kind == kind && it.state == state)

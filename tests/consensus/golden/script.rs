@@ -1,7 +1,7 @@
 //! The commands of a scene.
 
 use d3b::{ReplicaId, Slot};
-use d3b_paxos::types::{Change, Void};
+use d3b_paxos::types::Change;
 use d3b_sim::network::Link;
 use d3b_sim::paxos::disk_of;
 
@@ -114,8 +114,7 @@ pub fn parse(line: &str) -> Result<SceneCommand, String> {
             SceneCommand::Change(replica(at)?, change(verb, id), format!("{verb} {id}"))
         }
         ["void", at, voided] => {
-            let void = Void { slot: slot(voided)?, unpromised: Vec::new() };
-            SceneCommand::Change(replica(at)?, Change::Void(void), format!("void {voided}"))
+            SceneCommand::Change(replica(at)?, Change::void(slot(voided)?, Vec::new()), format!("void {voided}"))
         }
         ["join", at, member] => SceneCommand::Join(replica(at)?, replica(member)?),
         ["cut", at, base] => SceneCommand::Cut(replica(at)?, slot(base)?),

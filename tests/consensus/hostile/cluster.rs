@@ -218,6 +218,7 @@ impl DriverCluster {
             | Effect::StopServing { .. }
             | Effect::RepairDatabase { .. }
             | Effect::Void(_)
+            | Effect::Hold { .. }
             | Effect::ServeRemains { .. }
             | Effect::CheckDatabase { .. }
             | Effect::LockDone { .. }

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use d3b::mutants::Mutant;
 use d3b::{ReplicaId, Slot, effort};
-use d3b_paxos::types::{Change, Void};
+use d3b_paxos::types::Change;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use scene::Scene;
@@ -228,7 +228,7 @@ fn from_three_to_two() -> Scene {
 
 /// A change that keeps the members, and therefore the ballot of the leader that proposes it.
 fn void() -> Scene {
-    let changes = vec![Change::Void(Void { slot: Slot(1), unpromised: Vec::new() })];
+    let changes = vec![Change::void(Slot(1), Vec::new())];
     Scene { changes, nacks: false, ..two_campaigns() }
 }
 

@@ -3,7 +3,7 @@
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{
-    Ballot, Change, ChangeError, Configuration, Entry, Epoch, LogTime, Payload, ProposalId, ReadId, Stamp, Void,
+    Ballot, Change, ChangeError, Configuration, Entry, Epoch, LogTime, Payload, ProposalId, ReadId, Stamp,
 };
 use d3b_paxos::{Input, Reply, Role};
 use d3b_sim::paxos::{CLOCK_MS, MemoryLog, disk_of, founding};
@@ -20,7 +20,7 @@ fn remove(id: u32) -> Change {
 }
 
 fn void(slot: u64) -> Change {
-    Change::Void(Void { slot: Slot(slot), unpromised: Vec::new() })
+    Change::void(Slot(slot), Vec::new())
 }
 
 /// A configuration entry whose log time matches its slot.

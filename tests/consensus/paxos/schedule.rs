@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_paxos::message::Envelope;
-use d3b_paxos::types::{Change, Configuration, ProposalId, ReadId, Void};
+use d3b_paxos::types::{Change, Configuration, ProposalId, ReadId};
 use d3b_paxos::{CoreSettings, Input, Replica, Reply};
 use d3b_sim::paxos::oracle::{Checked, ensure};
 use d3b_sim::paxos::{self as consensus, CLOCK_MS, CoreCluster, CoreNode, MemoryLog, founding};
@@ -193,7 +193,7 @@ impl RandomSchedule {
         let learner = ids.iter().find(|id| !configuration.votes(**id));
         let roll = self.random.below(6);
         match learner {
-            Some(_) | None if roll >= 4 => Change::Void(Void { slot: configuration.slot, unpromised: Vec::new() }),
+            Some(_) | None if roll >= 4 => Change::void(configuration.slot, Vec::new()),
             Some(id) if roll < 3 => Change::Promote { id: *id },
             Some(_) | None if roll < 2 && self.cluster.ids().len() < 12 => {
                 let id = configuration.next_id;

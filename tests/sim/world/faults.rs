@@ -228,6 +228,7 @@ impl<M: Machine> World<M> {
             Fault::SilentCorruption => return self.corrupt_data(victim),
             Fault::ForcedRebuild => return self.force_rebuild(victim),
             Fault::Poison => return self.poison(victim, other),
+            Fault::Cancel => return self.cancel_writes(victim),
         }
         Ok(true)
     }

@@ -26,6 +26,7 @@
 
 pub mod backups;
 mod blobs;
+mod cancellations;
 mod clients;
 mod copies;
 pub mod disk;

@@ -63,7 +63,8 @@ impl Operator {
                 | Change::Promote { .. }
                 | Change::Execution { .. }
                 | Change::Sqlite { .. }
-                | Change::Void(_),
+                | Change::Void { .. }
+                | Change::Hold(_),
             )
             | None => None,
         });
@@ -244,7 +245,7 @@ impl<M: Machine> World<M> {
             let status = self.nodes[id].process.as_ref().map(|process| process.driver.status());
             status.is_some_and(|it| it.phase == Phase::Leader && it.epoch == last.epoch && it.commit == it.last)
         };
-        self.nodes.keys().any(is_settled_leader) && !healthy_ids.iter().any(unfinished)
+        self.nodes.keys().any(is_settled_leader) && last.voided.held.is_empty() && !healthy_ids.iter().any(unfinished)
     }
 
     /// Removed replicas that have not learned of their removal, although some member could notify them.

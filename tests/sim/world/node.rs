@@ -128,6 +128,7 @@ pub struct SimProcess<M: Machine> {
     pub to_apply: Option<Slot>,
     /// The voided slots in that range.
     pub voided: Vec<Slot>,
+    pub hold: d3b::entry::Hold,
     pub tick_at: Option<u64>,
     /// The last ticket issued.
     pub next_ticket: u64,

@@ -93,6 +93,7 @@ impl<M: Machine> World<M> {
             reads: Vec::new(),
             to_apply: None,
             voided: Vec::new(),
+            hold: d3b::entry::Hold::default(),
             tick_at: None,
             next_ticket,
             serials: SerialCounter::default(),

@@ -48,6 +48,7 @@ pub(super) fn allowed_in_quarantine(message: &PeerMessage) -> bool {
         | PeerMessage::LocksHandedOver(_)
         | PeerMessage::HandedOverLockEnded(_)
         | PeerMessage::FailedEntries(_)
+        | PeerMessage::HoldReport(_)
         | PeerMessage::AccountsChanged(_)
         | PeerMessage::Stalled(_) => false,
     }

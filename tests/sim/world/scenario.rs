@@ -61,6 +61,8 @@ pub enum Fault {
     ForcedRebuild,
     /// A client sends an entry that crashes all replicas, or one specific replica, when applied.
     Poison,
+    /// An operator cancels writes that are in the log.
+    Cancel,
     /// Replicas restart with a different SQLite version.
     Release,
     /// A fresh disk takes over an address. The previous disk's process may keep running for a while.
@@ -138,6 +140,7 @@ impl Fault {
             Fault::SilentCorruption => "silent corruption",
             Fault::ForcedRebuild => "forced rebuild",
             Fault::Poison => "poison",
+            Fault::Cancel => "cancellation",
             Fault::Release => "other SQLite",
             Fault::FreshDisk => "fresh disk",
             Fault::FreshMajority => "fresh majority",
@@ -158,6 +161,8 @@ pub enum Scale {
     /// A few seconds with poison entries. Replicas are slow enough that one is often still applying an entry that has
     /// crashed the others.
     Poison,
+    /// A few seconds in which writes are cancelled while slow replicas are applying them.
+    Cancellations,
     /// A few seconds with SQLite upgrades.
     Releases,
     /// Like [`Scale::Short`], [`Scale::Poison`] or [`Scale::Releases`], with read replicas.
@@ -284,7 +289,7 @@ impl Scenario {
                 Scale::Short if changes_us.is_some() => random.between(3 * SECOND, 12 * SECOND),
                 Scale::Short | Scale::Readers => random.between(SECOND / 2, 3 * SECOND),
                 Scale::Transactions | Scale::Tenants => 3 * SECOND,
-                Scale::Poison => 8 * SECOND,
+                Scale::Poison | Scale::Cancellations => 8 * SECOND,
                 Scale::Releases | Scale::Disks => 15 * SECOND,
                 Scale::Long | Scale::Files => random.between(10 * SECOND, 60 * SECOND),
             },
@@ -384,6 +389,18 @@ impl Scenario {
                 fault_interval_us: SECOND / 3,
                 ..scenario
             },
+            Scale::Cancellations => {
+                let others = [Fault::Kill, Fault::PowerCut, Fault::Pause, Fault::LoneLeader, Fault::Transfer];
+                Scenario {
+                    readers: u32::from(random.percent(30)),
+                    forms: false,
+                    clients: 5,
+                    apply_us: *random.pick(&[20_000, 200_000]),
+                    faults: [Fault::Cancel; 100].into_iter().chain(others).collect(),
+                    fault_interval_us: SECOND / 20,
+                    ..scenario
+                }
+            }
             Scale::Releases => {
                 // During an upgrade, a single replica may hold the only copy of acknowledged data, so exclude faults
                 // that destroy data.

@@ -42,6 +42,7 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::ChainsRead { .. } => 27 | 1 << 8,
         Event::FailedEntries(_) => 25 | 2 << 8,
         Event::AccountsChanged(_) => 25 | 3 << 8,
+        Event::HoldReport(_) => 25 | 4 << 8,
     }
 }
 
@@ -77,6 +78,7 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::DatabaseCorrupt { .. }
         | Event::Corrupt(_)
         | Event::FailedEntries(_)
+        | Event::HoldReport(_)
         | Event::AccountsChanged(_)
         | Event::ChainsRead { .. }
         | Event::DatabaseRepaired { .. }

@@ -79,7 +79,13 @@ impl<M: Machine> World<M> {
             return Ok(());
         }
         let next = process.machine.applied().next();
-        let upto = node.deaths.together(next, end.min(Slot(next.0 + count - 1)));
+        let held = process.hold.slots.iter().filter(|slot| **slot >= next).min();
+        let unheld = held.map_or(end, |held| end.min(held.previous()));
+        if unheld < next {
+            self.apply_later(id);
+            return Ok(());
+        }
+        let upto = node.deaths.together(next, unheld.min(Slot(next.0 + count - 1)));
         let records = match node.disk.log.read(next, upto, usize::MAX) {
             Ok(records) => records,
             Err(error) => return self.lose(id, &error.message),

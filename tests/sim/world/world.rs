@@ -513,6 +513,10 @@ impl<M: Machine> World<M> {
             Effect::RepairDatabase { database, from } => self.begin_repair(id, database, from),
             // The simulated scrubber already reads every database in each round.
             Effect::CheckDatabase { .. } => Ok(()),
+            Effect::Hold { hold, voided } => {
+                self.hold(id, hold, voided);
+                Ok(())
+            }
             Effect::Void(entry) => Err(Violation(format!("the engine failed to apply slot {}", entry.slot))),
             Effect::ServeRemains { database } => Err(Violation(format!("{database} is corrupt on every replica"))),
             Effect::WriteDone { ticket, result } => self.write_done(id, ticket, result),

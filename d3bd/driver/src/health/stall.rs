@@ -128,14 +128,16 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         let configuration = replica.configuration();
         let own = self.stalled().map(|stall| stall.slot).into_iter().chain(self.failed.iter().map(|entry| entry.slot));
         let mut candidates = own.filter(|slot| !configuration.voided.contains(*slot));
-        candidates.find(|slot| self.is_unapplied_everywhere(configuration, *slot)).map(|slot| self.void_change(slot))
+        let slot = candidates.find(|slot| self.is_unapplied_everywhere(configuration, *slot))?;
+        (configuration.voided.room(self.lowest_log_base()) > 0).then(|| self.void_change(slot))
     }
 
     /// Returns the change that voids the entry in `slot`.
     pub(crate) fn void_change(&self, slot: Slot) -> Change {
         let has_promised = |id| self.failed_at(id, slot).is_some_and(|entry| entry.is_promised);
         let members = self.core().into_iter().flat_map(|core| core.configuration().members.keys().copied());
-        Change::Void(Void { slot, unpromised: members.filter(|id| !has_promised(*id)).collect() })
+        let void = Void { slot, unpromised: members.filter(|id| !has_promised(*id)).collect() };
+        Change::Void { voids: vec![void], log_base: self.lowest_log_base() }
     }
 
     fn is_unapplied_everywhere(&self, configuration: &Configuration, slot: Slot) -> bool {
@@ -202,7 +204,7 @@ impl<S: Storage> Active<S> {
             match ctx.failed.iter().find(|entry| entry.slot == void.slot) {
                 Some(failed) => ctx.effects.push(Effect::Void(*failed)),
                 None if void.unpromised.contains(&me) => return Err(void.slot),
-                // The engine has kept its promise, but discarded the entry, for example with its dropped database.
+                // The engine has kept its promise. It holds the entry, or has discarded it, for example with its dropped database.
                 None => {}
             }
         }
@@ -232,7 +234,7 @@ mod tests {
 
     fn void(configuration: Configuration, slot: &Slot) -> Configuration {
         let unpromised = configuration.members.keys().copied().collect();
-        configuration.changed(&Change::Void(Void { slot: *slot, unpromised }), Slot(8)).unwrap()
+        configuration.changed(&Change::void(*slot, unpromised), Slot(8)).unwrap()
     }
 
     fn receive(driver: &mut Driver<Empty, Written>, from: u32, message: PeerMessage) {
@@ -240,7 +242,7 @@ mod tests {
     }
 
     fn is_voided_automatically(driver: &Driver<Empty, Written>) -> bool {
-        matches!(driver.local.next_void(driver.local.core().unwrap()), Some(Change::Void(Void { slot: SLOT, .. })))
+        matches!(driver.local.next_void(driver.local.core().unwrap()), Some(Change::Void { voids, .. }) if voids[0].slot == SLOT)
     }
 
     #[test]
@@ -287,7 +289,14 @@ mod tests {
         for (executed, expected) in [(SLOT.previous(), Ok(())), (SLOT, rejected.clone())] {
             let mut driver = stalled(&[]);
             let sqlite = crate::message::UpgradeStatus { executed, ..driver.local.upgrade.standing() };
-            let about = crate::message::About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
+            let about = crate::message::About {
+                execution: 1,
+                missing_files: None,
+                unserved: None,
+                disk: None,
+                sqlite,
+                log_base: Slot(1),
+            };
             receive(&mut driver, 2, PeerMessage::About(about));
             receive(&mut driver, 2, PeerMessage::Gossip { applied: SLOT, fingerprints: Vec::new() });
             let configuration = driver.local.core().unwrap().configuration().clone();
@@ -305,7 +314,14 @@ mod tests {
     fn stuck_database_on_a_peer_does_not_prevent_a_snapshot_past_a_missing_file() {
         for (mut driver, expected) in [(failing(false), true), (stalled(&[]), false)] {
             let sqlite = crate::message::UpgradeStatus { executed: Slot(1), ..driver.local.upgrade.standing() };
-            let about = crate::message::About { execution: 1, missing_files: None, unserved: None, disk: None, sqlite };
+            let about = crate::message::About {
+                execution: 1,
+                missing_files: None,
+                unserved: None,
+                disk: None,
+                sqlite,
+                log_base: Slot(1),
+            };
             receive(&mut driver, 2, PeerMessage::About(about));
             receive(&mut driver, 2, PeerMessage::Gossip { applied: Slot(9), fingerprints: Vec::new() });
             driver.handle(now(1), Event::FileUnavailable(SLOT)).unwrap();

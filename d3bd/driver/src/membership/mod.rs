@@ -1,6 +1,6 @@
 //! Membership changes, both operator-requested and automatic. The leader automatically promotes a learner that has
-//! caught up, removes the member that a new one replaces, voids an entry at which every member is stalled, raises the
-//! execution version once all voters and learners support it, and activates a new SQLite version.
+//! caught up, removes the member that a new one replaces, voids an entry at which every member is stalled, ends a hold,
+//! raises the execution version once all voters and learners support it, and activates a new SQLite version.
 
 pub(crate) mod formation;
 pub(crate) mod join;
@@ -11,11 +11,12 @@ pub(crate) mod starts;
 use std::collections::BTreeMap;
 
 use d3b::{DiskId, ReplicaId, Slot, Ticket, mutant};
-use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
+use d3b_paxos::types::{Change, Configuration, Epoch, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Status, Storage, StorageError};
 
 use crate::event::list_ids;
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage, Requester};
+use crate::requests::cancellation::HOLD_TIMEOUT;
 use crate::requests::deadlines::Deadlines;
 use crate::{DurabilityProof, Effect, Local, Stage, StartState};
 use pace::Pace;
@@ -46,6 +47,8 @@ pub(crate) struct Members {
     last_connected: Option<Configuration>,
     /// Leader only: the voids since the last other automatic change.
     voids_in_a_row: u32,
+    /// Leader only: its epoch, and when it first checked for automatic changes in that epoch.
+    epoch_seen: (Epoch, Ticks),
     /// Leader only.
     pace: Pace,
 }
@@ -131,6 +134,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             }
             MemberRequest::Change(change) => change,
             MemberRequest::Void(slot) => self.local.void_change(slot),
+            MemberRequest::Cancel(slots) => match self.local.hold_change(slots) {
+                Ok(change) => change,
+                Err(failure) => {
+                    self.end_member_request(origin, Err(failure));
+                    return Ok(());
+                }
+            },
             MemberRequest::Join(request) => {
                 let configuration = self.local.core().map(Replica::configuration).ok_or(MemberFailure::NoLeader);
                 match configuration.and_then(|it| Ok((self.next_join_change(it, request)?, it.slot))) {
@@ -183,8 +193,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let Some(replica) = self.local.core() else { return Err(MemberFailure::NoLeader) };
         let configuration = replica.configuration();
         let next = configuration.changed(change, Slot::ZERO).map_err(MemberFailure::Rejected)?;
-        if let Change::Void(void) = change {
-            return self.local.check_void(configuration, void.slot);
+        if let Change::Void { voids, .. } = change {
+            let mut unpromised = voids.iter().filter(|void| !void.unpromised.is_empty());
+            return unpromised.try_for_each(|void| self.local.check_void(configuration, void.slot));
         }
         let reachable = next.voters().filter(|id| self.local.is_present(*id)).count();
         let voters = next.voters().count();
@@ -230,13 +241,18 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             return self.local.step(Input::Transfer(None));
         }
         let last = if mutant!(SqliteUpgradeUnverified) { Slot::ZERO } else { status.last };
-        let void = self.local.next_void(replica);
+        let configuration = replica.configuration();
+        let now = self.local.now.ticks;
+        if self.members.epoch_seen.0 != configuration.epoch {
+            self.members.epoch_seen = (configuration.epoch, now);
+        }
+        let has_timed_out = now.0 >= self.members.epoch_seen.1.0 + HOLD_TIMEOUT.0;
+        let void = self.local.next_void(replica).or_else(|| self.local.end_of_hold(configuration, has_timed_out));
         let urgent = void.clone().filter(|_| self.members.voids_in_a_row < VOIDS_IN_A_ROW_MAX);
         let change = urgent.or_else(|| self.next_change(replica, void.is_some()));
-        let upgrade =
-            || self.local.upgrade.next_change(replica.configuration(), last, &self.members.pace, self.local.now.ticks);
+        let upgrade = || self.local.upgrade.next_change(configuration, last, &self.members.pace, now);
         let change = change.or_else(upgrade).or(void);
-        let is_void = matches!(change, Some(Change::Void(_)));
+        let is_void = matches!(change, Some(Change::Void { .. }));
         self.members.voids_in_a_row = if is_void { self.members.voids_in_a_row.saturating_add(1) } else { 0 };
         let Some(change) = change else { return Ok(()) };
         tracing::info!(?change, "proposing a configuration change");
@@ -453,6 +469,7 @@ mod tests {
             unserved: None,
             disk: Some(space(9)),
             sqlite: driver.status().sqlite,
+            log_base: Slot(1),
         };
         driver.handle(now(0), Event::Peer { from: READER, message: PeerMessage::About(about) }).unwrap();
         assert_eq!(driver.status().limiting_disk, Some((ReplicaId(1), space(1 << 30))));
@@ -471,7 +488,8 @@ mod tests {
             let mut driver: Driver<Empty, Written> = Driver::new(start(3, Repair::default()), Empty, now(0)).unwrap();
             for (from, unserved) in [stays, leaves].into_iter().zip(unserved) {
                 let sqlite = driver.status().sqlite;
-                let about = About { execution: 1, missing_files: Some(0), unserved, disk: None, sqlite };
+                let about =
+                    About { execution: 1, missing_files: Some(0), unserved, disk: None, sqlite, log_base: Slot(1) };
                 driver.handle(now(0), Event::Peer { from, message: PeerMessage::About(about) }).unwrap();
             }
             assert_eq!(driver.membership().check_change(&Change::Remove { id: leaves }), expected, "{unserved:?}");
@@ -495,7 +513,14 @@ mod tests {
             start.last = Slot(5);
             let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
             let sqlite = SqliteUpgrade::new(id, SqliteVersion::FIRST, UpgradeMarker::FIRST, Slot(applied)).standing();
-            let about = About { execution: 1, missing_files: Some(0), unserved: Some(0), disk: None, sqlite };
+            let about = About {
+                execution: 1,
+                missing_files: Some(0),
+                unserved: Some(0),
+                disk: None,
+                sqlite,
+                log_base: Slot(1),
+            };
             driver.handle(now(0), Event::Peer { from: id, message: PeerMessage::About(about) }).unwrap();
             let peer = d3b_paxos::PeerStatus { upto: Slot(upto), applied: Slot(applied), reachable: true };
             let status =

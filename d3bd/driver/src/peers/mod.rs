@@ -5,7 +5,7 @@ pub(crate) mod leadership;
 
 use std::collections::BTreeMap;
 
-use d3b::entry::FailedEntry;
+use d3b::entry::{FailedEntry, HoldReport};
 use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::types::{Configuration, Ticks};
 
@@ -30,6 +30,8 @@ pub(crate) struct Peer {
     pub(crate) stall: Option<Stall>,
     /// The entries that it last reported as failed, and when.
     pub(crate) failed: Option<(Vec<FailedEntry>, Ticks)>,
+    /// Its last report about a hold. The promises outlast its process and its connection.
+    pub(crate) hold_report: HoldReport,
     /// The last account or token change that it has reported as applied.
     pub(crate) accounts_changed: Slot,
 }

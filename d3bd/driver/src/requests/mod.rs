@@ -1,5 +1,6 @@
 //! The lifecycle of client requests: writes and their blobs, write locks, and reads.
 
+pub(crate) mod cancellation;
 pub(crate) mod deadlines;
 pub(crate) mod locks;
 pub(crate) mod offers;

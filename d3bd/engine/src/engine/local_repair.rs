@@ -6,6 +6,7 @@
 //! The log may start after the slot of the file. The fingerprint covers every entry, so reaching the watermark's fingerprint proves
 //! that none was missing up to there.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -54,6 +55,8 @@ pub struct LocalRepair {
     /// Whether the catalogue still knows how each of those entries was routed.
     has_verdicts: bool,
     is_verified: bool,
+    /// The engine may learn of a void before the caller does.
+    voided: BTreeSet<Slot>,
     options: Options,
     /// Copies the catalogue; `None` once the repair has started.
     source: Option<SnapshotSource>,
@@ -67,6 +70,10 @@ impl LocalRepair {
         let Engine { router, scheduler, .. } = engine;
         // An entry in the catalogue's queue may still reassign the name to another database.
         if scheduler.record(DatabaseId::catalogue()).is_some_and(|record| record.first().is_some()) {
+            return Ok(None);
+        }
+        // The replay would apply the held entries.
+        if !scheduler.held.is_empty() {
             return Ok(None);
         }
         // A renamed database inherits keys that an unfinished task may still be saving.
@@ -88,6 +95,7 @@ impl LocalRepair {
                 && router.revoked.denied.is_complete_after(after)
                 && lineage::knows_names_after(&router.catalogue, id, after)?,
             is_verified: false,
+            voided: scheduler.failures.voided.clone(),
             options: scheduler.options,
             source: Some(engine.snapshot_at_mark()),
             replay: None,
@@ -163,9 +171,12 @@ impl LocalRepair {
     /// # Panics
     ///
     /// Panics if the repair has not started, or has already finished.
-    pub fn apply(&mut self, entries: &[ChosenEntry<'_>], blobs: &dyn Blobs) -> Result<(), ReplayError> {
+    pub fn apply<'a>(&mut self, entries: &[ChosenEntry<'a>], blobs: &dyn Blobs) -> Result<(), ReplayError> {
         let replay = self.replay.as_mut().expect("the repair is running");
         let expected = self.watermark;
+        let with_void =
+            |it: &ChosenEntry<'a>| ChosenEntry { voided: it.voided || self.voided.contains(&it.slot), ..*it };
+        let entries: Vec<_> = entries.iter().map(with_void).collect();
         let (covered, later) = entries.split_at(entries.partition_point(|entry| entry.slot <= expected.slot));
         replay.apply(covered, |_| None, blobs)?;
         let reached = replay.engine.readers.watermarks.get(self.id)?;

@@ -2,17 +2,24 @@
 //! returns true.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use d3b::{DatabaseId, DatabaseName, Slot, lock};
+use d3b_sqlite::time_slice::TimeSlice;
 use foldhash::HashMap;
+
+use super::activity::CpuAccount;
+use crate::schedule::hold::UnappliedWrite;
 
 /// Approximate memory of all queued entries, in bytes, at which writes to slow databases get backpressure.
 pub(crate) const CROWDED_BYTES: usize = if cfg!(test) { 256 << 10 } else { 64 << 20 };
 
 /// Queue size at which all large writes get backpressure. Each could otherwise make one more database slow.
 const SMALL_WRITES_ONLY_BYTES: usize = 2 * CROWDED_BYTES;
+
+/// Number of unapplied writes at which a slow database gets backpressure. A write that waits outside the log costs nothing to cancel.
+const SLOW_WRITES_MAX: usize = 64;
 
 /// State shared between the engine and its readers. Calls do not block unless documented otherwise.
 #[derive(Default)]
@@ -69,11 +76,24 @@ pub(crate) struct Lag {
     pub is_requested: bool,
 }
 
+/// The writes that wait for a database's slow job.
+#[derive(Debug, Clone)]
+pub struct SlowQueue {
+    pub name: DatabaseName,
+    /// In slot order.
+    pub writes: Vec<UnappliedWrite>,
+    /// Shows which of them is running.
+    pub slice: Arc<TimeSlice>,
+    /// The CPU time of the job. A slow job ends after its current entry.
+    pub cpu: CpuAccount,
+}
+
 #[derive(Default)]
 pub(crate) struct Lags {
     overview: Overview,
     /// After a restart, a replaced database and its successor may both lag.
     by_name: HashMap<DatabaseName, Vec<(DatabaseId, Lag)>>,
+    slow: HashMap<DatabaseId, Arc<SlowQueue>>,
     /// How far the catalogue is committed, if it lags.
     catalogue: Option<Slot>,
     /// For each name, the last entry in the catalogue's queue that affects it.
@@ -155,16 +175,24 @@ impl CommitProgress {
         is_met
     }
 
-    /// Whether a write needs backpressure, because the queues are long and it is large or its database is held up. It should wait
-    /// before being proposed: full queues stall all databases.
-    pub fn is_crowded(&self, db: &DatabaseName, is_large: bool) -> bool {
+    /// Returns the queues of the databases that have a slow job.
+    pub fn slow_queues(&self) -> Vec<(DatabaseId, Arc<SlowQueue>)> {
+        self.lock().slow.iter().map(|(id, queue)| (*id, Arc::clone(queue))).collect()
+    }
+
+    /// Whether a write about `db` needs backpressure: many are waiting for the slow job of `executor`, which is `db` or the catalogue, or
+    /// the queues are long and the write is large or `db` is held up. It should wait before being proposed: full queues stall all databases.
+    pub fn is_crowded(&self, db: &DatabaseName, executor: &DatabaseName, is_large: bool) -> bool {
         let lags = self.lock();
         let bytes = lags.overview.queued_bytes;
         let is_held_up = || {
             lags.by_name.get(db).into_iter().flatten().any(|(_, lag)| lag.is_held_up)
                 || lags.in_catalogue.contains_key(db)
         };
-        is_large && bytes >= SMALL_WRITES_ONLY_BYTES || bytes >= CROWDED_BYTES && is_held_up()
+        let is_full = |queue: &Arc<SlowQueue>| queue.writes.len() >= SLOW_WRITES_MAX && queue.name == *executor;
+        lags.slow.values().any(is_full)
+            || is_large && bytes >= SMALL_WRITES_ONLY_BYTES
+            || bytes >= CROWDED_BYTES && is_held_up()
     }
 
     /// Sets the callback that runs when a read requests work. The engine's owner should then call
@@ -243,6 +271,13 @@ impl Lags {
         if lags.is_empty() {
             self.by_name.remove(db);
         }
+    }
+
+    pub fn set_slow_queue(&mut self, id: DatabaseId, queue: Option<SlowQueue>) {
+        match queue {
+            Some(queue) => self.slow.insert(id, Arc::new(queue)),
+            None => self.slow.remove(&id),
+        };
     }
 
     fn committed(&self, db: &DatabaseName) -> Slot {

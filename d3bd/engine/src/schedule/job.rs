@@ -16,7 +16,7 @@ use d3b_sqlite::rejection::inconsistent_schema;
 use d3b_sqlite::time_slice::TimeSlice;
 use rusqlite::ffi;
 
-use super::record::{Backlog, DatabaseRecord, QueuedEntry, RecordState};
+use super::record::{Backlog, DatabaseRecord, RecordState};
 use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
 use crate::catalogue::file_task::{TaskKind, TaskProgress, TaskStage};
@@ -49,6 +49,7 @@ pub struct Job {
     ending: Ending,
     is_slow: Arc<AtomicBool>,
     slice: Arc<TimeSlice>,
+    cpu: CpuAccount,
     /// Set only for catalogue jobs, which apply a single entry.
     pub(crate) catalogue: Option<Box<CatalogueWork>>,
     /// In slot order.
@@ -101,7 +102,7 @@ pub(crate) enum Ending {
 }
 
 impl Job {
-    /// Borrows the record's backlog.
+    /// Borrows the record's backlog. The record's slice and CPU account must be those of this job.
     pub(super) fn new(id: DatabaseId, readers: Readers, record: &mut DatabaseRecord, ending: Ending) -> Job {
         Job {
             id,
@@ -110,6 +111,7 @@ impl Job {
             ending,
             is_slow: Arc::clone(&record.is_slow),
             slice: Arc::clone(&record.slice),
+            cpu: record.cpu.clone().unwrap_or_default(),
             catalogue: None,
             results: Vec::new(),
             result_bytes: 0,
@@ -143,9 +145,7 @@ impl Job {
     ///
     /// Errors and panics are recorded in the job, and only affect its database.
     pub fn run(&mut self, blobs: &dyn Blobs) {
-        // All databases may be waiting for the catalogue, so it is never throttled.
-        let entry = self.backlog.next().filter(|_| self.catalogue.is_none());
-        let account = CpuAccount::new(entry.map(QueuedEntry::client).unwrap_or_default());
+        let account = self.cpu.clone();
         let activity = Arc::clone(&self.readers.activity);
         activity.run(self.id, &account, self.backlog.waiting() > 1, || self.run_to_end(blobs));
     }
@@ -320,13 +320,15 @@ impl Job {
         database.guard.begin_operation();
         database.is_reapplying = entry.slot <= self.possibly_applied || queued.effect.is_some();
         self.slice.limit_cpu(runs.then(|| cpu_max(entry.limits, blob)));
-        // VACUUM commits automatically, so it cannot be abandoned.
-        self.slice.set_entry((runs && !is_vacuum).then_some(entry.slot));
+        self.slice.set_entry(Some(entry.slot));
         let unlimit = scopeguard::guard(&self.slice, |slice| {
             slice.limit_cpu(None);
             slice.set_entry(None);
         });
-        if runs && !is_vacuum && self.reindexes == Some(entry.slot) {
+        if !runs || is_vacuum {
+            // VACUUM commits automatically, so it cannot be abandoned.
+            finish_entry(&self.slice)?;
+        } else if self.reindexes == Some(entry.slot) {
             database.reindex()?;
         }
         let execution = if let Some(rejection) = &queued.rollback {
@@ -342,6 +344,7 @@ impl Job {
         } else {
             apply::execute(database, entry, file)?
         };
+        finish_entry(&self.slice)?;
         drop(unlimit);
         if self.slice.has_overrun() {
             return Err(overrun());
@@ -497,6 +500,11 @@ impl Job {
             }
         }
     }
+}
+
+/// See [`TimeSlice::finish_entry`].
+fn finish_entry(slice: &TimeSlice) -> Result<(), ApplyError> {
+    if slice.finish_entry() { Ok(()) } else { Err(ApplyError::Internal("the entry was interrupted".to_owned())) }
 }
 
 fn overrun() -> ApplyError {

@@ -16,6 +16,7 @@
 
 pub(crate) mod failure;
 pub(crate) mod handover;
+pub(crate) mod hold;
 pub(crate) mod job;
 pub(crate) mod record;
 pub(crate) mod router;
@@ -25,7 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use d3b::entry::Applied;
+use d3b::entry::{Applied, HoldReport};
 use d3b::fair_share::may_take;
 use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot, mutant};
 use d3b_sqlite::checksum;
@@ -35,7 +36,7 @@ use crate::catalogue::file_task::TaskKind;
 use crate::database::storage::files::fenced_rejection;
 use crate::error::{ApplyError, Corruption, CorruptionKind, DatabaseError, FailureKind, Fatal};
 use crate::reader::progress::{CROWDED_BYTES, Overview};
-use crate::reader::{Fence, Readers};
+use crate::reader::{CpuAccount, Fence, Readers};
 use crate::{Blobs, Options};
 use failure::{Failures, Promise};
 use job::{Ending, Job, JobFailure, PENDING_RESULT_BYTES_MAX};
@@ -84,6 +85,9 @@ pub struct Scheduler {
     /// The databases that this replica has fenced as corrupt, each with the reason.
     pub(crate) fenced: BTreeMap<DatabaseId, Corruption>,
     pub failures: Failures,
+    /// The entries that no job may finish, see [`hold`].
+    pub(crate) held: Vec<Slot>,
+    hold_report: HoldReport,
     /// The records that are [`RecordState::WithoutFile`], each with the entry that needs the file.
     without_file: BTreeMap<DatabaseId, (Slot, BlobReference)>,
     /// The records that are [`RecordState::Ready`], oldest first.
@@ -124,6 +128,8 @@ impl Scheduler {
             records: HashMap::default(),
             fenced: BTreeMap::new(),
             failures: Failures::default(),
+            held: Vec::new(),
+            hold_report: HoldReport::default(),
             without_file: BTreeMap::new(),
             ready: VecDeque::new(),
             running: Vec::new(),
@@ -172,6 +178,7 @@ impl Scheduler {
             debug_assert!(!self.ready.contains(&id), "a database waits for a job only once");
             self.ready.push_back(id);
         }
+        record.trim();
         match (record.state, record.first()) {
             (RecordState::WithoutFile(blob), Some(slot)) => self.without_file.insert(id, (slot, blob)),
             _ => self.without_file.remove(&id),
@@ -360,9 +367,16 @@ impl Scheduler {
         {
             ending = Ending::Close;
         }
-        self.running.push((id, record.backlog.next().map(|entry| (entry.client(), entry.slot))));
+        let is_catalogue = id == DatabaseId::catalogue();
+        let first = record.backlog.next().map(|entry| (entry.client(), entry.slot));
+        let cpu = (!is_catalogue).then(|| CpuAccount::new(first.clone().unwrap_or_default().0));
+        record.slice.begin_job(if is_catalogue { &[] } else { &self.held });
+        self.running.push((id, first));
         let readers = self.readers.clone();
-        let mut job = self.change(id, |record| Job::new(id, readers, record, ending));
+        let mut job = self.change(id, |record| {
+            record.cpu = cpu;
+            Job::new(id, readers, record, ending)
+        });
         job.replays_backup = self.options.is_replay && !matches!(self.scope, ReplayScope::Database(_));
         job.possibly_applied = if self.options.is_replay { self.queued } else { self.failures.last_possibly_applied() };
         self.failures.prepare(&mut job);
@@ -384,7 +398,8 @@ impl Scheduler {
         assert!(self.running.iter().any(|(running, _)| *running == id), "the job was started by another engine");
         debug_assert!(job.results.is_sorted_by_key(|applied| applied.slot), "a job applies entries in slot order");
         let is_catalogue = id == DatabaseId::catalogue();
-        let is_voided = |applied: &Applied| self.failures.voided.contains(&applied.slot);
+        // A voided retry still has the outcome of its idempotency key.
+        let is_voided = |it: &Applied| self.failures.voided.contains(&it.slot) && it.executed_at == it.slot;
         if let Some(applied) = job.results.iter().find(|it| is_voided(it) && matches!(it.outcome, Some(Ok(_)))) {
             let error =
                 DatabaseError::corrupt(format!("it applied slot {}, which the cluster has voided", applied.slot));
@@ -708,6 +723,7 @@ impl Scheduler {
                     || mutant!(DeferredNotAwaited) && record.backlog.executed == 0;
                 record.former_name.take().iter().for_each(|name| lags.set(name, id, None));
                 record.name.iter().for_each(|name| lags.set(name, id, record.lag().filter(|_| !is_hidden)));
+                lags.set_slow_queue(id, record.slow_queue());
                 if record.state == RecordState::Idle && record.first().is_none() && record.open_since().is_none() {
                     self.records.remove(&id);
                 }

@@ -10,12 +10,14 @@ use d3b::{
 };
 use d3b_sqlite::time_slice::TimeSlice;
 
+use super::hold::UnappliedWrite;
 use crate::catalogue::access::AuthFailure;
 use crate::catalogue::file_task::FileTask;
 use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
 use crate::entry::Entry;
-use crate::reader::progress::Lag;
+use crate::reader::activity::CpuAccount;
+use crate::reader::progress::{Lag, SlowQueue};
 
 /// Approximate memory overhead per queued entry, in bytes.
 const ENTRY_OVERHEAD: usize = 512;
@@ -26,6 +28,9 @@ const PLAIN_BYTES_MAX: usize = 16 << 10;
 /// So are entries with a smaller write budget, in bytes. The leader bases each budget on the free space after committed writes.
 const PLAIN_BUDGET_MIN: u64 = 256 << 20;
 
+/// Number of a slow database's entries that are published. The later ones follow as these are applied.
+const PUBLISHED_MAX: usize = 256;
+
 #[derive(Default)]
 pub(crate) struct DatabaseRecord {
     /// The name by which readers request the database; `None` until its first entry.
@@ -35,8 +40,8 @@ pub(crate) struct DatabaseRecord {
     pub state: RecordState,
     /// While a job is running, this holds only the entries that arrived since it started.
     pub backlog: Backlog,
-    /// The slots of its entries, including those lent to the job. It may still start with committed ones.
-    slots: VecDeque<Slot>,
+    /// Its uncommitted entries, including those lent to the job.
+    writes: VecDeque<UnappliedWrite>,
     /// The last entry that has a result.
     pub applied: Slot,
     /// Approximate memory used by the entries, including those lent to the job, in bytes.
@@ -49,6 +54,8 @@ pub(crate) struct DatabaseRecord {
     pub is_slow: Arc<AtomicBool>,
     /// Interrupts its job.
     pub slice: Arc<TimeSlice>,
+    /// The CPU time of its last job, unless it is the catalogue. All databases may be waiting for that, so it is never throttled.
+    pub cpu: Option<CpuAccount>,
     /// Entries are applied eagerly until this log time, in milliseconds.
     pub eager_until_ms: u64,
     /// Global sequence number of its last job, for LRU ordering.
@@ -98,8 +105,26 @@ impl DatabaseRecord {
 
     /// The slots of the uncommitted entries, in order.
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
+        self.writes.iter().map(|write| write.slot)
+    }
+
+    /// The entries that have no result yet, in order.
+    pub fn unapplied(&self) -> impl Iterator<Item = &UnappliedWrite> {
+        self.writes.range(self.writes.partition_point(|write| write.slot <= self.applied)..)
+    }
+
+    /// Forgets the entries that have left the backlog.
+    pub fn trim(&mut self) {
         let first = self.first();
-        self.slots.iter().copied().filter(move |slot| first.is_some_and(|first| first <= *slot))
+        while self.writes.pop_front_if(|write| first.is_none_or(|first| write.slot < first)).is_some() {}
+    }
+
+    /// The writes to publish to readers, if they are waiting for a slow job.
+    pub fn slow_queue(&self) -> Option<SlowQueue> {
+        let is_working = matches!(self.state, RecordState::Idle | RecordState::Ready | RecordState::Running { .. });
+        let cpu = self.cpu.as_ref().filter(|_| is_working && self.is_slow.load(Ordering::Relaxed))?.clone();
+        let writes = self.unapplied().take(PUBLISHED_MAX).filter(|write| write.can_be_held()).cloned().collect();
+        Some(SlowQueue { name: self.name.clone()?, writes, slice: Arc::clone(&self.slice), cpu })
     }
 
     /// [`DatabaseRecord::used`], if the record has a connection.
@@ -148,9 +173,8 @@ impl DatabaseRecord {
     pub fn push(&mut self, entry: Box<QueuedEntry>) {
         let last = self.backlog.entries.back().map_or(self.applied, |last| last.slot);
         assert!(last < entry.slot, "entry {} queued out of order, after {last}", entry.slot);
-        let first = self.first().unwrap_or(entry.slot);
-        while self.slots.pop_front_if(|slot| *slot < first).is_some() {}
-        self.slots.push_back(entry.slot);
+        let QueuedEntry { slot, time_ms, ref command, .. } = *entry;
+        self.writes.push_back(UnappliedWrite { slot, time_ms, command: Arc::clone(command) });
         self.bytes += entry.bytes;
         self.backlog.entries.push_back(entry);
     }
@@ -164,7 +188,6 @@ impl DatabaseRecord {
     pub fn lend(&mut self) -> Backlog {
         assert!(matches!(self.state, RecordState::Idle | RecordState::Ready), "a database runs only one job at a time");
         let extends = self.backlog.executed > 0 && self.backlog.waiting() > 0;
-        self.slice.begin(None);
         self.state = RecordState::Running { first: self.first(), extends };
         self.is_due = false;
         self.must_commit = false;
@@ -231,7 +254,7 @@ pub(crate) struct QueuedEntry {
     pub is_poisoned: bool,
     /// Set if this entry represents the file work of an already committed catalogue change.
     pub task: Option<Box<FileTask>>,
-    pub command: Command,
+    pub command: Arc<Command>,
     /// Approximate memory size, in bytes.
     pub bytes: usize,
     /// Whether it is small, contains only DML and queries, and has ample disk space. Only such entries may be deferred or left
@@ -251,7 +274,8 @@ pub(crate) struct QueuedEntry {
 
 /// The outcome of a voided entry that changes nothing.
 pub(super) fn void_rejection() -> Rejection {
-    let detail = "the operation failed on every replica, because of its complexity or an internal error, so the cluster voided it";
+    let detail = "the cluster voided the operation: it was cancelled, or failed on every replica because of its complexity or an \
+        internal error";
     Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not retry this request")
 }
 
@@ -272,7 +296,7 @@ impl QueuedEntry {
             is_poisoned: false,
             task: None,
             bytes: length.max(command.keyed.operation.statement_bytes()) + ENTRY_OVERHEAD,
-            command,
+            command: Arc::new(command),
             is_plain: length <= PLAIN_BYTES_MAX && is_data == Some(true) && has_free_space,
             database: None,
             quota: None,
@@ -297,7 +321,7 @@ impl QueuedEntry {
 
     /// A copy of a catalogue change, to carry its file task.
     pub fn for_task(&self) -> Box<QueuedEntry> {
-        let command = self.command.clone();
+        let command = Arc::clone(&self.command);
         Box::new(QueuedEntry { command, is_poisoned: false, task: None, rollback: None, effect: None, ..*self })
     }
 
@@ -321,7 +345,7 @@ impl QueuedEntry {
 
     pub fn entry(&self) -> Entry<'_> {
         let QueuedEntry { slot, time_ms, seed, execution, budget, quota, .. } = *self;
-        let Command { ref author, serial, counters, limits, ref keyed, .. } = self.command;
+        let Command { ref author, serial, counters, limits, ref keyed, .. } = *self.command;
         let author = author.as_ref();
         let has_serial = serial.is_some();
         Entry { slot, time_ms, seed, execution, budget, limits, quota, author, has_serial, counters, keyed }

@@ -307,7 +307,7 @@ fn backpressure_follows_the_memory_of_the_queues() {
         lab.pull(1);
         let readers = lab.engine().readers();
         let writes = [("busy", false), ("shop", true), ("shop", false)];
-        assert_eq!(writes.map(|(db, is_large)| readers.progress.is_crowded(&name(db), is_large)), expected);
+        assert_eq!(writes.map(|(db, is_large)| readers.progress.is_crowded(&name(db), &name(db), is_large)), expected);
     }
 }
 
@@ -319,7 +319,7 @@ fn repair_of_one_database_causes_no_backpressure_for_others() {
     lab.engine().begin_repair(id).unwrap().unwrap();
     lab.append(sql("busy", &[&format!("INSERT INTO t VALUES('{}')", "x".repeat(600_000))]));
     assert_eq!(lab.pull(1).applied, []);
-    assert!(!lab.engine().readers().progress.is_crowded(&name("shop"), true));
+    assert!(!lab.engine().readers().progress.is_crowded(&name("shop"), &name("shop"), true));
 }
 
 #[test]
@@ -329,7 +329,7 @@ fn database_that_waits_for_a_thread_gets_backpressure() {
     lab.append(sql("busy", &[&format!("INSERT INTO t VALUES('{}')", "x".repeat(300_000))]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     (0..2).for_each(|_| _ = lab.pull(2));
-    assert!(lab.engine().readers().progress.is_crowded(&name("shop"), false));
+    assert!(lab.engine().readers().progress.is_crowded(&name("shop"), &name("shop"), false));
 }
 
 #[test]

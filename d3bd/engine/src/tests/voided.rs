@@ -1,4 +1,6 @@
-//! Tests of voided entries and [`crate::Engine::has_applied`].
+//! Tests of held and voided entries, and of [`crate::Engine::has_applied`].
+
+use d3b::entry::{Hold, HoldReport};
 
 use super::*;
 
@@ -105,4 +107,86 @@ fn catalogue_change_that_always_fails_is_rejected_once_voided() {
         next.fingerprint
     };
     assert_eq!(apply(false), apply(true));
+}
+
+/// Holds `slots`, and starts a job for all of the log. Once the engine has decided about them, it voids `voided` and ends the hold.
+fn cancel(lab: &mut Lab, slots: &[u64], voided: &[u64]) -> (HoldReport, Vec<Applied>) {
+    let to_slots = |slots: &[u64]| slots.iter().copied().map(Slot).collect::<Vec<_>>();
+    let Lab { engine: Some(engine), log, files, .. } = lab else { panic!("the engine is not running") };
+    engine.scheduler.set_hold(Hold { epoch: 1, slots: to_slots(slots) }, &[]);
+    engine.queue(log[engine.queued().0 as usize..].iter().map(Entry::borrow)).unwrap();
+    let mut job = engine.next_job().unwrap().expect("entries are queued");
+    let report = std::thread::scope(|scope| {
+        scope.spawn(|| job.run(files));
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+        let reports = std::iter::repeat_with(|| engine.scheduler.review_hold());
+        let report = reports
+            .take_while(|_| std::time::Instant::now() < deadline)
+            .flatten()
+            .find(|it| it.promised.len() + it.refused.len() == slots.len());
+        engine.scheduler.set_hold(Hold::default(), &to_slots(voided));
+        report.expect("the engine did not decide")
+    });
+    engine.end_job(job).unwrap();
+    voided.iter().for_each(|slot| log[*slot as usize - 1].voided = true);
+    (report, lab.catch_up(10))
+}
+
+#[test]
+fn held_entry_takes_effect_unless_it_is_voided() {
+    for statement in [INSERT, "VACUUM", "INSERT OR ROLLBACK INTO t(rowid, x) VALUES(1, 2)"] {
+        for voided in [&[][..], &[4], &[5], &[4, 5]] {
+            let mut lab = lab();
+            for statement in
+                ["INSERT INTO t VALUES(1)", statement, "INSERT INTO t VALUES(3)", "INSERT INTO t VALUES(4)"]
+            {
+                lab.append(sql("shop", &[statement]));
+            }
+            let (mut report, applied) = cancel(&mut lab, &[2, 4, 5], voided);
+            report.promised.sort();
+            assert_eq!((report.refused, report.promised), (vec![Slot(2)], vec![Slot(4), Slot(5)]));
+            let is_voided = |it: &&Applied| matches!(&it.outcome, Some(Err(error)) if error.code == Code::Voided);
+            assert_eq!(applied.iter().filter(is_voided).map(|it| it.slot.0).collect::<Vec<_>>(), voided, "{statement}");
+            assert_eq!(applied.len(), 4);
+            assert_eq!(lab.fingerprints(), lab.replica(1).fingerprints(), "{statement}, {voided:?}");
+        }
+    }
+}
+
+#[test]
+fn entry_that_an_earlier_process_may_have_acknowledged_is_not_promised() {
+    let mut lab = lab();
+    lab.append(sql("shop", &[INSERT]));
+    lab.append(sql("shop", &[INSERT]));
+    lab.engine().scheduler.failures.possibly_applied = Slot(3);
+    let (report, _) = cancel(&mut lab, &[3, 4], &[]);
+    assert_eq!((report.refused, report.promised), (vec![Slot(3)], vec![Slot(4)]));
+}
+
+#[test]
+fn entry_that_the_file_already_contains_is_not_promised() {
+    let mut lab = lab();
+    lab.engine().checkpoint().unwrap();
+    lab.one(sql("shop", &[INSERT]));
+    lab.restart();
+    lab.append(sql("shop", &[INSERT]));
+    let Lab { engine: Some(engine), log, files, .. } = &mut lab else { panic!("the engine is not running") };
+    engine.scheduler.set_hold(Hold { epoch: 1, slots: vec![Slot(3)] }, &[]);
+    engine.queue(log[2..].iter().map(Entry::borrow)).unwrap();
+    let mut job = engine.next_job().unwrap().unwrap();
+    assert_eq!(engine.scheduler.review_hold(), None);
+    job.run(files);
+    assert_eq!(engine.scheduler.review_hold(), None);
+    engine.end_job(job).unwrap();
+    assert_eq!(engine.scheduler.review_hold().unwrap().refused, [Slot(3)]);
+}
+
+#[test]
+fn voided_retry_keeps_the_outcome_of_its_first_attempt() {
+    let mut lab = lab();
+    lab.one_keyed("once", sql("shop", &[INSERT]));
+    lab.append_keyed("once", sql("shop", &[INSERT]));
+    let (_, applied) = cancel(&mut lab, &[4], &[4]);
+    assert_eq!((results(&applied[0])[0].rows_affected, applied[0].executed_at), (1, Slot(3)));
+    assert!(lab.engine().scheduler.corrupt().is_empty());
 }

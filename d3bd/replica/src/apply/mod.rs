@@ -17,7 +17,7 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use d3b::entry::FailedEntry;
+use d3b::entry::{FailedEntry, Hold};
 use d3b::thread::JoinHandle;
 use d3b::{ApiError, BlobReference, Code, DatabaseId, Operation, Slot};
 use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
@@ -83,6 +83,7 @@ pub(crate) enum Work {
 pub(crate) enum EngineOrder {
     StopServing { database: DatabaseId, reason: String },
     Void(FailedEntry),
+    Hold { hold: Hold, voided: Vec<Slot> },
 }
 
 /// A request to the applier.
@@ -308,6 +309,8 @@ impl Applier {
     /// Runs one step of a round: submits entries, hands out their jobs, and reports once no jobs remain or the round
     /// has timed out.
     fn advance(&mut self) -> Result<NextStep, Failure> {
+        // A hold must be in force before its entries are queued.
+        self.follow_orders()?;
         // Before the check for free space, because it may free some.
         if self.next_audit.is_some_and(|due| due <= Instant::now()) {
             self.next_audit = self.parts.engine.audit()?.then(|| Instant::now() + AUDIT_INTERVAL);
@@ -342,6 +345,20 @@ impl Applier {
         } else {
             IDLE_POLL_INTERVAL
         }))
+    }
+
+    fn follow_orders(&mut self) -> Result<(), Failure> {
+        let ApplierParts { engine, orders, .. } = &mut self.parts;
+        while let Ok(order) = orders.try_recv() {
+            match order {
+                EngineOrder::StopServing { database, reason } => {
+                    engine.set_corrupt(database, Corruption::divergence(reason))?
+                }
+                EngineOrder::Void(entry) => engine.void(entry)?,
+                EngineOrder::Hold { hold, voided } => engine.scheduler.set_hold(hold, &voided),
+            }
+        }
+        Ok(())
     }
 
     /// Submits the next entries of the range to the engine. Returns whether it accepted any.
@@ -553,14 +570,6 @@ impl Applier {
         if !engine.scheduler.corrupt().is_empty() && status.borrow().members.len() == 1 {
             engine.scheduler.corrupt().keys().for_each(|id| engine.readers().pool.allow_degraded_reads(*id));
         }
-        while let Ok(order) = self.parts.orders.try_recv() {
-            match order {
-                EngineOrder::StopServing { database, reason } => {
-                    self.parts.engine.set_corrupt(database, Corruption::divergence(reason))?
-                }
-                EngineOrder::Void(entry) => self.parts.engine.void(entry)?,
-            }
-        }
         if self.replays.poll(&mut self.parts, &self.waker)? {
             self.rescan_media();
         }
@@ -575,6 +584,9 @@ impl Applier {
             }
         }
         self.report_failures();
+        if let Some(report) = self.parts.engine.scheduler.review_hold() {
+            self.parts.events.send(Event::HoldReport(report));
+        }
         if let Some(requests) = self.checkpoints.advance(&mut self.parts, &self.waker)? {
             self.parts.retention.synced(self.parts.engine.resume_after());
             self.parts.events.send(Event::Checkpointed(self.parts.engine.durable()));
@@ -596,7 +608,9 @@ impl Applier {
             tracing::warn!(%error, "failed to delete an unused snapshot");
         }
         let age_ms = u64::try_from(parts.retain.age.as_millis()).unwrap_or(u64::MAX);
-        if let Some(due) = parts.log.cut_due(parts.retain.bytes, parts.clock.now().clock_ms.saturating_sub(age_ms)) {
+        let by_retention = parts.log.cut_due(parts.retain.bytes, parts.clock.now().clock_ms.saturating_sub(age_ms));
+        let by_voids = parts.status.borrow().voided.wanted_log_base();
+        if let Some(due) = by_retention.max(by_voids) {
             parts.cut_at(due);
         }
         // Without the catalogue, every blob would look unused.

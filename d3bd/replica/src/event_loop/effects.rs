@@ -99,6 +99,7 @@ impl EffectRunner {
             }
             Effect::StopServing { database, reason } => self.order(EngineOrder::StopServing { database, reason }),
             Effect::Void(entry) => self.order(EngineOrder::Void(entry)),
+            Effect::Hold { hold, voided } => self.order(EngineOrder::Hold { hold, voided }),
             Effect::RepairDatabase { database, from } => {
                 self.runtime.spawn(self.repairer.clone().run(database, from));
             }

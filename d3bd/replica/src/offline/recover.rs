@@ -8,7 +8,7 @@ use d3b::command::{self, Command, Origin};
 use d3b::time::rfc3339;
 use d3b::{Batch, ClusterId, Digest, DiskId, IdempotencyKey, KeyedOperation, MediaChange, ReplicaId, Slot, Ticket};
 use d3b_engine::Engine;
-use d3b_paxos::types::{Change, Configuration, Payload, VOIDED_MAX, Void};
+use d3b_paxos::types::{Change, Configuration, Payload};
 
 use super::losses::{Losses, LostMedia};
 use crate::apply::crash_marker;
@@ -192,11 +192,9 @@ fn open_blobs(settings: &ReplicaSettings, survivor: &Survivor) -> Result<BlobSto
 
 /// Voids the first lost entries. If a configuration cannot hold all of them, the running cluster reports the others.
 fn with_voids(configuration: Configuration, losses: &Losses) -> Configuration {
-    let room = VOIDED_MAX - configuration.voided.slots().filter(|slot| *slot > configuration.slot).count();
-    losses.entries.keys().take(room).fold(configuration, |configuration, slot| {
-        let void = Change::Void(Void { slot: *slot, unpromised: Vec::new() });
+    losses.entries.keys().take(configuration.voided.room(Slot::ZERO)).fold(configuration, |configuration, slot| {
         // An entry in the log may have voided it already.
-        configuration.changed(&void, configuration.slot).unwrap_or(configuration)
+        configuration.changed(&Change::void(*slot, Vec::new()), configuration.slot).unwrap_or(configuration)
     })
 }
 

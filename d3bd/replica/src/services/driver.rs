@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use d3b::api::ByteSize;
-use d3b::{ApiError, Code, Rejection, ReplicaId, Ticket};
+use d3b::{ApiError, Code, Origin, Rejection, ReplicaId, Ticket};
 use d3b_driver::{CLIENT_ACTIVITY_WINDOW, DriverStatus, Event, Need, Phase, Unavailable};
 use d3b_paxos::types::Ticks;
 use tokio::sync::watch;
@@ -35,6 +35,11 @@ pub struct DriverClient {
 impl DriverClient {
     pub(crate) fn ticket(&self) -> Ticket {
         Ticket(self.next_ticket.fetch_add(1, Relaxed))
+    }
+
+    /// Identifies one of this process's writes in the log.
+    pub(crate) fn origin(&self, ticket: Ticket) -> Origin {
+        Origin { replica: self.replica, incarnation: self.incarnation, ticket }
     }
 
     pub(crate) fn send(&self, event: DriverEvent) -> Result<(), ApiError> {

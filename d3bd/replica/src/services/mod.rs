@@ -5,9 +5,9 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `admission` | Fair shares and limits for new requests |
+//! | `requests` | Listing and ending the work in progress |
 //! | `cluster` | Status, membership, relaying, maintenance and metrics |
 //! | `catalogue` | Databases, quotas and sinks |
-//! | `requests` | Listing and ending the work in progress |
 //! | `transactions` | Interactive transactions |
 //! | `queries` | Statements outside a transaction |
 //! | `writes` | Proposing an operation and waiting for its outcome |

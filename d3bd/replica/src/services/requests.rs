@@ -1,31 +1,59 @@
 //! Lists and ends the statements and transactions that are in progress on this replica.
+//!
+//! A write stays listed for as long as it waits for a slow job, even if its request has ended. Only the replica that has received it
+//! lists it, and only the whole cluster can cancel it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use d3b::api::{RunningRequest, WaitState};
-use d3b::{ApiError, Code, Identity, Role};
+use d3b::{ApiError, Author, Code, DatabaseId, DatabaseName, Identity, Role, Slot};
 use d3b_driver::Event;
+use d3b_engine::UnappliedWrite;
+use d3b_paxos::types::HELD_MAX;
 
+use super::cluster::members::Members;
 use super::driver::DriverClient;
 use super::reads::Reads;
-use super::request::statements::{RunningStatement, StatementKind, StatementList};
+use super::request::client::ClientRequest;
+use super::request::describe::excerpt;
+use super::request::statements::{RunningStatement, StatementKind, StatementList, TEXT_BYTES_MAX};
 use super::transactions::executor::Executor;
 use crate::tasks::worker::{Next, Worker};
 
-/// How long the leader may take to return a write that has been waiting for a lock.
+/// How long it may take until the leader returns a write that has been waiting for a lock, or until a proposed one is known to be slow.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_millis(1_500);
 const WITHDRAW_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often running work is authorized again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A younger write is not cancelled automatically, because that briefly pauses all writes.
+const ABANDONED_AGE_MIN_MS: u64 = 1_000;
+/// How long an automatic cancellation may take.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The work in progress.
 pub struct Requests {
     pub(crate) driver: Arc<DriverClient>,
     pub(crate) reads: Arc<Reads>,
+    pub(crate) members: Arc<Members>,
     pub(crate) statements: Arc<StatementList>,
     pub(crate) executor: Arc<Executor>,
+}
+
+/// A log entry that this replica has received, and that waits for a slow job or is that job.
+struct SlowWrite {
+    database: DatabaseId,
+    write: UnappliedWrite,
+    /// Its CPU time on this replica, if it is running.
+    cpu: Option<Duration>,
+}
+
+/// A statement or transaction, and its entries. A write that was resent may have several.
+struct Work {
+    statement: Arc<RunningStatement>,
+    entries: Vec<SlowWrite>,
 }
 
 impl Requests {
@@ -33,49 +61,123 @@ impl Requests {
     #[must_use]
     pub fn list(&self, is_visible: impl Fn(&Identity) -> bool) -> Vec<RunningRequest> {
         let status = self.driver.status();
-        let describe = |statement: Arc<RunningStatement>| {
+        let describe = |Work { statement, entries }| {
+            let cpu = entries.iter().find_map(|entry: &SlowWrite| entry.cpu);
             let (holds_lock, state) = match statement.kind {
                 StatementKind::Transaction(id) => self.executor.decide(|host, _| host.describe(id))?,
+                _ if cpu.is_some() => (false, Some(WaitState::Running)),
+                _ if !entries.is_empty() => (false, Some(WaitState::Queued)),
                 StatementKind::Write(ticket) => (false, status.lock_waits.get(&ticket).map(|_| WaitState::LockWait)),
-                StatementKind::Read | StatementKind::InTransaction => (false, None),
+                StatementKind::Read | StatementKind::InTransaction | StatementKind::Logged => (false, None),
             };
-            statement.describe().map(|it| RunningRequest { holds_lock, state: state.unwrap_or(it.state), ..it })
+            let it = statement.describe()?;
+            let cpu_us = cpu.map(|cpu| cpu.as_micros() as u64).or(it.cpu_us);
+            Some(RunningRequest { holds_lock, state: state.unwrap_or(it.state), cpu_us, ..it })
         };
-        self.statements.find(|request| is_visible(&request.author.identity)).into_iter().filter_map(describe).collect()
+        let found = self.find(|request| is_visible(&request.author.identity));
+        let mut list: Vec<_> = found.into_iter().filter_map(describe).collect();
+        list.sort_by(|one, other| one.since.cmp(&other.since));
+        list
+    }
+
+    /// Returns the work whose request satisfies `is_wanted`. An entry whose request has ended gets an ID that names its slot.
+    fn find(&self, is_wanted: impl Fn(&ClientRequest) -> bool) -> Vec<Work> {
+        let mut entries: HashMap<_, Vec<SlowWrite>> = HashMap::new();
+        for entry in self.slow_writes() {
+            entries.entry(entry.write.command.origin).or_default().push(entry);
+        }
+        let with_entries = |statement: Arc<RunningStatement>| {
+            let entries = match statement.kind {
+                StatementKind::Write(ticket) => entries.remove(&self.driver.origin(ticket)),
+                _ => None,
+            };
+            Work { statement, entries: entries.unwrap_or_default() }
+        };
+        let mut found: Vec<Work> = self.statements.find(|_| true).into_iter().map(with_entries).collect();
+        found.retain(|work| work.statement.request.as_deref().is_some_and(&is_wanted));
+        for entries in entries.into_values() {
+            let UnappliedWrite { slot, time_ms, ref command } = entries[0].write;
+            let id = format!("{}-slot-{slot}", self.driver.replica);
+            let request = command.author.clone().map(|author| ClientRequest::unconnected(id, author));
+            if let Some(request) = request.filter(&is_wanted) {
+                let operation = &command.keyed.operation;
+                let text = excerpt(operation, TEXT_BYTES_MAX);
+                let statement = RunningStatement::logged(request, operation.database(), text, time_ms);
+                found.push(Work { statement: Arc::new(statement), entries });
+            }
+        }
+        found
+    }
+
+    fn slow_writes(&self) -> Vec<SlowWrite> {
+        let mut found = Vec::new();
+        for (database, queue) in self.reads.readers.progress.slow_queues() {
+            let running = queue.slice.entry();
+            let own = queue.writes.iter().filter(|write| write.command.origin.replica == self.driver.replica);
+            found.extend(own.map(|write| SlowWrite {
+                database,
+                write: write.clone(),
+                cpu: (running == write.slot).then(|| queue.cpu.used()),
+            }));
+        }
+        found
     }
 
     /// Ends the work that request `id` has started, if its author satisfies `is_visible`.
     ///
     /// # Errors
     ///
-    /// Returns `not-found` if there is none, or `precondition` if it includes a write that may have been proposed.
-    pub async fn cancel(&self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
-        let found = self.statements.find(|request| request.id == id && is_visible(&request.author.identity));
+    /// Returns `not-found` if there is none, or `precondition` if it includes a write that a replica may have applied.
+    pub async fn cancel(
+        &self,
+        id: &str,
+        is_visible: impl Fn(&Identity) -> bool,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let found = self.find(|request| request.id == id && is_visible(&request.author.identity));
         if found.is_empty() {
             let detail = format!("request {id} is not running on replica {}", self.driver.replica);
             return Err(ApiError::new(Code::NotFound, detail).with_hint(
                 "it has finished or is running on another replica; a request ID starts with its replica's ID",
             ));
         }
-        for statement in &found {
-            if !(self.end(statement, "it was killed") && self.confirm_end(statement).await) {
-                return Err(ApiError::new(Code::Precondition, "cannot cancel a write that may have been proposed")
-                    .with_hint("its outcome will appear in the log; see d3bctl log tail"));
+        for mut work in found {
+            let has_ended = self.end(&work.statement, "it was killed");
+            if !has_ended && !self.withdraw(&mut work).await {
+                let Some(entry) = work.entries.first() else {
+                    return Err(ApiError::new(Code::Precondition, "cannot cancel a write that is being committed")
+                        .with_hint("its outcome will appear in the log; see d3bctl log tail"));
+                };
+                self.members.cancel(&self.attempts(entry), deadline).await?;
             }
         }
         Ok(())
     }
 
-    /// Starts to end a statement or transaction. Returns false if only the log can decide about it.
+    /// Returns the slots of an entry and of its client's other attempts, through any replica. Each could execute the write.
+    fn attempts(&self, entry: &SlowWrite) -> Vec<Slot> {
+        let identify = |write: &UnappliedWrite| {
+            (write.command.keyed.key.clone(), write.command.author.as_ref().map(|author| author.identity.name()))
+        };
+        let wanted = identify(&entry.write);
+        let queues = self.reads.readers.progress.slow_queues();
+        let queued = queues.iter().filter(|(id, _)| *id == entry.database).flat_map(|(_, queue)| &queue.writes);
+        let others = queued.filter(|write| write.slot != entry.write.slot && identify(write) == wanted);
+        std::iter::once(&entry.write).chain(others).map(|write| write.slot).take(HELD_MAX).collect()
+    }
+
+    /// Starts to end a statement or transaction. Returns false if it may still take effect.
     fn end(&self, statement: &RunningStatement, cause: &str) -> bool {
         let cancel = || statement.request.iter().for_each(|request| request.cancel(cause));
         match statement.kind {
             StatementKind::Transaction(id) => self.executor.decide(|host, now| host.cancel(now, id, cause)),
-            StatementKind::Write(ticket) if self.driver.status().lock_waits.contains(&ticket) => {
+            StatementKind::Write(ticket) => {
                 cancel();
-                self.driver.send(Event::CancelLockWait(ticket)).is_ok()
+                // If the driver's queue is full, the write keeps waiting and is not reported as withdrawn.
+                let _ = self.driver.send(Event::CancelLockWait(ticket));
+                false
             }
-            StatementKind::Write(_) => false,
+            StatementKind::Logged => false,
             StatementKind::Read | StatementKind::InTransaction => {
                 cancel();
                 true
@@ -83,14 +185,18 @@ impl Requests {
         }
     }
 
-    /// The leader may still propose a write that it is holding, if the lock is released first.
-    async fn confirm_end(&self, statement: &RunningStatement) -> bool {
+    /// Waits until a write has ended without being proposed, and returns true, or until it has entries. The leader may still propose a
+    /// write that it is holding, if the lock is released first.
+    async fn withdraw(&self, work: &mut Work) -> bool {
+        let StatementKind::Write(ticket) = work.statement.kind else { return false };
+        let origin = self.driver.origin(ticket);
         let deadline = Instant::now() + WITHDRAW_TIMEOUT;
-        while matches!(statement.kind, StatementKind::Write(_)) && !statement.is_withdrawn.load(Relaxed) {
-            if Instant::now() >= deadline {
+        while !work.statement.is_withdrawn.load(Relaxed) {
+            if !work.entries.is_empty() || Instant::now() >= deadline {
                 return false;
             }
             tokio::time::sleep(WITHDRAW_POLL_INTERVAL).await;
+            work.entries = self.slow_writes().into_iter().filter(|it| it.write.command.origin == origin).collect();
         }
         true
     }
@@ -98,11 +204,11 @@ impl Requests {
     /// Keeps ending the work of clients that may no longer read its database.
     pub(crate) async fn end_revoked(self: Arc<Self>) {
         let step = async move || {
-            for statement in self.statements.find(|request| request.authorized().is_some()) {
-                if let Err(error) = self.check_access(&statement).await
-                    && matches!(error.code, Code::Unauthorized | Code::Forbidden)
+            for statement in self.statements.find(|_| true) {
+                if let Some(author) = statement.request.as_deref().and_then(ClientRequest::authorized)
+                    && let Some(cause) = self.revocation(author, &statement.db).await
                 {
-                    self.end(&statement, &error.detail);
+                    self.end(&statement, &cause);
                 }
             }
             Ok(Next::After(RECHECK_INTERVAL))
@@ -110,15 +216,54 @@ impl Requests {
         Worker::new("revocations").run(step).await;
     }
 
-    async fn check_access(&self, statement: &RunningStatement) -> Result<(), ApiError> {
-        let Some(request) = statement.request.as_deref() else { return Ok(()) };
+    /// Keeps cancelling the slow writes of such clients, and those whose database has been dropped or replaced.
+    pub(crate) async fn void_abandoned(self: Arc<Self>) {
+        let step = async move || {
+            let mut slots = Vec::new();
+            for entry in self.slow_writes() {
+                if self.is_abandoned(&entry).await? {
+                    slots.push(entry.write.slot);
+                }
+            }
+            if !slots.is_empty() {
+                slots.truncate(HELD_MAX);
+                self.members.cancel(&slots, Instant::now() + CANCEL_TIMEOUT).await?;
+            }
+            Ok(Next::After(RECHECK_INTERVAL))
+        };
+        Worker::new("cancellations").backoff(RECHECK_INTERVAL, CANCEL_TIMEOUT).run(step).await;
+    }
+
+    async fn is_abandoned(&self, entry: &SlowWrite) -> Result<bool, ApiError> {
+        let SlowWrite { database, write: UnappliedWrite { time_ms, ref command, .. }, .. } = *entry;
+        let is_old = self.driver.log_time_ms().is_ok_and(|now| now >= time_ms.saturating_add(ABANDONED_AGE_MIN_MS));
+        let Some(author) = command.author.as_ref().filter(|_| is_old) else { return Ok(false) };
+        let db = command.keyed.operation.database();
+        if self.reads.readers.catalogue.known_id(&db) != Some(database) {
+            let Some(name) = self.reads.look_up(move |readers| readers.catalogue.live_name(database)).await? else {
+                return Ok(true);
+            };
+            // A rename ends the rights to the old name, but not the writes that were logged under it.
+            if name != db {
+                return Ok(self.reads.limits(author, &name).await?.access.check(Role::Reader, &name).is_err());
+            }
+        }
+        Ok(self.revocation(author, &db).await.is_some())
+    }
+
+    /// Returns why an author may no longer read a database.
+    async fn revocation(&self, author: &Author, db: &DatabaseName) -> Option<String> {
+        let error = self.check_access(author, db).await.err()?;
+        matches!(error.code, Code::Unauthorized | Code::Forbidden).then_some(error.detail)
+    }
+
+    async fn check_access(&self, author: &Author, db: &DatabaseName) -> Result<(), ApiError> {
         let accounts = self.reads.local_accounts().await?;
         // Expiry does not count, because a transaction may continue with a newer token.
-        let may_read =
-            || accounts.rights_of(&request.author, 0).is_some_and(|it| it.include(Role::Reader, &statement.db));
-        if request.author.checked_at < accounts.changed && !may_read() {
+        let may_read = || accounts.rights_of(author, 0).is_some_and(|it| it.include(Role::Reader, db));
+        if author.checked_at < accounts.changed && !may_read() {
             return Err(ApiError::new(Code::Unauthorized, "its credentials or rights were revoked"));
         }
-        self.reads.recheck(Some(request), Some(&statement.db)).await
+        self.reads.recheck_author(author, Some(db)).await
     }
 }

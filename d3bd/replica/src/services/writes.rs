@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::command::{Command, GENERATED_KEY_PREFIX, Origin};
+use d3b::api::WaitState;
+use d3b::command::{Command, GENERATED_KEY_PREFIX};
 use d3b::entry::WriteLimits;
 use d3b::operation::KeyedOperation;
 use d3b::script::{ScriptReader, ScriptText};
@@ -191,7 +192,8 @@ impl Writes {
         client::check(client::current().as_deref())?;
         let author = Some(options.author.map_err(|error| *error)?);
         let db = operation.subject();
-        self.reads.check_served(&operation.database(), options.deadline).await?;
+        let executor = operation.database();
+        self.reads.check_served(&executor, options.deadline).await?;
         if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
         }
@@ -226,7 +228,7 @@ impl Writes {
             };
         let busy_until = waits_for_lock.then(|| self.driver.clock.ticks(busy_until));
         let ticket = self.driver.ticket();
-        let origin = Origin { replica: self.driver.replica, incarnation: self.driver.incarnation, ticket };
+        let origin = self.driver.origin(ticket);
         let unsent = self.driver.replies.unsent(ticket);
         // A write with a file can wait minutes to be proposed. A serial number would keep all later ones from being
         // discarded for that long.
@@ -247,8 +249,15 @@ impl Writes {
         let counters = options.counters;
         let command = Bytes::from(d3b::command::encode(&Command { origin, author, serial, counters, limits, keyed }));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
-        let permit = self.admit_write(&db, command.len().max(statement_bytes), options.deadline).await?;
         let running = self.statements.begin(&db, StatementKind::Write(ticket), text);
+        let request = running.request.as_deref();
+        let permit = tokio::select! {
+            biased;
+            permit = self.admit_write(&db, &executor, command.len().max(statement_bytes), options.deadline) => permit,
+            () = client::gone(request) => Err(about(&db, client::check(request).err().unwrap_or_else(client::stopped_waiting))),
+        };
+        let permit = permit.inspect_err(|_| running.is_withdrawn.store(true, Ordering::Relaxed))?;
+        running.set_state(WaitState::Committing);
         self.driver.check_disk_space(need, command.len())?;
         let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
         let reply = self.driver.replies.expect_write(ticket, (pin, permit));
@@ -268,7 +277,7 @@ impl Writes {
         crate::metrics::PROPOSALS.add_since(started_at);
         if matches!(outcome, Err(WriteFailure::Busy)) {
             running.is_withdrawn.store(true, Ordering::Relaxed);
-            client::check(running.request.as_deref()).map_err(|cancelled| about(&db, cancelled))?;
+            client::check(request).map_err(|cancelled| about(&db, cancelled))?;
         }
         let (slot, outcome) = outcome.map_err(|failure| {
             crate::metrics::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
@@ -353,11 +362,12 @@ impl Writes {
     async fn admit_write(
         &self,
         db: &DatabaseName,
+        executor: &DatabaseName,
         bytes: usize,
         deadline: Instant,
     ) -> Result<Option<Permit>, ApiError> {
         let is_large = bytes > SMALL_WRITE;
-        let has_room = || !self.reads.readers.progress.is_crowded(db, is_large);
+        let has_room = || !self.reads.readers.progress.is_crowded(db, executor, is_large);
         loop {
             if !has_room() {
                 self.reads.wait_for_engine(deadline, has_room).await.map_err(crowded)?;

@@ -102,7 +102,9 @@ impl Services {
             remote: remote.clone(),
             committing: Arc::default(),
         });
+        let members = Arc::new(Members { driver: Arc::clone(driver), cluster: Arc::clone(cluster) });
         let requests = Arc::new(Requests {
+            members: Arc::clone(&members),
             driver: Arc::clone(driver),
             reads: Arc::clone(reads),
             statements: Arc::clone(&statements),
@@ -172,7 +174,7 @@ impl Services {
                 fetcher: fetcher.clone(),
                 exports,
             },
-            members: Arc::new(Members { driver: Arc::clone(driver), cluster: Arc::clone(cluster) }),
+            members,
             relay: Relay {
                 driver: Arc::clone(driver),
                 reads: Arc::clone(reads),

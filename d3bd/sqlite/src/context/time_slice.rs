@@ -21,6 +21,21 @@ const BEATS_PER_CHECK: u64 = 64;
 /// The end of an unlimited slice.
 const NEVER: u64 = u64::MAX;
 
+/// How often a job checks whether the entry that it is about to finish is still held.
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// How far a job has come, and which entries it must not finish.
+#[derive(Debug, Default)]
+struct Entries {
+    /// The log entry that is being executed, if it can still be rolled back.
+    running: Option<Slot>,
+    /// The last one that was allowed to finish.
+    finished: Slot,
+    held: Vec<Slot>,
+    /// The held entries that were voided after the job had started.
+    voided: Vec<Slot>,
+}
+
 /// The time slice of the current operation on a connection. Any thread may end it.
 #[derive(Debug)]
 pub struct TimeSlice {
@@ -30,8 +45,7 @@ pub struct TimeSlice {
     preempted: AtomicBool,
     overrun: AtomicBool,
     is_hung: AtomicBool,
-    /// The log entry that is being executed, if it can still be rolled back.
-    entry: Mutex<Option<Slot>>,
+    entries: Mutex<Entries>,
     /// Only the operation's thread writes this and the following fields.
     beats: AtomicU64,
     /// The CPU time that the operation may use, in nanoseconds.
@@ -50,7 +64,7 @@ impl Default for TimeSlice {
             cpu_start: AtomicU64::new(NEVER),
             overrun: AtomicBool::new(false),
             is_hung: AtomicBool::new(false),
-            entry: Mutex::new(None),
+            entries: Mutex::default(),
         }
     }
 }
@@ -86,15 +100,71 @@ impl TimeSlice {
         self.is_hung.swap(false, Ordering::Relaxed)
     }
 
-    /// Sets the log entry that is being executed. Before committing it, clear it and check [`TimeSlice::has_overrun`].
+    /// Prepares for a job that applies log entries, and must not finish those in `held`.
+    pub fn begin_job(&self, held: &[Slot]) {
+        *lock(&self.entries) = Entries { held: held.to_vec(), ..Entries::default() };
+        self.begin(None);
+    }
+
+    /// Sets the log entry that is being executed. Before committing it, call [`TimeSlice::finish_entry`] and check
+    /// [`TimeSlice::has_overrun`].
     pub fn set_entry(&self, slot: Option<Slot>) {
-        *lock(&self.entry) = slot;
+        self.update_entries(|entries| entries.running = slot);
+    }
+
+    /// The log entry that the job is working on.
+    pub fn entry(&self) -> Slot {
+        let entries = lock(&self.entries);
+        entries.running.unwrap_or(entries.finished)
+    }
+
+    /// Waits while the entry that is being executed is held. Returns false if the slice has ended first, in which case the entry must be
+    /// rolled back.
+    #[must_use]
+    pub fn finish_entry(&self) -> bool {
+        loop {
+            let mut entries = lock(&self.entries);
+            let Some(slot) = entries.running else { return true };
+            if !entries.held.contains(&slot) && !entries.voided.contains(&slot) {
+                entries.running = None;
+                entries.finished = entries.finished.max(slot);
+                return true;
+            }
+            drop(entries);
+            if self.is_over() {
+                return false;
+            }
+            std::thread::sleep(HOLD_POLL_INTERVAL);
+        }
+    }
+
+    /// Replaces the entries that the job must not finish. It is preempted when it runs one of `voided`.
+    pub fn hold(&self, held: &[Slot], voided: &[Slot]) {
+        self.update_entries(|entries| {
+            held.clone_into(&mut entries.held);
+            entries.voided.extend(voided);
+        });
+    }
+
+    /// Whether the job can still be stopped before it finishes the entry in `slot`. Returns `None` if that is unknown, because it is
+    /// between two entries.
+    pub fn is_before(&self, slot: Slot) -> Option<bool> {
+        let entries = lock(&self.entries);
+        if entries.finished >= slot { Some(false) } else { entries.running.map(|running| running <= slot) }
+    }
+
+    fn update_entries(&self, update: impl FnOnce(&mut Entries)) {
+        let mut entries = lock(&self.entries);
+        update(&mut entries);
+        if entries.running.is_some_and(|slot| entries.voided.contains(&slot)) {
+            self.end();
+        }
     }
 
     /// Makes sure that the entry which is being executed, if any, will be rolled back. Returns its slot.
     pub fn abandon_entry(&self) -> Option<Slot> {
-        let entry = lock(&self.entry);
-        entry.inspect(|_| self.set_overrun())
+        let entries = lock(&self.entries);
+        entries.running.inspect(|_| self.set_overrun())
     }
 
     fn set_overrun(&self) {

@@ -81,7 +81,7 @@ async fn requests(ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn cancel(id: String, ctx: &mut RequestContext) -> Result<Response> {
-    ctx.services().requests.cancel(&id, |identity| ctx.caller.may_see_requests_of(identity)).await?;
+    ctx.services().requests.cancel(&id, |identity| ctx.caller.may_see_requests_of(identity), ctx.deadline()).await?;
     Ok(json(&Cancelled { cancelled: id }))
 }
 

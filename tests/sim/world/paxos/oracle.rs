@@ -217,10 +217,16 @@ fn is_step(before: &Configuration, after: &Configuration) -> bool {
     let promoted = members.iter().filter(|(id, member)| !member.votes && after.votes(**id));
     let promoted = promoted.map(|(id, _)| Change::Promote { id: *id });
     let risen = (before.execution != after.execution).then_some(Change::Execution { version: after.execution });
-    let voided = after.voided.since(&before.voided).cloned().map(Change::Void);
+    let held = (!after.voided.held.is_empty()).then(|| Change::Hold(after.voided.held.clone()));
     let d3b_paxos::types::ActiveSqlite { release, source, exact, .. } = after.sqlite;
     let updated = (before.sqlite != after.sqlite).then_some(Change::Sqlite { release, source, exact });
-    let changes: Vec<Change> = added.chain(removed).chain(promoted).chain(risen).chain(updated).chain(voided).collect();
+    let mut changes: Vec<Change> =
+        added.chain(removed).chain(promoted).chain(risen).chain(updated).chain(held).collect();
+    if changes.is_empty() {
+        // No run is long enough to drop a void.
+        let voids = after.voided.since(&before.voided).cloned().collect();
+        changes.push(Change::Void { voids, log_base: Slot::ZERO });
+    }
     let follows = |change: &Change| {
         let next = before.changed(change, after.slot);
         next.is_ok_and(|next| Configuration { cluster: after.cluster, ..next } == *after)

@@ -104,7 +104,16 @@ impl CatalogueReader {
         if id == DatabaseId::catalogue() {
             return Some(DatabaseName::catalogue());
         }
-        self.read(|catalogue| live_name(catalogue, id)).ok()?
+        self.live_name(id).ok()?
+    }
+
+    /// The name of a user database, or `None` if it has been dropped or replaced.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn live_name(&self, id: DatabaseId) -> Result<Option<DatabaseName>, Rejection> {
+        self.read(|catalogue| live_name(catalogue, id))
     }
 
     /// The name of a database and the slot of its last committed write, if both are known.

@@ -89,6 +89,24 @@ impl Members {
         self.change_members(MemberRequest::Void(slot), deadline, done).await
     }
 
+    /// Voids chosen writes that no member has applied. There may be at most [`HELD_MAX`](d3b_paxos::types::HELD_MAX).
+    ///
+    /// # Errors
+    ///
+    /// Returns `precondition` if a member is unreachable or may have applied one of them. The others may still have been voided. Also
+    /// fails if the cluster is unavailable.
+    pub(crate) async fn cancel(&self, slots: &[Slot], deadline: Instant) -> Result<(), ApiError> {
+        let is_held = |status: &DriverStatus| slots.iter().any(|slot| status.voided.held.contains(slot));
+        let is_voided = |status: &DriverStatus| slots.iter().all(|slot| status.voided.contains(*slot));
+        let has_begun = |status: &DriverStatus| is_held(status) || is_voided(status);
+        self.change_members(MemberRequest::Cancel(slots.to_vec()), deadline, has_begun).await?;
+        if !self.driver.wait_for(deadline, |status| !is_held(status)).await? {
+            return Err(ApiError::new(Code::OutcomeUnknown, "the cluster has not decided about the cancellation yet")
+                .with_hint("check with d3bctl top whether the write is still running"));
+        }
+        if is_voided(&self.driver.status()) { Ok(()) } else { Err(member_error(MemberFailure::TooLate)) }
+    }
+
     /// Transfers leadership to the replica `to`, or to one chosen by the leader.
     ///
     /// # Errors
@@ -200,6 +218,7 @@ fn member_error(failure: MemberFailure) -> ApiError {
             | ChangeError::Execution(_)
             | ChangeError::InProgress
             | ChangeError::IsLeader(_)
+            | ChangeError::TooManyVoids
             | ChangeError::Voided(_) => ApiError::new(Code::Precondition, detail),
         },
         MemberFailure::AddressInUse(_) => ApiError::new(Code::Exists, detail)
@@ -215,6 +234,12 @@ fn member_error(failure: MemberFailure) -> ApiError {
             ApiError::new(Code::Precondition, format!("the cluster would lose its quorum: {detail}"))
                 .with_hint("start the replicas that are down, or remove them first")
         }
+        MemberFailure::Unreachable(_) => {
+            ApiError::new(Code::Precondition, detail).with_hint("start that replica, or wait until the write ends")
+        }
+        MemberFailure::TooLate => ApiError::new(Code::Precondition, detail)
+            .with_hint("its outcome will appear in the log; see d3bctl log tail"),
+        MemberFailure::TooManyVoids => ApiError::new(Code::Overloaded, detail),
         MemberFailure::Applied(..) | MemberFailure::NotStalled(_) | MemberFailure::NotReached(..) => {
             ApiError::new(Code::Precondition, detail)
                 .with_hint("GET /v1/cluster shows which replicas are stalled, and at which slot")

@@ -105,6 +105,11 @@ impl Reads {
         db: Option<&DatabaseName>,
     ) -> Result<(), ApiError> {
         let Some(author) = request.and_then(ClientRequest::authorized) else { return Ok(()) };
+        self.recheck_author(author, db).await
+    }
+
+    /// Like [`Self::recheck`], for an author whose request may have ended.
+    pub(crate) async fn recheck_author(&self, author: &Author, db: Option<&DatabaseName>) -> Result<(), ApiError> {
         if let Some(tenant) = author.identity.tenant() {
             Box::pin(self.check_tenant(tenant)).await?;
         }

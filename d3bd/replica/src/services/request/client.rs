@@ -90,6 +90,11 @@ impl ClientRequest {
         }
     }
 
+    /// Describes a request that has ended, but whose write has not.
+    pub(crate) fn unconnected(id: String, author: Author) -> ClientRequest {
+        ClientRequest::new(id, author, Client::Host, None, ClientLink::new(NO_SOCKET))
+    }
+
     /// Returns the author, unless the request requires no rights.
     pub(crate) fn authorized(&self) -> Option<&Author> {
         self.rights.as_ref().map(|_| &self.author)

@@ -216,8 +216,10 @@ fn describe_configuration(configuration: &Configuration) -> String {
     };
     let section = |name: &str, list: String| if list.is_empty() { list } else { format!("; {name} {list}") };
     let members = join(true, false) + &section("learning", join(false, false)) + &section("readers", join(false, true));
-    let Configuration { epoch, execution, sqlite, voided, .. } = configuration;
-    let voided = section("voided slots", voided.slots().map(|slot| slot.to_string()).collect::<Vec<_>>().join(", "));
+    let Configuration { epoch, execution, sqlite, voided, slot, .. } = configuration;
+    let list = |slots: Vec<d3b::Slot>| slots.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let added = voided.added_in(*slot).collect();
+    let voided = section("voided slots", list(added)) + &section("held slots", list(voided.held.clone()));
     format!("epoch {}: replicas {members}; SQLite {}; execution version {execution}{voided}", epoch.0, sqlite.release)
 }
 

@@ -25,6 +25,8 @@ pub(crate) fn listed_text(sql: &str) -> String {
 pub(crate) enum StatementKind {
     Read,
     Write(Ticket),
+    /// A write whose request has ended.
+    Logged,
     Transaction(TransactionId),
     InTransaction,
 }
@@ -52,7 +54,7 @@ pub(crate) struct RunningStatement {
     rows: AtomicU64,
     /// The slot of a write, or 0 until it has an outcome.
     slot: AtomicU64,
-    /// Whether a write has stopped waiting for a lock without being proposed.
+    /// Whether a write has ended without being proposed.
     pub is_withdrawn: AtomicBool,
 }
 
@@ -82,24 +84,11 @@ impl StatementList {
     /// Registers a statement or transaction of the current request. `text` has at most [`TEXT_BYTES_MAX`] bytes.
     pub fn begin(self: &Arc<Self>, db: &DatabaseName, kind: StatementKind, text: String) -> Listed {
         let current = client::current();
-        let (request, state) = match kind {
-            StatementKind::Read => (current, WaitState::Queued),
-            StatementKind::Write(_) => (current, WaitState::Committing),
-            StatementKind::Transaction(_) => (current.map(|it| Arc::new(it.fork())), WaitState::Queued),
-            StatementKind::InTransaction => (current, WaitState::InTransaction),
+        let request = match kind {
+            StatementKind::Transaction(_) => current.map(|it| Arc::new(it.fork())),
+            _ => current,
         };
-        let statement = Arc::new(RunningStatement {
-            request,
-            db: db.clone(),
-            kind,
-            started_at: Instant::now(),
-            since_ms: OnceLock::new(),
-            text: Mutex::new(text),
-            state: Mutex::new(state),
-            rows: AtomicU64::new(0),
-            slot: AtomicU64::new(0),
-            is_withdrawn: AtomicBool::new(false),
-        });
+        let statement = Arc::new(RunningStatement::new(request, db.clone(), kind, text));
         let number = self.next.fetch_add(1, Relaxed);
         lock(&self.statements).insert(number, Arc::clone(&statement));
         Listed { list: Arc::clone(self), number, statement }
@@ -117,6 +106,30 @@ impl StatementList {
 }
 
 impl RunningStatement {
+    fn new(request: Option<Arc<ClientRequest>>, db: DatabaseName, kind: StatementKind, text: String) -> Self {
+        let is_in_transaction = matches!(kind, StatementKind::InTransaction);
+        RunningStatement {
+            request,
+            db,
+            kind,
+            started_at: Instant::now(),
+            since_ms: OnceLock::new(),
+            text: Mutex::new(text),
+            state: Mutex::new(if is_in_transaction { WaitState::InTransaction } else { WaitState::Queued }),
+            rows: AtomicU64::new(0),
+            slot: AtomicU64::new(0),
+            is_withdrawn: AtomicBool::new(false),
+        }
+    }
+
+    /// Describes a [`StatementKind::Logged`] write with the given log time.
+    pub fn logged(request: ClientRequest, db: DatabaseName, text: String, time_ms: u64) -> RunningStatement {
+        let statement = RunningStatement::new(Some(Arc::new(request)), db, StatementKind::Logged, text);
+        let age = Duration::from_millis(d3b::time::now_ms().saturating_sub(time_ms));
+        let started_at = statement.started_at.checked_sub(age).unwrap_or(statement.started_at);
+        RunningStatement { started_at, since_ms: time_ms.into(), ..statement }
+    }
+
     pub fn set_state(&self, state: WaitState) {
         *lock(&self.state) = state;
     }
@@ -133,7 +146,7 @@ impl RunningStatement {
         let cpu_us = Some(request.cpu.used().as_micros() as u64);
         let (kind, cpu_us) = match self.kind {
             StatementKind::Read => (RequestKind::Read, cpu_us),
-            StatementKind::Write(_) => (RequestKind::Write, None),
+            StatementKind::Write(_) | StatementKind::Logged => (RequestKind::Write, None),
             StatementKind::Transaction(_) => (RequestKind::Transaction, cpu_us),
             StatementKind::InTransaction => (RequestKind::Statement, None),
         };

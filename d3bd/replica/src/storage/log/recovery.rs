@@ -84,6 +84,7 @@ impl Survivor {
                 execution = execution.max(pending.execution);
             }
         }
+        voided.held.clear();
         let peer = old.members.get(&self.meta.replica).map(|member| member.peer.clone()).unwrap_or_default();
         let members = [(self.meta.replica, Member::voter(self.meta.disk, peer))].into();
         // The configuration governs every slot above `applied`. It does not claim that the log holds the chosen values

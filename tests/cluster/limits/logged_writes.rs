@@ -1,0 +1,251 @@
+//! Writes that are already in the log can be seen and cancelled, and a slow database accepts only so many.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+
+use d3b::Code;
+use d3b::api::{ClusterInfo, RequestKind, RequestList, RunningRequest, WaitState};
+use d3b_tests::raw::read_to_end;
+use d3b_tests::{ClusterOptions, TestResponse, wait_for, wait_until};
+use serde_json::{Value, json};
+
+use super::fair_share::{LIMIT, start_query};
+use super::operator::{ctl, wait_listed};
+use super::slow_queries::{PAUSE, PAUSE_VARIABLE};
+use crate::security::access::AuthCluster;
+use crate::security::escalation::sign;
+use crate::security::tenant_tokens::{claims, new_key, open, sign_later};
+
+/// Outlasts any test on replicas with [`PAUSE`], and takes a fraction of a second otherwise.
+const RUNAWAY: &str =
+    "INSERT INTO orders(user, total) SELECT 1, 4111 FROM (SELECT max(value) FROM generate_series(1, 20000000))";
+const INSERT: &str = "INSERT INTO orders(user, total) VALUES(1, 4111)";
+const COUNT: &str = "SELECT count(*) FROM orders WHERE total = 4111";
+
+fn options(replicas: u32) -> ClusterOptions {
+    ClusterOptions::replicas(replicas).environment(PAUSE_VARIABLE, PAUSE).flag("--request-timeout", "60s")
+}
+
+/// Returns a cluster and a tenant token for `shop`.
+fn start(options: ClusterOptions) -> (AuthCluster, String) {
+    let auth = AuthCluster::with(options);
+    let token = sign(&new_key(&auth), &claims("shop", "admin"));
+    (auth, token)
+}
+
+/// Returns the requests of replica 1.
+fn listed(auth: &AuthCluster) -> Vec<RunningRequest> {
+    auth.get(&auth.root, "/v1/requests").expect(200).json::<RequestList>().requests
+}
+
+fn kill(auth: &AuthCluster, token: &str, id: &str) -> TestResponse {
+    auth.send(1, token, "DELETE", &format!("/v1/requests/{id}"), &json!({}))
+}
+
+#[track_caller]
+fn check_error(mut request: TcpStream, code: Code) {
+    assert_eq!(read_to_end(&mut request, LIMIT).code().as_deref(), Some(code.name()));
+}
+
+#[track_caller]
+fn check_count(auth: &AuthCluster, count: u32) {
+    for replica in auth.cluster.live() {
+        let response = auth.send(replica, &auth.root, "POST", "/v1/db/shop/query", &json!({"sql": COUNT}));
+        assert_eq!(response.rows(), json!([[count]]), "replica {replica}");
+    }
+}
+
+#[test]
+fn kill_voids_a_running_or_queued_write_on_every_replica() {
+    let (mut auth, tenant) = start(options(3));
+    let send = |auth: &AuthCluster, replica: u32, key: &str, sql: &str| {
+        let headers = [("authorization", &*format!("Bearer {tenant}")), ("idempotency-key", key)];
+        let url = auth.cluster.replica(replica).url("/v1/db/shop/query");
+        auth.cluster.http.send("POST", &url, &headers, json!({ "sql": sql }).to_string())
+    };
+    let leader = |auth: &AuthCluster| auth.get(&auth.root, "/v1/cluster").json::<ClusterInfo>().leader;
+    let before = leader(&auth);
+    for replica in 1..=3 {
+        std::thread::scope(|scope| {
+            let runaway = scope.spawn(|| send(&auth, replica, &format!("runaway {replica}"), RUNAWAY));
+            let running = wait_listed(&auth, RequestKind::Write, WaitState::Running);
+            assert_eq!((running.account.as_deref(), &*running.statement), (Some("root/shop"), RUNAWAY));
+            assert!(running.cpu_us.is_some(), "{running:?}");
+
+            let killed = scope.spawn(|| send(&auth, replica % 3 + 1, &format!("killed {replica}"), INSERT));
+            ctl(&auth, &format!("kill {}", wait_listed(&auth, RequestKind::Write, WaitState::Queued).id));
+            assert_eq!(wait_listed(&auth, RequestKind::Write, WaitState::Running).id, running.id);
+
+            // Killing a retry ends its first attempt.
+            let retry = scope.spawn(|| send(&auth, replica % 3 + 1, &format!("runaway {replica}"), RUNAWAY));
+            let queued = wait_for("the retry is listed", || {
+                let list: RequestList = serde_json::from_value(ctl(&auth, "top")).unwrap();
+                list.requests.into_iter().find(|it| it.statement == RUNAWAY && it.state == WaitState::Queued)
+            });
+            let kept = scope.spawn(|| send(&auth, 1, &format!("kept {replica}"), INSERT));
+            ctl(&auth, &format!("kill {}", if replica == 1 { queued.id } else { running.id }));
+            [runaway, killed, retry].into_iter().for_each(|it| _ = it.join().unwrap().expect_error(Code::Voided));
+            kept.join().unwrap().expect(200);
+        });
+        check_count(&auth, replica);
+    }
+    assert_eq!(leader(&auth), before);
+    auth.cluster.kill_all();
+    auth.cluster.start_all();
+    auth.cluster.wait_ready();
+    send(&auth, 2, "runaway 1", RUNAWAY).expect_error(Code::Voided);
+    check_count(&auth, 3);
+    ctl(&auth, "cluster verify");
+}
+
+#[test]
+fn write_stays_listed_after_its_request_and_its_process_have_ended() {
+    let (mut auth, tenant) = start(options(3));
+    let stranger = sign(&new_key(&auth), &claims("other", "admin"));
+    let request = start_query(&auth, &tenant, "shop", RUNAWAY, "*/*");
+    wait_listed(&auth, RequestKind::Write, WaitState::Running);
+    auth.cluster.replica_mut(1).kill();
+    drop(request);
+    auth.cluster.replica_mut(1).start();
+    let write = wait_for("the write is listed again", || {
+        let response = auth.cluster.replica(1).try_get("/livez").map(|_| auth.get(&tenant, "/v1/requests"))?;
+        (response.status == 200).then(|| response.json::<RequestList>())?.requests.pop()
+    });
+    assert!(write.id.starts_with("1-slot-") && write.statement == RUNAWAY, "{write:?}");
+    assert_eq!(auth.get(&stranger, "/v1/requests").json::<RequestList>().requests, []);
+    kill(&auth, &stranger, &write.id).expect_error(Code::NotFound);
+    wait_until("the replicas have reconnected", || kill(&auth, &tenant, &write.id).status == 200);
+    check_count(&auth, 0);
+}
+
+#[test]
+fn kill_fails_if_a_replica_is_unreachable_or_has_applied_the_write() {
+    let (mut auth, tenant) = start(options(3));
+    auth.cluster.replica_mut(3).stop();
+    let _request = start_query(&auth, &tenant, "shop", RUNAWAY, "*/*");
+    let write = wait_for("the write runs", || listed(&auth).into_iter().find(|it| it.state == WaitState::Running));
+    let error = kill(&auth, &auth.root, &write.id).expect_error(Code::Precondition);
+    assert!(error.detail.contains("replica 3 is unreachable"), "{error}");
+
+    let restart_without_pause = |auth: &mut AuthCluster, id| {
+        auth.cluster.replica_mut(id).set_environment(PAUSE_VARIABLE, "");
+        auth.cluster.replica_mut(id).start_ready();
+    };
+    restart_without_pause(&mut auth, 3);
+    assert_eq!(auth.send(3, &tenant, "POST", "/v1/db/shop/query", &json!({"sql": COUNT})).rows(), json!([[1]]));
+    let error = kill(&auth, &auth.root, &write.id).expect_error(Code::Precondition);
+    assert!(error.detail.contains("a replica has applied it"), "{error}");
+    assert_eq!(listed(&auth)[0].state, WaitState::Running);
+    for id in [1, 2] {
+        auth.cluster.replica_mut(id).stop();
+        restart_without_pause(&mut auth, id);
+    }
+    check_count(&auth, 1);
+    ctl(&auth, "cluster verify");
+}
+
+#[test]
+fn suspension_revocation_and_drop_void_the_writes_of_that_tenant_only() {
+    let (auth, _) = &start(options(3));
+    let key = new_key(auth);
+    let neighbour = sign(&key, &claims("other", "writer"));
+    let _unaffected = start_query(auth, &neighbour, "other", RUNAWAY, "*/*");
+    for command in ["limits shop --access suspended", "token revoke --db shop", "delete shop"] {
+        let tenant = &sign_later(&key, "shop", "writer");
+        let mut requests = vec![start_query(auth, tenant, "shop", RUNAWAY, "*/*")];
+        wait_listed(auth, RequestKind::Write, WaitState::Running);
+        requests.extend([RUNAWAY, INSERT].map(|sql| start_query(auth, tenant, "shop", sql, "*/*")));
+        let queued = || listed(auth).iter().filter(|it| it.state == WaitState::Queued).count();
+        wait_until("they are logged", || queued() == 2);
+        // An admin's write is unaffected unless its database is gone.
+        let mut of_admin = start_query(auth, &auth.root, "shop", "DELETE FROM orders WHERE total = 0", "*/*");
+        wait_until("it is logged", || queued() == 3);
+
+        ctl(auth, command);
+        requests.into_iter().for_each(|request| check_error(request, Code::Voided));
+        let status = read_to_end(&mut of_admin, LIMIT).status();
+        if command != "delete shop" {
+            assert_eq!(status, Some(200));
+            check_count(auth, 0);
+            ctl(auth, "limits shop --access default");
+        }
+        let running: Vec<_> = listed(auth).into_iter().map(|it| (it.db, it.state)).collect();
+        assert_eq!(running, [("other".to_owned(), WaitState::Running)], "{command}");
+    }
+}
+
+#[test]
+fn slow_database_keeps_further_writes_out_of_the_log() {
+    let (auth, tenant) = &start(options(1));
+    let runaway = start_query(auth, tenant, "shop", RUNAWAY, "*/*");
+    let running = wait_listed(auth, RequestKind::Write, WaitState::Running);
+    let first = auth.sql(&auth.root, "other", INSERT).expect(200).slot();
+    let mut logged: Vec<_> = (1..64).map(|_| start_query(auth, tenant, "shop", INSERT, "*/*")).collect();
+    let queued = || listed(auth).into_iter().filter(|it| it.state == WaitState::Queued).collect::<Vec<_>>();
+    wait_until("they are logged", || queued().len() == 63);
+
+    let mut timed_out = open(auth, tenant, "POST /v1/db/shop/query?timeout=200ms", "Content-Length: 29\r\n");
+    timed_out.write_all(br#"{"sql":"DELETE FROM orders" }"#).unwrap();
+    check_error(timed_out, Code::RequestTimeout);
+    let waiting = start_query(auth, tenant, "shop", "DELETE FROM orders", "*/*");
+    let write = wait_for("it is listed", || queued().into_iter().find(|it| it.statement != INSERT));
+    kill(auth, tenant, &write.id).expect(200);
+    check_error(waiting, Code::Cancelled);
+    let last = auth.sql(&auth.root, "other", INSERT).expect(200).slot();
+    let entries = auth.get(&auth.root, &format!("/v1/log?from={first}&limit={}&full=true", last - first)).text();
+    assert!(entries.contains(INSERT) && !entries.contains("DELETE"), "{entries}");
+
+    // Changes of the catalogue do not wait for room, and a rename cancels nothing.
+    let mut rename = open(auth, &auth.root, "POST /v1/db/shop/rename", "Content-Length: 16\r\n");
+    rename.write_all(br#"{"name":"moved"}"#).unwrap();
+    wait_until("the token is revoked", || auth.get(tenant, "/v1/requests").status == 401);
+    // The automatic cancellations have considered the renamed database once they have voided a later write.
+    let _neighbour = start_query(auth, &auth.root, "other", RUNAWAY, "*/*");
+    wait_until("it runs", || listed(auth).iter().any(|it| it.db == "other" && it.state == WaitState::Running));
+    auth.send(1, &auth.root, "DELETE", "/v1/db/other", &json!({})).expect(200);
+
+    kill(auth, &auth.root, &running.id).expect(200);
+    check_error(runaway, Code::Voided);
+    logged.iter_mut().for_each(|request| assert_eq!(read_to_end(request, LIMIT).status(), Some(200)));
+    assert_eq!(read_to_end(&mut rename, LIMIT).status(), Some(200));
+    assert_eq!(auth.sql(&auth.root, "moved", COUNT).rows(), json!([[63]]));
+}
+
+#[test]
+fn void_outlives_its_place_in_the_configuration() {
+    let store = tempfile::tempdir().unwrap();
+    let (auth, tenant) = &start(options(1).flag("--backup-url", &format!("file://{}", store.path().display())));
+    let runaway = start_query(auth, tenant, "shop", RUNAWAY, "*/*");
+    let running = wait_listed(auth, RequestKind::Write, WaitState::Running);
+    let wait_for_backup = |slot| {
+        let backed_up = || auth.get(&auth.root, "/v1/cluster").json::<Value>()["backup"]["slot"].as_u64();
+        wait_until("the backup has the slot", || backed_up() >= Some(slot));
+    };
+    // The backup gets a point at which the write is chosen, and not voided yet.
+    let point = auth.sql(&auth.root, "other", INSERT).expect(200).slot();
+    wait_for_backup(point);
+    kill(auth, tenant, &running.id).expect(200);
+    check_error(runaway, Code::Voided);
+
+    let key = new_key(auth);
+    let names = ["a", "b", "c"];
+    for _ in 0..5 {
+        let mut requests = Vec::new();
+        for db in names {
+            ctl(auth, &format!("branch other {db}"));
+            let token = sign_later(&key, db, "writer");
+            requests.extend((0..50).map(|_| start_query(auth, &token, db, RUNAWAY, "*/*")));
+        }
+        wait_until("they are logged", || {
+            listed(auth).iter().filter(|it| it.state != WaitState::Committing).count() == 150
+        });
+        for db in names {
+            auth.send(1, &auth.root, "DELETE", &format!("/v1/db/{db}"), &json!({})).expect(200);
+        }
+        requests.into_iter().for_each(|request| check_error(request, Code::Voided));
+        wait_for_backup(auth.sql(&auth.root, "other", INSERT).expect(200).slot());
+    }
+    auth.get(&auth.root, &format!("/v1/log/{point}")).expect_error(Code::SlotCompacted);
+    ctl(auth, &format!("branch shop earlier --at-slot {point}"));
+    assert_eq!(auth.sql(&auth.root, "earlier", COUNT).rows(), json!([[0]]));
+}
