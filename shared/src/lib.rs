@@ -48,7 +48,7 @@ pub use util::sync::lock;
 pub use util::test_override::test_override;
 pub use util::text::{percent_encoded, shortened, shortened_bytes, truncate_bytes};
 pub use util::time::parse_duration;
-pub use values::rows::{RowSink, SinkClosed, Value, ValueRef};
+pub use values::rows::{RowSink, RowUsage, SinkClosed, Value, ValueRef};
 
 /// Marks a mutation point: evaluates to `true` if a test has enabled the named [`mutants::Mutant`].
 ///

@@ -144,8 +144,11 @@ fn document(response: Response, output: &mut Output) -> Result<()> {
         output.raw(std::mem::replace(&mut separator, ",").as_bytes())?;
         output.raw(row.as_bytes())?;
     }
-    let ResultEnd { rows_affected, last_insert_rowid: rowid, slot, .. } = result.end;
-    let rest = format!("],\"rows_affected\":{rows_affected},\"last_insert_rowid\":{rowid},\"slot\":{slot}}}");
+    let ResultEnd { rows_affected, last_insert_rowid: rowid, rows_read, rows_written, slot, .. } = result.end;
+    let rest = format!(
+        "],\"rows_affected\":{rows_affected},\"last_insert_rowid\":{rowid},\
+         \"rows_read\":{rows_read},\"rows_written\":{rows_written},\"slot\":{slot}}}"
+    );
     output.line(rest.as_bytes())
 }
 
@@ -255,7 +258,7 @@ mod tests {
 
     #[test]
     fn summary_counts_rows() {
-        let end = ResultEnd { end: true, rows: 0, rows_affected: 1, last_insert_rowid: 8, total_changes: 1, slot: 7 };
+        let end = ResultEnd { rows_affected: 1, last_insert_rowid: 8, slot: 7, ..ResultEnd::default() };
         assert_eq!(summary(&end, false, false), "(1 row affected, last rowid 8, slot 7)");
         let end = ResultEnd { rows: 3, rows_affected: 0, last_insert_rowid: 0, ..end };
         assert_eq!(summary(&end, true, false), "(3 rows)");

@@ -45,6 +45,8 @@ pub struct ResultEnd {
     pub rows_affected: u64,
     pub last_insert_rowid: i64,
     pub total_changes: i64,
+    pub rows_read: u64,
+    pub rows_written: u64,
     /// 0 inside a transaction, which has no slot yet.
     #[serde(default)]
     pub slot: u64,
@@ -171,8 +173,8 @@ mod tests {
     use crate::tests::server::{chunked, response};
 
     const COLUMNS: &str = "{\"columns\":[\"id\"],\"types\":[\"INTEGER\"]}\n";
-    const END: &str =
-        "{\"end\":true,\"rows\":1,\"total_changes\":0,\"rows_affected\":0,\"last_insert_rowid\":0,\"slot\":7}\n";
+    const END: &str = "{\"end\":true,\"rows\":1,\"total_changes\":0,\"rows_affected\":0,\"last_insert_rowid\":0,\
+         \"rows_read\":1,\"rows_written\":0,\"slot\":7}\n";
 
     /// Reads all lines, and returns the rows.
     fn read(text: &str, cut: bool) -> Result<Vec<Vec<Value>>, CliError> {

@@ -108,7 +108,7 @@ impl Subqueries {
 fn run(reader: &ReadConnection, sql: &str) -> Result<String, OperationError> {
     let failed = |error| failure(error, reader.guard());
     repeatable(reader.guard(), || {
-        let (mut statement, _) = reader.cached(sql).map_err(failed)?;
+        let (mut statement, ..) = reader.cached(sql).map_err(failed)?;
         let mut rows = statement.raw_query();
         let mut literals = BTreeSet::new();
         let mut bytes = 0;

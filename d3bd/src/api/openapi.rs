@@ -117,6 +117,10 @@ pub(crate) struct QueryResult {
     rows: Vec<Value>,
     rows_affected: u64,
     last_insert_rowid: Value,
+    /// Table rows and index entries that the statement visited. 0 in the response to a retry.
+    rows_read: u64,
+    /// Rows that it inserted, updated or deleted, including those of triggers. 0 in the response to a retry.
+    rows_written: u64,
     slot: Option<u64>,
 }
 

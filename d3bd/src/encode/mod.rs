@@ -15,7 +15,7 @@ use d3b::json::{
 };
 use d3b::operation::StatementResult;
 use d3b::position::Position;
-use d3b::{ApiError, OperationResult, ResultParts, Value, ValueRef};
+use d3b::{ApiError, OperationResult, ResultParts, RowUsage, Value, ValueRef};
 use d3b_replica::blocking;
 use tokio::sync::Semaphore;
 
@@ -125,11 +125,13 @@ pub(crate) struct Encoder {
     form: Form,
     keys: ObjectKeys,
     rows: u64,
+    /// Set this before [`Encoder::end`].
+    usage: RowUsage,
 }
 
 impl Encoder {
     pub(crate) fn new(form: Form) -> Encoder {
-        Encoder { form, keys: ObjectKeys::default(), rows: 0 }
+        Encoder { form, keys: ObjectKeys::default(), rows: 0, usage: RowUsage::default() }
     }
 
     /// Writes everything that precedes the first row. Statements that return no rows have no columns.
@@ -214,7 +216,7 @@ impl Encoder {
         match self.form {
             Form::Json(_, integers) => {
                 out.extend_from_slice(b"],");
-                write_end(out, end, integers);
+                write_end(out, end, self.usage, integers);
                 out.push(b'}');
             }
             Form::Lines(_, integers) => {
@@ -223,12 +225,16 @@ impl Encoder {
                 out.extend_from_slice(b",\"total_changes\":");
                 json::write(out, &end.total_changes);
                 out.push(b',');
-                write_end(out, end, integers);
+                write_end(out, end, self.usage, integers);
                 out.extend_from_slice(b"}\n");
             }
             Form::Csv => {}
             Form::Legacy => out.push(b']'),
-            Form::Plain => out.extend_from_slice(format!("],\"rows_written\":{}}}}}", end.rows_affected).as_bytes()),
+            Form::Plain => {
+                out.push(b']');
+                write_usage(out, self.usage);
+                out.extend_from_slice(b"}}");
+            }
             Form::Hrana { dialect: Dialect::Protobuf, .. } => hrana_protobuf::write_end(out, 3, end),
             Form::HranaEntries { dialect: Dialect::Protobuf, .. } => {
                 write_entry(out, 2, |out| hrana_protobuf::write_end(out, 1, end))
@@ -236,6 +242,7 @@ impl Encoder {
             Form::Hrana { .. } => {
                 out.extend_from_slice(b"],");
                 hrana::write_end(out, end);
+                write_usage(out, self.usage);
                 out.push(b'}');
             }
             Form::HranaEntries { .. } => {
@@ -277,15 +284,24 @@ fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String]) {
 }
 
 /// Writes the trailing fields of a result, without enclosing braces.
-fn write_end(out: &mut Vec<u8>, end: RowCounts, integers: Integers) {
+fn write_end(out: &mut Vec<u8>, end: RowCounts, usage: RowUsage, integers: Integers) {
     out.extend_from_slice(b"\"rows_affected\":");
     json::write(out, &end.rows_affected);
     out.extend_from_slice(b",\"last_insert_rowid\":");
     write_integer(out, end.last_insert_rowid, integers);
+    write_usage(out, usage);
     if let Some(slot) = end.slot {
         out.extend_from_slice(b",\"slot\":");
         json::write(out, &slot.0);
     }
+}
+
+/// Appends libsql's counts to the fields of an object.
+fn write_usage(out: &mut Vec<u8>, usage: RowUsage) {
+    out.extend_from_slice(b",\"rows_read\":");
+    json::write(out, &usage.read);
+    out.extend_from_slice(b",\"rows_written\":");
+    json::write(out, &usage.written);
 }
 
 /// Runs `encode`, which writes results of about `bytes`. Large ones are encoded off the async threads.
@@ -330,7 +346,7 @@ pub(crate) fn empty_result(form: Form) -> Vec<u8> {
 }
 
 fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Form, slot: Option<Position>) {
-    let mut encoder = Encoder::new(form);
+    let mut encoder = Encoder { usage: result.usage, ..Encoder::new(form) };
     encoder.columns(out, &result.columns, &result.types);
     for row in &result.rows {
         let values: Vec<ValueRef<'_>> = row.iter().map(Value::as_ref).collect();
@@ -398,6 +414,7 @@ mod tests {
             ],
             rows_affected: 2,
             counters: Counters { last_insert_rowid: 8, ..Counters::default() },
+            usage: RowUsage { read: 5, written: 3 },
         }
     }
 
@@ -412,7 +429,7 @@ mod tests {
     fn encodes_rows_as_json_arrays() {
         check(
             Form::Json(Rows::Arrays, Integers::Numbers),
-            r#"{"columns":["id","n","id"],"types":["INTEGER","",""],"rows":[[1,"a,\"b\"\n",{"$blob":"AAEC"}],[null,"",{"$real":"inf"}]],"rows_affected":2,"last_insert_rowid":8,"slot":42}"#,
+            r#"{"columns":["id","n","id"],"types":["INTEGER","",""],"rows":[[1,"a,\"b\"\n",{"$blob":"AAEC"}],[null,"",{"$real":"inf"}]],"rows_affected":2,"last_insert_rowid":8,"rows_read":5,"rows_written":3,"slot":42}"#,
         );
     }
 
@@ -420,7 +437,7 @@ mod tests {
     fn encodes_rows_as_json_objects() {
         check(
             Form::Json(Rows::Objects, Integers::Strings),
-            r#"{"columns":["id","n","id"],"types":["INTEGER","",""],"rows":[{"n":"a,\"b\"\n","id":{"$blob":"AAEC"}},{"n":"","id":{"$real":"inf"}}],"rows_affected":2,"last_insert_rowid":"8","slot":42}"#,
+            r#"{"columns":["id","n","id"],"types":["INTEGER","",""],"rows":[{"n":"a,\"b\"\n","id":{"$blob":"AAEC"}},{"n":"","id":{"$real":"inf"}}],"rows_affected":2,"last_insert_rowid":"8","rows_read":5,"rows_written":3,"slot":42}"#,
         );
     }
 
@@ -435,12 +452,14 @@ mod tests {
             Form::Lines(Rows::Arrays, Integers::Numbers),
             "{\"columns\":[\"id\",\"n\",\"id\"],\"types\":[\"INTEGER\",\"\",\"\"]}\n\
              [1,\"a,\\\"b\\\"\\n\",{\"$blob\":\"AAEC\"}]\n[null,\"\",{\"$real\":\"inf\"}]\n\
-             {\"end\":true,\"rows\":2,\"total_changes\":0,\"rows_affected\":2,\"last_insert_rowid\":8,\"slot\":42}\n",
+             {\"end\":true,\"rows\":2,\"total_changes\":0,\"rows_affected\":2,\"last_insert_rowid\":8,\
+             \"rows_read\":5,\"rows_written\":3,\"slot\":42}\n",
         );
         check(
             Form::Lines(Rows::Objects, Integers::Numbers),
             "{\"n\":\"a,\\\"b\\\"\\n\",\"id\":{\"$blob\":\"AAEC\"}}\n{\"n\":\"\",\"id\":{\"$real\":\"inf\"}}\n\
-             {\"end\":true,\"rows\":2,\"total_changes\":0,\"rows_affected\":2,\"last_insert_rowid\":8,\"slot\":42}\n",
+             {\"end\":true,\"rows\":2,\"total_changes\":0,\"rows_affected\":2,\"last_insert_rowid\":8,\
+             \"rows_read\":5,\"rows_written\":3,\"slot\":42}\n",
         );
     }
 
@@ -448,7 +467,7 @@ mod tests {
     fn encodes_typed_hrana_values() {
         check(
             Form::Hrana { shown: ResultParts::ALL, dialect: Dialect::Json },
-            r#"{"cols":[{"name":"id","decltype":"INTEGER"},{"name":"n","decltype":null},{"name":"id","decltype":null}],"rows":[[{"type":"integer","value":"1"},{"type":"text","value":"a,\"b\"\n"},{"type":"blob","base64":"AAEC"}],[{"type":"null"},{"type":"text","value":""},{"type":"float","value":1e999}]],"affected_row_count":2,"last_insert_rowid":"8"}"#,
+            r#"{"cols":[{"name":"id","decltype":"INTEGER"},{"name":"n","decltype":null},{"name":"id","decltype":null}],"rows":[[{"type":"integer","value":"1"},{"type":"text","value":"a,\"b\"\n"},{"type":"blob","base64":"AAEC"}],[{"type":"null"},{"type":"text","value":""},{"type":"float","value":1e999}]],"affected_row_count":2,"last_insert_rowid":"8","rows_read":5,"rows_written":3}"#,
         );
         check(
             Form::HranaEntries { shown: ResultParts { rows: false, summary: true }, step: 3, dialect: Dialect::Json },
@@ -474,7 +493,7 @@ mod tests {
         assert_eq!(encode(Form::Csv), "");
         assert_eq!(
             encode(Form::Json(Rows::Arrays, Integers::Numbers)),
-            r#"{"columns":[],"types":[],"rows":[],"rows_affected":0,"last_insert_rowid":0,"slot":1}"#
+            r#"{"columns":[],"types":[],"rows":[],"rows_affected":0,"last_insert_rowid":0,"rows_read":0,"rows_written":0,"slot":1}"#
         );
     }
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::{ApiError, RowSink, SinkClosed, ValueRef};
+use d3b::{ApiError, RowSink, RowUsage, SinkClosed, ValueRef};
 use tokio::sync::mpsc;
 
 use super::{Encoder, Form, INITIAL_CAPACITY, RowCounts, columns_bound, size_bound};
@@ -69,6 +69,10 @@ impl RowSink for BufferSink {
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
         self.append(values.iter().map(size_bound).sum(), |encoder, out| encoder.row(out, values))
+    }
+
+    fn end(&mut self, usage: RowUsage) {
+        self.encoder.usage = usage;
     }
 
     fn restart(&mut self) -> bool {
@@ -158,5 +162,9 @@ impl RowSink for StreamSink {
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
         self.append(values.iter().map(size_bound).sum(), |encoder, out| encoder.row(out, values))
+    }
+
+    fn end(&mut self, usage: RowUsage) {
+        self.encoder.usage = usage;
     }
 }

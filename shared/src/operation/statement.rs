@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sql::Sql;
 use crate::values::functions::StepFunctions;
-use crate::{Slot, Value};
+use crate::{RowUsage, Slot, Value};
 
 /// The arguments of one statement.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ impl Counters {
 }
 
 /// The result of one statement.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct StatementResult {
     /// Column names in order, possibly with duplicates. Empty if the statement returns no rows.
     pub columns: Vec<String>,
@@ -104,6 +104,17 @@ pub struct StatementResult {
     pub rows_affected: u64,
     /// The connection's counters after the statement.
     pub counters: Counters,
+    /// What this run of the statement has cost. It is neither stored nor compared, so it is zero in the response to a retry.
+    #[serde(skip)]
+    pub usage: RowUsage,
+}
+
+impl PartialEq for StatementResult {
+    fn eq(&self, other: &StatementResult) -> bool {
+        let StatementResult { columns, types, rows, rows_affected, counters, usage: _ } = self;
+        (columns, types, rows, rows_affected, counters)
+            == (&other.columns, &other.types, &other.rows, &other.rows_affected, &other.counters)
+    }
 }
 
 /// The parts of a result that the client received. Other parts may change before the commit without causing a conflict.

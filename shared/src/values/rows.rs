@@ -70,6 +70,23 @@ impl ValueRef<'_> {
     }
 }
 
+/// The rows that a statement has read and written, as libsql reports them. They depend on the query plan, so they are never part of
+/// an outcome that is stored or compared.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowUsage {
+    /// Rows of tables and virtual tables, and index entries, that its cursors have visited.
+    pub read: u64,
+    /// Rows that it has inserted, updated or deleted, including those of triggers and foreign key actions.
+    pub written: u64,
+}
+
+impl std::ops::AddAssign for RowUsage {
+    fn add_assign(&mut self, other: RowUsage) {
+        self.read += other.read;
+        self.written += other.written;
+    }
+}
+
 /// The sink accepts no more rows, because the client disconnected or the result reached its size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("row sink is closed")]
@@ -90,6 +107,9 @@ pub trait RowSink: Send {
     ///
     /// Return [`SinkClosed`] to abort the query.
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed>;
+
+    /// Called after the last row.
+    fn end(&mut self, _usage: RowUsage) {}
 
     /// Discards all rows received so far because the query is being retried. Returns false if that is impossible.
     fn restart(&mut self) -> bool {

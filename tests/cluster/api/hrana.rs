@@ -478,10 +478,10 @@ fn plain_statements_stop_at_first_failure() {
         {"q": "INSERT INTO t VALUES(:n)", "params": {"n": 1}},
         "DELETE FROM t",
     ]));
-    let inserted = json!({"results": {"columns": ["n"], "rows": [[1], [{"base64": "AP8"}]], "rows_written": 2}});
+    let inserted = json!({"columns": ["n"], "rows": [[1], [{"base64": "AP8"}]], "rows_read": 0, "rows_written": 2});
     assert_eq!(
         response.json::<Value>(),
-        json!([inserted, {"error": "SQLite error: UNIQUE constraint failed: t.n"}, null])
+        json!([{"results": inserted}, {"error": "SQLite error: UNIQUE constraint failed: t.n"}, null])
     );
     post(json!(["BEGIN", "DELETE FROM t", "SELEC", "COMMIT"])).expect(200);
     post(json!(["DELETE FROM t", "BEGIN"])).expect(400);

@@ -166,7 +166,7 @@ fn requests_with_same_key_execute_once() {
     let url = |cluster: &Cluster, id: u32| cluster.replica(id).url("/v1/db/shop/query");
 
     // Concurrently, through every replica.
-    let responses: Vec<Value> = std::thread::scope(|scope| {
+    let mut responses: Vec<Value> = std::thread::scope(|scope| {
         let requests: Vec<_> = (0..12)
             .map(|n| {
                 let send = &send;
@@ -176,6 +176,9 @@ fn requests_with_same_key_execute_once() {
             .collect();
         requests.into_iter().map(|request| request.join().expect("no response")).collect()
     });
+    // Only the request that was executed reports its work.
+    let written = responses.iter_mut().filter_map(|it| std::mem::replace(&mut it["rows_written"], json!(0)).as_u64());
+    assert_eq!(written.sum::<u64>(), 1);
     let first = &responses[0];
     assert!(responses.iter().all(|response| response == first), "{responses:?}");
 

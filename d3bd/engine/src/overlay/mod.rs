@@ -86,9 +86,26 @@ pub trait RowidSource: Send {
 #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct StepResult {
     /// A rejected statement has no effect, except for any partial effects that SQLite keeps.
+    #[serde(with = "with_usage")]
     pub result: Result<StatementResult, Rejection>,
     /// Whether the transaction is still open. If not, it was rolled back entirely.
     pub open: bool,
+}
+
+/// Serializes a result together with its usage, for the replica that has forwarded the statement.
+mod with_usage {
+    use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
+
+    use super::{StatementResult, StepOutcome};
+
+    pub fn serialize<S: Serializer>(outcome: &StepOutcome, serializer: S) -> Result<S::Ok, S::Error> {
+        outcome.as_ref().map(|result| (result, result.usage)).serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StepOutcome, D::Error> {
+        let outcome: Result<_, _> = Deserialize::deserialize(deserializer)?;
+        Ok(outcome.map(|(result, usage)| StatementResult { usage, ..result }))
+    }
 }
 
 /// Starts overlays, and manages the WALs that their snapshots hold back.

@@ -1,12 +1,13 @@
 //! A connection's `last_insert_rowid()`, `changes()` and `total_changes()`. The engine runs all clients' operations on one
-//! connection, so it sets them before each one.
+//! connection, so it sets them before each one. Also the rows that its statements read and write.
 
-use d3b::Counters;
+use d3b::{Counters, RowUsage};
 use rusqlite::{Connection, ffi};
 
-// Defined by a patch.
+// Defined by patches.
 unsafe extern "C" {
     fn d3b_set_changes(db: *mut ffi::sqlite3, changes: i64, total_changes: i64);
+    fn d3b_row_counts(db: *mut ffi::sqlite3, read: &mut u64, written: &mut u64);
 }
 
 #[must_use]
@@ -30,4 +31,18 @@ pub fn set(connection: &Connection, counters: Counters) {
         ffi::sqlite3_set_last_insert_rowid(connection.handle(), counters.last_insert_rowid);
         d3b_set_changes(connection.handle(), counters.changes, counters.total_changes);
     }
+}
+
+/// Runs `work`, and returns its result with the rows that it has read and written on `connection`.
+pub fn count_rows<T>(connection: &Connection, work: impl FnOnce() -> T) -> (T, RowUsage) {
+    let total = || {
+        let mut total = RowUsage::default();
+        // SAFETY: the handle belongs to an open connection that only this thread uses.
+        unsafe { d3b_row_counts(connection.handle(), &mut total.read, &mut total.written) };
+        total
+    };
+    let before = total();
+    let value = work();
+    let after = total();
+    (value, RowUsage { read: after.read - before.read, written: after.written - before.written })
 }

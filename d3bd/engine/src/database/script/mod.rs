@@ -13,7 +13,7 @@ use std::io::BufRead;
 use d3b::script::{ReservedWrite, ScriptError, ScriptReader, cascade_query, cascade_rejection};
 use d3b::session::{Action, Flag, Session};
 use d3b::sql::{Sql, StatementInfo, TransactionControl, Vacuum, quoted_name};
-use d3b::{BlobReference, Code, Rejection, StatementResult};
+use d3b::{BlobReference, Code, Rejection, RowUsage, StatementResult};
 use d3b_sqlite::error::{OperationError, sqlite_failure};
 use d3b_sqlite::guard::{HIDDEN, Mode};
 use d3b_sqlite::limits::{self, result_bytes_max};
@@ -90,6 +90,7 @@ pub(crate) fn run(
     run.virtual_tables.create(database)?;
     let summary = StatementResult {
         rows_affected: run.rows_affected,
+        usage: run.usage,
         counters: database.counters(),
         ..StatementResult::default()
     };
@@ -112,8 +113,9 @@ struct ScriptRun {
     results: Vec<StatementResult>,
     /// Remaining result size budget, in bytes.
     budget: u64,
-    /// Total for the statements that are not in `results`.
+    /// Totals for the statements that are not in `results`.
     rows_affected: u64,
+    usage: RowUsage,
 }
 
 impl ScriptRun {
@@ -215,6 +217,7 @@ impl ScriptRun {
         }
         if result.columns.is_empty() {
             self.rows_affected += result.rows_affected;
+            self.usage += result.usage;
         } else {
             self.results.push(result);
         }

@@ -1,7 +1,7 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
 use d3b::sql::{StatementInfo, quoted_name};
-use d3b::{Code, Expectation, Reason, Rejection, Statement, StatementResult, Value, mutant};
+use d3b::{Code, Expectation, Reason, Rejection, RowUsage, Statement, StatementResult, Value, mutant};
 use d3b_sqlite::context::{self, Report};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::functions::vector_index;
@@ -9,7 +9,7 @@ use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::limits::{self, result_bytes_max};
 use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
-use d3b_sqlite::{arguments, client_functions, text};
+use d3b_sqlite::{arguments, client_functions, counters, text};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, StatementStatus};
 
@@ -42,6 +42,7 @@ pub(crate) fn run(
     let mut before = None;
     let mut shadows = Vec::new();
     let mut report = Report::default();
+    let mut usage = None;
     database.load_schema()?;
     if !is_data {
         database.charge_schema(if matches!(info, StatementInfo::Alter(_)) {
@@ -59,7 +60,7 @@ pub(crate) fn run(
         limits::apart(|| d3b_sqlite::missing::deactivate(database.connection(), &database.unordered_indexes))
             .map_err(|error| database.guard.limit_failure(error))?;
         database.guard.set(mode);
-        let result = step(database, statement, is_data, budget, &mut report);
+        let result = step(database, statement, is_data, budget, &mut report, &mut usage);
         database.guard.running.set(false);
         database.guard.set(Mode::Internal);
         note_cleared(database, &mut report);
@@ -100,7 +101,7 @@ pub(crate) fn run(
     {
         check_vectors(database)?;
     }
-    let result = StatementResult { counters: database.counters(), ..result? };
+    let result = StatementResult { counters: database.counters(), usage: usage.unwrap_or_default(), ..result? };
     if database.recorder.saw_greatest_rowid() {
         return Err(greatest_rowid().into());
     }
@@ -211,12 +212,14 @@ fn drop_orphans(
     Ok(())
 }
 
+/// Prepares and runs a statement. Once it runs, its rows are added to `usage`, even if it fails.
 fn step(
     database: &mut Database,
     statement: &Statement,
     is_data: bool,
     budget: &mut u64,
     report: &mut Report,
+    usage: &mut Option<RowUsage>,
 ) -> Result<StatementResult, OperationError> {
     let (connection, guard, admission) = database.parts();
     let declared = client_functions::declare(connection)?;
@@ -250,7 +253,9 @@ fn step(
     }
     guard.running.set(true);
     // Planning may also compute an index entry, but only if the statement is not cached, so the report must exclude it.
-    let (rows, observed) = context::observe(|| collect_rows(connection, guard, &mut prepared, &result.columns, budget));
+    let collect = || context::observe(|| collect_rows(connection, guard, &mut prepared, &result.columns, budget));
+    let ((rows, observed), used) = counters::count_rows(connection, collect);
+    *usage.get_or_insert_default() += used;
     *report = observed;
     result.rows = rows?;
     drop(prepared);

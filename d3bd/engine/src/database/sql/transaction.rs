@@ -271,7 +271,7 @@ fn run_savepoint(database: &mut Database, sql: &Sql) -> rusqlite::Result<StepOut
 /// Hashes the part of an outcome that the client sees.
 pub(crate) fn digest(outcome: &StepOutcome, shown: ResultParts) -> ResultDigest {
     let seen = outcome.as_ref().map(|result| {
-        let StatementResult { columns, types, rows, rows_affected, counters } = result;
+        let StatementResult { columns, types, rows, rows_affected, counters, usage: _ } = result;
         let names = (shown.rows || shown.summary).then_some(columns);
         (names, shown.rows.then_some(rows), shown.summary.then_some((types, rows_affected, counters.last_insert_rowid)))
     });

@@ -86,9 +86,9 @@ impl ReadConnection {
     /// # Errors
     ///
     /// Fails if SQLite cannot prepare the statement.
-    pub fn cached(&self, sql: &str) -> rusqlite::Result<(CachedStatement<'_>, &Guard)> {
+    pub fn cached(&self, sql: &str) -> rusqlite::Result<(CachedStatement<'_>, &Connection, &Guard)> {
         self.guard.set(Mode::Read);
-        Ok((self.connection.prepare_cached(sql)?, &self.guard))
+        Ok((self.connection.prepare_cached(sql)?, &self.connection, &self.guard))
     }
 
     /// Splits the borrow into the parts needed to run a user statement.

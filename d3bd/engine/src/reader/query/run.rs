@@ -2,12 +2,12 @@
 
 use d3b::sql::pragma::{self, Pragma, PragmaRule};
 use d3b::sql::{Sql, StatementInfo};
-use d3b::{Code, Reason, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
+use d3b::{Code, Reason, Rejection, RowSink, RowUsage, SinkClosed, Slot, Statement, StatementResult, ValueRef};
 use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::quick::{QuickProgram, ResultColumns};
 use d3b_sqlite::reservation::Reservation;
-use d3b_sqlite::{arguments, context, limits, missing};
+use d3b_sqlite::{arguments, context, counters, limits, missing};
 use rusqlite::{ErrorCode, StatementStatus};
 
 use super::cache::Kind;
@@ -135,6 +135,10 @@ impl RowSink for BatchSink {
         self.results.last_mut().ok_or(SinkClosed)?.rows.push(values.iter().map(ValueRef::to_owned).collect());
         Ok(())
     }
+
+    fn end(&mut self, usage: RowUsage) {
+        self.results.last_mut().into_iter().for_each(|result| result.usage = usage);
+    }
 }
 
 /// The authorizer mode for a statement on a read-only connection. EXPLAIN of a write is still a read.
@@ -155,10 +159,13 @@ pub(crate) fn query_quick(
             // This notices a schema change, with a statement that the first run has already prepared.
             connection.slot_if_named(named)?;
         }
-        let (mut prepared, guard) = connection.cached(&statement.sql)?;
+        let (mut prepared, sqlite, guard) = connection.cached(&statement.sql)?;
         arguments::bind(&mut prepared, &statement.arguments, guard)?;
         send_columns(&program.columns, sink)?;
-        send_rows(&mut prepared, guard, Some(limits::result_bytes_max()), sink, |_, _| Ok(()))?;
+        let send = || send_rows(&mut prepared, guard, Some(limits::result_bytes_max()), sink, |_, _| Ok(()));
+        let (sent, usage) = counters::count_rows(sqlite, send);
+        sent?;
+        sink.end(usage);
         drop(prepared);
         let slot = connection.slot_of_last_read(named)?;
         if slot.is_some() || !sink.restart() {
@@ -180,13 +187,17 @@ fn run(
     arguments::bind(&mut prepared, &statement.arguments, guard)?;
     // SQLite may re-prepare the statement in its first step, so the columns are only known after that.
     let mut has_rows = false;
-    send_rows(&mut prepared, guard, result_bytes_max, sink, |prepared, sink| {
-        has_rows = true;
-        send_columns(&ResultColumns::of(prepared), sink)
-    })?;
+    let (sent, usage) = counters::count_rows(connection, || {
+        send_rows(&mut prepared, guard, result_bytes_max, sink, |prepared, sink| {
+            has_rows = true;
+            send_columns(&ResultColumns::of(prepared), sink)
+        })
+    });
+    sent?;
     if !has_rows {
         send_columns(&ResultColumns::of(&prepared), sink)?;
     }
+    sink.end(usage);
     drop(prepared);
     admission.analyse(connection, guard, &statement.sql);
     Ok(())

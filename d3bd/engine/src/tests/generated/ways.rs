@@ -36,7 +36,10 @@ impl Results {
         let at = applied.slot.0 as usize;
         self.outcomes.resize(self.outcomes.len().max(at), None);
         self.fingerprints.resize(self.fingerprints.len().max(at), None);
-        let stored = applied.outcome.as_ref().filter(|outcome| !is_omitted(outcome));
+        let mut stored = applied.outcome.clone().filter(|outcome| !is_omitted(outcome));
+        if let Some(Ok(d3b::OperationResult::Results(results))) = &mut stored {
+            results.iter_mut().for_each(|result| result.usage = d3b::RowUsage::default());
+        }
         let formatted = stored.map(|outcome| format!("{} {outcome:?}", applied.executed_at));
         agree(applied.slot, &mut self.outcomes[at - 1], formatted)?;
         agree(

@@ -215,4 +215,8 @@ impl<S: RowSink> RowSink for Counted<'_, S> {
         self.statement.rows.fetch_add(1, Relaxed);
         self.sink.row(values)
     }
+
+    fn end(&mut self, usage: d3b::RowUsage) {
+        self.sink.end(usage);
+    }
 }
