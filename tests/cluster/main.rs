@@ -61,6 +61,7 @@ mod limits {
     pub mod quotas;
     pub mod sizes;
     pub mod slow_queries;
+    pub mod statistics;
 }
 
 mod operations {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueHint};
+use d3b::api::statements::{STATEMENTS_MAX, StatementOrder};
 
 #[derive(Debug, Subcommand)]
 pub enum Requests {
@@ -23,6 +24,20 @@ pub struct Top {
 pub struct Kill {
     /// Request ID, from top or the D3b-Request-Id header
     pub id: String,
+}
+
+#[derive(Debug, Args)]
+pub struct Statements {
+    /// Show only this database
+    #[arg(long)]
+    pub db: Option<String>,
+    /// Show the statements with the highest total first
+    #[arg(long, value_name = "KEY", value_enum, default_value_t)]
+    pub sort: StatementOrder,
+    /// Show only the first N statements
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 20)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(STATEMENTS_MAX)))]
+    pub limit: u32,
 }
 
 #[derive(Debug, Subcommand)]

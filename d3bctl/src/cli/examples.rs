@@ -78,6 +78,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("log status", &["d3bctl log status"]),
     ("log verify", &["d3bctl log verify"]),
     ("log void", &["d3bctl log void 1043   # read d3b-recovery(7) first"]),
+    ("statements", &["d3bctl statements", "d3bctl statements --db shop --sort rows-read --limit 5"]),
     ("top", &["d3bctl top", "d3bctl top --db shop"]),
     ("kill", &["d3bctl kill 1-5f0c2a17-912"]),
     ("requests list", &["d3bctl requests list"]),

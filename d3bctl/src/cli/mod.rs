@@ -21,7 +21,7 @@ mod usage;
 
 pub use branches::{Branch, Rename, Rollback};
 pub use context::{ContextCommand, ContextName};
-pub use diagnosis::{DebugCommand, Kill, Requests, Top};
+pub use diagnosis::{DebugCommand, Kill, Requests, Statements, Top};
 pub use globals::{Format, Globals, ReadLevel};
 pub use import::Import;
 pub use login::LoginArguments;
@@ -140,6 +140,8 @@ pub enum RemoteCommand {
     Top(Top),
     /// End a read, a transaction, or a write that no replica has applied yet
     Kill(Kill),
+    /// Show the calls, time and rows of each normalized statement, summed over all replicas
+    Statements(Statements),
     /// Aliases of top and kill
     #[command(subcommand)]
     Requests(Requests),

@@ -138,6 +138,7 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Kill(kill) | RemoteCommand::Requests(Requests::Cancel(kill)) => {
             requests::cancel(&kill.id, session, output)
         }
+        RemoteCommand::Statements(arguments) => requests::statements(arguments, session, output),
         RemoteCommand::Debug(DebugCommand::Bundle { file }) => debug::bundle(file, session),
         RemoteCommand::Status => status::status(session, output),
         RemoteCommand::Wait { condition, db } => status::wait(*condition, db.as_deref(), session),

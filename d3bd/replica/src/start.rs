@@ -372,6 +372,7 @@ impl OpenReplica {
             local_read_due: 0.into(),
         });
         readers.activity.throttle.enable();
+        readers.activity.set_process(settings.id, incarnation);
         let reads = Arc::new(Reads {
             driver: Arc::clone(&driver_client),
             watchers: EntryWatchers::of(&readers.progress),

@@ -23,7 +23,7 @@ mod storage;
 pub mod testing;
 pub mod text;
 
-pub use context::{client_functions, heap, limits, metered, random, reservation, rowids, time_slice, txid};
+pub use context::{client_functions, heap, limits, metered, random, reservation, rowids, runs, time_slice, txid};
 pub use schema::{full_text, indexes, missing};
 pub use statement::{arguments, commit_check, counters, guard, modules, prepare, program, quick};
 pub use storage::{checksum, disk_space, pages, records, vfs, wal};

@@ -1,6 +1,6 @@
 //! The request context passed to handlers, and common response helpers.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -9,14 +9,15 @@ use d3b::sink::StoredSink;
 use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, Hasher, IdempotencyKey, Role, Slot};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http_body_util::BodyExt as _;
-use hyper::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
-use hyper::{HeaderMap, Method, StatusCode, Uri};
+use hyper::StatusCode;
+use hyper::header::{ACCEPT, CONTENT_RANGE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use warp::reply::Response;
 
-use super::parameters::{ConsistencyQuery, Options, QuerySpec};
+pub(crate) use super::message::{Head, respond, set_header};
+use super::parameters::Options;
 use super::statement;
 use crate::Result;
 use crate::auth::access::{Authenticator, Caller, Permission};
@@ -26,8 +27,9 @@ use crate::server::error::{bad_request, header_text};
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
 use crate::server::options::HttpOptions;
+use crate::server::relay::Relays;
 use crate::shapes::feeds::Feeds;
-use d3b_replica::{Admission, Level, PermitPool, ReadOptions, Services, WriteOptions};
+use d3b_replica::{Admission, PermitPool, ReadOptions, Services, WriteOptions};
 
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
 static D3B_HISTORY: HeaderName = HeaderName::from_static("d3b-history");
@@ -37,6 +39,7 @@ pub(crate) static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempot
 pub(crate) struct Shared {
     pub(crate) services: Arc<Services>,
     pub(crate) authenticator: Authenticator,
+    pub(crate) relays: Relays,
     pub(crate) options: HttpOptions,
     /// Cancelled at the start of shutdown, no later than `drain`. Requests are still served, but `/readyz` fails and
     /// connections are closed after their next response.
@@ -59,32 +62,6 @@ pub(crate) struct Shared {
     pub(crate) requests: RequestCounters,
     /// The sinks as of this replica's last applied entry.
     pub(crate) sinks: watch::Receiver<Vec<StoredSink>>,
-}
-
-/// A request without its body.
-pub(crate) struct Head {
-    pub(crate) method: Method,
-    pub(crate) uri: Uri,
-    pub(crate) headers: HeaderMap,
-    /// Included in the response and in log messages.
-    pub(crate) request_id: String,
-    /// The default database on the replica that first received the request.
-    pub(crate) default_database: Option<DatabaseName>,
-    /// The JSON body, once a handler has read it.
-    pub(crate) json: OnceLock<Bytes>,
-}
-
-impl Head {
-    /// Whether the body is so large that handling it would stall an async thread.
-    pub(crate) fn is_large(&self) -> bool {
-        self.json.get().is_some_and(|body| body.len() as u64 > JSON_BYTES_MAX)
-    }
-
-    /// Whether the request has `level=stale`.
-    pub(crate) fn is_stale(&self) -> bool {
-        let level = QuerySpec::default().parse(self.uri.query().unwrap_or_default()).and_then(ConsistencyQuery::level);
-        matches!(level, Ok(Some(Level::Stale { .. })))
-    }
 }
 
 /// An authorized request.
@@ -338,13 +315,6 @@ pub(crate) fn request_digest(parts: &[&[u8]]) -> Digest {
     hasher.finish()
 }
 
-/// Builds a `200 OK` response.
-pub(crate) fn respond(content_type: &'static str, body: impl Into<Bytes>) -> Response {
-    let mut response = Response::new(body.into().into());
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
-}
-
 /// Builds a `200 OK` response with a JSON body.
 pub(crate) fn json(body: &impl serde::Serialize) -> Response {
     respond("application/json", json_line(body))
@@ -387,14 +357,6 @@ pub(crate) fn with_history(mut response: Response, history: History) -> Response
 pub(crate) fn with_slot(mut response: Response, slot: Slot) -> Response {
     response.headers_mut().insert(&D3B_SLOT, slot.0.into());
     response
-}
-
-/// Sets a header to a value that the server generated or validated.
-pub(crate) fn set_header(response: &mut Response, name: &'static str, value: &str) {
-    // Omit an invalid value, such as a media type stored long ago, rather than fail the response.
-    if let Ok(value) = HeaderValue::from_str(value) {
-        response.headers_mut().insert(name, value);
-    }
 }
 
 /// Marks a response as user-uploaded content, so that browsers neither sniff its type nor run it with this server's

@@ -17,6 +17,7 @@ mod cluster;
 mod console;
 pub(crate) mod context;
 pub(crate) mod database;
+pub(crate) mod message;
 mod multipart;
 mod openapi;
 pub(crate) mod parameters;

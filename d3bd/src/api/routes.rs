@@ -6,7 +6,7 @@ use d3b::DatabaseName;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
-use super::cluster::{accounts, admin, backup, log, members, status};
+use super::cluster::{accounts, activity, admin, backup, log, members, status};
 use super::context::{RequestContext, respond};
 use super::database::{
     branches, changes, db, import, libsql, limits, media, query, quotas, settings, shape, sinks, transactions,
@@ -49,6 +49,7 @@ fn declare(root: &mut Router) {
     root.nest(path!("v1"), |api| {
         db::list_routes(api);
         members::routes(api);
+        activity::routes(api);
         log::routes(api);
         accounts::routes(api);
         sinks::routes(api);

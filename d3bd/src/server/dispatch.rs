@@ -20,7 +20,7 @@ use super::addressing::wants_websocket;
 use super::cors::allow_origin;
 use super::inbound::{Inbound, Source, complete};
 use super::memory::SMALL;
-use super::relay::{RelayScope, Relays};
+use super::relay::RelayScope;
 use super::{error, streams, upgrade};
 use crate::api::context::{RequestContext, Shared};
 use crate::api::route::Route;
@@ -33,7 +33,7 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 const UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(super) fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
-    let dispatcher = Arc::new(Dispatcher { relays: Relays::new(shared.services.relay.connector.clone()), shared });
+    let dispatcher = Arc::new(Dispatcher { shared });
     let matched = API.filter.clone().map(Ok).or_else(|rejection| ready(Ok::<_, Infallible>((Err(rejection),))));
     let respond = move |matched, inbound: Arc<Inbound>| {
         let dispatcher = Arc::clone(&dispatcher);
@@ -49,7 +49,6 @@ pub(super) fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
 
 struct Dispatcher {
     shared: Arc<Shared>,
-    relays: Relays,
 }
 
 impl Dispatcher {
@@ -168,7 +167,7 @@ impl Dispatcher {
     /// Relays the request. If no replica accepts it, the body is put back.
     async fn relay(&self, ctx: &mut RequestContext) -> Option<Response> {
         let body = ctx.body.take()?;
-        let relayed = self.relays.forward(&self.shared.services.relay, &ctx.head, &ctx.caller, body).await;
+        let relayed = self.shared.relays.forward(&self.shared.services.relay, &ctx.head, &ctx.caller, body).await;
         relayed.map_err(|unsent| ctx.body = Some(unsent)).ok()
     }
 
@@ -180,7 +179,7 @@ impl Dispatcher {
             None if matches!(ctx.method, Method::GET | Method::HEAD | Method::DELETE) => Bytes::new(),
             None => return None,
         };
-        self.relays.forward(&self.shared.services.relay, &ctx.head, &ctx.caller, complete(body)).await.ok()
+        self.shared.relays.forward(&self.shared.services.relay, &ctx.head, &ctx.caller, complete(body)).await.ok()
     }
 
     /// Charges a large buffered response, such as rows returned by a write, to the result memory budget until the

@@ -27,6 +27,7 @@ use super::http2;
 use super::idle::{Connections, LINGER, REQUEST_GRACE, STALL_MAX};
 use super::metrics::RequestCounters;
 use super::options::HttpOptions;
+use super::relay::Relays;
 use super::repoll::repolling;
 use super::service::{AcceptedClient, HEADER_BYTES_MAX, HttpService, close_after};
 use super::tls::{Negotiated, TlsAcceptor};
@@ -72,6 +73,7 @@ pub(crate) async fn serve(
         sinks,
         authenticator: Authenticator::new(Arc::clone(&services), options.insecure, options.initial_admin.is_some()),
         services: Arc::clone(&services),
+        relays: Relays::new(services.relay.connector.clone()),
         options,
         lame_duck,
         drain: drain.clone(),

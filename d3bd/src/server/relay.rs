@@ -4,6 +4,8 @@
 //! This replica first probes the peer, without the body, to ask whether it would serve the request. It then forwards
 //! the request unchanged, with a header that identifies the client. The peer authorizes that client itself, and never
 //! relays the request again.
+//!
+//! A handler can also [ask](Relays::ask) a particular peer on behalf of its client.
 
 use std::io;
 use std::pin::Pin;
@@ -15,19 +17,20 @@ use d3b::{ApiError, Code, DatabaseName, ReplicaId, lock};
 use d3b_replica::http_client::{PeerConnector, peer_uri};
 use d3b_replica::{Permit, PermitPool, Relay};
 use futures_util::StreamExt as _;
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, Limited};
 use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
-use hyper::header::{CONNECTION, HeaderName, HeaderValue, TE, TRAILER, TRANSFER_ENCODING, UPGRADE};
-use hyper::{HeaderMap, Request, Response, StatusCode};
+use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderName, HeaderValue, TE, TRAILER, TRANSFER_ENCODING, UPGRADE};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::body::RelayedBody;
 use super::error;
 use super::streams;
-use crate::api::context::Head;
+use crate::api::message::Head;
 use crate::api::parameters;
 use crate::api::route::Route;
 use crate::auth::access::{Caller, Permission, Sender};
@@ -51,6 +54,8 @@ const CATALOGUE_PATHS: [&str; 9] = [
     "/v1/db/{db}/limits",
     "/v1/db/{db}/tokens",
 ];
+/// Maximum size of a response to [`Relays::ask`], in bytes.
+const ANSWER_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of idle connections per replica.
 const IDLE_MAX: usize = 64;
 /// Kept short so that a write is unlikely to be sent over a dead connection, which would leave its outcome unknown.
@@ -119,21 +124,13 @@ impl Relays {
         body: RelayedBody,
     ) -> Result<warp::reply::Response, RelayedBody> {
         let Ok(permit) = self.permits.take(&caller.client(), 1) else { return Err(body) };
-        let client = RelayedFor {
-            sender: caller.sender(),
-            request_id: head.request_id.clone(),
-            default_database: head.default_database.clone(),
-        };
-        let client = serde_json::to_vec(&client).expect("RelayedFor serializes to JSON");
-        let client = HeaderValue::from_bytes(&client).expect("the JSON is a valid header value");
         let body = LentBody(Arc::new(Mutex::new(body)));
         for to in relay.relay_targets() {
             if !self.probe(to, head).await {
                 continue;
             }
             let mut request = request(to, head, body.clone());
-            *request.headers_mut() = without_hop_by_hop(head.headers.clone());
-            request.headers_mut().insert(&RELAYED_FOR, client.clone());
+            *request.headers_mut() = relayed_headers(head, caller);
             let mut lost = Box::pin(relay.lost(to));
             let response = tokio::select! {
                 response = self.client.request(request) => response,
@@ -147,6 +144,50 @@ impl Relays {
             });
         }
         Err(std::mem::take(&mut *lock(&body.0)))
+    }
+
+    /// Sends a request to replica `to`, with another query string and no body, and parses the JSON response.
+    ///
+    /// # Errors
+    ///
+    /// Returns the peer's error, or `not-ready` if it does not respond within `timeout`.
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        &self,
+        relay: &Relay,
+        to: ReplicaId,
+        query: &str,
+        timeout: Duration,
+        head: &Head,
+        caller: &Caller,
+    ) -> Result<T, ApiError> {
+        let _permit = self.permits.take(&caller.client(), 1)?;
+        let uri = format!("{}?{query}", head.uri.path()).parse().map_err(error::bad_request)?;
+        let mut request = request(to, head, LentBody::default());
+        *request.uri_mut() = peer_uri(to, &uri);
+        *request.headers_mut() = relayed_headers(head, caller);
+        request.headers_mut().remove(CONTENT_LENGTH);
+        // The handler needs the body even for a HEAD request.
+        if head.method == Method::HEAD {
+            *request.method_mut() = Method::GET;
+        }
+        let exchange = async {
+            let (parts, body) = self.client.request(request).await.ok()?.into_parts();
+            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.ok()?.to_bytes();
+            if parts.status.is_success() {
+                serde_json::from_slice(&body).ok().map(Ok)
+            } else {
+                ApiError::from_json(&body).map(Err)
+            }
+        };
+        let answer = tokio::select! {
+            answer = exchange => answer,
+            () = relay.lost(to) => None,
+            () = tokio::time::sleep(timeout) => None,
+        };
+        answer.unwrap_or_else(|| {
+            Err(ApiError::new(Code::NotReady, format!("replica {to} did not respond"))
+                .with_hint("check it with d3bctl status"))
+        })
     }
 
     /// Asks a replica whether it can serve a request.
@@ -200,6 +241,19 @@ fn request(to: ReplicaId, head: &Head, body: LentBody) -> Request<LentBody> {
     *request.method_mut() = head.method.clone();
     *request.uri_mut() = peer_uri(to, &head.uri);
     request
+}
+
+/// The request's headers, and one that identifies its client.
+fn relayed_headers(head: &Head, caller: &Caller) -> HeaderMap {
+    let client = RelayedFor {
+        sender: caller.sender(),
+        request_id: head.request_id.clone(),
+        default_database: head.default_database.clone(),
+    };
+    let client = serde_json::to_vec(&client).expect("RelayedFor serializes to JSON");
+    let mut headers = without_hop_by_hop(head.headers.clone());
+    headers.insert(&RELAYED_FOR, HeaderValue::from_bytes(&client).expect("the JSON is a valid header value"));
+    headers
 }
 
 fn without_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {

@@ -14,7 +14,7 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use warp::reply::{Reply, Response};
 
 use super::memory::{Memory, SMALL, held};
-use crate::api::context::{respond, set_header};
+use crate::api::message::{respond, set_header};
 
 /// Returns a streaming response. An error aborts the connection, which is the only way to signal an incomplete body
 /// after a 200 status.
@@ -44,7 +44,7 @@ pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, mut memory: Memo
 }
 
 /// Awaits a [`whole`] response whose body starts with JSON. If that takes long, responds early, and sends a space every
-/// [`KEEP_ALIVE_INTERVAL`] until the body is ready. The work on a [large](crate::api::context::Head::is_large) request stays off the
+/// [`KEEP_ALIVE_INTERVAL`] until the body is ready. The work on a [large](crate::api::message::Head::is_large) request stays off the
 /// async threads.
 pub(crate) async fn with_keep_alive(
     content_type: &'static str,

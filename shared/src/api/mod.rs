@@ -20,6 +20,7 @@ pub mod log;
 mod requests;
 pub mod shape;
 pub mod sinks;
+pub mod statements;
 pub mod usage;
 
 /// Response to `GET /v1/db`: all databases except the catalogue, or one page of them.

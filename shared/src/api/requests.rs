@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct RequestList {
     /// Oldest first.
     pub requests: Vec<RunningRequest>,
+    /// With `cluster=true`, the replicas that are not included because they did not respond.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unavailable: Vec<u32>,
 }
 
 /// A statement, transaction or other operation in progress on a replica.

@@ -155,7 +155,7 @@ fn parameter_suffix(bytes: &[u8], at: usize) -> usize {
 }
 
 /// Tokenizes SQL, including whitespace and comments.
-pub fn tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
+pub fn tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> + Clone {
     let mut rest = sql;
     std::iter::from_fn(move || {
         let (kind, length) = (!rest.is_empty()).then(|| scan(rest.as_bytes(), 0))?;

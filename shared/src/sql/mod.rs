@@ -6,6 +6,7 @@ pub mod keywords;
 pub(crate) mod lexer;
 pub mod message;
 pub mod pragma;
+mod redact;
 pub(crate) mod split;
 
 use std::collections::HashMap;
@@ -13,6 +14,7 @@ use std::collections::HashMap;
 pub use alter::{Alteration, ColumnChange};
 pub use info::{Sql, StatementInfo, TemporaryCommand, TransactionControl, TransactionMode, Vacuum};
 pub use lexer::{SqlToken, TokenKind, significant_tokens, tokens};
+pub use redact::{normalized, without_values};
 pub use split::{
     DEFINITION_TOKENS_MAX, find_unnested, first_complete, is_blank, list_item, rest_of_statement, span, statements,
 };
@@ -88,38 +90,6 @@ impl<'a> ParameterNumbers<'a> {
     }
 }
 
-/// Redacts a statement for logs and bug reports: comments are removed, and each string, number and blob becomes `?`.
-/// The result has at most `length_max` bytes, and ends with `...` if truncated.
-///
-/// SQLite treats a double-quoted name as a string if no such column exists. Such names are therefore kept only where a
-/// string cannot appear: next to a dot, and after FROM, JOIN, INTO, UPDATE or TABLE.
-pub fn without_values(sql: &str, length_max: usize) -> String {
-    let mut text = String::new();
-    let mut tokens = tokens(sql).peekable();
-    let mut names_table = false;
-    while let Some(token) = tokens.next() {
-        let is_value = match token.kind {
-            TokenKind::Space => {
-                text.push(' ');
-                continue;
-            }
-            TokenKind::Quoted if token.text.starts_with('"') => {
-                let in_path = text.ends_with('.') || tokens.peek().is_some_and(|next| next.text == ".");
-                !in_path && !names_table
-            }
-            TokenKind::Quoted => token.text.starts_with('\''),
-            TokenKind::Number => true,
-            TokenKind::Word | TokenKind::Parameter | TokenKind::Semicolon | TokenKind::Other => false,
-        };
-        text.push_str(if is_value { "?" } else { token.text });
-        names_table = token.is_any(&["FROM", "JOIN", "INTO", "UPDATE", "TABLE"]);
-        if text.len() > length_max {
-            return format!("{}...", crate::truncate_bytes(&text, length_max.saturating_sub("...".len())));
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -129,16 +99,5 @@ mod tests {
         assert_eq!(parameters("SELECT ?, :a, @b, $c, :a, ':x', x /* ? */"), [None, Some(":a"), Some("@b"), Some("$c")]);
         assert_eq!(parameters("SELECT ?3, ?, :a, ?1"), [Some("?1"), None, Some("?3"), None, Some(":a")]);
         assert_eq!(parameters("SELECT $a::b(c), a$b, ?99999999999, : "), [Some("$a::b(c)")]);
-    }
-
-    #[test]
-    fn redacts_literals() {
-        let check = |sql, expected: &str| assert_eq!(without_values(sql, 60), expected, "{sql}");
-        check("SELECT a1, 'it''s', 17, -1.5e3, x'00' /* 4711 */ FROM t -- 4711", "SELECT a1, ?, ?, -?, x?   FROM t  ");
-        check(
-            "SELECT \"u\".\"id\" FROM \"u\" WHERE n = \"Ada\" AND `b c` = ?1",
-            "SELECT \"u\".\"id\" FROM \"u\" WHERE n = ? AND `b c` = ?1",
-        );
-        check(&"\u{e4}".repeat(40), &format!("{}...", "\u{e4}".repeat(28)));
     }
 }

@@ -336,7 +336,7 @@ impl Overlay {
         let work = || work(&mut self.database).map_err(|error| self.database.guard.limit_failure(error));
         let used = self.account.used();
         let context = OperationContext { meter: Some(&meter), ..context };
-        let (result, report) = self.activity.run(id, &self.account, false, || context.run(work));
+        let (result, report) = self.activity.run(id, &self.account, false, 0, || context.run(work));
         self.took += self.account.used() - used;
         let is_full = self.database.charge(start).is_err() || report.is_overlay_full;
         let is_preempted = self.slice.has_preempted();
@@ -454,7 +454,7 @@ impl Overlay {
         };
         let step = self.new_step(statement, shown, stamp, is_no_op);
         let deadline = Instant::now() + time_max;
-        self.activity.add(self.database.id, step.reads.into(), 0, Duration::ZERO);
+        self.activity.add(self.database.id, step.reads.into(), 0, Duration::ZERO, &[]);
         let (outcome, rowids) = self.in_step(
             &step,
             |source, id, table| source.take(id, table, deadline),

@@ -12,6 +12,7 @@ use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::heap::SqliteBaseline;
 use d3b_sqlite::limits::Meter;
 use d3b_sqlite::quick;
+use d3b_sqlite::runs::StatementRun;
 
 use super::{Overlay, StepStamp};
 use crate::database::Database;
@@ -47,16 +48,18 @@ impl Overlay {
             },
             |overlay, context| overlay.attempt(context, &step),
         );
-        let is_counted = step.reads && outcome.as_ref().is_some_and(Result::is_ok);
         let used = started_at.elapsed();
-        self.activity.add(self.database.id, is_counted.into(), 0, used);
         self.account.add(used);
         self.took += used.min(ATTEMPT_TIME_MAX);
         let (Some(Ok(result)), Ok(rowids), false) = (outcome, rowids, lacks_rowid.get()) else {
+            self.activity.add(self.database.id, 0, 0, used, &[]);
             self.is_interrupted = true;
             self.database.parts().2.pause(&statement.sql);
             return None;
         };
+        let statement = self.database.parts().2.normalized(&statement.sql);
+        let run = StatementRun { statement, time: used, rows: result.usage };
+        self.activity.add(self.database.id, step.reads.into(), 0, used, &[run]);
         self.push(step, rowids, Ok(result)).result.ok()
     }
 

@@ -1,8 +1,10 @@
 //! Database metadata: the catalogue, schemas, media files and stored request outcomes.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use d3b::api::statements::{StatementOrder, StatementStatistics};
 use d3b::api::usage::Usage;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Rejection, Slot};
@@ -289,6 +291,35 @@ impl Describer {
     pub fn busiest(&self) -> Vec<(DatabaseName, Usage)> {
         let describe = |id| Some((self.catalogue.name_of(id)?, self.with_activity(id, Usage::default())));
         self.activity.busiest(Instant::now()).into_iter().filter_map(describe).collect()
+    }
+
+    /// Returns the `limit` statements that rank highest on this replica, in the databases named `only`, or else in all.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalogue cannot be read.
+    pub fn statements(
+        &self,
+        only: Option<&[DatabaseName]>,
+        order: StatementOrder,
+        limit: u32,
+    ) -> Result<Vec<StatementStatistics>, Rejection> {
+        let mut names = HashMap::new();
+        for name in only.unwrap_or_default() {
+            names.extend(self.catalogue.resolve(name)?.map(|id| (id, Some(name.clone()))));
+        }
+        let ids: Vec<DatabaseId> = names.keys().copied().collect();
+        let mut listed = self.activity.statements(only.map(|_| &ids[..]));
+        order.rank(&mut listed, limit, |it| it.totals);
+        let described = listed.into_iter().filter_map(|it| {
+            let db = names.entry(it.database).or_insert_with(|| self.catalogue.name_of(it.database)).as_ref()?;
+            Some(StatementStatistics {
+                db: db.as_str().to_owned(),
+                statement: it.statement.to_string(),
+                totals: it.totals,
+            })
+        });
+        Ok(described.collect())
     }
 
     fn with_activity(&self, id: DatabaseId, usage: Usage) -> Usage {

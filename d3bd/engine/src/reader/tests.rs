@@ -330,7 +330,10 @@ fn quick_read_returns_its_snapshot_slot() {
             let mut collected = CollectedRows::default();
             let found =
                 query::run::query_quick(lease.connection(), &statement(text, vec![]), &program, named, &mut collected);
-            assert_eq!((found.unwrap(), collected.rows), (Some(slot), vec![vec![Value::Text(value.to_owned())]]));
+            assert_eq!(
+                (found.unwrap().map(|(slot, _)| slot), collected.rows),
+                (Some(slot), vec![vec![Value::Text(value.to_owned())]])
+            );
         }
         lease.release();
     }

@@ -1,6 +1,7 @@
 //! A job applies the queued entries of one database, on any thread. The entries share a transaction but are isolated
 //! from each other.
 
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -147,7 +148,7 @@ impl Job {
     pub fn run(&mut self, blobs: &dyn Blobs) {
         let account = self.cpu.clone();
         let activity = Arc::clone(&self.readers.activity);
-        activity.run(self.id, &account, self.backlog.waiting() > 1, || self.run_to_end(blobs));
+        activity.run(self.id, &account, self.backlog.waiting() > 1, 0, || self.run_to_end(blobs));
     }
 
     fn run_to_end(&mut self, blobs: &dyn Blobs) {
@@ -172,7 +173,7 @@ impl Job {
             self.roll_back();
         }
         let writes = self.results.iter().filter(|it| it.fingerprint.is_some() && it.database == Some(self.id)).count();
-        self.readers.activity.add(self.id, 0, writes as u64, Duration::ZERO);
+        self.readers.activity.add(self.id, 0, writes as u64, Duration::ZERO, &[]);
     }
 
     fn try_run(&mut self, blobs: &dyn Blobs) -> Result<(), ApplyError> {
@@ -331,6 +332,16 @@ impl Job {
         } else if self.reindexes == Some(entry.slot) {
             database.reindex()?;
         }
+        // Every replica executes the entry, and some more than once. Its statements count once, where its request was received.
+        let is_own = self.readers.activity.is_own(queued.command.origin);
+        let ran = Cell::new(0);
+        let is_counted = || {
+            ran.update(|ran| ran + 1);
+            let is_new = is_own && ran > queued.counted && !self.slice.has_preempted();
+            queued.counted.update(|counted| counted + u64::from(is_new));
+            is_new
+        };
+        let counting = OperationContext { is_counted: Some(&is_counted), ..OperationContext::default() };
         let execution = if let Some(rejection) = &queued.rollback {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
         } else if let Some(rejection) = queued.void_rejection() {
@@ -340,9 +351,10 @@ impl Job {
         } else if let Some(catalogue) = &mut self.catalogue {
             catalogue.execute(database, entry, blobs)?
         } else if is_vacuum {
-            Execution::Done(vacuum::execute(database, entry, &self.readers.watermarks.path(self.id))?)
+            let path = self.readers.watermarks.path(self.id);
+            Execution::Done(counting.run(|| vacuum::execute(database, entry, &path)).0?)
         } else {
-            apply::execute(database, entry, file)?
+            counting.run(|| apply::execute(database, entry, file)).0?
         };
         finish_entry(&self.slice)?;
         drop(unlimit);

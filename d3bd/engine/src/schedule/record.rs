@@ -1,5 +1,6 @@
 //! The engine's in-memory state for one database.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -270,6 +271,8 @@ pub(crate) struct QueuedEntry {
     pub rollback: Option<Box<Rejection>>,
     /// The fingerprint after this entry, once it has a result. Re-execution must reproduce it.
     pub effect: Option<Fingerprint>,
+    /// How many of its statements are in the statistics. They do not count again if it is re-executed.
+    pub counted: Cell<u64>,
 }
 
 /// The outcome of a voided entry that changes nothing.
@@ -303,6 +306,7 @@ impl QueuedEntry {
             auth_failure: None,
             rollback: None,
             effect: None,
+            counted: Cell::new(0),
         })
     }
 
@@ -322,7 +326,16 @@ impl QueuedEntry {
     /// A copy of a catalogue change, to carry its file task.
     pub fn for_task(&self) -> Box<QueuedEntry> {
         let command = Arc::clone(&self.command);
-        Box::new(QueuedEntry { command, is_poisoned: false, task: None, rollback: None, effect: None, ..*self })
+        let counted = Cell::new(0);
+        Box::new(QueuedEntry {
+            command,
+            is_poisoned: false,
+            task: None,
+            rollback: None,
+            effect: None,
+            counted,
+            ..*self
+        })
     }
 
     pub fn operation(&self) -> &Operation {

@@ -44,6 +44,7 @@ mod shapes;
 mod sinks;
 mod slow;
 mod snapshot;
+mod statistics;
 mod transactions;
 mod unmetered;
 mod vacuum;

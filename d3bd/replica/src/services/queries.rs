@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::api::WaitState;
+use d3b::api::statements::{StatementOrder, StatementStatistics};
 use d3b::{ApiError, Batch, Code, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
 use d3b_engine::reader::Kind;
 
 use super::driver::DriverClient;
 use super::reads::Reads;
-use super::request::client::acquire_permit;
+use super::request::client::{self, acquire_permit};
 use super::request::errors::about;
 use super::request::options::{Level, ReadOptions, WriteOptions};
 use super::request::statements::{Counted, StatementKind, StatementList, listed_text};
@@ -200,6 +201,28 @@ impl Queries {
                 Ok((sink, slot))
             })
             .await
+    }
+
+    /// Returns the `limit` statements that rank highest on this replica, in the databases named `only`, or else in all. This waits
+    /// neither for those databases nor for a read permit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unavailable, or if the client has lost its rights.
+    pub async fn statistics(
+        &self,
+        only: Option<Vec<DatabaseName>>,
+        order: StatementOrder,
+        limit: u32,
+        deadline: Instant,
+    ) -> Result<Vec<StatementStatistics>, ApiError> {
+        // Otherwise a name could still refer to a dropped database.
+        self.reads.wait_until_fresh(ReadOptions::linearizable(deadline), Some(&DatabaseName::catalogue())).await?;
+        let list =
+            self.reads.look_up(move |readers| readers.metadata.statements(only.as_deref(), order, limit)).await?;
+        // A tenant's name may have passed to another database in between.
+        self.reads.recheck(client::current().as_deref(), None).await?;
+        Ok(list)
     }
 
     /// Runs several reads against the same database snapshot, without writing to the log.

@@ -30,7 +30,7 @@ const WITHDRAW_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A younger write is not cancelled automatically, because that briefly pauses all writes.
 const ABANDONED_AGE_MIN_MS: u64 = 1_000;
-/// How long an automatic cancellation may take.
+/// How long the cluster may take to decide about a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The work in progress.
@@ -128,12 +128,7 @@ impl Requests {
     /// # Errors
     ///
     /// Returns `not-found` if there is none, or `precondition` if it includes a write that a replica may have applied.
-    pub async fn cancel(
-        &self,
-        id: &str,
-        is_visible: impl Fn(&Identity) -> bool,
-        deadline: Instant,
-    ) -> Result<(), ApiError> {
+    pub async fn cancel(&self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
         let found = self.find(|request| request.id == id && is_visible(&request.author.identity));
         if found.is_empty() {
             let detail = format!("request {id} is not running on replica {}", self.driver.replica);
@@ -148,7 +143,7 @@ impl Requests {
                     return Err(ApiError::new(Code::Precondition, "cannot cancel a write that is being committed")
                         .with_hint("its outcome will appear in the log; see d3bctl log tail"));
                 };
-                self.members.cancel(&self.attempts(entry), deadline).await?;
+                self.members.cancel(&self.attempts(entry), Instant::now() + CANCEL_TIMEOUT).await?;
             }
         }
         Ok(())

@@ -12,6 +12,7 @@
 //!   results of a client's functions.
 //! * [`limits`] and [`time_slice`] bound a statement's memory, work, time and writes. [`reservation`] bounds the rows that
 //!   reads copy out of SQLite, and [`metered`] the maintenance that has to evaluate a user's schema.
+//! * [`runs`] reports what each user statement has cost.
 
 pub mod client_functions;
 pub mod heap;
@@ -20,6 +21,7 @@ pub mod metered;
 pub mod random;
 pub mod reservation;
 pub mod rowids;
+pub mod runs;
 pub mod time_slice;
 pub mod txid;
 
@@ -32,6 +34,7 @@ use crate::client_functions::Calls;
 use crate::limits::{Failure, Meter};
 use crate::random::{EntrySource, LastAscending};
 use crate::rowids::NewRowid;
+use crate::runs::StatementRun;
 use crate::time_slice::TimeSlice;
 use crate::txid::TxidSource;
 
@@ -51,6 +54,10 @@ pub struct OperationContext<'a> {
     /// The job's time slice, which receives its heartbeats.
     pub slice: Option<&'a TimeSlice>,
     pub throttle: Option<Throttle<'a>>,
+    /// Receives each user statement that has run.
+    pub runs: Option<&'a dyn Fn(StatementRun)>,
+    /// Decides whether `runs` receives a statement that has just run. By default it does.
+    pub is_counted: Option<&'a dyn Fn() -> bool>,
     /// The [CPU time of the thread](time_slice::thread_cpu_time) at which SQLite's allocations begin to fail.
     pub cpu_deadline: Option<&'a Duration>,
     /// The log time and random seed. Without them, SQL sees the wall clock and system randomness.
@@ -150,6 +157,8 @@ impl<'a> OperationContext<'a> {
             meter: self.meter.or(outer.meter),
             slice: self.slice.or(outer.slice),
             throttle: self.throttle.or(outer.throttle),
+            runs: self.runs.or(outer.runs),
+            is_counted: self.is_counted.or(outer.is_counted),
             cpu_deadline: self.cpu_deadline.or(outer.cpu_deadline),
             entry: self.entry.or(outer.entry),
             txid: self.txid.or(outer.txid),

@@ -32,6 +32,9 @@ const RUNS_AFTER_FAILURE: u8 = 32;
 /// Maximum length of a cached statement, in bytes.
 const CACHED_SQL_BYTES_MAX: usize = 16 * 1024;
 
+/// Maximum length of a normalized statement, in bytes.
+const NORMALIZED_BYTES_MAX: usize = 4 << 10;
+
 /// Maximum memory of a cached statement, in bytes. Views, triggers and generated columns can make a short one very large.
 /// It is less than a large allocation, which would be charged only to the statement's first run.
 const CACHED_MEMORY_MAX: i32 = 64 << 10;
@@ -69,6 +72,7 @@ struct Seen {
     /// The step limit within which the statement has compiled. Under a lower one, a replica without the cache may fail.
     steps_max: u64,
     pace: Pace,
+    normalized: Option<Arc<str>>,
 }
 
 /// Whether a statement may run on a thread that must not block. It is forgotten when the program may change.
@@ -110,6 +114,12 @@ impl Admission {
         if self.analysed > ANALYSED_MAX {
             self.clear();
         }
+    }
+
+    /// Returns a statement's [normalized](d3b::sql::normalized) text. For a repeated one, that is only a lookup.
+    pub fn normalized(&mut self, sql: &str) -> Arc<str> {
+        let normalize = || Arc::from(d3b::sql::normalized(sql, NORMALIZED_BYTES_MAX));
+        self.seen.get_mut(sql).map_or_else(normalize, |seen| Arc::clone(seen.normalized.get_or_insert_with(normalize)))
     }
 
     fn pace(&mut self, connection: &Connection, sql: &str) -> Option<&mut Pace> {
@@ -161,7 +171,8 @@ impl Admission {
             if self.seen.len() == SEEN_MAX {
                 self.clear();
             }
-            self.seen.insert(sql.as_str().into(), Seen { steps_max: guard.steps_max(), pace: Pace::Uncached });
+            let seen = Seen { steps_max: guard.steps_max(), pace: Pace::Uncached, normalized: None };
+            self.seen.insert(sql.as_str().into(), seen);
         }
         Ok(Prepared::Once(statement))
     }

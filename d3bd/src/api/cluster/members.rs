@@ -1,7 +1,7 @@
-//! `/v1/cluster` and `/v1/requests`: cluster status, membership, leadership and in-flight requests.
+//! `/v1/cluster`: cluster status, membership and leadership.
 
 use d3b::api::history::ClusterHistory;
-use d3b::api::{AddReplica, Cancelled, ClusterInfo, MembersChanged, RequestList, TransferRequest};
+use d3b::api::{AddReplica, ClusterInfo, MembersChanged, TransferRequest};
 use d3b::{ApiError, Code, DatabaseName, ReplicaId, Role};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -12,7 +12,7 @@ use crate::api::context::{RequestContext, json};
 use crate::api::database::sinks;
 use crate::api::parameters::Timestamp;
 use crate::api::router::{Router, path};
-use crate::auth::access::Permission::{Account, AccountOrTenant, Admin};
+use crate::auth::access::Permission::{Account, Admin};
 
 /// Maximum number of databases listed with integrity check warnings.
 const WARNINGS_MAX: usize = 100;
@@ -29,11 +29,6 @@ pub(crate) fn routes(api: &mut Router) {
     api.post(path!("cluster" / "transfer"), Admin, transfer, "Transfer leadership")
         .takes::<TransferRequest>()
         .returns::<MembersChanged>();
-    api.get(path!("requests"), AccountOrTenant, requests, "List the statements and transactions on this replica")
-        .returns::<RequestList>();
-    api.delete(path!("requests" / { id: String }), AccountOrTenant, cancel, "End a statement or transaction")
-        .without_timeout()
-        .returns::<Cancelled>();
 }
 
 pub(crate) fn cluster_with_sinks(ctx: &RequestContext) -> ClusterInfo {
@@ -73,16 +68,6 @@ struct HistoryQuery {
 async fn history(query: HistoryQuery, ctx: &mut RequestContext) -> Result<Response> {
     let since_ms = query.since.map_or(0, |since| since.0);
     Ok(json(&ctx.services().monitor.history.since(since_ms)))
-}
-
-async fn requests(ctx: &mut RequestContext) -> Result<Response> {
-    let requests = ctx.services().requests.list(|identity| ctx.caller.may_see_requests_of(identity));
-    Ok(json(&RequestList { requests }))
-}
-
-async fn cancel(id: String, ctx: &mut RequestContext) -> Result<Response> {
-    ctx.services().requests.cancel(&id, |identity| ctx.caller.may_see_requests_of(identity), ctx.deadline()).await?;
-    Ok(json(&Cancelled { cancelled: id }))
 }
 
 async fn add(ctx: &mut RequestContext) -> Result<Response> {

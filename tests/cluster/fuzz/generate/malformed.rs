@@ -140,6 +140,8 @@ fn valid(db: &str) -> Vec<String> {
         ),
         request(&format!("GET {path}/requests/k"), "", ""),
         request("GET /v1/log?from=1&limit=5", "", ""),
+        request(&format!("GET /v1/statements?cluster=true&sort=rows-read&limit=5&db={db}"), "", ""),
+        request("GET /v1/requests?cluster=true", "", ""),
         request("GET /v1/db?find=f&limit=3", "Cookie: d3b_session=x; a=b\r\n", ""),
         request("POST /", JSON, &format!(r#"{{"table":"{db}","query":"SELECT 1","args":[]}}"#)),
         request("POST /", FORM, &raw),

@@ -9,6 +9,7 @@ use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::limits::{self, result_bytes_max};
 use d3b_sqlite::prepare::{Prepared, prepare_single};
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
+use d3b_sqlite::runs::RunTimer;
 use d3b_sqlite::{arguments, client_functions, counters, text};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, StatementStatus};
@@ -43,6 +44,7 @@ pub(crate) fn run(
     let mut shadows = Vec::new();
     let mut report = Report::default();
     let mut usage = None;
+    let timer = RunTimer::start();
     database.load_schema()?;
     if !is_data {
         database.charge_schema(if matches!(info, StatementInfo::Alter(_)) {
@@ -81,6 +83,9 @@ pub(crate) fn run(
     } else {
         as_user(database, statement)
     };
+    if let Some(usage) = usage {
+        timer.report(database.parts().2, &statement.sql, usage);
+    }
     if !may_overdraw(info, &report) {
         database.growth.may_add.set(true);
     }

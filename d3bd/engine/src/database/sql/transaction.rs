@@ -85,6 +85,8 @@ pub(crate) fn repeat(
         entry: Some(&source),
         rowids: Some(&choose),
         calls: calls.as_ref(),
+        // It has counted when the client ran it.
+        is_counted: Some(&|| false),
         ..OperationContext::default()
     };
     // The result of a conditional statement does not show whether it had anything to do.

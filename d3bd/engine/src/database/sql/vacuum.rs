@@ -16,6 +16,7 @@ use d3b::{Batch, Code, DatabaseId, Operation, OperationResult, Rejection, Statem
 use d3b_sqlite::error::{OperationError, is_full};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::rejection::rejection;
+use d3b_sqlite::runs::RunTimer;
 use d3b_sqlite::{checksum, connection, limits};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::config::DbConfig;
@@ -48,6 +49,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
         return Ok(apply::conclude(database, entry, Err(rejection), "")?);
     }
     assert_eq!(database.state, database.committed, "earlier entries must be committed before VACUUM");
+    let timer = RunTimer::start();
     database.run_own("/*d3b*/ROLLBACK")?;
     database.in_transaction = false;
     let mut file = compact_file(path.with_extension("vacuum.tmp"))?;
@@ -81,6 +83,9 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     database.committed = copy.state;
     drop((copy, file));
     database.forget_transaction()?;
+    for statement in entry.keyed.operation.statements() {
+        timer.report(database.parts().2, &statement.sql, d3b::RowUsage::default());
+    }
     // This shrinks the file. It blocks later writes, so it times out quickly if an older reader still needs the pages.
     database.truncate_wal(connection::BUSY_MAX / 10)?;
     if let Some(watermarks) = &database.watermarks {

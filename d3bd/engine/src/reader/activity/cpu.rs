@@ -68,13 +68,14 @@ impl CpuThrottle {
         Duration::from_nanos(self.paused_ns.load(Ordering::Relaxed))
     }
 
-    /// Runs `work`, which may block, and returns its result with the CPU time after its last quantum. `report` receives the CPU time of
-    /// each quantum. `has_queue` says whether the client has more work waiting behind it.
+    /// Runs `work`, which may block, in `context`. Returns its result with the CPU time after its last quantum. `report` receives the CPU
+    /// time of each quantum. `has_queue` says whether the client has more work waiting behind it.
     pub(super) fn run<T>(
         &self,
         client: &Client,
         has_queue: bool,
         report: impl Fn(Duration),
+        context: OperationContext<'_>,
         work: impl FnOnce() -> T,
     ) -> (T, Duration) {
         let start = thread_cpu_time();
@@ -105,7 +106,7 @@ impl CpuThrottle {
             }
             resumed_at.set(Some(Instant::now()));
         };
-        let (value, _) = OperationContext { throttle: Some(&throttle), ..OperationContext::default() }.run(work);
+        let (value, _) = OperationContext { throttle: Some(&throttle), ..context }.run(work);
         let used = uncharged();
         // The client's next request waits instead.
         self.charge(client, used, kind.get(), Instant::now());

@@ -1,23 +1,31 @@
-//! Counts the reads, writes and CPU time of each database on this replica, and tracks the busiest databases.
+//! Counts the reads, writes and CPU time of each database on this replica, and tracks the busiest databases and statements.
 //!
-//! Only databases that were used since the process started take memory, and nothing visits all of them.
+//! Only databases that were used since the process started take memory, and nothing visits more than a bounded number of them.
 
 mod cpu;
 mod shares;
+mod statements;
 
-use std::sync::Mutex;
+use std::cell::{Cell, RefCell};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use d3b::{DatabaseId, lock};
+use d3b::{DatabaseId, Origin, ReplicaId, lock};
+use d3b_sqlite::context::OperationContext;
+use d3b_sqlite::runs::StatementRun;
 use foldhash::HashMap;
 
 pub use cpu::{CpuAccount, CpuThrottle};
+use statements::{ListedStatement, Statements};
 
 /// Number of databases that [`Activity::busiest`] returns.
 const BUSIEST_MAX: usize = 10;
 
 /// Minimum duration of the period over which the busiest databases are ranked.
 const PERIOD: Duration = Duration::from_secs(60);
+
+/// How many statements [`Activity::run`] collects before it takes the lock.
+const PENDING_RUNS_MAX: usize = 64;
 
 /// One database's counters since the process started.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,6 +48,8 @@ impl Counts {
 pub struct Activity {
     state: Mutex<ActivityState>,
     pub throttle: CpuThrottle,
+    /// The replica and the incarnation of this process.
+    process: OnceLock<(ReplicaId, u64)>,
 }
 
 #[derive(Default)]
@@ -51,28 +61,64 @@ struct ActivityState {
     floor_ns: u64,
     period: u32,
     period_started_at: Option<Instant>,
+    statements: Statements,
 }
 
 impl Activity {
-    /// Runs `work` on a database. Its CPU time counts for the database and for `account` while it runs, and it pauses if the client
-    /// exceeds its share. `has_queue` says whether more work is waiting behind it.
-    pub(crate) fn run<T>(&self, id: DatabaseId, account: &CpuAccount, has_queue: bool, work: impl FnOnce() -> T) -> T {
+    /// Starts to count the logged statements whose requests this process has received.
+    pub fn set_process(&self, replica: ReplicaId, incarnation: u64) {
+        self.process.get_or_init(|| (replica, incarnation));
+    }
+
+    pub(crate) fn is_own(&self, origin: Origin) -> bool {
+        self.process.get() == Some(&(origin.replica, origin.incarnation))
+    }
+
+    /// Runs `work` on a database, and counts `reads` and the statements that it runs. Its CPU time counts for the database and for
+    /// `account` while it runs, and it pauses if the client exceeds its share. `has_queue` says whether more work is waiting behind it.
+    pub(crate) fn run<T>(
+        &self,
+        id: DatabaseId,
+        account: &CpuAccount,
+        has_queue: bool,
+        reads: u64,
+        work: impl FnOnce() -> T,
+    ) -> T {
+        let reads = Cell::new(reads);
+        let pending = RefCell::new(Vec::new());
         let report = |used| {
             account.add(used);
-            lock(&self.state).add(id, 0, 0, used);
+            lock(&self.state).add(id, reads.take(), 0, used);
         };
-        let (value, rest) = self.throttle.run(account.client(), has_queue, report, work);
+        let collect = |run| {
+            let mut pending = pending.borrow_mut();
+            pending.push(run);
+            if pending.len() == PENDING_RUNS_MAX {
+                self.add(id, 0, 0, Duration::ZERO, &pending);
+                pending.clear();
+            }
+        };
+        let context = OperationContext { runs: Some(&collect), ..OperationContext::default() };
+        let (value, rest) = self.throttle.run(account.client(), has_queue, report, context, work);
         account.add(rest);
-        self.add(id, 0, 0, rest);
+        self.add(id, reads.get(), 0, rest, &pending.borrow());
         value
     }
 
-    /// Records work on a database. Work without reads or writes, such as a commit, counts only if the database has had some.
-    pub(crate) fn add(&self, id: DatabaseId, reads: u64, writes: u64, cpu: Duration) {
+    /// Records work on a database. Work without statements, such as a commit, counts only if the database has had some.
+    pub(crate) fn add(&self, id: DatabaseId, reads: u64, writes: u64, cpu: Duration, runs: &[StatementRun]) {
         let mut state = lock(&self.state);
-        if reads + writes > 0 || state.databases.contains_key(&id) {
+        if reads + writes > 0 || !runs.is_empty() || state.databases.contains_key(&id) {
             state.add(id, reads, writes, cpu);
         }
+        if id != DatabaseId::catalogue() {
+            runs.iter().for_each(|run| state.statements.add(id, run));
+        }
+    }
+
+    /// Returns the statements of some databases, or of all.
+    pub(super) fn statements(&self, only: Option<&[DatabaseId]>) -> Vec<ListedStatement> {
+        lock(&self.state).statements.list(only)
     }
 
     pub(super) fn of(&self, id: DatabaseId) -> Counts {
@@ -90,15 +136,17 @@ impl Activity {
         state.busiest.clone()
     }
 
-    /// Moves the counters to a database's successor, so that a rollback or replacement does not reset them.
+    /// Moves the counters to a database's successor, so that a rollback or replacement does not reset them. Its statements
+    /// are forgotten.
     pub(crate) fn transfer(&self, from: DatabaseId, to: DatabaseId) {
         let Counts { reads, writes, cpu_ns, .. } = self.of(from);
         self.forget(from);
-        self.add(to, reads, writes, Duration::from_nanos(cpu_ns));
+        self.add(to, reads, writes, Duration::from_nanos(cpu_ns), &[]);
     }
 
     pub(crate) fn forget(&self, id: DatabaseId) {
         let mut state = lock(&self.state);
+        state.statements.forget(id);
         if state.databases.remove(&id).is_some() && state.busiest.contains(&id) {
             state.busiest.retain(|other| *other != id);
             state.floor_ns = 0;
@@ -143,11 +191,11 @@ mod tests {
         let id = |n: u64| DatabaseId::derive(&d3b::DatabaseName::new("db").unwrap(), &n.to_string());
         let activity = Activity::default();
         let start = Instant::now();
-        (1..=30).rev().for_each(|n| activity.add(id(n), 1, 0, Duration::from_nanos(n * 1_000)));
+        (1..=30).rev().for_each(|n| activity.add(id(n), 1, 0, Duration::from_nanos(n * 1_000), &[]));
         assert_eq!(activity.busiest(start), (21..=30).rev().map(id).collect::<Vec<_>>());
-        activity.add(id(1), 0, 1, Duration::from_nanos(5));
+        activity.add(id(1), 0, 1, Duration::from_nanos(5), &[]);
         assert!(!activity.busiest(start + PERIOD).contains(&id(1)));
-        activity.add(id(1), 0, 1, Duration::from_nanos(5));
+        activity.add(id(1), 0, 1, Duration::from_nanos(5), &[]);
         assert_eq!(activity.busiest(start + PERIOD)[0], id(1));
         assert_eq!((activity.of(id(1)).writes, activity.of(id(1)).cpu_ns), (2, 1_010));
         activity.forget(id(1));

@@ -5,11 +5,12 @@ pub(crate) mod inspect;
 pub(super) mod run;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use d3b::sql::Sql;
 use d3b::{DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
 use d3b_sqlite::error::OperationError;
+use d3b_sqlite::runs::StatementRun;
 
 use super::activity::Activity;
 use super::{CancelToken, CatalogueReader, CommitProgress, Inspection, Pool, ReadConnection};
@@ -103,8 +104,8 @@ impl Queries {
             if statements.iter().any(|statement| run::lists_registrations(&statement.sql)) {
                 *connection = self.pool.open(id)?;
             }
-            self.activity.add(id, statements.len() as u64, 0, Duration::ZERO);
-            let result = self.charge(connection, token, |connection| connection.named_snapshot(named, run));
+            let read = || connection.run_cancellable(token, |connection| connection.named_snapshot(named, run));
+            let result = self.activity.run(id, &token.account, false, statements.len() as u64, read);
             result.map(|(value, slot)| (value, slot.max(applied)))
         })
     }
@@ -126,15 +127,16 @@ impl Queries {
             if result.is_none() {
                 connection.parts().2.pause(&statement.sql);
             }
-            result.flatten().map(|slot| slot.max(applied))
+            result.flatten()
         } else {
             None
         };
+        let result = result.map(|result| (result, connection.parts().2.normalized(&statement.sql)));
         lease.release();
-        if result.is_some() {
-            self.activity.add(id, 1, 0, started_at.elapsed());
-        }
-        result
+        let ((slot, rows), statement) = result?;
+        let time = started_at.elapsed();
+        self.activity.add(id, 1, 0, time, &[StatementRun { statement, time, rows }]);
+        Some(slot.max(applied))
     }
 
     /// Runs `read` on one snapshot of a database. Its SQL is interrupted when `token` is cancelled.
@@ -171,6 +173,6 @@ impl Queries {
         token: &CancelToken,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, OperationError> {
-        self.activity.run(connection.id, &token.account, false, || connection.run_cancellable(token, read))
+        self.activity.run(connection.id, &token.account, false, 0, || connection.run_cancellable(token, read))
     }
 }

@@ -7,6 +7,7 @@ use d3b_sqlite::error::{OperationError, has_code};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::quick::{QuickProgram, ResultColumns};
 use d3b_sqlite::reservation::Reservation;
+use d3b_sqlite::runs::RunTimer;
 use d3b_sqlite::{arguments, context, counters, limits, missing};
 use rusqlite::{ErrorCode, StatementStatus};
 
@@ -146,14 +147,15 @@ pub(crate) fn mode(sql: &Sql) -> Mode {
     if matches!(sql.info(), StatementInfo::Explain { .. }) { Mode::Write } else { Mode::Read }
 }
 
-/// Runs a statement that is known to be quick, without re-preparing it. Returns the last slot applied to its snapshot.
+/// Runs a statement that is known to be quick, without re-preparing it. Returns the last slot applied to its snapshot, and
+/// its usage.
 pub(crate) fn query_quick(
     connection: &mut ReadConnection,
     statement: &Statement,
     program: &QuickProgram,
     named: Slot,
     sink: &mut dyn RowSink,
-) -> Result<Option<Slot>, OperationError> {
+) -> Result<Option<(Slot, RowUsage)>, OperationError> {
     for _ in 0..QUICK_TRIES {
         if !program.opens_database {
             // This notices a schema change, with a statement that the first run has already prepared.
@@ -169,7 +171,7 @@ pub(crate) fn query_quick(
         drop(prepared);
         let slot = connection.slot_of_last_read(named)?;
         if slot.is_some() || !sink.restart() {
-            return Ok(slot);
+            return Ok(slot.map(|slot| (slot, usage)));
         }
     }
     Ok(None)
@@ -181,6 +183,7 @@ fn run(
     result_bytes_max: Option<u64>,
     sink: &mut dyn RowSink,
 ) -> Result<(), OperationError> {
+    let timer = RunTimer::start();
     let (connection, guard, admission) = connection.parts();
     guard.set(mode(&statement.sql));
     let mut prepared = admission.prepare(connection, guard, &statement.sql)?;
@@ -193,6 +196,7 @@ fn run(
             send_columns(&ResultColumns::of(prepared), sink)
         })
     });
+    timer.report(admission, &statement.sql, usage);
     sent?;
     if !has_rows {
         send_columns(&ResultColumns::of(&prepared), sink)?;

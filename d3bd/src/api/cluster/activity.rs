@@ -1,0 +1,120 @@
+//! `/v1/requests` and `/v1/statements`: the work in progress, and statement statistics. Each replica knows only its own, and asks the
+//! others if the client wants those of the cluster.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use d3b::api::statements::{STATEMENTS_MAX, StatementList, StatementOrder, StatementStatistics, StatementTotals};
+use d3b::api::{Cancelled, RequestList};
+use d3b::{DatabaseName, ReplicaId, Role};
+use futures_util::future::join_all;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use warp::reply::Response;
+
+use crate::Result;
+use crate::api::context::{RequestContext, json};
+use crate::api::parameters::{Flag, page_size};
+use crate::api::router::{Router, path};
+use crate::auth::access::Permission::AccountOrTenant;
+
+/// How long a list waits for another replica.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long another replica may take to end a request.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
+const STATEMENTS_DEFAULT: u32 = 100;
+
+pub(crate) fn routes(api: &mut Router) {
+    api.get(path!("requests"), AccountOrTenant, requests, "List the statements and transactions in progress")
+        .returns::<RequestList>();
+    api.delete(path!("requests" / { id: String }), AccountOrTenant, cancel, "End a statement or transaction")
+        .without_timeout()
+        .returns::<Cancelled>();
+    api.get(path!("statements"), AccountOrTenant, statements, "Get statement statistics").returns::<StatementList>();
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct RequestsQuery {
+    /// Include all replicas, instead of only this one
+    #[serde(default)]
+    cluster: Flag,
+}
+
+async fn requests(query: RequestsQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let mut requests = ctx.services().requests.list(|identity| ctx.caller.may_see_requests_of(identity));
+    let (lists, unavailable) = ask_peers::<RequestList>(query.cluster, "", ctx).await;
+    requests.extend(lists.into_iter().flat_map(|list| list.requests));
+    requests.sort_by_key(|request| std::cmp::Reverse(request.age_ms));
+    Ok(json(&RequestList { requests, unavailable }))
+}
+
+async fn cancel(id: String, query: RequestsQuery, ctx: &mut RequestContext) -> Result<Response> {
+    // A request ID starts with the ID of the replica that runs it.
+    let owns = |peer: &ReplicaId| id.starts_with(&format!("{peer}-"));
+    if let Some(owner) = peers(query.cluster, ctx).into_iter().find(owns) {
+        return Ok(json(&ask::<Cancelled>(owner, "", CANCEL_TIMEOUT, ctx).await?));
+    }
+    ctx.services().requests.cancel(&id, |identity| ctx.caller.may_see_requests_of(identity)).await?;
+    Ok(json(&Cancelled { cancelled: id }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct StatementsQuery {
+    /// Only the statements of this database
+    db: Option<String>,
+    /// The total to rank by
+    #[serde(default)]
+    sort: StatementOrder,
+    /// Maximum number of statements, 100 by default
+    limit: Option<u32>,
+    /// Add up all replicas, instead of showing only this one
+    #[serde(default)]
+    cluster: Flag,
+}
+
+/// A statement names tables and columns, so it takes the reader role to see it.
+async fn statements(query: StatementsQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let StatementsQuery { db, sort, limit, cluster } = query;
+    let limit = page_size(limit, STATEMENTS_MAX)?.unwrap_or(STATEMENTS_DEFAULT);
+    let rights = ctx.caller.rights();
+    let mut peer_query = format!("sort={sort}&limit={STATEMENTS_MAX}");
+    let only = match db.map(DatabaseName::new).transpose()? {
+        Some(db) => {
+            ctx.caller.check(Role::Reader, &db)?;
+            peer_query += &format!("&db={}", db.in_path());
+            Some(vec![db])
+        }
+        None if rights.include_everywhere(Role::Reader) => None,
+        None => Some(rights.databases.iter().filter(|db| rights.include(Role::Reader, db)).cloned().collect()),
+    };
+    let own = ctx.services().queries.statistics(only, sort, STATEMENTS_MAX, ctx.deadline()).await?;
+    let (lists, unavailable) = ask_peers::<StatementList>(cluster, &peer_query, ctx).await;
+    let mut sums = BTreeMap::<_, StatementTotals>::new();
+    for it in own.into_iter().chain(lists.into_iter().flat_map(|list| list.statements)) {
+        *sums.entry((it.db, it.statement)).or_default() += it.totals;
+    }
+    let mut statements =
+        sums.into_iter().map(|((db, statement), totals)| StatementStatistics { db, statement, totals }).collect();
+    sort.rank(&mut statements, limit, |it| it.totals);
+    Ok(json(&StatementList { statements, unavailable }))
+}
+
+/// The other replicas, if the client has asked for the whole cluster.
+fn peers(cluster: Flag, ctx: &RequestContext) -> Vec<ReplicaId> {
+    let replicas = if cluster.0 { ctx.services().cluster.describe().replicas } else { Vec::new() };
+    replicas.iter().map(|replica| ReplicaId(replica.id)).filter(|id| *id != ctx.services().driver.replica).collect()
+}
+
+/// Returns the responses of the [`peers`], and the IDs of those that failed.
+async fn ask_peers<T: DeserializeOwned>(cluster: Flag, query: &str, ctx: &RequestContext) -> (Vec<T>, Vec<u32>) {
+    let peers = peers(cluster, ctx);
+    let timeout = LIST_TIMEOUT.min(ctx.deadline().saturating_duration_since(Instant::now()));
+    let answers = join_all(peers.iter().map(|peer| ask(*peer, query, timeout, ctx))).await;
+    let failed = peers.iter().zip(&answers).filter(|(_, answer)| answer.is_err()).map(|(peer, _)| peer.0).collect();
+    (answers.into_iter().flatten().collect(), failed)
+}
+
+async fn ask<T: DeserializeOwned>(peer: ReplicaId, query: &str, timeout: Duration, ctx: &RequestContext) -> Result<T> {
+    ctx.shared.relays.ask(&ctx.services().relay, peer, query, timeout, &ctx.head, &ctx.caller).await
+}
