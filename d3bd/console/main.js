@@ -2,6 +2,7 @@
 
 import { getJson, path, pause, staleness } from "./api.js";
 import { accountsPage } from "./accounts.js";
+import { activityPage } from "./activity.js";
 import { clusterPage, summary } from "./cluster.js";
 import { databasePage } from "./database.js";
 import { databasesPage } from "./databases.js";
@@ -15,12 +16,21 @@ const PAGES = {
   "": databasesPage,
   db: databasePage,
   usage: usagePage,
+  activity: activityPage,
   sinks: sinksPage,
   log: logPage,
   cluster: clusterPage,
   accounts: accountsPage,
 };
-const LINKS = { "": "Databases", usage: "Usage", sinks: "Sinks", log: "Log", cluster: "Cluster", accounts: "Accounts" };
+const LINKS = {
+  "": "Databases",
+  usage: "Usage",
+  activity: "Activity",
+  sinks: "Sinks",
+  log: "Log",
+  cluster: "Cluster",
+  accounts: "Accounts",
+};
 const ADMIN_LINKS = ["sinks", "accounts"];
 // Poll interval for the cluster status, in milliseconds.
 const POLL_INTERVAL = 5_000;

@@ -18,7 +18,8 @@ const MEASURES = {
   cpu: ["CPU time", (info) => duration(info.cpu_us)],
 };
 
-function duration(microseconds) {
+export function duration(microseconds) {
+  if (microseconds > 0 && microseconds < 1000) return `${Math.ceil(microseconds)} µs`;
   const seconds = microseconds / 1e6;
   if (seconds < 1) return `${(seconds * 1000).toFixed(seconds < 0.01 && seconds > 0 ? 1 : 0)} ms`;
   return seconds < 3600 ? `${seconds.toFixed(1)} s` : `${(seconds / 3600).toFixed(1)} h`;

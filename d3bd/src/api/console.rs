@@ -50,7 +50,7 @@ static FILES: LazyLock<Vec<ConsoleFile>> = LazyLock::new(|| {
         "text/css; charset=utf-8": "chart.css" "cluster.css" "console.css" "database.css" "tables.css";
         "image/svg+xml": "icon.svg";
         "text/javascript; charset=utf-8":
-            "accounts.js" "api.js" "branches.js" "chart.js" "cluster.js" "completion.js" "connect.js"
+            "accounts.js" "activity.js" "api.js" "branches.js" "chart.js" "cluster.js" "completion.js" "connect.js"
             "database.js" "databases.js" "ddl.js" "designer.js" "diagnostics.js" "diagram.js" "dom.js" "editor.js"
             "edits.js" "export.js" "grid.js" "history.js" "import.js" "layout.js" "listing.js" "log.js"
             "main.js" "media.js" "members.js" "metrics.js" "query.js" "results.js" "row.js" "rows.js"

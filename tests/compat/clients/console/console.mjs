@@ -4,6 +4,7 @@
 import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
 import { resolve } from "node:path";
+import { useActivity } from "./activity.mjs";
 import { Browser } from "./browser.mjs";
 import { useEditor } from "./editor.mjs";
 import { compareImports } from "./import.mjs";
@@ -26,6 +27,7 @@ try {
   await loseResponses(browser, server);
   await cluster();
   await log();
+  await useActivity(browser, server);
   await remove();
   const token = await accounts();
   await writer();
