@@ -345,6 +345,7 @@ pub(crate) fn atomically<T>(
         ..meter.context()
     };
     let total_before = records::running_total(&database.connection);
+    records::take_peak(&database.connection);
     let start = SqliteBaseline::now();
     let (result, report) = context.run(|| {
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
@@ -357,8 +358,7 @@ pub(crate) fn atomically<T>(
             error => error,
         });
         let value = check_schema(database, result)?;
-        let added = records::running_total(&database.connection) - total_before;
-        Ok((value, check_quota(database, entry, added)?))
+        Ok((value, check_quota(database, entry, total_before)?))
     });
     database.retained.update(start);
     if let Some(txid) = report.txid
@@ -431,28 +431,38 @@ pub(crate) fn invalid_schema(database: &mut Database, error: rusqlite::Error) ->
     ))
 }
 
-/// Returns the database's size after the running operation, or rejects the operation if that exceeds the quota. `added`
-/// is the change in the size of its tables' rows.
-fn check_quota(database: &Database, entry: Entry<'_>, added: i64) -> Result<Size, OperationError> {
+/// Returns the database's size after the running operation, or rejects the operation if that exceeds the quota.
+/// `total_before` is the [`records::running_total`] at its start.
+fn check_quota(database: &Database, entry: Entry<'_>, total_before: i64) -> Result<Size, OperationError> {
     let before = database.size;
     if database.id == DatabaseId::catalogue() {
         return Ok(before);
     }
     let growth = &database.growth;
     debug_assert!(database.has_virtual.is_some(), "the operation's last check has measured the schema");
+    let added = records::running_total(&database.connection) - total_before;
     let after = Size {
         rows: before.rows.saturating_add(added + growth.media_rows.get()),
         schema: database.schema_bytes,
         media: before.media.saturating_add(growth.media.get()),
         ..before
     };
-    let Some(quota) = entry.quota.filter(|quota| after.total() > quota.cast_signed()) else {
-        return Ok(Size { admitted: after.total(), ..after });
+    let peak = Size {
+        rows: before.rows.saturating_add(records::take_peak(&database.connection) - total_before),
+        schema: before.schema.max(growth.schema_peak.get()),
+        ..before
     };
-    if after.may_follow(before, !growth.may_add.get()) {
-        return Ok(after);
+    let quota = entry.quota.map_or(i64::MAX, u64::cast_signed);
+    let exceeded = |size: Size| {
+        quota_exceeded(&entry.keyed.operation.database(), size.total().unsigned_abs(), quota.unsigned_abs()).into()
+    };
+    if after.total() > quota && !after.may_follow(before, !growth.may_add.get()) {
+        return Err(exceeded(after));
     }
-    Err(quota_exceeded(&entry.keyed.operation.database(), after.total().unsigned_abs(), quota).into())
+    if peak.total() > before.peak_max(quota) {
+        return Err(exceeded(peak));
+    }
+    Ok(if after.total() > quota { after } else { Size { admitted: after.total(), ..after } })
 }
 
 /// Flushes and validates an operation's effects while it can still be rejected.

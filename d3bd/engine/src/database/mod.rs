@@ -828,10 +828,10 @@ impl Database {
     pub fn reindex(&mut self) -> rusqlite::Result<()> {
         assert!(self.in_transaction && self.state == self.committed, "earlier entries must be committed");
         self.guard.set(Mode::Internal);
-        let rebuilt = metered::run(&mut self.connection, || false, d3b_sqlite::indexes::rebuild_all);
+        let rebuilt = metered::run(&mut self.connection, || false, size::rebuild_all_indexes);
         self.guard.limit_steps(&mut self.connection)?;
         match rebuilt {
-            Ok(()) => Ok(()),
+            Ok(()) => self.reload_state(),
             Err(OperationError::Failed(error)) => Err(error),
             Err(OperationError::Rejected(_)) => {
                 self.abort()?;

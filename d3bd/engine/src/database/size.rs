@@ -1,11 +1,14 @@
-//! The logical size of a database, which quotas limit. It depends only on the contents, never on pages, so it is the
-//! same on every replica.
+//! The logical size of a database, which quotas limit. It depends only on the contents, never on the page layout, so it is
+//! the same on every replica.
 //!
-//! A row counts with its [stored record](records). Indexes count only with their definitions. d3b's internal tables and
-//! temporary tables do not count.
+//! A row or an index entry counts with its [stored record](records), and a table or an index with its root page. d3b's internal
+//! tables and temporary tables do not count.
 //!
-//! SQLite keeps a running total as it inserts and deletes rows, so no statement reads a table for its size. A file is
+//! SQLite keeps a running total as it inserts and deletes records, so no statement reads a table for its size. A file is
 //! only measured when it is copied anyway: at an upload, and after VACUUM.
+//!
+//! The stored size always equals the measured one. The entries of a computed index can depend on the SQLite version, so
+//! [`rebuild_indexes`] adjusts it. Replicas with the same version therefore agree, whenever each of them was upgraded.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -15,7 +18,8 @@ use d3b::{Code, Rejection};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::sqlite_failure;
 use d3b_sqlite::limits::{READ_VALUE_BYTES_MAX, schema_bytes_max};
-use d3b_sqlite::{records, text};
+use d3b_sqlite::metered::Metered;
+use d3b_sqlite::{indexes, records, text};
 use rusqlite::{Connection, ffi, params};
 
 use crate::database::InternalSql as _;
@@ -29,7 +33,7 @@ const OVERDRAFT_BYTES_MIN: i64 = 64 << 10;
 /// A database's logical size, in bytes. It is stored in `sqlite_d3b_state`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Size {
-    /// The rows of user tables, shadow tables, SQLite's own tables and media files.
+    /// User tables, shadow tables and SQLite's own tables with their indexes, and the rows of media files.
     pub rows: i64,
     /// The schema text.
     pub schema: i64,
@@ -52,6 +56,12 @@ impl Size {
         let overdraft_max = before.admitted.saturating_mul(2).saturating_add(OVERDRAFT_BYTES_MIN);
         self.total() <= before.total() || only_deletes && self.total() <= overdraft_max
     }
+
+    /// The largest total that an operation which starts at this size may reach before it ends. There is room to copy every table, but
+    /// no more, because the file keeps the pages that the operation frees again.
+    pub fn peak_max(self, quota: i64) -> i64 {
+        self.total().max(quota).saturating_add(self.admitted.max(quota)).saturating_add(OVERDRAFT_BYTES_MIN)
+    }
 }
 
 /// What the running operation has done to the size, apart from the rows that SQLite counts.
@@ -61,6 +71,8 @@ pub(crate) struct Growth {
     pub media_rows: Cell<i64>,
     /// The change to [`Size::media`].
     pub media: Cell<i64>,
+    /// The highest [`Size::schema`] after any statement that changed it.
+    pub schema_peak: Cell<i64>,
     /// Whether the operation has done anything but read and delete.
     pub may_add: Cell<bool>,
 }
@@ -97,17 +109,25 @@ pub(crate) fn check_schema(before: i64, after: i64) -> Result<(), Rejection> {
 /// Fails if a record is malformed, or too long for a query to read.
 pub(crate) fn measure(connection: &Connection) -> rusqlite::Result<Size> {
     let mut size = Size { schema: measure_schema(connection)?, ..Size::default() };
+    let page_bytes: i64 = connection.value("/*d3b*/PRAGMA main.page_size", [])?;
     let mut longest = 0;
-    records::for_each_table(connection, |table, _| {
-        if text::is_own_table(table) {
-            return Ok(());
+    let mut trees =
+        connection.prepare("SELECT name, tbl_name, type = 'table' FROM main.sqlite_schema WHERE rootpage > 0")?;
+    let mut rows = trees.raw_query();
+    while let Some(tree) = rows.next()? {
+        if text::is_own_table(tree.get_ref(1)?.as_bytes()?) {
+            continue;
         }
-        records::scan(connection, table, |chunk| {
+        let is_table: bool = tree.get(2)?;
+        size.rows += page_bytes;
+        records::scan(connection, tree.get_ref(0)?.as_bytes()?, |chunk| {
             size.rows += chunk.size().cast_signed();
-            longest = longest.max(chunk.offset as usize + chunk.bytes.len());
+            if is_table {
+                longest = longest.max(chunk.offset as usize + chunk.bytes.len());
+            }
             ControlFlow::Continue(())
-        })
-    })?;
+        })?;
+    }
     if longest > READ_VALUE_BYTES_MAX as usize {
         return Err(sqlite_failure(ffi::SQLITE_TOOBIG, None));
     }
@@ -123,6 +143,25 @@ pub(crate) fn initialize(connection: &Connection) -> rusqlite::Result<()> {
     let Size { rows, schema, media, admitted } = measure(connection)?;
     let sql = "UPDATE sqlite_d3b_state SET row_bytes = ?, schema_bytes = ?, media_bytes = ?, admitted_bytes = ?";
     connection.execute(sql, params![rows, schema, media, admitted]).map(drop)
+}
+
+/// Rebuilds the computed indexes of a database that has d3b's tables, and adjusts its stored size. A transaction must be open.
+pub(crate) fn rebuild_indexes(connection: &Metered<'_>) -> rusqlite::Result<()> {
+    count_rebuild(connection, indexes::rebuild)
+}
+
+/// Like [`rebuild_indexes`], for all indexes.
+pub(crate) fn rebuild_all_indexes(connection: &Metered<'_>) -> rusqlite::Result<()> {
+    count_rebuild(connection, indexes::rebuild_all)
+}
+
+fn count_rebuild(connection: &Metered<'_>, rebuild: fn(&Metered<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+    debug_assert!(!connection.is_autocommit(), "the indexes and their size must commit together");
+    let before = records::running_total(connection);
+    rebuild(connection)?;
+    let sql =
+        "UPDATE sqlite_d3b_state SET row_bytes = row_bytes + ?1, admitted_bytes = admitted_bytes + ?1 WHERE ?1 <> 0";
+    connection.execute(sql, [records::running_total(connection) - before]).map(drop)
 }
 
 /// Returns the logical size of a backup file in bytes, including the media that it lists. The file must not be

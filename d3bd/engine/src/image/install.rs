@@ -111,7 +111,7 @@ pub(crate) fn install_copy(
 ) -> Result<(), InstallError> {
     install(directory, id, |building| {
         copy(blob, source, building)?;
-        rebuild_indexes(building, indexes::rebuild, "COMMIT")
+        rebuild_indexes(building, size::rebuild_indexes, "COMMIT")
             .map_err(|error| InstallError::of_check(error, building))?;
         write_image(building, |connection| {
             adopt(connection, id, created, first_fingerprint(Some(blob)))?;
@@ -145,7 +145,7 @@ pub(crate) fn install_unchanged(
 /// Returns [`CheckError::Rejected`] if the file cannot be restored, and another variant on a local failure.
 pub fn check_restorable(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
     check_copy(path, id)?;
-    rebuild_indexes(path, indexes::rebuild, "ROLLBACK")?;
+    rebuild_indexes(path, size::rebuild_indexes, "ROLLBACK")?;
     let (connection, _) = connection::open_unfinished(path)?;
     connection.execute_batch("BEGIN IMMEDIATE")?;
     adopt(&connection, id, Slot(1), first_fingerprint(None))?;

@@ -3,8 +3,8 @@
 //! Counting and reading records evaluates no generated column, default, collation or virtual table. The cost therefore
 //! depends only on the stored bytes, whatever the schema says.
 //!
-//! A table's records are the same on every replica. Those of an index are not, because each SQLite version rebuilds
-//! [computed indexes](crate::indexes). Nor are those of the schema table, which contain page numbers.
+//! A table's records are the same on every replica. Those of an index are only the same under one SQLite version, because each
+//! rebuilds [computed indexes](crate::indexes). Those of the schema table differ, because they contain page numbers.
 
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::ops::ControlFlow;
@@ -26,6 +26,7 @@ type Visit<'a> = &'a mut dyn FnMut(Chunk<'_>) -> ControlFlow<()>;
 // Defined by a patch.
 unsafe extern "C" {
     fn d3b_row_bytes(db: *mut ffi::sqlite3) -> i64;
+    fn d3b_take_peak_bytes(db: *mut ffi::sqlite3) -> i64;
     fn d3b_visit_rows(
         db: *mut ffi::sqlite3,
         table: *const c_char,
@@ -36,13 +37,19 @@ unsafe extern "C" {
     ) -> c_int;
 }
 
-/// A running total of the size of the main database's rows, in bytes. `ROLLBACK TO` and statement rollbacks restore it. Only
-/// the difference between two results within one transaction has a meaning.
+/// A running total of the size of the main database's rows, index entries and root pages, in bytes. `ROLLBACK TO` and statement
+/// rollbacks restore it. Only the difference between two results within one transaction has a meaning.
 ///
-/// It leaves out the schema table and d3b's WITHOUT ROWID tables, but not d3b's other tables.
+/// It leaves out the schema table and d3b's indexes and WITHOUT ROWID tables, but not d3b's other tables.
 pub fn running_total(connection: &Connection) -> i64 {
     // SAFETY: the handle belongs to an open connection that only this thread uses.
     unsafe { d3b_row_bytes(connection.handle()) }
+}
+
+/// Returns the highest [`running_total`] since the last call.
+pub fn take_peak(connection: &Connection) -> i64 {
+    // SAFETY: the handle belongs to an open connection that only this thread uses.
+    unsafe { d3b_take_peak_bytes(connection.handle()) }
 }
 
 /// A record, or a part of a long one.
@@ -221,7 +228,9 @@ mod tests {
             ("x INTEGER PRIMARY KEY, y, z AS (5)", "300", b"\x03\0\0"),
         ] {
             let connection = Connection::open_in_memory().unwrap();
-            connection.execute_batch(&format!("CREATE TABLE t({column}); INSERT INTO t(x) VALUES({value})")).unwrap();
+            connection.execute_batch(&format!("CREATE TABLE t({column})")).unwrap();
+            let empty = running_total(&connection);
+            connection.execute_batch(&format!("INSERT INTO t(x) VALUES({value})")).unwrap();
             let mut stored = Vec::new();
             let mut append = |chunk: Chunk<'_>| {
                 stored.extend_from_slice(chunk.bytes);
@@ -229,7 +238,7 @@ mod tests {
             };
             for_each_table(&connection, |table, _| scan(&connection, table, &mut append)).unwrap();
             assert_eq!(stored, record, "{column} = {value}");
-            assert_eq!(running_total(&connection).unsigned_abs(), ROW_OVERHEAD + record.len() as u64);
+            assert_eq!(running_total(&connection).abs_diff(empty), ROW_OVERHEAD + record.len() as u64);
         }
     }
 

@@ -327,6 +327,7 @@ fn check_vectors(database: &Database) -> Result<(), OperationError> {
 pub(crate) fn check_definitions(database: &mut Database) -> Result<(), OperationError> {
     database.load_schema()?;
     crate::database::size::check_schema(database.size.schema, database.schema_bytes)?;
+    database.growth.schema_peak.update(|peak| peak.max(database.schema_bytes));
     check_reserved_names(database)?;
     if !database.has_virtual_tables()? {
         return Ok(());

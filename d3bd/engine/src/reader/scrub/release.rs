@@ -9,7 +9,7 @@ use std::path::Path;
 use d3b::entry::FingerprintRead;
 use d3b::{DatabaseId, SqliteVersion};
 use d3b_sqlite::error::{OperationError, is_corruption};
-use d3b_sqlite::{connection, indexes, metered};
+use d3b_sqlite::{connection, metered};
 
 use crate::database;
 use crate::database::storage::files;
@@ -31,8 +31,9 @@ pub fn own() -> SqliteVersion {
 pub fn reindex_file(path: &Path) -> io::Result<()> {
     let rebuild = || {
         let (mut connection, _) = connection::open_writer(path)?;
-        metered::run(&mut connection, || false, indexes::rebuild)?;
-        Ok(connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
+        connection.execute_batch("BEGIN IMMEDIATE")?;
+        metered::run(&mut connection, || false, database::size::rebuild_indexes)?;
+        Ok(connection.execute_batch("COMMIT; PRAGMA wal_checkpoint(TRUNCATE)")?)
     };
     match rebuild() {
         Err(OperationError::Rejected(cause)) => warn_of_stale_indexes(path, &cause),
