@@ -32,6 +32,7 @@ use crate::database::Database;
 use crate::database::changes::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, Verdict};
+use crate::database::keys::space::KeySpace;
 use crate::database::size::Size;
 use crate::database::sql::{rowids, statement, transaction};
 use crate::database::{InternalSql as _, changes, media, script};
@@ -238,6 +239,7 @@ pub(crate) fn conclude(
 pub(crate) fn take_name(database: &mut Database, slot: Slot) -> rusqlite::Result<()> {
     database.own("/*d3b*/UPDATE sqlite_d3b_state SET named = ?")?.execute([slot.0])?;
     database.keys_expire_at = None;
+    database.key_space = KeySpace::measure(database)?;
     database.keeps_changes = database.read_change_feed_enabled()?;
     database.state.named = slot;
     advance(database, slot, "ok", "rename").map(drop)

@@ -38,6 +38,7 @@ use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
 
 use crate::database::changes::changed_rows;
 use crate::database::fingerprint::{Fingerprint, Indexes, Recorder};
+use crate::database::keys::space::KeySpace;
 use crate::database::size::{Growth, Size};
 use crate::database::sql::{rowids, shadow_tables, temporary};
 use crate::database::storage::files;
@@ -55,7 +56,7 @@ const FORMAT: u32 = 1;
 ///
 /// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
 ///   it, `named` the slot that gave it its name, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode.
-///   The `*_bytes` columns are its [`Size`]. The row fits in a page, so where a replica commits does not change the page layout.
+///   Then follow its [`Size`] and [`KeySpace`]. The row fits in a page, so where a replica commits does not change the page layout.
 /// * `sqlite_d3b_reservations` holds the [reserved rowids](rowids), if there are any.
 /// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::keys::requests`]. `code` is
 ///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot. `imported` is the slot
@@ -75,7 +76,10 @@ const TABLES: &str = "
         row_bytes INTEGER NOT NULL DEFAULT 0,
         schema_bytes INTEGER NOT NULL DEFAULT 0,
         media_bytes INTEGER NOT NULL DEFAULT 0,
-        admitted_bytes INTEGER NOT NULL DEFAULT 0
+        admitted_bytes INTEGER NOT NULL DEFAULT 0,
+        keys INTEGER NOT NULL DEFAULT 0,
+        result_bytes INTEGER NOT NULL DEFAULT 0,
+        results_after INTEGER NOT NULL DEFAULT 0
     );
     CREATE TABLE sqlite_d3b_reservations(id INTEGER PRIMARY KEY CHECK(id = 1), reservations BLOB NOT NULL);
     CREATE TABLE sqlite_d3b_requests(
@@ -170,6 +174,8 @@ pub(crate) struct Database {
     pub reservations: rowids::Reservations,
     /// The logical size that the open transaction will commit. Always zero for the catalogue.
     pub size: Size,
+    /// Likewise for its idempotency keys.
+    pub key_space: KeySpace,
     /// The page count at the start of the open transaction.
     pages_before: u32,
     pub growth: Growth,
@@ -320,6 +326,7 @@ impl Database {
             is_concurrent: false,
             reservations: Arc::default(),
             size: Size::default(),
+            key_space: KeySpace::default(),
             pages_before: 0,
             growth: Growth::default(),
             has_long_tail: false,
@@ -432,9 +439,13 @@ impl Database {
             self.run_own("/*d3b*/COMMIT")?;
         }
         let Size { rows, schema, media, admitted } = self.size;
+        let KeySpace { keys, result_bytes, results_after } = self.key_space;
+        let State { slot, fingerprint, .. } = self.state;
         let sql = "/*d3b*/UPDATE sqlite_d3b_state SET slot = ?, fingerprint = ?, \
-                   row_bytes = ?, schema_bytes = ?, media_bytes = ?, admitted_bytes = ?";
-        self.own(sql)?.execute(params![self.state.slot.0, self.state.fingerprint, rows, schema, media, admitted])?;
+                   row_bytes = ?, schema_bytes = ?, media_bytes = ?, admitted_bytes = ?, \
+                   keys = ?, result_bytes = ?, results_after = ?";
+        let row = params![slot.0, fingerprint, rows, schema, media, admitted, keys, result_bytes, results_after];
+        self.own(sql)?.execute(row)?;
         if !slot_late {
             self.run_own("/*d3b*/COMMIT")?;
         }
@@ -533,19 +544,22 @@ impl Database {
     pub fn reload_state(&mut self) -> rusqlite::Result<()> {
         debug_assert_eq!(self.state, self.committed, "reloading would forget an applied entry");
         let sql = "/*d3b*/SELECT slot, fingerprint, concurrent, (SELECT reservations FROM sqlite_d3b_reservations), \
-                   row_bytes, schema_bytes, media_bytes, admitted_bytes, named FROM sqlite_d3b_state";
-        let (state, is_concurrent, reservations, size) = self.own(sql)?.query_row([], |row| {
+                   row_bytes, schema_bytes, media_bytes, admitted_bytes, named, keys, result_bytes, results_after \
+                   FROM sqlite_d3b_state";
+        let (state, is_concurrent, reservations, size, key_space) = self.own(sql)?.query_row([], |row| {
             let reservations = row.get_ref(3)?.as_blob_or_null()?.map(postcard::from_bytes).transpose();
             let reservations = reservations.map_err(|_| sqlite_failure(ffi::SQLITE_CORRUPT, None))?;
             let state =
                 State { slot: Slot(row.get(0)?), fingerprint: row.get(1)?, named: Slot(row.get(8)?), ..self.state };
             let size = Size { rows: row.get(4)?, schema: row.get(5)?, media: row.get(6)?, admitted: row.get(7)? };
-            Ok((state, row.get(2)?, reservations, size))
+            let key_space = KeySpace { keys: row.get(9)?, result_bytes: row.get(10)?, results_after: row.get(11)? };
+            Ok((state, row.get(2)?, reservations, size, key_space))
         })?;
         self.state = state;
         self.committed = state;
         self.is_concurrent = is_concurrent;
         self.size = size;
+        self.key_space = key_space;
         self.reservations = Arc::new(reservations.unwrap_or_default());
         Ok(())
     }

@@ -20,7 +20,7 @@ use rusqlite::{Connection, params};
 use super::{DatabaseImage, SYNC_BYTES, edit_file, finish_file};
 use crate::catalogue;
 use crate::database::fingerprint::Fingerprint;
-use crate::database::keys::requests;
+use crate::database::keys::{requests, space};
 use crate::database::{self, changes, size};
 use crate::error::{DatabaseError, InstallError};
 use crate::image::check::{CheckError, check_admitted, check_copy};
@@ -87,6 +87,7 @@ pub(crate) fn install_upload(
     let create = |connection: &Connection| {
         database::create_tables(connection, id, created, first_fingerprint(upload.map(|(blob, _)| blob)))?;
         inherit(connection)?;
+        space::initialize(connection)?;
         size::initialize(connection)
     };
     install(directory, id, |building| {
@@ -115,7 +116,8 @@ pub(crate) fn install_copy(
             .map_err(|error| InstallError::of_check(error, building))?;
         write_image(building, |connection| {
             adopt(connection, id, created, first_fingerprint(Some(blob)))?;
-            finish(connection)
+            finish(connection)?;
+            space::initialize(connection)
         })
     })
 }

@@ -1,13 +1,13 @@
 //! Database metadata: the catalogue, schemas, media files and stored request outcomes.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use d3b::api::statements::{StatementOrder, StatementStatistics};
 use d3b::api::usage::Usage;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
-use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Rejection, Slot};
+use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Rejection, Slot, lock};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::{checksum, connection, missing};
 use rusqlite::{Row, params};
@@ -16,13 +16,14 @@ use super::activity::Activity;
 use super::pool::connection::ReadConnection;
 use super::{CancelToken, CatalogueReader, LastOutcomes, Pool, deadline, timed_out};
 use crate::catalogue::{not_found, quotas};
-use crate::database::InternalSql as _;
 use crate::database::fingerprint::Fingerprint;
-use crate::database::keys::inheritance;
 use crate::database::keys::requests::{self, StoredRequest};
+use crate::database::keys::{inheritance, space};
 use crate::database::storage::integrity::IntegrityWarnings;
 use crate::database::storage::summary::Summary;
 use crate::database::storage::watermarks::Watermark;
+use crate::database::{Database, InternalSql as _};
+use crate::entry::Entry;
 
 /// Maximum page size for media listings.
 const MEDIA_PAGE_MAX: u32 = 1_000;
@@ -47,6 +48,8 @@ pub struct Describer {
     pub(crate) activity: Arc<Activity>,
     pub(crate) warnings: Arc<IntegrityWarnings>,
     pub(crate) outcomes: Arc<LastOutcomes>,
+    /// The databases that had [`space::keys_max`] after a write, and have not passed [`Describer::check_key_space`] since.
+    pub(crate) with_many_keys: Mutex<HashSet<DatabaseName>>,
 }
 
 impl Describer {
@@ -337,6 +340,43 @@ impl Describer {
         self.catalogue.read_database(db, token.deadline(), |connection| {
             connection.run_cancellable(token, |connection| Ok(connection.value::<i64>(sql, []).map(drop)?))
         })
+    }
+
+    /// Records whether an entry has left its database without room for idempotency keys.
+    pub(crate) fn note_keys(&self, database: &Database, entry: Entry<'_>) {
+        if database.key_space.keys >= space::keys_max(entry.quota) {
+            lock(&self.with_many_keys).insert(entry.keyed.operation.database());
+        }
+    }
+
+    /// Whether [`Self::check_key_space`] may fail. Does not block.
+    #[must_use]
+    pub fn has_many_keys(&self, db: &DatabaseName) -> bool {
+        lock(&self.with_many_keys).contains(db)
+    }
+
+    /// Checks that a database has room for another idempotency key at log time `time_ms`.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `overloaded` if it has not, or if it cannot be read.
+    pub fn check_key_space(&self, db: &DatabaseName, time_ms: u64) -> Result<(), Rejection> {
+        let (quota, _) = self.catalogue.quota(db)?;
+        match self.catalogue.read_database(db, deadline(), |connection| Ok(space::is_full(connection, quota, time_ms)?))
+        {
+            Ok(true) => {
+                let keys = space::keys_max(quota);
+                let detail = format!("database {db} has stored the {keys} idempotency keys that its quota allows");
+                Err(Rejection::new(Code::Overloaded, detail).with_hint(
+                    "keys are removed after 27 hours; wait, send SQL without a key, or ask an admin to raise the quota",
+                ))
+            }
+            Err(rejection) if rejection.code != Code::DatabaseNotFound => Err(rejection),
+            Ok(false) | Err(_) => {
+                lock(&self.with_many_keys).remove(db);
+                Ok(())
+            }
+        }
     }
 
     /// Looks for a request in a database, then in the catalogue. Fails with `db-not-found` after a concurrent rename.

@@ -106,6 +106,7 @@ impl ReadServices {
                 activity: activity.clone(),
                 warnings: warnings.clone(),
                 outcomes: outcomes.clone(),
+                with_many_keys: Default::default(),
             },
             images: Images { pool: pool.clone(), catalogue: catalogue.clone() },
             scrubber: Scrubber {

@@ -374,6 +374,7 @@ impl Job {
                 return Ok(true);
             }
         };
+        self.readers.metadata.note_keys(database, entry);
         match queued.effect.replace(conclusion.fingerprint) {
             None => {
                 let outcome = Some(conclusion.outcome);

@@ -197,6 +197,9 @@ impl Writes {
         if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
         }
+        if options.key.is_some() || !operation.may_have_serial() {
+            Box::pin(self.reads.check_key_space(operation.database())).await?;
+        }
         let size = encoded_size(&operation);
         check_catalogue_size(&operation, size)?;
         let is_large = size.max(operation.statement_bytes()) > Operation::INLINE_BYTES_MAX;

@@ -2,3 +2,4 @@
 
 pub(crate) mod inheritance;
 pub(crate) mod requests;
+pub(crate) mod space;

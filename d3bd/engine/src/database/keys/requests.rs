@@ -8,7 +8,8 @@
 //! much longer than a key is valid. Rows are removed after another [`EXPIRED_KEPT_MS`], but never the newest such row: it bounds the timestamps of the removed
 //! rows. So even if a wrong clock once pushed log time a year ahead, keys generated since then are still accepted.
 //!
-//! Keys outlive a replacement, rename or drop of their database, see [`crate::database::keys::inheritance`].
+//! Keys outlive a replacement, rename or drop of their database, see [`crate::database::keys::inheritance`]. A quota
+//! bounds their [space].
 //!
 //! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
 
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
+use crate::database::keys::space;
 use crate::database::rows::{InternalSql, copy_rows};
 use crate::entry::Entry;
 use crate::mutants;
@@ -42,7 +44,7 @@ pub(crate) const EXPIRED_KEPT_MS: u64 = 3 * 3600 * 1000;
 pub(super) const ORIGINAL_KEY: &str = "substr(key, 1, instr(key || '\n', '\n') - 1)";
 
 /// Maximum size of a stored outcome, in bytes.
-const STORED_RESULT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+pub(super) const STORED_RESULT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 
 /// Maximum number of expired keys removed per operation. Each operation adds one key.
 const EXPIRED_PER_OPERATION: usize = 8;
@@ -63,7 +65,7 @@ enum StoredResult {
     Omitted { db: DatabaseName, bytes: u64 },
     /// The database on which the request was executed was dropped or replaced.
     Dropped,
-    /// `VACUUM ERASE` removed the outcome.
+    /// The outcome was removed, by `VACUUM ERASE` or for lack of [space].
     Erased,
 }
 
@@ -122,14 +124,22 @@ pub(super) fn dropped(slot: Slot) -> Rejection {
 }
 
 fn erased(slot: Slot) -> Rejection {
-    let detail = format!("the request was executed once, at slot {slot}, but VACUUM ERASE has removed its result");
+    let detail = format!(
+        "the request was executed once, at slot {slot}, but its result was removed, by VACUUM ERASE or because later \
+         results have filled the quota"
+    );
     Rejection { effect: Effect::Unknown, ..Rejection::new(Code::KeyExpired, detail) }
         .with_hint("do not retry; query the database to see its effect")
 }
 
 /// Removes all stored results. The keys remain, so a retried request is still not executed twice.
 pub(crate) fn erase_results(database: &Database) -> rusqlite::Result<()> {
-    database.own("/*d3b*/UPDATE sqlite_d3b_requests SET answer = ?")?.execute([encode(&StoredResult::Erased)]).map(drop)
+    database.own("/*d3b*/UPDATE sqlite_d3b_requests SET answer = ?")?.execute([erased_result()])?;
+    space::initialize(database.connection())
+}
+
+pub(super) fn erased_result() -> Vec<u8> {
+    encode(&StoredResult::Erased)
 }
 
 fn encode(stored: &StoredResult) -> Vec<u8> {
@@ -239,14 +249,25 @@ fn is_expired(used_ms: u64, time_ms: u64) -> bool {
 /// Whether a key's row may have been removed by expiry. `key_ms` is the key's embedded timestamp.
 fn may_have_expired(database: &impl InternalSql, key_ms: u64, time_ms: u64) -> rusqlite::Result<bool> {
     // The newest expired row is never removed, so all removed rows are older than the first remaining one.
-    let oldest = oldest(database, 1)?.first().map(|(_, used_ms)| *used_ms);
+    let oldest = oldest(database, 1)?.first().map(|row| row.used_ms);
     Ok(oldest.is_some_and(|used_ms| is_expired(used_ms, time_ms) && key_ms <= used_ms.saturating_add(KEY_AHEAD_MAX_MS)))
 }
 
-/// Returns the slot and log time of the `count` oldest rows.
-fn oldest(database: &impl InternalSql, count: usize) -> rusqlite::Result<Vec<(i64, u64)>> {
-    let mut statement = database.own("/*d3b*/SELECT slot, time_ms FROM sqlite_d3b_requests ORDER BY slot LIMIT ?")?;
-    statement.query_map([count], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
+struct OldRow {
+    slot: i64,
+    /// Log time, in milliseconds since the Unix epoch.
+    used_ms: u64,
+    result_bytes: i64,
+}
+
+fn oldest(database: &impl InternalSql, count: usize) -> rusqlite::Result<Vec<OldRow>> {
+    let sql = "/*d3b*/SELECT slot, time_ms, length(answer) FROM sqlite_d3b_requests ORDER BY slot LIMIT ?";
+    database.list(sql, [count], |row| Ok(OldRow { slot: row.get(0)?, used_ms: row.get(1)?, result_bytes: row.get(2)? }))
+}
+
+/// Whether a write at log time `time_ms` would [remove](expire) a key.
+pub(super) fn has_removable(database: &impl InternalSql, time_ms: u64) -> rusqlite::Result<bool> {
+    Ok(oldest(database, 2)?.get(1).is_some_and(|row| is_expired(row.used_ms, time_ms.saturating_sub(EXPIRED_KEPT_MS))))
 }
 
 /// The stored outcome of a request.
@@ -307,7 +328,11 @@ pub(crate) fn store(
         release(database, &key, i64::MAX.unsigned_abs())?;
         database.own(sql)?.execute(row)?;
     }
-    Ok(())
+    if database.id == DatabaseId::catalogue() {
+        return Ok(());
+    }
+    database.key_space.add(result.len() as i64);
+    entry.quota.map_or(Ok(()), |quota| space::trim_results(database, quota))
 }
 
 /// Frees a key for another use, if it was used before log time `before_ms`. Its row stays, under a key that no client can
@@ -339,13 +364,14 @@ fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
         return Ok(());
     }
     let oldest = oldest(database, EXPIRED_PER_OPERATION + 1)?;
-    let expired = oldest.iter().take_while(|(_, used_ms)| is_expired(*used_ms, time_ms)).count();
+    let expired = oldest.iter().take_while(|row| is_expired(row.used_ms, time_ms)).count();
     if expired > 1 {
-        database.own("/*d3b*/DELETE FROM sqlite_d3b_requests WHERE slot < ?")?.execute([oldest[expired - 1].0])?;
+        database.own("/*d3b*/DELETE FROM sqlite_d3b_requests WHERE slot < ?")?.execute([oldest[expired - 1].slot])?;
+        oldest[..expired - 1].iter().for_each(|row| database.key_space.remove(row.result_bytes));
     }
     // The next removal is due when the second remaining row expires. If there is none yet, `store` is about to add it.
     database.keys_expire_at = match oldest.get(expired.max(1)) {
-        Some((_, used_ms)) => Some(used_ms.saturating_add(KEY_RETENTION_MS)),
+        Some(row) => Some(row.used_ms.saturating_add(KEY_RETENTION_MS)),
         None if expired > EXPIRED_PER_OPERATION => None,
         None => Some(time_ms.saturating_add(KEY_RETENTION_MS)),
     };
