@@ -237,7 +237,8 @@ impl RequestContext {
         request: F,
     ) -> Result<impl FnOnce() -> WriteOptions + Send + use<F>> {
         let key = self.idempotency_key()?;
-        let author = self.caller.author_for(db);
+        let may_overdraw = self.options.overdraft && self.caller.is_admin();
+        let author = self.caller.author_for(db).map(|author| d3b::Author { may_overdraw, ..author });
         let deadline = self.options.timeout.deadline();
         let extension = self.options.timeout.extension();
         Ok(move || {

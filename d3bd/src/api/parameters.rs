@@ -112,6 +112,7 @@ pub(crate) struct QuerySpec {
     pub(crate) has_timeout: bool,
     pub(crate) has_consistency: bool,
     pub(crate) has_format: bool,
+    pub(crate) has_overdraft: bool,
     /// Whether undeclared parameters are ignored. By default they are rejected, so that a typo cannot go unnoticed.
     pub(crate) is_lenient: bool,
 }
@@ -180,6 +181,9 @@ impl QuerySpec {
             options.rows = format.unwrap_or_default();
             options.integers = ints.unwrap_or_default();
         }
+        if self.has_overdraft {
+            options.overdraft = self.parse::<OverdraftQuery>(query)?.overdraft.0;
+        }
         Ok(options)
     }
 
@@ -217,6 +221,7 @@ pub(crate) struct Options {
     pub(crate) level: Option<Level>,
     pub(crate) rows: Rows,
     pub(crate) integers: Integers,
+    pub(crate) overdraft: bool,
 }
 
 impl Options {
@@ -284,6 +289,13 @@ pub(crate) struct FormatQuery {
     format: Option<Rows>,
     /// JSON type of an integer
     ints: Option<Integers>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct OverdraftQuery {
+    /// For an admin of all databases: may exceed the quota until the database has doubled. Ignored for others
+    #[serde(default)]
+    overdraft: Flag,
 }
 
 /// A boolean parameter. A name without a value means true, and an absent parameter means false.

@@ -3,7 +3,7 @@
 use hyper::Method;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
-use super::parameters::{ConsistencyQuery, FormatQuery, QuerySpec};
+use super::parameters::{ConsistencyQuery, FormatQuery, OverdraftQuery, QuerySpec};
 use crate::auth::access::Permission;
 
 /// A media type and a function that generates its schema.
@@ -58,6 +58,13 @@ impl Route {
     pub(crate) fn format(&mut self) -> &mut Route {
         self.query.declare::<FormatQuery>();
         self.query.has_format = true;
+        self
+    }
+
+    /// Accepts the `overdraft` parameter.
+    pub(crate) fn overdraft(&mut self) -> &mut Route {
+        self.query.declare::<OverdraftQuery>();
+        self.query.has_overdraft = true;
         self
     }
 

@@ -414,7 +414,14 @@ impl Authenticator {
     ) -> Result<Caller> {
         let caller = |identity, proof, rights: Rights, grants| {
             let is_exempt = identity != Identity::Anyone && rights.include_everywhere(Role::Admin);
-            let author = Author { identity, address: sender.address, proof, checked_at: accounts.changed, is_exempt };
+            let author = Author {
+                identity,
+                address: sender.address,
+                proof,
+                checked_at: accounts.changed,
+                is_exempt,
+                may_overdraw: false,
+            };
             Caller { author, rights, sender, grants, limits: None }
         };
         if accounts.by_name.is_empty() {

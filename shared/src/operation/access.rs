@@ -198,6 +198,8 @@ pub struct Author {
     pub checked_at: Slot,
     /// Whether it had authenticated as an admin of all databases. [Limits](crate::api::limits::Limits) do not apply to those.
     pub is_exempt: bool,
+    /// Whether it may set quotas, and has asked that this write may exceed its quota as far as a deletion can.
+    pub may_overdraw: bool,
 }
 
 impl Author {
@@ -208,7 +210,14 @@ impl Author {
 
     /// Creates an anonymous author.
     pub fn anyone(address: Option<IpAddr>) -> Author {
-        Author { identity: Identity::Anyone, address, proof: Proof::None, checked_at: Slot::ZERO, is_exempt: false }
+        Author {
+            identity: Identity::Anyone,
+            address,
+            proof: Proof::None,
+            checked_at: Slot::ZERO,
+            is_exempt: false,
+            may_overdraw: false,
+        }
     }
 }
 

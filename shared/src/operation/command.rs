@@ -243,6 +243,7 @@ mod tests {
             proof,
             checked_at: Slot(300),
             is_exempt: false,
+            may_overdraw: false,
         });
         let signed = Command { author, ..command() };
         assert_eq!(decode(&encode(&signed)), Ok(signed.clone()));

@@ -194,7 +194,8 @@ impl MigrationRun<'_> {
 
     /// Runs a script. Returns its slot, or `None` in a dry run.
     fn send(&self, text: Body) -> Result<Option<u64>> {
-        let response = script::send(script::request(self.db, text, self.session), self.session)?;
+        let request = script::request(self.db, text, self.session).parameter("overdraft", true);
+        let response = script::send(request, self.session)?;
         response.map(|response| Ok(response.json::<SlotResponse>()?.slot)).transpose()
     }
 }

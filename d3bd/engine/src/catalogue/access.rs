@@ -446,6 +446,15 @@ pub(crate) fn check_admin(catalogue: &Database, author: Option<&Author>) -> Resu
     reject(Code::Forbidden, "permission denied: only an admin of all databases may do this")
 }
 
+/// Whether the author passes [`check_admin`].
+pub(crate) fn is_admin(catalogue: &Database, author: Option<&Author>) -> rusqlite::Result<bool> {
+    match check_admin(catalogue, author) {
+        Ok(()) => Ok(true),
+        Err(OperationError::Rejected(_)) => Ok(false),
+        Err(OperationError::Failed(error)) => Err(error),
+    }
+}
+
 /// Checks that the author may replace or drop an existing database, which requires being its owner or an admin of it.
 pub(crate) fn check_may_replace(
     catalogue: &Database,

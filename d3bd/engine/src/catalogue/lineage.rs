@@ -116,7 +116,7 @@ pub(super) fn rename(
         let sql = "/*d3b*/UPDATE tables SET name = ?, fileid = ? WHERE name = ?";
         catalogue.own(sql)?.execute([to.as_str(), file_id.as_str(), name.as_str()])?;
         sinks::note_renamed(catalogue, name, to)?;
-        quotas::inherit(catalogue, entry, name, to)?;
+        quotas::inherit(catalogue, entry, name, entry.time_ms, to)?;
     }
     record_renamed(catalogue, current.id, to, entry.slot)?;
     release_name(catalogue, entry, name)?;

@@ -334,7 +334,12 @@ pub(crate) fn change(
             // A new owner must not see the history of the old one.
             let mut lineage = lineage.filter(|_| owner.is_empty() || before.as_ref() == Some(owner));
             if let Some(RestoreOrigin::Branch(parent)) = origin {
-                quotas::inherit(catalogue, entry, &parent.name, name)?;
+                // The name of a dropped database may be another tenant's by now. An owner must not reach an earlier, larger quota.
+                let is_dropped =
+                    lineage::find(catalogue, &parent.name)?.is_none_or(|it| it.lineage.root != parent.root);
+                let is_rescue = is_dropped && access::is_admin(catalogue, entry.author)?;
+                let time_ms = if is_rescue { parent.time_ms } else { entry.time_ms };
+                quotas::inherit(catalogue, entry, &parent.name, time_ms, name)?;
                 lineage = Some(lineage::of_branch(id, parent, entry));
             }
             let owner = access::owner_after(entry.author, owner, before.as_deref());
@@ -425,10 +430,8 @@ fn record_drop(
 /// Records that a drop or a rename has left a name without a database.
 fn release_name(catalogue: &Database, entry: Entry<'_>, name: &DatabaseName) -> rusqlite::Result<()> {
     released::record(catalogue, entry, name)?;
-    match access::check_admin(catalogue, entry.author) {
-        Ok(()) => quotas::release(catalogue, entry, name)?,
-        Err(OperationError::Rejected(_)) => {}
-        Err(OperationError::Failed(error)) => return Err(error),
+    if access::is_admin(catalogue, entry.author)? {
+        quotas::release(catalogue, entry, name)?;
     }
     inheritance::begin_export(catalogue, name, entry)
 }

@@ -54,31 +54,45 @@ pub(crate) fn release(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName)
     LimitKind::ALL.into_iter().try_for_each(|kind| store(catalogue, entry, kind, db.as_str(), None))
 }
 
-/// Gives a branch or a renamed database the quota of its source. A quota that was left on the name `to` takes precedence if it
-/// is smaller, for the same reason as in [`release`].
+/// Gives a branch or a renamed database the quota that its source had at log time `time_ms`. A quota that was left on the name `to`
+/// takes precedence if it is smaller, for the same reason as in [`release`].
 pub(crate) fn inherit(
     catalogue: &Database,
     entry: Entry<'_>,
     from: &DatabaseName,
+    time_ms: u64,
     to: &DatabaseName,
 ) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/SELECT value FROM sqlite_d3b_quotas WHERE kind = ? AND name = ? AND time_ms <= ? \
+               ORDER BY slot DESC LIMIT 1";
     LimitKind::ALL.into_iter().try_for_each(|kind| {
-        let value = stored(catalogue, kind, inherited_from(catalogue, kind, from, to)?)?;
-        store(catalogue, entry, kind, to.as_str(), value)
+        let source = catalogue.find(sql, params![kind as u8, from.as_str(), time_ms], |row| row.get(0))?.flatten();
+        store(catalogue, entry, kind, to.as_str(), inherited(catalogue, kind, source, to)?)
     })
 }
 
-/// Returns the name whose quota [`inherit`] chooses.
-pub(crate) fn inherited_from<'n>(
+/// Returns the setting that [`inherit`] chooses, given that of the source.
+fn inherited(
     catalogue: &impl InternalSql,
     kind: LimitKind,
-    from: &'n DatabaseName,
-    to: &'n DatabaseName,
-) -> rusqlite::Result<&'n str> {
-    let (source, _) = current(catalogue, kind, from.as_str())?;
-    let is_smaller =
-        limit(stored(catalogue, kind, to.as_str())?).is_some_and(|own| source.is_none_or(|source| own < source));
-    Ok(if is_smaller { to.as_str() } else { from.as_str() })
+    source: Option<i64>,
+    to: &DatabaseName,
+) -> rusqlite::Result<Option<i64>> {
+    let own = stored(catalogue, kind, to.as_str())?;
+    let source_limit = limit(source.or(stored(catalogue, kind, DEFAULT)?));
+    let is_smaller = limit(own).is_some_and(|own| source_limit.is_none_or(|source| own < source));
+    Ok(if is_smaller { own } else { source })
+}
+
+/// Returns the limit that `to` would [`inherit`] now.
+pub(crate) fn inherited_limit(
+    catalogue: &impl InternalSql,
+    kind: LimitKind,
+    from: &DatabaseName,
+    to: &DatabaseName,
+) -> rusqlite::Result<Option<u64>> {
+    let setting = inherited(catalogue, kind, stored(catalogue, kind, from.as_str())?, to)?;
+    Ok(limit(setting.or(stored(catalogue, kind, DEFAULT)?)))
 }
 
 /// Copies the quotas of a backup's catalogue.

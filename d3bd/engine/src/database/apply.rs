@@ -458,7 +458,8 @@ fn check_quota(database: &Database, entry: Entry<'_>, total_before: i64) -> Resu
     let exceeded = |size: Size| {
         quota_exceeded(&entry.keyed.operation.database(), size.total().unsigned_abs(), quota.unsigned_abs()).into()
     };
-    if after.total() > quota && !after.may_follow(before, !growth.may_add.get()) {
+    let may_overdraw = !growth.may_add.get() || entry.author.is_some_and(|author| author.may_overdraw);
+    if after.total() > quota && !after.may_follow(before, may_overdraw) {
         return Err(exceeded(after));
     }
     if peak.total() > before.peak_max(quota) {

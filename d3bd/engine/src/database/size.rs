@@ -27,7 +27,7 @@ use crate::database::InternalSql as _;
 /// Size of the row that describes a media file.
 pub const MEDIA_ROW_BYTES: i64 = 256;
 
-/// Bytes that deletions may always add, see [`Size::may_follow`].
+/// Bytes that an overdraft may always add, see [`Size::may_follow`].
 const OVERDRAFT_BYTES_MIN: i64 = 64 << 10;
 
 /// A database's logical size, in bytes. It is stored in `sqlite_d3b_state`.
@@ -51,10 +51,10 @@ impl Size {
     /// Whether an operation may end at this size although it exceeds the quota. It may if it did not grow the database.
     ///
     /// A deletion can add tombstones to a full-text index, or rows to an audit table. Deletions may therefore exceed the
-    /// quota. Triggers could abuse that, so they can only double the database.
-    pub fn may_follow(self, before: Size, only_deletes: bool) -> bool {
+    /// quota, and so may an admin's migration. The tenant's triggers could abuse that, so they can only double the database.
+    pub fn may_follow(self, before: Size, may_overdraw: bool) -> bool {
         let overdraft_max = before.admitted.saturating_mul(2).saturating_add(OVERDRAFT_BYTES_MIN);
-        self.total() <= before.total() || only_deletes && self.total() <= overdraft_max
+        self.total() <= before.total() || may_overdraw && self.total() <= overdraft_max
     }
 
     /// The largest total that an operation which starts at this size may reach before it ends. There is room to copy every table, but

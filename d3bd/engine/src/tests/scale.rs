@@ -104,7 +104,8 @@ fn run(lab: &mut Lab, token: Option<(&str, &str)>, operation: Operation) -> Appl
     });
     lab.append(operation);
     let bytes = lab.log.last_mut().unwrap().command.as_mut().unwrap();
-    let author = Some(Author { identity, address: None, proof, checked_at: Slot::ZERO, is_exempt: false });
+    let author =
+        Some(Author { identity, address: None, proof, checked_at: Slot::ZERO, is_exempt: false, may_overdraw: false });
     *bytes = command::encode(&Command { author, ..command::decode(bytes).unwrap() });
     let applied = lab.catch_up(1).pop().unwrap();
     assert!(matches!(applied.outcome, Some(Ok(_))), "{applied:?}");

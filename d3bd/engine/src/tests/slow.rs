@@ -360,6 +360,7 @@ fn one_client_cannot_occupy_all_jobs() {
             proof: d3b::access::Proof::None,
             checked_at: Slot::ZERO,
             is_exempt: false,
+            may_overdraw: false,
         });
         *bytes = command::encode(&Command { author, ..command::decode(bytes).unwrap() });
     }

@@ -157,16 +157,20 @@ impl Branches {
             self.find_owned(db, &author, deadline).await?;
             let replaces = self.find_replaced(db, &target, &author, deadline).await?.is_some();
             let to = target.name;
+            let may_set_quotas = self.is_cluster_admin(&author).await?;
             if replaces {
                 // If the target's keys proved corrupt later, the source would be out of service too.
                 let read = ReadOptions::linearizable(options.deadline);
                 self.reads
                     .on_database(to.clone(), read, |readers, db, token| readers.metadata.check_requests(db, token))
                     .await?;
-                self.quotas.check_replacement(db, &to, self.is_cluster_admin(&author).await?, deadline).await?;
+                self.quotas.check_replacement(db, &to, may_set_quotas, deadline).await?;
             } else {
                 let name = to.clone();
                 self.on_catalogue(deadline, move |readers| readers.catalogue.check_has_keys(&name, now_ms())).await?;
+                if !may_set_quotas {
+                    self.quotas.check_rename(db, &to).await?;
+                }
             }
             let change = CatalogueChange::Rename { name: db.clone(), file_id: file_id(&to), to, replaces };
             self.writes.write(Operation::from(change), options.clone()).await
@@ -410,11 +414,16 @@ impl Branches {
         copy: DatabaseCopy,
         mut options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
+        // A new branch cannot grow beyond the quota that it inherits, so an admin may inspect a database that exceeds it.
+        let is_exempt =
+            matches!(origin, RestoreOrigin::Branch(_)) && self.is_cluster_admin(&author_of(&options)?).await?;
         let change = restore_database(name, owner, copy.file, &copy.media, origin)?;
         let deadline = options.deadline;
         let media = futures_util::stream::iter(copy.media.clone()).map(Ok);
         media.try_for_each_concurrent(OFFERS_MAX, |file| self.retain_media(file, deadline)).await?;
-        self.quotas.check_file(&change, None, &mut options.deadline).await?;
+        if !is_exempt {
+            self.quotas.check_file(&change, None, &mut options.deadline).await?;
+        }
         self.writes.write(Operation::from(change), options).await
     }
 

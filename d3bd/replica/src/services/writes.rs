@@ -197,7 +197,8 @@ impl Writes {
         if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
         }
-        if options.key.is_some() || !operation.may_have_serial() {
+        if (options.key.is_some() || !operation.may_have_serial()) && !author.as_ref().is_some_and(|it| it.may_overdraw)
+        {
             Box::pin(self.reads.check_key_space(operation.database())).await?;
         }
         let size = encoded_size(&operation);

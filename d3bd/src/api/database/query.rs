@@ -41,6 +41,7 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
         .returns::<BatchResults>();
     api.post(path!("script"), WRITE, script, "Execute an SQL script of any size atomically")
         .format()
+        .overdraft()
         .takes_as::<String>("text/plain")
         .returns::<ScriptResults>();
 }

@@ -52,8 +52,6 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn quota_of_branch(&self, db: &DatabaseName, source: &DatabaseName) -> Result<Option<u64>, Rejection> {
-        self.read(|catalogue| {
-            Ok(quotas::current(catalogue, Size, quotas::inherited_from(catalogue, Size, source, db)?)?.0)
-        })
+        self.read(|catalogue| quotas::inherited_limit(catalogue, Size, source, db))
     }
 }

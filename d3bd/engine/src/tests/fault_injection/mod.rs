@@ -121,6 +121,7 @@ impl Reference {
             proof: d3b::access::Proof::None,
             checked_at: Slot::ZERO,
             is_exempt: false,
+            may_overdraw: false,
         };
         *bytes = command::encode(&Command { author: Some(author), ..command::decode(bytes).unwrap() });
         let results = lab.catch_up(100);

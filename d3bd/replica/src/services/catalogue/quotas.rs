@@ -151,13 +151,18 @@ impl Quotas {
         if source.used > quota.max(before.used) {
             return Err(about(target, quota_exceeded(target, source.used, quota)));
         }
-        // The source can grow to its own quota before the rename is logged.
-        if may_set_quotas || source.size.is_some_and(|own| own <= quota) {
-            return Ok(());
-        }
-        let detail = format!("permission denied: database {db} has a larger quota than {target}");
-        let hint = "nothing was changed; replace it with a branch instead, or ask an admin of all databases";
-        Err(ApiError::new(Code::Forbidden, detail).with_hint(hint).with_db(db.as_str()))
+        if may_set_quotas { Ok(()) } else { check_not_lowered(db, source.size, target, before.size) }
+    }
+
+    /// Rejects an owner's rename of `db` to an unused name on which a smaller quota was left.
+    pub(crate) async fn check_rename(&self, db: &DatabaseName, target: &DatabaseName) -> Result<(), ApiError> {
+        let db = db.clone();
+        let target = target.clone();
+        let check = move |readers: &Readers| {
+            let (before, _) = readers.catalogue.quota(&db)?;
+            Ok(check_not_lowered(&db, before, &target, readers.catalogue.quota_of_branch(&target, &db)?))
+        };
+        self.reads.look_up(check).await?
     }
 
     async fn measure(&self, blob: &BlobReference) -> Result<u64, ApiError> {
@@ -166,4 +171,19 @@ impl Quotas {
         let path = self.blobs.path(&blob.digest).ok_or_else(|| unreadable("it is missing".to_owned()))?;
         blocking(move || d3b_engine::size_of_file(&path)).await?.map_err(|error| unreadable(error.to_string()))
     }
+}
+
+/// Rejects a rename that lowers the quota of `db`. Checking its size is not enough, because it can grow until the rename is logged.
+fn check_not_lowered(
+    db: &DatabaseName,
+    before: Option<u64>,
+    target: &DatabaseName,
+    after: Option<u64>,
+) -> Result<(), ApiError> {
+    if before.unwrap_or(u64::MAX) <= after.unwrap_or(u64::MAX) {
+        return Ok(());
+    }
+    let detail = format!("permission denied: database {db} has a larger quota than {target}");
+    let hint = "nothing was changed; create a branch with that name instead, or ask an admin of all databases";
+    Err(ApiError::new(Code::Forbidden, detail).with_hint(hint).with_db(db.as_str()))
 }
