@@ -144,7 +144,7 @@ impl RequestContext {
 
     /// Streams the body into the blob store, and verifies its digest if the request declares one. An empty body is
     /// stored only if `keep_empty` is set; otherwise this returns `None`.
-    pub(crate) async fn store_body(&mut self, keep_empty: bool) -> Result<Option<BlobReference>> {
+    pub(crate) async fn store_body(&mut self, db: &DatabaseName, keep_empty: bool) -> Result<Option<BlobReference>> {
         let mut chunks = std::pin::pin!(self.take_body()?.peekable());
         // `curl -C` resumes an interrupted upload, and the partial body would replace the whole file.
         if self.headers.contains_key(CONTENT_RANGE) {
@@ -154,7 +154,8 @@ impl RequestContext {
         let announced = body::announced_digest(&self.headers)?;
         let mut blob = None;
         if chunks.as_mut().peek().await.is_some() || keep_empty {
-            blob = Some(body::upload(chunks, self.services(), self.shared.options.upload_max).await?.finish().await?);
+            let upload = body::upload(chunks, self.services(), Some(db), self.shared.options.upload_max).await?;
+            blob = Some(upload.finish().await?);
         }
         body::check_digest(announced, blob.map_or_else(|| Digest::of(b""), |blob| blob.digest))?;
         Ok(blob)

@@ -42,8 +42,12 @@ pub(crate) fn reject_form(ctx: &RequestContext, expected: &str, hint: &str) -> R
 }
 
 /// Receives a form. `read` validates the `json` part as soon as it arrives, so that an error is reported before a
-/// subsequent file is uploaded.
-pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> Result<T>) -> Result<Received<T>> {
+/// subsequent file is uploaded. The file is charged to `db`.
+pub(crate) async fn receive<T>(
+    ctx: &mut RequestContext,
+    db: Option<&d3b::DatabaseName>,
+    read: impl Fn(&str) -> Result<T>,
+) -> Result<Received<T>> {
     let chunks = ctx.take_body()?;
     if announced_digest(&ctx.headers)?.is_some() {
         return Err(bad_request("in a multipart request, Repr-Digest must be set on the \"file\" part"));
@@ -81,7 +85,8 @@ pub(crate) async fn receive<T>(ctx: &mut RequestContext, read: impl Fn(&str) -> 
                 body::check_encoding(field.headers())?;
                 let media_type = media_type(field.headers())?;
                 let announced = announced_digest(field.headers())?;
-                let upload = body::upload(field.map(produced), ctx.services(), ctx.shared.options.upload_max).await?;
+                let upload =
+                    body::upload(field.map(produced), ctx.services(), db, ctx.shared.options.upload_max).await?;
                 file = Some((upload, media_type, announced));
             }
             Some(name @ ("json" | "file")) => return Err(bad_request(format!("duplicate form part {name:?}"))),

@@ -130,7 +130,8 @@ async fn upload(ctx: &mut RequestContext) -> Result<Response> {
     if let Some(tenant) = caller.tenant() {
         ctx.admit_to(Role::Writer, &tenant.db).await?;
     }
-    let received = multipart::receive(ctx, |text| {
+    // The part that names the database may follow the file.
+    let received = multipart::receive(ctx, caller.tenant().map(|tenant| &tenant.db), |text| {
         let request = read_request(text)?;
         caller.check(Role::Writer, &request.table)?;
         match request.media {

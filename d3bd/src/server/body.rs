@@ -190,9 +190,14 @@ pub(crate) async fn buffer_chunks(
     Ok(buffer.freeze())
 }
 
-/// Streams up to `bytes_max` bytes into the blob store, without making them durable.
-pub(crate) async fn upload(mut chunks: impl BodyChunks, services: &Services, bytes_max: u64) -> Result<BlobUpload> {
-    let mut upload = services.uploads.begin(bytes_max).await?;
+/// Streams up to `bytes_max` bytes into the blob store, without making them durable. They are charged to `db`.
+pub(crate) async fn upload(
+    mut chunks: impl BodyChunks,
+    services: &Services,
+    db: Option<&d3b::DatabaseName>,
+    bytes_max: u64,
+) -> Result<BlobUpload> {
+    let mut upload = services.uploads.begin(db, bytes_max).await?;
     let mut length = 0;
     while let Some(chunk) = chunks.try_next().await? {
         length += chunk.len() as u64;

@@ -79,7 +79,10 @@ impl Services {
         let statements = Arc::new(StatementList::new(settings.slow));
         let uploads = Arc::new(Uploads {
             driver: Arc::clone(driver),
+            reads: Arc::clone(reads),
             blobs: blobs.clone(),
+            grace: settings.blob_grace,
+            recent: Default::default(),
             permits: PermitPool::new("upload permits", 512),
             bucket_uploads: PermitPool::new("bucket upload permits", 32),
         });

@@ -101,7 +101,7 @@ async fn verify(query: VerifyQuery, ctx: &mut RequestContext) -> Result<Response
 
 async fn put_file(digest: Digest, ctx: &mut RequestContext) -> Result<Response> {
     // A database may have outgrown the upload limit, so only free disk space limits the size.
-    let upload = upload(ctx.take_body()?, ctx.services(), u64::MAX).await?;
+    let upload = upload(ctx.take_body()?, ctx.services(), None, u64::MAX).await?;
     check_digest(Some(digest), upload.finish().await?.digest)?;
     keep_file(digest, ctx).await
 }

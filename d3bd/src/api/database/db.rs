@@ -209,7 +209,7 @@ async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) 
     multipart::reject_form(ctx, "the database file", "with curl, use --data-binary @FILE or -T FILE instead of -F")?;
     let mode = insert_mode(ctx)?;
     reject_existing(ctx, &db, mode).await?;
-    let blob = ctx.store_body(false).await?;
+    let blob = ctx.store_body(&db, false).await?;
     let digest = blob.map_or([0; 32], |blob| blob.digest.0);
     let mode_name = match mode {
         InsertMode::Replace => &b"replace"[..],

@@ -152,7 +152,7 @@ async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Res
     multipart::reject_form(ctx, "the file content", &hint)?;
     let media_type = media_type(&ctx.headers)?;
     let existed = existed(ctx, &db, &file_id).await?;
-    let blob = ctx.store_body(true).await?.expect("empty bodies are stored when keep_empty is set");
+    let blob = ctx.store_body(&db, true).await?.expect("empty bodies are stored when keep_empty is set");
     let stored = StoredFile { db, file_id, blob, media_type };
     let (write, history) = stored.write(stored.file_id.as_str().as_bytes(), Vec::new(), ctx).await?;
     let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
@@ -199,7 +199,7 @@ async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
             "send the parts \"json\" and \"file\"; to upload a file without SQL, use PUT .../media/FILE_ID",
         ));
     }
-    let received = multipart::receive(ctx, read_post).await?;
+    let received = multipart::receive(ctx, Some(&db), read_post).await?;
     let (file_id, statements) = received.json;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
     let (mut write, history) = stored.write(&received.text, statements, ctx).await?;

@@ -117,7 +117,7 @@ async fn script(db: DatabaseName, counters: Counters, ctx: &mut RequestContext) 
     let text = if check_length(&ctx.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
         ScriptText::Inline(ctx.buffer_body(INLINE_BYTES_MAX).await?.into())
     } else {
-        ctx.store_body(false).await?.map_or(ScriptText::Inline(Vec::new()), ScriptText::Blob)
+        ctx.store_body(&db, false).await?.map_or(ScriptText::Inline(Vec::new()), ScriptText::Blob)
     };
     run_script(db, text, counters, ctx).await
 }

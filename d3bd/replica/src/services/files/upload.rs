@@ -1,13 +1,15 @@
 //! File uploads into the blob store.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::{ApiError, Batch, BlobReference, DatabaseOperation, MediaChange, Operation};
+use d3b::{ApiError, Batch, BlobReference, DatabaseName, DatabaseOperation, MediaChange, Operation};
 
+use super::allowance::{RecentUploads, UploadCharge};
 use crate::error::io_error;
 use crate::services::driver::DriverClient;
+use crate::services::reads::Reads;
 use crate::services::request::client::acquire_permit;
 use crate::services::request::errors::bucket_error;
 use crate::storage::blobs::{AsyncBlobWriter, BlobPin, BlobStore, BlobWriter};
@@ -17,10 +19,17 @@ use crate::tasks::fair_share::{Permit, PermitPool};
 /// Number of bytes of a large operation to copy at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
+/// What a file is charged in addition to its contents, in bytes. It takes at least a block.
+const FILE_OVERHEAD_BYTES: u64 = 4096;
+
 /// Receives files.
 pub struct Uploads {
     pub(crate) driver: Arc<DriverClient>,
+    pub(crate) reads: Arc<Reads>,
     pub(crate) blobs: BlobStore,
+    /// How long the blob store keeps an unreferenced file.
+    pub(crate) grace: Duration,
+    pub(crate) recent: RecentUploads,
     /// Uploads in progress. Each needs a few MiB of memory.
     pub(crate) permits: PermitPool,
     /// Uploads to the bucket. Each needs a thread and a few MiB of memory.
@@ -28,17 +37,31 @@ pub struct Uploads {
 }
 
 impl Uploads {
-    /// Starts uploading a file of at most `size_max` bytes.
+    /// Starts uploading a file of at most `size_max` bytes. It is [charged](super::allowance) to `db` if that has a quota.
     ///
     /// # Errors
     ///
     /// Returns `overloaded`, `disk-full` or `internal`.
-    pub async fn begin(&self, size_max: u64) -> Result<BlobUpload, ApiError> {
+    pub async fn begin(&self, db: Option<&DatabaseName>, size_max: u64) -> Result<BlobUpload, ApiError> {
         self.driver.check_quarantine()?;
         let permit = acquire_permit(&self.permits, None).await?;
+        let charge = match db {
+            Some(db) => self.charge(db.clone()).await?,
+            None => None,
+        };
         let blobs = self.blobs.clone();
         let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_error)?;
-        Ok(BlobUpload { writer: AsyncBlobWriter::new(writer), _permit: permit })
+        Ok(BlobUpload { writer: AsyncBlobWriter::new(writer), charge, grace: self.grace, _permit: permit })
+    }
+
+    async fn charge(&self, db: DatabaseName) -> Result<Option<UploadCharge>, ApiError> {
+        let name = db.clone();
+        let (Some(quota), _) = self.reads.look_up(move |readers| readers.catalogue.quota(&name)).await? else {
+            return Ok(None);
+        };
+        let mut charge = self.recent.charge(db, quota);
+        charge.grow(FILE_OVERHEAD_BYTES)?;
+        Ok(Some(charge))
     }
 
     /// Moves a [large](is_large) operation into the blob store. Returns the operation to propose.
@@ -48,7 +71,7 @@ impl Uploads {
         let encoded =
             blocking(move || postcard::to_io(&operation, Vec::new()).expect("every operation is serializable"));
         let mut bytes = Bytes::from(encoded.await?);
-        let mut upload = self.begin(Operation::LARGE_BYTES_MAX).await?;
+        let mut upload = self.begin(Some(&db), Operation::LARGE_BYTES_MAX).await?;
         while !bytes.is_empty() {
             upload.write(bytes.split_to(bytes.len().min(CHUNK_BYTES))).await?;
         }
@@ -87,6 +110,8 @@ impl Uploads {
 #[derive(Debug)]
 pub struct BlobUpload {
     writer: AsyncBlobWriter,
+    charge: Option<UploadCharge>,
+    grace: Duration,
     /// Limits concurrent uploads, since each needs memory.
     _permit: Permit,
 }
@@ -96,8 +121,11 @@ impl BlobUpload {
     ///
     /// # Errors
     ///
-    /// Returns `too-large` if the file exceeds its limit, `disk-full`, or `not-ready` on a local disk error.
+    /// Returns `too-large` if the file exceeds its limit, `quota-exceeded`, `overloaded`, `disk-full`, or `not-ready` on a local disk error.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), ApiError> {
+        if let Some(charge) = &mut self.charge {
+            charge.grow(bytes.len() as u64)?;
+        }
         self.writer.write(&bytes).await.map_err(io_error)
     }
 
@@ -117,6 +145,14 @@ impl BlobUpload {
     ///
     /// Returns `disk-full`, or `not-ready` on a local disk error.
     pub async fn finish(self) -> Result<BlobReference, ApiError> {
+        // The file is stored even if the caller stops waiting.
+        if let Some(charge) = self.charge {
+            let grace = self.grace;
+            tokio::spawn(async move {
+                tokio::time::sleep(grace).await;
+                drop(charge);
+            });
+        }
         self.writer.end(BlobWriter::finish).await.map_err(io_error)
     }
 }
