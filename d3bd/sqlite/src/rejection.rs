@@ -16,6 +16,8 @@ const MESSAGE_BYTES_MAX: usize = 16 << 10;
 
 const READ_MEMORY: &str =
     "read memory limit reached: this client's reads use half of it, or all clients together use too much";
+const READ_FILES: &str =
+    "temporary file limit reached: this client's reads use half of it, or all clients together use too much";
 const LOCAL_TIME: &str =
     "the 'localtime' and 'utc' modifiers are not supported: the server does not know your time zone";
 
@@ -87,6 +89,11 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
             }
         },
         E::DiskFull if context::with_report(|report| report.is_disk_full)? => return None,
+        E::DiskFull if context::with_report(|report| report.are_read_files_full)? => {
+            Rejection::new(Code::Overloaded, READ_FILES).with_hint(
+                "wait for other reads to finish, add an index that matches the sort order, or query less data",
+            )
+        }
         E::DiskFull if context::with_report(|report| report.is_temporary_full)? => {
             let (bound, is_limited_by_disk) = limits::temporary_max();
             let detail = format!("the operation needs a temporary file of more than {} MiB", bound >> 20);

@@ -109,6 +109,11 @@ fn reads_bytes_max() -> u64 {
     2 * memory_bytes_max(true)
 }
 
+/// The limit for the temporary files of all concurrent reads, in bytes. One client's half holds the two files of the largest sort.
+fn read_files_bytes_max() -> u64 {
+    4 * default_limits().bytes
+}
+
 /// Maximum size of the rows changed by one operation, in bytes, counting both old and new versions. It also limits each
 /// temporary file for sorting or subquery results.
 pub fn written_bytes_max() -> u64 {
@@ -186,7 +191,7 @@ const QUICK_BATCH_WORK: u64 = 32 << 10;
 /// Number of [`ClientBucket`] buckets.
 const CLIENTS: usize = 1024;
 
-/// Memory that clients share, in bytes.
+/// Memory or disk space that clients share, in bytes.
 pub struct MemoryPool {
     total: AtomicU64,
     clients: [AtomicU64; CLIENTS],
@@ -221,6 +226,9 @@ impl MemoryPool {
 
 /// SQLite's large allocations for reads.
 static READS_MEMORY: MemoryPool = MemoryPool::empty();
+
+/// The temporary files of reads.
+static READS_FILES: MemoryPool = MemoryPool::empty();
 
 /// The client that memory is charged to, as a hash bucket. Collisions are rare, and the random hash key keeps clients from
 /// choosing them.
@@ -582,10 +590,43 @@ pub fn temporary_max() -> (u64, bool) {
     (disk_bytes.min(default_max), disk_bytes < default_max)
 }
 
-/// Adds an open temporary file to the footprint. Returns `None` if that exceeds the limit.
-pub(crate) fn claim_temporary_file() -> Option<Weight> {
-    let weight = Weight::new(TEMPORARY_FILE_WEIGHT);
-    (d3b_permit_footprint(0) != 0).then_some(weight)
+/// The charges for an open temporary file, released on drop.
+pub(crate) struct TemporaryFile {
+    _weight: Weight,
+    /// The client of the read that opened it. A write cannot use a pool, because its outcome would depend on other clients.
+    reader: Option<ClientBucket>,
+    /// Its part of [`READS_FILES`], in bytes.
+    claimed: Cell<u64>,
+}
+
+impl TemporaryFile {
+    /// Adds the file to the footprint. Returns `None` if that exceeds the limit.
+    pub fn claim() -> Option<TemporaryFile> {
+        let reader = with_meter(|meter| (meter.owner == READS).then_some(meter.client)).flatten();
+        let file = TemporaryFile { _weight: Weight::new(TEMPORARY_FILE_WEIGHT), reader, claimed: Cell::new(0) };
+        (d3b_permit_footprint(0) != 0).then_some(file)
+    }
+
+    /// Returns whether the file may be written up to offset `end`.
+    pub fn grow(&self, end: u64) -> bool {
+        let more = end.saturating_sub(self.claimed.get());
+        let Some(client) = self.reader.filter(|_| more > 0) else { return true };
+        let fits = READS_FILES.claim(client, more, read_files_bytes_max());
+        if fits {
+            self.claimed.set(end);
+        } else {
+            context::note(|report| report.are_read_files_full = true);
+        }
+        fits
+    }
+}
+
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        if let Some(client) = self.reader {
+            READS_FILES.release(client, self.claimed.get());
+        }
+    }
 }
 
 /// Test hook that slows down ordinary statements: `D3B_TEST_PAUSE` is the pause after every few thousand steps, in

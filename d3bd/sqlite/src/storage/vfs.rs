@@ -33,6 +33,7 @@ use rusqlite::{Connection, ffi};
 
 use crate::checksum::{Checksums, FILE_CONTROL_STATUS, Verifier};
 use crate::error::sqlite_failure;
+use crate::limits::TemporaryFile;
 use crate::wal::{FileIdentity, identity};
 use crate::{context, disk_space, has_low_limits, time_slice};
 
@@ -142,9 +143,7 @@ struct FileState {
 enum Role {
     Database(Rc<Verifier>),
     Wal(Rc<Verifier>),
-    Temporary {
-        _weight: crate::heap::Weight,
-    },
+    Temporary(TemporaryFile),
     /// Journals and blobs.
     Unverified,
 }
@@ -231,9 +230,7 @@ unsafe fn find_role(name: ffi::sqlite3_filename, flags: c_int, database: Option<
         });
     }
     if flags & ffi::SQLITE_OPEN_DELETEONCLOSE != 0 {
-        return crate::limits::claim_temporary_file()
-            .map(|_weight| Role::Temporary { _weight })
-            .ok_or(ffi::SQLITE_NOMEM);
+        return TemporaryFile::claim().map(Role::Temporary).ok_or(ffi::SQLITE_NOMEM);
     }
     if flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
         return Ok(Role::Unverified);
@@ -464,7 +461,7 @@ unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length:
         note_read(match role(file) {
             Role::Database(verifier) => verifier.read_database(buffer(), offset.unsigned_abs(), &read),
             Role::Wal(verifier) => verifier.read_wal(buffer(), offset.unsigned_abs(), &read),
-            Role::Temporary { .. } | Role::Unverified => original(file, to, length, offset),
+            Role::Temporary(_) | Role::Unverified => original(file, to, length, offset),
         })
     }
 }
@@ -479,6 +476,11 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
     let state = unsafe { &*state(file) };
     if !stays_above_reserve(state, length.unsigned_abs().into()) {
         return note_write(ffi::SQLITE_FULL);
+    }
+    if let Role::Temporary(temporary) = &state.role
+        && !temporary.grow(offset.unsigned_abs() + u64::from(length.unsigned_abs()))
+    {
+        return ffi::SQLITE_FULL;
     }
     // SAFETY: SQLite passes valid arguments for a file opened by `open`.
     unsafe {
@@ -531,7 +533,7 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     let (verifier, code) = match unsafe { role(file) } {
         Role::Database(verifier) => (verifier, and_then(sync(), || verifier.synced_database())),
         Role::Wal(verifier) => (verifier, verifier.sync_wal(sync)),
-        Role::Temporary { .. } | Role::Unverified => return sync(),
+        Role::Temporary(_) | Role::Unverified => return sync(),
     };
     verifier.has_failed_sync.update(|has_failed| has_failed || code != ffi::SQLITE_OK);
     code
