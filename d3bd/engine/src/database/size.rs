@@ -57,7 +57,7 @@ impl Size {
         self.total() <= before.total() || may_overdraw && self.total() <= overdraft_max
     }
 
-    /// The largest total that an operation which starts at this size may reach before it ends. There is room to copy every table, but
+    /// The largest total that an operation which starts at this size may reach before it ends. That suffices to copy every table, but
     /// no more, because the file keeps the pages that the operation frees again.
     pub fn peak_max(self, quota: i64) -> i64 {
         self.total().max(quota).saturating_add(self.admitted.max(quota)).saturating_add(OVERDRAFT_BYTES_MIN)

@@ -342,7 +342,7 @@ impl Describer {
         })
     }
 
-    /// Records whether an entry has left its database without room for idempotency keys.
+    /// Records whether an entry has left its database with the maximum number of idempotency keys.
     pub(crate) fn note_keys(&self, database: &Database, entry: Entry<'_>) {
         if database.key_space.keys >= space::keys_max(entry.quota) {
             lock(&self.with_many_keys).insert(entry.keyed.operation.database());
@@ -355,14 +355,16 @@ impl Describer {
         lock(&self.with_many_keys).contains(db)
     }
 
-    /// Checks that a database has room for another idempotency key at log time `time_ms`.
+    /// Checks that a database can store another idempotency key at log time `time_ms`.
     ///
     /// # Errors
     ///
-    /// Fails with `overloaded` if it has not, or if it cannot be read.
+    /// Fails with `overloaded` if it cannot, or if it cannot be read.
     pub fn check_key_space(&self, db: &DatabaseName, time_ms: u64) -> Result<(), Rejection> {
         let (quota, _) = self.catalogue.quota(db)?;
-        match self.catalogue.read_database(db, deadline(), |connection| Ok(space::is_full(connection, quota, time_ms)?))
+        match self
+            .catalogue
+            .read_database(db, deadline(), |connection| Ok(requests::is_full(connection, quota, time_ms)?))
         {
             Ok(true) => {
                 let keys = space::keys_max(quota);

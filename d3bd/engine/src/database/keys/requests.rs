@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
-use crate::database::keys::space;
+use crate::database::keys::space::{self, KeySpace, RESULT_BYTES_MIN, SMALL_RESULT_BYTES};
 use crate::database::rows::{InternalSql, copy_rows};
 use crate::entry::Entry;
 use crate::mutants;
@@ -44,7 +44,10 @@ pub(crate) const EXPIRED_KEPT_MS: u64 = 3 * 3600 * 1000;
 pub(super) const ORIGINAL_KEY: &str = "substr(key, 1, instr(key || '\n', '\n') - 1)";
 
 /// Maximum size of a stored outcome, in bytes.
-pub(super) const STORED_RESULT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+const STORED_RESULT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+
+/// Maximum number of large results removed per operation. Together they are larger than the result that it adds.
+const TRIMMED_PER_OPERATION: usize = STORED_RESULT_BYTES_MAX / SMALL_RESULT_BYTES as usize;
 
 /// Maximum number of expired keys removed per operation. Each operation adds one key.
 const EXPIRED_PER_OPERATION: usize = 8;
@@ -65,7 +68,7 @@ enum StoredResult {
     Omitted { db: DatabaseName, bytes: u64 },
     /// The database on which the request was executed was dropped or replaced.
     Dropped,
-    /// The outcome was removed, by `VACUUM ERASE` or for lack of [space].
+    /// The outcome was removed, by `VACUUM ERASE` or to free [space].
     Erased,
 }
 
@@ -134,12 +137,8 @@ fn erased(slot: Slot) -> Rejection {
 
 /// Removes all stored results. The keys remain, so a retried request is still not executed twice.
 pub(crate) fn erase_results(database: &Database) -> rusqlite::Result<()> {
-    database.own("/*d3b*/UPDATE sqlite_d3b_requests SET answer = ?")?.execute([erased_result()])?;
+    database.own("/*d3b*/UPDATE sqlite_d3b_requests SET answer = ?")?.execute([encode(&StoredResult::Erased)])?;
     space::initialize(database.connection())
-}
-
-pub(super) fn erased_result() -> Vec<u8> {
-    encode(&StoredResult::Erased)
 }
 
 fn encode(stored: &StoredResult) -> Vec<u8> {
@@ -265,9 +264,11 @@ fn oldest(database: &impl InternalSql, count: usize) -> rusqlite::Result<Vec<Old
     database.list(sql, [count], |row| Ok(OldRow { slot: row.get(0)?, used_ms: row.get(1)?, result_bytes: row.get(2)? }))
 }
 
-/// Whether a write at log time `time_ms` would [remove](expire) a key.
-pub(super) fn has_removable(database: &impl InternalSql, time_ms: u64) -> rusqlite::Result<bool> {
-    Ok(oldest(database, 2)?.get(1).is_some_and(|row| is_expired(row.used_ms, time_ms.saturating_sub(EXPIRED_KEPT_MS))))
+/// Whether a database has [`space::keys_max`], and a write at log time `time_ms` would [remove](expire) none of them.
+pub(crate) fn is_full(database: &impl InternalSql, quota: Option<u64>, time_ms: u64) -> rusqlite::Result<bool> {
+    let keys: u64 = database.value("/*d3b*/SELECT keys FROM sqlite_d3b_state", [])?;
+    let is_removable = |row: &OldRow| is_expired(row.used_ms, time_ms.saturating_sub(EXPIRED_KEPT_MS));
+    Ok(keys >= space::keys_max(quota) && !oldest(database, 2)?.get(1).is_some_and(is_removable))
 }
 
 /// The stored outcome of a request.
@@ -332,7 +333,26 @@ pub(crate) fn store(
         return Ok(());
     }
     database.key_space.add(result.len() as i64);
-    entry.quota.map_or(Ok(()), |quota| space::trim_results(database, quota))
+    entry.quota.map_or(Ok(()), |quota| trim_results(database, quota))
+}
+
+/// Removes the oldest large results while they take more [space] than a quota allows.
+fn trim_results(database: &mut Database, quota: u64) -> rusqlite::Result<()> {
+    for _ in 0..TRIMMED_PER_OPERATION {
+        let space = database.key_space;
+        if space.result_bytes <= quota.max(RESULT_BYTES_MIN) {
+            break;
+        }
+        let sql = "/*d3b*/SELECT slot, length(answer) FROM sqlite_d3b_requests \
+                   WHERE slot > ? AND length(answer) > ? ORDER BY slot LIMIT 1";
+        let oldest = database.find(sql, [space.results_after, SMALL_RESULT_BYTES], |row| row.try_into())?;
+        let Some((slot, bytes)): Option<(i64, u64)> = oldest else { break };
+        let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET answer = ? WHERE slot = ?";
+        database.own(sql)?.execute(params![encode(&StoredResult::Erased), slot])?;
+        database.key_space =
+            KeySpace { result_bytes: space.result_bytes.saturating_sub(bytes), results_after: slot, ..space };
+    }
+    Ok(())
 }
 
 /// Frees a key for another use, if it was used before log time `before_ms`. Its row stays, under a key that no client can

@@ -8,25 +8,24 @@ use std::sync::LazyLock;
 
 use rusqlite::{Connection, params};
 
-use super::requests;
-use crate::database::{Database, InternalSql};
+use crate::database::rows::InternalSql;
 
 /// An encoded outcome of up to this many bytes is kept as long as its key. That covers a write without result rows, and most errors.
-const SMALL_RESULT_BYTES: i64 = 256;
+pub(super) const SMALL_RESULT_BYTES: i64 = 256;
 
 /// Larger results may take as many bytes as the quota, or this many.
-const RESULT_BYTES_MIN: u64 = if cfg!(test) { 128 << 10 } else { 8 << 20 };
-
-/// Maximum number of results removed per operation. Together they are larger than the result that it adds.
-const REMOVED_PER_OPERATION: usize = requests::STORED_RESULT_BYTES_MAX / SMALL_RESULT_BYTES as usize;
+pub(super) const RESULT_BYTES_MIN: u64 = if cfg!(test) { 128 << 10 } else { 4 << 20 };
 
 /// The typical size of a key with its row and index entry, in bytes.
 const KEY_BYTES: u64 = 256;
 
+/// A database may always have this many keys.
+const KEYS_MIN: u64 = if cfg!(test) { 20 } else { 250_000 };
+
 /// The number of keys that a database may have, given its quota in bytes.
 pub(crate) fn keys_max(quota: Option<u64>) -> u64 {
-    static KEYS_MIN: LazyLock<u64> = LazyLock::new(|| d3b::test_override("D3B_TEST_KEYS_MIN").unwrap_or(250_000));
-    quota.map_or(u64::MAX, |quota| (quota / KEY_BYTES).max(*KEYS_MIN))
+    static KEYS: LazyLock<u64> = LazyLock::new(|| d3b::test_override("D3B_TEST_KEYS_MIN").unwrap_or(KEYS_MIN));
+    quota.map_or(u64::MAX, |quota| (quota / KEY_BYTES).max(*KEYS))
 }
 
 /// Totals for `sqlite_d3b_requests`, stored in `sqlite_d3b_state`. The catalogue does not maintain them.
@@ -71,29 +70,4 @@ pub(crate) fn initialize(connection: &Connection) -> rusqlite::Result<()> {
     let KeySpace { keys, result_bytes, results_after } = KeySpace::measure(connection)?;
     let sql = "UPDATE sqlite_d3b_state SET keys = ?, result_bytes = ?, results_after = ?";
     connection.execute(sql, params![keys, result_bytes, results_after]).map(drop)
-}
-
-/// Removes the oldest large results while they take more than a quota allows.
-pub(super) fn trim_results(database: &mut Database, quota: u64) -> rusqlite::Result<()> {
-    for _ in 0..REMOVED_PER_OPERATION {
-        let space = database.key_space;
-        if space.result_bytes <= quota.max(RESULT_BYTES_MIN) {
-            break;
-        }
-        let sql = "/*d3b*/SELECT slot, length(answer) FROM sqlite_d3b_requests \
-                   WHERE slot > ? AND length(answer) > ? ORDER BY slot LIMIT 1";
-        let oldest = database.find(sql, [space.results_after, SMALL_RESULT_BYTES], |row| row.try_into())?;
-        let Some((slot, bytes)): Option<(i64, u64)> = oldest else { break };
-        let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET answer = ? WHERE slot = ?";
-        database.own(sql)?.execute(params![requests::erased_result(), slot])?;
-        database.key_space =
-            KeySpace { result_bytes: space.result_bytes.saturating_sub(bytes), results_after: slot, ..space };
-    }
-    Ok(())
-}
-
-/// Whether a write with a new key at log time `time_ms` would leave a database with more than [`keys_max`], and more than it has.
-pub(crate) fn is_full(database: &impl InternalSql, quota: Option<u64>, time_ms: u64) -> rusqlite::Result<bool> {
-    let keys: u64 = database.value("/*d3b*/SELECT keys FROM sqlite_d3b_state", [])?;
-    Ok(keys >= keys_max(quota) && !requests::has_removable(database, time_ms)?)
 }

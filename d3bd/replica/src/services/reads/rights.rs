@@ -97,7 +97,7 @@ impl Reads {
         Ok(self.look_up(move |readers| readers.catalogue.limits(Some(&db))).await?)
     }
 
-    /// Checks that `db` has room for the idempotency key of a write, as of this replica's last applied entry.
+    /// Checks that `db` can store the idempotency key of a write, as of this replica's last applied entry.
     pub(crate) async fn check_key_space(&self, db: DatabaseName) -> Result<(), ApiError> {
         if !self.readers.metadata.has_many_keys(&db) {
             return Ok(());
