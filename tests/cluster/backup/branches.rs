@@ -299,8 +299,8 @@ fn replay_applies_the_quota_that_a_branch_inherited() {
     let cluster = with_backup(&bucket);
     let replica = cluster.replica(1);
     let count = |db: &str| replica.value(db, "SELECT count(*) FROM t");
-    ctl(&cluster, 0, "quota --default --size 5000");
-    for (plan, size) in [("large", 1_000_000), ("small", 2_500)] {
+    ctl(&cluster, 0, "quota --default --size 9000");
+    for (plan, size) in [("large", 1_000_000), ("small", 6_500)] {
         let tenant = format!("tenant-{plan}");
         cluster.create_with(plan, "t(x)");
         ctl(&cluster, 0, &format!("quota {plan} --size {size}"));
@@ -315,6 +315,23 @@ fn replay_applies_the_quota_that_a_branch_inherited() {
         ctl(&cluster, 0, &format!("rollback {tenant} --yes --at-slot {slot}"));
         assert_eq!([count(&tenant), count(&format!("{tenant}-past"))], [before.clone(), before]);
     }
+}
+
+#[test]
+fn branch_of_a_dropped_database_gets_the_limits_that_it_had() {
+    let bucket = TestBucket::new();
+    let cluster = with_backup(&bucket);
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(x)");
+    ctl(&cluster, 0, "quota shop --size 1MB");
+    let slot = insert(replica, "shop", 1);
+    replica.delete("/v1/db/shop").expect(200);
+    cluster.create_with("shop", "t(x)");
+    ctl(&cluster, 0, "quota shop --size 2MB");
+    ctl(&cluster, 0, "limits shop --rate 1000");
+    ctl(&cluster, 0, &format!("branch shop rescued --at-slot {slot}"));
+    assert_eq!(replica.get("/v1/db/rescued/quota").expect(200).json::<Value>()["size"], 1_000_000);
+    assert_eq!(replica.get("/v1/db/rescued/limits").expect(200).json::<Value>()["rate"], Value::Null);
 }
 
 /// Changes the last fingerprint that the backup has recorded for a database.

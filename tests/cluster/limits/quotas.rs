@@ -24,7 +24,7 @@ fn write_over_quota_fails_alike_on_every_replica() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(3));
     cluster.create_with("shop", "t(x)");
     cluster.create_with("free", "t(x)");
-    ctl(&cluster, 0, "quota --default --size 10kB");
+    ctl(&cluster, 0, "quota --default --size 14kB");
     ctl(&cluster, 0, "quota free --size unlimited");
     ctl(&cluster, 5, "quota nothing --size 1MB");
     ctl(&cluster, 2, "quota shop --size much");
@@ -33,10 +33,10 @@ fn write_over_quota_fails_alike_on_every_replica() {
     insert(replica, "shop", 4_000).expect(200);
     replica.put("/v1/db/shop/media/cat", &[0; 5_000]).expect(201);
     let before = usage(replica, "shop");
-    assert_eq!((before.media_bytes, before.quota), (5_000, Some(10_000)));
+    assert_eq!((before.media_bytes, before.quota), (5_000, Some(14_000)));
 
     let error = |id| insert(cluster.replica(id), "shop", 1_000).expect_error(Code::QuotaExceeded).detail;
-    assert!(error(1).contains("exceeds its quota of 10000 bytes"), "{}", error(1));
+    assert!(error(1).contains("exceeds its quota of 14000 bytes"), "{}", error(1));
     assert_eq!([error(2), error(3)], [error(1), error(1)]);
     replica.put("/v1/db/shop/media/dog", &[1; 1_000]).expect_error(Code::QuotaExceeded);
     replica.get("/v1/db/shop/media/dog").expect(404);
@@ -46,7 +46,7 @@ fn write_over_quota_fails_alike_on_every_replica() {
     replica.put("/v1/db/new/file", &file).expect(201);
     insert(replica, "new", 6_000).expect_error(Code::QuotaExceeded);
 
-    assert!(ctl(&cluster, 0, "quota shop --size 1kB").contains("warning: database shop already uses"));
+    assert!(ctl(&cluster, 0, "quota shop --size 5kB").contains("warning: database shop already uses"));
     assert!(ctl(&cluster, 0, "quota --default --size 2kB").contains("exceed their quota: new, shop"));
     let follower = cluster.follower();
     cluster.replica_mut(follower).kill();
@@ -64,7 +64,7 @@ fn write_over_quota_fails_alike_on_every_replica() {
     let fresh = Cluster::with(ClusterOptions::replicas(1));
     ctl(&fresh, 0, &format!("restore {}", cluster.directory().join("all.tar").display()));
     let quotas = ["shop", "new", "free"].map(|db| usage(fresh.replica(1), db).quota);
-    assert_eq!(quotas, [Some(1_000), Some(2_000), None]);
+    assert_eq!(quotas, [Some(5_000), Some(2_000), None]);
     assert_eq!(usage(fresh.replica(1), "new").stored(), usage(replica, "new").stored());
 }
 
@@ -78,7 +78,7 @@ fn owner_cannot_shed_its_quota() {
     auth.sql(&ann, "a", "CREATE TABLE t AS SELECT zeroblob(3000) AS x").expect(200);
     send(&auth.root, "PUT", "quota", json!({ "size": 1_000 })).expect(200);
     send(&auth.root, "PUT", "db/a/quota", json!({})).expect_error(Code::BadRequest);
-    send(&auth.root, "PUT", "db/a/quota", json!({ "size": 5_000 })).expect(200);
+    send(&auth.root, "PUT", "db/a/quota", json!({ "size": 9_000 })).expect(200);
     send(&ann, "PUT", "db/a/quota", json!({ "size": null })).expect_error(Code::Forbidden);
 
     send(&ann, "POST", "db/a/branches", json!({ "name": "b" })).expect(201);
@@ -91,12 +91,95 @@ fn owner_cannot_shed_its_quota() {
     send(&ann, "POST", "db/b/rename", json!({ "name": "c" })).expect(200);
     send(&ann, "DELETE", "db/c", Value::Null).expect(200);
     send(&ann, "POST", "db/a/branches", json!({ "name": "c" })).expect_error(Code::QuotaExceeded);
+    send(&ann, "POST", "db/a/rename", json!({ "name": "c" })).expect_error(Code::Forbidden);
     auth.create(&ann, "c").expect(201);
-    assert_eq!([quota("a"), quota("c")], [Some(5_000), Some(100)]);
+    assert_eq!([quota("a"), quota("c")], [Some(9_000), Some(100)]);
 
     send(&auth.root, "DELETE", "db/c", Value::Null).expect(200);
     auth.create(&ann, "c").expect(201);
     assert_eq!(quota("c"), Some(1_000));
+}
+
+#[test]
+fn admin_migrates_and_branches_a_full_database_which_its_owner_cannot_grow() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1));
+    let ann = auth.account("ann", "admin", &["full", "copy"]);
+    auth.create(&ann, "full").expect(201);
+    auth.sql(&ann, "full", "CREATE TABLE t AS SELECT zeroblob(100) AS x FROM generate_series(1, 1000)").expect(200);
+    auth.send(1, &auth.root, "PUT", "/v1/db/full/quota", &json!({ "size": 100_000 })).expect(200);
+    let directory = tempfile::tempdir().expect("file I/O failed");
+    let migrate = |token: &str, file: &str, sql: &str| {
+        std::fs::write(directory.path().join(file), sql).expect("file I/O failed");
+        let mut command = auth.cluster.d3bctl_at(&[1]);
+        let output = command.env("D3B_TOKEN", token).args(["migrate", "full"]).arg(directory.path()).output();
+        let output = output.expect("failed to run d3bctl");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() || error.contains("exceeds its quota"), "{error}");
+        output.status.success()
+    };
+    let tag = "ALTER TABLE t ADD tag; CREATE INDEX by_tag ON t(tag);";
+    assert!(!migrate(&ann, "1_tag.sql", tag));
+    assert!(migrate(&auth.root, "1_tag.sql", tag));
+    for token in [&ann, &auth.root] {
+        auth.sql(token, "full", "INSERT INTO t(x) VALUES(1)").expect_error(Code::QuotaExceeded);
+    }
+    // Each of these fits on its own. A tenant's trigger could repeat them in every migration.
+    let grow = "INSERT INTO t(x) VALUES(zeroblob(100000));";
+    assert!(migrate(&auth.root, "2_grow.sql", grow));
+    assert!(!migrate(&auth.root, "3_grow.sql", grow));
+
+    let branch = |token| auth.send(1, token, "POST", "/v1/db/full/branches", &json!({ "name": "copy" }));
+    branch(&ann).expect_error(Code::QuotaExceeded);
+    branch(&auth.root).expect(201);
+    auth.sql(&ann, "copy", "INSERT INTO t(x) VALUES(1)").expect_error(Code::QuotaExceeded);
+}
+
+#[test]
+fn quota_limits_new_idempotency_keys_but_not_retries() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment("D3B_TEST_KEYS_MIN", "10"));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(x)");
+    cluster.create_with("free", "t(x)");
+    ctl(&cluster, 0, "quota shop --size 5kB");
+    let write = |db: &str, n: u32| {
+        let body = json!({ "sql": "INSERT INTO t VALUES(1)" });
+        cluster.http.post_keyed(&replica.url(&format!("/v1/db/{db}/query")), &format!("key-{n}"), &body)
+    };
+    let first = write("shop", 0).expect(200).slot();
+    let refused = (1..30).find(|n| write("shop", *n).status != 200).expect("expected a refusal");
+    assert!(!write("shop", refused).expect_error(Code::Overloaded).settled);
+    assert_eq!(write("shop", 0).expect(200).slot(), first);
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), refused);
+    replica.try_sql("shop", "DELETE FROM t", json!([])).expect(200);
+    (0..30).for_each(|n| drop(write("free", n).expect(200)));
+    ctl(&cluster, 0, "quota shop --size 1MB");
+    write("shop", refused).expect(200);
+}
+
+#[test]
+fn refused_uploads_are_charged_to_their_database_for_the_grace_period() {
+    let start = |grace| {
+        let options = ClusterOptions::replicas(1).environment("D3B_TEST_RECENT_UPLOADS_MIN", "0");
+        let cluster = Cluster::with(options.flag("--blob-grace", grace));
+        cluster.create_with("shop", "t(x)");
+        cluster.create_with("other", "t(x)");
+        ctl(&cluster, 0, "quota --default --size 10kB");
+        cluster
+    };
+    let upload = |cluster: &Cluster, db: &str, byte: u8, length: usize| {
+        cluster.replica(1).put(&format!("/v1/db/{db}/media/cat"), &vec![byte; length])
+    };
+    let cluster = start("1h");
+    assert!(upload(&cluster, "shop", 0, 80_000).expect_error(Code::QuotaExceeded).detail.contains("the upload"));
+    for byte in 1..=3 {
+        upload(&cluster, "shop", byte, 20_000).expect_error(Code::QuotaExceeded);
+    }
+    upload(&cluster, "shop", 4, 20_000).expect_error(Code::Overloaded);
+    upload(&cluster, "other", 5, 1_000).expect(201);
+
+    let cluster = start("1s");
+    upload(&cluster, "shop", 1, 75_000).expect_error(Code::QuotaExceeded);
+    d3b_tests::wait_for("the charge is released", || (upload(&cluster, "shop", 2, 1_000).status == 201).then_some(()));
 }
 
 /// Sets the quota of a renamed database on a replica that is still inserting the result of `rows` into it.

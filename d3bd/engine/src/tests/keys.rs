@@ -312,3 +312,60 @@ fn reapplied_retry_is_never_reported_as_expired() {
     let found = lab.catch_up(10).into_iter().find(|applied| applied.slot == again.slot).unwrap();
     assert_eq!(found.outcome, None, "the original outcome is no longer known");
 }
+
+#[test]
+fn quota_removes_the_oldest_large_results_but_no_key() {
+    use super::quotas::{check_sizes, quota};
+
+    let mut lab = shop();
+    lab.one(quota(Some("shop"), d3b::api::usage::QuotaSetting::AtMost(200_000)));
+    let large = || sql("shop", &["INSERT INTO t DEFAULT VALUES RETURNING zeroblob(60000)"]);
+    let send = |lab: &mut Lab, n: usize| lab.one_keyed(&format!("large {n}"), large());
+    let small = lab.one_keyed("small", sql("shop", INSERT));
+    let mut first: Vec<Applied> = (0..4).map(|n| send(&mut lab, n)).collect();
+    // The replacement inherits the results, and must count them.
+    let file = lab.blob(&database_file("CREATE TABLE t(id INTEGER PRIMARY KEY, x)"));
+    lab.one(upload("shop", Some(file), InsertMode::Replace));
+    lab.restart();
+    first.extend((4..6).map(|n| send(&mut lab, n)));
+    for (n, first) in first.iter().enumerate() {
+        let again = send(&mut lab, n);
+        assert_eq!(again.executed_at, first.slot);
+        if n < 3 {
+            let gone = rejected(&again);
+            assert_eq!((gone.code, gone.effect), (Code::KeyExpired, d3b::Effect::Unknown));
+        } else {
+            assert_eq!(again.outcome, first.outcome, "{n}");
+        }
+    }
+    assert_eq!(lab.one_keyed("small", sql("shop", INSERT)).outcome, small.outcome);
+    assert_eq!((count(&mut lab), check_sizes(&mut lab)), (Value::Integer(2), Ok(())));
+
+    lab.clock_ms += 2 * KEY_AGE_MAX_MS;
+    results(&send(&mut lab, 6));
+    assert_eq!(check_sizes(&mut lab), Ok(()));
+    for change in [sql("shop", &["VACUUM ERASE"]), create("other"), rename_over("other", "shop")] {
+        assert!(matches!(lab.one(change).outcome, Some(Ok(_))));
+        assert_eq!(check_sizes(&mut lab), Ok(()));
+    }
+}
+
+#[test]
+fn database_with_too_many_keys_has_room_once_they_are_removed() {
+    use crate::database::keys::requests::{EXPIRED_KEPT_MS, KEY_RETENTION_MS};
+
+    let mut lab = shop();
+    lab.one(super::quotas::quota(Some("shop"), d3b::api::usage::QuotaSetting::AtMost(1)));
+    let readers = lab.engine().readers().clone();
+    let db = name("shop");
+    let mut writes = 0;
+    while !readers.metadata.has_many_keys(&db) {
+        check_code(&lab.one(sql("shop", ROW)), Code::QuotaExceeded);
+        writes += 1;
+        assert!(writes < 100);
+    }
+    let check = |after_ms| readers.metadata.check_key_space(&db, lab.clock_ms + after_ms).map_err(|it| it.code);
+    assert_eq!(check(KEY_RETENTION_MS), Err(Code::Overloaded));
+    assert_eq!(check(KEY_RETENTION_MS + EXPIRED_KEPT_MS), Ok(()));
+    assert!(!readers.metadata.has_many_keys(&db));
+}

@@ -5,6 +5,7 @@ use d3b::api::usage::QuotaSetting;
 use super::scripts::script;
 use super::transactions::{begin, check_committed, commit, run};
 use super::*;
+use crate::database::keys::space::KeySpace;
 use crate::database::size;
 
 /// Compares each database's incrementally maintained size with a full measurement.
@@ -19,11 +20,19 @@ pub(super) fn check_sizes(lab: &mut Lab) -> Result<(), String> {
         if stored != measured {
             return Err(format!("the stored size is {stored:?}, but the measured size is {measured:?}"));
         }
+        let KeySpace { keys, result_bytes, .. } = KeySpace::measure(&connection).unwrap();
+        let sql = "SELECT keys, result_bytes FROM sqlite_d3b_state";
+        let stored: (u64, u64) = connection.query_row(sql, [], |row| row.try_into()).unwrap();
+        if stored != (keys, result_bytes) {
+            return Err(format!(
+                "the stored totals are {stored:?}, but there are {keys} keys with {result_bytes} bytes"
+            ));
+        }
     }
     Ok(())
 }
 
-fn quota(db: Option<&str>, setting: QuotaSetting) -> Operation {
+pub(super) fn quota(db: Option<&str>, setting: QuotaSetting) -> Operation {
     Operation::Catalogue(CatalogueOperation::Quota { db: db.map(name), setting })
 }
 
@@ -62,6 +71,8 @@ fn size_follows_every_kind_of_change() {
         "CREATE TABLE w2(k TEXT PRIMARY KEY, v, g AS (v || v) STORED) WITHOUT ROWID; INSERT INTO w2 SELECT k, v FROM w",
         "CREATE TABLE twin AS SELECT * FROM other WHERE 0; INSERT INTO twin SELECT * FROM other; DROP INDEX wv",
         "SAVEPOINT s; DELETE FROM twin; ROLLBACK TO s; DELETE FROM w2; RELEASE s; ANALYZE",
+        "CREATE INDEX tx ON t(x || x) WHERE id > 2; CREATE INDEX wk ON w(v, k); INSERT INTO t(x) VALUES('z'); REINDEX",
+        "SAVEPOINT s; DROP INDEX tx; CREATE TABLE u(a UNIQUE, b UNIQUE); ROLLBACK TO s; RELEASE s",
         "DELETE FROM t; DROP TABLE f; DROP TABLE r; DROP TABLE w; DROP TABLE a",
     ];
     for text in scripts {
@@ -92,8 +103,8 @@ fn size_follows_every_kind_of_change() {
 fn quota_is_exact_and_rejects_every_kind_of_growth() {
     let mut lab = shop();
     results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)", "INSERT INTO f VALUES('a b c'), ('d')"])));
-    // A row counts 8 bytes, and this one has a record header of 4.
-    let full = used(&mut lab) + 1_012;
+    // A row counts 8 bytes, and this one has a record header of 4. Its index entry also has a rowid of 1, which takes no bytes.
+    let full = used(&mut lab) + 2 * 1_012;
     lab.one(quota(Some("shop"), QuotaSetting::AtMost(full)));
     check_code(&lab.one(insert("shop", 1_001)), Code::QuotaExceeded);
     results(&lab.one(insert("shop", 1_000)));
@@ -103,6 +114,7 @@ fn quota_is_exact_and_rejects_every_kind_of_growth() {
         "UPDATE t SET x = zeroblob(1001)",
         "CREATE TABLE u AS SELECT * FROM t",
         "CREATE VIEW v AS SELECT 1",
+        "CREATE INDEX i ON t(x)",
         "ALTER TABLE t ADD y",
         "INSERT INTO f(x) VALUES('delete')",
         "DELETE FROM t; INSERT INTO t(x) VALUES(zeroblob(1001))",
@@ -149,6 +161,75 @@ fn deletes_may_grow_a_full_database_within_a_bound() {
         "WITH f(f) AS (VALUES('delete')) INSERT INTO p SELECT f, 1 FROM f",
     ] {
         check_code(&lab.one(sql("shop", &[text])), Code::QuotaExceeded);
+    }
+}
+
+/// Each pair is a schema, and a write that wastes as much of the file as it can. `{n}` is its number, and `{long}` a long name.
+#[test]
+fn file_stays_within_six_times_the_quota() {
+    const QUOTA: u64 = 256 << 10;
+    let rows = "INSERT INTO w SELECT zeroblob(4000) FROM generate_series(1, 20)";
+    for (schema, write) in [
+        ("CREATE INDEX i ON w(zeroblob(20000) || a)", "INSERT INTO w VALUES({n})"),
+        ("", "CREATE TABLE t{n}(a UNIQUE, b UNIQUE, c UNIQUE, d UNIQUE)"),
+        ("", "CREATE TABLE {long}{n}(a UNIQUE, b UNIQUE)"),
+        ("", "CREATE VIEW {long}{n} AS SELECT 1; CREATE VIEW {long}x{n} AS SELECT 1"),
+        // Each entry needs an overflow page, which is almost empty.
+        ("CREATE INDEX i ON w(zeroblob(1000))", "INSERT INTO w SELECT value FROM generate_series(1, 10)"),
+        ("", &format!("{rows}; UPDATE w SET a = zeroblob(100)")),
+        // Every other page remains just over a third full.
+        ("", &format!("{rows}; UPDATE w SET a = zeroblob(1360 * (rowid % 2))")),
+        ("", "INSERT INTO w SELECT zeroblob(1000) FROM generate_series(1, 100 * {n}); DELETE FROM w"),
+    ] {
+        let mut lab = shop();
+        results(&lab.one(script(&format!("CREATE TABLE w(a); {schema}"))));
+        lab.one(quota(Some("shop"), QuotaSetting::AtMost(QUOTA)));
+        let mut attempts = (1..200)
+            .map(|n| lab.one(script(&write.replace("{n}", &n.to_string()).replace("{long}", &"v".repeat(1_000)))));
+        let refused = attempts.find(|applied| matches!(applied.outcome, Some(Err(_))));
+        check_code(&refused.unwrap_or_else(|| panic!("{write} was never refused")), Code::QuotaExceeded);
+        assert_eq!(check_sizes(&mut lab), Ok(()), "{write}");
+        let file = lab.engine().readers().metadata.database(&name("shop")).unwrap().size;
+        assert!((QUOTA / 2..=6 * QUOTA).contains(&file), "{schema}; {write}: {file} bytes");
+    }
+}
+
+#[test]
+fn operation_may_hold_one_more_quota_while_it_runs() {
+    let mut lab = shop();
+    let schema = "CREATE TABLE w(a); INSERT INTO w SELECT zeroblob(1000) FROM generate_series(1, 200); CREATE VIEW v AS SELECT 1 AS a;
+        CREATE TRIGGER churn INSTEAD OF INSERT ON v BEGIN INSERT INTO w VALUES(zeroblob(new.a)); DELETE FROM w WHERE rowid > 200; END";
+    results(&lab.one(script(schema)));
+    let full = used(&mut lab) + 100;
+    lab.one(quota(Some("shop"), QuotaSetting::AtMost(full)));
+    results(&lab.one(script("CREATE TABLE copy AS SELECT * FROM w; DROP TABLE copy; INSERT INTO v VALUES(200000)")));
+    let tables: String = (0..100).map(|n| format!("CREATE TABLE u{n}(a);")).collect();
+    let drops: String = (0..100).map(|n| format!("DROP TABLE u{n};")).collect();
+    let view = format!("CREATE VIEW long AS SELECT '{}'; DROP VIEW long", "x".repeat(400_000));
+    for text in ["INSERT INTO v VALUES(400000)", &(tables + &drops), &view] {
+        check_code(&lab.one(script(text)), Code::QuotaExceeded);
+    }
+}
+
+#[test]
+fn size_follows_indexes_that_another_version_rebuilds() {
+    let mut lab = shop();
+    let schema =
+        "CREATE TABLE w(x, sine); CREATE INDEX i ON w(x) WHERE sin(x) > sine; INSERT INTO w VALUES(0.5, sin(0.5))";
+    results(&lab.one(script(schema)));
+    let path = crate::database::path(&lab.databases(), lab.id("shop"));
+    let sizes = || {
+        let sql = "SELECT row_bytes, admitted_bytes FROM sqlite_d3b_state";
+        open_file(&path).query_row(sql, [], |row| <(i64, i64)>::try_from(row)).unwrap()
+    };
+    lab.finish();
+    let (rows, admitted) = sizes();
+    for (rounds_up, entry_bytes) in [(true, 19), (true, 19), (false, 0)] {
+        lab.engine = None;
+        let version = d3b_sqlite::context::OperationContext { rounds_up, ..Default::default() };
+        version.run(|| crate::release::reindex_all(&lab.databases())).0.unwrap();
+        lab.restart();
+        assert_eq!((check_sizes(&mut lab), sizes()), (Ok(()), (rows + entry_bytes, admitted + entry_bytes)));
     }
 }
 

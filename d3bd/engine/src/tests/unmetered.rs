@@ -804,6 +804,31 @@ fn statement_holds_a_bounded_number_of_temporary_files() {
     }
 }
 
+#[test]
+fn temporary_files_of_reads_are_charged_to_their_client() {
+    use d3b_sqlite::limits::{ClientBucket, Meter};
+
+    let directory = tempfile::tempdir().unwrap();
+    let (connection, guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
+    // Each copy of the table almost reaches the limit for one file, and spills most of it.
+    let fill = "PRAGMA cache_size=10; CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 30) \
+                SELECT i, zeroblob(60000) AS x FROM n";
+    connection.execute_batch(fill).unwrap();
+    let client = ClientBucket::of(&d3b::Client::Address([10, 1, 2, 3].into()));
+    let read = |copies: u32| {
+        let sorts: Vec<_> =
+            (0..copies).map(|copy| format!("SELECT * FROM (SELECT i + {copy}, x FROM t ORDER BY -i)")).collect();
+        let sql = format!("{} ORDER BY 1", sorts.join(" UNION ALL "));
+        let run = || connection.query_row(&sql, [], |_| Ok(())).map_err(|error| guard.failure(error));
+        match Meter::read(client, || false).context().run(run).0 {
+            Ok(()) => None,
+            Err(d3b_sqlite::error::OperationError::Rejected(rejection)) => Some(rejection.code),
+            Err(error) => panic!("{error:?}"),
+        }
+    };
+    assert_eq!([2, 4, 2].map(read), [None, Some(Code::Overloaded), None]);
+}
+
 /// Such tables could keep each other open.
 #[test]
 fn full_text_content_cannot_come_from_a_full_text_table() {

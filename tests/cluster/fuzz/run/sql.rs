@@ -97,7 +97,8 @@ impl Run<'_> {
                 self.judge(request, "the batch", reply, predict).map(drop)
             }
             Route::Script => {
-                let reply = self.post(request, "script", (statements.join(";\n") + ";").as_bytes())?;
+                let path = if statements.len() % 2 == 0 { "script?overdraft=true" } else { "script" };
+                let reply = self.post(request, path, (statements.join(";\n") + ";").as_bytes())?;
                 self.judge(request, "the script", reply, |db| db.script(statements).map(|()| Vec::new())).map(drop)
             }
             Route::Transaction { .. } => self.transaction(request),
@@ -111,7 +112,8 @@ impl Run<'_> {
 
     fn post(&mut self, request: &Request, path: &str, body: &[u8]) -> Checked<Reply> {
         // Without the parameter, a read could run for an hour.
-        self.system.write_to("POST", &self.url(request, &format!("{path}?timeout=5s")), body).map(Reply::from)
+        let separator = if path.contains('?') { '&' } else { '?' };
+        self.system.write_to("POST", &self.url(request, &format!("{path}{separator}timeout=5s")), body).map(Reply::from)
     }
 
     pub(super) fn post_batch(&mut self, request: &Request, deferred_foreign_keys: bool) -> Checked<Reply> {
