@@ -9,7 +9,7 @@ use crate::{Code, DatabaseName, Rejection};
 /// What a database stores, and the work that it causes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Usage {
-    /// Logical size of the rows and the schema, in bytes. Identical on every replica at the same slot.
+    /// Logical size of the rows, indexes and schema, in bytes. Identical on every replica at the same slot.
     pub bytes: u64,
     /// Total size of the media files, in bytes.
     pub media_bytes: u64,
@@ -49,7 +49,7 @@ pub struct QuotaInfo {
     pub size: Option<u64>,
     /// Whether the database follows the cluster default.
     pub is_default: bool,
-    /// Logical size of the rows, schema and media, in bytes.
+    /// Logical size of the rows, indexes, schema and media, in bytes.
     pub used: u64,
     /// Present if the database is larger than its quota.
     #[serde(default, skip_serializing_if = "Option::is_none")]
