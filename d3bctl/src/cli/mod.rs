@@ -546,7 +546,7 @@ pub enum TokenCommand {
         /// Token ID
         id: String,
     },
-    /// Revoke the tenant tokens of one database, and its shape tokens except those signed without an iat claim
+    /// Revoke the tenant and shape tokens of one database; those that you sign later need its new token_generation, which info shows, as their generation claim
     Revoke {
         /// Database name
         #[arg(long)]

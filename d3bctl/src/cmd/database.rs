@@ -261,8 +261,12 @@ pub(super) fn for_each(
 
 pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<()> {
     let (info, body): (DatabaseInfo, _) = session.send(&session.read(&["v1", "db", db]))?.json_and_bytes()?;
-    let mut fields =
-        [fields(&info, COLUMNS), fields(&info, USAGE_COLUMNS), fields(&info, columns![id, fingerprint])].concat();
+    let mut fields = [
+        fields(&info, COLUMNS),
+        fields(&info, USAGE_COLUMNS),
+        fields(&info, columns![token_generation, id, fingerprint]),
+    ]
+    .concat();
     if let Some(IntegrityWarning { problem, hint }) = &info.complaint {
         fields.extend([("complaint", text(problem)), ("hint", text(hint))]);
     }

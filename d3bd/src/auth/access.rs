@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use d3b::access::{Accounts, Proof, Tenant};
+use d3b::access::{Accounts, Proof, Tenant, TokenOrigin};
 use d3b::api::LogEntryInfo;
 use d3b::api::limits::Limits;
 use d3b::shape::ShapeGrant;
@@ -367,19 +367,15 @@ impl Authenticator {
             if url_token.is_some() {
                 return Err(not_a_shape_token());
             }
-            Box::pin(self.services.reads.check_tenant(tenant)).await?;
+            Box::pin(self.check_token(&tenant.db, tenant.origin)).await?;
         }
         if caller.grants.is_some() && need != Permission::Shape {
             return Err(ApiError::new(Code::Forbidden, "a shape token cannot be used for this request")
                 .with_hint("shape tokens are only valid for GET /v1/db/DB/shape"));
         }
         // Like a tenant token, a shape token must not reach a later database with the same name.
-        if let (Some(issued_ms), Identity::Account(account)) =
-            (caller.grants.as_ref().and_then(|it| it.issued_ms), &caller.author.identity)
-        {
-            let db = parameters::database(uri.path())?;
-            let reader = Tenant { account: account.clone(), db, role: Role::Reader, issued_ms };
-            Box::pin(self.services.reads.check_tenant(&reader)).await?;
+        if let Some(shapes) = &caller.grants {
+            Box::pin(self.check_token(&parameters::database(uri.path())?, shapes.origin)).await?;
         }
         let role = match need {
             Permission::Account if caller.tenant().is_some() => return Err(caller.missing_role("an account")),
@@ -395,6 +391,10 @@ impl Authenticator {
             self.authorize_on(&mut caller, role, parameters::database(uri.path())?).await?;
         }
         Ok(caller)
+    }
+
+    async fn check_token(&self, db: &DatabaseName, origin: TokenOrigin) -> Result<u64> {
+        self.services.reads.check_token(db, origin, Instant::now() + CATCH_UP_TIMEOUT).await
     }
 
     /// Looks up the caller's limits on `db`, and checks that it may use `role` there.

@@ -4,7 +4,7 @@
 //! An application with a key signs a token for each of its users, and the cluster stores nothing per user. A token with a
 //! `shapes` claim is a [shape token](super::shape_token). Any other is a tenant token, which grants `role` on `db`.
 
-use d3b::access::{Accounts, NewToken, Proof, SINGLE_JWT_PREFIX, Tenant, Token};
+use d3b::access::{Accounts, NewToken, Proof, SINGLE_JWT_PREFIX, Tenant, Token, TokenOrigin};
 use d3b::shape::ShapeGrant;
 use d3b::time::rfc3339;
 use d3b::{ApiError, Code, DatabaseName, Role};
@@ -20,9 +20,6 @@ use crate::Result;
 /// A time claim at or above this is in milliseconds. Read as seconds, it would be 30,000 years away.
 const SECONDS_MAX: f64 = 1e12;
 
-/// How far `iat` may be ahead of this replica's clock. Some libraries round it up to a whole second.
-const CLOCK_SKEW_MAX_MS: u64 = 2_000;
-
 const CLAIMS_HINT: &str = r#"a tenant token needs claims such as {"db":"shop","role":"writer","exp":UNIX_SECONDS}"#;
 
 /// Types are checked later, so that an error can name the claim.
@@ -35,6 +32,7 @@ struct Claims {
     exp: Value,
     nbf: Value,
     iat: Value,
+    generation: Value,
 }
 
 /// What a verified token grants.
@@ -78,19 +76,17 @@ pub(crate) fn verify<'a>(token: &str, accounts: &'a Accounts, now_ms: u64) -> Re
     if now_ms < milliseconds(nbf) {
         return Err(invalid(&format!("it is not valid before {}", rfc3339(milliseconds(nbf))), &clock()));
     }
-    // A revocation goes by this time, so it would miss such a token.
-    if let Some(issued_ms) = iat.map(milliseconds).filter(|issued_ms| *issued_ms > now_ms + CLOCK_SKEW_MAX_MS) {
-        let cause = format!("it was issued in the future, at {}", rfc3339(issued_ms));
-        return Err(invalid(&cause, &format!("synchronize the clock of the application that signs it; {}", clock())));
-    }
+    let generation = if claims.generation.is_null() { Some(0) } else { claims.generation.as_u64() };
+    let generation =
+        generation.ok_or_else(|| bad_claim("generation", &claims.generation, "the database's token_generation"))?;
+    let origin = TokenOrigin { key_created_ms: *created_ms, generation };
     let proof = Proof::Token { id: key.id.clone(), expires_ms };
     if let Some(grants) = claims.shapes {
         // Libraries round `iat` down to whole seconds, so the token may be up to a second newer.
         let latest = |seconds: f64| if seconds.fract() == 0.0 { seconds + 1.0 } else { seconds };
         let issued_ms = iat.map(|seconds| milliseconds(latest(seconds).max(nbf)));
         let created = key.id.starts_with(SINGLE_JWT_PREFIX).then_some(*slot);
-        let issued_ms = created.map_or(issued_ms, |_| Some(*created_ms));
-        return Ok((key, proof, Grant::Shapes(ShapeAccess { grants, key: key.secret, created, issued_ms })));
+        return Ok((key, proof, Grant::Shapes(ShapeAccess { grants, key: key.secret, created, issued_ms, origin })));
     }
     let db = claims.db.as_str().and_then(|name| DatabaseName::new(name).ok()).filter(|db| !db.is_catalogue());
     let db = db.ok_or_else(|| bad_claim("db", &claims.db, "a database name"))?;
@@ -99,8 +95,7 @@ pub(crate) fn verify<'a>(token: &str, accounts: &'a Accounts, now_ms: u64) -> Re
     if exp.is_none() {
         return Err(bad_claim("exp", &claims.exp, "a number"));
     }
-    let issued_ms = iat.map_or(0, milliseconds).max(*created_ms);
-    Ok((key, proof, Grant::Tenant(Tenant { account: key.account.clone(), db, role, issued_ms })))
+    Ok((key, proof, Grant::Tenant(Tenant { account: key.account.clone(), db, role, origin })))
 }
 
 fn find_key<'a>(token: &str, accounts: &'a Accounts) -> Result<&'a Token> {

@@ -4,6 +4,7 @@
 //! handle therefore carries a [`HistoryBound`], which the server issues with the initial snapshot. Earlier offsets are
 //! rejected.
 
+use d3b::access::TokenOrigin;
 use d3b::shape::ShapeGrant;
 use d3b::{Digest, Slot};
 use hmac::{Hmac, Mac as _};
@@ -18,8 +19,9 @@ pub(crate) struct ShapeAccess {
     pub(super) key: Digest,
     /// The slot that created the token, or `None` if an application signed it.
     pub created: Option<Slot>,
-    /// The time of [`Self::created`] or the `iat` claim, in Unix milliseconds.
+    /// The `iat` claim, in Unix milliseconds.
     pub(super) issued_ms: Option<u64>,
+    pub(super) origin: TokenOrigin,
 }
 
 /// The earliest offset from which a shape token may read changes, with a MAC that only a holder of the key can compute.

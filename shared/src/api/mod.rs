@@ -54,6 +54,9 @@ pub struct DatabaseInfo {
     pub fingerprint: String,
     /// The number of media files.
     pub media: u64,
+    /// The `generation` claim for the tenant and shape tokens that an application signs. It changes when they are revoked.
+    #[serde(default)]
+    pub token_generation: u64,
     /// Logical size, quota and activity.
     #[serde(flatten)]
     pub usage: usage::Usage,

@@ -147,20 +147,31 @@ pub struct Tenant {
     pub db: DatabaseName,
     /// The granted role.
     pub role: Role,
-    /// The later of the `iat` claim and the key's creation, in milliseconds since the Unix epoch.
-    pub issued_ms: u64,
+    /// Decides which revocations affect the token.
+    pub origin: TokenOrigin,
+}
+
+/// What is known about a signed token's age. None of it comes from the signer's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenOrigin {
+    /// The log time at which its key was created, in milliseconds since the Unix epoch.
+    pub key_created_ms: u64,
+    /// Its `generation` claim, or 0.
+    pub generation: u64,
+}
+
+impl TokenOrigin {
+    /// Returns true if the token is revoked for a database name whose token generation is `current`. That is 0, or the log time at which a
+    /// drop, a rename or an admin last revoked the name's tokens. A signer cannot know it in advance.
+    pub fn is_revoked(self, current: u64) -> bool {
+        current != 0 && self.generation != current && self.key_created_ms <= current
+    }
 }
 
 impl Tenant {
     /// Returns the rights that the token grants.
     pub fn rights(&self) -> Rights {
         Rights { role: self.role, databases: vec![self.db.clone()] }
-    }
-
-    /// Returns true if the token is revoked. `released_ms` is the last time that a drop, a rename or an admin revoked the
-    /// tokens for its database.
-    pub fn predates(&self, released_ms: Option<u64>) -> bool {
-        released_ms.is_some_and(|released_ms| self.issued_ms <= released_ms)
     }
 }
 

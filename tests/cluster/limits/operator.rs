@@ -13,7 +13,7 @@ use crate::api::websocket::TestSocket;
 use crate::cli::shell::run;
 use crate::security::access::AuthCluster;
 use crate::security::escalation::sign;
-use crate::security::tenant_tokens::{claims, new_key, open, sign_later};
+use crate::security::tenant_tokens::{claims, new_key, open, sign_current};
 
 const INSERT: &str = "INSERT INTO orders(user, total) VALUES(1, 4111)";
 const COUNT: &str = "SELECT count(*) FROM orders WHERE total = 4111";
@@ -108,7 +108,7 @@ fn suspension_and_revocation_end_running_work_of_that_tenant_only() {
         (&delete, Code::Unauthorized),
     ] {
         auth.sql(&same_key, "other", COUNT).expect(200);
-        let tenant = &sign_later(&key, "shop", "writer");
+        let tenant = &sign_current(auth, &key, "shop", "writer");
         let commit = hold_lock(auth, tenant);
         let mut feed = open(auth, tenant, "GET /v1/db/shop/changes", "");
         let mut status = [0; 12];

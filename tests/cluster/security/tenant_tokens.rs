@@ -33,14 +33,18 @@ pub(crate) fn new_key(auth: &AuthCluster) -> CreatedToken {
 }
 
 pub(crate) fn claims(db: &str, role: &str) -> Value {
-    json!({ "db": db, "role": role, "iat": now_ms() as f64 / 1e3, "exp": now_ms() / 1_000 + 3_600 })
+    json!({ "db": db, "role": role, "exp": now_ms() / 1_000 + 3_600 })
 }
 
-/// Signs a token once the clock has passed every earlier change.
-pub(crate) fn sign_later(key: &CreatedToken, db: &str, role: &str) -> String {
-    let now = now_ms();
-    wait_until("the clock has advanced", || now_ms() > now + 10);
-    sign(key, &claims(db, role))
+fn generation(auth: &AuthCluster, db: &str) -> u64 {
+    auth.get(&auth.root, &format!("/v1/db/{db}")).expect(200).json::<DatabaseInfo>().token_generation
+}
+
+/// Signs a token that earlier revocations do not affect.
+pub(crate) fn sign_current(auth: &AuthCluster, key: &CreatedToken, db: &str, role: &str) -> String {
+    let mut claims = claims(db, role);
+    claims["generation"] = generation(auth, db).into();
+    sign(key, &claims)
 }
 
 #[track_caller]
@@ -153,6 +157,7 @@ fn rejections_name_the_cause() {
         ("exp", Value::Null, r#""exp" claim is missing"#),
         ("exp", json!(now_ms()), r#""exp" claim must be a number of seconds"#),
         ("nbf", json!(u32::MAX), "not valid before 2106"),
+        ("generation", json!("7"), "must be the database's token_generation"),
         ("db", Value::Null, r#""db" claim is missing"#),
         ("db", json!(["shop"]), r#"must be a database name, not ["shop"]"#),
         ("db", json!("schemas"), "must be a database name"),
@@ -288,7 +293,7 @@ fn token_survives_rollback_but_not_name_reuse() {
 
     let mut outdated = vec![sign(&key, &json!({ "db": "shop", "role": "reader", "exp": u32::MAX }))];
     for (method, path) in [("POST", "/v1/db/shop/rename"), ("DELETE", "/v1/db/shop")] {
-        let token = sign_later(&key, "shop", "admin");
+        let token = sign_current(&auth, &key, "shop", "admin");
         let requests = in_flight(&auth, &token);
         let rollback = admitted(&auth, &token, "POST /v1/db/shop/rollback", json!({ "slot": slot }));
         auth.send(1, &auth.root, method, path, &json!({ "name": "moved" })).expect(200);
@@ -298,7 +303,7 @@ fn token_survives_rollback_but_not_name_reuse() {
         check_statuses([rollback], [401]);
         outdated.push(token);
     }
-    let current = sign_later(&key, "shop", "reader");
+    let current = sign_current(&auth, &key, "shop", "reader");
     let check = |auth: &AuthCluster| {
         for token in &outdated {
             check_error(&auth.get(token, "/v1/db/shop?level=stale"), Code::Unauthorized, "dropped or renamed");
@@ -346,7 +351,7 @@ fn shape_token_does_not_reach_a_later_database_with_its_name() {
     let auth = start();
     let shapes = json!([{ "db": "shop", "table": "orders" }]);
     let key = new_key(&auth);
-    let signed = || sign(&key, &json!({ "shapes": shapes, "iat": (now_ms() as f64 + 0.5) / 1e3 }));
+    let signed = || sign(&key, &json!({ "shapes": shapes, "generation": generation(&auth, "shop") }));
     let stored = || mint(&auth, &auth.root, &json!({ "shapes": shapes })).token;
     let status = |token: String| auth.get(&token, "/v1/db/shop/shape?table=orders&offset=-1").status;
     let earlier = [signed(), stored()];
@@ -358,14 +363,55 @@ fn shape_token_does_not_reach_a_later_database_with_its_name() {
 }
 
 #[test]
-fn token_from_a_fast_clock_is_refused() {
+fn revocation_does_not_depend_on_the_clock_of_the_signer() {
     let auth = start();
     let key = new_key(&auth);
-    let read = |ahead_seconds: u64| {
-        let mut claims = claims("shop", "reader");
-        claims["iat"] = (now_ms() / 1_000 + ahead_seconds).into();
-        auth.sql(&sign(&key, &claims), "shop", COUNT)
+    let shape = "/v1/db/shop/shape?table=orders&offset=-1";
+    auth.send(1, &auth.root, "PUT", "/v1/db/shop/changes", &json!({})).expect(200);
+    for _ in 0..2 {
+        let mut tokens = Vec::new();
+        for mut claims in [claims("shop", "reader"), json!({ "shapes": [{ "db": "shop", "table": "orders" }] })] {
+            claims["generation"] = generation(&auth, "shop").into();
+            for iat in [Value::Null, json!(1), json!(now_ms() / 1_000 + 2), json!(now_ms() / 1_000 + 600)] {
+                claims["iat"] = iat;
+                tokens.push(sign(&key, &claims));
+            }
+        }
+        tokens.iter().for_each(|token| _ = auth.get(token, shape).expect(200));
+        auth.send(1, &auth.root, "DELETE", "/v1/db/shop/tokens", &Value::Null).expect(200);
+        let mut guess = claims("shop", "reader");
+        guess["generation"] = (now_ms() + 30_000).into();
+        tokens.push(sign(&key, &guess));
+        let needed = format!("\"generation\": {}", generation(&auth, "shop"));
+        for token in &tokens {
+            let error = auth.get(token, shape).expect_error(Code::Unauthorized);
+            assert!(error.hint.as_ref().is_some_and(|hint| hint.ends_with(&needed)), "{error:?}");
+        }
+    }
+    wait_until("a newer key needs no claim", || {
+        auth.get(&sign(&new_key(&auth), &claims("shop", "reader")), shape).status == 200
+    });
+}
+
+#[test]
+fn lagging_replica_accepts_a_new_generation() {
+    let mut auth = AuthCluster::with(ClusterOptions::replicas(3));
+    let key = new_key(&auth);
+    let recreate = |auth: &AuthCluster| {
+        wait_until("it is dropped", || auth.send(1, &auth.root, "DELETE", "/v1/db/shop", &Value::Null).status < 500);
+        auth.create(&auth.root, "shop").expect(201);
+        sign_current(auth, &key, "shop", "reader")
     };
-    read(1).expect(200);
-    check_error(&read(30), Code::Unauthorized, "issued in the future");
+    let read = |auth: &AuthCluster, token: &str| auth.send(3, token, "GET", "/v1/db/shop", &Value::Null).status;
+    let first = recreate(&auth);
+    wait_until("the replica knows the first generation", || read(&auth, &first) == 200);
+    auth.cluster.replica_mut(3).pause();
+    let second = recreate(&auth);
+    auth.cluster.replica_mut(3).resume();
+    wait_until("the replica has caught up", || {
+        let status = read(&auth, &second);
+        assert_ne!(status, 401);
+        status == 200
+    });
+    assert_eq!(read(&auth, &first), 401);
 }

@@ -1,5 +1,6 @@
 //! Records when a drop or a rename released a database name, so that a tenant token cannot reach a later database with
-//! that name. An admin revokes the tokens for a database in the same way.
+//! that name. An admin revokes the tokens for a database in the same way. The time of the last release is the name's
+//! [token generation](d3b::access::TokenOrigin::is_revoked).
 //!
 //! A token is never older than its signing key, so a release matters only while an older key exists. Rows are deleted only
 //! by account changes, which also store the verdicts for all earlier entries, see [`super::revoked`].
@@ -12,21 +13,18 @@ use crate::database::Database;
 use crate::database::rows::{InternalSql, parse};
 use crate::entry::Entry;
 
-/// Returns the log time of the last release of `db` before `slot`, in milliseconds since the Unix epoch.
-pub(crate) fn last_before(
-    catalogue: &impl InternalSql,
-    db: &DatabaseName,
-    slot: Slot,
-) -> rusqlite::Result<Option<u64>> {
+/// Returns the token generation of a name before `slot`.
+pub(crate) fn generation(catalogue: &impl InternalSql, name: &str, slot: Slot) -> rusqlite::Result<u64> {
     let sql = "/*d3b*/SELECT time_ms FROM sqlite_d3b_released WHERE name = ? AND slot < ? ORDER BY slot DESC LIMIT 1";
-    catalogue.find(sql, params![db.as_str(), slot.0], |row| row.get(0))
+    Ok(catalogue.find(sql, params![name, slot.0], |row| row.get(0))?.unwrap_or_default())
 }
 
 pub(super) fn record(catalogue: &Database, entry: Entry<'_>, db: &DatabaseName) -> rusqlite::Result<()> {
     if oldest_key_ms(catalogue)?.is_none() {
         return Ok(());
     }
-    insert(catalogue, db, entry.slot, entry.time_ms)
+    // Log time can stand still, but a generation must never repeat.
+    insert(catalogue, db, entry.slot, entry.time_ms.max(generation(catalogue, db.as_str(), entry.slot)? + 1))
 }
 
 /// Deletes releases that precede every signing key. All databases wait, so only the oldest are deleted. The rest are harmless.
@@ -43,8 +41,8 @@ pub(super) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Res
     let mut select = from.prepare("SELECT name, max(time_ms) FROM sqlite_d3b_released GROUP BY name ORDER BY name")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
-        let (Ok(db), Ok(time_ms)) = (parse(row, 0), row.get(1)) else { return Err(malformed().into()) };
-        if last_before(to, &db, entry.slot)? < Some(time_ms) {
+        let (Ok(db), Ok(time_ms)) = (parse::<DatabaseName>(row, 0), row.get(1)) else { return Err(malformed().into()) };
+        if generation(to, db.as_str(), entry.slot)? < time_ms {
             insert(to, &db, entry.slot, time_ms)?;
         }
     }

@@ -61,7 +61,7 @@ impl Revoked {
         let Some(tenant) = access::tenant_of(entry.author).filter(|_| entry.slot > self.changed) else {
             return Ok(None);
         };
-        if !tenant.predates(released::last_before(catalogue, &tenant.db, entry.slot)?) {
+        if !tenant.origin.is_revoked(released::generation(catalogue, tenant.db.as_str(), entry.slot)?) {
             return Ok(None);
         }
         self.denied.insert(entry.slot, AuthFailure::NameReleased);

@@ -14,8 +14,9 @@ use rusqlite::{Row, params};
 
 use super::activity::Activity;
 use super::pool::connection::ReadConnection;
-use super::{CancelToken, CatalogueReader, LastOutcomes, Pool, deadline, timed_out};
-use crate::catalogue::{not_found, quotas};
+use super::{CancelToken, CatalogueReader, END, LastOutcomes, Pool, deadline, timed_out};
+use crate::catalogue::{not_found, quotas, released};
+use crate::database::InternalSql as _;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, StoredRequest};
 use crate::database::keys::{inheritance, space};
@@ -272,7 +273,7 @@ impl Describer {
         })
     }
 
-    /// Fills in the quota and activity of each database.
+    /// Fills in the token generation, quota and activity of each database.
     ///
     /// # Errors
     ///
@@ -281,6 +282,7 @@ impl Describer {
         self.pool.read(DatabaseId::catalogue(), deadline(), |catalogue| {
             catalogue.snapshot(|catalogue| {
                 for info in databases.iter_mut().filter(|info| info.name != DatabaseName::CATALOGUE) {
+                    info.token_generation = released::generation(catalogue, &info.name, END)?;
                     info.usage.quota = quotas::current(catalogue, d3b::api::limits::LimitKind::Size, &info.name)?.0;
                     info.usage = info.id.parse().map_or(info.usage, |id| self.with_activity(id, info.usage));
                 }

@@ -25,7 +25,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::DatabaseId;
+use d3b::{DatabaseId, Slot};
 
 use crate::database::storage::integrity::IntegrityWarnings;
 use crate::database::storage::watermarks::Watermarks;
@@ -145,6 +145,9 @@ impl ReadServices {
         self.queries.cache.forget_statements(id);
     }
 }
+
+/// A slot after all entries.
+const END: Slot = Slot(i64::MAX.unsigned_abs());
 
 /// The default deadline for reads that have none.
 fn deadline() -> Instant {

@@ -241,24 +241,25 @@ fn reapplied_entries_of_an_earlier_tenant_stay_rejected() {
     };
     by_root(&mut lab, AccessChange::CreateToken(key));
     let known = lab.last();
-    let old_ms = lab.clock_ms;
+    let key_created_ms = lab.clock_ms - 1;
     for operation in [delete("shop"), create("shop"), sql("shop", &["CREATE TABLE t(x)"])] {
         lab.append_by("root", password("root"), known, operation);
     }
-    let new_ms = lab.clock_ms;
-    let insert = |lab: &mut Lab, issued_ms| {
-        let tenant = Tenant { account: account("ann"), db: name("shop"), role: Role::Writer, issued_ms };
+    let insert = |lab: &mut Lab, generation| {
+        let origin = d3b::access::TokenOrigin { key_created_ms, generation };
+        let tenant = Tenant { account: account("ann"), db: name("shop"), role: Role::Writer, origin };
         lab.append_as(Identity::Tenant(Box::new(tenant)), token(&id), known, sql("shop", INSERT));
     };
     // It is routed while the drop is still queued.
-    insert(&mut lab, old_ms);
+    insert(&mut lab, 0);
     check_code(lab.catch_up(100).last().unwrap(), Code::Unauthorized);
     lab.engine().checkpoint().unwrap();
     lab.restart();
     let earlier = TempDir::new().unwrap();
     copy_directory(&lab.databases(), earlier.path());
-    insert(&mut lab, old_ms);
-    insert(&mut lab, new_ms);
+    let generation = lab.engine().readers().catalogue.token_generation(&name("shop")).unwrap();
+    insert(&mut lab, generation + 1);
+    insert(&mut lab, generation);
     by_root(&mut lab, AccessChange::DeleteToken { id: id.clone() });
     let applied = lab.catch_up(100);
     check_code(&applied[0], Code::Unauthorized);

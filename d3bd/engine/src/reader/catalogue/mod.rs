@@ -33,8 +33,8 @@ pub struct CatalogueReader {
     pool: Arc<Pool>,
     progress: Arc<CommitProgress>,
     names: Cache<DatabaseName, Origin>,
-    /// When each name was last released, in milliseconds since the Unix epoch.
-    releases: Cache<DatabaseName, Option<u64>>,
+    /// The token generation of each name.
+    generations: Cache<DatabaseName, u64>,
     limits: Cache<DatabaseName, Limits>,
     accounts: Cache<(), Arc<Accounts>>,
     /// An earlier state of the accounts, to which a read applies the later changes.
@@ -47,7 +47,7 @@ impl CatalogueReader {
             pool,
             progress,
             names: Cache::new(),
-            releases: Cache::new(),
+            generations: Cache::new(),
             limits: Cache::new(),
             accounts: Cache::new(),
             last_accounts: Mutex::default(),
@@ -57,7 +57,7 @@ impl CatalogueReader {
     /// Invalidates the caches after a catalogue change. Call it before the change's slot is published.
     pub(crate) fn invalidate(&self, has_changed_accounts: bool) {
         self.names.invalidate();
-        self.releases.invalidate();
+        self.generations.invalidate();
         self.limits.invalidate();
         if has_changed_accounts {
             self.accounts.invalidate();

@@ -1,15 +1,12 @@
 //! Resolves database names.
 
-use d3b::access::Tenant;
 use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot};
 
 use super::{CatalogueReader, Origin, deadline};
 use crate::catalogue::{live_ids_after, live_name, not_found, released, renamed_at};
 use crate::database::keys::inheritance::{drop_queue, incomplete_export};
 use crate::database::rows::{InternalSql as _, parse};
-
-/// A slot after all entries.
-const END: Slot = Slot(i64::MAX.unsigned_abs());
+use crate::reader::END;
 
 impl CatalogueReader {
     /// Returns the database that currently has a name, and the slot that gave it the name.
@@ -157,20 +154,19 @@ impl CatalogueReader {
         incomplete()?.map_or(Ok(()), |_| Err(Rejection::new(Code::DatabaseFenced, detail).with_hint(hint)))
     }
 
-    /// Whether a tenant token was issued before its database was dropped or renamed.
+    /// Returns the [token generation](d3b::access::TokenOrigin::is_revoked) of a name. The database need not exist.
     ///
     /// # Errors
     ///
     /// Fails if the catalogue cannot be read.
-    pub fn is_outdated(&self, tenant: &Tenant) -> Result<bool, Rejection> {
-        let read = || self.read(|catalogue| released::last_before(catalogue, &tenant.db, END));
-        Ok(tenant.predates(self.releases.get_or_read(&tenant.db, read)?))
+    pub fn token_generation(&self, db: &DatabaseName) -> Result<u64, Rejection> {
+        self.generations.get_or_read(db, || self.read(|catalogue| released::generation(catalogue, db.as_str(), END)))
     }
 
-    /// Like [`Self::is_outdated`], from the cache only. Does not block.
+    /// Like [`Self::token_generation`], from the cache only. Does not block.
     #[must_use]
-    pub fn known_is_outdated(&self, tenant: &Tenant) -> Option<bool> {
-        self.releases.get(&tenant.db).ok().map(|released_ms| tenant.predates(released_ms))
+    pub fn known_token_generation(&self, db: &DatabaseName) -> Option<u64> {
+        self.generations.get(db).ok()
     }
 
     /// Like [`Self::origin`], from the cache only. Does not block.

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use d3b::access::{Accounts, Tenant};
+use d3b::access::{Accounts, TokenOrigin};
 use d3b::api::limits::Limits;
 use d3b::{ApiError, Author, Code, DatabaseName, Role};
+use d3b_engine::reader::Demand;
 
 use super::Reads;
 use crate::services::request::client::ClientRequest;
@@ -55,29 +56,34 @@ impl Reads {
         Ok(is_owner || rights.is_some_and(|rights| rights.include(Role::Admin, db)))
     }
 
-    /// Checks, as of this replica's last applied entry, that a tenant token was neither revoked nor issued for an earlier database.
+    /// Checks that a signed token for `db` was neither revoked nor issued for an earlier database, and returns the name's token
+    /// generation. If the token claims a later one, this replica catches up first.
     ///
     /// # Errors
     ///
-    /// Returns `unauthorized` if it was. Also fails if the catalogue cannot be read.
-    pub async fn check_tenant(&self, tenant: &Tenant) -> Result<(), ApiError> {
-        let readers = &self.readers;
-        let is_outdated = match readers.catalogue.known_is_outdated(tenant) {
-            Some(known) => known,
-            None => {
-                let tenant = tenant.clone();
-                self.look_up(move |readers| readers.catalogue.is_outdated(&tenant)).await?
-            }
-        };
-        if !is_outdated {
-            return Ok(());
+    /// Returns `unauthorized` if it was, or `not-ready` if this replica cannot catch up. Also fails if the catalogue cannot be read.
+    pub async fn check_token(
+        &self,
+        db: &DatabaseName,
+        origin: TokenOrigin,
+        deadline: Instant,
+    ) -> Result<u64, ApiError> {
+        let mut current = self.token_generation(db).await?;
+        if origin.is_revoked(current) && origin.generation > current {
+            let slot = self.catch_up(deadline).await?;
+            self.wait(Demand::Quick(Some(db)), slot, deadline).await?;
+            current = self.token_generation(db).await?;
         }
-        let detail = format!(
-            "invalid token: it was revoked, or database {} was dropped or renamed after it was issued",
-            tenant.db
-        );
-        Err(ApiError::new(Code::Unauthorized, detail)
-            .with_hint("if the database exists, sign a new token with the current time in its \"iat\" claim"))
+        check_generation(db, origin, current).map(|()| current)
+    }
+
+    /// Returns the token generation of a name, as of this replica's last applied entry.
+    async fn token_generation(&self, db: &DatabaseName) -> Result<u64, ApiError> {
+        if let Some(known) = self.readers.catalogue.known_token_generation(db) {
+            return Ok(known);
+        }
+        let db = db.clone();
+        Ok(self.look_up(move |readers| readers.catalogue.token_generation(&db)).await?)
     }
 
     /// Returns the limits on an author's requests for `db`, as of this replica's last applied entry.
@@ -120,7 +126,7 @@ impl Reads {
     /// Like [`Self::recheck`], for an author whose request may have ended.
     pub(crate) async fn recheck_author(&self, author: &Author, db: Option<&DatabaseName>) -> Result<(), ApiError> {
         if let Some(tenant) = author.identity.tenant() {
-            Box::pin(self.check_tenant(tenant)).await?;
+            check_generation(&tenant.db, tenant.origin, Box::pin(self.token_generation(&tenant.db)).await?)?;
         }
         let Some(db) = db else { return Ok(()) };
         Ok(self.limits(author, db).await?.access.check(Role::Reader, db)?)
@@ -141,4 +147,13 @@ impl Reads {
         let detail = format!("permission denied: only the owner or an admin of {db} may run VACUUM ERASE");
         Err(ApiError::new(Code::Forbidden, detail).with_hint("to reclaim space, run VACUUM").with_db(db.as_str()))
     }
+}
+
+fn check_generation(db: &DatabaseName, origin: TokenOrigin, current: u64) -> Result<(), ApiError> {
+    if !origin.is_revoked(current) {
+        return Ok(());
+    }
+    let detail = format!("invalid token: the tokens of database {db} were revoked, or it was dropped or renamed");
+    Err(ApiError::new(Code::Unauthorized, detail)
+        .with_hint(format!("get a new token; one that an application signs needs the claim \"generation\": {current}")))
 }
