@@ -473,6 +473,8 @@ fn owner_reaches_only_own_past() {
     auth.send(1, &auth.root, "DELETE", "/v1/db/notes", &Value::Null).expect(200);
     let from_foreign = |name: &str| json!({ "name": name, "slot": foreign });
     post(&ann, "notes/branches", from_foreign("draft")).expect_error(Code::DatabaseNotFound);
+    post(&auth.root, "notes/branches", json!({ "name": "shop", "slot": foreign, "replace": true }))
+        .expect_error(Code::DatabaseNotFound);
     post(&auth.root, "notes/branches", from_foreign("undropped")).expect(201);
 
     auth.create(&ann, "notes").expect(201);

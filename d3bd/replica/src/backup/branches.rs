@@ -97,9 +97,11 @@ impl Branches {
             };
             let since_ms = current.as_ref().map(|it| it.lineage.since_ms);
             let replaced = self.find_replaced(db, &target, &author, deadline).await?;
-            // A mistaken time must not hand an earlier tenant's rows to the owner of the target.
-            let source =
-                current.filter(|it| !(reaches_dropped && replaced.is_none() && it.lineage.starts_after(point)));
+            let source = current.filter(|it| !(reaches_dropped && it.lineage.starts_after(point)));
+            // Only the time selects a dropped database, and a mistake must not hand another tenant's rows to the target's owner.
+            if source.is_none() && replaced.is_some() {
+                return Err(dropped_source(db, point, since_ms));
+            }
             let copy = match &source {
                 Some(source) if point == RestorePoint::End => self.copy_current(source.id, options.deadline).await?,
                 Some(source) => self.copy_past(db, Some(source.lineage.clone()), point, options.deadline).await?,
@@ -490,6 +492,15 @@ fn plan_restore(
 fn created_later(db: &DatabaseName, point: RestorePoint, since_ms: u64) -> ApiError {
     let detail = format!("database {db} did not exist at {}; it was created at {}", describe(point), rfc3339(since_ms));
     ApiError::new(Code::NotFound, detail).with_hint(WINDOWS_HINT)
+}
+
+/// Refuses to replace a database with the past of a dropped one. `since_ms` is when the current `db` was created, if there is one.
+fn dropped_source(db: &DatabaseName, point: RestorePoint, since_ms: Option<u64>) -> ApiError {
+    let missing =
+        || ApiError::new(Code::DatabaseNotFound, format!("database {db} does not exist")).with_db(db.as_str());
+    since_ms.map_or_else(missing, |since_ms| created_later(db, point, since_ms)).with_hint(
+        "nothing was changed; to use a dropped database, branch it to a new name, check its rows, and rename that",
+    )
 }
 
 fn describe(point: RestorePoint) -> String {
