@@ -132,10 +132,7 @@ pub(crate) struct Caller {
 impl Caller {
     /// The caller's account, if any.
     pub(crate) fn account(&self) -> Option<&AccountName> {
-        match &self.author.identity {
-            Identity::Account(name) => Some(name),
-            Identity::Anyone | Identity::Operator | Identity::Tenant(_) => None,
-        }
+        self.author.identity.account()
     }
 
     /// The claims of the caller's tenant token, if any.

@@ -176,6 +176,14 @@ impl Tenant {
 }
 
 impl Identity {
+    /// Returns the name, if this is an account.
+    pub fn account(&self) -> Option<&AccountName> {
+        match self {
+            Identity::Account(name) => Some(name),
+            Identity::Anyone | Identity::Operator | Identity::Tenant(_) => None,
+        }
+    }
+
     /// Returns the claims, if this is the holder of a tenant token.
     pub fn tenant(&self) -> Option<&Tenant> {
         match self {

@@ -8,6 +8,7 @@ use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_until};
 use serde_json::{Value, json};
 
 use crate::cli::shell::{ctl, one_replica};
+use crate::security::access::AuthCluster;
 
 fn post(cluster: &Cluster, path: &str, key: &str, body: &Value) -> TestResponse {
     cluster.http.post_keyed(&cluster.replica(1).url(&format!("/v1/db/shop/{path}")), key, body)
@@ -111,6 +112,24 @@ fn keys_of_catalogue_changes_belong_to_one_name() {
     }
     post(&cluster, "rename", "key", &json!({"name": "one"})).expect_error(Code::DatabaseNotFound);
     post(&cluster, "rename", "key", &json!({"name": "two"})).expect_error(Code::KeyReused);
+}
+
+#[test]
+fn keys_of_account_changes_belong_to_one_account() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1));
+    let eve = auth.account("eve", "reader", &[]);
+    let set_role = |token: &str, role: &str| {
+        let headers = [("authorization", &*format!("Bearer {token}")), ("idempotency-key", "key")];
+        let url = auth.cluster.replica(1).url("/v1/accounts/eve");
+        auth.cluster.http.send("PATCH", &url, &headers, json!({ "role": role }).to_string())
+    };
+    let outcome = |token: &str| auth.get(token, "/v1/db/schemas/requests/key");
+    set_role(&eve, "admin").expect_error(Code::Forbidden);
+    outcome(&auth.root).expect_error(Code::NotFound);
+    let slot = set_role(&auth.root, "writer").expect(200).slot();
+    assert_eq!(set_role(&auth.root, "writer").expect(200).slot(), slot);
+    set_role(&auth.root, "reader").expect_error(Code::KeyReused);
+    assert_eq!(outcome(&auth.root).expect(200).json::<Value>()["outcome"], "ok");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use super::operator::{ctl, wait_listed};
 use super::slow_queries::{PAUSE, PAUSE_VARIABLE};
 use crate::security::access::AuthCluster;
 use crate::security::escalation::sign;
-use crate::security::tenant_tokens::{claims, new_key, open, sign_later};
+use crate::security::tenant_tokens::{claims, new_key, open, sign_current};
 
 /// Outlasts any test on replicas with [`PAUSE`], and takes a fraction of a second otherwise.
 const RUNAWAY: &str =
@@ -151,7 +151,7 @@ fn suspension_revocation_and_drop_void_the_writes_of_that_tenant_only() {
     let neighbour = sign(&key, &claims("other", "writer"));
     let _unaffected = start_query(auth, &neighbour, "other", RUNAWAY, "*/*");
     for command in ["limits shop --access suspended", "token revoke --db shop", "delete shop"] {
-        let tenant = &sign_later(&key, "shop", "writer");
+        let tenant = &sign_current(auth, &key, "shop", "writer");
         let mut requests = vec![start_query(auth, tenant, "shop", RUNAWAY, "*/*")];
         wait_listed(auth, RequestKind::Write, WaitState::Running);
         requests.extend([RUNAWAY, INSERT].map(|sql| start_query(auth, tenant, "shop", sql, "*/*")));
@@ -233,7 +233,7 @@ fn void_outlives_its_place_in_the_configuration() {
         let mut requests = Vec::new();
         for db in names {
             ctl(auth, &format!("branch other {db}"));
-            let token = sign_later(&key, db, "writer");
+            let token = sign_current(auth, &key, db, "writer");
             requests.extend((0..50).map(|_| start_query(auth, &token, db, RUNAWAY, "*/*")));
         }
         wait_until("they are logged", || {

@@ -493,10 +493,7 @@ pub(crate) fn owner_after(author: Option<&Author>, named: &str, before: Option<&
 }
 
 fn account_of(author: Option<&Author>) -> Option<&AccountName> {
-    match author.map(|author| &author.identity) {
-        Some(Identity::Account(name)) => Some(name),
-        Some(Identity::Anyone | Identity::Operator | Identity::Tenant(_)) | None => None,
-    }
+    author?.identity.account()
 }
 
 pub(super) fn tenant_of(author: Option<&Author>) -> Option<&Tenant> {

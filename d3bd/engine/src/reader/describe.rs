@@ -7,7 +7,7 @@ use std::time::Instant;
 use d3b::api::statements::{StatementOrder, StatementStatistics};
 use d3b::api::usage::Usage;
 use d3b::api::{DatabaseInfo, DatabaseList, DatabaseSettings, MediaInfo, MediaList, Schema, SchemaObject};
-use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Rejection, Slot, lock};
+use d3b::{AccountName, Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Rejection, Slot, lock};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::{checksum, connection, missing};
 use rusqlite::{Row, params};
@@ -216,10 +216,11 @@ impl Describer {
     ///
     /// Fails if a database cannot be read.
     pub fn request(&self, db: &DatabaseName, key: &IdempotencyKey) -> Result<Option<StoredRequest>, Rejection> {
-        self.scoped_request(db, db, key)
+        self.scoped_request(db, db, None, key)
     }
 
     /// Like [`Self::request`], for an operation's [database](d3b::Operation::database) and [scope](d3b::Operation::key_scope).
+    /// The catalogue's own scope includes the access changes of `account`.
     ///
     /// # Errors
     ///
@@ -228,6 +229,7 @@ impl Describer {
         &self,
         db: &DatabaseName,
         scope: &DatabaseName,
+        account: Option<&AccountName>,
         key: &IdempotencyKey,
     ) -> Result<Option<StoredRequest>, Rejection> {
         self.find_request(db, |connection, id| {
@@ -238,6 +240,12 @@ impl Describer {
                 return Ok(Some(dropped));
             }
             let created = connection.value("/*d3b*/SELECT created FROM sqlite_d3b_state", [])?;
+            if let Some(account) = account.filter(|_| scope.is_catalogue())
+                && let Some(own) =
+                    requests::find(connection, Slot(created), &requests::account_key(account, key.as_str()))?
+            {
+                return Ok(Some(own));
+            }
             Ok(requests::find(connection, Slot(created), &requests::scoped_key(id, scope, key.as_str()))?)
         })
     }

@@ -151,12 +151,16 @@ impl Writes {
         let Some(key) = options.key.clone() else { return Ok(None) };
         let read = ReadOptions::linearizable(deadline);
         let driver = Arc::clone(&self.driver);
+        let account = options.author.as_ref().ok().and_then(|author| author.identity.account().cloned());
         let stored = self.reads.on_database(db.clone(), read, move |readers, db, _| {
             let time_ms = driver.log_time_ms()?;
             if readers.catalogue.origin(db)?.is_none() {
                 readers.catalogue.check_has_keys(db, time_ms)?;
             }
-            Ok(readers.metadata.scoped_request(db, &scope, &key)?.filter(|stored| !stored.has_expired(time_ms)))
+            Ok(readers
+                .metadata
+                .scoped_request(db, &scope, account.as_ref(), &key)?
+                .filter(|stored| !stored.has_expired(time_ms)))
         });
         Ok(stored.await?.filter(|stored| stored.request == options.request).map(|stored| match stored.outcome {
             Ok(result) => Ok(WriteResponse { result, slot: stored.slot, key: options.key.clone() }),

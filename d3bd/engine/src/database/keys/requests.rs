@@ -15,7 +15,10 @@
 
 use std::borrow::Cow;
 
-use d3b::{Code, DatabaseId, DatabaseName, Digest, Effect, IdempotencyKey, Outcome, Rejection, Slot, mutant};
+use d3b::{
+    AccountName, CatalogueOperation, Code, DatabaseId, DatabaseName, Digest, Effect, IdempotencyKey, Operation,
+    Outcome, Rejection, Slot, mutant,
+};
 use rusqlite::params;
 use rusqlite::types::{FromSqlError, FromSqlResult};
 use serde::{Deserialize, Serialize};
@@ -178,8 +181,20 @@ pub(crate) fn scoped_key<'k>(id: DatabaseId, scope: &DatabaseName, key: &'k str)
     if id == DatabaseId::catalogue() { format!("{}/{key}", scope.as_str()).into() } else { key.into() }
 }
 
+/// Like [`scoped_key`], for an access change that names no database. Every account may send those, so each has its own keys.
+pub(crate) fn account_key(account: &AccountName, key: &str) -> String {
+    format!("/{}/{key}", account.as_str())
+}
+
 pub(super) fn scoped_key_of<'e>(database: &Database, entry: Entry<'e>) -> Cow<'e, str> {
-    scoped_key(database.id, &entry.keyed.operation.key_scope(), entry.keyed.key.as_str())
+    let scope = entry.keyed.operation.key_scope();
+    let key = entry.keyed.key.as_str();
+    match (&entry.keyed.operation, entry.author.and_then(|author| author.identity.account())) {
+        (Operation::Catalogue(CatalogueOperation::Access(_)), Some(account)) if scope.is_catalogue() => {
+            account_key(account, key).into()
+        }
+        _ => scoped_key(database.id, &scope, key),
+    }
 }
 
 pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result<Verdict> {

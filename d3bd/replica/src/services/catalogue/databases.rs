@@ -19,7 +19,7 @@ use futures_util::Stream;
 use super::quotas::Quotas;
 use crate::error::io_error;
 use crate::services::reads::{Reads, run_cancellable};
-use crate::services::request::client::acquire_permit;
+use crate::services::request::client::{self, acquire_permit};
 use crate::services::request::errors::about;
 use crate::services::request::options::{ReadOptions, WriteOptions};
 use crate::services::writes::{WriteResponse, Writes};
@@ -131,8 +131,10 @@ impl Databases {
         key: IdempotencyKey,
         options: ReadOptions,
     ) -> Result<StoredRequest, ApiError> {
-        let stored =
-            self.reads.on_database(db.clone(), options, move |readers, db, _| readers.metadata.request(db, &key));
+        let account = client::current().and_then(|request| request.author.identity.account().cloned());
+        let stored = self.reads.on_database(db.clone(), options, move |readers, db, _| {
+            readers.metadata.scoped_request(db, db, account.as_ref(), &key)
+        });
         stored.await?.ok_or_else(|| {
             ApiError::new(Code::NotFound, "no request with this idempotency key has been executed")
                 .with_hint(
