@@ -97,6 +97,7 @@ fn fixed_seeds_with_tenants() {
         ![it.inserted, it.over_quota, it.renamed, it.branched, it.rolled_back, it.resent_to_successor, it.outlived]
             .contains(&0)
     };
+    assert!(runs.iter().any(|it| it.replaced > 0 && it.resent_to_successor > 0), "no run replaced a tenant");
     let covered = reports.iter().find(|report| is_covered(&report.tenants)).expect("no run reached every case");
     assert_eq!(*covered, run(covered.seed), "the run is not deterministic");
 }

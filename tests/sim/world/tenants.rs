@@ -1,4 +1,4 @@
-//! A workload for the real engine in which tenant databases are renamed, branched, rolled back and dropped, and change
+//! A workload for the real engine in which tenant databases are renamed, replaced, branched, rolled back and dropped, and change
 //! quotas, while clients write to them.
 //!
 //! Each replica must resolve a write's name and quota as of its slot, in any job order and after any crash, and must
@@ -54,6 +54,8 @@ pub enum TenantRequest {
     /// Sets a quota in bytes, or removes it.
     Quota(&'static str, Option<u64>),
     Rename(&'static str, &'static str),
+    /// Renames the first tenant over the second.
+    Replace(&'static str, &'static str),
     /// Gives the second name to the latest copy taken under the first.
     Branch(&'static str, &'static str),
     /// Replaces the tenant with a recent copy taken under its name.
@@ -71,6 +73,7 @@ impl TenantRequest {
             12..15 => TenantRequest::Branch(name, random.pick::<&str>(&NAMES)),
             15..19 => TenantRequest::Rollback(name),
             19 => TenantRequest::Drop(name),
+            20..22 => TenantRequest::Replace(name, random.pick::<&str>(&NAMES)),
             _ => TenantRequest::Insert(name),
         }
     }
@@ -82,6 +85,7 @@ pub struct TenantCoverage {
     pub inserted: u32,
     pub over_quota: u32,
     pub renamed: u32,
+    pub replaced: u32,
     pub branched: u32,
     /// Rollbacks that changed a tenant's rows.
     pub rolled_back: u32,
@@ -156,12 +160,14 @@ impl<M: Machine> World<M> {
                 db: Some(workload::name(name)),
                 setting: bytes.map_or(QuotaSetting::Default, QuotaSetting::AtMost),
             }),
-            TenantRequest::Rename(name, to) => Operation::from(CatalogueChange::Rename {
-                name: workload::name(name),
-                to: workload::name(to),
-                file_id,
-                replaces: false,
-            }),
+            TenantRequest::Rename(name, to) | TenantRequest::Replace(name, to) => {
+                Operation::from(CatalogueChange::Rename {
+                    name: workload::name(name),
+                    to: workload::name(to),
+                    file_id,
+                    replaces: matches!(request, TenantRequest::Replace(..)),
+                })
+            }
             TenantRequest::Branch(name, to) => {
                 self.copy_tenant(name);
                 let copy = self.tenants.copies.iter().rfind(|copy| copy.name == name)?;
@@ -359,6 +365,12 @@ impl TenantModel {
                 self.take_name(slot, to, *self.names.get(name)?)?;
                 self.names.remove(name);
                 self.coverage.renamed += 1;
+            }
+            TenantRequest::Replace(name, to) => {
+                let id = self.names.remove(name)?;
+                self.names.remove(to)?;
+                self.take_name(slot, to, id)?;
+                self.coverage.replaced += 1;
             }
             TenantRequest::Branch(_, to) => {
                 self.create(slot, to, created?, copied)?;
