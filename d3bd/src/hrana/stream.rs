@@ -105,10 +105,8 @@ impl Stream {
     pub fn open(ctx: &RequestContext, db: DatabaseName, baton: Option<&str>) -> Result<Stream> {
         let mut state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
         state.session.settings.default_busy_timeout = ctx.options.timeout.duration();
-        if state.transaction.is_none() && state.suspended.is_none() {
-            ctx.admit()?;
-        }
-        Ok(Stream {
+        let is_continued = state.transaction.is_some() || state.suspended.is_some();
+        let mut stream = Stream {
             shared: Arc::clone(&ctx.shared),
             author: ctx.caller.author_for(&db),
             db,
@@ -123,7 +121,12 @@ impl Stream {
             copies: Memory::new(&ctx.shared.body_memory, ctx.caller.client()),
             step_memory: ctx.result_memory(),
             slice: TimeSlice::Pending(UNTIMED_ITEMS),
-        })
+        };
+        // This only lets the refusal be an HTTP status, with `Retry-After`.
+        if !is_continued {
+            stream.admit()?;
+        }
+        Ok(stream)
     }
 
     /// Lets other tasks run if the request has used its time slice. Every loop over a request's items must call this: an item may
@@ -140,16 +143,19 @@ impl Stream {
         };
     }
 
+    /// Returns the services for lookups, and for the stream's transaction, whose host knows whether it exists. All other work must get
+    /// them from [`Stream::admit`].
     fn services(&self) -> &Arc<Services> {
         &self.shared.services
     }
 
-    /// Admits work outside the transaction that the request has continued. After a refused `BEGIN`, no later statement may run.
-    fn admit(&mut self) -> Result<()> {
+    /// Returns the services for work outside a transaction, if the request is admitted. The baton plays no part, because a client
+    /// can forge it. After a refused `BEGIN`, no later statement may run.
+    fn admit(&mut self) -> Result<Arc<Services>> {
         if let Err(refusal) = self.shared.admission.admit_to_database(&self.db, self.limits) {
             self.failure = Some(Box::new(refusal));
         }
-        self.check_failure()
+        self.check_failure().map(|()| Arc::clone(&self.shared.services))
     }
 
     fn deadline(&self) -> Instant {
@@ -439,7 +445,7 @@ impl Stream {
         let options = self.options.read();
         let inspection = match self.state.transaction.as_ref().filter(|transaction| !transaction.committing) {
             Some(transaction) => self.services().transactions.inspect(db, &transaction.id, sql, options).await,
-            None => self.services().reads.inspect(db, sql, options).await,
+            None => self.admit()?.reads.inspect(db, sql, options).await,
         };
         if begins {
             self.close().await;
@@ -466,8 +472,7 @@ impl Stream {
     ///
     /// Fails if the cluster is unavailable, or if another database has taken the stream's name.
     pub async fn prepare_streaming(&mut self) -> Result<Level> {
-        self.admit()?;
-        let level = self.services().reads.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
+        let level = self.admit()?.reads.wait_until_fresh(self.options.read(), Some(&self.db)).await?;
         self.check_database().await?;
         self.bind_to_current().await;
         Ok(level)
@@ -500,9 +505,6 @@ impl Stream {
         self.check_results()?;
         // An open transaction is bound to its database by its host.
         if self.is_autocommit() {
-            if functions.is_none() || self.state.suspended.is_none() {
-                self.admit()?;
-            }
             self.check_database().await?;
         }
         let info = statement.sql.info().clone();
@@ -603,7 +605,7 @@ impl Stream {
         let overflow = Arc::clone(&sink.overflow);
         let read = self.options.read();
         let write = self.write_options();
-        match self.services().queries.execute(self.db.clone(), statement, read, || write, sink).await {
+        match self.admit()?.queries.execute(self.db.clone(), statement, read, || write, sink).await {
             Ok(Executed::Read { sink, slot }) => {
                 self.check_read().await?;
                 self.bind(slot);
@@ -626,13 +628,12 @@ impl Stream {
     ///
     /// Fails if the write fails, or if earlier results already exceed their limit.
     pub async fn write(&mut self, statements: Vec<Statement>, autocommit: bool) -> Result<Vec<StatementResult>> {
-        self.admit()?;
         self.check_results()?;
         self.check_database().await?;
         self.abandon_rounds().await;
         let options = self.write_options();
         let operation = Batch { statements, autocommit, named: options.named, ..Batch::default() }.on(self.db.clone());
-        match self.services().writes.write(operation, options).await {
+        match self.admit()?.writes.write(operation, options).await {
             Ok(reply) => {
                 self.bind(reply.slot);
                 Ok(self.results(reply.result))
@@ -698,7 +699,6 @@ impl Stream {
 
     async fn begin(&mut self, mode: TransactionMode) -> Result<()> {
         self.abandon_rounds().await;
-        self.admit()?;
         let options = BeginOptions {
             mode,
             foreign_keys: self.state.session.settings.is_on(Flag::ForeignKeys),
@@ -709,7 +709,7 @@ impl Stream {
             deadline: self.deadline(),
             extension: self.extension(),
         };
-        let id = self.services().transactions.begin(self.db.clone(), options).await?;
+        let id = self.admit()?.transactions.begin(self.db.clone(), options).await?;
         self.state.transaction =
             Some(BatonTransaction { id, statements: 0, committing: false, is_concurrent: false, temporary: None });
         let mut setup: Vec<_> =

@@ -2,6 +2,8 @@
 
 use std::io::Read as _;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use d3b::Code;
 use d3b::api::{DatabaseInfo, OpenedTransaction, RequestKind, RequestList, RunningRequest, WaitState};
 use d3b_tests::raw::read_to_end;
@@ -241,6 +243,43 @@ fn limits_count_a_transaction_once_and_never_refuse_its_requests() {
     ctl(auth, "limits shop --concurrency 1");
     let ended: Value = pipeline(&begun["baton"], &[INSERT, "COMMIT", COUNT]).expect(200).json();
     assert_eq!([0, 1, 2].map(|at| &ended["results"][at]["type"]), ["ok", "ok", "error"], "{ended}");
+}
+
+#[test]
+fn baton_without_an_open_transaction_does_not_skip_admission() {
+    let (auth, tenant) = &start(1);
+    let send = |baton: &Value, request: Value| -> Value {
+        let body = json!({"baton": baton, "requests": [request]});
+        auth.send(1, tenant, "POST", "/v1/db/shop/v3/pipeline", &body).expect(200).json()
+    };
+    let execute = |sql: &str| json!({"type": "execute", "stmt": {"sql": sql}});
+    let describe = |sql: &str| json!({"type": "describe", "sql": sql});
+    let ended = send(&Value::Null, execute("BEGIN"))["baton"].take();
+    let idle = send(&ended, execute("ROLLBACK"))["baton"].take();
+    // The last member is the transaction of a statement that waits for the client's functions.
+    let mut bytes = URL_SAFE_NO_PAD.decode(idle.as_str().unwrap()).unwrap();
+    bytes.pop();
+    bytes.extend([1, 1, 7, 0, 0, 0, 0]);
+    let suspended = json!(URL_SAFE_NO_PAD.encode(bytes));
+    let with_function = |sql: &str| {
+        let mut request = execute(sql);
+        request["stmt"]["functions"] =
+            json!({"declared": [{"name": "f", "arity": 0, "deterministic": true}], "results": []});
+        request
+    };
+
+    ctl(auth, "limits shop --concurrency 1");
+    auth.send(1, tenant, "POST", "/v1/db/shop/transactions", &json!({})).expect(201);
+    for (baton, request, cause) in [
+        (&ended, describe("PRAGMA table_info(orders)"), "transaction"),
+        (&suspended, describe(COUNT), "concurrent requests"),
+        (&suspended, with_function("VACUUM"), "concurrent requests"),
+        (&suspended, with_function("PRAGMA page_count"), "concurrent requests"),
+        (&suspended, with_function("BEGIN"), "concurrent requests"),
+    ] {
+        let reply = send(baton, request.clone());
+        assert!(reply["results"][0]["error"]["message"].to_string().contains(cause), "{request}: {reply}");
+    }
 }
 
 #[test]

@@ -669,7 +669,7 @@ impl Request {
         sql: Sql,
         time_max: Duration,
     ) -> Result<(Request, Result<Option<Inspection>, Rejection>), Rejection> {
-        if !matches!(self.workspace.contents, Contents::Overlay(_)) {
+        if !matches!(self.workspace.contents, Contents::Overlay(_)) || sql.info().involves_pragma() {
             return Ok((self, Ok(None)));
         }
         let inspect = move || match self.workspace.overlay()?.inspect(&sql, time_max) {

@@ -212,11 +212,9 @@ impl Transactions {
         sql: Sql,
         options: ReadOptions,
     ) -> Result<Inspection, ApiError> {
-        if !sql.info().involves_pragma() {
-            let reply = self.act(&db, id, TransactionAction::Inspect { sql: sql.clone() }, options.deadline).await;
-            if let TransactionReply::Inspected(Some(found)) = reply.map_err(|rejection| about(&db, rejection))? {
-                return Ok(found);
-            }
+        let reply = self.act(&db, id, TransactionAction::Inspect { sql: sql.clone() }, options.deadline).await;
+        if let TransactionReply::Inspected(Some(found)) = reply.map_err(|rejection| about(&db, rejection))? {
+            return Ok(found);
         }
         self.reads.inspect(db, sql, options).await
     }
