@@ -107,6 +107,13 @@ impl RequestContext {
         self.caller.limits().map_or(Ok(()), |(db, limits)| self.shared.admission.admit_to_database(db, *limits))
     }
 
+    /// Charges a request that continues a transaction to the rate limit of its database.
+    pub(crate) async fn pace(&self) {
+        if let Some((db, limits)) = self.caller.limits() {
+            self.shared.admission.pace(db, *limits).await;
+        }
+    }
+
     /// Authorizes and admits a request whose database is not in its path.
     pub(crate) async fn admit_to(&mut self, role: Role, db: &DatabaseName) -> Result<()> {
         self.shared.authenticator.authorize_on(&mut self.caller, role, db.clone()).await?;

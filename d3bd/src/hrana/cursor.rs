@@ -176,6 +176,9 @@ impl CursorReads {
         };
         let level = self.level.insert(level).clone()?;
         let is_first = self.running.is_none();
+        if is_first {
+            self.stream.pace().await;
+        }
         let mut result = match self.running.take() {
             Some(result) => result,
             None if shown.rows => self.stream.streamed(statement.clone()?, form, level)?,

@@ -188,6 +188,7 @@ pub(super) async fn resume(
             outcomes.push(HranaOutcome::Skipped);
             continue;
         }
+        stream.pace().await;
         if stream.is_autocommit()
             && stream.is_plain()
             && let Some(commit) = commit_of(steps, &outcomes)

@@ -71,6 +71,8 @@ pub(super) struct Stream {
     author: Result<Author, Box<ApiError>>,
     client: Client,
     limits: d3b::api::limits::Limits,
+    /// Whether the request's admission has paid for its next statement.
+    is_prepaid: bool,
     /// The options of the request, without `level`: Hrana reads are always linearizable.
     options: Options,
     state: Baton,
@@ -112,6 +114,7 @@ impl Stream {
             db,
             client: ctx.caller.client(),
             limits: ctx.caller.limits().map(|(_, limits)| *limits).unwrap_or_default(),
+            is_prepaid: !is_continued,
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
@@ -156,6 +159,13 @@ impl Stream {
             self.failure = Some(Box::new(refusal));
         }
         self.check_failure().map(|()| Arc::clone(&self.shared.services))
+    }
+
+    /// Waits until the database's rate limit allows the request's next statement.
+    pub async fn pace(&mut self) {
+        if !std::mem::take(&mut self.is_prepaid) && self.failure.is_none() {
+            self.shared.admission.pace(&self.db, self.limits).await;
+        }
     }
 
     fn deadline(&self) -> Instant {
@@ -416,6 +426,7 @@ impl Stream {
     /// the memory limit of results.
     pub async fn describe(&mut self, sql: Sql) -> Result<Inspection> {
         self.check_results()?;
+        self.pace().await;
         let inspection = self.inspect(sql).await?;
         let length = |text: &Option<String>| DESCRIPTION_OVERHEAD + text.as_ref().map_or(0, String::len);
         let columns = inspection.columns.iter().map(|(name, kind)| name.len() + length(kind));

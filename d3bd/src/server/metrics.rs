@@ -154,7 +154,11 @@ pub(crate) fn text(
         ("d3b_transaction_conflicts_total", "Commits rejected because of a write conflict.", &CONFLICTS),
         ("d3b_lock_timeouts_total", "Requests whose busy timeout expired.", &LOCK_TIMEOUTS),
         ("d3b_quota_rejections_total", "Writes and uploads rejected because of a storage quota.", &OVER_QUOTA),
-        ("d3b_throttled_requests_total", "Refusals because of a fair share or a database's limits.", &THROTTLED),
+        (
+            "d3b_throttled_requests_total",
+            "Refusals and delays because of a fair share or a database's limits.",
+            &THROTTLED,
+        ),
     ] {
         scrape.counter(name, help, &[], value.load(Relaxed));
     }

@@ -246,6 +246,29 @@ fn limits_count_a_transaction_once_and_never_refuse_its_requests() {
 }
 
 #[test]
+fn rate_limit_delays_the_statements_of_pipelines_and_transactions() {
+    let (auth, tenant) = &start(1);
+    let commit = hold_lock(auth, tenant);
+    ctl(auth, "limits shop --rate 2");
+    let post = |path: &str, body: &Value| auth.send(1, tenant, "POST", &format!("/v1/db/shop/{path}"), body);
+    let step = json!({"type": "execute", "stmt": {"sql": COUNT}});
+    let in_transaction = format!("query?transaction={}", commit.rsplit('/').nth(1).unwrap());
+    for (path, body) in [
+        (&*in_transaction, json!({"sql": COUNT})),
+        ("v3/pipeline", json!({"requests": [step, step, step]})),
+        ("v3/cursor", json!({"batch": {"steps": [step, step, step]}})),
+    ] {
+        wait_until(&format!("a statement of {path} is delayed"), || {
+            let before = metric(auth, "d3b_throttled_requests_total");
+            let response = post(path, &body);
+            assert!(response.status == 429 || !response.text().contains("error"), "{}", response.text());
+            response.status == 200 && metric(auth, "d3b_throttled_requests_total") > before
+        });
+    }
+    auth.send(1, tenant, "POST", &commit, &json!({})).expect(200);
+}
+
+#[test]
 fn baton_without_an_open_transaction_does_not_skip_admission() {
     let (auth, tenant) = &start(1);
     let send = |baton: &Value, request: Value| -> Value {

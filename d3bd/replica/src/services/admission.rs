@@ -17,6 +17,8 @@ use crate::tasks::fair_share::PermitPool;
 
 /// A database that has been idle may use its rate for this long at once.
 const BURST: Duration = Duration::from_secs(1);
+/// The longest pause of a statement. It is well below the default time for which a transaction may leave its lock idle.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Applies the fair shares of clients and the limits of databases to new requests.
 pub struct Admission {
@@ -68,14 +70,7 @@ impl Admission {
     pub fn admit_to_database(&self, db: &DatabaseName, limits: Limits) -> Result<(), ApiError> {
         let request = limits.concurrency.or(limits.rate).and_then(|_| client::current());
         let Some(request) = request.filter(|it| it.database_permit.get().is_none()) else { return Ok(()) };
-        let now = Instant::now();
-        let mut databases = lock(&self.databases);
-        // Only before the map would grow, to amortize the cost.
-        if databases.len() == databases.capacity() {
-            databases.retain(|_, load| load.in_progress() > 0 || load.due_at > now);
-        }
-        let load = databases.entry(db.clone()).or_insert_with(|| DatabaseLoad { permit: Arc::default(), due_at: now });
-        let permit = load.admit(limits, now).map_err(|(limit, unit)| {
+        let permit = self.with_load(db, |load, now| load.admit(limits, now)).map_err(|(limit, unit)| {
             metrics::THROTTLED.fetch_add(1, Relaxed);
             ApiError::new(Code::Overloaded, format!("database {db} has reached its limit of {limit} {unit}"))
                 .with_hint("retry shortly; an admin can raise the limit with `d3bctl limits`")
@@ -83,6 +78,27 @@ impl Admission {
         })?;
         request.database_permit.get_or_init(|| Arc::new(permit));
         Ok(())
+    }
+
+    /// Charges a further statement of a transaction or pipeline to its database's rate. Those are never refused, so it waits for its turn.
+    pub async fn pace(&self, db: &DatabaseName, limits: Limits) {
+        let Some(rate) = limits.rate else { return };
+        let pause = self.with_load(db, |load, now| load.pace(rate, now));
+        if !pause.is_zero() {
+            metrics::THROTTLED.fetch_add(1, Relaxed);
+            let request = client::current();
+            let _ = Box::pin(tokio::time::timeout(pause, client::cancelled(request.as_deref()))).await;
+        }
+    }
+
+    fn with_load<T>(&self, db: &DatabaseName, change: impl FnOnce(&mut DatabaseLoad, Instant) -> T) -> T {
+        let now = Instant::now();
+        let mut databases = lock(&self.databases);
+        // Only before the map would grow, to amortize the cost.
+        if databases.len() == databases.capacity() {
+            databases.retain(|_, load| load.in_progress() > 0 || load.due_at > now);
+        }
+        change(databases.entry(db.clone()).or_insert_with(|| DatabaseLoad { permit: Arc::default(), due_at: now }), now)
     }
 }
 
@@ -97,13 +113,23 @@ impl DatabaseLoad {
             return Err((limit, "concurrent requests"));
         }
         if let Some(rate) = limits.rate {
-            let due_at = self.due_at.max(now) + Duration::from_nanos(1_000_000_000 / rate.max(1));
+            let due_at = self.next_due_at(rate, now);
             if due_at > now + BURST {
                 return Err((rate, "requests per second"));
             }
             self.due_at = due_at;
         }
         Ok(Arc::clone(&self.permit))
+    }
+
+    /// Returns how long a statement must wait.
+    fn pace(&mut self, rate: u64, now: Instant) -> Duration {
+        self.due_at = self.next_due_at(rate, now).min(now + BURST + PAUSE_MAX);
+        self.due_at.saturating_duration_since(now + BURST)
+    }
+
+    fn next_due_at(&self, rate: u64, now: Instant) -> Instant {
+        self.due_at.max(now) + Duration::from_nanos(1_000_000_000 / rate.max(1))
     }
 }
 
@@ -118,5 +144,15 @@ mod tests {
         let limits = Limits { rate: Some(30), ..Limits::default() };
         let admitted = |ms| (0..100).filter(|_| load.admit(limits, start + Duration::from_millis(ms)).is_ok()).count();
         assert_eq!([0, 10, 100, 600, 60_000].map(admitted), [30, 0, 3, 15, 30]);
+    }
+
+    #[test]
+    fn paced_statements_wait_for_their_turn_and_keep_new_requests_out() {
+        let now = Instant::now();
+        let mut load = DatabaseLoad { permit: Arc::default(), due_at: now };
+        assert_eq!([2; 6].map(|rate| load.pace(rate, now).as_millis()), [0, 0, 500, 1_000, 1_000, 1_000]);
+        let limits = Limits { rate: Some(2), ..Limits::default() };
+        let is_admitted = |ms| load.admit(limits, now + Duration::from_millis(ms)).is_ok();
+        assert_eq!([1_499, 1_500].map(is_admitted), [false, true]);
     }
 }

@@ -68,6 +68,7 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
+    ctx.pace().await;
     if !ctx.services().transactions.roll_back(db.clone(), &id.parse()?, ctx.write_options(&db, &[])?).await? {
         let error = ApiError::new(Code::TransactionNotFound, "transaction not found").with_db(db.as_str());
         return Err(ApiError { settled: true, ..error }.with_hint("it has already ended, and changed nothing"));
@@ -82,6 +83,7 @@ async fn heartbeat(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
 }
 
 async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
+    ctx.pace().await;
     let slot = ctx.services().transactions.commit(db.clone(), &id.parse()?, None, ctx.write_options(&db, &[])?).await?;
     let history = ctx.history(&db).await;
     Ok(with_position(json(&SlotResponse { slot: history.position(slot).0 }), history, slot))
@@ -99,6 +101,7 @@ pub(crate) async fn query(
         return Err(bad_request("idempotency keys are not supported inside a transaction")
             .with_hint("committing a transaction is already idempotent"));
     }
+    ctx.pace().await;
     let deadline = ctx.deadline();
     let extension = ctx.options.timeout.extension();
     let request = StatementRequest {
