@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use d3b::{ApiError, BlobReference, Code};
+use d3b::{ApiError, BlobReference, Code, DatabaseName, Role};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use hyper::header::CONTENT_TYPE;
 use multer::Multipart;
@@ -20,6 +20,8 @@ const UNPARSED_MAX: u64 = 1 << 20;
 
 /// A parsed form.
 pub(crate) struct Received<T> {
+    /// The database that the form is for.
+    pub(crate) db: DatabaseName,
     /// The parsed `json` part.
     pub(crate) json: T,
     /// The raw `json` part, for the request digest.
@@ -41,12 +43,12 @@ pub(crate) fn reject_form(ctx: &RequestContext, expected: &str, hint: &str) -> R
     if is_form(ctx) { Err(ApiError::new(Code::UnsupportedMediaType, detail).with_hint(hint)) } else { Ok(()) }
 }
 
-/// Receives a form. `read` validates the `json` part as soon as it arrives, so that an error is reported before a
-/// subsequent file is uploaded. The file is charged to `db`.
+/// Receives a form. `read` validates the `json` part as soon as it arrives, and returns the database to write to. So an error or a
+/// refusal is reported before a subsequent file is uploaded. A file that comes first is charged to `expected`.
 pub(crate) async fn receive<T>(
     ctx: &mut RequestContext,
-    db: Option<&d3b::DatabaseName>,
-    read: impl Fn(&str) -> Result<T>,
+    expected: Option<&DatabaseName>,
+    read: impl Fn(&str) -> Result<(DatabaseName, T)>,
 ) -> Result<Received<T>> {
     let chunks = ctx.take_body()?;
     if announced_digest(&ctx.headers)?.is_some() {
@@ -72,19 +74,22 @@ pub(crate) async fn receive<T>(
         unparsed.store(0, Ordering::Relaxed);
         chunk.map_err(|error| form_error(&error))
     };
-    let mut json: Option<(T, Bytes)> = None;
+    let mut json: Option<(DatabaseName, T, Bytes)> = None;
     let mut file = None;
     while let Some(field) = parser.next_field().await.map_err(|error| form_error(&error))? {
         unparsed.store(0, Ordering::Relaxed);
         match field.name() {
             Some("json") if json.is_none() => {
                 let text = body::buffer_chunks(field.map(produced), None, JSON_BYTES_MAX, &mut ctx.body_memory).await?;
-                json = Some((read(&body::utf8(&text)?)?, text));
+                let (db, parsed) = read(&body::utf8(&text)?)?;
+                ctx.admit_to(Role::Writer, &db).await?;
+                json = Some((db, parsed, text));
             }
             Some("file") if file.is_none() => {
                 body::check_encoding(field.headers())?;
                 let media_type = media_type(field.headers())?;
                 let announced = announced_digest(field.headers())?;
+                let db = json.as_ref().map(|(db, ..)| db).or(expected);
                 let upload =
                     body::upload(field.map(produced), ctx.services(), db, ctx.shared.options.upload_max).await?;
                 file = Some((upload, media_type, announced));
@@ -96,11 +101,11 @@ pub(crate) async fn receive<T>(
             }
         }
     }
-    let (json, text) = json.ok_or_else(|| bad_request("missing form part \"json\""))?;
+    let (db, json, text) = json.ok_or_else(|| bad_request("missing form part \"json\""))?;
     let (upload, media_type, announced) = file.ok_or_else(|| bad_request("missing form part \"file\""))?;
     let blob = upload.finish().await?;
     check_digest(announced, blob.digest)?;
-    Ok(Received { json, text, blob, media_type })
+    Ok(Received { db, json, text, blob, media_type })
 }
 
 fn form_error(error: &multer::Error) -> ApiError {

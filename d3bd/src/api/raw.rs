@@ -125,25 +125,23 @@ async fn run_libsql(body: &str, ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn upload(ctx: &mut RequestContext) -> Result<Response> {
-    let caller = ctx.caller.clone();
-    // The database of any other caller is only known from the body.
-    if let Some(tenant) = caller.tenant() {
-        ctx.admit_to(Role::Writer, &tenant.db).await?;
+    // The file may precede the part that names the database.
+    let only = if let [only] = &ctx.caller.rights().databases[..] { Some(only.clone()) } else { None };
+    if let Some(db) = &only {
+        ctx.admit_to(Role::Writer, db).await?;
     }
-    // The part that names the database may follow the file.
-    let received = multipart::receive(ctx, caller.tenant().map(|tenant| &tenant.db), |text| {
+    let received = multipart::receive(ctx, only.as_ref(), |text| {
         let request = read_request(text)?;
-        caller.check(Role::Writer, &request.table)?;
         match request.media {
-            Some(MediaRequest::Upload(file_id)) => Ok((request.table, request.statement, file_id)),
+            Some(MediaRequest::Upload(file_id)) => Ok((request.table, (request.statement, file_id))),
             Some(MediaRequest::Delete(_) | MediaRequest::Get(_)) | None => {
                 Err(bad_request("a file upload requires \"media_op\":\"upload\" and \"file_id\""))
             }
         }
     })
     .await?;
-    let (table, statement, file_id) = received.json;
-    ctx.admit_to(Role::Writer, &table).await?;
+    let table = received.db;
+    let (statement, file_id) = received.json;
     let options =
         ctx.write_options(&table, &[b"raw", &received.text, received.media_type.as_bytes(), &received.blob.digest.0])?;
     let services = ctx.services();

@@ -1,6 +1,6 @@
 //! The operator can see, end and limit the work of a tenant.
 
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -302,6 +302,24 @@ fn baton_without_an_open_transaction_does_not_skip_admission() {
     ] {
         let reply = send(baton, request.clone());
         assert!(reply["results"][0]["error"]["message"].to_string().contains(cause), "{request}: {reply}");
+    }
+}
+
+#[test]
+fn form_is_refused_before_its_file_has_arrived() {
+    let (auth, _) = &start(1);
+    ctl(auth, "limits shop --access read-only");
+    let part = |name: &str| format!("--form\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n");
+    let request = json!({"table": "shop", "query": "", "args": [], "media_op": "upload", "file_id": "cat"});
+    for (name, databases, first) in
+        [("ann", &[][..], format!("{}{request}\r\n", part("json"))), ("bob", &["shop"], String::new())]
+    {
+        let headers = "Content-Type: multipart/form-data; boundary=form\r\nContent-Length: 9000\r\n";
+        let mut upload = open(auth, &auth.account(name, "writer", databases), "POST /", headers);
+        write!(upload, "{first}{}the start of a cat", part("file")).unwrap();
+        let mut status = [0; 12];
+        upload.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 403", "{name}");
     }
 }
 

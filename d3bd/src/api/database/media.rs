@@ -199,7 +199,7 @@ async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
             "send the parts \"json\" and \"file\"; to upload a file without SQL, use PUT .../media/FILE_ID",
         ));
     }
-    let received = multipart::receive(ctx, Some(&db), read_post).await?;
+    let received = multipart::receive(ctx, Some(&db), |text| Ok((db.clone(), read_post(text)?))).await?;
     let (file_id, statements) = received.json;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
     let (mut write, history) = stored.write(&received.text, statements, ctx).await?;
