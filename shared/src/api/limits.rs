@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::usage::QuotaSetting;
-use crate::{Code, DatabaseName, Rejection, Role};
+use crate::{Code, DatabaseName, Reason, Rejection, Role};
 
 /// What a quota limits. For each kind, a smaller value is stricter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
@@ -71,6 +71,7 @@ impl Access {
             return Ok(());
         }
         Err(Rejection::new(Code::Forbidden, format!("permission denied: database {db} is {self}"))
+            .with_reason(Reason::AccessLimited)
             .with_hint("an admin can change that with `d3bctl limits DB --access read-write`"))
     }
 }

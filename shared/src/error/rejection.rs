@@ -59,6 +59,8 @@ pub enum Reason {
     OutOfSequence,
     /// The statement needs results of the client's functions.
     MissingResults,
+    /// An admin has made the database read-only or suspended it.
+    AccessLimited,
     /// A reason that this version does not know.
     #[serde(other)]
     Other,

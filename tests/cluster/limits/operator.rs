@@ -4,8 +4,8 @@ use std::io::{Read as _, Write as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use d3b::Code;
 use d3b::api::{DatabaseInfo, OpenedTransaction, RequestKind, RequestList, RunningRequest, WaitState};
+use d3b::{Code, Effect};
 use d3b_tests::raw::read_to_end;
 use d3b_tests::{ClusterOptions, TestResponse, wait_for, wait_until};
 use serde_json::{Value, json};
@@ -337,4 +337,25 @@ fn killed_retry_reports_the_outcome_of_its_first_attempt() {
         ctl(auth, &format!("kill {}", wait_listed(auth, RequestKind::Write, WaitState::LockWait).id));
         assert_eq!(retry.join().unwrap(), slot);
     });
+}
+
+#[test]
+fn refused_retry_does_not_deny_the_effect_of_its_first_attempt() {
+    let (auth, tenant) = &start(1);
+    let url = auth.cluster.replica(1).url("/v1/db/shop/query");
+    let insert = |key: &str| {
+        let headers = [("authorization", &*format!("Bearer {tenant}")), ("idempotency-key", key)];
+        auth.cluster.http.send("POST", &url, &headers, json!({"sql": INSERT}).to_string())
+    };
+    let slot = insert("executed").expect(200).slot();
+    for access in ["read-only", "suspended"] {
+        ctl(auth, &format!("limits shop --access {access}"));
+        let retry = insert("executed").expect_error(Code::Forbidden);
+        assert_eq!(retry.effect, Effect::Unknown, "{access}");
+        wait_until("a new request has no effect", || {
+            insert("new").expect_error(Code::Forbidden).effect == Effect::None
+        });
+    }
+    ctl(auth, "limits shop --access default");
+    assert_eq!(insert("executed").expect(200).slot(), slot);
 }

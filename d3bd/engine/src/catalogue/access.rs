@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use d3b::access::{Account, Accounts, NewToken, PasswordHash, Proof, Tenant, Token};
 use d3b::{
-    AccessChange, AccountName, Author, CatalogueOperation, Code, DatabaseName, Digest, Identity, Operation, Rejection,
-    Rights, Role, Slot, StatementResult,
+    AccessChange, AccountName, Author, CatalogueOperation, Code, DatabaseName, Digest, Identity, Operation, Reason,
+    Rejection, Rights, Role, Slot, StatementResult,
 };
 use d3b_sqlite::error::{OperationError, sqlite_error};
 use rusqlite::{Connection, Row, params};
@@ -376,7 +376,8 @@ impl From<AuthFailure> for Rejection {
                 "permission denied: the account lost the required role before the request took effect",
             ),
         };
-        Rejection::new(code, detail).with_hint("nothing was changed")
+        let reason = (failure == AuthFailure::NotWritable).then_some(Reason::AccessLimited);
+        Rejection { reason, ..Rejection::new(code, detail) }.with_hint("nothing was changed")
     }
 }
 
