@@ -61,7 +61,7 @@ pub use services::cluster::metrics::Measurements;
 pub use services::cluster::relay::Relay;
 pub use services::files::media::MediaFile;
 pub use services::files::upload::BlobUpload;
-pub use services::log::page::{LogQuery, PageAnchor};
+pub use services::log::page::{EntryFilter, LogQuery, PageAnchor};
 pub use services::queries::Executed;
 pub use services::request::client;
 pub use services::request::describe::EntryForm;

@@ -209,12 +209,13 @@ impl Caller {
     }
 
     /// Whether the caller may see a log entry. Accounts limited to specific databases cannot see entries for deleted
-    /// databases that had the same name.
+    /// databases that had the same name. A suspension hides entries from everyone to whom it applies.
     pub(crate) fn may_see(&self, entry: &LogEntryInfo) -> bool {
         match entry.db.as_deref() {
             None => true,
             Some(DatabaseName::CATALOGUE) => self.is_admin(),
             Some(_) if self.rights.role < Role::Reader => false,
+            Some(_) if entry.suspended && !self.author.is_exempt => false,
             Some(_) if self.rights.databases.is_empty() => true,
             Some(db) => !entry.gone && self.rights.databases.iter().any(|known| known.as_str() == db),
         }
@@ -243,6 +244,7 @@ impl Caller {
         entry.counts = Vec::new();
         entry.statements = None;
         entry.db = None;
+        entry.suspended = false;
         entry.change = None;
         entry.key = None;
         entry.account = None;

@@ -200,6 +200,9 @@ pub struct LogEntryInfo {
     /// Whether the database has since been dropped or replaced, so that its name may now refer to a different one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone: bool,
+    /// Whether the database is currently suspended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspended: bool,
     /// The text of each statement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sql: Vec<String>,

@@ -359,3 +359,20 @@ fn refused_retry_does_not_deny_the_effect_of_its_first_attempt() {
     ctl(auth, "limits shop --access default");
     assert_eq!(insert("executed").expect(200).slot(), slot);
 }
+
+#[test]
+fn suspension_redacts_log_entries_except_for_admins() {
+    let (auth, tenant) = &start(1);
+    let reader = &auth.account("ann", "reader", &[]);
+    let slot = auth.sql(tenant, "shop", INSERT).expect(200).slot();
+    let paths = [format!("/{slot}"), format!("?from={slot}&limit=1"), "?text=4111".to_owned(), "?db=shop".to_owned()];
+    let shown = |token: &str| {
+        paths.each_ref().map(|path| {
+            let text = auth.get(token, &format!("/v1/log{path}")).expect(200).text();
+            ["orders", "fingerprint"].map(|part| text.contains(part))
+        })
+    };
+    wait_until("the entry is complete", || shown(reader) == [[true; 2]; 4]);
+    ctl(auth, "limits shop --access suspended");
+    assert_eq!([shown(reader), shown(&auth.root)], [[[false; 2]; 4], [[true; 2]; 4]]);
+}

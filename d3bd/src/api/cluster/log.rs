@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::api::{LogEntryInfo, LogPage};
 use d3b::{ApiError, DatabaseName, Slot};
-use d3b_replica::{EntryForm, LogQuery, PageAnchor};
+use d3b_replica::{EntryFilter, EntryForm, LogQuery, PageAnchor};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
@@ -35,7 +35,7 @@ pub(crate) fn routes(api: &mut Router) {
 }
 
 // Selects the entries to return.
-#[derive(Clone, Deserialize, JsonSchema)]
+#[derive(Clone, Default, Deserialize, JsonSchema)]
 struct Filter {
     /// Only entries for this database
     db: Option<DatabaseName>,
@@ -58,16 +58,29 @@ impl Filter {
         LogQuery { range, limit: limit as usize, since_ms: 0, form, groups: false }
     }
 
-    /// Returns a predicate that redacts an entry for `caller` and reports whether it matches.
-    fn selection(self, caller: Caller) -> impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static {
-        move |entry| {
-            // Redacted content must not influence the match, or a search would leak it.
-            let may_search = self.text.is_none() || caller.may_see(entry);
-            caller.redact(entry);
-            may_search
-                && self.db.as_ref().is_none_or(|db| entry.db.as_deref() == Some(db.as_str()))
-                && self.account.as_ref().is_none_or(|account| entry.account.as_ref() == Some(account))
+    fn selection(self, caller: Caller) -> Selection {
+        Selection { filter: self, caller }
+    }
+}
+
+struct Selection {
+    filter: Filter,
+    caller: Caller,
+}
+
+impl EntryFilter for Selection {
+    fn selects(&self, entry: &LogEntryInfo) -> bool {
+        let Filter { db, account, text, .. } = &self.filter;
+        // Redacted content must not influence the match, or a search would leak it.
+        if !self.caller.may_see(entry) {
+            return db.is_none() && account.is_none() && text.is_none();
         }
+        db.as_ref().is_none_or(|db| entry.db.as_deref() == Some(db.as_str()))
+            && account.as_ref().is_none_or(|account| entry.account.as_ref() == Some(account))
+    }
+
+    fn redact(&self, entry: &mut LogEntryInfo) {
+        self.caller.redact(entry);
     }
 }
 
@@ -125,7 +138,7 @@ async fn follow(FollowQuery { from, filter }: FollowQuery, ctx: &mut RequestCont
     let next = from.unwrap_or_else(|| ctx.newest_slot().0 + 1);
     // Read once before streaming starts, so that a compacted first slot results in an error status.
     let first = LogQuery { form: EntryForm::default(), ..filter.query(PageAnchor::From(Slot(next)), 1) };
-    ctx.services().log.page(first, |_| true).await?;
+    ctx.services().log.page(first, Filter::default().selection(ctx.caller.clone())).await?;
     let shared = Arc::clone(&ctx.shared);
     let mut response = follow::response(ctx, Account, LogSubscription { shared, filter, next })?;
     set_header(&mut response, "content-type", NDJSON);

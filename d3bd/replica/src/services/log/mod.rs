@@ -12,7 +12,7 @@ use super::driver::DriverClient;
 use super::reads::Reads;
 use super::request::client::acquire_permit;
 use crate::event_loop::timeline::Timeline;
-use crate::services::log::page::{LogQuery, LogView};
+use crate::services::log::page::{EntryFilter, LogQuery, LogView};
 use crate::storage::log::LogReader;
 use crate::tasks::blocking::blocking;
 
@@ -25,21 +25,17 @@ pub struct LogBrowser {
 }
 
 impl LogBrowser {
-    /// Returns a page of log entries in slot order. `select` filters the entries and may modify them.
+    /// Returns a page of log entries in slot order.
     ///
     /// # Errors
     ///
     /// Returns `slot-compacted` if the range starts below the log base, or `internal` if the log cannot be read.
-    pub async fn page(
-        &self,
-        query: LogQuery,
-        select: impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static,
-    ) -> Result<LogPage, ApiError> {
+    pub async fn page(&self, query: LogQuery, filter: impl EntryFilter) -> Result<LogPage, ApiError> {
         let permit = acquire_permit(&self.reads.permits, None).await?;
         let view = self.view().await;
         blocking(move || {
             let _permit = permit;
-            view.page(&query, &select)
+            view.page(&query, &filter)
         })
         .await?
     }

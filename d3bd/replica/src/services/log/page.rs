@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use d3b::api::limits::Access;
 use d3b::api::{LogEntryInfo, LogPage};
 use d3b::{ApiError, Code, DatabaseName, Slot};
 use d3b_driver::DriverStatus;
@@ -50,6 +51,23 @@ pub struct LogQuery {
     pub groups: bool,
 }
 
+/// Decides what a client gets of the log.
+pub trait EntryFilter: Send + Sync + 'static {
+    /// Whether an entry belongs in the page. Its outcome has not been looked up yet.
+    fn selects(&self, entry: &LogEntryInfo) -> bool;
+
+    /// Removes what the client may not see from a complete entry.
+    fn redact(&self, entry: &mut LogEntryInfo);
+}
+
+/// What has become of a database name.
+#[derive(Clone, Copy)]
+struct NameState {
+    /// The slot that created its current database.
+    created: Option<Slot>,
+    is_suspended: bool,
+}
+
 /// This replica's log, with the state needed to annotate its entries.
 pub(crate) struct LogView {
     pub log: LogReader,
@@ -58,17 +76,17 @@ pub(crate) struct LogView {
 }
 
 impl LogView {
-    /// Returns a page of entries in slot order. `select` filters the entries and may modify them.
+    /// Returns a page of entries in slot order.
     ///
     /// # Errors
     ///
     /// Returns `slot-compacted` if the range starts below the log base, or `internal` if the log cannot be read.
-    pub fn page(&self, query: &LogQuery, select: &dyn Fn(&mut LogEntryInfo) -> bool) -> Result<LogPage, ApiError> {
+    pub fn page(&self, query: &LogQuery, filter: &dyn EntryFilter) -> Result<LogPage, ApiError> {
         let base = self.log.base();
         let last = self.log.last();
         let entries = Vec::new();
-        let created = HashMap::new();
-        let mut search = LogSearch { view: self, query, select, entries, page_bytes: 0, searched_bytes: 0, created };
+        let names = HashMap::new();
+        let mut search = LogSearch { view: self, query, filter, entries, page_bytes: 0, searched_bytes: 0, names };
         let next = match query.range {
             PageAnchor::From(from) | PageAnchor::AppliedFrom(from) if from < base => return Err(compacted(from, base)),
             PageAnchor::From(from) => Some(search.forwards(from, last)?).filter(|next| *next <= last),
@@ -98,25 +116,29 @@ impl LogView {
             let detail = format!("slot {slot} does not exist yet; the log ends at slot {}", self.log.last());
             return Err(ApiError::new(Code::NotFound, detail));
         };
-        entry.gone = self.is_gone(&entry, &mut HashMap::new());
-        let outcome_database = outcome_database(&entry);
-        self.complete(&mut entry, outcome_database);
+        self.describe_database(&mut entry, &mut HashMap::new());
+        self.complete(&mut entry);
         Ok(entry)
     }
 
-    /// Returns whether the entry's database has since been dropped or replaced. `created` caches each database's
-    /// creation slot.
-    fn is_gone(&self, entry: &LogEntryInfo, created: &mut HashMap<String, Option<Slot>>) -> bool {
-        let Some(db) = entry.db.as_ref().filter(|db| *db != DatabaseName::CATALOGUE) else { return false };
-        if !created.contains_key(db) {
+    /// Adds whether the entry's database is gone or suspended. `names` is a cache.
+    fn describe_database(&self, entry: &mut LogEntryInfo, names: &mut HashMap<String, NameState>) {
+        let Some(db) = entry.db.as_ref().filter(|db| *db != DatabaseName::CATALOGUE) else { return };
+        if !names.contains_key(db) {
             // Fail closed: if the catalogue is unreadable, the entry may belong to another owner.
-            created.insert(db.clone(), self.readers.catalogue.created(db).ok().flatten());
+            let catalogue = &self.readers.catalogue;
+            let limits = db.parse().ok().and_then(|db| catalogue.limits(Some(&db)).ok());
+            let is_suspended = limits.is_none_or(|limits| limits.access == Access::Suspended);
+            names.insert(db.clone(), NameState { created: catalogue.created(db).ok().flatten(), is_suspended });
         }
-        Slot(entry.slot) <= self.status.applied && created[db].is_none_or(|created| Slot(entry.slot) < created)
+        let NameState { created, is_suspended } = names[db];
+        let slot = Slot(entry.slot);
+        entry.gone = slot <= self.status.applied && created.is_none_or(|created| slot < created);
+        entry.suspended = is_suspended;
     }
 
     /// Adds the entry's local state, and its outcome if it has been applied.
-    fn complete(&self, entry: &mut LogEntryInfo, outcome_database: Option<DatabaseName>) {
+    fn complete(&self, entry: &mut LogEntryInfo) {
         let slot = Slot(entry.slot);
         if slot > self.status.applied {
             entry.state = if slot <= self.status.commit { "chosen" } else { "accepted" }.to_owned();
@@ -124,7 +146,7 @@ impl LogView {
         }
         entry.state = "applied".to_owned();
         if let Some((code, fingerprint)) =
-            outcome_database.and_then(|db| self.readers.metadata.outcome_at(&db, slot).ok()?)
+            outcome_database(entry).and_then(|db| self.readers.metadata.outcome_at(&db, slot).ok()?)
         {
             entry.outcome = Some(code);
             entry.fingerprint = Some(fingerprint.to_string());
@@ -159,13 +181,13 @@ fn compacted(slot: Slot, base: Slot) -> ApiError {
 struct LogSearch<'a> {
     view: &'a LogView,
     query: &'a LogQuery,
-    select: &'a dyn Fn(&mut LogEntryInfo) -> bool,
+    filter: &'a dyn EntryFilter,
     /// Entries in the order they were found.
     entries: Vec<LogEntryInfo>,
     page_bytes: usize,
     searched_bytes: usize,
-    /// Cache for [`LogView::is_gone`].
-    created: HashMap<String, Option<Slot>>,
+    /// Cache for [`LogView::describe_database`].
+    names: HashMap<String, NameState>,
 }
 
 impl LogSearch<'_> {
@@ -234,15 +256,12 @@ impl LogSearch<'_> {
         if !is_found {
             return true;
         }
-        entry.gone = self.view.is_gone(&entry, &mut self.created);
-        // `select` may redact the database name.
-        let outcome_database = outcome_database(&entry);
-        if !(self.select)(&mut entry) {
+        self.view.describe_database(&mut entry, &mut self.names);
+        if !self.filter.selects(&entry) {
             return true;
         }
-        self.view.complete(&mut entry, outcome_database);
-        // Only selected entries are worth looking up, but what that adds must be redacted too.
-        entry.fingerprint.take_if(|_| entry.db.is_none());
+        self.view.complete(&mut entry);
+        self.filter.redact(&mut entry);
         if groups && entry.join(&mut self.entries) {
             return true;
         }
