@@ -127,6 +127,8 @@ pub(crate) struct Caller {
     grants: Option<ShapeAccess>,
     /// The request's database, if it has limits that apply to this caller.
     limits: Option<Box<(DatabaseName, Limits)>>,
+    /// The token generation of a tenant's database.
+    generation: u64,
 }
 
 impl Caller {
@@ -146,9 +148,16 @@ impl Caller {
         Client::of(if self.grants.is_some() { &Identity::Anyone } else { &self.author.identity }, self.sender.address)
     }
 
-    /// Whether the caller may list and cancel requests made by `identity`. Admins may do so for everyone.
+    /// Whether the caller may list and cancel requests made by `identity`. Admins may do so for everyone, and a tenant for
+    /// its valid tokens with the same or a lower role.
     pub(crate) fn may_see_requests_of(&self, identity: &Identity) -> bool {
-        self.is_admin() || self.author.identity == *identity
+        let Some((own, other)) = self.tenant().zip(identity.tenant()) else {
+            return self.is_admin() || self.author.identity == *identity;
+        };
+        // The writes of a revoked token may still be running, and it may belong to the previous tenant with this name.
+        (&own.account, &own.db) == (&other.account, &other.db)
+            && own.role >= other.role
+            && !other.origin.is_revoked(self.generation)
     }
 
     /// Whether the caller was authenticated against this version of the accounts and its token is still unexpired.
@@ -319,7 +328,7 @@ impl Authenticator {
             let author = Author::anyone(address);
             // The catalogue's name is reserved, so this grants access to no user database.
             let rights = Rights { role: Role::Reader, databases: vec![DatabaseName::catalogue()] };
-            return Ok(Caller { author, rights, sender, grants: None, limits: None });
+            return Ok(Caller { author, rights, sender, grants: None, limits: None, generation: 0 });
         }
         let is_diagnostic = DIAGNOSTIC_PATHS.contains(&uri.path());
         let accounts =
@@ -366,7 +375,7 @@ impl Authenticator {
             if url_token.is_some() {
                 return Err(not_a_shape_token());
             }
-            Box::pin(self.check_token(&tenant.db, tenant.origin)).await?;
+            caller.generation = Box::pin(self.check_token(&tenant.db, tenant.origin)).await?;
         }
         if caller.grants.is_some() && need != Permission::Shape {
             return Err(ApiError::new(Code::Forbidden, "a shape token cannot be used for this request")
@@ -421,7 +430,7 @@ impl Authenticator {
                 is_exempt,
                 may_overdraw: false,
             };
-            Caller { author, rights, sender, grants, limits: None }
+            Caller { author, rights, sender, grants, limits: None, generation: 0 }
         };
         if accounts.by_name.is_empty() {
             if sender.is_local || self.insecure {
@@ -572,6 +581,21 @@ mod tests {
     }
 
     #[test]
+    fn tenant_does_not_see_the_requests_of_revoked_tokens() {
+        let tenant = |key_created_ms, generation| {
+            let origin = TokenOrigin { key_created_ms, generation };
+            let (account, db) = ("web".parse().unwrap(), "shop".parse().unwrap());
+            Identity::Tenant(Box::new(Tenant { account, db, role: Role::Reader, origin }))
+        };
+        let author = Author { identity: tenant(1, 50), ..Author::anyone(None) };
+        let rights = author.identity.tenant().unwrap().rights();
+        let sender = Sender { address: None, server: None, is_local: true, is_operator: false, is_encrypted: false };
+        let caller = Caller { author, rights, sender, grants: None, limits: None, generation: 50 };
+        let others = [tenant(2, 50), tenant(51, 0), tenant(1, 0), tenant(1, 40)];
+        assert_eq!(others.map(|other| caller.may_see_requests_of(&other)), [true, true, false, false]);
+    }
+
+    #[test]
     fn redacts_entries_of_other_databases() {
         let entry = |db: &str| -> LogEntryInfo {
             serde_json::from_value(serde_json::json!({
@@ -584,7 +608,7 @@ mod tests {
         let author = Author { identity, ..Author::anyone(None) };
         let rights = Rights { role: Role::Reader, databases: vec![DatabaseName::new("shop").unwrap()] };
         let sender = Sender { address: None, server: None, is_local: true, is_operator: false, is_encrypted: false };
-        let caller = Caller { author, rights, sender, grants: None, limits: None };
+        let caller = Caller { author, rights, sender, grants: None, limits: None, generation: 0 };
         let mut own = entry("shop");
         caller.redact(&mut own);
         assert_eq!(own, entry("shop"));

@@ -376,3 +376,15 @@ fn suspension_redacts_log_entries_except_for_admins() {
     ctl(auth, "limits shop --access suspended");
     assert_eq!([shown(reader), shown(&auth.root)], [[[false; 2]; 4], [[true; 2]; 4]]);
 }
+
+#[test]
+fn tenant_sees_and_ends_the_requests_of_its_other_tokens() {
+    let (auth, _) = &start(1);
+    let token = |db, role| sign(&new_key(auth), &claims(db, role));
+    hold_lock(auth, &token("shop", "writer"));
+    let path = format!("/v1/requests/{}", wait_listed(auth, RequestKind::Transaction, WaitState::Idle).id);
+    for (token, count) in [(token("other", "admin"), 0), (token("shop", "reader"), 0), (token("shop", "admin"), 1)] {
+        assert_eq!(auth.get(&token, "/v1/requests").expect(200).json::<RequestList>().requests.len(), count);
+        assert_eq!(auth.send(1, &token, "DELETE", &path, &Value::Null).status == 404, count == 0);
+    }
+}
