@@ -60,7 +60,8 @@ const FORMAT: u32 = 1;
 /// * `sqlite_d3b_reservations` holds the [reserved rowids](rowids), if there are any.
 /// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::keys::requests`]. `code` is
 ///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot. `imported` is the slot
-///   at which the key was [inherited](inheritance), if it was.
+///   at which the key was [inherited](inheritance), if it was. Between `foreign_from` and `foreign_until`, the key belonged to
+///   another name.
 /// * `sqlite_d3b_media` lists the media files with their blob digests.
 /// * `sqlite_d3b_changes` is the change feed, if enabled, see [`crate::database::changes`].
 const TABLES: &str = "
@@ -90,7 +91,9 @@ const TABLES: &str = "
         code TEXT NOT NULL,
         answer BLOB NOT NULL,
         fingerprint BLOB NOT NULL,
-        imported INTEGER
+        imported INTEGER,
+        foreign_from INTEGER,
+        foreign_until INTEGER
     );
     CREATE TABLE sqlite_d3b_media(
         file_id TEXT PRIMARY KEY,

@@ -189,7 +189,11 @@ fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fi
         "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2, fingerprint = ?3",
         params![id.to_string(), created.0, fingerprint],
     )?;
-    connection.execute("UPDATE sqlite_d3b_requests SET slot = slot - ?, imported = NULL", [requests::EARLIER_LOG])?;
+    connection.execute(
+        "UPDATE sqlite_d3b_requests SET slot = slot - ?, imported = NULL, \
+         foreign_from = iif(foreign_until IS NULL, min(foreign_from, 0)), foreign_until = NULL",
+        [requests::EARLIER_LOG],
+    )?;
     connection.execute("UPDATE sqlite_d3b_media SET slot = ?", [created.0])?;
     changes::restart(connection, created)
 }

@@ -393,6 +393,44 @@ fn replacement_regains_its_keys_with_its_former_name() {
 }
 
 #[test]
+fn keys_of_a_replacement_do_not_stay_with_the_replaced_name() {
+    let endings = [
+        vec![delete("shop")],
+        vec![rename("shop", "next")],
+        vec![upload("shop", None, InsertMode::Replace), delete("shop")],
+    ];
+    for ending in endings {
+        let mut lab = Lab::with_tables(Options::default(), ["next", "shop"]);
+        let live = lab.one_keyed("shared", insert("shop"));
+        ["shared", "private"].into_iter().for_each(|key| drop(lab.one_keyed(key, insert("next"))));
+        lab.one(rename_over("next", "shop"));
+        ending.into_iter().for_each(|operation| _ = catalogue_result(&lab.one(operation)));
+        lab.one(create("shop"));
+        lab.one(sql("shop", &["CREATE TABLE t(x)"]));
+        assert_eq!(lab.one_keyed("shared", insert("shop")).executed_at, live.slot);
+        results(&lab.one_keyed("private", insert("shop")));
+    }
+}
+
+/// The second rename exports the keys of `live`, and then gives the database those of `next` back.
+#[test]
+fn recovery_exports_no_keys_that_a_replacement_has_regained() {
+    let append = |lab: &mut Lab| {
+        for database in ["next", "live"] {
+            lab.append(create(database));
+            lab.append(sql(database, &["CREATE TABLE t(x)"]));
+        }
+        lab.append_keyed("private", insert("next"));
+        for operation in [rename_over("next", "live"), rename("live", "next"), create("live")] {
+            lab.append(operation);
+        }
+        lab.append(sql("live", &["CREATE TABLE t(x)"]));
+        lab.append_keyed("private", insert("live"));
+    };
+    check_mixed_recovery(append, 5);
+}
+
+#[test]
 fn recovers_across_replacements() {
     let append = |lab: &mut Lab| {
         for database in ["a", "b", "live"] {

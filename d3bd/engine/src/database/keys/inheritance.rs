@@ -43,6 +43,14 @@ const INSERT: &str = "INTO sqlite_d3b_requests(slot, key, request, time_ms, code
 /// Selects the keys that a database had at slot `?1`. During recovery, a renamed database may already have later ones.
 const KEYS_AS_OF: &str = "FROM sqlite_d3b_requests WHERE slot < ?1 AND coalesce(imported, 0) < ?1";
 
+/// Whether a key belonged to another name at slot `?1`, because its database had replaced one. Recovery may ask again later, and must
+/// get the same result. So a row records only its first such period; in later ones it is carried along, as after an ordinary rename.
+const IS_FOREIGN: &str = "coalesce(foreign_from < ?1 AND ?1 <= coalesce(foreign_until, ?1), 0)";
+
+/// Gives an existing row its key back, in an upsert.
+const REGAIN: &str = "key = excluded.key, \
+                      foreign_until = iif(foreign_from IS NOT NULL, coalesce(foreign_until, excluded.imported))";
+
 /// A row of `sqlite_d3b_requests` without its stored result.
 #[derive(Debug, Clone)]
 pub(crate) struct KeyRow {
@@ -185,15 +193,19 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
     }
     let cutoffs = Cutoffs::find(from, entry)?;
     let columns = KeyRow::COLUMNS;
-    let sql =
-        format!("SELECT {columns}, iif(slot > ?2, answer) FROM sqlite_d3b_requests WHERE slot > ?1 ORDER BY slot");
+    // An expired row bounds the timestamps of the removed ones.
+    let sql = format!(
+        "SELECT {columns}, iif(slot > ?3, answer) FROM sqlite_d3b_requests \
+         WHERE slot > ?2 AND (NOT {IS_FOREIGN} OR time_ms < ?4) ORDER BY slot"
+    );
     let mut read = from.prepare(&sql)?;
     // Both have the same row if the replacement has had this name before.
     let upsert =
-        "ON CONFLICT(slot) DO UPDATE SET key = excluded.key, answer = excluded.answer WHERE time_ms = excluded.time_ms";
+        format!("ON CONFLICT(slot) DO UPDATE SET {REGAIN}, answer = excluded.answer WHERE time_ms = excluded.time_ms");
     let mut write = to.prepare(&format!("INSERT {INSERT} {upsert}"))?;
     let dropped = requests::dropped_result();
-    let mut rows = read.query([cutoffs.keys_after, cutoffs.results_after])?;
+    let expired_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS);
+    let mut rows = read.query((entry.slot.0, cutoffs.keys_after, cutoffs.results_after, expired_before_ms))?;
     while let Some(row) = rows.next()? {
         let key = KeyRow::read(row)?;
         key.insert(&mut write, row.get_ref(6)?.as_blob_or_null()?.unwrap_or(&dropped), entry.slot)?;
@@ -219,8 +231,10 @@ pub(crate) fn copy_dropped_keys(
     );
     let mut read = catalogue.prepare(&sql)?;
     // The database still has the row, with a released key, if it left this name to replace another database.
-    let upsert = "ON CONFLICT(slot) DO UPDATE SET key = excluded.key WHERE time_ms = excluded.time_ms \
-                  AND NOT EXISTS (SELECT 1 FROM sqlite_d3b_requests WHERE key = excluded.key)";
+    let upsert = format!(
+        "ON CONFLICT(slot) DO UPDATE SET {REGAIN} WHERE time_ms = excluded.time_ms \
+         AND NOT EXISTS (SELECT 1 FROM sqlite_d3b_requests WHERE key = excluded.key)"
+    );
     let mut write = to.prepare(&format!("INSERT OR IGNORE {INSERT} {upsert}"))?;
     let dropped = requests::dropped_result();
     let markers = markers(catalogue, name, entry.slot, entry.time_ms)?;
@@ -330,7 +344,7 @@ impl KeyExport {
             // A key that was released before the marker's slot had expired by then, or has a later use.
             let sql = format!(
                 "/*d3b*/SELECT slot, {ORIGINAL_KEY}, request, time_ms, code, fingerprint {KEYS_AS_OF} AND slot > ?2 \
-                 ORDER BY slot LIMIT ?3"
+                 AND NOT {IS_FOREIGN} ORDER BY slot LIMIT ?3"
             );
             keys = source.list(&sql, params![self.marker.slot, self.after, BATCH_KEYS], KeyRow::read)?;
         }

@@ -378,10 +378,14 @@ pub(super) fn release(database: &impl InternalSql, key: &str, before_ms: u64) ->
     database.own(sql)?.execute((key, before_ms)).map(drop)
 }
 
-/// [Releases](release) all keys, and removes their results.
-pub(crate) fn release_all(database: &Database) -> rusqlite::Result<()> {
-    let sql = format!("/*d3b*/UPDATE sqlite_d3b_requests SET key = {ORIGINAL_KEY} || '\nslot ' || slot, answer = ?");
-    database.own(&sql)?.execute([dropped_result()]).map(drop)
+/// [Releases](release) all keys of a database that replaces another in `slot`, removes their results, and marks them as foreign to
+/// its new name.
+pub(crate) fn release_all(database: &Database, slot: Slot) -> rusqlite::Result<()> {
+    let sql = format!(
+        "/*d3b*/UPDATE sqlite_d3b_requests SET key = {ORIGINAL_KEY} || '\nslot ' || slot, answer = ?, \
+         foreign_from = coalesce(foreign_from, ?)"
+    );
+    database.own(&sql)?.execute((dropped_result(), slot.0)).map(drop)
 }
 
 /// Replaces the stored outcome of an entry, in the open transaction.
