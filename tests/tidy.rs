@@ -547,3 +547,37 @@ fn functions_referenced_in_docs_exist() {
     check_functions("docs/internals/bounded-work.md", 20);
     check_functions("docs/reference/consistency.md", 30);
 }
+
+#[test]
+fn documented_pool_sizes_match_their_definitions() {
+    use d3b::pools;
+    let rows = [
+        ("Running reads", pools::READS),
+        ("Streamed results", pools::STREAMS),
+        ("Open transactions", pools::TRANSACTIONS),
+        ("Transactions with a snapshot", pools::OVERLAYS),
+        ("Requests to a peer for a transaction or a media file", pools::PEER_REQUESTS),
+        ("Uploads", pools::UPLOADS),
+        ("Relayed requests", pools::RELAYS),
+        ("Change and log subscriptions", pools::SUBSCRIPTIONS),
+        ("Downloads and copies of databases", pools::EXPORTS),
+        ("Validations of uploaded databases", pools::VALIDATIONS),
+        ("Reads of the media bucket", pools::BUCKET_READS),
+        ("Uploads to the media bucket", pools::BUCKET_UPLOADS),
+        ("Buffered results", pools::RESULT_KIB),
+        ("Writes of more than 16 KiB in flight", pools::WRITE_KIB),
+    ];
+    let read = |path| std::fs::read_to_string(root().join(path)).unwrap();
+    assert_eq!(read("shared/src/util/pools.rs").matches("pub const").count(), rows.len(), "a pool has no row");
+    let amount = |cell: &str| {
+        let (number, unit) = cell.split_once(' ').unwrap_or((cell, ""));
+        let (_, factor) = [("", 1), ("MiB", 1 << 10), ("GiB", 1 << 20)].into_iter().find(|(name, _)| *name == unit)?;
+        Some(number.replace(',', "").parse::<u64>().ok()? * factor)
+    };
+    let table = read("docs/reference/fair-shares.md");
+    for (name, capacity) in rows {
+        let cells = table.lines().find_map(|line| line.strip_prefix(&format!("| {name} | "))?.strip_suffix(" |"));
+        let documented: Vec<_> = cells.expect(name).split(" | ").map(amount).collect();
+        assert_eq!(documented, [Some(capacity.shared), Some(capacity.reserve)], "{name}");
+    }
+}

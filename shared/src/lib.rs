@@ -25,7 +25,7 @@ pub use api::shape;
 pub use client::{marker, tls};
 pub use ids::position;
 pub use operation::{access, command, entry, lineage, restore, sink};
-pub use util::{backoff, effort, fair_share, fs, sync, thread, time};
+pub use util::{backoff, effort, fair_share, fs, pools, sync, thread, time};
 pub use values::{csv, functions, json};
 
 pub use error::rejection::{Effect, Reason, Rejection};

@@ -378,7 +378,7 @@ impl OpenReplica {
             watchers: EntryWatchers::of(&readers.progress),
             readers: readers.clone(),
             progress: progress_watch,
-            permits: PermitPool::new("read permits", d3b::fair_share::Capacity { shared: 96, reserve: 256 }),
+            permits: PermitPool::new("read permits", d3b::pools::READS),
         });
         let view = Arc::new(ClusterView {
             driver: driver_client,

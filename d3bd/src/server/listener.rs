@@ -81,9 +81,9 @@ pub(crate) async fn serve(
         connections: PermitPool::new("connections", Capacity { shared: connections_max, reserve: 0 }),
         admission: Admission::new(&services.reads, connections_max),
         body_memory: PermitPool::new("KiB of request body memory", body_kib),
-        result_memory: PermitPool::new("KiB of result memory", 1 << 20),
+        result_memory: PermitPool::new("KiB of result memory", d3b::pools::RESULT_KIB),
         socket_memory: PermitPool::new("KiB of WebSocket memory", 2 * body_kib),
-        subscribers: PermitPool::new("change and log subscriptions", 1_024),
+        subscribers: PermitPool::new("change and log subscriptions", d3b::pools::SUBSCRIPTIONS),
         shapes: Feeds::default(),
         requests: RequestCounters::new(API.routes.iter().map(|route| (route.method.as_str(), route.path.as_str()))),
     };

@@ -112,7 +112,7 @@ impl Relays {
             .pool_max_idle_per_host(IDLE_MAX)
             .set_host(false)
             .build(connector);
-        Relays { permits: PermitPool::new("relayed requests", 512), client }
+        Relays { permits: PermitPool::new("relayed requests", d3b::pools::RELAYS), client }
     }
 
     /// Forwards a request to the first peer that accepts it. Returns the body if none does.

@@ -26,6 +26,12 @@ pub struct Capacity {
 }
 
 impl Capacity {
+    /// Adds a quarter as the reserve.
+    #[must_use]
+    pub const fn new(shared: u64) -> Capacity {
+        Capacity { shared, reserve: shared / 4 }
+    }
+
     /// Returns true if a client that holds `held` may acquire `amount` more while all clients together hold `taken`.
     #[must_use]
     pub fn admits(self, held: u64, amount: u64, taken: u64) -> bool {
@@ -47,10 +53,9 @@ impl Capacity {
     }
 }
 
-/// Adds a quarter as the reserve.
 impl From<u64> for Capacity {
     fn from(shared: u64) -> Capacity {
-        Capacity { shared, reserve: shared / 4 }
+        Capacity::new(shared)
     }
 }
 

@@ -4,6 +4,7 @@ pub mod backoff;
 pub mod effort;
 pub mod fair_share;
 pub mod fs;
+pub mod pools;
 pub(crate) mod random;
 pub(crate) mod splitmix;
 pub mod sync;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use d3b::api::Version;
-use d3b::fair_share::Capacity;
+use d3b::pools;
 use tokio::sync::mpsc;
 
 use crate::backup::api::{Backups, Restores};
@@ -74,8 +74,8 @@ impl Services {
     ) -> Services {
         let ClusterView { driver, reads, backup, blobs, .. } = &**cluster;
         let EffectRunner { reader: log, peers, fetcher, applier_requests: applier, .. } = effects;
-        let remote = PermitPool::new("peer request permits", Capacity { shared: 256, reserve: 128 });
-        let exports = PermitPool::new("export permits", 16);
+        let remote = PermitPool::new("peer request permits", pools::PEER_REQUESTS);
+        let exports = PermitPool::new("export permits", pools::EXPORTS);
         let statements = Arc::new(StatementList::new(settings.slow));
         let uploads = Arc::new(Uploads {
             driver: Arc::clone(driver),
@@ -83,8 +83,8 @@ impl Services {
             blobs: blobs.clone(),
             grace: settings.blob_grace,
             recent: Default::default(),
-            permits: PermitPool::new("upload permits", 512),
-            bucket_uploads: PermitPool::new("bucket upload permits", 32),
+            permits: PermitPool::new("upload permits", pools::UPLOADS),
+            bucket_uploads: PermitPool::new("bucket upload permits", pools::BUCKET_UPLOADS),
         });
         let writes = Arc::new(Writes {
             driver: Arc::clone(driver),
@@ -92,7 +92,7 @@ impl Services {
             uploads: Arc::clone(&uploads),
             blobs: blobs.clone(),
             statements: Arc::clone(&statements),
-            memory: PermitPool::new("KiB of in-flight writes", 128 << 10),
+            memory: PermitPool::new("KiB of in-flight writes", pools::WRITE_KIB),
             limits: settings.write_limits,
         });
         let transactions = Arc::new(Transactions {
@@ -120,7 +120,7 @@ impl Services {
             quotas: Arc::clone(&quotas),
             blobs: blobs.clone(),
             exports: exports.clone(),
-            checks: PermitPool::new("database validation permits", 4),
+            checks: PermitPool::new("database validation permits", pools::VALIDATIONS),
         });
         let backups = Arc::new(Backups {
             driver: Arc::clone(driver),
@@ -140,7 +140,7 @@ impl Services {
                 reads: Arc::clone(reads),
                 writes: Arc::clone(&writes),
                 statements: Arc::clone(&statements),
-                streams: PermitPool::new("streaming read permits", Capacity { shared: 64, reserve: 128 }),
+                streams: PermitPool::new("streaming read permits", pools::STREAMS),
             },
             media: Media {
                 driver: Arc::clone(driver),
@@ -148,7 +148,7 @@ impl Services {
                 blobs: blobs.clone(),
                 fetcher: fetcher.clone(),
                 remote,
-                bucket_reads: PermitPool::new("bucket read permits", 128),
+                bucket_reads: PermitPool::new("bucket read permits", pools::BUCKET_READS),
             },
             sinks: Sinks {
                 driver: Arc::clone(driver),

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use d3b::api::{TransactionMode, WaitState};
 use d3b::entry::StepStamp;
-use d3b::fair_share::Capacity;
 use d3b::functions::{Call, MissingResults, Round};
+use d3b::pools;
 use d3b::sql::Sql;
 use d3b::{ApiError, Code, DatabaseName, Operation, Reason, Rejection, Slot, Transaction, TransactionStep, lock};
 use d3b_driver::transactions::{
@@ -38,11 +38,7 @@ use crate::tasks::blocking::{blocking, blocking_if, drop_blocking};
 use crate::tasks::fair_share::{Permit, PermitPool};
 use crate::tasks::worker::{Next, Worker};
 
-/// Maximum number of open transactions per replica. A single client may use half.
-const TRANSACTIONS_MAX: u64 = 4_096;
-/// How many of them may use an overlay. Those that wait for a write lock before their first read do not need one.
-const OVERLAYS_MAX: Capacity = Capacity { shared: 256, reserve: 128 };
-/// How long a transaction waits for one of those.
+/// How long a transaction waits for a permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// An async thread copies the statements of a transaction if they take at most this much memory.
 const QUICK_COPY_BYTES_MAX: u64 = 64 << 10;
@@ -140,8 +136,8 @@ impl Executor {
             driver,
             reads,
             writes,
-            permits: PermitPool::new("transaction permits", TRANSACTIONS_MAX),
-            overlay_permits: PermitPool::new("active transaction permits", OVERLAYS_MAX),
+            permits: PermitPool::new("transaction permits", pools::TRANSACTIONS),
+            overlay_permits: PermitPool::new("active transaction permits", pools::OVERLAYS),
             statement_memory: PermitPool::new("MiB of transaction memory", settings.transaction_memory >> 20),
             sequences: Arc::default(),
             wal_reset_ended: Notify::new(),
