@@ -14,6 +14,7 @@ pub mod linearizability;
 pub mod linked;
 pub mod load;
 pub mod measure;
+pub mod nginx;
 pub mod operator;
 pub mod process;
 pub mod raw;

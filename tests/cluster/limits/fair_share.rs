@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use d3b::Code;
 use d3b::api::{DatabaseInfo, OpenedTransaction, RequestList};
-use d3b_tests::raw::{connect, exchange};
-use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use d3b_tests::faults::needs::are_met;
+use d3b_tests::raw::{connect, exchange, read_to_end};
+use d3b_tests::{Cluster, ClusterOptions, nginx, wait_until};
 use serde_json::{Value, json};
 
 use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
@@ -112,19 +113,33 @@ fn hundred_greedy_tenants_leave_permits_for_a_newcomer_and_an_admin() {
 fn tenants_behind_a_proxy_leave_connections_for_each_other_and_for_probes() {
     let options = ClusterOptions::replicas(1).flag("--connections-max", "32").flag("--trusted-proxies", "127.0.0.1");
     let auth = AuthCluster::with(options.environment(PAUSE_VARIABLE, PAUSE));
+    let replica = auth.cluster.replica(1);
+    // Without nginx, the test itself is the trusted address.
+    let proxy = are_met(&[nginx::NEEDS]).then(|| nginx::start(auth.cluster.directory(), &replica.url("")));
+    let address = proxy.as_ref().map_or(replica.address(), |(_, address)| *address);
+    let send = |token: &str, line: &str, body: &str| {
+        let mut stream = connect(address);
+        let headers = format!("Authorization: Bearer {token}\r\nContent-Length: {}\r\n", body.len());
+        write!(stream, "{line} HTTP/1.0\r\nHost: localhost\r\n{headers}\r\n{body}").unwrap();
+        stream
+    };
     let key = new_key(&auth);
     let mut reads = Vec::new();
     // Together they hold more than an ordinary address may.
     for (db, share) in [("other", 12), ("shop", 6)] {
         let token = sign(&key, &claims(db, "reader"));
+        let read =
+            || send(&token, &format!("POST /v1/db/{db}/query?timeout=600s"), &json!({"sql": LASTING}).to_string());
         for _ in 0..share {
-            reads.push(start_query(&auth, &token, db, LASTING, "*/*"));
+            reads.push(read());
             wait_until("the read runs", || reads_running(&auth) as usize == reads.len());
         }
-        let refused = auth.sql(&token, db, "SELECT 1").expect_error(Code::Overloaded);
-        assert_eq!(refused.detail, format!("tenant root/{db} holds {share} of 24 request permits"));
+        let refused = read_to_end(&mut read(), LIMIT);
+        let text = String::from_utf8_lossy(&refused.bytes);
+        let detail = format!("tenant root/{db} holds {share} of 24 request permits");
+        assert!(refused.status() == Some(429) && text.contains(&detail), "{text}");
     }
-    auth.get("", "/livez").expect(200);
+    assert_eq!(read_to_end(&mut send(&auth.root, "GET /livez", ""), LIMIT).status(), Some(200));
 }
 
 #[test]

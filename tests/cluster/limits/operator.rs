@@ -388,3 +388,44 @@ fn tenant_sees_and_ends_the_requests_of_its_other_tokens() {
         assert_eq!(auth.send(1, &token, "DELETE", &path, &Value::Null).status == 404, count == 0);
     }
 }
+
+#[test]
+fn maximum_timeout_shortens_a_busy_timeout() {
+    let (auth, tenant) = &start(1);
+    hold_lock(auth, &auth.root);
+    ctl(auth, "limits shop --timeout-max 500ms");
+    // Without the limit, each would wait until the holder loses its idle lock, and succeed.
+    for sql in [INSERT, "BEGIN IMMEDIATE"] {
+        let requests =
+            ["PRAGMA busy_timeout = 100000", sql].map(|sql| json!({"type": "execute", "stmt": {"sql": sql}}));
+        let reply: Value =
+            auth.send(1, tenant, "POST", "/v1/db/shop/v3/pipeline", &json!({"requests": requests})).json();
+        assert_eq!(reply["results"][1]["error"]["code"], "SQLITE_BUSY", "{sql}: {reply}");
+    }
+}
+
+#[test]
+fn subscription_counts_toward_the_concurrency() {
+    let (auth, tenant) = &start(1);
+    auth.send(1, &auth.root, "PUT", "/v1/db/shop/changes", &json!({})).expect(200);
+    ctl(auth, "limits shop --concurrency 1");
+    let mut feed = open(auth, tenant, "GET /v1/db/shop/changes", "");
+    let mut status = [0; 12];
+    feed.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
+    auth.sql(tenant, "shop", COUNT).expect_error(Code::Overloaded);
+    drop(feed);
+    wait_until("the subscription has ended", || auth.sql(tenant, "shop", COUNT).status == 200);
+}
+
+#[test]
+fn replaced_database_keeps_its_limits() {
+    let (auth, tenant) = &start(1);
+    let limits = ctl(auth, "limits shop --access read-only --concurrency 7");
+    ctl(auth, "limits other --rate 5 --concurrency 3");
+    for command in ["branch", "rename"] {
+        ctl(auth, &format!("{command} other shop --replace"));
+        assert_eq!(ctl(auth, "limits shop"), limits, "{command}");
+        auth.sql(tenant, "shop", INSERT).expect_error(Code::Forbidden);
+    }
+}

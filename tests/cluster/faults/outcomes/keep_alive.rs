@@ -1,46 +1,29 @@
 //! Faults that reach the drop-in library after a slow response has started.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpStream;
-use std::path::Path;
-use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 
-use d3b_tests::cluster::free_port;
-use d3b_tests::faults::needs::{Prerequisite, are_met};
+use d3b_tests::faults::needs::are_met;
 use d3b_tests::linked::{self, LinkedProgram};
-use d3b_tests::process::ChildProcess;
-use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, nginx};
 use serde_json::json;
 
 use super::proxy::Proxy;
 use super::{TIMEOUT, read_rows};
 
-/// Starts nginx in front of `upstream`, and returns its URL. With HTTP/1.0, it takes a closed connection for the end of a body.
-fn start_nginx(directory: &Path, upstream: &str) -> (ChildProcess, String) {
-    let address = format!("127.0.0.1:{}", free_port());
-    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|it| format!("{it}_temp_path temp;")).concat();
-    let server = format!("listen {address}; location / {{ proxy_pass {upstream}; proxy_http_version 1.0; }}");
-    let main = "daemon off; master_process off; pid nginx.pid; error_log stderr; events {}";
-    let configuration = format!("{main} http {{ access_log off; {paths} server {{ {server} }} }}");
-    std::fs::write(directory.join("nginx.conf"), configuration).unwrap();
-    let nginx = ChildProcess::spawn(Command::new("nginx").args(["-c", "nginx.conf", "-p"]).arg(directory));
-    wait_until("nginx listens", || TcpStream::connect(&address).is_ok());
-    (nginx, format!("http://{address}"))
-}
-
 /// The wait outlasts the 30 seconds for which the library retries.
 #[test]
 fn statement_is_repeated_if_nginx_hides_that_its_response_was_cut_off() {
-    if !are_met(&[linked::NEEDS, &[Prerequisite::Program("nginx", "nginx")]]) {
+    if !are_met(&[linked::NEEDS, nginx::NEEDS]) {
         return;
     }
     let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s"));
     cluster.create_with("shop", "t(n)");
     let replica = cluster.replica(1).address();
     let proxy = Proxy::start(replica);
-    let (_nginx, url) = start_nginx(cluster.directory(), &proxy.url);
+    let (_nginx, address) = nginx::start(cluster.directory(), &proxy.url);
+    let url = format!("http://{address}");
     // A cluster without accounts refuses requests from a proxy.
     let password = "a long password";
     let account = json!({"account": "root", "password": password, "role": "admin"});

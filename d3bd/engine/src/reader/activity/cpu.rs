@@ -157,3 +157,23 @@ fn recent_run_times(now: Instant) -> Option<RunTimes> {
         waiting: total.waiting.checked_sub(last.waiting)?,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use d3b::Identity;
+
+    use super::*;
+
+    #[test]
+    fn operator_never_pauses() {
+        let throttle = CpuThrottle::default();
+        throttle.enable();
+        let now = Instant::now();
+        let [first, second] = ["ann", "bob"].map(|name| Client::Account(name.parse().unwrap()));
+        let pauses = |client: &Client| !throttle.charge(client, Duration::from_secs(600), Work::Bulk, now).is_zero();
+        let clients = [first, second, Client::of(&Identity::Operator, None)];
+        // The first charge only registers a client.
+        clients.iter().for_each(|client| _ = pauses(client));
+        assert_eq!(clients.each_ref().map(pauses), [true, true, false]);
+    }
+}
