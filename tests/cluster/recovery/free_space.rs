@@ -363,3 +363,25 @@ fn failing_file_is_only_deleted_for_the_copy_of_a_replica_that_serves_it() {
     cluster.assert_same_everywhere();
     assert_eq!(cluster.replica(2).value("big", "SELECT count(*) FROM t"), 10);
 }
+
+#[test]
+fn replacing_rename_is_refused_without_space_to_release_its_keys() {
+    if !are_met(&[needs::MOUNTS]) {
+        return;
+    }
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    let disks = start_on_disks(&mut cluster, DISK_MIB);
+    ["live", "small"].into_iter().for_each(|db| cluster.create_with(db, "t(x)"));
+    let write = json!({"sql": "INSERT INTO t VALUES(1) RETURNING zeroblob(3500)"});
+    for key in 0..500 {
+        cluster.http.post_keyed(&cluster.replica(1).url("/v1/db/big/query"), &key.to_string(), &write).expect(200);
+    }
+    // A starting replica has no WAL to checkpoint, and measures its disk. Writes get all but 4 MiB.
+    cluster.replica_mut(1).stop();
+    disks[0].fill_except(7 << 20);
+    cluster.replica_mut(1).start_ready();
+    let replace =
+        |db: &str| cluster.replica(1).post(&format!("/v1/db/{db}/rename"), &json!({"name": "live", "replace": true}));
+    replace("small").expect(200);
+    replace("big").expect_error(d3b::Code::DiskFull);
+}

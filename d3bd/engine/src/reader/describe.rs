@@ -340,15 +340,19 @@ impl Describer {
         Usage { reads: counts.reads, writes: counts.writes, cpu_us: counts.cpu_ns / 1_000, ..usage }
     }
 
-    /// Reads all idempotency keys and stored results of a database, which verifies their pages.
+    /// Reads all idempotency keys and stored results of a database, which verifies their pages. Returns the disk space that
+    /// rewriting the keys takes, in bytes.
     ///
     /// # Errors
     ///
     /// Fails with `database-fenced` if one is corrupt.
-    pub fn check_requests(&self, db: &DatabaseName, token: &CancelToken) -> Result<(), Rejection> {
-        let sql = "/*d3b*/SELECT count(answer || fingerprint) FROM sqlite_d3b_requests";
+    pub fn check_requests(&self, db: &DatabaseName, token: &CancelToken) -> Result<u64, Rejection> {
+        // Overflow pages are only freed. The others are written twice: to a WAL and to their file.
+        let sql = "/*d3b*/SELECT 2 * coalesce(sum(? + 2 * octet_length(key) + min(octet_length(answer || fingerprint), \
+                   4096)), 0) FROM sqlite_d3b_requests";
         self.catalogue.read_database(db, token.deadline(), |connection| {
-            connection.run_cancellable(token, |connection| Ok(connection.value::<i64>(sql, []).map(drop)?))
+            connection
+                .run_cancellable(token, |connection| Ok(connection.value(sql, [inheritance::KEY_OVERHEAD_BYTES])?))
         })
     }
 

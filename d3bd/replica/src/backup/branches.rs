@@ -16,6 +16,7 @@ use d3b::{
     Rejection, Role, Slot,
 };
 use d3b_backup::restore::{Inventory, RestorePlan};
+use d3b_driver::Need;
 use d3b_engine::reader::Demand;
 use d3b_engine::{CheckError, DatabaseError, LiveDatabase, Readers};
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -145,7 +146,7 @@ impl Branches {
     ///
     /// # Errors
     ///
-    /// Returns `forbidden` unless the author is the owner or an admin, `exists` if the name is taken, or `quota-exceeded` if the
+    /// Returns `forbidden` unless the author is the owner or an admin, `exists` if the name is taken, `disk-full`, or `quota-exceeded` if the
     /// database is too large to replace the target.
     pub async fn rename(
         &self,
@@ -161,11 +162,7 @@ impl Branches {
             let to = target.name;
             let may_set_quotas = self.is_cluster_admin(&author).await?;
             if replaces {
-                // If the target's keys proved corrupt later, the source would be out of service too.
-                let read = ReadOptions::linearizable(options.deadline);
-                self.reads
-                    .on_database(to.clone(), read, |readers, db, token| readers.metadata.check_requests(db, token))
-                    .await?;
+                self.check_keys(db, &to, options.deadline).await?;
                 self.quotas.check_replacement(db, &to, may_set_quotas, deadline).await?;
             } else {
                 let name = to.clone();
@@ -178,6 +175,19 @@ impl Branches {
             self.writes.write(Operation::from(change), options.clone()).await
         };
         self.once(db, &options, deadline, Box::pin(attempt)).await
+    }
+
+    /// Checks that `db` can exchange its idempotency keys for those of `target`. Once the rename is in the log, that must succeed.
+    async fn check_keys(&self, db: &DatabaseName, target: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
+        let read = ReadOptions::linearizable(deadline);
+        let check = |db: &DatabaseName| {
+            self.reads.on_database(db.clone(), read, |readers, db, token| readers.metadata.check_requests(db, token))
+        };
+        // If the target's keys proved corrupt later, the source would be out of service too.
+        check(target).await?;
+        // The entry's write budget limits how many keys are copied, but all of the source's must be released.
+        let bytes = check(db).await?;
+        self.driver.check_disk_space(Need::Blob { here: bytes, elsewhere: bytes }, 0)
     }
 
     /// Describes the database's origin, its branches that `may_read` accepts, and the times that can be restored.

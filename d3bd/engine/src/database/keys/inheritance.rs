@@ -29,7 +29,7 @@ const REPLICAS_KEY_SLOTS: u64 = 65_536;
 const BATCH_KEYS: usize = 1_000;
 
 /// Disk space per key in addition to two copies of its text, in bytes: its row, index entries and page overhead.
-const KEY_OVERHEAD_BYTES: u64 = 256;
+pub(crate) const KEY_OVERHEAD_BYTES: u64 = 256;
 
 /// Keys and results may always use this many bytes, taken from the space reserved for the log and the catalogue.
 const INHERITED_BYTES_MIN: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
