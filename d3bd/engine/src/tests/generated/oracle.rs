@@ -204,7 +204,10 @@ fn compare(connection: &Connection, operation: &Operation, outcome: &d3b::Outcom
 
 /// Compares results as text. SQLite never returns NaN, so this is exact.
 fn equal(some: &[StatementResult], others: &[StatementResult]) -> bool {
-    format!("{some:?}") == format!("{others:?}")
+    // Stock SQLite does not count rows.
+    let text =
+        |result: &StatementResult| format!("{:?}", StatementResult { usage: Default::default(), ..result.clone() });
+    some.iter().map(text).eq(others.iter().map(text))
 }
 
 /// Runs statements in one transaction.
