@@ -46,7 +46,7 @@ pub(crate) struct Active<S> {
     pub(crate) consumed: Slot,
     /// The last slot that was dispatched to the engine, or applied before this process started.
     pub(crate) dispatched: Slot,
-    /// The last hold that the engine was told about.
+    /// The last hold that was passed to the engine.
     pub(crate) hold: Hold,
 }
 

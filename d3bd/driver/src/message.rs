@@ -317,7 +317,7 @@ pub enum MemberFailure {
     /// A current or former member has applied the write, or cannot rule that out.
     #[error("cannot cancel the write: a replica has applied it, or could not confirm in time that it has not")]
     TooLate,
-    /// The configuration has no room for more voids.
+    /// The configuration cannot take more voids.
     #[error("cannot cancel the write: too many were cancelled since the replicas last compacted their logs")]
     TooManyVoids,
 }

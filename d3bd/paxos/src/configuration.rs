@@ -119,7 +119,7 @@ pub enum Change {
     /// Voids chosen entries, so that replicas reject them. The list of voided slots is opaque to the core.
     Void {
         voids: Vec<Void>,
-        /// No member's log starts before this slot. See [`Voided::room`].
+        /// No member's log starts before this slot. See [`Voided::capacity`].
         log_base: Slot,
     },
     /// Sets [`Voided::held`]. Every other change clears it.
@@ -295,7 +295,7 @@ impl Configuration {
                 if let Some(void) = voids.iter().find(|void| self.voided.contains(void.slot)) {
                     return Err(ChangeError::Voided(void.slot));
                 }
-                if voids.len() > self.voided.room(*log_base) {
+                if voids.len() > self.voided.capacity(*log_base) {
                     return Err(ChangeError::TooManyVoids);
                 }
                 let kept = self.voided.voids[self.voided.obsolete(*log_base)..].iter().cloned();

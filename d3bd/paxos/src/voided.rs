@@ -65,11 +65,11 @@ impl Voided {
 
     /// Returns how many voids can be added if no member's log starts before `log_base`.
     #[must_use]
-    pub fn room(&self, log_base: Slot) -> usize {
+    pub fn capacity(&self, log_base: Slot) -> usize {
         VOIDED_MAX.saturating_sub(self.voids.len()) + self.obsolete(log_base)
     }
 
-    /// Returns the log base at which the most voids can be dropped, or `None` unless half of the room is used.
+    /// Returns the log base at which the most voids can be dropped, or `None` unless the list is more than half full.
     #[must_use]
     pub fn wanted_log_base(&self) -> Option<Slot> {
         self.surplus().last().filter(|_| self.voids.len() > VOIDED_MAX / 2).map(|(_, added)| added.next())

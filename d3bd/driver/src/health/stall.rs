@@ -129,7 +129,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         let own = self.stalled().map(|stall| stall.slot).into_iter().chain(self.failed.iter().map(|entry| entry.slot));
         let mut candidates = own.filter(|slot| !configuration.voided.contains(*slot));
         let slot = candidates.find(|slot| self.is_unapplied_everywhere(configuration, *slot))?;
-        (configuration.voided.room(self.lowest_log_base()) > 0).then(|| self.void_change(slot))
+        (configuration.voided.capacity(self.lowest_log_base()) > 0).then(|| self.void_change(slot))
     }
 
     /// Returns the change that voids the entry in `slot`.

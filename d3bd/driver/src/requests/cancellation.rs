@@ -22,11 +22,11 @@ use crate::{DurabilityProof, Effect, Local, MemberFailure, PeerMessage};
 /// How long a leader waits for the promises.
 pub(crate) const HOLD_TIMEOUT: Ticks = Ticks(3_000);
 
-/// Cancellations leave room for this many voids of poison entries.
+/// Cancellations leave capacity for this many voids of poison entries.
 const VOIDS_RESERVED: usize = 256;
 
 impl<S: Storage> Active<S> {
-    /// Tells the engine about a hold that has begun or ended. It must precede every range that is dispatched under the adopted
+    /// Tells the engine about a hold that has started or ended. It must precede every range that is dispatched under the adopted
     /// configuration.
     pub(crate) fn update_hold<D>(&mut self, ctx: &mut Context<'_, D>) {
         let Configuration { epoch, voided, .. } = self.core.configuration();
@@ -55,10 +55,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
             }
             slots.retain(|slot| !self.has_executed(id, *slot));
         }
-        let room = configuration.voided.room(self.lowest_log_base()).saturating_sub(VOIDS_RESERVED);
+        let capacity = configuration.voided.capacity(self.lowest_log_base()).saturating_sub(VOIDS_RESERVED);
         match slots.len() {
             0 => Err(MemberFailure::TooLate),
-            count if count > room => Err(MemberFailure::TooManyVoids),
+            count if count > capacity => Err(MemberFailure::TooManyVoids),
             _ => Ok(Change::Hold(slots)),
         }
     }
@@ -72,9 +72,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         let is_decided = |slot| is_promised(&slot) || reports().any(|it| it.refused.contains(slot));
         let voids = held.iter().filter(is_promised).map(|slot| Void { slot: *slot, unpromised: Vec::new() });
         (!held.is_empty() && (has_timed_out || held.iter().all(is_decided))).then(|| {
-            // A new leader may know less about the members' logs than the one that began the hold.
+            // A new leader may know less about the members' logs than the one that started the hold.
             let log_base = self.lowest_log_base();
-            Change::Void { voids: voids.take(configuration.voided.room(log_base)).collect(), log_base }
+            Change::Void { voids: voids.take(configuration.voided.capacity(log_base)).collect(), log_base }
         })
     }
 

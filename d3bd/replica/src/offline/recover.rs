@@ -192,7 +192,7 @@ fn open_blobs(settings: &ReplicaSettings, survivor: &Survivor) -> Result<BlobSto
 
 /// Voids the first lost entries. If a configuration cannot hold all of them, the running cluster reports the others.
 fn with_voids(configuration: Configuration, losses: &Losses) -> Configuration {
-    losses.entries.keys().take(configuration.voided.room(Slot::ZERO)).fold(configuration, |configuration, slot| {
+    losses.entries.keys().take(configuration.voided.capacity(Slot::ZERO)).fold(configuration, |configuration, slot| {
         // An entry in the log may have voided it already.
         configuration.changed(&Change::void(*slot, Vec::new()), configuration.slot).unwrap_or(configuration)
     })
