@@ -195,7 +195,7 @@ fn slow_database_keeps_further_writes_out_of_the_log() {
     let entries = auth.get(&auth.root, &format!("/v1/log?from={first}&limit={}&full=true", last - first)).text();
     assert!(entries.contains(INSERT) && !entries.contains("DELETE"), "{entries}");
 
-    // Changes of the catalogue do not wait for room, and a rename cancels nothing.
+    // Changes of the catalogue get no backpressure, and a rename cancels nothing.
     let mut rename = open(auth, &auth.root, "POST /v1/db/shop/rename", "Content-Length: 16\r\n");
     rename.write_all(br#"{"name":"moved"}"#).unwrap();
     wait_until("the token is revoked", || auth.get(tenant, "/v1/requests").status == 401);

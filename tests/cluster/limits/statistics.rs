@@ -10,7 +10,7 @@ use super::fair_share::{ENDLESS, start_query};
 use crate::cli::shell::run;
 use crate::security::access::AuthCluster;
 use crate::security::escalation::sign;
-use crate::security::tenant_tokens::{claims, new_key, sign_later};
+use crate::security::tenant_tokens::{claims, new_key, sign_current};
 
 const TABLE: &str = "t(id INTEGER PRIMARY KEY, n)";
 const FILL: &str = "INSERT INTO t(n) SELECT value FROM generate_series(1, 100)";
@@ -150,9 +150,13 @@ fn statistics_hold_no_values_and_reach_only_readers_of_their_database() {
     get(tenant, "&db=other").expect_error(Code::Forbidden);
     get(monitor, "&db=shop").expect_error(Code::Forbidden);
 
+    auth.send(1, &auth.root, "PATCH", "/v1/db/shop/limits", &json!({"access": "suspended"})).expect(200);
+    get(tenant, "").expect_error(Code::Forbidden);
+    auth.send(1, &auth.root, "PATCH", "/v1/db/shop/limits", &json!({"access": "read-write"})).expect(200);
+
     auth.send(1, &auth.root, "DELETE", "/v1/db/shop", &Value::Null).expect(200);
     auth.create(&auth.root, "shop").expect(201);
-    assert!(listed(&sign_later(&key, "shop", "reader")).is_empty());
+    assert!(listed(&sign_current(auth, &key, "shop", "reader")).is_empty());
     assert_eq!(listed(&auth.root), [&*other]);
     get(tenant, "").expect_error(Code::Unauthorized);
 }

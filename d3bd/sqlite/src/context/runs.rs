@@ -17,6 +17,11 @@ pub struct StatementRun {
     pub rows: RowUsage,
 }
 
+/// Runs statements that d3b has generated, without reporting them.
+pub fn uncounted<T>(work: impl FnOnce() -> T) -> T {
+    context::OperationContext { is_counted: Some(&|| false), ..Default::default() }.run(work).0
+}
+
 /// Times a statement, if the context receives [runs](context::OperationContext::runs).
 #[derive(Debug, Clone, Copy)]
 pub struct RunTimer(Option<Instant>);

@@ -77,14 +77,15 @@ struct StatementsQuery {
 async fn statements(query: StatementsQuery, ctx: &mut RequestContext) -> Result<Response> {
     let StatementsQuery { db, sort, limit, cluster } = query;
     let limit = page_size(limit, STATEMENTS_MAX)?.unwrap_or(STATEMENTS_DEFAULT);
-    let rights = ctx.caller.rights();
+    let db = db.map(DatabaseName::new).transpose()?.or_else(|| ctx.caller.tenant().map(|tenant| tenant.db.clone()));
     let mut peer_query = format!("sort={sort}&limit={STATEMENTS_MAX}");
-    let only = match db.map(DatabaseName::new).transpose()? {
-        Some(db) => {
-            ctx.caller.check(Role::Reader, &db)?;
-            peer_query += &format!("&db={}", db.in_path());
-            Some(vec![db])
-        }
+    if let Some(db) = &db {
+        ctx.admit_to(Role::Reader, db).await?;
+        peer_query += &format!("&db={}", db.in_path());
+    }
+    let rights = ctx.caller.rights();
+    let only = match db {
+        Some(db) => Some(vec![db]),
         None if rights.include_everywhere(Role::Reader) => None,
         None => Some(rights.databases.iter().filter(|db| rights.include(Role::Reader, db)).cloned().collect()),
     };

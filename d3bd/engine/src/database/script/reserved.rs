@@ -162,5 +162,6 @@ fn write_schema(database: &mut Database, statements: &str) -> Result<(), Operati
 
 /// Runs a query with user permissions.
 fn query(database: &mut Database, sql: String) -> Result<Vec<Vec<Value>>, OperationError> {
-    Ok(statement::run(database, &Statement::new(sql), Mode::Write, &mut { ROW_BYTES_MAX })?.rows)
+    let run = || statement::run(database, &Statement::new(sql), Mode::Write, &mut { ROW_BYTES_MAX });
+    Ok(d3b_sqlite::runs::uncounted(run)?.rows)
 }

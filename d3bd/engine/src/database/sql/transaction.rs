@@ -221,7 +221,7 @@ fn restore_temporary(database: &mut Database, arguments: &Arguments) -> rusqlite
             return Err(unexpected());
         }
         database.charge(script::STATEMENT_STEPS.1)?;
-        statement::run(database, &statement, Mode::Write, &mut budget).map(drop)
+        d3b_sqlite::runs::uncounted(|| statement::run(database, &statement, Mode::Write, &mut budget)).map(drop)
     });
     database.guard.temporary_only.set(false);
     database.set_foreign_keys(has_keys)?;
