@@ -8,7 +8,8 @@
 //! only measured when it is copied anyway: at an upload, and after VACUUM.
 //!
 //! The stored size always equals the measured one. The entries of a computed index can depend on the SQLite version, so
-//! [`rebuild_indexes`] adjusts it. Replicas with the same version therefore agree, whenever each of them was upgraded.
+//! [`rebuild_indexes`] adjusts it. After an upgrade, replicas can still disagree if an index could not be rebuilt. They can also
+//! disagree on [`Size::admitted`] if the database exceeded its quota meanwhile, until an operation ends within the quota.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -155,12 +156,29 @@ pub(crate) fn rebuild_all_indexes(connection: &Metered<'_>) -> rusqlite::Result<
     count_rebuild(connection, indexes::rebuild_all)
 }
 
-fn count_rebuild(connection: &Metered<'_>, rebuild: fn(&Metered<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+/// Like [`rebuild_indexes`], with one transaction per index, so that a limit does not undo the earlier ones. No transaction may be
+/// open. An error can leave one open.
+pub(crate) fn rebuild_indexes_separately(connection: &Metered<'_>) -> rusqlite::Result<()> {
+    for index in indexes::computed(connection)? {
+        connection.execute_batch("BEGIN IMMEDIATE")?;
+        count_rebuild(connection, |connection| indexes::rebuild_each(connection, std::slice::from_ref(&index)))?;
+        connection.execute_batch("COMMIT")?;
+    }
+    Ok(())
+}
+
+fn count_rebuild(
+    connection: &Metered<'_>,
+    rebuild: impl FnOnce(&Metered<'_>) -> rusqlite::Result<()>,
+) -> rusqlite::Result<()> {
     debug_assert!(!connection.is_autocommit(), "the indexes and their size must commit together");
     let before = records::running_total(connection);
     rebuild(connection)?;
-    let sql =
-        "UPDATE sqlite_d3b_state SET row_bytes = row_bytes + ?1, admitted_bytes = admitted_bytes + ?1 WHERE ?1 <> 0";
+    // If `admitted` is the current total, a replica that was upgraded earlier has stored the new total. Otherwise it describes
+    // older rows, and the difference would depend on the slot of the upgrade.
+    let sql = "UPDATE sqlite_d3b_state SET row_bytes = row_bytes + ?1, \
+               admitted_bytes = admitted_bytes + ?1 * (admitted_bytes = row_bytes + schema_bytes + media_bytes) \
+               WHERE ?1 <> 0";
     connection.execute(sql, [records::running_total(connection) - before]).map(drop)
 }
 

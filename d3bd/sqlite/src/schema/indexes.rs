@@ -129,7 +129,12 @@ pub fn rebuild_all(connection: &Metered<'_>) -> rusqlite::Result<()> {
     rebuild_each(connection, &IndexDefinition::all(connection, "1")?)
 }
 
-fn rebuild_each(connection: &Metered<'_>, indexes: &[IndexDefinition]) -> rusqlite::Result<()> {
+/// Like [`rebuild`], for the given indexes.
+///
+/// # Errors
+///
+/// Same as [`rebuild`].
+pub fn rebuild_each(connection: &Metered<'_>, indexes: &[IndexDefinition]) -> rusqlite::Result<()> {
     for index in indexes {
         let Err(error) = index.rebuild(connection) else { continue };
         if !has_code(&error, ErrorCode::ConstraintViolation) && !has_code(&error, ErrorCode::Unknown) {

@@ -23,7 +23,7 @@ pub fn own() -> SqliteVersion {
 }
 
 /// Durably rebuilds a database's computed indexes. The database must not be open. A corrupt file is skipped and left
-/// for repair. If the [limits](metered) or the rows do not allow it, the indexes keep their entries.
+/// for repair. If the [limits](metered) or the rows do not allow it, the indexes that were not rebuilt keep their entries.
 ///
 /// # Errors
 ///
@@ -31,9 +31,8 @@ pub fn own() -> SqliteVersion {
 pub fn reindex_file(path: &Path) -> io::Result<()> {
     let rebuild = || {
         let (mut connection, _) = connection::open_writer(path)?;
-        connection.execute_batch("BEGIN IMMEDIATE")?;
-        metered::run(&mut connection, || false, database::size::rebuild_indexes)?;
-        Ok(connection.execute_batch("COMMIT; PRAGMA wal_checkpoint(TRUNCATE)")?)
+        metered::run(&mut connection, || false, database::size::rebuild_indexes_separately)?;
+        Ok(connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
     };
     match rebuild() {
         Err(OperationError::Rejected(cause)) => warn_of_stale_indexes(path, &cause),
