@@ -107,7 +107,7 @@ impl RequestContext {
         self.caller.limits().map_or(Ok(()), |(db, limits)| self.shared.admission.admit_to_database(db, *limits))
     }
 
-    /// Charges a request that continues a transaction to the rate limit of its database.
+    /// Charges a statement that has run in a transaction to the rate limit of its database.
     pub(crate) async fn pace(&self) {
         if let Some((db, limits)) = self.caller.limits() {
             self.shared.admission.pace(db, *limits).await;
@@ -149,6 +149,11 @@ impl RequestContext {
         Ok(buffer)
     }
 
+    /// Returns the database that an upload to `db` is charged to. A tenant must not be able to use up an admin's allowance.
+    pub(crate) fn charged<'d>(&self, db: &'d DatabaseName) -> Option<&'d DatabaseName> {
+        (!self.caller.author().is_exempt).then_some(db)
+    }
+
     /// Streams the body into the blob store, and verifies its digest if the request declares one. An empty body is
     /// stored only if `keep_empty` is set; otherwise this returns `None`.
     pub(crate) async fn store_body(&mut self, db: &DatabaseName, keep_empty: bool) -> Result<Option<BlobReference>> {
@@ -161,7 +166,8 @@ impl RequestContext {
         let announced = body::announced_digest(&self.headers)?;
         let mut blob = None;
         if chunks.as_mut().peek().await.is_some() || keep_empty {
-            let upload = body::upload(chunks, self.services(), Some(db), self.shared.options.upload_max).await?;
+            let db = self.charged(db);
+            let upload = body::upload(chunks, self.services(), db, self.shared.options.upload_max).await?;
             blob = Some(upload.finish().await?);
         }
         body::check_digest(announced, blob.map_or_else(|| Digest::of(b""), |blob| blob.digest))?;

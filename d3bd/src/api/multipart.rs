@@ -89,7 +89,7 @@ pub(crate) async fn receive<T>(
                 body::check_encoding(field.headers())?;
                 let media_type = media_type(field.headers())?;
                 let announced = announced_digest(field.headers())?;
-                let db = json.as_ref().map(|(db, ..)| db).or(expected);
+                let db = json.as_ref().map(|(db, ..)| db).or(expected).and_then(|db| ctx.charged(db));
                 let upload =
                     body::upload(field.map(produced), ctx.services(), db, ctx.shared.options.upload_max).await?;
                 file = Some((upload, media_type, announced));

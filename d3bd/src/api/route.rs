@@ -32,6 +32,8 @@ pub(crate) struct Route {
     pub(crate) is_hrana: bool,
     /// See [`Route::continues_transactions`].
     pub(crate) continues_transactions: bool,
+    /// See [`Route::commits`].
+    pub(crate) is_commit: bool,
 }
 
 impl Route {
@@ -78,6 +80,12 @@ impl Route {
     pub(crate) fn continues_transactions(&mut self) -> &mut Route {
         self.continues_transactions = true;
         self
+    }
+
+    /// Marks a commit. Its transaction ID acts as an idempotency key, so any request may be a retry.
+    pub(crate) fn commits(&mut self) -> &mut Route {
+        self.is_commit = true;
+        self.continues_transactions()
     }
 
     pub(crate) fn hrana(&mut self) -> &mut Route {

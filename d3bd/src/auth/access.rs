@@ -381,9 +381,8 @@ impl Authenticator {
             return Err(ApiError::new(Code::Forbidden, "a shape token cannot be used for this request")
                 .with_hint("shape tokens are only valid for GET /v1/db/DB/shape"));
         }
-        // Like a tenant token, a shape token must not reach a later database with the same name.
-        if let Some(shapes) = &caller.grants {
-            Box::pin(self.check_token(&parameters::database(uri.path())?, shapes.origin)).await?;
+        if caller.grants.is_some() {
+            self.check_shape_token(&caller, &parameters::database(uri.path())?).await?;
         }
         let role = match need {
             Permission::Account if caller.tenant().is_some() => return Err(caller.missing_role("an account")),
@@ -399,6 +398,19 @@ impl Authenticator {
             self.authorize_on(&mut caller, role, parameters::database(uri.path())?).await?;
         }
         Ok(caller)
+    }
+
+    /// Checks that the caller's shape token, if any, is valid for the database that is now named `db`. Like a tenant token, it
+    /// must not reach a later database with the same name.
+    pub(crate) async fn check_shape_token(&self, caller: &Caller, db: &DatabaseName) -> Result<()> {
+        let Some(shapes) = &caller.grants else { return Ok(()) };
+        // These come first, because the error for a revoked token reveals the database's token generation.
+        caller.check(Role::Reader, db)?;
+        if !shapes.grants.iter().any(|grant| grant.db == *db) {
+            return Err(ApiError::new(Code::Forbidden, format!("the token does not grant access to database {db}"))
+                .with_hint("create one with `d3bctl token create --shape`"));
+        }
+        Box::pin(self.check_token(db, shapes.origin)).await.map(drop)
     }
 
     async fn check_token(&self, db: &DatabaseName, origin: TokenOrigin) -> Result<u64> {

@@ -73,6 +73,8 @@ pub(super) struct Stream {
     limits: d3b::api::limits::Limits,
     /// Whether the request's admission has paid for its next statement.
     is_prepaid: bool,
+    /// Whether the request was admitted, or its transaction is known to exist. A forged baton must not use up the rate.
+    is_confirmed: bool,
     /// The options of the request, without `level`: Hrana reads are always linearizable.
     options: Options,
     state: Baton,
@@ -115,6 +117,7 @@ impl Stream {
             client: ctx.caller.client(),
             limits: ctx.caller.limits().map(|(_, limits)| *limits).unwrap_or_default(),
             is_prepaid: !is_continued,
+            is_confirmed: false,
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
@@ -158,13 +161,22 @@ impl Stream {
         if let Err(refusal) = self.shared.admission.admit_to_database(&self.db, self.limits) {
             self.failure = Some(Box::new(refusal));
         }
-        self.check_failure().map(|()| Arc::clone(&self.shared.services))
+        self.check_failure()?;
+        self.is_confirmed = true;
+        Ok(Arc::clone(&self.shared.services))
     }
 
     /// Waits until the database's rate limit allows the request's next statement.
     pub async fn pace(&mut self) {
-        if !std::mem::take(&mut self.is_prepaid) && self.failure.is_none() {
+        if !std::mem::take(&mut self.is_prepaid) && self.is_confirmed && self.failure.is_none() {
             self.shared.admission.pace(&self.db, self.limits).await;
+        }
+    }
+
+    /// Records that the baton's transaction exists, and charges the statement that has shown it.
+    async fn confirm_transaction(&mut self) {
+        if !std::mem::replace(&mut self.is_confirmed, true) {
+            self.pace().await;
         }
     }
 
@@ -458,6 +470,9 @@ impl Stream {
             Some(transaction) => self.services().transactions.inspect(db, &transaction.id, sql, options).await,
             None => self.admit()?.reads.inspect(db, sql, options).await,
         };
+        if inspection.is_ok() {
+            self.confirm_transaction().await;
+        }
         if begins {
             self.close().await;
         }
@@ -865,6 +880,7 @@ impl Stream {
         };
         let StatementReply { round, named, is_concurrent } =
             self.services().transactions.run(db, &id, request, self.deadline()).await?;
+        self.confirm_transaction().await;
         match (&round, &mut self.state.transaction) {
             (Round::Incomplete(_), _) => {}
             (Round::Complete(reply), Some(transaction)) if reply.open => {

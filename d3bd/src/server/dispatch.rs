@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::{ApiError, Code, Effect, Reason};
-use d3b_replica::ReadOptions;
+use d3b::{ApiError, Code, Effect};
 use d3b_replica::client::{self, ClientRequest};
 use futures_util::FutureExt as _;
 use hyper::body::Body as _;
@@ -23,7 +22,7 @@ use super::inbound::{Inbound, Source, complete};
 use super::memory::SMALL;
 use super::relay::RelayScope;
 use super::{error, streams, upgrade};
-use crate::api::context::{Head, IDEMPOTENCY_KEY, RequestContext, Shared};
+use crate::api::context::{RequestContext, Shared};
 use crate::api::route::Route;
 use crate::api::router::{self, Endpoint};
 use crate::api::routes::API;
@@ -32,8 +31,6 @@ use crate::auth::access::{Caller, Permission};
 /// How long a request waits for a replica that runs the active SQLite version, and the poll interval.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 const UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How long a refused request waits for the lookup of its idempotency key.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
     let dispatcher = Arc::new(Dispatcher { shared });
@@ -44,12 +41,7 @@ pub(super) fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
         Box::pin(async move {
             let is_client = matches!(inbound.source, Source::Client { .. });
             let origin = dispatcher.shared.options.cors.allowed_origin(&inbound.head.headers).filter(|_| is_client);
-            let mut response = dispatcher.dispatch(matched, &inbound).await;
-            if let Some(refusal) = response.extensions_mut().get_mut::<ApiError>()
-                && refusal.reason == Some(Reason::AccessLimited)
-            {
-                Box::pin(dispatcher.look_up_retry(refusal, &inbound.head)).await;
-            }
+            let response = dispatcher.dispatch(matched, &inbound).await;
             allow_origin(response, origin.cloned())
         })
     };
@@ -133,24 +125,6 @@ impl Dispatcher {
             }
         })
         .await
-    }
-
-    /// Corrects the refusal by a read-only or suspended database if the request's idempotency key may have taken effect. The
-    /// body may be unread, so the request cannot be compared with the stored one, and does not get its result.
-    async fn look_up_retry(&self, refusal: &mut ApiError, head: &Head) {
-        let key = head.headers.get(&IDEMPOTENCY_KEY).and_then(|key| key.to_str().ok()?.parse().ok());
-        let Some((key, db)) = key.zip(refusal.db.as_ref().and_then(|db| db.parse().ok())) else { return };
-        let read = ReadOptions::linearizable(Instant::now() + LOOKUP_TIMEOUT);
-        let earlier = match self.shared.services.databases.request_outcome(db, key, read).await {
-            Err(error) if error.code == Code::NotFound => return,
-            Ok(stored) if stored.outcome.as_ref().is_err_and(|it| it.effect == Effect::None) => return,
-            Ok(stored) => format!("was executed at slot {}", stored.slot),
-            Err(_) => "may have been executed".to_owned(),
-        };
-        refusal.effect = Effect::Unknown;
-        refusal.hint = Some(format!(
-            "a request with this idempotency key {earlier}; to get its result, repeat it once the database is writable"
-        ));
     }
 
     /// Tells a peer whether this replica would serve a relayed request: 204 if so, otherwise 503.

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use d3b::{ApiError, Effect, Retry};
+use d3b::{ApiError, Effect, Reason, Retry};
 use d3b_replica::blocking_future;
 use d3b_replica::client::ClientLink;
 use futures_util::FutureExt as _;
@@ -83,7 +83,7 @@ impl HttpService {
         let head = Arc::new(Head { method, uri: routed, headers, request_id, default_database, json: OnceLock::new() });
         let source = Source::Client { sender, uri: uri.clone(), is_libsql };
         let (response, index) = self.route(&head, source, version, link, InboundBody::Streamed(body)).await;
-        let mut response = write_out(response, &head, has_hrana_errors);
+        let mut response = write_out(response, &head, index, has_hrana_errors);
         self.record(&head, index, &response, started);
         let is_unauthorized = response.status() == StatusCode::UNAUTHORIZED;
         let headers = response.headers_mut();
@@ -147,7 +147,7 @@ impl HttpService {
         };
         let head = Arc::new(Head { method, uri, headers, request_id, default_database, json: OnceLock::new() });
         let (response, index) = self.route(&head, source, version, link, InboundBody::Streamed(body)).await;
-        write_out(response, &head, index.is_some_and(|index| API.routes[index].is_hrana))
+        write_out(response, &head, index, index.is_some_and(|index| API.routes[index].is_hrana))
     }
 
     /// Runs the warp filter. Returns the response and the index of the matched route.
@@ -190,16 +190,23 @@ pub(super) fn close_after(response: &mut Response, version: Version) {
     *response.version_mut() = version;
 }
 
-/// Serializes the response's error, if any, in the format that the client expects.
-fn write_out(mut response: Response, head: &Head, is_libsql: bool) -> Response {
-    // The request may be a retry, and a replica that cannot serve it cannot rule out an earlier attempt either.
+/// Serializes the response's error, if any, in the format that the client expects. `index` identifies the matched route.
+fn write_out(mut response: Response, head: &Head, index: Option<usize>, is_libsql: bool) -> Response {
+    // The request may be a retry, and a replica that does not serve it cannot rule out an earlier attempt either.
     if let Some(error) = response.extensions_mut().get_mut::<ApiError>()
         && !error.settled
         && error.effect == Effect::None
-        && error.code.retry() != Retry::Never
-        && head.headers.contains_key(&IDEMPOTENCY_KEY)
     {
-        error.effect = Effect::Unknown;
+        let has_key = head.headers.contains_key(&IDEMPOTENCY_KEY);
+        let is_commit = index.is_some_and(|index| API.routes[index].is_commit);
+        if error.reason == Some(Reason::AccessLimited) && (has_key || is_commit) {
+            let hint = "if this is a retry, an earlier attempt may have taken effect; repeat it once an admin has run \
+                        `d3bctl limits DB --access read-write`";
+            error.effect = Effect::Unknown;
+            error.hint = Some(hint.to_owned());
+        } else if has_key && error.code.retry() != Retry::Never {
+            error.effect = Effect::Unknown;
+        }
     }
     let write = if is_libsql { hrana::error::write_out } else { error::write_out };
     write(response, &head.request_id)

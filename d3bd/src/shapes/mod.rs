@@ -52,6 +52,8 @@ pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestCo
         request.handle.iter_mut().for_each(|handle| handle.digest = STALE_DIGEST);
         result = Box::pin(serve(&request, ctx)).await;
     }
+    // Another database may have taken the name since the request was admitted. Only a check after the read rules that out.
+    ctx.shared.authenticator.check_shape_token(&ctx.caller, &request.db).await?;
     match (result, &request.handle) {
         // On `must-refetch` the client restarts without reporting an error. If the cause persists, its first request
         // reports it.

@@ -125,7 +125,8 @@ impl ShapeSubscriber {
                 () = self.shared.drain.cancelled() => {}
             }
         };
-        self.auth.caller().await?;
+        let caller = self.auth.caller().await?;
+        self.shared.authenticator.check_shape_token(caller, &self.key.db).await?;
         if chunks.is_empty() {
             let recent = options(Level::Stale { max_staleness: Some(STALENESS_MAX) });
             Box::pin(self.shared.services.reads.wait_until_fresh(recent, Some(&self.key.db))).await?;

@@ -166,6 +166,12 @@ impl TokenOrigin {
     pub fn is_revoked(self, current: u64) -> bool {
         current != 0 && self.generation != current && self.key_created_ms <= current
     }
+
+    /// Returns true if the token claims a later generation than `current`, so it may be meant for a later database with the name.
+    /// A claim that precedes the key is ignored, because that generation may have been pruned.
+    pub fn is_ahead_of(self, current: u64) -> bool {
+        self.generation > current && self.generation >= self.key_created_ms
+    }
 }
 
 impl Tenant {

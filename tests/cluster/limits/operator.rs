@@ -269,6 +269,28 @@ fn rate_limit_delays_the_statements_of_pipelines_and_transactions() {
 }
 
 #[test]
+fn transactions_leave_part_of_the_rate_to_new_requests() {
+    let (auth, tenant) = &start(1);
+    let begin = || auth.send(1, tenant, "POST", "/v1/db/shop/transactions", &json!({})).expect(201);
+    let [ended, live] = [(); 2].map(|()| begin().json::<OpenedTransaction>().transaction);
+    let roll_back = |id: &str| auth.send(1, tenant, "DELETE", &format!("/v1/db/shop/transactions/{id}"), &Value::Null);
+    let query =
+        |id: &str| auth.send(1, tenant, "POST", &format!("/v1/db/shop/query?transaction={id}"), &json!({"sql": COUNT}));
+    let throttled = || metric(auth, "d3b_throttled_requests_total");
+    roll_back(&ended).expect(204);
+    ctl(auth, "limits shop --rate 1");
+    for _ in 0..3 {
+        query(&ended).expect_error(Code::TransactionNotFound);
+    }
+    assert_eq!(throttled(), 0.0);
+    wait_until("a statement is delayed", || query(&live).status == 200 && throttled() > 0.0);
+    auth.sql(tenant, "shop", COUNT).expect(200);
+    let before = throttled();
+    roll_back(&live).expect(204);
+    assert_eq!(throttled(), before);
+}
+
+#[test]
 fn baton_without_an_open_transaction_does_not_skip_admission() {
     let (auth, tenant) = &start(1);
     let send = |baton: &Value, request: Value| -> Value {
@@ -348,15 +370,19 @@ fn refused_retry_does_not_deny_the_effect_of_its_first_attempt() {
         auth.cluster.http.send("POST", &url, &headers, json!({"sql": INSERT}).to_string())
     };
     let slot = insert("executed").expect(200).slot();
+    let path = hold_lock(auth, tenant);
+    let commit = || auth.send(1, tenant, "POST", &path, &json!({}));
+    commit().expect(200);
     for access in ["read-only", "suspended"] {
         ctl(auth, &format!("limits shop --access {access}"));
-        let retry = insert("executed").expect_error(Code::Forbidden);
-        assert_eq!(retry.effect, Effect::Unknown, "{access}");
-        wait_until("a new request has no effect", || {
-            insert("new").expect_error(Code::Forbidden).effect == Effect::None
-        });
+        for key in ["executed", "new"] {
+            assert_eq!(insert(key).expect_error(Code::Forbidden).effect, Effect::Unknown, "{access}");
+        }
+        assert_eq!(auth.sql(tenant, "shop", INSERT).expect_error(Code::Forbidden).effect, Effect::None, "{access}");
     }
+    assert_eq!(commit().expect_error(Code::Forbidden).effect, Effect::Unknown);
     ctl(auth, "limits shop --access default");
+    commit().expect(200);
     assert_eq!(insert("executed").expect(200).slot(), slot);
 }
 

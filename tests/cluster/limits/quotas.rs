@@ -146,10 +146,22 @@ fn quota_limits_new_idempotency_keys_but_not_retries() {
         cluster.http.post_keyed(&replica.url(&format!("/v1/db/{db}/query")), &format!("key-{n}"), &body)
     };
     let first = write("shop", 0).expect(200).slot();
-    let refused = (1..30).find(|n| write("shop", *n).status != 200).expect("expected a refusal");
+    let is_refused = |n: &u32| {
+        // The limit applies to the committed keys, and a read makes the replica commit.
+        assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), *n);
+        write("shop", *n).status != 200
+    };
+    let refused = (1..30).find(is_refused).expect("expected a refusal");
     assert!(!write("shop", refused).expect_error(Code::Overloaded).settled);
     assert_eq!(write("shop", 0).expect(200).slot(), first);
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), refused);
+    let delete = |n: u32| {
+        let body = json!({ "sql": "DELETE FROM t" });
+        cluster.http.post_keyed(&replica.url("/v1/db/shop/query"), &format!("delete-{n}"), &body)
+    };
+    delete(0).expect(200);
+    write("shop", refused).expect_error(Code::Overloaded);
+    assert!((1..10).any(|n| delete(n).status == 429));
     replica.try_sql("shop", "DELETE FROM t", json!([])).expect(200);
     (0..30).for_each(|n| drop(write("free", n).expect(200)));
     ctl(&cluster, 0, "quota shop --size 1MB");
@@ -180,6 +192,26 @@ fn refused_uploads_are_charged_to_their_database_for_the_grace_period() {
     let cluster = start("1s");
     upload(&cluster, "shop", 1, 75_000).expect_error(Code::QuotaExceeded);
     d3b_tests::wait_for("the charge is released", || (upload(&cluster, "shop", 2, 1_000).status == 201).then_some(()));
+}
+
+#[test]
+fn admin_is_exempt_from_the_limits_on_keys_and_uploads() {
+    let options = ClusterOptions::replicas(1).environment("D3B_TEST_KEYS_MIN", "10");
+    let auth = AuthCluster::with(options.environment("D3B_TEST_RECENT_UPLOADS_MIN", "0"));
+    let ann = auth.account("ann", "writer", &["full"]);
+    auth.create(&ann, "full").expect(201);
+    auth.send(1, &auth.root, "PUT", "/v1/db/full/quota", &json!({ "size": 5_000 })).expect(200);
+    let upload = |token: &str, n: u8| {
+        let headers = [("authorization", &*format!("Bearer {token}"))];
+        let url = auth.cluster.replica(1).url(&format!("/v1/db/full/media/file-{n}"));
+        auth.cluster.http.send("PUT", &url, &headers, &[n][..])
+    };
+    assert!((0..30).any(|n| upload(&ann, n).status == 429));
+    for n in 30..60 {
+        // Within a quota of 5 kB, some of these fit and the others are rejected by the log.
+        let status = upload(&auth.root, n).status;
+        assert!(matches!(status, 201 | 413), "{status}");
+    }
 }
 
 /// Sets the quota of a renamed database on a replica that is still inserting the result of `rows` into it.

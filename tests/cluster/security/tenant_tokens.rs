@@ -158,6 +158,7 @@ fn rejections_name_the_cause() {
         ("exp", json!(now_ms()), r#""exp" claim must be a number of seconds"#),
         ("nbf", json!(u32::MAX), "not valid before 2106"),
         ("generation", json!("7"), "must be the database's token_generation"),
+        ("generation", json!(now_ms() + 3_600_000), "does not have token generation"),
         ("db", Value::Null, r#""db" claim is missing"#),
         ("db", json!(["shop"]), r#"must be a database name, not ["shop"]"#),
         ("db", json!("schemas"), "must be a database name"),
@@ -355,11 +356,21 @@ fn shape_token_does_not_reach_a_later_database_with_its_name() {
     let stored = || mint(&auth, &auth.root, &json!({ "shapes": shapes })).token;
     let status = |token: String| auth.get(&token, "/v1/db/shop/shape?table=orders&offset=-1").status;
     let earlier = [signed(), stored()];
+    let subset =
+        admitted(&auth, &signed(), "POST /v1/db/shop/shape?table=orders&offset=-1", json!({ "where": "1 = 1" }));
     for (from, to) in [("shop", "moved"), ("other", "shop")] {
         auth.send(1, &auth.root, "POST", &format!("/v1/db/{from}/rename"), &json!({ "name": to })).expect(200);
     }
     assert_eq!(earlier.map(status), [401, 401]);
     wait_until("new tokens work", || [signed(), stored()].map(status) == [200, 200]);
+    check_statuses([subset], [401]);
+
+    // A 401 would reveal the generation.
+    let web = auth.account("web", "reader", &["moved"]);
+    let web_key = mint(&auth, &web, &json!({ "signing_key": true }));
+    auth.send(1, &auth.root, "DELETE", "/v1/db/shop/tokens", &Value::Null).expect(200);
+    let elsewhere = sign(&key, &json!({ "shapes": [{ "db": "moved", "table": "orders" }] }));
+    assert_eq!([elsewhere, sign(&web_key, &json!({ "shapes": shapes }))].map(status), [403, 403]);
 }
 
 #[test]

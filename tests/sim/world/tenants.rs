@@ -68,7 +68,7 @@ impl TenantRequest {
     pub fn draw(random: &mut Random) -> TenantRequest {
         let name = *random.pick(&NAMES);
         match random.below(40) {
-            0..5 => TenantRequest::Quota(name, *random.pick(&[None, None, Some(1), Some(300)])),
+            0..5 => TenantRequest::Quota(name, *random.pick(&[None, None, Some(1), Some(4_400)])),
             5..12 => TenantRequest::Rename(name, random.pick::<&str>(&NAMES)),
             12..15 => TenantRequest::Branch(name, random.pick::<&str>(&NAMES)),
             15..19 => TenantRequest::Rollback(name),

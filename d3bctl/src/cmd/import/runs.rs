@@ -105,7 +105,8 @@ impl Run {
             print_error("note: the rows of an interrupted import are gone, so the import starts over");
         } else if count > 0 && !restart && latest.as_ref().is_some_and(is_erased) {
             let cause = format!(
-                "{table} may already have rows of this file, but VACUUM ERASE has removed that import's progress"
+                "{table} may already have rows of this file, but that import's progress was removed, \
+                 by VACUUM ERASE or by the quota's limit on stored results"
             );
             let hint = format!("check the table; to import every row, use {start_over}, perhaps with --skip-existing");
             return Err(Exit::Timeout.with_hint(cause, &hint));

@@ -16,7 +16,6 @@ use super::activity::Activity;
 use super::pool::connection::ReadConnection;
 use super::{CancelToken, CatalogueReader, END, LastOutcomes, Pool, deadline, timed_out};
 use crate::catalogue::{not_found, quotas, released};
-use crate::database::InternalSql as _;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, StoredRequest};
 use crate::database::keys::{inheritance, space};
@@ -369,25 +368,29 @@ impl Describer {
         lock(&self.with_many_keys).contains(db)
     }
 
-    /// Checks that a database can store another idempotency key at log time `time_ms`.
+    /// Checks that a database can store another idempotency key at log time `time_ms`. Deletions and aborts get a margin,
+    /// so that a full database can still be cleaned up.
     ///
     /// # Errors
     ///
     /// Fails with `overloaded` if it cannot, or if it cannot be read.
-    pub fn check_key_space(&self, db: &DatabaseName, time_ms: u64) -> Result<(), Rejection> {
+    pub fn check_key_space(&self, db: &DatabaseName, is_deletion: bool, time_ms: u64) -> Result<(), Rejection> {
         let (quota, _) = self.catalogue.quota(db)?;
+        let keys = if is_deletion { space::keys_max_for_deletions(quota) } else { space::keys_max(quota) };
         match self
             .catalogue
-            .read_database(db, deadline(), |connection| Ok(requests::is_full(connection, quota, time_ms)?))
+            .read_database(db, deadline(), |connection| Ok(requests::is_full(connection, keys, time_ms)?))
         {
             Ok(true) => {
-                let keys = space::keys_max(quota);
                 let detail = format!("database {db} has stored the {keys} idempotency keys that its quota allows");
                 Err(Rejection::new(Code::Overloaded, detail).with_hint(
-                    "keys are removed after 27 hours; wait, send SQL without a key, or ask an admin to raise the quota",
+                    "keys are removed after 27 hours; wait, or ask an admin to raise the quota; commits, scripts, media \
+                     changes and d3bctl's writes always store a key",
                 ))
             }
             Err(rejection) if rejection.code != Code::DatabaseNotFound => Err(rejection),
+            // Other writes may still have to be refused.
+            Ok(false) if is_deletion => Ok(()),
             Ok(false) | Err(_) => {
                 lock(&self.with_many_keys).remove(db);
                 Ok(())

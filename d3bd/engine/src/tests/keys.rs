@@ -364,7 +364,9 @@ fn database_with_too_many_keys_has_room_once_they_are_removed() {
         writes += 1;
         assert!(writes < 100);
     }
-    let check = |after_ms| readers.metadata.check_key_space(&db, lab.clock_ms + after_ms).map_err(|it| it.code);
+    assert!(readers.metadata.check_key_space(&db, true, lab.clock_ms).is_ok());
+    assert!(readers.metadata.has_many_keys(&db));
+    let check = |after_ms| readers.metadata.check_key_space(&db, false, lab.clock_ms + after_ms).map_err(|it| it.code);
     assert_eq!(check(KEY_RETENTION_MS), Err(Code::Overloaded));
     assert_eq!(check(KEY_RETENTION_MS + EXPIRED_KEPT_MS), Ok(()));
     assert!(!readers.metadata.has_many_keys(&db));

@@ -33,6 +33,8 @@ struct DatabaseLoad {
     permit: DatabasePermit,
     /// The theoretical arrival time of the [GCRA](https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm).
     due_at: Instant,
+    /// Like `due_at`, for paced statements. It counts all work in full, so it is never earlier.
+    paced_at: Instant,
 }
 
 impl Admission {
@@ -96,13 +98,17 @@ impl Admission {
         let mut databases = lock(&self.databases);
         // Only before the map would grow, to amortize the cost.
         if databases.len() == databases.capacity() {
-            databases.retain(|_, load| load.in_progress() > 0 || load.due_at > now);
+            databases.retain(|_, load| load.in_progress() > 0 || load.paced_at > now);
         }
-        change(databases.entry(db.clone()).or_insert_with(|| DatabaseLoad { permit: Arc::default(), due_at: now }), now)
+        change(databases.entry(db.clone()).or_insert_with(|| DatabaseLoad::new(now)), now)
     }
 }
 
 impl DatabaseLoad {
+    fn new(now: Instant) -> DatabaseLoad {
+        DatabaseLoad { permit: Arc::default(), due_at: now, paced_at: now }
+    }
+
     fn in_progress(&self) -> u64 {
         Arc::strong_count(&self.permit) as u64 - 1
     }
@@ -113,24 +119,32 @@ impl DatabaseLoad {
             return Err((limit, "concurrent requests"));
         }
         if let Some(rate) = limits.rate {
-            let due_at = self.next_due_at(rate, now);
+            let due_at = self.due_at.max(now) + interval(rate);
             if due_at > now + BURST {
                 return Err((rate, "requests per second"));
             }
             self.due_at = due_at;
+            self.delay_statements(rate, now);
         }
         Ok(Arc::clone(&self.permit))
     }
 
-    /// Returns how long a statement must wait.
+    /// Returns how long a statement must wait. Statements leave half of the burst, and at least one turn, to new requests.
     fn pace(&mut self, rate: u64, now: Instant) -> Duration {
-        self.due_at = self.next_due_at(rate, now).min(now + BURST + PAUSE_MAX);
-        self.due_at.saturating_duration_since(now + BURST)
+        let share = BURST.saturating_sub(interval(rate)).min(BURST / 2);
+        let due_at = (self.due_at.max(now) + interval(rate)).min(now + share);
+        self.due_at = self.due_at.max(due_at);
+        self.delay_statements(rate, now);
+        self.paced_at.saturating_duration_since(now + BURST)
     }
 
-    fn next_due_at(&self, rate: u64, now: Instant) -> Instant {
-        self.due_at.max(now) + Duration::from_nanos(1_000_000_000 / rate.max(1))
+    fn delay_statements(&mut self, rate: u64, now: Instant) {
+        self.paced_at = (self.paced_at.max(now) + interval(rate)).min(now + BURST + PAUSE_MAX);
     }
+}
+
+fn interval(rate: u64) -> Duration {
+    Duration::from_nanos(1_000_000_000 / rate.max(1))
 }
 
 #[cfg(test)]
@@ -140,19 +154,19 @@ mod tests {
     #[test]
     fn rate_allows_a_burst_of_one_second_and_does_not_count_refusals() {
         let start = Instant::now();
-        let mut load = DatabaseLoad { permit: Arc::default(), due_at: start };
+        let mut load = DatabaseLoad::new(start);
         let limits = Limits { rate: Some(30), ..Limits::default() };
         let admitted = |ms| (0..100).filter(|_| load.admit(limits, start + Duration::from_millis(ms)).is_ok()).count();
         assert_eq!([0, 10, 100, 600, 60_000].map(admitted), [30, 0, 3, 15, 30]);
     }
 
     #[test]
-    fn paced_statements_wait_for_their_turn_and_keep_new_requests_out() {
+    fn paced_statements_wait_for_their_turn_and_leave_room_for_new_requests() {
         let now = Instant::now();
-        let mut load = DatabaseLoad { permit: Arc::default(), due_at: now };
+        let mut load = DatabaseLoad::new(now);
         assert_eq!([2; 6].map(|rate| load.pace(rate, now).as_millis()), [0, 0, 500, 1_000, 1_000, 1_000]);
         let limits = Limits { rate: Some(2), ..Limits::default() };
         let is_admitted = |ms| load.admit(limits, now + Duration::from_millis(ms)).is_ok();
-        assert_eq!([1_499, 1_500].map(is_admitted), [false, true]);
+        assert_eq!([0, 499, 500].map(is_admitted), [true, false, true]);
     }
 }

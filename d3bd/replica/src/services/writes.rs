@@ -10,10 +10,10 @@ use d3b::command::{Command, GENERATED_KEY_PREFIX};
 use d3b::entry::WriteLimits;
 use d3b::operation::KeyedOperation;
 use d3b::script::{ScriptReader, ScriptText};
-use d3b::sql::Sql;
+use d3b::sql::{Sql, StatementInfo};
 use d3b::{
     AccessChange, ApiError, BlobReference, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Effect,
-    IdempotencyKey, Operation, OperationResult, Slot,
+    IdempotencyKey, MediaChange, Operation, OperationResult, Slot,
 };
 use d3b_driver::{DriverStatus, Event, WriteFailure, WriteRequest, precedes_key_lookup};
 use d3b_paxos::types::Ticks;
@@ -67,6 +67,22 @@ fn conditional_writes(operation: &Operation) -> Option<Vec<Sql>> {
             batch.statements.iter().filter_map(|it| conditional(&it.sql)).collect()
         }
     }
+}
+
+/// Whether an operation is a batch or a transaction that writes nothing but deletions. An abort is an empty transaction.
+fn only_deletes(operation: &Operation) -> bool {
+    let has_no_upload = match operation {
+        Operation::Database(_, DatabaseOperation::Sql(batch)) => {
+            !matches!(batch.media, Some(MediaChange::Upload { .. }))
+        }
+        Operation::Database(_, DatabaseOperation::Transaction(_)) => true,
+        _ => false,
+    };
+    has_no_upload
+        && operation.statements().all(|statement| {
+            let info = statement.sql.info();
+            !info.may_write() || matches!(*info, StatementInfo::Delete | StatementInfo::Drop { .. })
+        })
 }
 
 /// The size of an operation in the log, in bytes.
@@ -201,9 +217,10 @@ impl Writes {
         if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
         }
-        if (options.key.is_some() || !operation.may_have_serial()) && !author.as_ref().is_some_and(|it| it.may_overdraw)
-        {
-            Box::pin(self.reads.check_key_space(operation.database())).await?;
+        let is_exempt = author.as_ref().is_some_and(|it| it.is_exempt || it.may_overdraw);
+        let stores_key = options.key.is_some() || !operation.may_have_serial();
+        if stores_key && !is_exempt && self.reads.readers.metadata.has_many_keys(&executor) {
+            Box::pin(self.reads.check_key_space(executor.clone(), only_deletes(&operation))).await?;
         }
         let size = encoded_size(&operation);
         check_catalogue_size(&operation, size)?;
@@ -218,7 +235,7 @@ impl Writes {
         if is_large && operation.has_only_statements() {
             // Like receiving the request body, this does not count against the deadline.
             let started_at = Instant::now();
-            operation = Box::pin(self.uploads.store_large(operation)).await?;
+            operation = Box::pin(self.uploads.store_large(operation, is_exempt)).await?;
             options.deadline += started_at.elapsed();
         }
         let statement_bytes = operation.statement_bytes();

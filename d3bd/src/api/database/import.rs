@@ -91,7 +91,8 @@ struct ImportRequest {
 async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let upload_max = ctx.shared.options.upload_max;
     let mut body = ctx.take_body()?;
-    let mut spool = ctx.services().uploads.begin(Some(&db), FILE_BYTES_MAX.min(upload_max)).await?;
+    let charged = ctx.charged(&db).cloned();
+    let mut spool = ctx.services().uploads.begin(charged.as_ref(), FILE_BYTES_MAX.min(upload_max)).await?;
     let mut size = 0;
     while let Some(chunk) = body.try_next().await? {
         size += chunk.len();
@@ -117,9 +118,8 @@ async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     let services = Arc::clone(ctx.services());
     let bytes_max = SCRIPT_BYTES_MAX.min(upload_max).min((SQL_ALLOWANCE_BYTES + EXPANSION_MAX * size) as u64);
     let request = StreamContext::begin();
-    let name = db.clone();
     let (text, import) =
-        blocking(move || (request.work(|| import.script(&services, &name, bytes_max)), import)).await?;
+        blocking(move || (request.work(|| import.script(&services, charged.as_ref(), bytes_max)), import)).await?;
     match query::run_script(db, text?, Counters::default(), ctx).await {
         Err(error) => Err(blocking(move || import.locate(error)).await?),
         response => response,
@@ -222,7 +222,7 @@ impl Import {
     }
 
     /// Builds the script, in the blob store if it is too long for the log.
-    fn script(&self, services: &Services, db: &DatabaseName, bytes_max: u64) -> Result<ScriptText> {
+    fn script(&self, services: &Services, charged: Option<&DatabaseName>, bytes_max: u64) -> Result<ScriptText> {
         let mut start: String = self.preamble().map(|sql| sql + ";\n").collect();
         let inserts = self.batches()?.map(|batch| Ok(batch?.into_iter().map(|part| part.sql + ";\n").collect()));
         let mut rest = inserts.chain([Result::<String>::Ok("COMMIT;\n".to_owned())]);
@@ -232,7 +232,7 @@ impl Import {
         }
         let chunks =
             futures_util::stream::iter(std::iter::once(Ok(start)).chain(rest).map(|text| text.map(Into::into)));
-        let store = async { upload(chunks, services, Some(db), bytes_max).await?.finish().await };
+        let store = async { upload(chunks, services, charged, bytes_max).await?.finish().await };
         tokio::runtime::Handle::current().block_on(store).map(ScriptText::Blob).map_err(|error| match error.code {
             Code::TooLarge => {
                 ApiError::new(Code::TooLarge, format!("the statements for this file exceed {bytes_max} bytes"))

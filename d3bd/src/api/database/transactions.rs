@@ -27,7 +27,7 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
         .continues_transactions()
         .status(204);
     api.post(path!("transactions" / { id: String } / "commit"), READ, commit, "Commit a transaction")
-        .continues_transactions()
+        .commits()
         .returns::<SlotResponse>();
     api.post(path!("transactions" / { id: String } / "heartbeat"), READ, heartbeat, "Keep an idle transaction open")
         .continues_transactions()
@@ -68,7 +68,6 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
-    ctx.pace().await;
     if !ctx.services().transactions.roll_back(db.clone(), &id.parse()?, ctx.write_options(&db, &[])?).await? {
         let error = ApiError::new(Code::TransactionNotFound, "transaction not found").with_db(db.as_str());
         return Err(ApiError { settled: true, ..error }.with_hint("it has already ended, and changed nothing"));
@@ -83,7 +82,6 @@ async fn heartbeat(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
 }
 
 async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
-    ctx.pace().await;
     let slot = ctx.services().transactions.commit(db.clone(), &id.parse()?, None, ctx.write_options(&db, &[])?).await?;
     let history = ctx.history(&db).await;
     Ok(with_position(json(&SlotResponse { slot: history.position(slot).0 }), history, slot))
@@ -101,7 +99,6 @@ pub(crate) async fn query(
         return Err(bad_request("idempotency keys are not supported inside a transaction")
             .with_hint("committing a transaction is already idempotent"));
     }
-    ctx.pace().await;
     let deadline = ctx.deadline();
     let extension = ctx.options.timeout.extension();
     let request = StatementRequest {
@@ -117,6 +114,8 @@ pub(crate) async fn query(
     };
     let StepResult { result, open } =
         ctx.services().transactions.run(db.clone(), &id.parse()?, request, deadline).await?.round.complete()?;
+    // Only now is the transaction known to exist. A made-up ID must not use up the rate of other clients.
+    ctx.pace().await;
     let result = result.map_err(|rejection| {
         let error = ApiError::from(rejection).with_db(db.as_str());
         if open || error.effect == Effect::RolledBack {

@@ -97,7 +97,7 @@ impl Run<'_> {
                 self.judge(request, "the batch", reply, predict).map(drop)
             }
             Route::Script => {
-                let path = if statements.len() % 2 == 0 { "script?overdraft=true" } else { "script" };
+                let path = if statements.len().is_multiple_of(2) { "script?overdraft=true" } else { "script" };
                 let reply = self.post(request, path, (statements.join(";\n") + ";").as_bytes())?;
                 self.judge(request, "the script", reply, |db| db.script(statements).map(|()| Vec::new())).map(drop)
             }

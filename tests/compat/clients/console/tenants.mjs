@@ -145,7 +145,7 @@ async function usage() {
   await browser.click("bob");
   await browser.see("This is the cluster default.");
   const { reads, writes } = await send("GET", "db/bob");
-  assert.deepEqual((await browser.texts(".figures dd")).slice(0, 4), ["293 KiB", "0 B", `${reads}`, `${writes}`]);
+  assert.deepEqual((await browser.texts(".figures dd")).slice(0, 4), ["297 KiB", "0 B", `${reads}`, `${writes}`]);
   await browser.click("Change quota");
   await browser.select("Quota", "Limit the size");
   await browser.set("Size", "100");

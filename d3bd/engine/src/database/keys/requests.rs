@@ -279,11 +279,11 @@ fn oldest(database: &impl InternalSql, count: usize) -> rusqlite::Result<Vec<Old
     database.list(sql, [count], |row| Ok(OldRow { slot: row.get(0)?, used_ms: row.get(1)?, result_bytes: row.get(2)? }))
 }
 
-/// Whether a database has [`space::keys_max`], and a write at log time `time_ms` would [remove](expire) none of them.
-pub(crate) fn is_full(database: &impl InternalSql, quota: Option<u64>, time_ms: u64) -> rusqlite::Result<bool> {
+/// Whether a database has `keys_max` keys, and a write at log time `time_ms` would [remove](expire) none of them.
+pub(crate) fn is_full(database: &impl InternalSql, keys_max: u64, time_ms: u64) -> rusqlite::Result<bool> {
     let keys: u64 = database.value("/*d3b*/SELECT keys FROM sqlite_d3b_state", [])?;
     let is_removable = |row: &OldRow| is_expired(row.used_ms, time_ms.saturating_sub(EXPIRED_KEPT_MS));
-    Ok(keys >= space::keys_max(quota) && !oldest(database, 2)?.get(1).is_some_and(is_removable))
+    Ok(keys >= keys_max && !oldest(database, 2)?.get(1).is_some_and(is_removable))
 }
 
 /// The stored outcome of a request.

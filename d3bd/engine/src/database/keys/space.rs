@@ -28,6 +28,12 @@ pub(crate) fn keys_max(quota: Option<u64>) -> u64 {
     quota.map_or(u64::MAX, |quota| (quota / KEY_BYTES).max(*KEYS))
 }
 
+/// Like [`keys_max`], with a margin for deletions and aborts.
+pub(crate) fn keys_max_for_deletions(quota: Option<u64>) -> u64 {
+    let keys = keys_max(quota);
+    keys.saturating_add(keys / 8)
+}
+
 /// Totals for `sqlite_d3b_requests`, stored in `sqlite_d3b_state`. The catalogue does not maintain them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct KeySpace {

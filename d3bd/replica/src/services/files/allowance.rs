@@ -1,7 +1,7 @@
 //! Bounds the uploads that a database with a quota can leave in the blob store.
 //!
 //! A file stays for the grace period even if its write is refused, or the next write deletes it. The quota sees neither. So each
-//! upload is charged to its database from its first byte until its grace period ends.
+//! upload is charged to its database from its first byte until its grace period ends. Admins of all databases are exempt.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

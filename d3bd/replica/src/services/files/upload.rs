@@ -65,13 +65,13 @@ impl Uploads {
     }
 
     /// Moves a [large](is_large) operation into the blob store. Returns the operation to propose.
-    pub(crate) async fn store_large(&self, operation: Operation) -> Result<Operation, ApiError> {
+    pub(crate) async fn store_large(&self, operation: Operation, is_exempt: bool) -> Result<Operation, ApiError> {
         let db = operation.database();
         let earliest_ms = operation.earliest_ms();
         let encoded =
             blocking(move || postcard::to_io(&operation, Vec::new()).expect("every operation is serializable"));
         let mut bytes = Bytes::from(encoded.await?);
-        let mut upload = self.begin(Some(&db), Operation::LARGE_BYTES_MAX).await?;
+        let mut upload = self.begin((!is_exempt).then_some(&db), Operation::LARGE_BYTES_MAX).await?;
         while !bytes.is_empty() {
             upload.write(bytes.split_to(bytes.len().min(CHUNK_BYTES))).await?;
         }

@@ -57,7 +57,7 @@ impl Reads {
     }
 
     /// Checks that a signed token for `db` was neither revoked nor issued for an earlier database, and returns the name's token
-    /// generation. If the token claims a later one, this replica catches up first.
+    /// generation. If the token claims a later one, this replica catches up first, and refuses it if they still differ.
     ///
     /// # Errors
     ///
@@ -69,7 +69,7 @@ impl Reads {
         deadline: Instant,
     ) -> Result<u64, ApiError> {
         let mut current = self.token_generation(db).await?;
-        if origin.is_revoked(current) && origin.generation > current {
+        if origin.is_ahead_of(current) {
             let slot = self.catch_up(deadline).await?;
             self.wait(Demand::Quick(Some(db)), slot, deadline).await?;
             current = self.token_generation(db).await?;
@@ -104,12 +104,11 @@ impl Reads {
     }
 
     /// Checks that `db` can store the idempotency key of a write, as of this replica's last applied entry.
-    pub(crate) async fn check_key_space(&self, db: DatabaseName) -> Result<(), ApiError> {
-        if !self.readers.metadata.has_many_keys(&db) {
-            return Ok(());
-        }
+    pub(crate) async fn check_key_space(&self, db: DatabaseName, is_deletion: bool) -> Result<(), ApiError> {
         let driver = Arc::clone(&self.driver);
-        Ok(self.look_up(move |readers| readers.metadata.check_key_space(&db, driver.log_time_ms()?)).await?)
+        Ok(self
+            .look_up(move |readers| readers.metadata.check_key_space(&db, is_deletion, driver.log_time_ms()?))
+            .await?)
     }
 
     /// Checks that a request's tenant token has not been revoked, and that `db` is not suspended. This replica may have admitted the
@@ -150,10 +149,13 @@ impl Reads {
 }
 
 fn check_generation(db: &DatabaseName, origin: TokenOrigin, current: u64) -> Result<(), ApiError> {
-    if !origin.is_revoked(current) {
+    let detail = if origin.is_revoked(current) {
+        format!("invalid token: the tokens of database {db} were revoked, or it was dropped or renamed")
+    } else if origin.is_ahead_of(current) {
+        format!("invalid token: database {db} does not have token generation {}", origin.generation)
+    } else {
         return Ok(());
-    }
-    let detail = format!("invalid token: the tokens of database {db} were revoked, or it was dropped or renamed");
+    };
     Err(ApiError::new(Code::Unauthorized, detail)
         .with_hint(format!("get a new token; one that an application signs needs the claim \"generation\": {current}")))
 }
