@@ -59,7 +59,6 @@ pub use image::{Contents, DatabaseImage, Export, Pace, snapshot};
 pub use reader::Readers;
 pub use reader::scrub::{self, release};
 pub use schedule::failure::Failures;
-pub use schedule::hold::UnappliedWrite;
 pub use schedule::job::Job;
 pub use schedule::{EngineLoad, ReplayScope, Scheduler};
 

@@ -44,7 +44,7 @@ pub use outcomes::LastOutcomes;
 pub use pool::cancel_token::CancelToken;
 pub use pool::connection::{ReadConnection, STEPS_PER_CALL};
 pub use pool::{Fence, Pool, filter_functions, timed_out};
-pub use progress::{CommitProgress, Demand, SlowQueue};
+pub use progress::{CommitProgress, Demand, SlowQueue, UnappliedWrite};
 pub use query::Queries;
 pub use query::cache::Kind;
 pub use query::inspect::Inspection;

@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
-use d3b::{DatabaseId, DatabaseName, Slot, lock};
+use d3b::{Command, DatabaseId, DatabaseName, DatabaseOperation, Operation, Slot, lock};
 use d3b_sqlite::time_slice::TimeSlice;
 use foldhash::HashMap;
 
 use super::activity::CpuAccount;
-use crate::schedule::hold::UnappliedWrite;
 
 /// Approximate memory of all queued entries, in bytes, at which writes to slow databases get backpressure.
 pub(crate) const CROWDED_BYTES: usize = if cfg!(test) { 256 << 10 } else { 64 << 20 };
@@ -74,6 +73,22 @@ pub(crate) struct Lag {
     pub is_held_up: bool,
     /// Whether a read has requested the entries.
     pub is_requested: bool,
+}
+
+/// A write that is in the log, and has no result on this replica yet.
+#[derive(Debug, Clone)]
+pub struct UnappliedWrite {
+    pub slot: Slot,
+    /// The entry's log time, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    pub command: Arc<Command>,
+}
+
+impl UnappliedWrite {
+    /// The catalogue commits its changes before their database's job sees them, and a comparison is not executed.
+    pub(crate) fn can_be_held(&self) -> bool {
+        matches!(&self.command.keyed.operation, Operation::Database(_, it) if !matches!(it, DatabaseOperation::Compare))
+    }
 }
 
 /// The writes that wait for a database's slow job.

@@ -5,29 +5,12 @@
 //! contain it, which an earlier process or a peer's copy could have caused.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use d3b::entry::{Hold, HoldReport};
-use d3b::{Command, DatabaseId, DatabaseOperation, Operation, Slot};
+use d3b::{DatabaseId, Slot};
 
 use super::Scheduler;
 use super::record::RecordState;
-
-/// A write that is in the log, and has no result on this replica yet.
-#[derive(Debug, Clone)]
-pub struct UnappliedWrite {
-    pub slot: Slot,
-    /// The entry's log time, in milliseconds since the Unix epoch.
-    pub time_ms: u64,
-    pub command: Arc<Command>,
-}
-
-impl UnappliedWrite {
-    /// The catalogue commits its changes before their database's job sees them, and a comparison is not executed.
-    pub(crate) fn can_be_held(&self) -> bool {
-        matches!(&self.command.keyed.operation, Operation::Database(_, it) if !matches!(it, DatabaseOperation::Compare))
-    }
-}
 
 impl Scheduler {
     /// Replaces the hold. `voided` has the entries of the previous one that the cluster has voided.

@@ -11,14 +11,13 @@ use d3b::{
 };
 use d3b_sqlite::time_slice::TimeSlice;
 
-use super::hold::UnappliedWrite;
 use crate::catalogue::access::AuthFailure;
 use crate::catalogue::file_task::FileTask;
 use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
 use crate::entry::Entry;
 use crate::reader::activity::CpuAccount;
-use crate::reader::progress::{Lag, SlowQueue};
+use crate::reader::progress::{Lag, SlowQueue, UnappliedWrite};
 
 /// Approximate memory overhead per queued entry, in bytes.
 const ENTRY_OVERHEAD: usize = 512;

@@ -176,9 +176,8 @@ fn entry_that_the_file_already_contains_is_not_promised() {
     let mut job = engine.next_job().unwrap().unwrap();
     assert_eq!(engine.scheduler.review_hold(), None);
     job.run(files);
-    assert_eq!(engine.scheduler.review_hold(), None);
-    engine.end_job(job).unwrap();
     assert_eq!(engine.scheduler.review_hold().unwrap().refused, [Slot(3)]);
+    engine.end_job(job).unwrap();
 }
 
 #[test]

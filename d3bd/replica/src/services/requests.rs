@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use d3b::api::{RunningRequest, WaitState};
 use d3b::{ApiError, Author, Code, DatabaseId, DatabaseName, Identity, Role, Slot};
 use d3b_driver::Event;
-use d3b_engine::UnappliedWrite;
+use d3b_engine::reader::UnappliedWrite;
 use d3b_paxos::types::HELD_MAX;
 
 use super::cluster::members::Members;
