@@ -421,13 +421,13 @@ fn may_look_up(error: &ApiError) -> bool {
     error.is_refusal() && error.effect == Effect::None && !matches!(error.code, Code::Unauthorized | Code::Forbidden)
 }
 
-/// Explains a timeout while a write was waiting for capacity in the engine's queues.
+/// Refuses a write that has timed out while it was waiting for capacity in the engine's queues.
 fn crowded(error: ApiError) -> ApiError {
     if error.code != Code::RequestTimeout {
         return error;
     }
-    let detail = "timed out because too many earlier writes are waiting behind long-running ones".to_owned();
-    ApiError { detail, ..error }.with_hint("retry later with the same idempotency key, or increase the timeout")
+    ApiError::new(Code::Overloaded, "too many earlier writes are waiting behind long-running ones")
+        .with_hint("retry later with the same idempotency key, or increase the timeout")
 }
 
 /// Generates an idempotency key for a write that has none. Must be unguessable: it grants access to the stored result.
