@@ -8,7 +8,7 @@ use d3b::{Code, Digest};
 use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_for, wait_until};
 use serde_json::{Value, json};
 
-use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
+use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE, without_automatic_cancellation};
 
 /// Panics in builds with debug assertions if `D3B_TEST_DEADLY` is `poison`.
 const POISON: &str = "INSERT INTO t VALUES('poison that panics')";
@@ -114,7 +114,8 @@ fn unreadable_database_keeps_media_and_must_be_dropped() {
 
 #[test]
 fn drop_behind_long_write_blocks_no_other_work() {
-    let cluster = Cluster::with(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE));
+    let options = ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE);
+    let cluster = Cluster::with(without_automatic_cancellation(options));
     cluster.create_with("busy", "t(x)");
     cluster.create_with("other", "t(x)");
     let replica = cluster.replica(1);

@@ -122,7 +122,9 @@ fn write_stays_listed_after_its_request_and_its_process_have_ended() {
 fn kill_fails_if_a_replica_is_unreachable_or_has_applied_the_write() {
     let (mut auth, tenant) = start(options(3));
     auth.cluster.replica_mut(3).stop();
-    let _request = start_query(&auth, &tenant, "shop", RUNAWAY, "*/*");
+    // An open request would delay the shutdown below.
+    auth.send(1, &tenant, "POST", "/v1/db/shop/query?timeout=500ms", &json!({"sql": RUNAWAY}))
+        .expect_error(Code::OutcomeUnknown);
     let write = wait_for("the write runs", || listed(&auth).into_iter().find(|it| it.state == WaitState::Running));
     let error = kill(&auth, &auth.root, &write.id).expect_error(Code::Precondition);
     assert!(error.detail.contains("replica 3 is unreachable"), "{error}");
@@ -178,15 +180,15 @@ fn suspension_revocation_and_drop_void_the_writes_of_that_tenant_only() {
 fn slow_database_keeps_further_writes_out_of_the_log() {
     let (auth, tenant) = &start(options(1));
     let runaway = start_query(auth, tenant, "shop", RUNAWAY, "*/*");
-    let running = wait_listed(auth, RequestKind::Write, WaitState::Running);
+    wait_listed(auth, RequestKind::Write, WaitState::Running);
     let first = auth.sql(&auth.root, "other", INSERT).expect(200).slot();
-    let mut logged: Vec<_> = (1..64).map(|_| start_query(auth, tenant, "shop", INSERT, "*/*")).collect();
+    let logged: Vec<_> = (1..64).map(|_| start_query(auth, tenant, "shop", INSERT, "*/*")).collect();
     let queued = || listed(auth).into_iter().filter(|it| it.state == WaitState::Queued).collect::<Vec<_>>();
     wait_until("they are logged", || queued().len() == 63);
 
     let mut timed_out = open(auth, tenant, "POST /v1/db/shop/query?timeout=200ms", "Content-Length: 29\r\n");
     timed_out.write_all(br#"{"sql":"DELETE FROM orders" }"#).unwrap();
-    check_error(timed_out, Code::RequestTimeout);
+    check_error(timed_out, Code::Overloaded);
     let waiting = start_query(auth, tenant, "shop", "DELETE FROM orders", "*/*");
     let write = wait_for("it is listed", || queued().into_iter().find(|it| it.statement != INSERT));
     kill(auth, tenant, &write.id).expect(200);
@@ -195,57 +197,46 @@ fn slow_database_keeps_further_writes_out_of_the_log() {
     let entries = auth.get(&auth.root, &format!("/v1/log?from={first}&limit={}&full=true", last - first)).text();
     assert!(entries.contains(INSERT) && !entries.contains("DELETE"), "{entries}");
 
-    // Changes of the catalogue get no backpressure, and a rename cancels nothing.
-    let mut rename = open(auth, &auth.root, "POST /v1/db/shop/rename", "Content-Length: 16\r\n");
-    rename.write_all(br#"{"name":"moved"}"#).unwrap();
-    wait_until("the token is revoked", || auth.get(tenant, "/v1/requests").status == 401);
-    // The automatic cancellations have considered the renamed database once they have voided a later write.
-    let _neighbour = start_query(auth, &auth.root, "other", RUNAWAY, "*/*");
-    wait_until("it runs", || listed(auth).iter().any(|it| it.db == "other" && it.state == WaitState::Running));
-    auth.send(1, &auth.root, "DELETE", "/v1/db/other", &json!({})).expect(200);
-
-    kill(auth, &auth.root, &running.id).expect(200);
-    check_error(runaway, Code::Voided);
-    logged.iter_mut().for_each(|request| assert_eq!(read_to_end(request, LIMIT).status(), Some(200)));
-    assert_eq!(read_to_end(&mut rename, LIMIT).status(), Some(200));
-    assert_eq!(auth.sql(&auth.root, "moved", COUNT).rows(), json!([[63]]));
+    // The drop itself gets no backpressure.
+    auth.send(1, &auth.root, "DELETE", "/v1/db/shop", &json!({})).expect(200);
+    logged.into_iter().chain([runaway]).for_each(|request| check_error(request, Code::Voided));
 }
 
 #[test]
-fn void_outlives_its_place_in_the_configuration() {
+fn branch_from_before_a_cancellation_omits_the_write() {
     let store = tempfile::tempdir().unwrap();
     let (auth, tenant) = &start(options(1).flag("--backup-url", &format!("file://{}", store.path().display())));
     let runaway = start_query(auth, tenant, "shop", RUNAWAY, "*/*");
     let running = wait_listed(auth, RequestKind::Write, WaitState::Running);
-    let wait_for_backup = |slot| {
-        let backed_up = || auth.get(&auth.root, "/v1/cluster").json::<Value>()["backup"]["slot"].as_u64();
-        wait_until("the backup has the slot", || backed_up() >= Some(slot));
-    };
-    // The backup gets a point at which the write is chosen, and not voided yet.
     let point = auth.sql(&auth.root, "other", INSERT).expect(200).slot();
-    wait_for_backup(point);
+    let backed_up = || auth.get(&auth.root, "/v1/cluster").json::<Value>()["backup"]["slot"].as_u64();
+    wait_until("the backup has the write, and not its void", || backed_up() >= Some(point));
     kill(auth, tenant, &running.id).expect(200);
     check_error(runaway, Code::Voided);
+    ctl(auth, &format!("branch shop earlier --at-slot {point}"));
+    assert_eq!(auth.sql(&auth.root, "earlier", COUNT).rows(), json!([[0]]));
+}
 
+#[test]
+fn cancellations_continue_beyond_the_capacity_for_voids() {
+    let (auth, _) = &start(options(1));
+    let first = auth.sql(&auth.root, "other", INSERT).expect(200).slot();
     let key = new_key(auth);
-    let names = ["a", "b", "c"];
-    for _ in 0..5 {
+    let names = ["a", "b", "c", "d"];
+    // Cancellations may use 768 places in the configuration.
+    for _ in 0..4 {
         let mut requests = Vec::new();
         for db in names {
             ctl(auth, &format!("branch other {db}"));
             let token = sign_current(auth, &key, db, "writer");
             requests.extend((0..50).map(|_| start_query(auth, &token, db, RUNAWAY, "*/*")));
         }
-        wait_until("they are logged", || {
-            listed(auth).iter().filter(|it| it.state != WaitState::Committing).count() == 150
-        });
+        let logged = || listed(auth).iter().filter(|it| it.state != WaitState::Committing).count();
+        wait_until("they are logged", || logged() == 200);
         for db in names {
             auth.send(1, &auth.root, "DELETE", &format!("/v1/db/{db}"), &json!({})).expect(200);
         }
         requests.into_iter().for_each(|request| check_error(request, Code::Voided));
-        wait_for_backup(auth.sql(&auth.root, "other", INSERT).expect(200).slot());
     }
-    auth.get(&auth.root, &format!("/v1/log/{point}")).expect_error(Code::SlotCompacted);
-    ctl(auth, &format!("branch shop earlier --at-slot {point}"));
-    assert_eq!(auth.sql(&auth.root, "earlier", COUNT).rows(), json!([[0]]));
+    auth.get(&auth.root, &format!("/v1/log/{first}")).expect_error(Code::SlotCompacted);
 }

@@ -20,6 +20,11 @@ pub(crate) const LASTING: &str =
 pub(crate) const PAUSE_VARIABLE: &str = "D3B_TEST_PAUSE";
 pub(crate) const PAUSE: &str = "10";
 
+/// Makes a drop or a replacement wait for its database's slow writes, as it does when a member cannot promise to cancel them.
+pub(crate) fn without_automatic_cancellation(options: ClusterOptions) -> ClusterOptions {
+    options.environment("D3B_TEST_CANCEL_AFTER", "3600000")
+}
+
 /// Number of reads running on a replica.
 fn reads_running(replica: &TestReplica) -> u64 {
     let numbers = String::from_utf8(replica.get("/metrics").expect(200).body).expect("expected UTF-8 text");

@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 
 use super::poison::restart_until;
 use crate::backup::continuous::{TestBucket, wait_for_backup};
-use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE};
+use crate::limits::slow_queries::{LASTING, PAUSE, PAUSE_VARIABLE, without_automatic_cancellation};
 
 fn start(options: ClusterOptions) -> Cluster {
-    let cluster = Cluster::with(options);
+    let cluster = Cluster::with(without_automatic_cancellation(options));
     for db in ["stuck", "other"] {
         cluster.create_with(db, "t(x)");
         cluster.replica(1).run(db, "INSERT INTO t VALUES('first')");

@@ -28,7 +28,8 @@ const WITHDRAW_TIMEOUT: Duration = Duration::from_millis(1_500);
 const WITHDRAW_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often running work is authorized again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A younger write is not cancelled automatically, because that briefly pauses all writes.
+/// Writes are only cancelled automatically once the first in their queue is this old, because that briefly pauses all writes.
+/// Tests can override it.
 const ABANDONED_AGE_MIN_MS: u64 = 1_000;
 /// How long the cluster may take to decide about a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,6 +47,8 @@ pub struct Requests {
 struct SlowWrite {
     database: DatabaseId,
     write: UnappliedWrite,
+    /// The log time of the first entry in its queue, in milliseconds.
+    head_ms: u64,
     /// Its CPU time on this replica, if it is running.
     cpu: Option<Duration>,
 }
@@ -117,6 +120,7 @@ impl Requests {
             found.extend(own.map(|write| SlowWrite {
                 database,
                 write: write.clone(),
+                head_ms: queue.writes[0].time_ms,
                 cpu: (running == write.slot).then(|| queue.cpu.used()),
             }));
         }
@@ -230,8 +234,9 @@ impl Requests {
     }
 
     async fn is_abandoned(&self, entry: &SlowWrite) -> Result<bool, ApiError> {
-        let SlowWrite { database, write: UnappliedWrite { time_ms, ref command, .. }, .. } = *entry;
-        let is_old = self.driver.log_time_ms().is_ok_and(|now| now >= time_ms.saturating_add(ABANDONED_AGE_MIN_MS));
+        let SlowWrite { database, head_ms, write: UnappliedWrite { ref command, .. }, .. } = *entry;
+        let age_min_ms = d3b::test_override("D3B_TEST_CANCEL_AFTER").unwrap_or(ABANDONED_AGE_MIN_MS);
+        let is_old = self.driver.log_time_ms().is_ok_and(|now| now >= head_ms.saturating_add(age_min_ms));
         let Some(author) = command.author.as_ref().filter(|_| is_old) else { return Ok(false) };
         let db = command.keyed.operation.database();
         if self.reads.readers.catalogue.known_id(&db) != Some(database) {
