@@ -1,6 +1,6 @@
 //! Removes the values from SQL text.
 
-use super::lexer::{SqlToken, TokenKind, tokens};
+use super::lexer::{SqlToken, TokenKind, scan, tokens};
 
 /// What replaces a value.
 const VALUE: SqlToken<'static> = SqlToken { kind: TokenKind::Parameter, text: "?" };
@@ -8,18 +8,20 @@ const VALUE: SqlToken<'static> = SqlToken { kind: TokenKind::Parameter, text: "?
 /// What replaces a list of values.
 const LIST: &str = "(...)";
 
-/// Returns the tokens of a statement, with [`VALUE`] for each string, number and blob.
+/// Returns the tokens of a statement, with [`VALUE`] for each string, number and blob. Each comes with the text after it.
 ///
 /// SQLite treats a double-quoted name as a string if no such column exists. Such names are therefore kept only where a
 /// string cannot appear: next to a dot, and after FROM, JOIN, INTO, UPDATE or TABLE.
-fn redacted(sql: &str) -> impl Iterator<Item = SqlToken<'_>> + Clone {
+fn redacted(sql: &str) -> impl Iterator<Item = (SqlToken<'_>, &str)> {
+    let mut rest = sql;
     let mut tokens = tokens(sql).peekable();
     let mut expects_name = false;
     let mut follows_distinct = false;
     std::iter::from_fn(move || {
         let token = tokens.next()?;
+        rest = &rest[token.text.len()..];
         let is_value = match token.kind {
-            TokenKind::Space => return Some(SqlToken { text: " ", ..token }),
+            TokenKind::Space => return Some((SqlToken { text: " ", ..token }, rest)),
             TokenKind::Quoted if token.text.starts_with('"') => {
                 !expects_name && tokens.peek().is_none_or(|next| next.text != ".")
             }
@@ -32,7 +34,7 @@ fn redacted(sql: &str) -> impl Iterator<Item = SqlToken<'_>> + Clone {
             || token.is_any(&["JOIN", "INTO", "UPDATE", "TABLE"])
             || token.is("FROM") && !follows_distinct;
         follows_distinct = token.is("DISTINCT");
-        Some(if is_value { VALUE } else { token })
+        Some((if is_value { VALUE } else { token }, rest))
     })
 }
 
@@ -40,7 +42,7 @@ fn redacted(sql: &str) -> impl Iterator<Item = SqlToken<'_>> + Clone {
 /// The result has at most `length_max` bytes, and ends with `...` if truncated.
 pub fn without_values(sql: &str, length_max: usize) -> String {
     let mut text = String::new();
-    for token in redacted(sql) {
+    for (token, _) in redacted(sql) {
         text.push_str(crate::truncate_bytes(token.text, length_max + char::MAX_LEN_UTF8));
         if text.len() > length_max {
             return truncated(&text, length_max);
@@ -54,16 +56,15 @@ pub fn without_values(sql: &str, length_max: usize) -> String {
 pub fn normalized(sql: &str, length_max: usize) -> String {
     let mut text = String::new();
     let mut tokens = redacted(sql);
-    while let Some(token) = tokens.next() {
+    while let Some((token, rest)) = tokens.next() {
         match token.kind {
             TokenKind::Space if text.is_empty() || text.ends_with(' ') => {}
             TokenKind::Parameter => text.push_str(VALUE.text),
-            _ if token.text == "(" && skip_values(&mut tokens) => {
-                let previous_row = text.trim_end().strip_suffix(',').map(str::trim_end).filter(|it| it.ends_with(LIST));
-                match previous_row {
-                    Some(previous) => text.truncate(previous.len()),
-                    None => text.push_str(LIST),
-                }
+            _ if token.text == "("
+                && let Some(rest) = skip_rows(rest) =>
+            {
+                text.push_str(LIST);
+                tokens = redacted(rest);
             }
             _ => text.push_str(crate::truncate_bytes(token.text, length_max + char::MAX_LEN_UTF8)),
         }
@@ -75,24 +76,46 @@ pub fn normalized(sql: &str, length_max: usize) -> String {
     text
 }
 
-/// If only values precede the next closing parenthesis, skips them with it and returns true.
-fn skip_values<'a>(tokens: &mut (impl Iterator<Item = SqlToken<'a>> + Clone)) -> bool {
-    let mut rest = tokens.clone();
-    let mut has_value = false;
-    while let Some(token) = rest.next() {
-        match token.text {
-            ")" if has_value => {
-                *tokens = rest;
-                return true;
+/// The last part of a list of rows that [`skip_rows`] has seen.
+#[derive(Clone, Copy)]
+enum Seen {
+    Opening,
+    Value,
+    Closing,
+    Comma,
+}
+
+/// If only values precede the next closing parenthesis, returns the text after it, and after any further such rows.
+///
+/// They can be most of a long statement. Going through [`redacted`] would take twice as long.
+fn skip_rows(sql: &str) -> Option<&str> {
+    let mut seen = Seen::Opening;
+    let mut end = None;
+    let mut at = 0;
+    while at < sql.len() {
+        let rest = &sql.as_bytes()[at..];
+        let (kind, length) = scan(rest, 0);
+        at += length;
+        seen = match (seen, kind, &rest[..length]) {
+            (_, TokenKind::Space, _) => seen,
+            (Seen::Closing, _, b",") => Seen::Comma,
+            (Seen::Comma, _, b"(") => Seen::Opening,
+            (Seen::Closing | Seen::Comma, ..) => break,
+            (Seen::Value, _, b")") => {
+                end = Some(at);
+                Seen::Closing
             }
-            " " | "," | "-" | "+" => {}
+            (_, _, b"," | b"-" | b"+") => seen,
+            (_, TokenKind::Number | TokenKind::Parameter, _) | (_, _, [b'\'' | b'"', ..]) => Seen::Value,
             // The prefix of a blob.
-            "x" | "X" if rest.clone().next() == Some(VALUE) => {}
-            _ if token.kind == TokenKind::Parameter || token.is_any(&["NULL", "TRUE", "FALSE"]) => has_value = true,
+            (_, _, b"x" | b"X") if rest.get(1) == Some(&b'\'') => seen,
+            (_, _, word) if ["NULL", "TRUE", "FALSE"].iter().any(|it| word.eq_ignore_ascii_case(it.as_bytes())) => {
+                Seen::Value
+            }
             _ => break,
-        }
+        };
     }
-    false
+    end.map(|end| &sql[end..])
 }
 
 fn truncated(text: &str, length_max: usize) -> String {
@@ -115,6 +138,7 @@ mod tests {
             "SELECT random(), f(x), f(x, ?) WHERE a IN (...)",
         );
         check("SELECT a IS DISTINCT FROM \"Ada\" FROM \"t\"", "SELECT a IS DISTINCT FROM ? FROM \"t\"");
+        check("VALUES (1), (\"t\".a), (2),(3), ()", "VALUES (...), (\"t\".a), (...), ()");
         for rows in [1, 100] {
             let rows = vec!["(1, NULL, x'00', 'a)')"; rows].join(" ,\n");
             check(&format!("INSERT INTO t(a) VALUES {rows} RETURNING a"), "INSERT INTO t(a) VALUES (...) RETURNING a");
