@@ -180,7 +180,7 @@ impl FileTask {
             // The sinks and subscribers of the name must see a gap, not the earlier changes of this database.
             changes::set_enabled(database, entry.slot, false)?;
             // Its keys and results belong to the old name.
-            crate::database::keys::requests::release_all(database, entry.slot)?;
+            crate::database::keys::requests::release_all(database, entry)?;
         }
         let inherit = || -> Result<(), InstallError> {
             let from = self.open_source(watermarks)?.into_connection()?;

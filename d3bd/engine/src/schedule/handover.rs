@@ -240,6 +240,10 @@ impl Handover {
         }
         if let Some(predecessor) = self.predecessor {
             scheduler.discard_if_failing(predecessor);
+            if self.kind == TaskKind::Rename && self.ends_predecessor {
+                // What it has done under its old name does not belong to the database that it replaces.
+                scheduler.readers.activity.forget(self.queue);
+            }
             scheduler.readers.activity.transfer(predecessor, self.queue);
         }
         if self.kind == TaskKind::Drop {

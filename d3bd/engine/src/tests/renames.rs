@@ -7,7 +7,7 @@ use d3b::{Counters, ResultParts};
 
 use super::crash::content;
 use super::*;
-use crate::database::keys::requests::KEY_RETENTION_MS;
+use crate::database::keys::requests::{EXPIRED_KEPT_MS, KEY_RETENTION_MS};
 use crate::overlay::StepStamp;
 
 fn insert(database: &str) -> Operation {
@@ -367,6 +367,56 @@ fn replacement_keeps_the_keys_of_both_names() {
     lab.one(create("next"));
     assert_eq!(lab.one_keyed("once", insert("next")).executed_at, prepared.slot);
     assert_eq!(rows(&mut lab, "shop"), Value::Integer(2));
+}
+
+#[test]
+fn replacement_with_older_keys_does_not_revive_an_expired_key() {
+    let mut lab = Lab::with_tables(Options::default(), ["next", "shop"]);
+    for key in ["a", "b"] {
+        lab.one_keyed(key, insert("next"));
+    }
+    lab.clock_ms += KEY_RETENTION_MS;
+    let key = format!("{:08x}-{:04x}-7000-8000-000000000000", lab.clock_ms >> 16, lab.clock_ms & 0xffff);
+    results(&lab.one_keyed(&key, insert("shop")));
+    lab.one_keyed("bound", insert("shop"));
+    lab.clock_ms += 2 * (KEY_RETENTION_MS + EXPIRED_KEPT_MS);
+    lab.one_keyed("recent", insert("shop"));
+    catalogue_result(&lab.one(rename_over("next", "shop")));
+    check_code(&lab.one_keyed(&key, insert("shop")), Code::KeyExpired);
+}
+
+#[test]
+fn database_replaces_a_restored_copy_of_itself() {
+    let mut lab = Lab::with_tables(Options::default(), ["next", "shop"]);
+    lab.one_keyed("once", insert("next"));
+    catalogue_result(&lab.one(rename_over("next", "shop")));
+    lab.one(create("copy"));
+    lab.engine().checkpoint().unwrap();
+    let [shop, copy] =
+        ["shop", "copy"].map(|database| lab.id(database)).map(|id| crate::database::path(&lab.databases(), id));
+    // A restore copies the keys like this.
+    let restore = format!(
+        "ATTACH '{}' AS shop; INSERT INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint, foreign_from) \
+         SELECT slot - (1 << 48), key, request, time_ms, code, answer, fingerprint, 0 FROM shop.sqlite_d3b_requests",
+        shop.display()
+    );
+    open_file(copy).execute_batch(&restore).unwrap();
+    lab.clock_ms += KEY_RETENTION_MS + 1;
+    catalogue_result(&lab.one(rename_over("shop", "copy")));
+    assert_eq!(rows(&mut lab, "copy"), Value::Integer(1));
+}
+
+#[test]
+fn replacement_brings_no_usage_of_its_other_name() {
+    let mut lab = Lab::with_tables(Options::default(), ["next", "shop"]);
+    for database in ["next", "next", "shop"] {
+        rows(&mut lab, database);
+    }
+    lab.one(rename_over("next", "shop"));
+    let readers = lab.engine().readers();
+    let mut described = [readers.metadata.database(&name("shop")).unwrap()];
+    readers.metadata.complete(&mut described).unwrap();
+    assert_eq!(described[0].usage.reads, 1);
 }
 
 #[test]

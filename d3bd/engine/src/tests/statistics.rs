@@ -42,7 +42,8 @@ fn statistics_follow_a_rename_and_end_with_a_replacement() {
     lab.one(rename("shop", "store"));
     assert_eq!(inserts(&mut lab), ["store 2", "blog 1"]);
     lab.one(rename_over("blog", "store"));
-    assert_eq!(inserts(&mut lab), ["store 1"]);
+    assert!(inserts(&mut lab).is_empty());
+    lab.one(sql("store", &[INSERT]));
     lab.one(upload("store", None, InsertMode::Replace));
     assert!(inserts(&mut lab).is_empty());
 }

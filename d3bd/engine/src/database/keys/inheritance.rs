@@ -207,7 +207,11 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
     let expired_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS);
     let mut rows = read.query((entry.slot.0, cutoffs.keys_after, cutoffs.results_after, expired_before_ms))?;
     while let Some(row) = rows.next()? {
-        let key = KeyRow::read(row)?;
+        let mut key = KeyRow::read(row)?;
+        // A restore changes a row's slot, but not the one in its released key, which the replacement may have too.
+        if let Some((original, _)) = key.key.split_once("\nslot ") {
+            key.key = format!("{original}\nslot {}", key.slot);
+        }
         key.insert(&mut write, row.get_ref(6)?.as_blob_or_null()?.unwrap_or(&dropped), entry.slot)?;
     }
     Ok(())

@@ -379,13 +379,15 @@ pub(super) fn release(database: &impl InternalSql, key: &str, before_ms: u64) ->
 }
 
 /// [Releases](release) all keys of a database that replaces another in `slot`, removes their results, and marks them as foreign to
-/// its new name.
-pub(crate) fn release_all(database: &Database, slot: Slot) -> rusqlite::Result<()> {
+/// its new name. Its removable rows must go, because the first row has to bound the keys that the other database has removed.
+pub(crate) fn release_all(database: &Database, entry: Entry<'_>) -> rusqlite::Result<()> {
+    let removable_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS + EXPIRED_KEPT_MS);
+    database.own("/*d3b*/DELETE FROM sqlite_d3b_requests WHERE time_ms < ?")?.execute([removable_before_ms])?;
     let sql = format!(
         "/*d3b*/UPDATE sqlite_d3b_requests SET key = {ORIGINAL_KEY} || '\nslot ' || slot, answer = ?, \
          foreign_from = coalesce(foreign_from, ?)"
     );
-    database.own(&sql)?.execute((dropped_result(), slot.0)).map(drop)
+    database.own(&sql)?.execute((dropped_result(), entry.slot.0)).map(drop)
 }
 
 /// Replaces the stored outcome of an entry, in the open transaction.
