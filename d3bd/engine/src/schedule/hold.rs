@@ -1,8 +1,8 @@
 //! Holds entries back while the cluster decides whether to cancel them.
 //!
 //! A job may run a held entry, but waits before finishing it ([`TimeSlice::finish_entry`](crate::TimeSlice::finish_entry)). This
-//! replica promises an entry once a job is running it or an earlier one of the same database. That proves that the file does not
-//! contain it, which an earlier process or a peer's copy could have caused.
+//! replica promises an entry once a job has reached it or an earlier one of the same database, or if the open database is at an earlier
+//! slot. That proves that the file does not contain it, which an earlier process or a peer's copy could have caused.
 
 use std::collections::BTreeSet;
 
@@ -38,9 +38,14 @@ impl Scheduler {
                 if !write.can_be_held() || self.failures.may_have_applied(slot) || !open.remove(&slot) {
                     continue;
                 }
-                // An entry in the catalogue's queue may still move to its database's.
-                let is_running = *id != DatabaseId::catalogue() && record.is_running();
-                match record.slice.is_before(slot).filter(|_| is_running) {
+                let is_before = match record.state {
+                    // An entry in the catalogue's queue may still move to its database's.
+                    _ if *id == DatabaseId::catalogue() => None,
+                    RecordState::Running { .. } => record.slice.is_before(slot),
+                    RecordState::Ready => record.backlog.database.as_ref().map(|open| open.state.slot < slot),
+                    _ => None,
+                };
+                match is_before {
                     Some(true) => self.hold_report.promised.push(slot),
                     Some(false) => self.hold_report.refused.push(slot),
                     None => {}

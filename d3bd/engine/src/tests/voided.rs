@@ -189,3 +189,27 @@ fn voided_retry_keeps_the_outcome_of_its_first_attempt() {
     assert_eq!((results(&applied[0])[0].rows_affected, applied[0].executed_at), (1, Slot(3)));
     assert!(lab.engine().scheduler.corrupt().is_empty());
 }
+
+#[test]
+fn entry_that_waits_for_a_thread_is_promised() {
+    let mut lab = lab();
+    lab.one(sql("shop", &[INSERT]));
+    lab.append(sql("shop", &[INSERT]));
+    let Lab { engine: Some(engine), log, .. } = &mut lab else { panic!("the engine is not running") };
+    engine.scheduler.set_hold(Hold { epoch: 1, slots: vec![Slot(4)] }, &[]);
+    engine.queue(log[3..].iter().map(Entry::borrow)).unwrap();
+    assert_eq!(engine.scheduler.review_hold().unwrap().promised, [Slot(4)]);
+    engine.scheduler.set_hold(Hold { epoch: 2, slots: Vec::new() }, &[Slot(4)]);
+    check_code(&lab.finish()[0], Code::Voided);
+}
+
+/// A `VACUUM` counts as finished when it starts.
+#[test]
+fn entry_after_a_finished_one_can_be_promised() {
+    let slice = crate::TimeSlice::default();
+    slice.begin_job(&[]);
+    assert_eq!(slice.is_before(Slot(5)), None);
+    slice.set_entry(Some(Slot(4)));
+    assert!(slice.finish_entry());
+    assert_eq!([4, 5].map(|slot| slice.is_before(Slot(slot))), [Some(false), Some(true)]);
+}

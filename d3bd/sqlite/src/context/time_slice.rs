@@ -146,11 +146,12 @@ impl TimeSlice {
         });
     }
 
-    /// Whether the job can still be stopped before it finishes the entry in `slot`. Returns `None` if that is unknown, because it is
-    /// between two entries.
+    /// Whether the job can still be stopped before it finishes the entry in `slot`. Returns `None` if that is unknown, because it has
+    /// not reached an entry yet.
     pub fn is_before(&self, slot: Slot) -> Option<bool> {
         let entries = lock(&self.entries);
-        if entries.finished >= slot { Some(false) } else { entries.running.map(|running| running <= slot) }
+        let reached = entries.running.unwrap_or(entries.finished);
+        (reached > Slot::ZERO).then(|| entries.finished < slot && reached <= slot)
     }
 
     fn update_entries(&self, update: impl FnOnce(&mut Entries)) {
