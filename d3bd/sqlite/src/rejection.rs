@@ -16,8 +16,7 @@ const MESSAGE_BYTES_MAX: usize = 16 << 10;
 
 const READ_MEMORY: &str =
     "read memory limit reached: this client's reads use half of it, or all clients together use too much";
-const READ_FILES: &str =
-    "temporary file limit reached: this client's reads use half of it, or all clients together use too much";
+const FILES_FULL: &str = "the temporary files of this client or database would exceed its share or its quota";
 const LOCAL_TIME: &str =
     "the 'localtime' and 'utc' modifiers are not supported: the server does not know your time zone";
 
@@ -89,16 +88,12 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
             }
         },
         E::DiskFull if context::with_report(|report| report.is_disk_full)? => return None,
-        E::DiskFull if context::with_report(|report| report.are_read_files_full)? => {
-            Rejection::new(Code::Overloaded, READ_FILES).with_hint(
-                "wait for other reads to finish, add an index that matches the sort order, or query less data",
-            )
-        }
+        E::DiskFull if context::with_report(|report| report.are_files_full)? => files_full(),
         E::DiskFull if context::with_report(|report| report.is_temporary_full)? => {
             let (bound, is_limited_by_disk) = limits::temporary_max();
             let detail = format!("the operation needs a temporary file of more than {} MiB", bound >> 20);
             Rejection::new(if is_limited_by_disk { Code::DiskFull } else { Code::TooLarge }, detail)
-                .with_hint("add an index that matches its sort order, split it, or raise limits.write_max")
+                .with_hint("add an index that matches its sort order, split it, or raise the quota or limits.write_max")
         }
         E::DiskFull => {
             Rejection::new(Code::SqlError, "the table has exhausted its AUTOINCREMENT values or full-text segments")
@@ -111,6 +106,12 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
         E::DatabaseCorrupt if cause.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => sql_error(&message),
         _ => return None,
     })
+}
+
+/// The rejection for a statement that has reported [`are_files_full`](context::Report::are_files_full).
+pub fn files_full() -> Rejection {
+    Rejection::new(Code::Overloaded, FILES_FULL)
+        .with_hint("wait for other statements to finish, add an index that matches the sort order, or query less data")
 }
 
 fn too_large(detail: String) -> Rejection {

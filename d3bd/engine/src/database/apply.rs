@@ -17,11 +17,10 @@ use d3b::{
     Slot, StatementResult, Transaction, mutant,
 };
 use d3b_sqlite::context::{self, OperationContext};
-use d3b_sqlite::error::{OperationError, has_code, sqlite_failure};
+use d3b_sqlite::error::{OperationError, has_code, is_full, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::heap::SqliteBaseline;
-use d3b_sqlite::limits::result_bytes_max;
-use d3b_sqlite::limits::schema_load_max;
+use d3b_sqlite::limits::{self, FileGroup, result_bytes_max, schema_load_max};
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid};
 use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::txid::TxidSource;
@@ -350,7 +349,15 @@ pub(crate) fn atomically<T>(
     records::take_peak(&database.connection);
     let start = SqliteBaseline::now();
     let (result, report) = context.run(|| {
+        let quota = entry.quota.filter(|_| database.id != DatabaseId::catalogue());
+        if let Some(quota) = quota {
+            let size = database.size;
+            limits::apply_quota(quota, size.total().unsigned_abs(), FileGroup::default());
+            let growth_max = size.peak_max(quota.cast_signed()) - size.total();
+            records::limit_total(&database.connection, Some(total_before.saturating_add(growth_max)));
+        }
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
+        quota.inspect(|_| records::limit_total(&database.connection, None));
         modules::release(&database.connection);
         let result = result.map_err(|error| match error {
             // The write limit includes the index entries of d3b's own tables.
@@ -359,6 +366,7 @@ pub(crate) fn atomically<T>(
             }
             error => error,
         });
+        let result = check_peak(database, entry, total_before, result);
         let value = check_schema(database, result)?;
         Ok((value, check_quota(database, entry, total_before)?))
     });
@@ -405,7 +413,7 @@ fn check_schema<T>(database: &mut Database, result: Result<T, OperationError>) -
     }
     let result = result.and_then(|value| {
         database.reload_schema()?;
-        d3b_sqlite::limits::within_schema_limits(schema_load_max(), database.is_reapplying, || database.load_schema())?;
+        limits::within_schema_limits(schema_load_max(), database.is_reapplying, || database.load_schema())?;
         Ok(value)
     });
     match result {
@@ -449,23 +457,41 @@ fn check_quota(database: &Database, entry: Entry<'_>, total_before: i64) -> Resu
         media: before.media.saturating_add(growth.media.get()),
         ..before
     };
-    let peak = Size {
-        rows: before.rows.saturating_add(records::take_peak(&database.connection) - total_before),
-        schema: before.schema.max(growth.schema_peak.get()),
-        ..before
-    };
     let quota = entry.quota.map_or(i64::MAX, u64::cast_signed);
-    let exceeded = |size: Size| {
-        quota_exceeded(&entry.keyed.operation.database(), size.total().unsigned_abs(), quota.unsigned_abs()).into()
-    };
     let may_overdraw = !growth.may_add.get() || entry.author.is_some_and(|author| author.may_overdraw);
     if after.total() > quota && !after.may_follow(before, may_overdraw) {
-        return Err(exceeded(after));
-    }
-    if peak.total() > before.peak_max(quota) {
-        return Err(exceeded(peak));
+        return Err(exceeded(entry, after));
     }
     Ok(if after.total() > quota { after } else { Size { admitted: after.total(), ..after } })
+}
+
+/// Rejects an operation that has exceeded [`Size::peak_max`]. SQLite has then stopped it, which it may report as any error.
+fn check_peak<T>(
+    database: &Database,
+    entry: Entry<'_>,
+    total_before: i64,
+    result: Result<T, OperationError>,
+) -> Result<T, OperationError> {
+    let Some(quota) = entry.quota.filter(|_| database.id != DatabaseId::catalogue()) else { return result };
+    let before = database.size;
+    let peak = Size {
+        rows: before.rows.saturating_add(records::take_peak(&database.connection) - total_before),
+        schema: before.schema.max(database.growth.schema_peak.get()),
+        ..before
+    };
+    if peak.total() <= before.peak_max(quota.cast_signed()) {
+        return result;
+    }
+    let error = result.err().map(|error| match error {
+        OperationError::Failed(error) if is_full(&error) => database.guard.failure(error),
+        error => error,
+    });
+    Err(error.filter(|error| matches!(error, OperationError::Failed(_))).unwrap_or_else(|| exceeded(entry, peak)))
+}
+
+fn exceeded(entry: Entry<'_>, size: Size) -> OperationError {
+    let quota = entry.quota.unwrap_or(u64::MAX);
+    quota_exceeded(&entry.keyed.operation.database(), size.total().unsigned_abs(), quota).into()
 }
 
 /// Flushes and validates an operation's effects while it can still be rejected.

@@ -9,7 +9,7 @@
 //!
 //! The stored size always equals the measured one. The entries of a computed index can depend on the SQLite version, so
 //! [`rebuild_indexes`] adjusts it. After an upgrade, replicas can still disagree if an index could not be rebuilt. They can also
-//! disagree on [`Size::admitted`] if the database exceeded its quota meanwhile, until an operation ends within the quota.
+//! disagree on [`Size::admitted`] if the database exceeded its quota in the meantime, until an operation ends within the quota.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;

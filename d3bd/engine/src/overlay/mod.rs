@@ -26,9 +26,9 @@ use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::heap::SqliteBaseline;
-use d3b_sqlite::limits::result_bytes_max;
+use d3b_sqlite::limits::{ClientBucket, apply_quota, result_bytes_max};
 use d3b_sqlite::prepare;
-use d3b_sqlite::rejection::deferred_violation;
+use d3b_sqlite::rejection::{deferred_violation, files_full};
 use d3b_sqlite::rowids::NewRowid;
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::txid::TxidSource;
@@ -258,7 +258,7 @@ impl Overlay {
     ///
     /// Returns `too-large` if the client has no memory left for the schema.
     pub fn charge_to(&mut self, account: CpuAccount) -> Result<(), Rejection> {
-        let client = d3b_sqlite::limits::ClientBucket::of(account.client());
+        let client = ClientBucket::of(account.client());
         self.account = account;
         vfs::pages_of(&mut self.database).set_client(client).map_err(|_| too_large())
     }
@@ -329,11 +329,17 @@ impl Overlay {
         time_max: Duration,
         work: impl FnOnce(&mut Database) -> rusqlite::Result<T>,
     ) -> Result<T, Rejection> {
-        let meter = self.database.meter(self.limits, None);
+        let (quota, _) = self.catalogue.quota(&self.db)?;
+        let meter = self.database.meter(self.limits, None).for_client(ClientBucket::of(self.account.client()));
         self.slice.begin(Some(time_max));
         let start = SqliteBaseline::now();
         let id = self.database.id;
-        let work = || work(&mut self.database).map_err(|error| self.database.guard.limit_failure(error));
+        let work = || {
+            if let Some(quota) = quota {
+                apply_quota(quota, self.database.size.total().unsigned_abs(), self.activity.files(id));
+            }
+            work(&mut self.database).map_err(|error| self.database.guard.limit_failure(error))
+        };
         let used = self.account.used();
         let context = OperationContext { meter: Some(&meter), ..context };
         let (result, report) = self.activity.run(id, &self.account, false, 0, || context.run(work));
@@ -343,6 +349,8 @@ impl Overlay {
         self.slice.begin(None);
         match d3b_sqlite::checksum::check(self.database.parts().0).map_err(OperationError::Failed).and(result) {
             _ if is_full => Err(too_large()),
+            // The commit could not reproduce this failure. Repeating only the statement would not help, so it is not `overloaded`.
+            _ if report.are_files_full => Err(Rejection { code: Code::TooLarge, ..files_full() }),
             _ if is_preempted => Err(timed_out()),
             Ok(value) => Ok(value),
             Err(OperationError::Failed(error)) => Err(self.fail(&error)),

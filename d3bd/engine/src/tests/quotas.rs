@@ -275,3 +275,44 @@ fn replayed_entries_get_the_quota_of_their_slot() {
     lab.catch_up(1_000);
     assert_eq!(lab.fingerprints(), expected);
 }
+
+#[test]
+fn write_stops_as_soon_as_it_outgrows_the_quota() {
+    let mut lab = shop();
+    lab.one(quota(Some("shop"), QuotaSetting::AtMost(50_000)));
+    let rows = "SELECT randomblob(1000) AS x FROM generate_series(1, 5000)";
+    for write in [
+        format!("INSERT INTO t(x) {rows}"),
+        format!("INSERT OR FAIL INTO t(x) {rows}"),
+        format!("CREATE TABLE copy AS {rows}"),
+        format!("CREATE VIRTUAL TABLE f USING fts5(x); INSERT INTO f SELECT hex(x) FROM ({rows})"),
+    ] {
+        let statements: Vec<&str> = write.split("; ").collect();
+        // The first shares its transaction with the rejected write.
+        [sql("shop", &["INSERT INTO t(x) VALUES(random())"]), sql("shop", &statements), script(&write)]
+            .into_iter()
+            .for_each(|it| lab.append(it));
+        let applied = lab.catch_up(3);
+        results(&applied[0]);
+        for applied in &applied[1..] {
+            check_code(applied, Code::QuotaExceeded);
+            let detail = rejected(applied).detail;
+            let reached: u64 = detail.split(' ').find_map(|word| word.parse().ok()).expect(&detail);
+            assert!((160_000..175_000).contains(&reached), "{write}: {detail}");
+        }
+        assert_eq!(check_sizes(&mut lab), Ok(()), "{write}");
+    }
+    assert_eq!(count(&mut lab), Value::Integer(4));
+    lab.one(quota(Some("shop"), QuotaSetting::Unlimited));
+    results(&lab.one(insert("shop", 400_000)));
+    assert_eq!(lab.fingerprints(), lab.replica(1).fingerprints());
+}
+
+#[test]
+fn overwritten_row_counts_once_toward_the_peak() {
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    connection.execute_batch("CREATE TABLE t AS SELECT zeroblob(1000) AS x").unwrap();
+    let before = d3b_sqlite::records::take_peak(&connection);
+    connection.execute_batch("UPDATE t SET x = zeroblob(1001)").unwrap();
+    assert_eq!(d3b_sqlite::records::take_peak(&connection), before + 1);
+}

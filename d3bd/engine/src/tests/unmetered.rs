@@ -829,6 +829,35 @@ fn temporary_files_of_reads_are_charged_to_their_client() {
     assert_eq!([2, 4, 2].map(read), [None, Some(Code::Overloaded), None]);
 }
 
+#[test]
+fn temporary_files_of_a_database_share_its_quota() {
+    use d3b_sqlite::limits::{FileGroup, Meter, apply_quota};
+
+    let directory = tempfile::tempdir().unwrap();
+    let (connection, guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
+    let fill = "PRAGMA cache_size=10; CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 30) \
+                SELECT i, zeroblob(60000) AS x FROM n";
+    connection.execute_batch(fill).unwrap();
+    let group = FileGroup::default();
+    let sql = "SELECT * FROM (SELECT i, x FROM t ORDER BY -i) UNION ALL SELECT * FROM (SELECT i + 1, x FROM t ORDER BY -i) ORDER BY 1";
+    let mut statements = [(); 3].map(|()| connection.prepare(sql).unwrap());
+    // Returns whether one file was too large, and whether all were. The files stay open with the rows.
+    let sort = |rows: &mut rusqlite::Rows<'_>, quota, size| {
+        let run = || {
+            apply_quota(quota, size, group.clone());
+            rows.next().map(drop)
+        };
+        let (result, report) = Meter::write(&connection, &guard, None, None).context().run(run);
+        assert_eq!(result.is_err(), report.is_temporary_full || report.are_files_full, "{result:?}");
+        (report.is_temporary_full, report.are_files_full)
+    };
+    assert_eq!(sort(&mut statements[0].raw_query(), 1_000, 0), (true, false));
+    let mut open = statements.each_mut().map(|statement| statement.raw_query());
+    assert_eq!(open.each_mut().map(|rows| sort(rows, 400_000, 0)), [(false, false), (false, false), (false, true)]);
+    drop(open);
+    assert_eq!(sort(&mut statements[0].raw_query(), 1_000, 400_000), (false, false));
+}
+
 /// Such tables could keep each other open.
 #[test]
 fn full_text_content_cannot_come_from_a_full_text_table() {

@@ -13,12 +13,12 @@
 //!
 //! The tests of this crate and of the engine lower the limits so that ordinary statements reach them.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::ffi::{c_int, c_void};
 use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use d3b::Client;
@@ -133,7 +133,15 @@ const MAINTENANCE_PIECE_BYTES: u64 = 8 << 20;
 /// A temporary file may always grow to this many bytes, however little disk space is free.
 const TEMPORARY_BYTES_MIN: u64 = 1 << 20;
 
-/// The corresponding size for a savepoint journal.
+/// With a quota, a temporary file may have twice the quota or the database's size, plus this many bytes. Part of the execution version.
+fn quota_file_bytes_min() -> u64 {
+    if has_low_limits() { 1 << 20 } else { 32 << 20 }
+}
+
+/// The files in a [`FileGroup`] may have the size of this many such files.
+const QUOTA_FILES: u64 = 4;
+
+/// The size that a savepoint journal may always have.
 fn journal_bytes_min() -> u64 {
     if has_low_limits() { 8 << 20 } else { 64 << 20 }
 }
@@ -227,7 +235,7 @@ impl MemoryPool {
 /// SQLite's large allocations for reads.
 static READS_MEMORY: MemoryPool = MemoryPool::empty();
 
-/// The temporary files of reads.
+/// The temporary files of reads and open transactions.
 static READS_FILES: MemoryPool = MemoryPool::empty();
 
 /// The client that memory is charged to, as a hash bucket. Collisions are rare, and the random hash key keeps clients from
@@ -299,8 +307,11 @@ const UNUSED: Usage = Usage {
 pub struct Meter {
     /// [`UNOWNED`], [`READS`], [`QUICK`], or a write's owner ID.
     owner: u64,
-    /// The client that a read runs for.
-    client: ClientBucket,
+    /// The client that a read or an open transaction runs for. A logged write has none: it cannot use a pool, because its outcome
+    /// would depend on other clients.
+    client: Option<ClientBucket>,
+    /// See [`apply_quota`].
+    files: OnceCell<FileQuota>,
     limits: WriteLimits,
     result_bytes_max: u64,
     /// Memory beyond [`memory_bytes_max`], in bytes.
@@ -322,7 +333,8 @@ impl Meter {
     fn unlimited() -> Meter {
         Meter {
             owner: UNOWNED,
-            client: ClientBucket::default(),
+            client: None,
+            files: OnceCell::new(),
             limits: default_limits(),
             result_bytes_max: default_result_bytes_max(),
             extra_memory: 0,
@@ -369,7 +381,13 @@ impl Meter {
 
     /// A meter for a read, which ends once `is_cancelled` returns true.
     pub fn read(client: ClientBucket, is_cancelled: impl Fn() -> bool + 'static) -> Meter {
-        Meter { owner: READS, client, must_stop: Some(Rc::new(is_cancelled)), ..Meter::unlimited() }
+        Meter { owner: READS, client: Some(client), must_stop: Some(Rc::new(is_cancelled)), ..Meter::unlimited() }
+    }
+
+    /// Charges the temporary files of an open transaction to its client, like those of a read.
+    #[must_use]
+    pub fn for_client(self, client: ClientBucket) -> Meter {
+        Meter { client: Some(client), ..self }
     }
 
     /// A meter for a [`quick::attempt`](crate::quick::attempt). The statement fails after a few thousand steps, or at a large index key, a
@@ -581,41 +599,72 @@ pub fn excess() -> Option<Excess> {
     with_meter(Meter::excess).flatten()
 }
 
+/// Temporary files whose total size is limited. Clones refer to the same group.
+#[derive(Debug, Clone, Default)]
+pub struct FileGroup(Arc<AtomicU64>);
+
+#[derive(Clone)]
+struct FileQuota {
+    group: FileGroup,
+    /// The limit for each file, in bytes.
+    file_bytes_max: u64,
+}
+
+/// Limits the current operation's temporary files by its database's `quota`, and adds them to `group`. `size` is the logical size of
+/// the database, which may exceed the quota. Both are in bytes.
+///
+/// The limit for each file is deterministic. That for the group is not, because files are only written when a cache spills. So a
+/// log entry that exceeds it fails locally, as with too large a footprint.
+pub fn apply_quota(quota: u64, size: u64, group: FileGroup) {
+    let file_bytes_max = quota.max(size).saturating_mul(2).saturating_add(quota_file_bytes_min());
+    with_meter(|meter| _ = meter.files.set(FileQuota { group, file_bytes_max }));
+}
+
 /// Returns the current operation's temporary file size limit in bytes, and whether free disk space is the limiting
 /// factor.
 pub fn temporary_max() -> (u64, bool) {
     let (owner, budget) = with_meter(|meter| (meter.owner, meter.budget)).unwrap_or((UNOWNED, NO_BUDGET));
     let disk_bytes = (budget.bytes / COPIES).max(TEMPORARY_BYTES_MIN);
-    let default_max = if owner == UNOWNED { u64::MAX } else { written_bytes_max() };
-    (disk_bytes.min(default_max), disk_bytes < default_max)
+    let by_quota = with_meter(|meter| meter.files.get().map(|it| it.file_bytes_max)).flatten().unwrap_or(u64::MAX);
+    let bytes_max = if owner == UNOWNED { u64::MAX } else { written_bytes_max().min(by_quota) };
+    (disk_bytes.min(bytes_max), disk_bytes < bytes_max)
 }
 
 /// The charges for an open temporary file, released on drop.
 pub(crate) struct TemporaryFile {
     _weight: Weight,
-    /// The client of the read that opened it. A write cannot use a pool, because its outcome would depend on other clients.
-    reader: Option<ClientBucket>,
-    /// Its part of [`READS_FILES`], in bytes.
+    /// The [`Meter::client`] that opened it.
+    client: Option<ClientBucket>,
+    quota: Option<FileQuota>,
+    /// Its part of its group, and of [`READS_FILES`], in bytes.
     claimed: Cell<u64>,
 }
 
 impl TemporaryFile {
     /// Adds the file to the footprint. Returns `None` if that exceeds the limit.
     pub fn claim() -> Option<TemporaryFile> {
-        let reader = with_meter(|meter| (meter.owner == READS).then_some(meter.client)).flatten();
-        let file = TemporaryFile { _weight: Weight::new(TEMPORARY_FILE_WEIGHT), reader, claimed: Cell::new(0) };
+        let (client, quota) = with_meter(|meter| (meter.client, meter.files.get().cloned())).unwrap_or_default();
+        let file = TemporaryFile { _weight: Weight::new(TEMPORARY_FILE_WEIGHT), client, quota, claimed: Cell::new(0) };
         (d3b_permit_footprint(0) != 0).then_some(file)
     }
 
     /// Returns whether the file may be written up to offset `end`.
     pub fn grow(&self, end: u64) -> bool {
         let more = end.saturating_sub(self.claimed.get());
-        let Some(client) = self.reader.filter(|_| more > 0) else { return true };
-        let fits = READS_FILES.claim(client, more, read_files_bytes_max());
+        if more == 0 {
+            return true;
+        }
+        let fits_group = |FileQuota { group, file_bytes_max }: &FileQuota| {
+            group.0.load(Ordering::Relaxed) + more <= file_bytes_max.saturating_mul(QUOTA_FILES)
+        };
+        let fits = self.quota.as_ref().is_none_or(fits_group)
+            && self.client.is_none_or(|client| READS_FILES.claim(client, more, read_files_bytes_max()));
         if fits {
             self.claimed.set(end);
+            self.quota.iter().for_each(|quota| _ = quota.group.0.fetch_add(more, Ordering::Relaxed));
         } else {
-            context::note(|report| report.are_read_files_full = true);
+            context::note(|report| report.are_files_full = true);
+            time_slice::overrun();
         }
         fits
     }
@@ -623,8 +672,11 @@ impl TemporaryFile {
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        if let Some(client) = self.reader {
+        if let Some(client) = self.client {
             READS_FILES.release(client, self.claimed.get());
+        }
+        if let Some(quota) = &self.quota {
+            quota.group.0.fetch_sub(self.claimed.get(), Ordering::Relaxed);
         }
     }
 }
@@ -649,12 +701,13 @@ fn claim(size: u64) -> Option<AllocationHeader> {
         if meter.owner != UNOWNED && usage.memory > memory_bytes_max(meter.owner == READS) + meter.extra_memory {
             return None;
         }
-        if meter.owner == READS && !READS_MEMORY.claim(meter.client, size, reads_bytes_max()) {
+        let client = meter.client.unwrap_or_default();
+        if meter.owner == READS && !READS_MEMORY.claim(client, size, reads_bytes_max()) {
             context::note(|report| report.allocation_failure = Some(Failure::Reads));
             return None;
         }
         meter.usage.set(usage);
-        Some([meter.owner, meter.client.0 as u64])
+        Some([meter.owner, client.0 as u64])
     });
     header.unwrap_or(Some([UNOWNED, 0]))
 }

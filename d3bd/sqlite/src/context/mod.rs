@@ -115,8 +115,8 @@ pub struct Report {
     pub is_disk_full: bool,
     /// A temporary file would have exceeded its limit.
     pub is_temporary_full: bool,
-    /// The temporary files of a client's reads would have exceeded its fair share.
-    pub are_read_files_full: bool,
+    /// The temporary files of a client or a database would have exceeded their total limit.
+    pub are_files_full: bool,
     /// A transaction overlay would have exceeded its limit on modified pages.
     pub is_overlay_full: bool,
     /// A read failed with an OS error.

@@ -27,6 +27,7 @@ type Visit<'a> = &'a mut dyn FnMut(Chunk<'_>) -> ControlFlow<()>;
 unsafe extern "C" {
     fn d3b_row_bytes(db: *mut ffi::sqlite3) -> i64;
     fn d3b_take_peak_bytes(db: *mut ffi::sqlite3) -> i64;
+    fn d3b_limit_row_bytes(db: *mut ffi::sqlite3, is_limited: c_int, bytes_max: i64);
     fn d3b_visit_rows(
         db: *mut ffi::sqlite3,
         table: *const c_char,
@@ -50,6 +51,12 @@ pub fn running_total(connection: &Connection) -> i64 {
 pub fn take_peak(connection: &Connection) -> i64 {
     // SAFETY: the handle belongs to an open connection that only this thread uses.
     unsafe { d3b_take_peak_bytes(connection.handle()) }
+}
+
+/// Makes an insert fail with `SQLITE_FULL` if it raises the [`running_total`] above `total_max`. `None` removes the limit.
+pub fn limit_total(connection: &Connection, total_max: Option<i64>) {
+    // SAFETY: the handle belongs to an open connection that only this thread uses.
+    unsafe { d3b_limit_row_bytes(connection.handle(), total_max.is_some().into(), total_max.unwrap_or(0)) }
 }
 
 /// A record, or a part of a long one.

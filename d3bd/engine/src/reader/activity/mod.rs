@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use d3b::{DatabaseId, Origin, ReplicaId, lock};
 use d3b_sqlite::context::OperationContext;
+use d3b_sqlite::limits::FileGroup;
 use d3b_sqlite::runs::StatementRun;
 use foldhash::HashMap;
 
@@ -62,6 +63,8 @@ struct ActivityState {
     period: u32,
     period_started_at: Option<Instant>,
     statements: Statements,
+    /// See [`Activity::files`].
+    files: HashMap<DatabaseId, FileGroup>,
 }
 
 impl Activity {
@@ -103,6 +106,11 @@ impl Activity {
         account.add(rest);
         self.add(id, reads.get(), 0, rest, &pending.borrow());
         value
+    }
+
+    /// Returns the temporary files of the reads and open transactions of a database that has a quota.
+    pub(crate) fn files(&self, id: DatabaseId) -> FileGroup {
+        lock(&self.state).files.entry(id).or_default().clone()
     }
 
     /// Records work on a database. Work without statements, such as a commit, counts only if the database has had some.
@@ -147,6 +155,7 @@ impl Activity {
     pub(crate) fn forget(&self, id: DatabaseId) {
         let mut state = lock(&self.state);
         state.statements.forget(id);
+        state.files.remove(&id);
         if state.databases.remove(&id).is_some() && state.busiest.contains(&id) {
             state.busiest.retain(|other| *other != id);
             state.floor_ns = 0;

@@ -36,6 +36,8 @@ pub struct CatalogueReader {
     /// The token generation of each name.
     generations: Cache<DatabaseName, u64>,
     limits: Cache<DatabaseName, Limits>,
+    /// The results of [`CatalogueReader::quota`].
+    quotas: Cache<DatabaseName, (Option<u64>, bool)>,
     accounts: Cache<(), Arc<Accounts>>,
     /// An earlier state of the accounts, to which a read applies the later changes.
     last_accounts: Mutex<Option<LoadedAccounts>>,
@@ -49,6 +51,7 @@ impl CatalogueReader {
             names: Cache::new(),
             generations: Cache::new(),
             limits: Cache::new(),
+            quotas: Cache::new(),
             accounts: Cache::new(),
             last_accounts: Mutex::default(),
         }
@@ -59,6 +62,7 @@ impl CatalogueReader {
         self.names.invalidate();
         self.generations.invalidate();
         self.limits.invalidate();
+        self.quotas.invalidate();
         if has_changed_accounts {
             self.accounts.invalidate();
         }

@@ -43,7 +43,7 @@ impl CatalogueReader {
         if db.is_catalogue() {
             return Ok((None, false));
         }
-        self.read(|catalogue| quotas::current(catalogue, Size, db.as_str()))
+        self.quotas.get_or_read(db, || self.read(|catalogue| quotas::current(catalogue, Size, db.as_str())))
     }
 
     /// Returns the quota that a branch of `source` named `db` would get, in bytes.

@@ -14,6 +14,7 @@ use d3b_sqlite::runs::StatementRun;
 
 use super::activity::Activity;
 use super::{CancelToken, CatalogueReader, CommitProgress, Inspection, Pool, ReadConnection};
+use crate::database::InternalSql as _;
 use cache::{Kind, StatementCache};
 
 /// Runs user SQL on snapshots.
@@ -100,6 +101,11 @@ impl Queries {
     ) -> Result<(T, Slot), Rejection> {
         let applied = self.progress.committed(db);
         let (id, named) = self.catalogue.existing_origin(db)?;
+        let (quota, _) = self.catalogue.quota(db)?;
+        let run = |connection: &mut ReadConnection, slot| {
+            self.apply_quota(connection, quota)?;
+            run(connection, slot)
+        };
         self.pool.read(id, token.deadline(), |connection| {
             if statements.iter().any(|statement| run::lists_registrations(&statement.sql)) {
                 *connection = self.pool.open(id)?;
@@ -150,9 +156,23 @@ impl Queries {
         token: &CancelToken,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, Rejection> {
+        let (quota, _) = self.catalogue.quota(db)?;
+        let read = |connection: &mut ReadConnection| {
+            self.apply_quota(connection, quota)?;
+            read(connection)
+        };
         self.catalogue.read_database(db, token.deadline(), |connection| {
             self.charge(connection, token, |connection| connection.snapshot(read))
         })
+    }
+
+    /// Limits the temporary files of the running read, if its database has a quota.
+    fn apply_quota(&self, connection: &ReadConnection, quota: Option<u64>) -> rusqlite::Result<()> {
+        let Some(quota) = quota else { return Ok(()) };
+        let size =
+            connection.value("/*d3b*/SELECT row_bytes + schema_bytes + media_bytes FROM sqlite_d3b_state", [])?;
+        d3b_sqlite::limits::apply_quota(quota, size, self.activity.files(connection.id));
+        Ok(())
     }
 
     /// Returns a statement's parameters and result columns.
