@@ -566,6 +566,9 @@ fn documented_pool_sizes_match_their_definitions() {
         ("Uploads to the media bucket", pools::BUCKET_UPLOADS),
         ("Buffered results", pools::RESULT_KIB),
         ("Writes of more than 16 KiB in flight", pools::WRITE_KIB),
+        ("Live shapes", pools::SHAPES),
+        ("Their recent changes", pools::SHAPE_KIB),
+        ("Requests that read the continuous backup", pools::BACKUP_STORES),
     ];
     let read = |path| std::fs::read_to_string(root().join(path)).unwrap();
     assert_eq!(read("shared/src/util/pools.rs").matches("pub const").count(), rows.len(), "a pool has no row");

@@ -28,8 +28,8 @@ export async function activityPage(container, [db], signal) {
     onchange: () => (location.hash = filter.value ? path`#/activity/${filter.value}` : "#/activity"),
   });
   let sort = "time";
-  const requests = liveList("v1/requests", () => ({}), REQUESTS_INTERVAL, signal, (list) =>
-    requestTable(list.requests.filter((request) => !db || request.db === db)),
+  const requests = liveList("v1/requests", () => ({ db }), REQUESTS_INTERVAL, signal, (list) =>
+    requestTable(list.requests),
   );
   const statements = liveList("v1/statements", () => ({ db, sort, limit: TOP }), STATEMENTS_INTERVAL, signal, (list) =>
     statementTable(list.statements, sort, choose),
@@ -57,8 +57,9 @@ function liveList(url, query, interval, signal, render) {
     try {
       const list = await getJson(url, { query: { ...query(), cluster: true }, signal });
       if (turn !== latest) return;
-      const missing = (id) => h("p", { class: "bad" }, `Replica ${id} did not respond, and is not included.`);
-      patch(notice, (list.unavailable ?? []).map(missing));
+      const missing = (id) => h("p", { class: "bad" }, `Replica ${id} is unavailable, and is not included.`);
+      const omitted = list.omitted ? [h("p", { class: "hint" }, `${list.omitted} more are not shown.`)] : [];
+      patch(notice, [...(list.unavailable ?? []).map(missing), ...omitted]);
       patch(content, [render(list)]);
     } catch (error) {
       if (signal.aborted) throw error;

@@ -119,7 +119,7 @@ export async function showUsage(container, info, _, signal) {
         {},
         `Data and media take ${count(used, "byte")}. The quota is ${limit === null ? "unlimited" : count(limit, "byte")}.${source}`,
       ),
-      isFull && h("p", { class: "bad" }, "Writes that add data are rejected. Reads and deletes still work."),
+      isFull && h("p", { class: "bad" }, "Writes that add data are rejected. Reads and most deletes still work."),
       may("admin") && h("button", { onclick: () => setQuota(db, limit, isDefault) }, "Change quota"),
     ),
   );

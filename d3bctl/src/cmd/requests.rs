@@ -3,12 +3,11 @@
 use d3b::api::statements::{StatementList, StatementStatistics};
 use d3b::api::{Cancelled, RequestList, RunningRequest};
 use d3b::client::{Method, Request};
-use d3b::sync::parallel_map;
 
-use super::{FAN_OUT, all_serve};
+use super::all_serve;
 use crate::cli::Statements;
 use crate::error::Result;
-use crate::output::{Column, Output, cell, columns, json, text};
+use crate::output::{Column, Output, cell, columns, text};
 use crate::session::{Session, print_error};
 
 const COLUMNS: &[Column<RunningRequest>] = columns![
@@ -24,35 +23,24 @@ const COLUMNS: &[Column<RunningRequest>] = columns![
 ];
 
 pub(super) fn list(db: Option<&str>, session: &Session, output: &mut Output) -> Result<()> {
-    let replicas = session.cluster()?.replicas;
-    let lists = parallel_map(FAN_OUT, &replicas, |replica| {
-        session.ask::<RequestList>(replica, Request::get(&["v1", "requests"]))
-    });
-    let mut requests = Vec::new();
-    let mut unreachable = 0;
-    for (replica, list) in replicas.iter().zip(lists) {
-        match list {
-            Ok(list) => requests.extend(list.requests),
-            Err(error) => {
-                unreachable += usize::from(!replica.is_reader());
-                print_error(&format!("replica {}: {error}", replica.id));
-            }
-        }
+    let request = session.local(&["v1", "requests"]).parameter("cluster", true).optional("db", db);
+    let (list, body): (RequestList, _) = session.send(&request)?.json_and_bytes()?;
+    output.list(&body, COLUMNS, &list.requests)?;
+    if list.omitted > 0 {
+        print_error(&format!("{} more requests of the busiest clients are not shown", list.omitted));
     }
-    requests.retain(|request| db.is_none_or(|db| request.db == db));
-    requests.sort_by_key(|request| std::cmp::Reverse(request.age_ms));
-    let list = RequestList { requests, unavailable: Vec::new() };
-    output.list(&json(&list), COLUMNS, &list.requests)?;
-    all_serve(unreachable)
+    report_unavailable(&list.unavailable)
+}
+
+fn report_unavailable(replicas: &[u32]) -> Result<()> {
+    replicas.iter().for_each(|id| print_error(&format!("replica {id} is unavailable, and is not included")));
+    all_serve(replicas.len())
 }
 
 pub(super) fn cancel(id: &str, session: &Session, output: &mut Output) -> Result<()> {
-    // A request ID starts with the ID of the replica that runs it. Other replicas would return not-found.
-    let replica = id.split('-').next().and_then(|replica| replica.parse::<u32>().ok());
-    let replicas = session.cluster()?.replicas;
-    let member = replicas.iter().find(|known| Some(known.id) == replica).map(|it| session.member(it)).transpose()?;
-    let request = session.quick(Request::new(Method::DELETE, &["v1", "requests", id]));
-    let Some(response) = member.as_ref().unwrap_or(session).write(&request)? else { return Ok(()) };
+    let request = Request::new(Method::DELETE, &["v1", "requests", id]).parameter("cluster", true);
+    let request = request.waiting(session.settings.wait(), false);
+    let Some(response) = session.write(&request)? else { return Ok(()) };
     let (result, body): (Cancelled, _) = response.json_and_bytes()?;
     output.change(&body, &format!("cancelled request {id}"), vec![("cancelled", text(result.cancelled))])
 }
@@ -72,6 +60,5 @@ pub(super) fn statements(arguments: &Statements, session: &Session, output: &mut
     let request = request.parameter("sort", arguments.sort).parameter("limit", arguments.limit);
     let (list, body): (StatementList, _) = session.send(&request)?.json_and_bytes()?;
     output.list(&body, STATEMENT_COLUMNS, &list.statements)?;
-    list.unavailable.iter().for_each(|id| print_error(&format!("replica {id} did not respond, and is not included")));
-    all_serve(list.unavailable.len())
+    report_unavailable(&list.unavailable)
 }

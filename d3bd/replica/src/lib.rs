@@ -45,7 +45,9 @@ mod workers;
 
 pub use d3b_driver::transactions::TransactionId;
 pub use d3b_engine::overlay::StepResult;
-pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage, StoredRequest};
+pub use d3b_engine::reader::{
+    CancelToken, ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage, StoredRequest,
+};
 pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
 pub use d3b_engine::{CountingAllocator, SQL_BYTES_MAX, STACK_BYTES, ensure_patched_sqlite};
 pub use d3b_shapes::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};

@@ -45,6 +45,7 @@ use crate::services::cluster::status::ClusterView;
 use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
 use crate::services::reads::watchers::EntryWatchers;
+use crate::services::request::statements::StatementList;
 use crate::settings::{Enrollment, ReplicaSettings};
 use crate::storage::blobs::{self, BlobStore, Fetcher, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
@@ -379,6 +380,7 @@ impl OpenReplica {
             readers: readers.clone(),
             progress: progress_watch,
             permits: PermitPool::new("read permits", d3b::pools::READS),
+            statements: Arc::new(StatementList::new(settings.slow)),
         });
         let view = Arc::new(ClusterView {
             driver: driver_client,

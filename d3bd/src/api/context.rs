@@ -7,6 +7,7 @@ use bytes::Bytes;
 use d3b::position::History;
 use d3b::sink::StoredSink;
 use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, Hasher, IdempotencyKey, Role, Slot};
+use futures_util::future::Either;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
@@ -34,6 +35,9 @@ use d3b_replica::{Admission, PermitPool, ReadOptions, Services, WriteOptions};
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
 static D3B_HISTORY: HeaderName = HeaderName::from_static("d3b-history");
 pub(crate) static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// A body is charged to its client in parts of at least this many bytes. Each part may be delayed by a second.
+const CHARGED_BYTES_MIN: u64 = 64 << 10;
 
 /// State shared by all requests.
 pub(crate) struct Shared {
@@ -104,14 +108,7 @@ impl RequestContext {
 
     /// Admits the request under the concurrency and rate limits of its database.
     pub(crate) fn admit(&self) -> Result<()> {
-        self.caller.limits().map_or(Ok(()), |(db, limits)| self.shared.admission.admit_to_database(db, *limits))
-    }
-
-    /// Charges a statement that has run in a transaction to the rate limit of its database.
-    pub(crate) async fn pace(&self) {
-        if let Some((db, limits)) = self.caller.limits() {
-            self.shared.admission.pace(db, *limits).await;
-        }
+        self.caller.limits().map_or(Ok(()), |(db, limits)| self.services().limiter.admit(db, *limits))
     }
 
     /// Authorizes and admits a request whose database is not in its path.
@@ -135,7 +132,21 @@ impl RequestContext {
         body::check_encoding(&self.headers)?;
         let chunks = self.body.take().unwrap_or_default().into_data_stream();
         // An HTTP/2 body may end with an empty frame.
-        Ok(chunks.try_filter(|chunk| std::future::ready(!chunk.is_empty())))
+        let chunks = chunks.try_filter(|chunk| std::future::ready(!chunk.is_empty()));
+        let shared = Arc::clone(&self.shared);
+        let mut uncharged = 0;
+        Ok(chunks.and_then(move |chunk| {
+            uncharged += chunk.len() as u64;
+            if uncharged < CHARGED_BYTES_MIN {
+                return Either::Left(std::future::ready(Ok(chunk)));
+            }
+            let bytes = std::mem::take(&mut uncharged);
+            let shared = Arc::clone(&shared);
+            Either::Right(Box::pin(async move {
+                shared.admission.receive(bytes).await;
+                Ok(chunk)
+            }))
+        }))
     }
 
     /// Buffers the whole body, up to `bytes_max` bytes, and verifies its digest if the request declares one.

@@ -441,6 +441,7 @@ impl Authenticator {
                 checked_at: accounts.changed,
                 is_exempt,
                 may_overdraw: false,
+                is_latency_bound: false,
             };
             Caller { author, rights, sender, grants, limits: None, generation: 0 }
         };

@@ -188,11 +188,7 @@ pub(super) async fn resume(
             outcomes.push(HranaOutcome::Skipped);
             continue;
         }
-        // Delaying the end of a transaction would only keep its locks for longer.
-        let is_end = matches!(step.control(), Some(TransactionControl::Commit | TransactionControl::Rollback));
-        if !is_end || stream.is_autocommit() {
-            stream.pace().await;
-        }
+        stream.pace().await;
         if stream.is_autocommit()
             && stream.is_plain()
             && let Some(commit) = commit_of(steps, &outcomes)

@@ -73,8 +73,8 @@ pub(super) struct Stream {
     limits: d3b::api::limits::Limits,
     /// Whether the request's admission has paid for its next statement.
     is_prepaid: bool,
-    /// Whether the request was admitted, or its transaction is known to exist. A forged baton must not use up the rate.
-    is_confirmed: bool,
+    /// Whether the request was admitted. A forged baton must not use up the rate.
+    is_admitted: bool,
     /// The options of the request, without `level`: Hrana reads are always linearizable.
     options: Options,
     state: Baton,
@@ -117,7 +117,7 @@ impl Stream {
             client: ctx.caller.client(),
             limits: ctx.caller.limits().map(|(_, limits)| *limits).unwrap_or_default(),
             is_prepaid: !is_continued,
-            is_confirmed: false,
+            is_admitted: false,
             options: Options { level: None, ..ctx.options },
             state,
             is_ending: false,
@@ -158,25 +158,19 @@ impl Stream {
     /// Returns the services for work outside a transaction, if the request is admitted. The baton plays no part, because a client
     /// can forge it. After a refused `BEGIN`, no later statement may run.
     fn admit(&mut self) -> Result<Arc<Services>> {
-        if let Err(refusal) = self.shared.admission.admit_to_database(&self.db, self.limits) {
+        if let Err(refusal) = self.services().limiter.admit(&self.db, self.limits) {
             self.failure = Some(Box::new(refusal));
         }
         self.check_failure()?;
-        self.is_confirmed = true;
+        self.is_admitted = true;
         Ok(Arc::clone(&self.shared.services))
     }
 
-    /// Waits until the database's rate limit allows the request's next statement.
+    /// Waits until the database's rate limit allows the request's next statement. In a transaction, its host does that.
     pub async fn pace(&mut self) {
-        if !std::mem::take(&mut self.is_prepaid) && self.is_confirmed && self.failure.is_none() {
-            self.shared.admission.pace(&self.db, self.limits).await;
-        }
-    }
-
-    /// Records that the baton's transaction exists, and charges the statement that has shown it.
-    async fn confirm_transaction(&mut self) {
-        if !std::mem::replace(&mut self.is_confirmed, true) {
-            self.pace().await;
+        let is_due = !std::mem::take(&mut self.is_prepaid) && self.is_admitted && self.failure.is_none();
+        if is_due && self.state.transaction.as_ref().is_none_or(|transaction| transaction.committing) {
+            self.services().limiter.pace(&self.db, self.limits).await;
         }
     }
 
@@ -470,9 +464,6 @@ impl Stream {
             Some(transaction) => self.services().transactions.inspect(db, &transaction.id, sql, options).await,
             None => self.admit()?.reads.inspect(db, sql, options).await,
         };
-        if inspection.is_ok() {
-            self.confirm_transaction().await;
-        }
         if begins {
             self.close().await;
         }
@@ -880,7 +871,6 @@ impl Stream {
         };
         let StatementReply { round, named, is_concurrent } =
             self.services().transactions.run(db, &id, request, self.deadline()).await?;
-        self.confirm_transaction().await;
         match (&round, &mut self.state.transaction) {
             (Round::Incomplete(_), _) => {}
             (Round::Complete(reply), Some(transaction)) if reply.open => {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::{ApiError, Code, Effect};
+use d3b::{ApiError, Client, Code, Effect, Identity};
 use d3b_replica::client::{self, ClientRequest};
 use futures_util::FutureExt as _;
 use hyper::body::Body as _;
@@ -17,6 +17,7 @@ use warp::reply::{Reply as _, Response};
 use warp::{Filter as _, Rejection};
 
 use super::addressing::wants_websocket;
+use super::body::check_length;
 use super::cors::allow_origin;
 use super::inbound::{Inbound, Source, complete};
 use super::memory::SMALL;
@@ -71,10 +72,12 @@ impl Dispatcher {
             let policy = &self.shared.options.cors;
             let rejection = policy.check(uri, &head.headers, sender.is_encrypted).err().map(error::response);
             if let Some(response) = rejection.or_else(|| policy.preflight(&head.method, &head.headers)) {
+                self.shared.admission.count();
                 return response;
             }
         }
         if let Some(error) = address_error {
+            self.shared.admission.count();
             return error::response((**error).clone());
         }
         let (sender, may_relay) = match inbound.source {
@@ -87,14 +90,20 @@ impl Dispatcher {
             Source::Relay(sender) => (sender, false),
             Source::RelayProbe => return Box::pin(self.probe(route, head.uri.path())).await,
         };
+        let deny = async |response| {
+            self.shared.admission.deny(&Client::of(&Identity::Anyone, sender.address)).await;
+            response
+        };
         let endpoint = match matched {
             Ok(endpoint) => endpoint,
-            Err(rejection) => return router::unmatched(API.routes, &rejection, &head.method, head.uri.path()),
+            Err(rejection) => {
+                return Box::pin(deny(router::unmatched(API.routes, &rejection, &head.method, head.uri.path()))).await;
+            }
         };
         let route = endpoint.route;
         let caller = match self.shared.authenticator.admit(sender, route.permission, &head.uri, &head.headers).await {
             Ok(caller) => caller,
-            Err(error) => return error::response(error),
+            Err(error) => return Box::pin(deny(error::response(error))).await,
         };
         let rights = (route.permission != Permission::Nothing).then(|| caller.rights().clone());
         let request = ClientRequest::new(head.request_id.clone(), caller.author(), caller.client(), rights, link);
@@ -102,11 +111,15 @@ impl Dispatcher {
         client::serve(request, async {
             let services = &self.shared.services;
             // Probes and static files are always served.
-            if (route.permission != Permission::Nothing || route.method != Method::GET)
-                && let Err(error) = self.shared.admission.admit_client().await
-            {
-                return error::response(error);
-            }
+            let arrived_at = if route.permission == Permission::Nothing && route.method == Method::GET {
+                self.shared.admission.count();
+                None
+            } else {
+                match self.shared.admission.admit().await {
+                    Ok(arrived_at) => arrived_at,
+                    Err(error) => return error::response(error),
+                }
+            };
             // The relay paths are rare, and boxed so that they do not enlarge every request's future.
             if may_relay
                 && !(services.driver.takes_requests() && services.reads.serves_all())
@@ -115,13 +128,25 @@ impl Dispatcher {
                 return response;
             }
             let response = run(endpoint, &mut ctx).await;
+            // A long poll waits for changes, not for the server.
+            if let Some(arrived_at) = arrived_at.filter(|_| route.permission != Permission::Shape) {
+                self.shared.admission.note_response(arrived_at);
+            }
             let is_refused = |error: &ApiError| error.code == Code::DatabaseFenced && error.effect != Effect::Kept;
             if may_relay && error::attached(&response).is_some_and(is_refused) {
                 return Box::pin(self.relay_after_corruption(route, &ctx)).await.unwrap_or(response);
             }
             match response.body().size_hint().exact() {
-                Some(bytes) if bytes > SMALL as u64 => self.charge_memory(response, bytes, &ctx.caller),
-                Some(_) | None => response,
+                Some(bytes) if bytes <= SMALL as u64 => response,
+                Some(bytes) => {
+                    self.shared.admission.charge_response(bytes);
+                    self.charge_memory(response, bytes, &ctx.caller)
+                }
+                None => {
+                    let declared = check_length(response.headers(), u64::MAX).unwrap_or_default();
+                    self.shared.admission.charge_response(declared.unwrap_or(0));
+                    response
+                }
             }
         })
         .await

@@ -19,10 +19,6 @@ use crate::Result;
 use crate::encode::shape::{MessageFrame, MessageValues, write_messages};
 use crate::server::memory::{Memory, held};
 
-/// Maximum number of live shapes per replica.
-const FEEDS_MAX: u64 = 16_384;
-/// Memory limit for all feeds, including data that slow subscribers have yet to receive.
-const KIB_MAX: u64 = 512 << 10;
 /// How long a feed retains changes, and how long it outlives its last subscriber. Long polls reconnect within this
 /// time.
 const RETENTION: Duration = Duration::from_secs(3);
@@ -67,8 +63,8 @@ impl Default for Feeds {
     fn default() -> Feeds {
         Feeds {
             running: Arc::default(),
-            permits: PermitPool::new("shape permits", FEEDS_MAX),
-            memory: PermitPool::new("KiB of memory for shape changes", KIB_MAX),
+            permits: PermitPool::new("shape permits", d3b::pools::SHAPES),
+            memory: PermitPool::new("KiB of memory for shape changes", d3b::pools::SHAPE_KIB),
         }
     }
 }

@@ -191,7 +191,7 @@ pub struct LogEntryInfo {
     pub ballot: String,
     /// `accepted`, `chosen` or `applied`.
     pub state: String,
-    /// `noop`, `configuration`, `sql`, `transaction`, `script`, `catalogue`, `access`, `changes`, `sink`, `quota` or
+    /// `noop`, `configuration`, `sql`, `transaction`, `script`, `catalogue`, `access`, `changes`, `sink` or
     /// `compare`.
     pub kind: String,
     /// The name of the database that the entry changes.

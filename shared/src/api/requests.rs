@@ -1,7 +1,13 @@
 //! Running statements and open transactions.
 
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+/// The maximum length of a [`RequestList`].
+pub const REQUESTS_MAX: usize = 1_000;
 
 /// Response to `GET /v1/requests`: the statements and transactions in progress on the responding replica, except reads that take only
 /// microseconds.
@@ -9,9 +15,32 @@ use serde::{Deserialize, Serialize};
 pub struct RequestList {
     /// Oldest first.
     pub requests: Vec<RunningRequest>,
-    /// With `cluster=true`, the replicas that are not included because they did not respond.
+    /// How many more there are. A list has at most 1,000, and omits those of the busiest clients first.
+    #[serde(default)]
+    pub omitted: u64,
+    /// With `cluster=true`, the replicas that are not included because they were unavailable.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unavailable: Vec<u32>,
+}
+
+impl RequestList {
+    /// Keeps up to [`REQUESTS_MAX`] requests. Each account and database takes turns, starting with its lock holders and running work.
+    #[must_use]
+    pub fn new(mut requests: Vec<RunningRequest>) -> RequestList {
+        requests.sort_by_key(|it| (!it.holds_lock, it.state != WaitState::Running, Reverse(it.age_ms)));
+        let mut turns = HashMap::<_, usize>::new();
+        let with_turn = |request: RunningRequest| {
+            let turn = turns.entry((request.account.clone(), request.db.clone())).or_default();
+            *turn += 1;
+            (*turn, request)
+        };
+        let mut ranked: Vec<_> = requests.into_iter().map(with_turn).collect();
+        ranked.sort_by_key(|(turn, _)| *turn);
+        let omitted = ranked.len().saturating_sub(REQUESTS_MAX) as u64;
+        let mut requests: Vec<_> = ranked.into_iter().take(REQUESTS_MAX).map(|(_, request)| request).collect();
+        requests.sort_by_key(|it| Reverse(it.age_ms));
+        RequestList { requests, omitted, unavailable: Vec::new() }
+    }
 }
 
 /// A statement, transaction or other operation in progress on a replica.
@@ -78,4 +107,30 @@ pub enum WaitState {
 pub struct Cancelled {
     /// The ID of the cancelled request.
     pub cancelled: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_client_hides_neither_others_nor_its_lock_holder() {
+        let request = |db: &str, age_ms, holds_lock| RunningRequest {
+            id: String::new(),
+            account: None,
+            db: db.to_owned(),
+            since: String::new(),
+            age_ms,
+            cpu_us: None,
+            kind: RequestKind::Transaction,
+            state: WaitState::Idle,
+            holds_lock,
+            statement: String::new(),
+        };
+        let youngest = [request("noisy", 1, true), request("quiet", 0, false)];
+        let flood = (2..2_000).map(|age_ms| request("noisy", age_ms, false));
+        let list = RequestList::new(flood.chain(youngest.clone()).collect());
+        assert_eq!((list.requests[0].age_ms, list.omitted), (1_999, 1_000));
+        assert_eq!(list.requests[REQUESTS_MAX - 2..], youngest);
+    }
 }

@@ -11,7 +11,7 @@ pub const STATEMENTS_MAX: u32 = 1_000;
 pub struct StatementList {
     /// In descending order of the sort key.
     pub statements: Vec<StatementStatistics>,
-    /// With `cluster=true`, the replicas that are not included because they did not respond.
+    /// With `cluster=true`, the replicas that are not included because they were unavailable.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unavailable: Vec<u32>,
 }

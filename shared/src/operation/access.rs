@@ -225,6 +225,8 @@ pub struct Author {
     pub is_exempt: bool,
     /// Whether it may set quotas, and has asked that this write may exceed its quota as far as a deletion can.
     pub may_overdraw: bool,
+    /// Whether its throughput depends on the latency of the log. Replicas then slow down busier clients. No outcome depends on it.
+    pub is_latency_bound: bool,
 }
 
 impl Author {
@@ -242,6 +244,7 @@ impl Author {
             checked_at: Slot::ZERO,
             is_exempt: false,
             may_overdraw: false,
+            is_latency_bound: false,
         }
     }
 }
@@ -406,13 +409,21 @@ pub enum AccessChange {
         /// Database name.
         db: DatabaseName,
     },
-    /// Changes limits for the entries after this one.
+    /// Changes the quota or other limits for the entries after this one.
     SetLimits {
         /// The database name, or `None` for the cluster defaults.
         db: Option<DatabaseName>,
         /// The settings that change.
         settings: Vec<(LimitKind, QuotaSetting)>,
     },
+}
+
+impl AccessChange {
+    /// Sets the storage quota of a database, or the cluster default.
+    #[must_use]
+    pub fn set_quota(db: Option<DatabaseName>, setting: QuotaSetting) -> AccessChange {
+        AccessChange::SetLimits { db, settings: vec![(LimitKind::Size, setting)] }
+    }
 }
 
 /// A stored account.

@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::usage::QuotaSetting;
 use crate::operation::lineage::RestoreOrigin;
 use crate::operation::sink::SinkChange;
 use crate::{AccessChange, BlobReference, DatabaseName, FileId, Operation, Rejection, Statement};
@@ -24,13 +23,6 @@ pub enum CatalogueOperation {
     /// A change to the sinks. Requires execution version [`SINKS_EXECUTION`](crate::operation::sink::SINKS_EXECUTION).
     #[from]
     Sink(SinkChange),
-    /// Sets the storage quota for the entries after this one.
-    Quota {
-        /// The database name, or `None` for the cluster default.
-        db: Option<DatabaseName>,
-        /// The new quota.
-        setting: QuotaSetting,
-    },
     /// Stores the error of a request that failed before it became an operation, so that no other attempt with its idempotency key
     /// can take effect.
     Refusal {

@@ -244,6 +244,7 @@ mod tests {
             checked_at: Slot(300),
             is_exempt: false,
             may_overdraw: false,
+            is_latency_bound: false,
         });
         let signed = Command { author, ..command() };
         assert_eq!(decode(&encode(&signed)), Ok(signed.clone()));

@@ -109,7 +109,6 @@ impl Operation {
         match self {
             Operation::Catalogue(
                 CatalogueOperation::Refusal { db, .. }
-                | CatalogueOperation::Quota { db: Some(db), .. }
                 | CatalogueOperation::Access(
                     AccessChange::SetLimits { db: Some(db), .. } | AccessChange::RevokeTenantTokens { db },
                 )

@@ -30,3 +30,9 @@ pub const BUCKET_UPLOADS: Capacity = Capacity::new(32);
 pub const RESULT_KIB: Capacity = Capacity::new(1 << 20);
 /// Large writes in flight, in KiB.
 pub const WRITE_KIB: Capacity = Capacity::new(128 << 10);
+/// Shapes with live subscribers.
+pub const SHAPES: Capacity = Capacity::new(16_384);
+/// Their recent changes, including those that slow subscribers have yet to receive, in KiB.
+pub const SHAPE_KIB: Capacity = Capacity::new(512 << 10);
+/// Requests that read the continuous backup, such as branches of the past.
+pub const BACKUP_STORES: Capacity = Capacity::new(4);

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 
 use d3b::Code;
-use d3b::api::{ClusterInfo, RequestKind, RequestList, RunningRequest, WaitState};
+use d3b::api::{ClusterInfo, OpenedTransaction, RequestKind, RequestList, RunningRequest, WaitState};
 use d3b_tests::raw::read_to_end;
 use d3b_tests::{ClusterOptions, TestResponse, wait_for, wait_until};
 use serde_json::{Value, json};
@@ -99,6 +99,29 @@ fn kill_voids_a_running_or_queued_write_on_every_replica() {
 }
 
 #[test]
+fn kill_of_a_committing_transaction_voids_its_commit() {
+    let (auth, tenant) = &start(options(3).flag("--lock-idle-timeout", "50s"));
+    let begun = auth.send(1, tenant, "POST", "/v1/db/shop/transactions", &json!({"mode": "concurrent"}));
+    let id = begun.expect(201).json::<OpenedTransaction>().transaction;
+    let update = json!({"sql": "INSERT INTO orders(id, user, total) VALUES(9000, 1, 4111)"});
+    auth.send(1, tenant, "POST", &format!("/v1/db/shop/query?transaction={id}"), &update).expect(200);
+    let transaction = wait_listed(auth, RequestKind::Transaction, WaitState::Idle);
+    let runaway = start_query(auth, tenant, "shop", RUNAWAY, "*/*");
+    let running = wait_listed(auth, RequestKind::Write, WaitState::Running);
+    std::thread::scope(|scope| {
+        let path = format!("/v1/db/shop/transactions/{id}/commit");
+        let commit = scope.spawn(move || auth.send(2, tenant, "POST", &path, &json!({})));
+        wait_listed(auth, RequestKind::Write, WaitState::Queued);
+        // The host may not have queued the commit yet.
+        wait_until("it is killed", || kill(auth, &auth.root, &transaction.id).status == 200);
+        ctl(auth, &format!("kill {}", running.id));
+        commit.join().unwrap().expect_error(Code::Voided);
+    });
+    check_error(runaway, Code::Voided);
+    check_count(auth, 0);
+}
+
+#[test]
 fn write_stays_listed_after_its_request_and_its_process_have_ended() {
     let (mut auth, tenant) = start(options(3));
     let stranger = sign(&new_key(&auth), &claims("other", "admin"));
@@ -114,7 +137,8 @@ fn write_stays_listed_after_its_request_and_its_process_have_ended() {
     assert!(write.id.starts_with("1-slot-") && write.statement == RUNAWAY, "{write:?}");
     assert_eq!(auth.get(&stranger, "/v1/requests").json::<RequestList>().requests, []);
     kill(&auth, &stranger, &write.id).expect_error(Code::NotFound);
-    wait_until("the replicas have reconnected", || kill(&auth, &tenant, &write.id).status == 200);
+    kill(&auth, &tenant, &write.id).expect_error(Code::Forbidden);
+    wait_until("the replicas have reconnected", || kill(&auth, &auth.root, &write.id).status == 200);
     check_count(&auth, 0);
 }
 
@@ -211,7 +235,7 @@ fn branch_from_before_a_cancellation_omits_the_write() {
     let point = auth.sql(&auth.root, "other", INSERT).expect(200).slot();
     let backed_up = || auth.get(&auth.root, "/v1/cluster").json::<Value>()["backup"]["slot"].as_u64();
     wait_until("the backup has the write, and not its void", || backed_up() >= Some(point));
-    kill(auth, tenant, &running.id).expect(200);
+    kill(auth, &auth.root, &running.id).expect(200);
     check_error(runaway, Code::Voided);
     ctl(auth, &format!("branch shop earlier --at-slot {point}"));
     assert_eq!(auth.sql(&auth.root, "earlier", COUNT).rows(), json!([[0]]));

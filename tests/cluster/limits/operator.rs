@@ -11,6 +11,7 @@ use d3b_tests::{ClusterOptions, TestResponse, wait_for, wait_until};
 use serde_json::{Value, json};
 
 use super::fair_share::{ENDLESS, LIMIT, metric, start_query};
+use super::slow_queries::PAUSE_VARIABLE;
 use crate::api::websocket::TestSocket;
 use crate::cli::shell::run;
 use crate::security::access::AuthCluster;
@@ -84,6 +85,48 @@ fn top_shows_lock_holders_and_waiters_and_kill_ends_each() {
     insert(2).expect(200);
     auth.send(3, tenant, "POST", &commit, &json!({})).expect_error(Code::TransactionNotFound);
     assert_eq!(auth.sql(tenant, "shop", COUNT).rows(), json!([[1]]));
+}
+
+#[test]
+fn kill_and_suspension_end_a_cursor_that_is_not_being_fetched() {
+    let (auth, tenant) = &start(1);
+    // The rows fill a chunk, so the cursor responds while the statement continues.
+    let sql = format!("SELECT printf('%1000d', value) FROM generate_series(1, 100) UNION ALL {ENDLESS}");
+    for is_suspended in [false, true] {
+        let mut socket = TestSocket::greeted(auth.cluster.replica(1), tenant);
+        let batch = json!({"steps": [{"stmt": {"sql": sql}}]});
+        socket.call(json!({"type": "open_cursor", "stream_id": 0, "cursor_id": 1, "batch": batch}));
+        socket.call(json!({"type": "fetch_cursor", "cursor_id": 1, "max_count": 2}));
+        let read = wait_listed(auth, RequestKind::Read, WaitState::Running);
+        ctl(
+            auth,
+            &if is_suspended { "limits shop --access suspended".to_owned() } else { format!("kill {}", read.id) },
+        );
+        wait_until("the read has ended", || ctl(auth, "top")["requests"] == json!([]));
+    }
+}
+
+#[test]
+fn shape_is_listed_and_ends_at_a_kill_or_the_maximum_timeout() {
+    let mut auth = AuthCluster::with(ClusterOptions::replicas(1));
+    auth.sql(&auth.root, "shop", "CREATE TABLE wide(id INTEGER PRIMARY KEY, x)").expect(200);
+    auth.sql(&auth.root, "shop", "INSERT INTO wide SELECT value, 0 FROM generate_series(1, 100000)").expect(200);
+    auth.send(1, &auth.root, "PUT", "/v1/db/shop/changes", &json!({})).expect(200);
+    auth.cluster.replica_mut(1).stop();
+    auth.cluster.replica_mut(1).set_environment(PAUSE_VARIABLE, "200");
+    auth.cluster.replica_mut(1).start_ready();
+    let tenant = &sign(&new_key(&auth), &claims("shop", "reader"));
+    let shape = || auth.get(tenant, "/v1/db/shop/shape?table=wide&offset=-1&where=x%3D1");
+    std::thread::scope(|scope| {
+        let request = scope.spawn(shape);
+        let read = wait_listed(&auth, RequestKind::Read, WaitState::Running);
+        assert_eq!(read.statement, "read a shape of wide");
+        ctl(&auth, &format!("kill {}", read.id));
+        request.join().unwrap().expect_error(Code::Cancelled);
+    });
+    ctl(&auth, "limits shop --timeout-max 300ms");
+    // Electric's clients retry this code.
+    assert!(shape().expect_error(Code::NotReady).detail.contains("timed out"));
 }
 
 #[test]
@@ -387,7 +430,7 @@ fn refused_retry_does_not_deny_the_effect_of_its_first_attempt() {
 }
 
 #[test]
-fn suspension_redacts_log_entries_except_for_admins() {
+fn suspension_hides_log_entries_and_statistics_except_from_admins() {
     let (auth, tenant) = &start(1);
     let reader = &auth.account("ann", "reader", &[]);
     let slot = auth.sql(tenant, "shop", INSERT).expect(200).slot();
@@ -401,6 +444,8 @@ fn suspension_redacts_log_entries_except_for_admins() {
     wait_until("the entry is complete", || shown(reader) == [[true; 2]; 4]);
     ctl(auth, "limits shop --access suspended");
     assert_eq!([shown(reader), shown(&auth.root)], [[[false; 2]; 4], [[true; 2]; 4]]);
+    let has_statistics = |token| auth.get(token, "/v1/statements").expect(200).text().contains(r#""db":"shop""#);
+    assert_eq!([reader, &auth.root].map(|token| has_statistics(token)), [false, true]);
 }
 
 #[test]

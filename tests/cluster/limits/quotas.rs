@@ -195,6 +195,71 @@ fn refused_uploads_are_charged_to_their_database_for_the_grace_period() {
 }
 
 #[test]
+fn script_stays_charged_while_a_voter_is_down() {
+    let options = ClusterOptions::replicas(3).environment("D3B_TEST_RECENT_UPLOADS_MIN", "0");
+    let mut cluster = Cluster::with(options.flag("--blob-grace", "2s"));
+    cluster.create_with("shop", "t(x)");
+    cluster.create_with("other", "t(x)");
+    ctl(&cluster, 0, "quota --default --size 200kB");
+    let leader = cluster.leader();
+    let down = cluster.others(leader)[0];
+    cluster.replica_mut(down).stop();
+    let script = |cluster: &Cluster| {
+        let text = format!("SELECT 1; -- {}", "x".repeat(1_200_000));
+        cluster.http.send("POST", &cluster.replica(leader).url("/v1/db/shop/script"), &[], text).status
+    };
+    assert_eq!(script(&cluster), 200);
+    // No replica needs a media file to apply its entry. So these show when two grace periods have passed.
+    let upload = |byte| cluster.replica(leader).put("/v1/db/other/media/cat", &vec![byte; 1_200_000]).status;
+    for byte in 0..3 {
+        d3b_tests::wait_until("the previous file is no longer charged", || upload(byte) == 413);
+    }
+    assert_eq!(script(&cluster), 429);
+    cluster.replica_mut(down).start_ready();
+    d3b_tests::wait_until("the charge is released", || script(&cluster) == 200);
+}
+
+#[test]
+fn keys_in_the_catalogue_are_limited_for_a_name_with_a_quota() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment("D3B_TEST_KEYS_MIN", "10"));
+    let replica = cluster.replica(1);
+    let write = |db: &str, n: u32| {
+        let body = json!({ "statements": [{ "sql": "DELETE FROM t" }] });
+        cluster.http.post_keyed(&replica.url(&format!("/v1/db/{db}/batch")), &format!("key-{n}"), &body).status
+    };
+    assert!((0..30).all(|n| write("missing", n) == 404));
+    ctl(&cluster, 0, "quota --default --size 1MB");
+    assert!((30..60).any(|n| write("missing", n) == 429));
+    assert_eq!(write("missing", 0), 404);
+    let file = database_bytes("CREATE TABLE t(x)");
+    assert!((0..30).any(|_| replica.put("/v1/db/shop/file", &file).status == 429));
+    assert_eq!(write("shop", 0), 200);
+}
+
+#[test]
+fn quota_limits_the_temporary_files_of_reads_transactions_and_writes() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(x)");
+    // It sorts 36 MB.
+    let read = "SELECT count(*) FROM (SELECT DISTINCT printf('%30000d', value) FROM generate_series(1, 1200))";
+    let run = || {
+        let begun = replica.post("/v1/db/shop/transactions", &json!({})).expect(201).json::<Value>();
+        let path = format!("/v1/db/shop/transactions/{}", begun["transaction"].as_str().unwrap());
+        let in_transaction =
+            replica.post(&path.replace("transactions/", "query?transaction="), &json!({ "sql": read }));
+        replica.delete(&path);
+        let write = format!("INSERT INTO t {read}");
+        [in_transaction, replica.try_sql("shop", read, json!([])), replica.try_sql("shop", &write, json!([]))]
+    };
+    run().into_iter().for_each(|response| _ = response.expect(200));
+    ctl(&cluster, 0, "quota shop --size 100kB");
+    for response in run() {
+        assert!(response.expect_error(Code::TooLarge).detail.contains("temporary file of more than 32 MiB"));
+    }
+}
+
+#[test]
 fn admin_is_exempt_from_the_limits_on_keys_and_uploads() {
     let options = ClusterOptions::replicas(1).environment("D3B_TEST_KEYS_MIN", "10");
     let auth = AuthCluster::with(options.environment("D3B_TEST_RECENT_UPLOADS_MIN", "0"));

@@ -12,8 +12,8 @@ use std::path::PathBuf;
 use d3b::api::usage::QuotaSetting;
 use d3b::lineage::{Parent, RestoreOrigin};
 use d3b::{
-    Batch, BlobReference, CatalogueChange, CatalogueOperation, Code, DatabaseId, Digest, FileId, IdempotencyKey,
-    InsertMode, Operation, OperationResult, Origin, Outcome, Slot, command,
+    Batch, BlobReference, CatalogueChange, Code, DatabaseId, Digest, FileId, IdempotencyKey, InsertMode, Operation,
+    OperationResult, Origin, Outcome, Slot, command,
 };
 use d3b_driver::entries::chosen_entry;
 use d3b_engine::{Blobs, Engine, Options};
@@ -156,10 +156,10 @@ impl<M: Machine> World<M> {
             }),
             TenantRequest::CreateTable(name) => sql(name, "CREATE TABLE done(token INTEGER)", &[], None),
             TenantRequest::Insert(name) => sql(name, TOKEN, &[token], self.draw_binding(name)),
-            TenantRequest::Quota(name, bytes) => Operation::Catalogue(CatalogueOperation::Quota {
-                db: Some(workload::name(name)),
-                setting: bytes.map_or(QuotaSetting::Default, QuotaSetting::AtMost),
-            }),
+            TenantRequest::Quota(name, bytes) => Operation::from(d3b::AccessChange::set_quota(
+                Some(workload::name(name)),
+                bytes.map_or(QuotaSetting::Default, QuotaSetting::AtMost),
+            )),
             TenantRequest::Rename(name, to) | TenantRequest::Replace(name, to) => {
                 Operation::from(CatalogueChange::Rename {
                     name: workload::name(name),

@@ -106,10 +106,7 @@ pub fn need(operation: &Operation) -> Need {
         // A restore has already checked that its files fit.
         Operation::Catalogue(CatalogueOperation::Restore { .. }) => Need::Write,
         Operation::Catalogue(
-            CatalogueOperation::Access(_)
-            | CatalogueOperation::Sink(_)
-            | CatalogueOperation::Refusal { .. }
-            | CatalogueOperation::Quota { .. },
+            CatalogueOperation::Access(_) | CatalogueOperation::Sink(_) | CatalogueOperation::Refusal { .. },
         ) => Need::Little,
     }
 }

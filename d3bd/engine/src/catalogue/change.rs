@@ -6,7 +6,6 @@
 use std::path::PathBuf;
 
 use d3b::api::ByteSize;
-use d3b::api::limits::LimitKind;
 use d3b::{
     CatalogueChange, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Effect, Operation, OperationResult,
     Rejection, StatementResult,
@@ -15,7 +14,7 @@ use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 
 use super::revoked::Revoked;
-use super::{access, quotas, restore, sinks};
+use super::{access, restore, sinks};
 use crate::Blobs;
 use crate::database::apply::{self, Conclusion, Execution, atomically};
 use crate::database::keys::inheritance;
@@ -107,13 +106,6 @@ impl CatalogueWork {
                 (atomically(catalogue, entry, false, |it| sinks::change(it, entry, change)), sinks::describe(change))
             }
             CatalogueOperation::Refusal { rejection, .. } => (Err((**rejection).clone().into()), String::new()),
-            CatalogueOperation::Quota { db, setting } => {
-                let set = atomically(catalogue, entry, false, |it| {
-                    access::check_admin(it, entry.author)?;
-                    quotas::change(it, entry, db.as_ref(), LimitKind::Size, *setting)
-                });
-                (set.map(|()| Vec::new()), format!("quota {} {setting}", db.as_ref().map_or("", DatabaseName::as_str)))
-            }
         };
         Ok((results.map(OperationResult::Results), change))
     }

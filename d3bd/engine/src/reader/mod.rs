@@ -36,7 +36,7 @@ use scrub::Scrubber;
 pub use crate::database::InternalSql;
 pub use crate::database::keys::requests::StoredRequest;
 pub use crate::database::sql::statement::size as value_bytes;
-pub use activity::{Activity, CpuAccount, CpuThrottle};
+pub use activity::{Activity, Cost, CpuAccount, CpuThrottle, Work};
 pub use catalogue::{CatalogueReader, Origin};
 pub use changes::{ChangeFeeds, ChangedEntry, ChangesPage, SinkPage};
 pub use describe::{DatabasePage, Describer};

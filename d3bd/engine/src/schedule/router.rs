@@ -84,6 +84,8 @@ impl Router {
             }
         };
         let mut entry = QueuedEntry::new(chosen, command);
+        let is_latency_bound = entry.command.author.as_ref().is_some_and(|author| author.is_latency_bound);
+        scheduler.readers.activity.throttle.note_entry(&entry.client(), entry.bytes as u64, is_latency_bound);
         entry.auth_failure = self.revoked.authorize(&self.catalogue, entry.entry())?;
         let name = entry.operation().database();
         let progress = &scheduler.readers.progress;

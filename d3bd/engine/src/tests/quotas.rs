@@ -33,7 +33,7 @@ pub(super) fn check_sizes(lab: &mut Lab) -> Result<(), String> {
 }
 
 pub(super) fn quota(db: Option<&str>, setting: QuotaSetting) -> Operation {
-    Operation::Catalogue(CatalogueOperation::Quota { db: db.map(name), setting })
+    d3b::AccessChange::set_quota(db.map(name), setting).into()
 }
 
 fn insert(db: &str, bytes: u32) -> Operation {

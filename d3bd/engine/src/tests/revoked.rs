@@ -34,8 +34,15 @@ impl Lab {
     }
 
     fn append_as(&mut self, identity: Identity, proof: Proof, known: u64, operation: Operation) {
-        let author =
-            Author { identity, address: None, proof, checked_at: Slot(known), is_exempt: false, may_overdraw: false };
+        let author = Author {
+            identity,
+            address: None,
+            proof,
+            checked_at: Slot(known),
+            is_exempt: false,
+            may_overdraw: false,
+            is_latency_bound: false,
+        };
         self.append(operation);
         let bytes = self.log.last_mut().unwrap().command.as_mut().unwrap();
         *bytes = command::encode(&Command { author: Some(author), ..command::decode(bytes).unwrap() });

@@ -94,7 +94,7 @@ fn delete_token(id: &str) -> Operation {
 }
 
 fn set_quota(db: Option<&str>) -> Operation {
-    Operation::Catalogue(CatalogueOperation::Quota { db: db.map(name), setting: QuotaSetting::AtMost(1 << 30) })
+    super::quotas::quota(db, QuotaSetting::AtMost(1 << 30))
 }
 
 /// Applies an operation that must succeed. Its author is the operator, or the account of a token.
@@ -104,8 +104,15 @@ fn run(lab: &mut Lab, token: Option<(&str, &str)>, operation: Operation) -> Appl
     });
     lab.append(operation);
     let bytes = lab.log.last_mut().unwrap().command.as_mut().unwrap();
-    let author =
-        Some(Author { identity, address: None, proof, checked_at: Slot::ZERO, is_exempt: false, may_overdraw: false });
+    let author = Some(Author {
+        identity,
+        address: None,
+        proof,
+        checked_at: Slot::ZERO,
+        is_exempt: false,
+        may_overdraw: false,
+        is_latency_bound: false,
+    });
     *bytes = command::encode(&Command { author, ..command::decode(bytes).unwrap() });
     let applied = lab.catch_up(1).pop().unwrap();
     assert!(matches!(applied.outcome, Some(Ok(_))), "{applied:?}");

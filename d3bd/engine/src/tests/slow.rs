@@ -361,6 +361,7 @@ fn one_client_cannot_occupy_all_jobs() {
             checked_at: Slot::ZERO,
             is_exempt: false,
             may_overdraw: false,
+            is_latency_bound: false,
         });
         *bytes = command::encode(&Command { author, ..command::decode(bytes).unwrap() });
     }
@@ -417,7 +418,7 @@ fn job_order(operations: &[&Operation]) -> String {
 #[test]
 fn catalogue_takes_turns_unless_its_queue_delays_a_barrier() {
     let setting = d3b::api::usage::QuotaSetting::Unlimited;
-    let barrier = Operation::Catalogue(CatalogueOperation::Quota { db: None, setting });
+    let barrier = super::quotas::quota(None, setting);
     let query = sql("schemas", &["SELECT count(*) FROM tables"]);
     assert_eq!(job_order(&[&query; 3]), "CdCdC");
     assert_eq!(job_order(&[&barrier; 3]), "CdCdC");

@@ -1,40 +1,24 @@
-//! Admission control: decides whether a request may start. It never affects a write that is already in the log.
+//! Admits requests under their client's fair share. It never affects a write that is already in the log.
 
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use d3b::api::limits::Limits;
 use d3b::fair_share::Capacity;
-use d3b::{ApiError, Code, DatabaseName, lock};
+use d3b::{ApiError, Client};
 use d3b_engine::Readers;
-use foldhash::HashMap;
+use d3b_engine::reader::{Cost, Work};
 
 use super::reads::Reads;
-use super::request::client::{self, DatabasePermit};
-use crate::metrics;
+use super::request::client;
 use crate::tasks::fair_share::PermitPool;
 
-/// A database that has been idle may use its rate for this long at once.
-const BURST: Duration = Duration::from_secs(1);
-/// The longest pause of a statement. It is well below the default time for which a transaction may leave its lock idle.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The overhead of a request, apart from its size.
+const ONE_REQUEST: Cost = Cost { cpu: Duration::ZERO, requests: 1, bytes: 0 };
 
-/// Applies the fair shares of clients and the limits of databases to new requests.
+/// Charges requests to their clients, and delays those that have had their share of CPU time. Each delay is at most a second.
 pub struct Admission {
     readers: Readers,
     /// Connections are charged to an address, which many clients can share. So their requests have fair shares too.
     requests: PermitPool,
-    /// The databases with a limit on their concurrency or rate, if they have been used recently.
-    databases: Mutex<HashMap<DatabaseName, DatabaseLoad>>,
-}
-
-struct DatabaseLoad {
-    permit: DatabasePermit,
-    /// The theoretical arrival time of the [GCRA](https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm).
-    due_at: Instant,
-    /// Like `due_at`, for paced statements. It counts all work in full, so it is never earlier.
-    paced_at: Instant,
 }
 
 impl Admission {
@@ -42,131 +26,66 @@ impl Admission {
     #[must_use]
     pub fn new(reads: &Reads, connections_max: u64) -> Admission {
         let requests = PermitPool::new("request permits", Capacity::from(connections_max * 3 / 4));
-        Admission { readers: reads.readers.clone(), requests, databases: Mutex::default() }
+        Admission { readers: reads.readers.clone(), requests }
     }
 
-    /// Charges the current request to its client. Waits for up to a second if that has had its share of CPU time.
+    /// Admits the current request. Returns the time of its arrival, if [`Admission::note_response`] needs that.
     ///
     /// # Errors
     ///
     /// Returns `overloaded` if the client has too many requests in progress.
-    pub async fn admit_client(&self) -> Result<(), ApiError> {
-        let Some(request) = client::current() else { return Ok(()) };
-        let permit = self.requests.take(request.cpu.client(), 1)?;
+    pub async fn admit(&self) -> Result<Option<Instant>, ApiError> {
+        let Some(request) = client::current() else { return Ok(None) };
+        let client = request.cpu.client();
+        let permit = self.requests.take(client, 1).inspect_err(|_| self.count())?;
         request.permit.get_or_init(|| permit);
-        if request.authorized().is_some()
-            && let delay = self.readers.activity.throttle.admit(request.cpu.client())
-            && !delay.is_zero()
-        {
-            Box::pin(tokio::time::sleep(delay)).await;
+        if request.authorized().is_none() {
+            self.count();
+            return Ok(None);
         }
-        Ok(())
+        let arrived_at = self.readers.activity.throttle.is_shared().then(Instant::now);
+        let is_bulk = arrived_at.is_some() && self.requests.held_by(client) > 1;
+        self.delay(client, ONE_REQUEST, if is_bulk { Work::Bulk } else { Work::Interactive }).await;
+        Ok(arrived_at)
     }
 
-    /// Charges the current request to its database, once. A transaction is charged only when it begins, because its locks would stay
-    /// taken if it could not continue.
-    ///
-    /// # Errors
-    ///
-    /// Returns `overloaded` if that exceeds `limits`.
-    pub fn admit_to_database(&self, db: &DatabaseName, limits: Limits) -> Result<(), ApiError> {
-        let request = limits.concurrency.or(limits.rate).and_then(|_| client::current());
-        let Some(request) = request.filter(|it| it.database_permit.get().is_none()) else { return Ok(()) };
-        let permit = self.with_load(db, |load, now| load.admit(limits, now)).map_err(|(limit, unit)| {
-            metrics::THROTTLED.fetch_add(1, Relaxed);
-            ApiError::new(Code::Overloaded, format!("database {db} has reached its limit of {limit} {unit}"))
-                .with_hint("retry shortly; an admin can raise the limit with `d3bctl limits`")
-                .with_db(db.as_str())
-        })?;
-        request.database_permit.get_or_init(|| Arc::new(permit));
-        Ok(())
+    /// Records how long the client of the current request has waited.
+    pub fn note_response(&self, arrived_at: Instant) {
+        self.readers.activity.throttle.note_response(&client::current_client(), arrived_at);
     }
 
-    /// Charges a further statement of a transaction or pipeline to its database's rate. Those are never refused, so it waits for its turn.
-    pub async fn pace(&self, db: &DatabaseName, limits: Limits) {
-        let Some(rate) = limits.rate else { return };
-        let pause = self.with_load(db, |load, now| load.pace(rate, now));
+    /// Delays the response to a request that was denied, unless its client would then hold too many connections.
+    pub async fn deny(&self, client: &Client) {
+        match self.requests.take(client, 1) {
+            Ok(_permit) => self.delay(client, ONE_REQUEST, Work::Bulk).await,
+            Err(_) => self.count(),
+        }
+    }
+
+    /// Counts a request that is never delayed, so that no client is charged for its overhead.
+    pub fn count(&self) {
+        self.readers.activity.throttle.note(&Client::Host, ONE_REQUEST, Work::Interactive);
+    }
+
+    /// Delays the next part of the current request's body, after one of `bytes`.
+    pub async fn receive(&self, bytes: u64) {
+        self.delay(&client::current_client(), Cost { bytes, ..Cost::default() }, Work::Bulk).await;
+    }
+
+    /// Charges the current request for a large response. The client's next request waits instead.
+    pub fn charge_response(&self, bytes: u64) {
+        self.readers.activity.throttle.note(
+            &client::current_client(),
+            Cost { bytes, ..Cost::default() },
+            Work::Interactive,
+        );
+    }
+
+    async fn delay(&self, client: &Client, cost: Cost, work: Work) {
+        let pause = self.readers.activity.throttle.admit(client, cost, work);
         if !pause.is_zero() {
-            metrics::THROTTLED.fetch_add(1, Relaxed);
-            let request = client::current();
-            let _ = Box::pin(tokio::time::timeout(pause, client::cancelled(request.as_deref()))).await;
+            // Boxed to keep every request's future small.
+            Box::pin(tokio::time::sleep(pause)).await;
         }
-    }
-
-    fn with_load<T>(&self, db: &DatabaseName, change: impl FnOnce(&mut DatabaseLoad, Instant) -> T) -> T {
-        let now = Instant::now();
-        let mut databases = lock(&self.databases);
-        // Only before the map would grow, to amortize the cost.
-        if databases.len() == databases.capacity() {
-            databases.retain(|_, load| load.in_progress() > 0 || load.paced_at > now);
-        }
-        change(databases.entry(db.clone()).or_insert_with(|| DatabaseLoad::new(now)), now)
-    }
-}
-
-impl DatabaseLoad {
-    fn new(now: Instant) -> DatabaseLoad {
-        DatabaseLoad { permit: Arc::default(), due_at: now, paced_at: now }
-    }
-
-    fn in_progress(&self) -> u64 {
-        Arc::strong_count(&self.permit) as u64 - 1
-    }
-
-    /// Fails with the limit that is reached, and its unit.
-    fn admit(&mut self, limits: Limits, now: Instant) -> Result<DatabasePermit, (u64, &'static str)> {
-        if let Some(limit) = limits.concurrency.filter(|limit| self.in_progress() >= *limit) {
-            return Err((limit, "concurrent requests"));
-        }
-        if let Some(rate) = limits.rate {
-            let due_at = self.due_at.max(now) + interval(rate);
-            if due_at > now + BURST {
-                return Err((rate, "requests per second"));
-            }
-            self.due_at = due_at;
-            self.delay_statements(rate, now);
-        }
-        Ok(Arc::clone(&self.permit))
-    }
-
-    /// Returns how long a statement must wait. Statements leave half of the burst, and at least one turn, to new requests.
-    fn pace(&mut self, rate: u64, now: Instant) -> Duration {
-        let share = BURST.saturating_sub(interval(rate)).min(BURST / 2);
-        let due_at = (self.due_at.max(now) + interval(rate)).min(now + share);
-        self.due_at = self.due_at.max(due_at);
-        self.delay_statements(rate, now);
-        self.paced_at.saturating_duration_since(now + BURST)
-    }
-
-    fn delay_statements(&mut self, rate: u64, now: Instant) {
-        self.paced_at = (self.paced_at.max(now) + interval(rate)).min(now + BURST + PAUSE_MAX);
-    }
-}
-
-fn interval(rate: u64) -> Duration {
-    Duration::from_nanos(1_000_000_000 / rate.max(1))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rate_allows_a_burst_of_one_second_and_does_not_count_refusals() {
-        let start = Instant::now();
-        let mut load = DatabaseLoad::new(start);
-        let limits = Limits { rate: Some(30), ..Limits::default() };
-        let admitted = |ms| (0..100).filter(|_| load.admit(limits, start + Duration::from_millis(ms)).is_ok()).count();
-        assert_eq!([0, 10, 100, 600, 60_000].map(admitted), [30, 0, 3, 15, 30]);
-    }
-
-    #[test]
-    fn paced_statements_wait_for_their_turn_and_leave_room_for_new_requests() {
-        let now = Instant::now();
-        let mut load = DatabaseLoad::new(now);
-        assert_eq!([2; 6].map(|rate| load.pace(rate, now).as_millis()), [0, 0, 500, 1_000, 1_000, 1_000]);
-        let limits = Limits { rate: Some(2), ..Limits::default() };
-        let is_admitted = |ms| load.admit(limits, now + Duration::from_millis(ms)).is_ok();
-        assert_eq!([0, 499, 500].map(is_admitted), [true, false, true]);
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `admission` | Fair shares and limits for new requests |
+//! | `admission` | Fair shares for new requests |
 //! | `requests` | Listing and ending the work in progress |
 //! | `cluster` | Status, membership, relaying, maintenance and metrics |
 //! | `catalogue` | Databases, quotas and sinks |
@@ -14,6 +14,7 @@
 //! | `files` | Uploads and media files |
 //! | `log` | Browsing the log |
 //! | `reads` | Consistency levels, and running reads on the engine |
+//! | `limiter` | The rate and concurrency limits of databases |
 //! | `driver` | Requests to the driver, and its status |
 //! | `request` | The client, options and errors of a request |
 
@@ -22,6 +23,7 @@ pub(crate) mod catalogue;
 pub(crate) mod cluster;
 pub(crate) mod driver;
 pub(crate) mod files;
+pub(crate) mod limiter;
 pub(crate) mod log;
 pub(crate) mod queries;
 pub(crate) mod reads;

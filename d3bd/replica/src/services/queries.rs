@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::api::WaitState;
+use d3b::api::limits::Access;
 use d3b::api::statements::{StatementOrder, StatementStatistics};
 use d3b::{ApiError, Batch, Code, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
-use d3b_engine::reader::Kind;
+use d3b_engine::reader::{Kind, Readers};
 
 use super::driver::DriverClient;
 use super::reads::Reads;
 use super::request::client::{self, acquire_permit};
 use super::request::errors::about;
 use super::request::options::{Level, ReadOptions, WriteOptions};
-use super::request::statements::{Counted, StatementKind, StatementList, listed_text};
+use super::request::statements::{Counted, listed_text};
 use super::writes::{WriteResponse, Writes};
 use crate::metrics;
 use crate::tasks::fair_share::PermitPool;
@@ -38,7 +38,6 @@ pub struct Queries {
     pub(crate) driver: Arc<DriverClient>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) writes: Arc<Writes>,
-    pub(crate) statements: Arc<StatementList>,
     /// Reads that stream their results. These last as long as the client takes to receive them.
     pub(crate) streams: PermitPool,
 }
@@ -190,13 +189,10 @@ impl Queries {
                 Some(acquire_permit(&self.streams, Some(deadline)).await?)
             }
         };
-        let running = self.statements.begin(&db, StatementKind::Read, listed_text(&statement.sql));
-        let listed = Arc::clone(&running);
         self.reads
-            .on_database(db, options, move |readers, db, token| {
+            .run_listed(db, listed_text(&statement.sql), options, move |readers, db, token, listed| {
                 let _stream = stream;
-                listed.set_state(WaitState::Running);
-                let mut counted = Counted { sink: &mut sink, statement: &listed };
+                let mut counted = Counted { sink: &mut sink, statement: listed };
                 let slot = readers.queries.query(db, &statement, token, options.result_bytes_max, &mut counted)?;
                 Ok((sink, slot))
             })
@@ -218,8 +214,17 @@ impl Queries {
     ) -> Result<Vec<StatementStatistics>, ApiError> {
         // Otherwise a name could still refer to a dropped database.
         self.reads.wait_until_fresh(ReadOptions::linearizable(deadline), Some(&DatabaseName::catalogue())).await?;
-        let list =
-            self.reads.look_up(move |readers| readers.metadata.statements(only.as_deref(), order, limit)).await?;
+        let is_exempt = client::current().is_none_or(|request| request.author.is_exempt);
+        let list = move |readers: &Readers| {
+            let mut list = readers.metadata.statements(only.as_deref(), order, limit)?;
+            let is_open = |db: &str| {
+                let limits = DatabaseName::new(db).ok().and_then(|db| readers.catalogue.limits(Some(&db)).ok());
+                limits.is_some_and(|limits| limits.access != Access::Suspended)
+            };
+            list.retain(|it| is_exempt || is_open(&it.db));
+            Ok(list)
+        };
+        let list = self.reads.look_up(list).await?;
         // A tenant's name may have passed to another database in between.
         self.reads.recheck(client::current().as_deref(), None).await?;
         Ok(list)
@@ -237,13 +242,9 @@ impl Queries {
         options: ReadOptions,
     ) -> Result<(Vec<StatementResult>, Slot), ApiError> {
         let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
-        let running = self.statements.begin(&db, StatementKind::Read, listed_text(&texts.join("; ")));
-        let listed = Arc::clone(&running);
+        let text = listed_text(&texts.join("; "));
         self.reads
-            .on_database(db, options, move |readers, db, token| {
-                listed.set_state(WaitState::Running);
-                readers.queries.batch(db, &statements, token)
-            })
+            .run_listed(db, text, options, move |readers, db, token, _| readers.queries.batch(db, &statements, token))
             .await
     }
 }

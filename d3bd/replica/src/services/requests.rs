@@ -3,13 +3,13 @@
 //! A write stays listed for as long as it waits for a slow job, even if its request has ended. Only the replica that has received it
 //! lists it, and only the whole cluster can cancel it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use d3b::api::{RunningRequest, WaitState};
-use d3b::{ApiError, Author, Code, DatabaseId, DatabaseName, Identity, Role, Slot};
+use d3b::{ApiError, Author, Code, Command, DatabaseId, DatabaseName, Identity, Role, Slot};
 use d3b_driver::Event;
 use d3b_engine::reader::UnappliedWrite;
 use d3b_paxos::types::HELD_MAX;
@@ -19,7 +19,7 @@ use super::driver::DriverClient;
 use super::reads::Reads;
 use super::request::client::ClientRequest;
 use super::request::describe::excerpt;
-use super::request::statements::{RunningStatement, StatementKind, StatementList, TEXT_BYTES_MAX};
+use super::request::statements::{RunningStatement, StatementKind, TEXT_BYTES_MAX};
 use super::transactions::executor::Executor;
 use crate::tasks::worker::{Next, Worker};
 
@@ -39,7 +39,6 @@ pub struct Requests {
     pub(crate) driver: Arc<DriverClient>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) members: Arc<Members>,
-    pub(crate) statements: Arc<StatementList>,
     pub(crate) executor: Arc<Executor>,
 }
 
@@ -60,7 +59,7 @@ struct Work {
 }
 
 impl Requests {
-    /// Lists the work whose author satisfies `is_visible`, oldest first.
+    /// Lists the work whose author satisfies `is_visible`.
     #[must_use]
     pub fn list(&self, is_visible: impl Fn(&Identity) -> bool) -> Vec<RunningRequest> {
         let status = self.driver.status();
@@ -78,15 +77,13 @@ impl Requests {
             Some(RunningRequest { holds_lock, state: state.unwrap_or(it.state), cpu_us, ..it })
         };
         let found = self.find(|request| is_visible(&request.author.identity));
-        let mut list: Vec<_> = found.into_iter().filter_map(describe).collect();
-        list.sort_by(|one, other| one.since.cmp(&other.since));
-        list
+        found.into_iter().filter_map(describe).collect()
     }
 
     /// Returns the work whose request satisfies `is_wanted`. An entry whose request has ended gets an ID that names its slot.
     fn find(&self, is_wanted: impl Fn(&ClientRequest) -> bool) -> Vec<Work> {
         let mut entries: HashMap<_, Vec<SlowWrite>> = HashMap::new();
-        for entry in self.slow_writes() {
+        for entry in self.slow_writes(|_| true) {
             entries.entry(entry.write.command.origin).or_default().push(entry);
         }
         let with_entries = |statement: Arc<RunningStatement>| {
@@ -96,7 +93,7 @@ impl Requests {
             };
             Work { statement, entries: entries.unwrap_or_default() }
         };
-        let mut found: Vec<Work> = self.statements.find(|_| true).into_iter().map(with_entries).collect();
+        let mut found: Vec<Work> = self.reads.statements.all().into_iter().map(with_entries).collect();
         found.retain(|work| work.statement.request.as_deref().is_some_and(&is_wanted));
         for entries in entries.into_values() {
             let UnappliedWrite { slot, time_ms, ref command } = entries[0].write;
@@ -112,12 +109,13 @@ impl Requests {
         found
     }
 
-    fn slow_writes(&self) -> Vec<SlowWrite> {
+    /// Returns this replica's entries whose command satisfies `is_wanted`, queue by queue.
+    fn slow_writes(&self, is_wanted: impl Fn(&Command) -> bool) -> Vec<SlowWrite> {
         let mut found = Vec::new();
         for (database, queue) in self.reads.readers.progress.slow_queues() {
             let running = queue.slice.entry();
             let own = queue.writes.iter().filter(|write| write.command.origin.replica == self.driver.replica);
-            found.extend(own.map(|write| SlowWrite {
+            found.extend(own.filter(|write| is_wanted(&write.command)).map(|write| SlowWrite {
                 database,
                 write: write.clone(),
                 head_ms: queue.writes[0].time_ms,
@@ -127,42 +125,64 @@ impl Requests {
         found
     }
 
-    /// Ends the work that request `id` has started, if its author satisfies `is_visible`.
+    /// Ends the work that request `id` has started, if its author satisfies `is_visible`. Voiding a logged write pauses the whole cluster
+    /// and takes a place in its configuration, so that needs `may_void`.
     ///
     /// # Errors
     ///
-    /// Returns `not-found` if there is none, or `precondition` if it includes a write that a replica may have applied.
-    pub async fn cancel(&self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
+    /// Returns `not-found` if there is none, `forbidden`, or `precondition` if it includes a write that a replica may have applied.
+    pub async fn cancel(
+        &self,
+        id: &str,
+        is_visible: impl Fn(&Identity) -> bool,
+        may_void: bool,
+    ) -> Result<(), ApiError> {
         let found = self.find(|request| request.id == id && is_visible(&request.author.identity));
         if found.is_empty() {
-            let detail = format!("request {id} is not running on replica {}", self.driver.replica);
-            return Err(ApiError::new(Code::NotFound, detail).with_hint(
-                "it has finished or is running on another replica; a request ID starts with its replica's ID",
-            ));
+            let detail = format!("request {id} is not running");
+            return Err(ApiError::new(Code::NotFound, detail).with_hint("d3bctl top lists the requests in progress"));
         }
+        let mut proposed = Vec::new();
         for mut work in found {
-            let has_ended = self.end(&work.statement, "it was killed");
-            if !has_ended && !self.withdraw(&mut work).await {
-                let Some(entry) = work.entries.first() else {
-                    return Err(ApiError::new(Code::Precondition, "cannot cancel a write that is being committed")
-                        .with_hint("its outcome will appear in the log; see d3bctl log tail"));
-                };
-                self.members.cancel(&self.attempts(entry), Instant::now() + CANCEL_TIMEOUT).await?;
+            if !self.end(&work.statement, "it was killed") && !self.withdraw(&mut work).await {
+                proposed.push(work);
             }
+        }
+        let attempts: Vec<_> = proposed.iter().map(|work| self.attempts(work)).collect();
+        let slots: BTreeSet<Slot> = attempts.iter().flatten().copied().collect();
+        if !slots.is_empty() {
+            if !may_void {
+                let detail =
+                    "permission denied: the write is in the log, where only an admin of all databases can cancel it";
+                return Err(ApiError::new(Code::Forbidden, detail).with_hint("wait until it ends, or ask an admin"));
+            }
+            let slots: Vec<_> = slots.into_iter().take(HELD_MAX).collect();
+            self.members.cancel(&slots, Instant::now() + CANCEL_TIMEOUT).await?;
+        }
+        if attempts.iter().any(Vec::is_empty) {
+            return Err(ApiError::new(Code::Precondition, "cannot cancel a write that is being committed")
+                .with_hint("its outcome will appear in the log; see d3bctl log tail"));
         }
         Ok(())
     }
 
-    /// Returns the slots of an entry and of its client's other attempts, through any replica. Each could execute the write.
-    fn attempts(&self, entry: &SlowWrite) -> Vec<Slot> {
-        let identify = |write: &UnappliedWrite| {
-            (write.command.keyed.key.clone(), write.command.author.as_ref().map(|author| author.identity.name()))
+    /// Returns the slots of a write or a commit, and of its client's other attempts through any replica. Each could execute it.
+    fn attempts(&self, work: &Work) -> Vec<Slot> {
+        let own = work.entries.iter().map(|entry| &entry.write);
+        let key = match work.statement.kind {
+            StatementKind::Transaction(id) => Some(id.key()),
+            _ => own.clone().next().map(|write| write.command.keyed.key.clone()),
         };
-        let wanted = identify(&entry.write);
+        let account = work.statement.request.as_ref().map(|request| request.author.identity.name());
+        let is_attempt = |write: &&UnappliedWrite| {
+            let Command { keyed, author, .. } = &*write.command;
+            Some(&keyed.key) == key.as_ref()
+                && keyed.operation.database() == work.statement.db
+                && author.as_ref().map(|author| author.identity.name()) == account
+        };
         let queues = self.reads.readers.progress.slow_queues();
-        let queued = queues.iter().filter(|(id, _)| *id == entry.database).flat_map(|(_, queue)| &queue.writes);
-        let others = queued.filter(|write| write.slot != entry.write.slot && identify(write) == wanted);
-        std::iter::once(&entry.write).chain(others).map(|write| write.slot).take(HELD_MAX).collect()
+        let others = queues.iter().flat_map(|(_, queue)| &queue.writes).filter(is_attempt);
+        own.chain(others).map(|write| write.slot).collect()
     }
 
     /// Starts to end a statement or transaction. Returns false if it may still take effect.
@@ -195,7 +215,7 @@ impl Requests {
                 return false;
             }
             tokio::time::sleep(WITHDRAW_POLL_INTERVAL).await;
-            work.entries = self.slow_writes().into_iter().filter(|it| it.write.command.origin == origin).collect();
+            work.entries = self.slow_writes(|command| command.origin == origin);
         }
         true
     }
@@ -203,7 +223,7 @@ impl Requests {
     /// Keeps ending the work of clients that may no longer read its database.
     pub(crate) async fn end_revoked(self: Arc<Self>) {
         let step = async move || {
-            for statement in self.statements.find(|_| true) {
+            for statement in self.reads.statements.all() {
                 if let Some(author) = statement.request.as_deref().and_then(ClientRequest::authorized)
                     && let Some(cause) = self.revocation(author, &statement.db).await
                 {
@@ -218,14 +238,18 @@ impl Requests {
     /// Keeps cancelling the slow writes of such clients, and those whose database has been dropped or replaced.
     pub(crate) async fn void_abandoned(self: Arc<Self>) {
         let step = async move || {
-            let mut slots = Vec::new();
-            for entry in self.slow_writes() {
-                if self.is_abandoned(&entry).await? {
-                    slots.push(entry.write.slot);
+            let mut abandoned = Vec::new();
+            for queue in self.slow_writes(|_| true).chunk_by(|one, other| one.database == other.database) {
+                for (position, entry) in queue.iter().enumerate() {
+                    if self.is_abandoned(entry).await? {
+                        abandoned.push((position, entry.write.slot));
+                    }
                 }
             }
+            // The queues take turns, so one that cannot be cancelled does not block the others.
+            abandoned.sort_unstable();
+            let slots: Vec<_> = abandoned.into_iter().map(|(_, slot)| slot).take(HELD_MAX).collect();
             if !slots.is_empty() {
-                slots.truncate(HELD_MAX);
                 self.members.cancel(&slots, Instant::now() + CANCEL_TIMEOUT).await?;
             }
             Ok(Next::After(RECHECK_INTERVAL))

@@ -12,22 +12,24 @@ use d3b::operation::KeyedOperation;
 use d3b::script::{ScriptReader, ScriptText};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
-    AccessChange, ApiError, BlobReference, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Effect,
+    AccessChange, ApiError, Author, BlobReference, CatalogueOperation, Code, DatabaseName, DatabaseOperation, Effect,
     IdempotencyKey, MediaChange, Operation, OperationResult, Slot,
 };
 use d3b_driver::{DriverStatus, Event, WriteFailure, WriteRequest, precedes_key_lookup};
+use d3b_engine::Readers;
 use d3b_paxos::types::Ticks;
 use futures_util::future::Either;
 use scopeguard::ScopeGuard;
 
 use super::driver::DriverClient;
 use super::files::upload::Uploads;
+use super::limiter::Limiter;
 use super::reads::Reads;
 use super::request::client;
 use super::request::describe::excerpt;
 use super::request::errors::{about, busy, unavailable};
 use super::request::options::{ReadOptions, WriteOptions};
-use super::request::statements::{StatementKind, StatementList, TEXT_BYTES_MAX};
+use super::request::statements::{StatementKind, TEXT_BYTES_MAX};
 use crate::error::stopping;
 use crate::storage::blobs::BlobStore;
 use crate::tasks::fair_share::{Permit, PermitPool};
@@ -111,9 +113,9 @@ pub struct Writes {
     pub(crate) reads: Arc<Reads>,
     pub(crate) uploads: Arc<Uploads>,
     pub(crate) blobs: BlobStore,
-    pub(crate) statements: Arc<StatementList>,
     /// Size of in-flight commands, in KiB. The driver also rejects commands beyond its own capacity.
     pub(crate) memory: PermitPool,
+    pub(crate) limiter: Arc<Limiter>,
     pub(crate) limits: WriteLimits,
 }
 
@@ -210,17 +212,19 @@ impl Writes {
     ) -> Result<WriteResponse, ApiError> {
         self.driver.check_quarantine()?;
         client::check(client::current().as_deref())?;
-        let author = Some(options.author.map_err(|error| *error)?);
+        let throttle = &self.reads.readers.activity.throttle;
+        let is_latency_bound = throttle.is_shared() && throttle.is_latency_bound(&client::current_client());
+        let author = Some(Author { is_latency_bound, ..options.author.map_err(|error| *error)? });
         let db = operation.subject();
         let executor = operation.database();
         self.reads.check_served(&executor, options.deadline).await?;
         if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
             Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
         }
-        let is_exempt = author.as_ref().is_some_and(|it| it.is_exempt || it.may_overdraw);
+        let is_exempt = author.as_ref().is_some_and(|it| it.is_exempt);
         let stores_key = options.key.is_some() || !operation.may_have_serial();
-        if stores_key && !is_exempt && self.reads.readers.metadata.has_many_keys(&executor) {
-            Box::pin(self.reads.check_key_space(executor.clone(), only_deletes(&operation))).await?;
+        if stores_key && !is_exempt && self.may_lack_key_space(&executor) {
+            Box::pin(self.check_key_space(&operation)).await?;
         }
         let size = encoded_size(&operation);
         check_catalogue_size(&operation, size)?;
@@ -244,6 +248,9 @@ impl Writes {
             None => None,
         };
         let blob = operation.blob();
+        if let Some(blob) = blob.filter(|_| !is_exempt && operation.needs_blob_to_apply()) {
+            self.uploads.charge_while_retained(db.clone(), blob);
+        }
         let need = d3b_driver::need(&operation);
         let busy_until = options.busy_timeout.map_or(options.deadline, |timeout| Instant::now() + timeout);
         let waits_for_lock = operation.waits_for_lock()
@@ -274,7 +281,7 @@ impl Writes {
         let counters = options.counters;
         let command = Bytes::from(d3b::command::encode(&Command { origin, author, serial, counters, limits, keyed }));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
-        let running = self.statements.begin(&db, StatementKind::Write(ticket), text);
+        let running = self.reads.statements.begin(&db, StatementKind::Write(ticket), text);
         let request = running.request.as_deref();
         let permit = tokio::select! {
             biased;
@@ -312,6 +319,36 @@ impl Writes {
         let result = outcome
             .map_err(|rejection| ApiError { settled: has_key && is_final(&rejection), ..about(&db, rejection) })?;
         Ok(WriteResponse { result, slot, key: stored })
+    }
+
+    /// Whether [`Writes::check_key_space`] may fail for an operation that `executor` executes. Does not block.
+    fn may_lack_key_space(&self, executor: &DatabaseName) -> bool {
+        let readers = &self.reads.readers;
+        executor.is_catalogue()
+            || readers.catalogue.known_id(executor).is_none()
+            || readers.metadata.has_many_keys(executor)
+    }
+
+    /// Checks that a quota leaves space for an operation's idempotency key, as of this replica's last applied entry. The catalogue
+    /// stores the keys of its own operations, and those for a name without a database.
+    async fn check_key_space(&self, operation: &Operation) -> Result<(), ApiError> {
+        let executor = operation.database();
+        let scope = operation.key_scope();
+        let is_deletion = only_deletes(operation);
+        let driver = Arc::clone(&self.driver);
+        let limiter = Arc::clone(&self.limiter);
+        let check = move |readers: &Readers| {
+            if executor.is_catalogue() || readers.catalogue.resolve(&executor)?.is_none() {
+                let (quota, _) = readers.catalogue.quota(&scope)?;
+                Ok(quota.map_or(Ok(()), |_| limiter.admit_catalogue_key(&scope))?)
+            } else if readers.metadata.has_many_keys(&executor) {
+                let checked = readers.metadata.check_key_space(&executor, is_deletion, driver.log_time_ms()?);
+                checked.inspect_err(|_| _ = crate::metrics::THROTTLED.fetch_add(1, Ordering::Relaxed))
+            } else {
+                Ok(())
+            }
+        };
+        Ok(self.reads.look_up(check).await?)
     }
 
     /// Changes accounts or tokens, and returns the slot of the change and the number of tokens it revoked.

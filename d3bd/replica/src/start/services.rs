@@ -24,10 +24,10 @@ use crate::services::cluster::status::ClusterView;
 use crate::services::driver::DriverClient;
 use crate::services::files::media::Media;
 use crate::services::files::upload::Uploads;
+use crate::services::limiter::Limiter;
 use crate::services::log::LogBrowser;
 use crate::services::queries::Queries;
 use crate::services::reads::Reads;
-use crate::services::request::statements::StatementList;
 use crate::services::requests::Requests;
 use crate::services::transactions::Transactions;
 use crate::services::transactions::executor::Executor;
@@ -42,6 +42,7 @@ pub struct Services {
     pub driver: Arc<DriverClient>,
     pub reads: Arc<Reads>,
     pub writes: Arc<Writes>,
+    pub limiter: Arc<Limiter>,
     pub queries: Queries,
     pub transactions: Arc<Transactions>,
     pub requests: Arc<Requests>,
@@ -76,7 +77,7 @@ impl Services {
         let EffectRunner { reader: log, peers, fetcher, applier_requests: applier, .. } = effects;
         let remote = PermitPool::new("peer request permits", pools::PEER_REQUESTS);
         let exports = PermitPool::new("export permits", pools::EXPORTS);
-        let statements = Arc::new(StatementList::new(settings.slow));
+        let limiter = Arc::<Limiter>::default();
         let uploads = Arc::new(Uploads {
             driver: Arc::clone(driver),
             reads: Arc::clone(reads),
@@ -91,15 +92,14 @@ impl Services {
             reads: Arc::clone(reads),
             uploads: Arc::clone(&uploads),
             blobs: blobs.clone(),
-            statements: Arc::clone(&statements),
             memory: PermitPool::new("KiB of in-flight writes", pools::WRITE_KIB),
+            limiter: Arc::clone(&limiter),
             limits: settings.write_limits,
         });
         let transactions = Arc::new(Transactions {
             driver: Arc::clone(driver),
             reads: Arc::clone(reads),
             writes: Arc::clone(&writes),
-            statements: Arc::clone(&statements),
             executor: Executor::new(settings, Arc::clone(driver), Arc::clone(reads), Arc::clone(&writes)),
             peers: fetcher.peers.clone(),
             remote: remote.clone(),
@@ -110,7 +110,6 @@ impl Services {
             members: Arc::clone(&members),
             driver: Arc::clone(driver),
             reads: Arc::clone(reads),
-            statements: Arc::clone(&statements),
             executor: Arc::clone(&transactions.executor),
         });
         let quotas = Arc::new(Quotas { reads: Arc::clone(reads), blobs: blobs.clone() });
@@ -131,7 +130,7 @@ impl Services {
             blobs: blobs.clone(),
             fetcher: fetcher.clone(),
             applier: applier.clone(),
-            stores: PermitPool::new("backup store permits", 4),
+            stores: PermitPool::new("backup store permits", pools::BACKUP_STORES),
             taking: OneAtATime::default(),
         });
         Services {
@@ -139,7 +138,6 @@ impl Services {
                 driver: Arc::clone(driver),
                 reads: Arc::clone(reads),
                 writes: Arc::clone(&writes),
-                statements: Arc::clone(&statements),
                 streams: PermitPool::new("streaming read permits", pools::STREAMS),
             },
             media: Media {
@@ -177,6 +175,7 @@ impl Services {
                 fetcher: fetcher.clone(),
                 exports,
             },
+            limiter,
             members,
             relay: Relay {
                 driver: Arc::clone(driver),

@@ -104,6 +104,12 @@ impl PermitPool {
         state.capacity.admits_client(client, state.clients.get(client).map_or(0, |it| it.held), amount, state.taken)
     }
 
+    /// Returns the number of permits that `client` holds.
+    #[must_use]
+    pub fn held_by(&self, client: &Client) -> u64 {
+        self.lock().clients.get(client).map_or(0, |it| it.held)
+    }
+
     /// Returns the number of permits held by all clients.
     #[must_use]
     pub fn taken(&self) -> u64 {

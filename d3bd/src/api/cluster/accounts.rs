@@ -257,7 +257,15 @@ async fn revoke(ctx: &RequestContext, id: String, author: Author) -> Result<Resp
 fn author(ctx: &RequestContext, known: &Accounts, account: &AccountName, proof: Proof) -> Author {
     let identity = Identity::Account(account.clone());
     let address = ctx.caller.author().address;
-    Author { identity, address, proof, checked_at: known.changed, is_exempt: false, may_overdraw: false }
+    Author {
+        identity,
+        address,
+        proof,
+        checked_at: known.changed,
+        is_exempt: false,
+        may_overdraw: false,
+        is_latency_bound: false,
+    }
 }
 
 async fn session(ctx: &mut RequestContext) -> Result<Response> {

@@ -6,15 +6,17 @@ use std::time::{Duration, Instant};
 
 use d3b::api::statements::{STATEMENTS_MAX, StatementList, StatementOrder, StatementStatistics, StatementTotals};
 use d3b::api::{Cancelled, RequestList};
-use d3b::{DatabaseName, ReplicaId, Role};
+use d3b::{ApiError, Code, DatabaseName, ReplicaId, Role};
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use warp::reply::Response;
 
 use crate::Result;
-use crate::api::context::{RequestContext, json};
+use crate::api::context::{RequestContext, json, large_json};
 use crate::api::parameters::{Flag, page_size};
 use crate::api::router::{Router, path};
 use crate::auth::access::Permission::AccountOrTenant;
@@ -36,27 +38,56 @@ pub(crate) fn routes(api: &mut Router) {
 
 #[derive(Deserialize, JsonSchema)]
 struct RequestsQuery {
+    /// Only the requests for this database
+    db: Option<String>,
     /// Include all replicas, instead of only this one
     #[serde(default)]
     cluster: Flag,
 }
 
 async fn requests(query: RequestsQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let db = query.db.map(DatabaseName::new).transpose()?;
     let mut requests = ctx.services().requests.list(|identity| ctx.caller.may_see_requests_of(identity));
-    let (lists, unavailable) = ask_peers::<RequestList>(query.cluster, "", ctx).await;
+    requests.retain(|request| db.as_ref().is_none_or(|db| request.db == db.as_str()));
+    let peer_query = db.map(|db| format!("db={}", db.in_path())).unwrap_or_default();
+    let (lists, unavailable) = ask_peers::<RequestList>(query.cluster, &peer_query, ctx).await;
+    let omitted: u64 = lists.iter().map(|list| list.omitted).sum();
     requests.extend(lists.into_iter().flat_map(|list| list.requests));
-    requests.sort_by_key(|request| std::cmp::Reverse(request.age_ms));
-    Ok(json(&RequestList { requests, unavailable }))
+    let list = RequestList::new(requests);
+    Ok(large_json(RequestList { omitted: omitted + list.omitted, unavailable, ..list }).await)
 }
 
-async fn cancel(id: String, query: RequestsQuery, ctx: &mut RequestContext) -> Result<Response> {
-    // A request ID starts with the ID of the replica that runs it.
-    let owns = |peer: &ReplicaId| id.starts_with(&format!("{peer}-"));
-    if let Some(owner) = peers(query.cluster, ctx).into_iter().find(owns) {
-        return Ok(json(&ask::<Cancelled>(owner, "", CANCEL_TIMEOUT, ctx).await?));
+#[derive(Deserialize, JsonSchema)]
+struct CancelQuery {
+    /// Look for it on all replicas, instead of only this one
+    #[serde(default)]
+    cluster: Flag,
+}
+
+async fn cancel(id: String, query: CancelQuery, ctx: &mut RequestContext) -> Result<Response> {
+    let ctx = &*ctx;
+    let is_visible = |identity: &_| ctx.caller.may_see_requests_of(identity);
+    let mut failure = match ctx.services().requests.cancel(&id, is_visible, ctx.caller.is_admin()).await {
+        Err(error) if error.code == Code::NotFound => error,
+        ended => return ended.map(|()| json(&Cancelled { cancelled: id.clone() })),
+    };
+    // An ID names the replica that has received the request, which may have relayed it.
+    let ask = |peer| ask::<Cancelled>(peer, "", CANCEL_TIMEOUT, ctx);
+    let mut answers: FuturesUnordered<_> = peers(query.cluster, ctx).into_iter().map(ask).collect();
+    while let Some(answer) = answers.next().await {
+        match answer {
+            Err(error) if error.code == Code::NotFound => {}
+            Ok(cancelled) => return Ok(json(&cancelled)),
+            Err(error) if matches!(error.code, Code::Precondition | Code::Forbidden) => return Err(error),
+            // The replica that runs the request may still respond.
+            Err(error) => {
+                let detail = format!("request {id} may not have been cancelled: {}", error.detail);
+                failure = ApiError::new(Code::OutcomeUnknown, detail)
+                    .with_hint("check with d3bctl top whether it is running");
+            }
+        }
     }
-    ctx.services().requests.cancel(&id, |identity| ctx.caller.may_see_requests_of(identity)).await?;
-    Ok(json(&Cancelled { cancelled: id }))
+    Err(failure)
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -13,12 +13,11 @@ use d3b::script::{INLINE_BYTES_MAX, ScriptText};
 use d3b::{ApiError, Code, Counters, DatabaseName, IdempotencyKey, Value, ValueRef};
 use d3b_import::{Batch, Diagnostic, ImportOptions, Insert, Plan, ROW_BYTES_MAX, ScriptPart, Source, TableColumn};
 use d3b_replica::client::StreamContext;
-use d3b_replica::{Services, blocking};
+use d3b_replica::{CancelToken, Services};
 use futures_util::TryStreamExt as _;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
-use tokio_util::sync::CancellationToken;
 use warp::reply::Response;
 
 use super::{db, query};
@@ -46,6 +45,8 @@ const PASS_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// The memory that is charged for an import: one batch, and this many copies of a row.
 const BATCH_MEMORY_BYTES: usize = 16 << 20;
 const ROW_COPIES: usize = 5;
+/// How an import appears among the requests in progress.
+const LISTED: &str = "read a file to import";
 const PREVIEW_ROWS: usize = 6;
 /// Longer values are abbreviated in a preview.
 const PREVIEW_LENGTH_MAX: usize = 200;
@@ -98,32 +99,42 @@ async fn import(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
         size += chunk.len();
         spool.write(chunk).await?;
     }
-    let file = spool.into_file().await?;
+    let (file, _charge) = spool.into_file().await?;
     // The pool for request bodies is too small for the longest row.
     let memory = ctx.result_memory();
     // An abandoned preview may still hold its share.
     let memory =
         memory.wait_for_more(BATCH_MEMORY_BYTES + ROW_COPIES * size.min(ROW_BYTES_MAX), ctx.deadline()).await?;
-    let ended = CancellationToken::new();
-    let _guard = ended.clone().drop_guard();
     let pass = PASS_TIMEOUT_MIN + Duration::from_secs(size as u64 >> 20);
-    let limits = Limits { ended, pass, row_sql: (2 * size).clamp(SQL_ALLOWANCE_BYTES, ROW_BYTES_MAX), _memory: memory };
+    let row_sql = (2 * size).clamp(SQL_ALLOWANCE_BYTES, ROW_BYTES_MAX);
+    let reads = Arc::clone(&ctx.services().reads);
+    // Each step reads the file at most twice.
+    let deadline = || Instant::now() + 2 * pass;
 
-    let mut import = blocking(move || Import::read(file, limits)).await??;
+    let read = move |token: &CancelToken| {
+        Ok(Import::read(file, Limits { token: token.clone(), pass, row_sql, _memory: memory }))
+    };
+    let mut import = reads.process_file(&db, LISTED, deadline(), read).await??;
     let notes = import.plan.settle(&import.source);
     if import.request.preview {
-        return blocking(move || import.preview(notes)).await?;
+        return reads.process_file(&db, LISTED, deadline(), |token| Ok(import.resume(token).preview(notes))).await?;
     }
     notes.map_err(invalid)?;
     let services = Arc::clone(ctx.services());
     let bytes_max = SCRIPT_BYTES_MAX.min(upload_max).min((SQL_ALLOWANCE_BYTES + EXPANSION_MAX * size) as u64);
     let request = StreamContext::begin();
-    let (text, import) =
-        blocking(move || (request.work(|| import.script(&services, charged.as_ref(), bytes_max)), import)).await?;
-    match query::run_script(db, text?, Counters::default(), ctx).await {
-        Err(error) => Err(blocking(move || import.locate(error)).await?),
-        response => response,
-    }
+    let build = move |token: &CancelToken| {
+        let import = import.resume(token);
+        Ok((request.work(|| import.script(&services, charged.as_ref(), bytes_max)), import))
+    };
+    let (text, import) = reads.process_file(&db, LISTED, deadline(), build).await?;
+    let error = match query::run_script(db.clone(), text?, Counters::default(), ctx).await {
+        Err(error) => error,
+        response => return response,
+    };
+    let unlocated = error.clone();
+    let locate = |token: &CancelToken| Ok(import.resume(token).locate(error));
+    Err(reads.process_file(&db, LISTED, deadline(), locate).await.unwrap_or(unlocated))
 }
 
 fn invalid(error: Diagnostic) -> ApiError {
@@ -132,7 +143,7 @@ fn invalid(error: Diagnostic) -> ApiError {
 
 /// Bounds the blocking work, which would otherwise outlive its request.
 struct Limits {
-    ended: CancellationToken,
+    token: CancelToken,
     /// The timeout for reading the file once.
     pass: Duration,
     /// The maximum size of a row as SQL, in bytes. It depends on the size of the file, as the memory charge does.
@@ -143,8 +154,9 @@ struct Limits {
 impl Limits {
     fn observer(&self) -> impl Fn(&[u8]) -> io::Result<()> {
         let deadline = Instant::now() + self.pass;
+        let is_cancelled = self.token.probe();
         move |_| {
-            let is_over = self.ended.is_cancelled() || Instant::now() > deadline;
+            let is_over = is_cancelled() || Instant::now() > deadline;
             if is_over { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
         }
     }
@@ -177,6 +189,12 @@ impl Import {
             column.target.clone_from(target);
         }
         Ok(Import { request, source, plan, limits })
+    }
+
+    /// Continues under the token of the next step.
+    fn resume(mut self, token: &CancelToken) -> Import {
+        self.limits.token = token.clone();
+        self
     }
 
     fn inserts(&self) -> Result<impl Iterator<Item = Result<Insert, Diagnostic>>> {

@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/quota` and `/v1/quota`: the storage quota of a database, and the cluster default.
 
 use d3b::api::usage::{Quota, QuotaInfo, QuotaSetting};
-use d3b::{ApiError, CatalogueOperation, DatabaseName, Effect, Operation};
+use d3b::{AccessChange, ApiError, DatabaseName, Effect, Operation};
 use warp::reply::Response;
 
 use crate::Result;
@@ -37,7 +37,7 @@ async fn delete(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
 async fn set(db: DatabaseName, setting: QuotaSetting, ctx: &mut RequestContext) -> Result<Response> {
     let request = format!("quota {db} {setting}");
     let options = ctx.write_options(&DatabaseName::catalogue(), &[request.as_bytes()])?;
-    let operation = Operation::Catalogue(CatalogueOperation::Quota { db: Some(db.clone()), setting });
+    let operation = Operation::from(AccessChange::set_quota(Some(db.clone()), setting));
     let slot = ctx.services().writes.write(operation, options).await.map_err(|error| error.with_db(db.as_str()))?.slot;
     let quota = ctx.services().quotas.quota_after(db.clone(), slot, ctx.deadline()).await;
     let quota = quota.map_err(|error| ApiError { effect: Effect::Kept, ..error })?;
@@ -53,7 +53,7 @@ async fn put_default(ctx: &mut RequestContext) -> Result<Response> {
     let quota: Quota = ctx.read_json().await?;
     let setting = QuotaSetting::from(quota);
     let options = ctx.write_options(&DatabaseName::catalogue(), &[format!("default quota {setting}").as_bytes()])?;
-    let operation = Operation::Catalogue(CatalogueOperation::Quota { db: None, setting });
+    let operation = Operation::from(AccessChange::set_quota(None, setting));
     let slot = ctx.services().writes.write(operation, options).await?.slot;
     Ok(with_slot(json(&quota), slot))
 }

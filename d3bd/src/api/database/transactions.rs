@@ -114,8 +114,6 @@ pub(crate) async fn query(
     };
     let StepResult { result, open } =
         ctx.services().transactions.run(db.clone(), &id.parse()?, request, deadline).await?.round.complete()?;
-    // Only now is the transaction known to exist. A made-up ID must not use up the rate of other clients.
-    ctx.pace().await;
     let result = result.map_err(|rejection| {
         let error = ApiError::from(rejection).with_db(db.as_str());
         if open || error.effect == Effect::RolledBack {

@@ -17,7 +17,7 @@ export async function useActivity(browser, server) {
   await browser.click("Activity");
   await browser.see("CREATE TABLE t(n)");
   // The test runner has killed one replica.
-  await browser.see("did not respond, and is not included");
+  await browser.see("is unavailable, and is not included");
   await browser.value(`location.hash = "#/activity/busy"`);
   await browser.until(async () => (await browser.texts(".statements tbody tr")).length === 3);
   await browser.see("SELECT ? AS [<b>] FROM t");

@@ -1,7 +1,7 @@
-//! Charges running SQL to its client, and pauses it as the [`CpuShares`] decide.
+//! Charges running SQL and requests to their client, and pauses it as the [`CpuShares`] decide.
 
 use std::cell::{Cell, OnceCell};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use d3b::{Client, lock};
 use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::time_slice::{process_cpu_time, thread_cpu_time};
 
-use super::shares::{CpuShares, RunTimes, Work};
+use super::shares::{Cost, CpuShares, RunTimes, Work};
 
 /// How long SQL runs between two charges. Shorter work never pauses.
 const QUANTUM: Duration = Duration::from_millis(1);
@@ -48,6 +48,8 @@ impl CpuAccount {
 #[derive(Default)]
 pub struct CpuThrottle {
     shares: OnceLock<Mutex<CpuShares>>,
+    /// A copy of [`CpuShares::is_shared`].
+    is_shared: AtomicBool,
     paused_ns: AtomicU64,
 }
 
@@ -58,9 +60,42 @@ impl CpuThrottle {
         self.shares.get_or_init(|| Mutex::new(CpuShares::new(cores, Instant::now())));
     }
 
-    /// Notes that a client has sent a request, and returns how long that must wait. It is at most a second.
-    pub fn admit(&self, client: &Client) -> Duration {
-        self.count_pause(self.charge(client, Duration::ZERO, Work::Interactive, Instant::now()))
+    /// Charges a client, and returns how long the work must pause. That is at most a second.
+    pub fn admit(&self, client: &Client, cost: Cost, work: Work) -> Duration {
+        self.count_pause(self.charge(client, cost, work, Instant::now()))
+    }
+
+    /// Charges a client for work that cannot pause. Its next work waits instead.
+    pub fn note(&self, client: &Client, cost: Cost, work: Work) {
+        self.charge(client, cost, work, Instant::now());
+    }
+
+    /// Whether several clients compete. If not, the kind of work and the latency do not matter.
+    pub fn is_shared(&self) -> bool {
+        self.is_shared.load(Ordering::Relaxed)
+    }
+
+    /// Records that a client has been waiting for a response since `started_at`.
+    pub fn note_response(&self, client: &Client, started_at: Instant) {
+        let now = Instant::now();
+        self.if_shared(|shares| shares.note_latency(client, now - started_at, now));
+    }
+
+    /// Returns the value for [`Author::is_latency_bound`](d3b::Author::is_latency_bound).
+    pub fn is_latency_bound(&self, client: &Client) -> bool {
+        self.if_shared(|shares| shares.is_latency_bound(client)).unwrap_or(false)
+    }
+
+    /// Charges a client for a log entry of `bytes`.
+    pub(crate) fn note_entry(&self, client: &Client, bytes: u64, is_latency_bound: bool) {
+        self.note(client, Cost { requests: 1, bytes, ..Cost::default() }, Work::Interactive);
+        if is_latency_bound {
+            self.if_shared(|shares| shares.note_latency_bound(client, Instant::now()));
+        }
+    }
+
+    fn if_shared<T>(&self, work: impl FnOnce(&mut CpuShares) -> T) -> Option<T> {
+        self.shares.get().filter(|_| self.is_shared()).map(|shares| work(&mut lock(shares)))
     }
 
     /// The sum of all pauses so far.
@@ -100,7 +135,7 @@ impl CpuThrottle {
             if has_queue || is_one_of_several || charged.get() - start > INTERACTIVE_MAX {
                 kind.set(Work::Bulk);
             }
-            let until = now + self.count_pause(self.charge(client, used, kind.get(), now));
+            let until = now + self.count_pause(self.charge(client, used.into(), kind.get(), now));
             while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| !must_stop()) {
                 std::thread::sleep(left.min(STOP_POLL_INTERVAL));
             }
@@ -108,17 +143,17 @@ impl CpuThrottle {
         };
         let (value, _) = OperationContext { throttle: Some(&throttle), ..context }.run(work);
         let used = uncharged();
-        // The client's next request waits instead.
-        self.charge(client, used, kind.get(), Instant::now());
+        self.note(client, used.into(), kind.get());
         (value, used)
     }
 
-    fn charge(&self, client: &Client, used: Duration, work: Work, now: Instant) -> Duration {
-        let Some(shares) = self.shares.get().filter(|_| *client != Client::Host) else { return Duration::ZERO };
+    fn charge(&self, client: &Client, cost: Cost, work: Work, now: Instant) -> Duration {
+        let Some(shares) = self.shares.get() else { return Duration::ZERO };
         let mut locked = lock(shares);
         locked.tick(now, process_cpu_time);
-        let pause = locked.charge(client, used, work, now);
+        let pause = locked.charge(client, cost, work, now);
         let is_shared = locked.is_shared();
+        self.is_shared.store(is_shared, Ordering::Relaxed);
         drop(locked);
         if is_shared
             && work == Work::Bulk
@@ -170,7 +205,8 @@ mod tests {
         throttle.enable();
         let now = Instant::now();
         let [first, second] = ["ann", "bob"].map(|name| Client::Account(name.parse().unwrap()));
-        let pauses = |client: &Client| !throttle.charge(client, Duration::from_secs(600), Work::Bulk, now).is_zero();
+        let pauses =
+            |client: &Client| !throttle.charge(client, Duration::from_secs(600).into(), Work::Bulk, now).is_zero();
         let clients = [first, second, Client::of(&Identity::Operator, None)];
         // The first charge only registers a client.
         clients.iter().for_each(|client| _ = pauses(client));

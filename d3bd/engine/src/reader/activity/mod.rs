@@ -17,6 +17,7 @@ use d3b_sqlite::runs::StatementRun;
 use foldhash::HashMap;
 
 pub use cpu::{CpuAccount, CpuThrottle};
+pub use shares::{Cost, Work};
 use statements::{ListedStatement, Statements};
 
 /// Number of databases that [`Activity::busiest`] returns.
@@ -105,6 +106,14 @@ impl Activity {
         let (value, rest) = self.throttle.run(account.client(), has_queue, report, context, work);
         account.add(rest);
         self.add(id, reads.get(), 0, rest, &pending.borrow());
+        value
+    }
+
+    /// Like [`Activity::run`], for work that uses no database.
+    pub fn charge<T>(&self, account: &CpuAccount, work: impl FnOnce() -> T) -> T {
+        let report = |used| account.add(used);
+        let (value, rest) = self.throttle.run(account.client(), false, report, OperationContext::default(), work);
+        account.add(rest);
         value
     }
 

@@ -18,7 +18,7 @@ use crate::reader::CpuAccount;
 pub struct CancelToken {
     deadline: Instant,
     client: ClientBucket,
-    pub(crate) account: CpuAccount,
+    pub account: CpuAccount,
     shared: Arc<CancelState>,
 }
 

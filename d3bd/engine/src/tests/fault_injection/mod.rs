@@ -122,6 +122,7 @@ impl Reference {
             checked_at: Slot::ZERO,
             is_exempt: false,
             may_overdraw: false,
+            is_latency_bound: false,
         };
         *bytes = command::encode(&Command { author: Some(author), ..command::decode(bytes).unwrap() });
         let results = lab.catch_up(100);

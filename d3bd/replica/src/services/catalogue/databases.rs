@@ -18,10 +18,11 @@ use futures_util::Stream;
 
 use super::quotas::Quotas;
 use crate::error::io_error;
-use crate::services::reads::{Reads, run_cancellable};
+use crate::services::reads::Reads;
 use crate::services::request::client::{self, acquire_permit};
 use crate::services::request::errors::about;
 use crate::services::request::options::{ReadOptions, WriteOptions};
+use crate::services::request::statements::listed_text;
 use crate::services::writes::{WriteResponse, Writes};
 use crate::storage::blobs::BlobStore;
 use crate::storage::copies;
@@ -196,7 +197,9 @@ impl Databases {
         options: ReadOptions,
     ) -> Result<ShapePlan, ApiError> {
         self.reads
-            .on_database(db, options, move |readers, db, token| ShapeReader { readers, db, token }.plan(&shape))
+            .run_listed(db, shape_text(&shape.table), options, move |readers, db, token, _| {
+                ShapeReader { readers, db, token }.plan(&shape)
+            })
             .await
     }
 
@@ -215,7 +218,7 @@ impl Databases {
         encode: impl FnOnce(&ShapePlan, ShapePage) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         self.reads
-            .on_database(db, options, move |readers, db, token| {
+            .run_listed(db, shape_text(&plan.table), options, move |readers, db, token, _| {
                 let page = ShapeReader { readers, db, token }.read(&plan, &offset, PAGE_BYTES);
                 Ok(encode(&plan, page?))
             })
@@ -239,9 +242,10 @@ impl Databases {
         fence_catalogue(&name)?;
         let _pin = blob.as_ref().map(|blob| self.blobs.pin_uploaded(blob)).transpose()?;
         let CheckedUpload { notices, size } = match &blob {
-            Some(blob) => {
-                self.check_file(blob, &mut options.deadline).await.map_err(|error| error.with_db(name.as_str()))?
-            }
+            Some(blob) => self
+                .check_file(&name, blob, &mut options.deadline)
+                .await
+                .map_err(|error| error.with_db(name.as_str()))?,
             None => CheckedUpload::default(),
         };
         if mode == InsertMode::Replace {
@@ -288,7 +292,8 @@ impl Databases {
         mut options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
         let _pin = self.blobs.pin_uploaded(&blob)?;
-        let CheckedUpload { notices, .. } = self.check_file(&blob, &mut options.deadline).await?;
+        let CheckedUpload { notices, .. } =
+            self.check_file(&DatabaseName::catalogue(), &blob, &mut options.deadline).await?;
         // The raw API's response has no field for them.
         for notice in notices {
             tracing::warn!(%file_id, notice, "notice about an uploaded database");
@@ -302,22 +307,33 @@ impl Databases {
     /// # Errors
     ///
     /// Returns `not-a-database`, or `overloaded` or `request-timeout` if validation does not start or finish in time.
-    async fn check_file(&self, blob: &BlobReference, deadline: &mut Instant) -> Result<CheckedUpload, ApiError> {
+    async fn check_file(
+        &self,
+        db: &DatabaseName,
+        blob: &BlobReference,
+        deadline: &mut Instant,
+    ) -> Result<CheckedUpload, ApiError> {
         let started = Instant::now();
         let Some(path) = self.blobs.path(&blob.digest) else {
             return Err(ApiError::new(Code::Internal, "the uploaded file is not in the blob store"));
         };
         let permit = acquire_permit(&self.checks, Some(Instant::now() + VALIDATION_TIMEOUT)).await?;
         let directory = self.blobs.temporary_directory().to_owned();
-        let checked = run_cancellable(Instant::now() + VALIDATION_TIMEOUT, move |token| {
-            let _permit = permit;
-            let scratch = tempfile::Builder::new().prefix("check-").tempfile_in(directory).map_err(io_error)?;
-            d3b_engine::check_upload(&path, scratch.path(), token).map_err(|error| error.into_rejection())
-        })
-        .await?;
+        let checked = self
+            .reads
+            .process_file(db, "validate an uploaded database", Instant::now() + VALIDATION_TIMEOUT, move |token| {
+                let _permit = permit;
+                let scratch = tempfile::Builder::new().prefix("check-").tempfile_in(directory).map_err(io_error)?;
+                d3b_engine::check_upload(&path, scratch.path(), token).map_err(|error| error.into_rejection())
+            })
+            .await?;
         *deadline += started.elapsed();
         Ok(checked)
     }
+}
+
+fn shape_text(table: &str) -> String {
+    listed_text(&format!("read a shape of {table}"))
 }
 
 /// A snapshot of a database that is being sent to a client.

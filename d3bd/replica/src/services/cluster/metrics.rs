@@ -52,8 +52,7 @@ impl Monitor {
             reads_running: self.reads.permits.taken(),
             queues: [("events", self.driver.events.len()), ("writes", writes), ("read_indexes", reads)],
             transactions_open: self.transactions.executor.count(),
-            lock_waiters: self.driver.status().lock_waits.len()
-                + self.transactions.statements.count(WaitState::LockWait),
+            lock_waiters: self.driver.status().lock_waits.len() + self.reads.statements.count(WaitState::LockWait),
             cpu_throttled: self.reads.readers.activity.throttle.paused(),
             disk: self.blobs.space().ok().and_then(|space| space.bytes()),
             log_bytes: self.log.bytes(),

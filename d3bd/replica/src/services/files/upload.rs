@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::{ApiError, Batch, BlobReference, DatabaseName, DatabaseOperation, MediaChange, Operation};
+use d3b_driver::MemberStatus;
 
 use super::allowance::{RecentUploads, UploadCharge};
 use crate::error::io_error;
@@ -21,6 +22,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// What a file is charged in addition to its contents, in bytes. It takes at least a block.
 const FILE_OVERHEAD_BYTES: u64 = 4096;
+
+/// Limits how often [`Uploads::charge_while_retained`] looks for a file.
+const RETAINED_POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Receives files.
 pub struct Uploads {
@@ -62,6 +66,28 @@ impl Uploads {
         let mut charge = self.recent.charge(db, quota);
         charge.grow(FILE_OVERHEAD_BYTES)?;
         Ok(Some(charge))
+    }
+
+    /// Charges a file that its entry needs beyond its grace period, for as long as a member that is down or lagging keeps it on disk.
+    pub(crate) fn charge_while_retained(self: &Arc<Self>, db: DatabaseName, blob: BlobReference) {
+        let this = Arc::clone(self);
+        let interval = (self.grace / 2).max(RETAINED_POLL_INTERVAL_MIN);
+        tokio::spawn(async move {
+            tokio::time::sleep(interval).await;
+            // The entry is in the log by now.
+            let slot = this.reads.newest_slot();
+            let is_behind = |member: &MemberStatus| {
+                !member.is_reader && member.id != this.driver.replica && member.applied < Some(slot)
+            };
+            let mut charge = None;
+            loop {
+                tokio::time::sleep(interval).await;
+                if !this.driver.status().members.iter().any(is_behind) || this.blobs.path(&blob.digest).is_none() {
+                    return;
+                }
+                charge.get_or_insert_with(|| this.recent.hold(db.clone(), blob.size));
+            }
+        });
     }
 
     /// Moves a [large](is_large) operation into the blob store. Returns the operation to propose.
@@ -129,13 +155,13 @@ impl BlobUpload {
         self.writer.write(&bytes).await.map_err(io_error)
     }
 
-    /// Returns the upload as a temporary file instead of storing it.
+    /// Returns the upload as a temporary file instead of storing it. It stays charged until the second value is dropped.
     ///
     /// # Errors
     ///
     /// Returns `disk-full`, or `not-ready` on a local disk error.
-    pub async fn into_file(self) -> Result<std::fs::File, ApiError> {
-        self.writer.end(BlobWriter::into_file).await.map_err(io_error)
+    pub async fn into_file(self) -> Result<(std::fs::File, impl Send), ApiError> {
+        Ok((self.writer.end(BlobWriter::into_file).await.map_err(io_error)?, self.charge))
     }
 
     /// Makes the file durable and returns its digest and size. The blob store keeps the file for a grace period, and

@@ -7,7 +7,7 @@ pub(crate) mod watchers;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use d3b::api::DatabaseInfo;
+use d3b::api::{DatabaseInfo, WaitState};
 use d3b::sql::Sql;
 use d3b::{ApiError, Code, DatabaseName, Reason, Rejection, Slot};
 use d3b_driver::{Event, ReadRequest};
@@ -19,6 +19,7 @@ use super::request::client;
 use super::request::client::acquire_permit;
 use super::request::errors::{about, unavailable};
 use super::request::options::{Level, ReadOptions};
+use super::request::statements::{RunningStatement, StatementKind, StatementList, listed_text};
 use crate::error::stopping;
 use crate::tasks::blocking::blocking;
 use crate::tasks::fair_share::PermitPool;
@@ -48,6 +49,8 @@ pub struct Reads {
     /// Reads executing in SQLite.
     pub(crate) permits: PermitPool,
     pub(crate) watchers: Arc<Mutex<EntryWatchers>>,
+    /// The work in progress, including writes and transactions.
+    pub(crate) statements: Arc<StatementList>,
 }
 
 impl Reads {
@@ -73,7 +76,49 @@ impl Reads {
     ///
     /// Fails if the statement is invalid or not allowed, or if the cluster is unavailable.
     pub async fn inspect(&self, db: DatabaseName, sql: Sql, options: ReadOptions) -> Result<Inspection, ApiError> {
-        self.on_database(db, options, move |readers, db, token| readers.queries.inspect(db, &sql, token)).await
+        let text = listed_text(&sql);
+        self.run_listed(db, text, options, move |readers, db, token, _| readers.queries.inspect(db, &sql, token)).await
+    }
+
+    /// Like [`Reads::on_database`], for work whose cost a client chooses. It is listed as `text`, so that it can be killed, and ends at
+    /// the database's maximum timeout.
+    pub(crate) async fn run_listed<T: Send + 'static>(
+        &self,
+        db: DatabaseName,
+        text: String,
+        mut options: ReadOptions,
+        work: impl FnOnce(&Readers, &DatabaseName, &CancelToken, &RunningStatement) -> Result<T, Rejection> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let listed = self.statements.begin(&db, StatementKind::Read, text);
+        if let Some(author) = listed.request.as_deref().and_then(|request| request.authorized())
+            && let Some(timeout_ms) = self.limits(author, &db).await?.timeout_ms
+        {
+            options.deadline = options.deadline.min(Instant::now() + Duration::from_millis(timeout_ms));
+        }
+        let work = move |readers: &_, db: &_, token: &_| {
+            listed.set_state(WaitState::Running);
+            work(readers, db, token, &listed)
+        };
+        self.on_database(db, options, work).await
+    }
+
+    /// Processes a file that is meant for `db` on a blocking thread. Like a read, that is listed as `text` and charged to the client.
+    /// `work` must poll the token's [probe](CancelToken::probe).
+    ///
+    /// # Errors
+    ///
+    /// Fails if `work` does, is cancelled, or does not end by the deadline.
+    pub async fn process_file<T: Send + 'static>(
+        &self,
+        db: &DatabaseName,
+        text: &str,
+        deadline: Instant,
+        work: impl FnOnce(&CancelToken) -> Result<T, Rejection> + Send + 'static,
+    ) -> Result<T, Rejection> {
+        let listed = self.statements.begin(db, StatementKind::Read, listed_text(text));
+        listed.set_state(WaitState::Running);
+        let activity = Arc::clone(&self.readers.activity);
+        run_cancellable(deadline, move |token| activity.charge(&token.account, || work(token))).await
     }
 
     /// Waits until `db` satisfies the consistency level, then runs `work` on a blocking thread.
@@ -272,18 +317,19 @@ impl Reads {
 
 /// Runs a read on a blocking thread, and interrupts it on deadline, client disconnect or cancellation. Stops waiting if
 /// SQLite has not returned within [`CANCEL_TIMEOUT`] of the interrupt.
-pub(crate) async fn run_cancellable<T: Send + 'static>(
+async fn run_cancellable<T: Send + 'static>(
     deadline: Instant,
     read: impl FnOnce(&CancelToken) -> Result<T, Rejection> + Send + 'static,
 ) -> Result<T, Rejection> {
     let request = client::current();
-    client::check(request.as_deref())?;
     let token = CancelToken::until(deadline).charged_to(request.as_ref().map(|it| it.cpu.clone()).unwrap_or_default());
+    request.iter().for_each(|request| request.set_read(token.clone()));
+    client::check(request.as_deref())?;
     // This future is dropped when the client disconnects.
     let cancel = scopeguard::guard(token.clone(), |token| token.cancel());
     let mut running = blocking(move || read(&token));
     let is_gone = tokio::select! {
-        finished = &mut running => return finished?,
+        finished = &mut running => return client::check(request.as_deref()).and(finished?),
         () = tokio::time::sleep_until(deadline.into()) => false,
         () = client::gone(request.as_deref()) => true,
     };

@@ -103,14 +103,6 @@ impl Reads {
         Ok(self.look_up(move |readers| readers.catalogue.limits(Some(&db))).await?)
     }
 
-    /// Checks that `db` can store the idempotency key of a write, as of this replica's last applied entry.
-    pub(crate) async fn check_key_space(&self, db: DatabaseName, is_deletion: bool) -> Result<(), ApiError> {
-        let driver = Arc::clone(&self.driver);
-        Ok(self
-            .look_up(move |readers| readers.metadata.check_key_space(&db, is_deletion, driver.log_time_ms()?))
-            .await?)
-    }
-
     /// Checks that a request's tenant token has not been revoked, and that `db` is not suspended. This replica may have admitted the
     /// request long ago, or while it was lagging.
     pub(crate) async fn recheck(

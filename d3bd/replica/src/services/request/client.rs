@@ -1,13 +1,13 @@
 //! Task-local request context: the author, the client connection and cancellation.
 
 use std::os::fd::RawFd;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use d3b::access::Accounts;
 use d3b::time::now_ms;
-use d3b::{ApiError, Author, Client, Code, Rejection, Rights};
-use d3b_engine::reader::CpuAccount;
+use d3b::{ApiError, Author, Client, Code, Rejection, Rights, lock};
+use d3b_engine::reader::{CancelToken, CpuAccount};
 use futures_util::{Stream, StreamExt as _};
 use tokio_util::sync::CancellationToken;
 
@@ -42,6 +42,8 @@ pub struct ClientRequest {
     link: ClientLink,
     /// The error of a request that the server has cancelled.
     cause: OnceLock<Box<Rejection>>,
+    /// Its latest read. A streamed result is only polled while the client receives it, so it cannot interrupt itself.
+    read: Mutex<Option<CancelToken>>,
     /// Set when the request is [admitted](crate::Admission), and held until its response has been produced.
     pub(crate) permit: OnceLock<Permit>,
     /// Likewise, if its database has limits. The transaction that it starts shares it.
@@ -85,12 +87,13 @@ impl ClientRequest {
             cpu: CpuAccount::new(client),
             link,
             cause: OnceLock::new(),
+            read: Mutex::default(),
             permit: OnceLock::new(),
             database_permit: OnceLock::new(),
         }
     }
 
-    /// Describes a request that has ended, but whose write has not.
+    /// Describes work that has no request, such as a write whose request has ended.
     pub(crate) fn unconnected(id: String, author: Author) -> ClientRequest {
         ClientRequest::new(id, author, Client::Host, None, ClientLink::new(NO_SOCKET))
     }
@@ -118,6 +121,12 @@ impl ClientRequest {
         self.cause
             .get_or_init(|| Box::new(Rejection::new(Code::Cancelled, format!("the request was cancelled: {cause}"))));
         self.link.token().cancel();
+        lock(&self.read).iter().for_each(CancelToken::cancel);
+    }
+
+    /// Lets [`ClientRequest::cancel`] interrupt a read. Afterwards, [`check`] whether that is too late.
+    pub(crate) fn set_read(&self, read: CancelToken) {
+        *lock(&self.read) = Some(read);
     }
 }
 
@@ -126,12 +135,11 @@ pub fn serve<R>(request: ClientRequest, work: impl Future<Output = R>) -> impl F
     REQUEST.scope(Arc::new(request), work)
 }
 
-/// Runs work that outlives the current request, under the same client's fair-share limits.
+/// Runs work that outlives the current request, with its ID and rights. It does not count toward its database's concurrency.
 pub fn detach<R>(work: impl Future<Output = R>) -> impl Future<Output = R> {
-    serve(
-        ClientRequest::new(String::new(), Author::anyone(None), current_client(), None, ClientLink::new(NO_SOCKET)),
-        work,
-    )
+    let fork =
+        current().map_or_else(|| ClientRequest::unconnected(String::new(), Author::anyone(None)), |it| it.fork());
+    serve(ClientRequest { database_permit: OnceLock::new(), ..fork }, work)
 }
 
 /// Runs `work` with the rights of the current request, even if that has been cancelled.

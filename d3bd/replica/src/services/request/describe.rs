@@ -292,10 +292,6 @@ fn describe_catalogue_operation(operation: &CatalogueOperation) -> (&'static str
         C::Access(change) => ("access", Some(describe_access_change(change))),
         C::Refusal { rejection, .. } => ("refusal", Some(rejection.code.to_string())),
         C::Sink(change) => ("sink", Some(describe_sink_change(change))),
-        C::Quota { db, setting } => {
-            let subject = db.as_ref().map_or("the default quota".to_owned(), |db| format!("the quota of {db}"));
-            ("quota", Some(format!("set {subject} to {}", d3b::api::limits::LimitKind::Size.describe(*setting))))
-        }
     }
 }
 

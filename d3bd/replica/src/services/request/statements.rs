@@ -99,9 +99,9 @@ impl StatementList {
         lock(&self.statements).values().filter(|it| *lock(&it.state) == state).count()
     }
 
-    /// Returns the statements whose request satisfies `is_wanted`, oldest first.
-    pub fn find(&self, is_wanted: impl Fn(&ClientRequest) -> bool) -> Vec<Arc<RunningStatement>> {
-        lock(&self.statements).values().filter(|it| it.request.as_deref().is_some_and(&is_wanted)).cloned().collect()
+    /// Returns the statements of clients, oldest first.
+    pub fn all(&self) -> Vec<Arc<RunningStatement>> {
+        lock(&self.statements).values().filter(|it| it.request.is_some()).cloned().collect()
     }
 }
 

@@ -205,7 +205,7 @@ impl Executor {
         };
         let ended = CancellationToken::new();
         let shared = Arc::new(tokio::sync::Mutex::new(Workspace {
-            listed: self.writes.statements.begin(&db, StatementKind::Transaction(id), "BEGIN".to_owned()),
+            listed: self.reads.statements.begin(&db, StatementKind::Transaction(id), "BEGIN".to_owned()),
             db,
             options,
             contents: Contents::Empty,
@@ -257,7 +257,9 @@ impl Executor {
                 request.run(statement, time_max, cancelled, thread).await
             }
             TransactionAction::Inspect { sql } => {
-                self.enter(id, db, deadline).await?.inspect(sql, time_max).await?.1.map(TransactionReply::Inspected)
+                let mut request = self.enter(id, db, deadline).await?;
+                request.pace().await?;
+                request.inspect(sql, time_max).await?.1.map(TransactionReply::Inspected)
             }
             TransactionAction::Heartbeat { may_write } => {
                 self.decide(|host, now| host.heartbeat(now, id, db, may_write)).map(|()| TransactionReply::Done)
@@ -424,6 +426,15 @@ impl Executor {
 }
 
 impl Request {
+    /// Waits until the database's rate limit allows a statement. That happens during its turn, so that parallel requests gain nothing.
+    async fn pace(&mut self) -> Result<(), Rejection> {
+        let Workspace { db, listed, .. } = &mut *self.workspace;
+        let Some(request) = &listed.request else { return Ok(()) };
+        let limits = self.executor.reads.limits(&request.author, db).await?;
+        self.executor.writes.limiter.pace(db, limits).await;
+        Ok(())
+    }
+
     /// Performs the host's steps until the transaction is ready. Long writes get `extension` to finish.
     async fn prepare(&mut self, mut step: Step, extension: Duration) -> Result<(), Rejection> {
         let mut opened = scopeguard::guard(None, |opened| opened.into_iter().for_each(discard));
@@ -572,6 +583,7 @@ impl Request {
         if let Some(reply) = id.as_ref().and_then(|id| self.workspace.last_reply.as_ref()?.to(id)) {
             return Ok(TransactionReply::Ran(reply));
         }
+        self.pace().await?;
         let StatementRequest { statement, functions, context, shown, extension, .. } = request;
         self.workspace.listed.set_text(&statement.sql);
         let mut intent = Intent {

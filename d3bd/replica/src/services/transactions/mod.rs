@@ -30,7 +30,7 @@ use super::request::client;
 use super::request::client::acquire_permit;
 use super::request::errors::about;
 use super::request::options::{ReadOptions, WriteOptions};
-use super::request::statements::{StatementKind, StatementList, listed_text};
+use super::request::statements::{StatementKind, listed_text};
 use super::writes::Writes;
 use crate::metrics;
 use crate::net::http_client::PeerConnector;
@@ -127,7 +127,6 @@ pub struct Transactions {
     pub(crate) driver: Arc<DriverClient>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) writes: Arc<Writes>,
-    pub(crate) statements: Arc<StatementList>,
     pub(crate) executor: Arc<Executor>,
     pub(crate) peers: PeerConnector,
     /// Requests to other replicas on behalf of clients. Each uses a connection.
@@ -183,7 +182,8 @@ impl Transactions {
         request: StatementRequest,
         deadline: Instant,
     ) -> Result<StatementReply, ApiError> {
-        let running = self.statements.begin(&db, StatementKind::InTransaction, listed_text(&request.statement.sql));
+        let running =
+            self.reads.statements.begin(&db, StatementKind::InTransaction, listed_text(&request.statement.sql));
         let reply = self.act(&db, id, TransactionAction::Run(request), deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
             self.notify(&db, id, TransactionAction::RollBack).await;
