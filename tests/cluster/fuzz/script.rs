@@ -68,6 +68,8 @@ pub enum Step {
         delay_ms: u64,
         meanwhile: Vec<Step>,
     },
+    /// Kills a few of the logged writes that wait in the current race.
+    Kill,
     /// Sends bytes, one per character, to the HTTP port.
     Malformed {
         machine: u32,

@@ -88,6 +88,29 @@ fn stuck_database_survives_a_backup_and_a_wipe() {
 }
 
 #[test]
+fn killed_writes_are_missing_from_replicas_branches_and_backups() {
+    let tables = ["CREATE TABLE turns AS SELECT '' AS taken", "CREATE TABLE t(id INTEGER PRIMARY KEY)"];
+    let race = Race {
+        db: DB.to_owned(),
+        requests: vec![request(BATCH, "INSERT INTO t DEFAULT VALUES RETURNING id"); 8],
+        rival: Some(Rival::Branch { name: generate::DATABASES[1].to_owned() }),
+        meanwhile: vec![Step::Kill, Step::Compact],
+    };
+    let mut steps = [
+        Step::Upload { db: DB.to_owned(), like: None, statements: tables.map(str::to_owned).into() },
+        Step::Stuck { stall: Stall { cause: Cause::SlowStatement, machines: vec![1, 2, 3] }, race },
+        Step::Restore { continuous: true },
+    ]
+    .into_iter();
+    let mut counts = Counts::new();
+    let setup = Setup { continuous_backup: true, ..Setup::default() };
+    if let Some(failure) = play(&setup, WAIT_TIMEOUT, &mut counts, |_| steps.next()) {
+        panic!("{failure}");
+    }
+    assert!(counts.contains_key("races: voided") && counts.contains_key("races: committed"), "{counts:#?}");
+}
+
+#[test]
 fn voided_entry_stays_void_in_restores_and_rollbacks() {
     let db = || DB.to_owned();
     let mut steps = [

@@ -376,7 +376,9 @@ impl<'a> Planner<'a> {
             if self.options.is_light && self.random.percent(70) { Cause::SlowStatement } else { Cause::WriteErrors };
         let spared = self.random.percent(40).then(|| self.voter());
         let machines = (1..=MACHINES).filter(|machine| Some(*machine) != spared).collect();
-        let mut meanwhile = vec![Step::Check, Step::Compact];
+        // A replica that is not stalled applies the writes, so they cannot be killed.
+        let mut meanwhile = Vec::from_iter(spared.is_none().then_some(Step::Kill));
+        meanwhile.extend([Step::Check, Step::Compact]);
         for _ in 0..self.random.between(1, 2) {
             meanwhile.push(match self.random.below(5) {
                 0 => Step::Join,

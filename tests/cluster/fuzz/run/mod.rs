@@ -132,6 +132,7 @@ impl<'a> Run<'a> {
             Step::Race(race) => self.race(race, None),
             Step::Stuck { stall, race } => self.race(race, Some(stall)),
             Step::Poison { db, delay_ms, meanwhile } => self.poison(db, Duration::from_millis(*delay_ms), meanwhile),
+            Step::Kill => self.kill(),
             Step::Malformed { machine, bytes, half_close } => self.malformed(*machine, bytes, *half_close),
             Step::Upload { db, like, statements } => self.upload(db, like.as_deref(), statements),
             Step::Download { db } => self.download(db),

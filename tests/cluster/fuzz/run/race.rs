@@ -18,7 +18,7 @@ use super::sql::{Reply, is_same_error};
 use super::writer::{Call, Turn, Writer};
 use crate::failure::{Checked, Oracle};
 use crate::model::Rows;
-use crate::script::{Expect, Race, Rival, Route, Stall};
+use crate::script::{Cause, Expect, Race, Rival, Route, Stall};
 
 const WRITERS: usize = 4;
 
@@ -32,6 +32,10 @@ pub struct Contended {
     /// Lower turns belong to earlier steps.
     first_turn: Turn,
     copies: Vec<DatabaseCopy>,
+    /// Whether its writes wait behind a slow one, and none of them belongs to a rival.
+    may_kill: bool,
+    /// Whether some of them may have been killed.
+    has_kills: bool,
 }
 
 /// A branch, or a restored backup.
@@ -65,7 +69,16 @@ impl Run<'_> {
         database.is_exact &= race.requests.iter().all(|request| request.expect != Expect::Unpredictable);
         let new_name = if let Some(Rival::Rename { name }) = &race.rival { Some(name.clone()) } else { None };
         let first_turn = self.next_turn();
-        self.contended = Some(Contended { db: race.db.clone(), new_name, first_turn, copies: Vec::new() });
+        let may_kill = stall.is_some_and(|it| matches!(it.cause, Cause::SlowStatement))
+            && !matches!(race.rival, Some(Rival::PutMedia { .. }));
+        self.contended = Some(Contended {
+            db: race.db.clone(),
+            new_name,
+            first_turn,
+            copies: Vec::new(),
+            may_kill,
+            has_kills: false,
+        });
 
         let (calls, rival) = self.run_clients(race, stall)?;
         if stall.is_some() {
@@ -76,9 +89,9 @@ impl Run<'_> {
             None => race.db.clone(),
         };
         let turns = self.read_turns(&self.system.any_url(&format!("/v1/db/{name}")))?;
-        let copies = self.contended.take().expect("a race is running").copies;
+        let Contended { copies, has_kills, .. } = self.contended.take().expect("a race is running");
         let is_renamed = name != race.db;
-        self.check_errors(&calls, is_renamed)?;
+        self.check_errors(&calls, is_renamed, has_kills)?;
         self.replay(&race.db, &calls, &serial_order(&calls, &turns)?, &copies)?;
         if is_renamed {
             self.rename_in_model(&race.db, &name);
@@ -123,6 +136,15 @@ impl Run<'_> {
         let Some(rival) = rival else { return Ok((calls, None)) };
         self.system.wait("a rival gets a response", |_| Ok(rival.is_finished().then_some(()).ok_or_else(why)))?;
         Ok((calls, rival.join().expect("the rival panicked")))
+    }
+
+    pub(super) fn kill(&mut self) -> Checked {
+        let Some(contended) = self.contended.as_mut().filter(|it| it.may_kill) else { return Ok(()) };
+        contended.has_kills = true;
+        let db = contended.db.clone();
+        let killed = self.system.kill_queued_writes(&db)?;
+        *self.counts.entry("checks: killed write".to_owned()).or_default() += killed;
+        Ok(())
     }
 
     /// Returns the name that the database has now.
@@ -173,7 +195,7 @@ impl Run<'_> {
         self.record_copy(&url, None, requested)
     }
 
-    fn check_errors(&mut self, calls: &[Call], is_renamed: bool) -> Checked {
+    fn check_errors(&mut self, calls: &[Call], is_renamed: bool, has_kills: bool) -> Checked {
         for call in calls {
             if call.is_retry {
                 self.count("races: retried");
@@ -185,6 +207,7 @@ impl Run<'_> {
             let code = call.reply.code();
             let is_expected = match code {
                 "db-not-found" => is_renamed,
+                "voided" | "cancelled" => has_kills,
                 "busy" | "conflict" | "transaction-not-found" => {
                     matches!(call.request.route, Route::Transaction { .. })
                 }

@@ -65,8 +65,6 @@ impl System {
         // The slow query log would quote statements, which may contain any word.
         let mut options =
             ClusterOptions::default().flag("--log-slow", "0").environment("D3B_TEST_DEADLY", stall::POISON);
-        // The model does not predict which writes a drop cancels.
-        options = options.environment("D3B_TEST_CANCEL_AFTER", "3600000");
         if let Some(directory) = &backups {
             options = options.flag("--backup-url", &file_url(directory));
         }

@@ -1,7 +1,9 @@
 //! Keeps one database from applying its entries, so that the replicas have to park or void them.
 
 use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
+use d3b::api::{RequestKind, RequestList, RunningRequest, WaitState};
 use d3b_tests::TestResponse;
 use d3b_tests::faults::preload::{CallFault, FaultRule, SystemCall};
 use rustix::io::Errno;
@@ -17,6 +19,9 @@ const PAUSE: &str = "20";
 /// Changes nothing, in several million steps.
 const LASTING: &str = "DELETE FROM turns WHERE 0 = \
     (WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500000) SELECT count(*) FROM n)";
+
+/// How long a step looks for writes that can be killed.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The test hook panics in a statement with this text.
 pub(super) const POISON: &str = "poison_that_panics";
@@ -87,6 +92,25 @@ impl System {
             }
             Cause::WriteErrors => self.faults[machine].hits() > 0,
         })
+    }
+
+    /// Tries to kill two queued writes, and returns how often that succeeded. It fails if a replica has applied them.
+    pub fn kill_queued_writes(&mut self, db: &str) -> Checked<u64> {
+        self.heal()?;
+        self.health.epoch = None;
+        let mut killed = 0;
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        while killed < 2 && Instant::now() < deadline {
+            let list: RequestList = self.get(&self.any_url(&format!("/v1/requests?cluster=true&db={db}")))?.json();
+            let is_queued = |it: &&RunningRequest| it.kind == RequestKind::Write && it.state == WaitState::Queued;
+            if let Some(write) = list.requests.iter().find(is_queued) {
+                let url = self.any_url(&format!("/v1/requests/{}?cluster=true", write.id));
+                killed += u64::from(self.client.send("DELETE", &url, None, b"").is_ok_and(|it| it.status == 200));
+            }
+            d3b_tests::wait::back_off();
+        }
+        self.settle("a cancellation takes effect")?;
+        Ok(killed)
     }
 
     /// The database must recover without an operator.
