@@ -26,7 +26,7 @@ use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::heap::SqliteBaseline;
-use d3b_sqlite::limits::{ClientBucket, apply_quota, result_bytes_max};
+use d3b_sqlite::limits::{ClientBucket, Failure, apply_quota, result_bytes_max};
 use d3b_sqlite::prepare;
 use d3b_sqlite::rejection::{deferred_violation, files_full};
 use d3b_sqlite::rowids::NewRowid;
@@ -344,7 +344,8 @@ impl Overlay {
         let context = OperationContext { meter: Some(&meter), ..context };
         let (result, report) = self.activity.run(id, &self.account, false, 0, || context.run(work));
         self.took += self.account.used() - used;
-        let is_full = self.database.charge(start).is_err() || report.is_overlay_full;
+        let lacks_memory = report.is_overlay_full || report.allocation_failure == Some(Failure::Reads);
+        let is_full = self.database.charge(start).is_err() || lacks_memory;
         let is_preempted = self.slice.has_preempted();
         self.slice.begin(None);
         match d3b_sqlite::checksum::check(self.database.parts().0).map_err(OperationError::Failed).and(result) {

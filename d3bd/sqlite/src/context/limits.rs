@@ -235,6 +235,46 @@ impl MemoryPool {
 /// SQLite's large allocations for reads.
 static READS_MEMORY: MemoryPool = MemoryPool::empty();
 
+/// The small allocations of reads and of statements in open transactions, beyond [`UNPOOLED_FOOTPRINT`] each.
+static FOOTPRINTS: MemoryPool = MemoryPool::empty();
+
+/// The size of [`FOOTPRINTS`], in bytes. One client's half is enough for any single statement.
+const FOOTPRINTS_BYTES_MAX: u64 = 1 << 30;
+
+/// Ordinary statements need less than this many bytes, so a full pool does not affect them.
+const UNPOOLED_FOOTPRINT: u64 = 8 << 20;
+
+/// A client's statement, and its part of [`FOOTPRINTS`], which is released on drop.
+struct ClientShare {
+    bucket: ClientBucket,
+    claimed: Cell<u64>,
+}
+
+impl ClientShare {
+    fn new(bucket: ClientBucket) -> Option<Rc<ClientShare>> {
+        Some(Rc::new(ClientShare { bucket, claimed: Cell::new(0) }))
+    }
+
+    /// Adjusts the claim to a footprint of `bytes`. Returns false if that exceeds the client's fair share.
+    fn resize(&self, bytes: u64) -> bool {
+        let wanted = bytes.saturating_sub(UNPOOLED_FOOTPRINT);
+        let claimed = self.claimed.get();
+        if wanted < claimed {
+            FOOTPRINTS.release(self.bucket, claimed - wanted);
+        } else if wanted > claimed && !FOOTPRINTS.claim(self.bucket, wanted - claimed, FOOTPRINTS_BYTES_MAX) {
+            return false;
+        }
+        self.claimed.set(wanted);
+        true
+    }
+}
+
+impl Drop for ClientShare {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
 /// The temporary files of reads and open transactions.
 static READS_FILES: MemoryPool = MemoryPool::empty();
 
@@ -309,7 +349,7 @@ pub struct Meter {
     owner: u64,
     /// The client that a read or an open transaction runs for. A logged write has none: it cannot use a pool, because its outcome
     /// would depend on other clients.
-    client: Option<ClientBucket>,
+    client: Option<Rc<ClientShare>>,
     /// See [`apply_quota`].
     files: OnceCell<FileQuota>,
     limits: WriteLimits,
@@ -381,13 +421,18 @@ impl Meter {
 
     /// A meter for a read, which ends once `is_cancelled` returns true.
     pub fn read(client: ClientBucket, is_cancelled: impl Fn() -> bool + 'static) -> Meter {
-        Meter { owner: READS, client: Some(client), must_stop: Some(Rc::new(is_cancelled)), ..Meter::unlimited() }
+        Meter {
+            owner: READS,
+            client: ClientShare::new(client),
+            must_stop: Some(Rc::new(is_cancelled)),
+            ..Meter::unlimited()
+        }
     }
 
-    /// Charges the temporary files of an open transaction to its client, like those of a read.
+    /// Charges the temporary files and the footprint of an open transaction to its client, like those of a read.
     #[must_use]
     pub fn for_client(self, client: ClientBucket) -> Meter {
-        Meter { client: Some(client), ..self }
+        Meter { client: ClientShare::new(client), ..self }
     }
 
     /// A meter for a [`quick::attempt`](crate::quick::attempt). The statement fails after a few thousand steps, or at a large index key, a
@@ -444,16 +489,21 @@ impl Meter {
         usage
     }
 
-    /// Whether the thread may hold more than it does. What [`apart`] leaves behind counts, even if it is large.
-    fn permits_footprint(&self) -> bool {
+    fn bucket(&self) -> Option<ClientBucket> {
+        self.client.as_ref().map(|client| client.bucket)
+    }
+
+    /// Returns why the thread may not hold more than it does. What [`apart`] leaves behind counts, even if it is large.
+    fn footprint_failure(&self) -> Option<Failure> {
         if self.owner == QUICK {
-            return spend(QUICK_BATCH_WORK);
-        }
-        if self.schema_limit.is_some_and(|(start, bytes_max)| start.change() > bytes_max) {
-            return false;
+            return (!spend(QUICK_BATCH_WORK)).then_some(Failure::Footprint);
         }
         let held = self.heap.growth().saturating_add_signed(self.sqlite_heap.change());
-        held.saturating_sub(self.usage.get().memory + self.outer_memory) <= small_bytes_max()
+        let small = held.saturating_sub(self.usage.get().memory + self.outer_memory);
+        if small > small_bytes_max() || self.schema_limit.is_some_and(|(start, bytes_max)| start.change() > bytes_max) {
+            return Some(Failure::Footprint);
+        }
+        self.client.as_ref().is_some_and(|client| !client.resize(small)).then_some(Failure::Reads)
     }
 
     fn excess(&self) -> Option<Excess> {
@@ -643,7 +693,7 @@ pub(crate) struct TemporaryFile {
 impl TemporaryFile {
     /// Adds the file to the footprint. Returns `None` if that exceeds the limit.
     pub fn claim() -> Option<TemporaryFile> {
-        let (client, quota) = with_meter(|meter| (meter.client, meter.files.get().cloned())).unwrap_or_default();
+        let (client, quota) = with_meter(|meter| (meter.bucket(), meter.files.get().cloned())).unwrap_or_default();
         let file = TemporaryFile { _weight: Weight::new(TEMPORARY_FILE_WEIGHT), client, quota, claimed: Cell::new(0) };
         (d3b_permit_footprint(0) != 0).then_some(file)
     }
@@ -701,7 +751,7 @@ fn claim(size: u64) -> Option<AllocationHeader> {
         if meter.owner != UNOWNED && usage.memory > memory_bytes_max(meter.owner == READS) + meter.extra_memory {
             return None;
         }
-        let client = meter.client.unwrap_or_default();
+        let client = meter.bucket().unwrap_or_default();
         if meter.owner == READS && !READS_MEMORY.claim(client, size, reads_bytes_max()) {
             context::note(|report| report.allocation_failure = Some(Failure::Reads));
             return None;
@@ -833,14 +883,14 @@ extern "C" fn d3b_permit_journal(bytes: u64, database_bytes: u64) -> c_int {
 /// parsing.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_permit_footprint(stack_bytes: usize) -> c_int {
-    let fits = stack_bytes <= STACK_BYTES_MAX
-        && time_slice::has_cpu_time()
-        && with_meter(Meter::permits_footprint).unwrap_or(true);
-    if !fits {
-        context::note(|report| report.allocation_failure = Some(Failure::Footprint));
+    let is_within_limits = stack_bytes <= STACK_BYTES_MAX && time_slice::has_cpu_time();
+    let failure =
+        if is_within_limits { with_meter(Meter::footprint_failure).flatten() } else { Some(Failure::Footprint) };
+    if failure.is_some() {
+        context::note(|report| report.allocation_failure = failure);
         time_slice::overrun();
     }
-    c_int::from(fits)
+    c_int::from(failure.is_none())
 }
 
 /// Called by SQLite when malloc fails.
@@ -871,6 +921,21 @@ extern "C" fn d3b_walk(bytes: u64) -> c_int {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn footprints_of_a_client_share_one_limit() {
+        // Starts a read that holds 150 MiB.
+        let read = |client| {
+            let meter = Meter::read(ClientBucket(client), || false);
+            let weight = Weight::new(150 << 20);
+            let (_, report) = meter.context().run(|| d3b_permit_footprint(0));
+            (report.allocation_failure, meter, weight)
+        };
+        let reads = [1, 1, 1, 1, 2].map(read);
+        assert_eq!(reads.each_ref().map(|read| read.0), [None, None, None, Some(Failure::Reads), None]);
+        drop(reads);
+        assert_eq!(read(1).0, None);
+    }
 
     #[test]
     fn refused_claims_do_not_affect_concurrent_ones() {
