@@ -107,6 +107,21 @@ fn kill_and_suspension_end_a_cursor_that_is_not_being_fetched() {
 }
 
 #[test]
+fn statement_is_listed_before_it_is_compiled() {
+    let (auth, tenant) = &start(1);
+    let reads = || auth.get(&auth.root, "/v1/db/shop").json::<DatabaseInfo>().usage.reads;
+    let before = reads();
+    // They take the tenant's half of the read permits.
+    let _reads: Vec<_> = (0..48).map(|_| start_query(auth, tenant, "shop", ENDLESS, "*/*")).collect();
+    wait_until("they are running", || reads() >= before + 48);
+    let mut new = start_query(auth, tenant, "shop", COUNT, "*/*");
+    assert_eq!(wait_listed(auth, RequestKind::Read, WaitState::Queued).statement, COUNT);
+    ctl(auth, "limits shop --access suspended");
+    assert_ne!(read_to_end(&mut new, LIMIT).status(), None);
+    wait_until("they have ended", || ctl(auth, "top")["requests"] == json!([]));
+}
+
+#[test]
 fn shape_is_listed_and_ends_at_a_kill_or_the_maximum_timeout() {
     let mut auth = AuthCluster::with(ClusterOptions::replicas(1));
     auth.sql(&auth.root, "shop", "CREATE TABLE wide(id INTEGER PRIMARY KEY, x)").expect(200);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use d3b::api::WaitState;
 use d3b::api::limits::Access;
 use d3b::api::statements::{StatementOrder, StatementStatistics};
 use d3b::{ApiError, Batch, Code, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
@@ -13,7 +14,7 @@ use super::reads::Reads;
 use super::request::client::{self, acquire_permit};
 use super::request::errors::about;
 use super::request::options::{Level, ReadOptions, WriteOptions};
-use super::request::statements::{Counted, listed_text};
+use super::request::statements::{Counted, Listed};
 use super::writes::{WriteResponse, Writes};
 use crate::metrics;
 use crate::tasks::fair_share::PermitPool;
@@ -57,21 +58,23 @@ impl Queries {
         sink: S,
     ) -> Result<Executed<S>, ApiError> {
         self.driver.check_quarantine()?;
-        let write = match self.classify(&db, &statement, read.deadline).await {
+        let mut listed = None;
+        let write = match self.classify(&db, &statement, read.deadline, &mut listed).await {
             Ok(Kind::Read) => None,
             Ok(Kind::Write) => Some(write()),
             Err(rejection) => {
                 let write = write();
-                let kind = Box::pin(self.classify_again(&db, &statement, rejection, read, &write)).await?;
+                let kind = Box::pin(self.classify_again(&db, &statement, rejection, read, &write, &mut listed)).await?;
                 (kind == Kind::Write).then_some(write)
             }
         };
         match write {
             None => {
-                let (sink, slot) = self.query(db, statement, read, sink).await?;
+                let (sink, slot) = self.query(db, statement, read, sink, listed).await?;
                 Ok(Executed::Read { sink, slot })
             }
             Some(write) => {
+                drop(listed);
                 let batch =
                     Batch { statements: vec![statement], autocommit: true, named: write.named, ..Batch::default() };
                 Ok(Executed::Write(Box::pin(self.writes.write(batch.on(db), write)).await?))
@@ -88,12 +91,13 @@ impl Queries {
         rejection: Rejection,
         read: ReadOptions,
         write: &WriteOptions,
+        listed: &mut Option<Listed>,
     ) -> Result<Kind, ApiError> {
         if matches!(rejection.code, Code::StatementDenied | Code::Overloaded) {
             return Err(about(db, rejection));
         }
         self.reads.wait_until_fresh(read, Some(db)).await?;
-        match self.classify(db, statement, read.deadline).await {
+        match self.classify(db, statement, read.deadline, listed).await {
             Ok(kind) => Ok(kind),
             Err(rejection) if matches!(read.level, Level::Stale { .. }) => Err(about(db, rejection)),
             // An earlier request with this key may have succeeded or may still be in flight. Only the outcome in the
@@ -107,16 +111,31 @@ impl Queries {
         }
     }
 
-    async fn classify(&self, db: &DatabaseName, statement: &Statement, deadline: Instant) -> Result<Kind, Rejection> {
+    /// A short statement can take long to compile, so it is `listed` from then on.
+    async fn classify(
+        &self,
+        db: &DatabaseName,
+        statement: &Statement,
+        deadline: Instant,
+        listed: &mut Option<Listed>,
+    ) -> Result<Kind, Rejection> {
         let readers = &self.reads.readers;
         if let Some(kind) = readers.queries.known_kind(db, &statement.sql) {
             return Ok(kind);
         }
+        // DML is a write without being compiled.
+        let list = || Arc::clone(listed.get_or_insert_with(|| self.reads.list(db, &statement.sql)));
+        let running = (!statement.sql.info().is_dml()).then(list);
         let db = db.clone();
         let sql = statement.sql.clone();
+        let classify = move |readers: &Readers, token: &_| {
+            running.iter().for_each(|it| it.set_state(WaitState::Running));
+            let kind = readers.queries.classify(&db, &sql, token);
+            running.iter().for_each(|it| it.set_state(WaitState::Queued));
+            kind
+        };
         // Boxed, like the other slow paths here, to keep every request's future small.
-        Box::pin(self.reads.on_readers(deadline, move |readers, token| readers.queries.classify(&db, &sql, token)))
-            .await
+        Box::pin(self.reads.on_readers(deadline, classify)).await
     }
 
     /// Runs one read-only statement.
@@ -132,14 +151,15 @@ impl Queries {
         sink: S,
     ) -> Result<(S, Slot), ApiError> {
         self.driver.check_quarantine()?;
-        match self.classify(&db, &statement, options.deadline).await {
+        let mut listed = None;
+        match self.classify(&db, &statement, options.deadline, &mut listed).await {
             Ok(Kind::Write) => {
                 Err(ApiError::new(Code::MethodNotAllowed, "cannot execute a write on a read-only route")
                     .with_hint(format!("send it with POST /v1/db/{}/query", db.in_path())))
             }
             Err(rejection) if rejection.code == Code::Overloaded => Err(about(&db, rejection)),
             // Let the query report the error, since this replica may just have been lagging.
-            Ok(Kind::Read) | Err(_) => self.query(db, statement, options, sink).await,
+            Ok(Kind::Read) | Err(_) => self.query(db, statement, options, sink, listed).await,
         }
     }
 
@@ -155,6 +175,7 @@ impl Queries {
         statement: Statement,
         options: ReadOptions,
         mut sink: S,
+        listed: Option<Listed>,
     ) -> Result<(S, Slot), ApiError> {
         let _stopwatch = scopeguard::guard(Instant::now(), |started_at| metrics::QUERIES.add_since(started_at));
         let options = match options.result_bytes_max {
@@ -172,7 +193,7 @@ impl Queries {
                 ReadOptions { level, ..options }
             }
         };
-        Box::pin(self.query_on_thread(db, statement, options, sink)).await
+        Box::pin(self.query_on_thread(db, statement, options, sink, listed)).await
     }
 
     async fn query_on_thread<S: RowSink + 'static>(
@@ -181,6 +202,7 @@ impl Queries {
         statement: Statement,
         options: ReadOptions,
         mut sink: S,
+        listed: Option<Listed>,
     ) -> Result<(S, Slot), ApiError> {
         let stream = match options.result_bytes_max {
             Some(_) => None,
@@ -189,8 +211,9 @@ impl Queries {
                 Some(acquire_permit(&self.streams, Some(deadline)).await?)
             }
         };
+        let listed = listed.unwrap_or_else(|| self.reads.list(&db, &statement.sql));
         self.reads
-            .run_listed(db, listed_text(&statement.sql), options, move |readers, db, token, listed| {
+            .run_listed(listed, options, move |readers, db, token, listed| {
                 let _stream = stream;
                 let mut counted = Counted { sink: &mut sink, statement: listed };
                 let slot = readers.queries.query(db, &statement, token, options.result_bytes_max, &mut counted)?;
@@ -242,9 +265,9 @@ impl Queries {
         options: ReadOptions,
     ) -> Result<(Vec<StatementResult>, Slot), ApiError> {
         let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
-        let text = listed_text(&texts.join("; "));
+        let listed = self.reads.list(&db, &texts.join("; "));
         self.reads
-            .run_listed(db, text, options, move |readers, db, token, _| readers.queries.batch(db, &statements, token))
+            .run_listed(listed, options, move |readers, db, token, _| readers.queries.batch(db, &statements, token))
             .await
     }
 }

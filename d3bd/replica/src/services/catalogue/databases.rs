@@ -22,7 +22,7 @@ use crate::services::reads::Reads;
 use crate::services::request::client::{self, acquire_permit};
 use crate::services::request::errors::about;
 use crate::services::request::options::{ReadOptions, WriteOptions};
-use crate::services::request::statements::listed_text;
+use crate::services::request::statements::Listed;
 use crate::services::writes::{WriteResponse, Writes};
 use crate::storage::blobs::BlobStore;
 use crate::storage::copies;
@@ -197,7 +197,7 @@ impl Databases {
         options: ReadOptions,
     ) -> Result<ShapePlan, ApiError> {
         self.reads
-            .run_listed(db, shape_text(&shape.table), options, move |readers, db, token, _| {
+            .run_listed(self.list_shape(&db, &shape.table), options, move |readers, db, token, _| {
                 ShapeReader { readers, db, token }.plan(&shape)
             })
             .await
@@ -218,11 +218,15 @@ impl Databases {
         encode: impl FnOnce(&ShapePlan, ShapePage) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         self.reads
-            .run_listed(db, shape_text(&plan.table), options, move |readers, db, token, _| {
+            .run_listed(self.list_shape(&db, &plan.table), options, move |readers, db, token, _| {
                 let page = ShapeReader { readers, db, token }.read(&plan, &offset, PAGE_BYTES);
                 Ok(encode(&plan, page?))
             })
             .await
+    }
+
+    fn list_shape(&self, db: &DatabaseName, table: &str) -> Listed {
+        self.reads.list(db, &format!("read a shape of {table}"))
     }
 
     /// Creates the database `name` from an uploaded file, or an empty database if `blob` is `None`. Also returns notices about the file.
@@ -330,10 +334,6 @@ impl Databases {
         *deadline += started.elapsed();
         Ok(checked)
     }
-}
-
-fn shape_text(table: &str) -> String {
-    listed_text(&format!("read a shape of {table}"))
 }
 
 /// A snapshot of a database that is being sent to a client.

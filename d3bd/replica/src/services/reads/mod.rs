@@ -19,7 +19,7 @@ use super::request::client;
 use super::request::client::acquire_permit;
 use super::request::errors::{about, unavailable};
 use super::request::options::{Level, ReadOptions};
-use super::request::statements::{RunningStatement, StatementKind, StatementList, listed_text};
+use super::request::statements::{Listed, RunningStatement, StatementKind, StatementList, listed_text};
 use crate::error::stopping;
 use crate::tasks::blocking::blocking;
 use crate::tasks::fair_share::PermitPool;
@@ -76,20 +76,23 @@ impl Reads {
     ///
     /// Fails if the statement is invalid or not allowed, or if the cluster is unavailable.
     pub async fn inspect(&self, db: DatabaseName, sql: Sql, options: ReadOptions) -> Result<Inspection, ApiError> {
-        let text = listed_text(&sql);
-        self.run_listed(db, text, options, move |readers, db, token, _| readers.queries.inspect(db, &sql, token)).await
+        let listed = self.list(&db, &sql);
+        self.run_listed(listed, options, move |readers, db, token, _| readers.queries.inspect(db, &sql, token)).await
     }
 
-    /// Like [`Reads::on_database`], for work whose cost a client chooses. It is listed as `text`, so that it can be killed, and ends at
-    /// the database's maximum timeout.
+    /// Lists a read of the current request, so that it can be killed.
+    pub(crate) fn list(&self, db: &DatabaseName, text: &str) -> Listed {
+        self.statements.begin(db, StatementKind::Read, listed_text(text))
+    }
+
+    /// Like [`Reads::on_database`], for work whose cost a client chooses. It ends at the database's maximum timeout.
     pub(crate) async fn run_listed<T: Send + 'static>(
         &self,
-        db: DatabaseName,
-        text: String,
+        listed: Listed,
         mut options: ReadOptions,
         work: impl FnOnce(&Readers, &DatabaseName, &CancelToken, &RunningStatement) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let listed = self.statements.begin(&db, StatementKind::Read, text);
+        let db = listed.db.clone();
         if let Some(author) = listed.request.as_deref().and_then(|request| request.authorized())
             && let Some(timeout_ms) = self.limits(author, &db).await?.timeout_ms
         {
@@ -115,7 +118,7 @@ impl Reads {
         deadline: Instant,
         work: impl FnOnce(&CancelToken) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, Rejection> {
-        let listed = self.statements.begin(db, StatementKind::Read, listed_text(text));
+        let listed = self.list(db, text);
         listed.set_state(WaitState::Running);
         let activity = Arc::clone(&self.readers.activity);
         run_cancellable(deadline, move |token| activity.charge(&token.account, || work(token))).await
