@@ -409,14 +409,19 @@ fn database_replaces_a_restored_copy_of_itself() {
 #[test]
 fn replacement_brings_no_usage_of_its_other_name() {
     let mut lab = Lab::with_tables(Options::default(), ["next", "shop"]);
+    let writes = |lab: &mut Lab| {
+        let readers = lab.engine().readers();
+        let mut described = [readers.metadata.database(&name("shop")).unwrap()];
+        readers.metadata.complete(&mut described).unwrap();
+        described[0].usage.writes
+    };
     for database in ["next", "next", "shop"] {
-        rows(&mut lab, database);
+        results(&lab.one(insert(database)));
     }
+    let before = writes(&mut lab);
     lab.one(rename_over("next", "shop"));
-    let readers = lab.engine().readers();
-    let mut described = [readers.metadata.database(&name("shop")).unwrap()];
-    readers.metadata.complete(&mut described).unwrap();
-    assert_eq!(described[0].usage.reads, 1);
+    assert!(before > 0);
+    assert_eq!(writes(&mut lab), before);
 }
 
 #[test]
