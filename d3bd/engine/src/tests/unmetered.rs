@@ -804,16 +804,21 @@ fn statement_holds_a_bounded_number_of_temporary_files() {
     }
 }
 
+/// Creates a table `t`. Each copy of it almost reaches the limit for one temporary file, and spills most of it.
+fn with_spilling_table() -> (tempfile::TempDir, rusqlite::Connection, d3b_sqlite::guard::Guard) {
+    let directory = tempfile::tempdir().unwrap();
+    let (connection, guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
+    let fill = "PRAGMA cache_size=10; CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 30) \
+                SELECT i, zeroblob(60000) AS x FROM n";
+    connection.execute_batch(fill).unwrap();
+    (directory, connection, guard)
+}
+
 #[test]
 fn temporary_files_of_reads_are_charged_to_their_client() {
     use d3b_sqlite::limits::{ClientBucket, Meter};
 
-    let directory = tempfile::tempdir().unwrap();
-    let (connection, guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
-    // Each copy of the table almost reaches the limit for one file, and spills most of it.
-    let fill = "PRAGMA cache_size=10; CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 30) \
-                SELECT i, zeroblob(60000) AS x FROM n";
-    connection.execute_batch(fill).unwrap();
+    let (_directory, connection, guard) = with_spilling_table();
     let client = ClientBucket::of(&d3b::Client::Address([10, 1, 2, 3].into()));
     let read = |copies: u32| {
         let sorts: Vec<_> =
@@ -833,11 +838,7 @@ fn temporary_files_of_reads_are_charged_to_their_client() {
 fn temporary_files_of_a_database_share_its_quota() {
     use d3b_sqlite::limits::{FileGroup, Meter, apply_quota};
 
-    let directory = tempfile::tempdir().unwrap();
-    let (connection, guard) = d3b_sqlite::connection::open_unfinished(&directory.path().join("file")).unwrap();
-    let fill = "PRAGMA cache_size=10; CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 30) \
-                SELECT i, zeroblob(60000) AS x FROM n";
-    connection.execute_batch(fill).unwrap();
+    let (_directory, connection, guard) = with_spilling_table();
     let group = FileGroup::default();
     let sql = "SELECT * FROM (SELECT i, x FROM t ORDER BY -i) UNION ALL SELECT * FROM (SELECT i + 1, x FROM t ORDER BY -i) ORDER BY 1";
     let mut statements = [(); 3].map(|()| connection.prepare(sql).unwrap());
