@@ -15,7 +15,8 @@ export async function useActivity(browser, server) {
   await post(other, "SELECT '<b>' AS [<b>] FROM t");
 
   await browser.click("Activity");
-  await browser.see("CREATE TABLE t(n)");
+  // Which statements of all databases are the slowest depends on timing.
+  await browser.until(async () => (await browser.texts(".statements tbody tr")).length > 3);
   // The test runner has killed one replica.
   await browser.see("is unavailable, and is not included");
   await browser.value(`location.hash = "#/activity/busy"`);
