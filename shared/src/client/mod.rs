@@ -346,8 +346,9 @@ impl Failures {
     fn add(&mut self, endpoint: &Endpoint, failed: FailedAttempt) -> &EndpointFailure {
         self.sent |= failed.sent;
         self.timed_out |= failed.timed_out;
-        // `sent` already records that the outcome is unknown.
-        if let Some(error) = failed.error.filter(|error| error.code != Code::OutcomeUnknown) {
+        // A later refusal says nothing about the attempt whose outcome is unknown.
+        let is_in_doubt = self.error.as_ref().is_some_and(|(_, error)| error.code == Code::OutcomeUnknown);
+        if let Some(error) = failed.error.filter(|_| !is_in_doubt) {
             self.error = Some((endpoint.clone(), error));
         }
         self.list.retain(|failure| failure.endpoint != *endpoint);

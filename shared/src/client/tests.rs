@@ -254,6 +254,15 @@ fn outcome_stays_unknown_when_other_replicas_are_unavailable() {
 }
 
 #[test]
+fn request_without_a_key_reports_an_unknown_outcome() {
+    let first = TestServer::start(&[fail(Code::OutcomeUnknown)]);
+    let second = TestServer::start(&[fail(Code::NoQuorum)]);
+    let request = Request { key: None, ..write(300) };
+    let error = client(&[&first.endpoint, &second.endpoint]).send(&request).unwrap_err();
+    assert_eq!(error.exit_code(), 8, "{error}");
+}
+
+#[test]
 fn write_rejected_everywhere_has_known_outcome() {
     let server = TestServer::start(&[fail(Code::NoQuorum)]);
     let error = client(&[&dead_endpoint(), &server.endpoint]).send(&write(300)).unwrap_err();
