@@ -79,7 +79,7 @@ fn kill_voids_a_running_or_queued_write_on_every_replica() {
             // Killing a retry ends its first attempt.
             let retry = scope.spawn(|| send(&auth, replica % 3 + 1, &format!("runaway {replica}"), RUNAWAY));
             let queued = wait_for("the retry is listed", || {
-                let list: RequestList = serde_json::from_value(ctl(&auth, "top")).unwrap();
+                let list: RequestList = auth.get(&auth.root, "/v1/requests?cluster=true").expect(200).json();
                 list.requests.into_iter().find(|it| it.statement == RUNAWAY && it.state == WaitState::Queued)
             });
             let kept = scope.spawn(|| send(&auth, 1, &format!("kept {replica}"), INSERT));
@@ -146,8 +146,9 @@ fn write_stays_listed_after_its_request_and_its_process_have_ended() {
 fn kill_fails_if_a_replica_is_unreachable_or_has_applied_the_write() {
     let (mut auth, tenant) = start(options(3));
     auth.cluster.replica_mut(3).stop();
+    wait_until("there is a leader", || auth.sql(&auth.root, "other", INSERT).status == 200);
     // An open request would delay the shutdown below.
-    auth.send(1, &tenant, "POST", "/v1/db/shop/query?timeout=500ms", &json!({"sql": RUNAWAY}))
+    auth.send(1, &tenant, "POST", "/v1/db/shop/query?timeout=2s", &json!({"sql": RUNAWAY}))
         .expect_error(Code::OutcomeUnknown);
     let write = wait_for("the write runs", || listed(&auth).into_iter().find(|it| it.state == WaitState::Running));
     let error = kill(&auth, &auth.root, &write.id).expect_error(Code::Precondition);
@@ -168,6 +169,50 @@ fn kill_fails_if_a_replica_is_unreachable_or_has_applied_the_write() {
     }
     check_count(&auth, 1);
     ctl(&auth, "cluster verify");
+}
+
+#[test]
+fn kill_succeeds_once_a_frozen_or_stopped_replica_is_back() {
+    let (mut auth, tenant) = start(options(3));
+    let leader = auth.get(&auth.root, "/v1/cluster").json::<ClusterInfo>().leader;
+    let follower = if leader == Some(3) { 2 } else { 3 };
+    for is_frozen in [true, false] {
+        let runaway = start_query(&auth, &tenant, "shop", RUNAWAY, "*/*");
+        let write = wait_listed(&auth, RequestKind::Write, WaitState::Running);
+        let replica = auth.cluster.replica_mut(follower);
+        if is_frozen {
+            replica.pause()
+        } else {
+            replica.stop()
+        }
+        kill(&auth, &auth.root, &write.id).expect_error(Code::Precondition);
+        let replica = auth.cluster.replica_mut(follower);
+        if is_frozen {
+            replica.resume()
+        } else {
+            replica.start()
+        }
+        wait_until("it is killed", || kill(&auth, &auth.root, &write.id).status == 200);
+        check_error(runaway, Code::Voided);
+        auth.cluster.wait_ready();
+        check_count(&auth, 0);
+    }
+}
+
+#[test]
+fn write_that_exceeds_the_total_for_temporary_files_is_voided() {
+    let (auth, tenant) = &start(ClusterOptions::replicas(1).flag("--request-timeout", "60s"));
+    ctl(auth, "quota shop --size 1MB");
+    // Each subquery keeps a file of 30 MB, which is within the limit for one.
+    let distinct = |n| format!("(SELECT DISTINCT printf('%30000d', value + {n}) FROM generate_series(1, 1000))");
+    let write = |count| {
+        let tests: Vec<String> = (0..count).map(|n| format!("'' NOT IN {}", distinct(n))).collect();
+        let sql = format!("INSERT INTO orders(user, total) SELECT 1, 4111 WHERE {}", tests.join(" AND "));
+        auth.sql(tenant, "shop", &sql)
+    };
+    write(2).expect(200);
+    write(7).expect_error(Code::Voided);
+    check_count(auth, 1);
 }
 
 #[test]

@@ -34,8 +34,8 @@ pub struct Stall {
 pub struct CrashEvidence {
     /// The entries that the previous process was applying when it crashed.
     pub mark: Option<RangeInclusive<Slot>>,
-    /// The last entry for which the previous process may have responded to a client. Its transaction may still have
-    /// been open, in which case the effect was lost.
+    /// The previous process may have responded to the client of any entry up to this one. Its transaction may still have
+    /// been open, in which case the effect was lost. The caller tracks later entries one by one.
     pub acknowledged: Slot,
     /// The operating system's boot ID. Within one boot, committed data survives a process crash even if it was not
     /// synced. If `None`, every start is assumed to follow a power failure.
@@ -101,7 +101,7 @@ impl CrashHistory {
         self.stall
     }
 
-    /// Returns the last entry that an earlier process may have applied and acknowledged.
+    /// Returns the slot up to which an earlier process may have applied and acknowledged any entry.
     #[must_use]
     pub fn possibly_applied(&self) -> Slot {
         self.forgotten

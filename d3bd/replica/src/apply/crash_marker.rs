@@ -7,7 +7,7 @@
 //! last slot submitted to the engine. Updating it takes two stores and no system call. The page survives any process
 //! crash, but may be lost in a power failure.
 //!
-//! Databases are applied independently, so entries after the marker's first slot may already have been acknowledged.
+//! Databases are applied independently, so the marker does not say which entries after the durable slot have been acknowledged.
 //! `DATA/answered` is a bitmap that records this for recent entries. The cluster never automatically voids an
 //! acknowledged entry.
 
@@ -46,7 +46,7 @@ const MARKER_BYTES: usize = 16;
 struct PreviousState {
     /// The entries it was applying when it exited.
     mark: Option<RangeInclusive<Slot>>,
-    /// Every entry up to this slot may have been acknowledged.
+    /// The last entry before those. It includes entries that were queued or interrupted.
     acknowledged: Slot,
     crash_history: CrashHistory,
     /// The last slot that it or any earlier process submitted to the engine.
@@ -80,11 +80,14 @@ impl CrashMarker {
     pub(crate) fn open(data_dir: &Path, durable: Slot, last: Slot) -> io::Result<CrashMarker> {
         let PreviousState { mark, acknowledged, crash_history, reached } = read(data_dir)?;
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(data_dir.join(ACKNOWLEDGED))?;
-        // Allocate the blocks now, so that a later store cannot hit a full disk.
-        file.write_all(&vec![0; (2 * 8 * BLOCKS).saturating_sub(file.metadata()?.len() as usize)])?;
-        let bits = MmapRaw::map_raw(&file)?;
-        let was_acknowledged = |slot: &Slot| is_set(&bits, *slot);
-        let acknowledged = mark.as_ref().map(|mark| *mark.start()).filter(was_acknowledged).unwrap_or(acknowledged);
+        let missing = (2 * 8 * BLOCKS).saturating_sub(file.metadata()?.len() as usize);
+        let acknowledged = if missing == 0 {
+            let bits = MmapRaw::map_raw(&file)?;
+            let first = mark.iter().map(|mark| *mark.start()).filter(|slot| is_set(&bits, *slot));
+            first.fold(acknowledged.min(durable), Slot::max)
+        } else {
+            reached
+        };
         // The bitmap does not reach further back, and a job that hangs keeps the marker's first slot from advancing.
         let acknowledged = acknowledged.max(Slot(reached.min(last).0.saturating_sub(32 * BLOCKS as u64)));
         let crash_history = crash_history.after(CrashEvidence { mark, acknowledged, boot: boot_id(), durable, last });
@@ -104,6 +107,9 @@ impl CrashMarker {
             tracing::debug!(%error, "cannot preallocate the next crash marker; a restart on a full disk may fail");
         }
         sync_directory(data_dir)?;
+        // Allocate the blocks now, so that a later store cannot hit a full disk. The history has recorded their loss.
+        file.write_all(&vec![0; missing])?;
+        let bits = MmapRaw::map_raw(&file)?;
         let file = OpenOptions::new().read(true).write(true).open(data_dir.join(FILE))?;
         let unsettled = crash_history.possibly_applied().max(durable).next().0..=reached.min(last).0;
         Ok(CrashMarker { map: MmapRaw::map_raw(&file)?, acknowledged: bits, crash_history, unsettled })
@@ -125,7 +131,7 @@ impl CrashMarker {
         end.store(seal(*range.end()), Ordering::Release);
     }
 
-    /// Records that the engine is idle and that entries up to `applied` may have been acknowledged.
+    /// Records that the engine is idle and has received the entries up to `applied`.
     pub(crate) fn clear(&self, applied: Slot) {
         let [first, end] = self.cells();
         end.store(seal(Slot::ZERO), Ordering::Release);
@@ -236,6 +242,20 @@ mod tests {
     }
 
     #[test]
+    fn entry_interrupted_by_a_shutdown_is_not_acknowledged_unless_the_bitmap_is_lost() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let open = |last| CrashMarker::open(directory.path(), Slot(3), Slot(last)).unwrap();
+        let marker = open(3);
+        [4, 6].into_iter().for_each(|slot| marker.set_acknowledged(Slot(slot)));
+        marker.clear(Slot(6));
+        let second = open(6);
+        assert_eq!(second.crash_history().possibly_applied(), Slot(3));
+        assert_eq!(second.acknowledged_out_of_order(), [Slot(4), Slot(6)]);
+        std::fs::remove_file(directory.path().join(ACKNOWLEDGED)).unwrap();
+        assert_eq!(open(6).crash_history().possibly_applied(), Slot(6));
+    }
+
+    #[test]
     fn next_process_sees_entries_in_flight_at_crash() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
@@ -273,7 +293,9 @@ mod tests {
         // The first process crashes after acknowledging entries up to 24. Two more crash while reapplying one entry.
         for (slot, certain) in [(24, false), (25, true)] {
             std::fs::write(path.join(FILE), b"").unwrap();
-            open(path, 3).clear(Slot(24));
+            let first = open(path, 3);
+            first.set_acknowledged(Slot(24));
+            first.clear(Slot(24));
             open(path, 3).set(&(Slot(slot)..=Slot(slot)));
             open(path, 3).set(&(Slot(slot)..=Slot(slot)));
             let stall = open(path, 3).crash_history().stall().unwrap();
