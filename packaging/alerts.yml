@@ -92,7 +92,7 @@ groups:
       - alert: D3bQuotaExceeded
         expr: increase(d3b_quota_rejections_total[15m]) > 0
         labels: { severity: warning }
-        annotations: { summary: "A database has reached its storage quota; run d3bctl list --sort bytes" }
+        annotations: { summary: "A database has reached its storage quota; search the replica's log for 'quota exceeded'" }
       - alert: D3bThrottling
         expr: rate(d3b_throttled_requests_total[5m]) > 1 or rate(d3b_cpu_throttled_seconds_total[5m]) > 4
         for: 15m

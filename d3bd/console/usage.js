@@ -43,7 +43,7 @@ export async function usagePage(container, [sort], signal) {
   const list = h("div", { class: "scroll" }, h("p", { class: "empty" }, "Loading…"));
   container.append(
     h("div", { class: "head" }, h("h1", {}, "Usage"), tools),
-    h("p", { class: "hint" }, `Data is the logical size of the rows and schema. ${ACTIVITY}`),
+    h("p", { class: "hint" }, `Data is the logical size of the rows, indexes and schema. ${ACTIVITY}`),
     list,
   );
   const load = onSearch(search, signal, async (find, combined) => {

@@ -36,7 +36,7 @@ pub struct Quota {
     /// Show or change the cluster default, which applies to every database without a quota of its own
     #[arg(long, conflicts_with = "db")]
     pub default: bool,
-    /// Limit on the logical size of rows and media, such as 500MB or 2GiB; or unlimited; or default
+    /// Limit on the logical size of rows, indexes, the schema and media, such as 500MB or 2GiB; or unlimited; or default
     #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
     pub size: Option<QuotaSetting>,
 }

@@ -9,6 +9,7 @@ use d3b::{ApiError, Code, DatabaseName, lock};
 use foldhash::HashMap;
 
 use super::request::client::{self, DatabasePermit};
+use super::request::errors::throttled;
 use crate::metrics;
 
 /// A database that has been idle may use its rate for this long at once.
@@ -73,10 +74,12 @@ impl Limiter {
         if self.with_load(db, |load, now| load.admit_key(burst, now)) {
             return Ok(());
         }
-        metrics::THROTTLED.fetch_add(1, Relaxed);
         let detail = format!("too many recent requests have uploaded, replaced, dropped or not found database {db}");
         let hint = format!("retry in {} seconds, or ask an admin of all databases", CATALOGUE_KEY_INTERVAL.as_secs());
-        Err(ApiError::new(Code::Overloaded, detail).with_hint(hint).with_db(db.as_str()))
+        Err(throttled(
+            ApiError::new(Code::Overloaded, detail).with_hint(hint).with_db(db.as_str()),
+            CATALOGUE_KEY_INTERVAL,
+        ))
     }
 
     fn with_load<T>(&self, db: &DatabaseName, change: impl FnOnce(&mut DatabaseLoad, Instant) -> T) -> T {

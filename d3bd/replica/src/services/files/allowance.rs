@@ -5,14 +5,12 @@
 //! Admins of all databases are exempt.
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use d3b::api::ByteSize;
-use d3b::{ApiError, Code, DatabaseName, Rejection, lock};
+use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, Rejection, lock};
 
-use crate::metrics;
-use crate::services::request::errors::about;
+use crate::services::request::errors::{EXPIRY_RETRY_AFTER, about, throttled};
 
 /// Recent uploads may have this multiple of the quota. A database file can be several times its logical size.
 const QUOTA_MULTIPLE: u64 = 8;
@@ -21,28 +19,42 @@ const QUOTA_MULTIPLE: u64 = 8;
 const BYTES_MIN: u64 = 128 << 20;
 
 /// The size of the recent uploads of each database, in bytes.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct RecentUploads(Arc<Mutex<HashMap<DatabaseName, u64>>>);
+type Totals = Arc<Mutex<HashMap<DatabaseName, u64>>>;
+
+#[derive(Debug, Default)]
+pub(crate) struct RecentUploads {
+    totals: Totals,
+    /// See [`RecentUploads::hold`].
+    held: Mutex<HashMap<(DatabaseName, Digest), Weak<UploadCharge>>>,
+}
 
 impl RecentUploads {
     /// Starts to charge an upload to a database that has a quota of `quota` bytes.
     pub fn charge(&self, db: DatabaseName, quota: u64) -> UploadCharge {
         let bytes_min = d3b::test_override("D3B_TEST_RECENT_UPLOADS_MIN").unwrap_or(BYTES_MIN);
         let bytes_max = quota.saturating_mul(QUOTA_MULTIPLE).max(bytes_min);
-        UploadCharge { recent: self.clone(), db, bytes: 0, bytes_max }
+        UploadCharge { totals: Arc::clone(&self.totals), db, bytes: 0, bytes_max }
     }
 
-    /// Charges a file that is already on disk, whatever the limit.
-    pub fn hold(&self, db: DatabaseName, bytes: u64) -> UploadCharge {
-        *lock(&self.0).entry(db.clone()).or_default() += bytes;
-        UploadCharge { recent: self.clone(), db, bytes, bytes_max: bytes }
+    /// Charges a file that is already on disk, whatever the limit. It counts once, however many entries refer to it.
+    pub fn hold(&self, db: DatabaseName, blob: BlobReference) -> Arc<UploadCharge> {
+        let mut held = lock(&self.held);
+        held.retain(|_, charge| charge.strong_count() > 0);
+        let shared = held.entry((db.clone(), blob.digest)).or_default();
+        shared.upgrade().unwrap_or_else(|| {
+            *lock(&self.totals).entry(db.clone()).or_default() += blob.size;
+            let totals = Arc::clone(&self.totals);
+            let charge = Arc::new(UploadCharge { totals, db, bytes: blob.size, bytes_max: blob.size });
+            *shared = Arc::downgrade(&charge);
+            charge
+        })
     }
 }
 
 /// One upload's part of [`RecentUploads`], released on drop.
 #[derive(Debug)]
 pub(crate) struct UploadCharge {
-    recent: RecentUploads,
+    totals: Totals,
     db: DatabaseName,
     bytes: u64,
     bytes_max: u64,
@@ -59,14 +71,14 @@ impl UploadCharge {
                 "nothing was changed; send less, VACUUM a database file first, or ask an admin to raise the quota";
             return Err(about(db, Rejection::new(Code::QuotaExceeded, detail).with_hint(hint)));
         }
-        let mut recent = lock(&self.recent.0);
+        let mut recent = lock(&self.totals);
         let total = recent.get(db).unwrap_or(&0) + more;
         if total > *bytes_max {
             let detail = format!("recent uploads to database {db} exceed the {limit} that its quota allows");
             let hint = "an upload counts for blobs.grace even if it was refused, and a script until every replica has \
                         applied it; wait, or ask an admin to raise the quota";
-            metrics::THROTTLED.fetch_add(1, Relaxed);
-            return Err(ApiError::new(Code::Overloaded, detail).with_hint(hint).with_db(db.as_str()));
+            let error = ApiError::new(Code::Overloaded, detail).with_hint(hint).with_db(db.as_str());
+            return Err(throttled(error, EXPIRY_RETRY_AFTER));
         }
         recent.insert(db.clone(), total);
         self.bytes += more;
@@ -76,10 +88,29 @@ impl UploadCharge {
 
 impl Drop for UploadCharge {
     fn drop(&mut self) {
-        let mut recent = lock(&self.recent.0);
+        let mut recent = lock(&self.totals);
         let rest = recent.remove(&self.db).unwrap_or(0) - self.bytes;
         if rest > 0 {
             recent.insert(self.db.clone(), rest);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retained_file_counts_once_until_its_last_entry_is_applied() {
+        let recent = RecentUploads::default();
+        let db = DatabaseName::new("shop").unwrap();
+        let hold = |byte| recent.hold(db.clone(), BlobReference { digest: Digest([byte; 32]), size: 100 });
+        let total = || lock(&recent.totals).get(&db).copied();
+        let [first, retry, other] = [1, 1, 2].map(hold);
+        assert_eq!(total(), Some(200));
+        drop((first, other));
+        assert_eq!(total(), Some(100));
+        drop(retry);
+        assert_eq!(total(), None);
     }
 }

@@ -85,7 +85,7 @@ impl Uploads {
                 if !this.driver.status().members.iter().any(is_behind) || this.blobs.path(&blob.digest).is_none() {
                     return;
                 }
-                charge.get_or_insert_with(|| this.recent.hold(db.clone(), blob.size));
+                charge.get_or_insert_with(|| this.recent.hold(db.clone(), blob));
             }
         });
     }

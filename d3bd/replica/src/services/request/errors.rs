@@ -1,17 +1,45 @@
 //! Errors that several services return and count.
 
+use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
-use d3b::{ApiError, Code, DatabaseName, Rejection};
+use d3b::{ApiError, Code, DatabaseName, Rejection, lock};
 use d3b_driver::Unavailable;
 
 use crate::metrics;
 
+/// When to retry a request that has to wait for idempotency keys or recent uploads to expire.
+pub(crate) const EXPIRY_RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// Minimum interval between log lines about quotas.
+const QUOTA_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 pub(crate) fn about(db: &DatabaseName, rejection: Rejection) -> ApiError {
     if rejection.code == Code::QuotaExceeded {
-        metrics::OVER_QUOTA.fetch_add(1, Relaxed);
+        note_over_quota(db);
     }
     ApiError::from(rejection).with_db(db.as_str())
+}
+
+/// The metric has no label for the database, so the log names it.
+fn note_over_quota(db: &DatabaseName) {
+    static LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+    metrics::OVER_QUOTA.fetch_add(1, Relaxed);
+    let mut logged_at = lock(&LOGGED_AT);
+    if logged_at.is_none_or(|at| at.elapsed() >= QUOTA_LOG_INTERVAL) {
+        *logged_at = Some(Instant::now());
+        tracing::info!(db = db.as_str(), "quota exceeded");
+    }
+}
+
+/// If `error` is `overloaded`, counts it as a refusal by a database's limit, and asks the client to retry after `wait`.
+pub(crate) fn throttled(error: ApiError, wait: Duration) -> ApiError {
+    if error.code != Code::Overloaded {
+        return error;
+    }
+    metrics::THROTTLED.fetch_add(1, Relaxed);
+    ApiError { retry_after: Some(wait.as_secs() as u32), ..error }
 }
 
 pub(crate) fn busy() -> ApiError {
