@@ -33,6 +33,24 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
     Ok(Rejection { sqlite_code: Some(cause.extended_code.get()), offset, ..rejection })
 }
 
+impl Failure {
+    /// Returns the error for the client, or `None` if this is a local failure.
+    #[must_use]
+    pub fn rejection(self) -> Option<Rejection> {
+        match self {
+            Failure::System => None,
+            Failure::Pool => Some(
+                Rejection::new(Code::Overloaded, READ_MEMORY)
+                    .with_hint("wait for other reads to finish, or query less data"),
+            ),
+            Failure::Footprint => Some(
+                too_large("the SQL is too complex: it needs too much memory or time".to_owned())
+                    .with_hint("simplify it, and the views, triggers and generated columns that it uses"),
+            ),
+        }
+    }
+}
+
 impl Guard {
     /// Converts an error of this connection into a [`rejection`] or a local failure.
     pub fn failure(&self, error: rusqlite::Error) -> OperationError {
@@ -74,13 +92,7 @@ fn classify(cause: ffi::Error, message: String, guard: &Guard) -> Option<Rejecti
         }
         // Outside of a context nothing is limited, so only this machine can run out of memory or space.
         E::OutOfMemory => match context::with_report(|report| report.allocation_failure)? {
-            Some(Failure::System) => return None,
-            Some(Failure::Reads) => Rejection::new(Code::Overloaded, READ_MEMORY)
-                .with_hint("wait for other reads to finish, or query less data"),
-            Some(Failure::Footprint) => {
-                too_large("the SQL is too complex: it needs too much memory or time".to_owned())
-                    .with_hint("simplify it, and the views, triggers and generated columns that it uses")
-            }
+            Some(failure) => failure.rejection()?,
             None => {
                 let bound = limits::memory_bytes_max(guard.read_only.get()) >> 20;
                 too_large(format!("the operation needs more than {bound} MiB of memory for its values"))

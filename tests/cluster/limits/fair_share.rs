@@ -184,6 +184,37 @@ fn one_tenant_cannot_take_all_transaction_memory() {
     assert_eq!(["other", "other", "other", "shop"].map(fill), [200, 413, 413, 200]);
 }
 
+#[test]
+fn copies_of_a_large_schema_are_charged_to_the_client() {
+    let options = ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, "200").flag("--request-timeout", "60s");
+    let auth = AuthCluster::with(options.environment("D3B_TEST_FOOTPRINTS_MAX", "100000000"));
+    let tenant = &sign(&new_key(&auth), &claims("shop", "writer"));
+    // Each copy takes about 10 MB from the pool.
+    for n in 0..5 {
+        auth.sql(tenant, "shop", &format!("CREATE VIEW v{n} AS SELECT '{}'", "x".repeat(3_500_000))).expect(200);
+    }
+    let started = || metric(&auth, r#"d3b_database_reads_total{db="shop"}"#) as u64;
+    let before = started();
+    let mut reads = Vec::new();
+    // This request leaves an idle connection, so the next read does not load the schema itself.
+    while auth.get(tenant, "/v1/db/shop/media/cat").status == 404 {
+        assert!(reads.len() < 8, "the tenant holds more than its share");
+        reads.push(start_query(&auth, tenant, "shop", ENDLESS, "*/*"));
+        wait_until("the read runs", || started() == before + reads.len() as u64);
+    }
+    for (method, path, body) in [("POST", "query", json!({"sql": ENDLESS})), ("GET", "schema", Value::Null)] {
+        let error = auth.send(1, tenant, method, &format!("/v1/db/shop/{path}"), &body).expect_error(Code::Overloaded);
+        assert!(error.detail.contains("read memory"), "{path}: {error}");
+    }
+    let begun = auth.send(1, tenant, "POST", "/v1/db/shop/transactions", &json!({})).expect(201);
+    let path = format!("/v1/db/shop/query?transaction={}", begun.json::<OpenedTransaction>().transaction);
+    let select = json!({"sql": "SELECT count(*) FROM orders"});
+    auth.send(1, tenant, "POST", &path, &select).expect_error(Code::Overloaded);
+    auth.send(1, &auth.root, "POST", "/v1/db/shop/query", &select).expect(200);
+    drop(reads);
+    wait_until("the memory is released", || auth.get(tenant, "/v1/db/shop/schema").status == 200);
+}
+
 /// Starts a replica with an empty table `shop.t`. [`fill_result_memory`] needs its long timeouts.
 fn with_long_timeouts() -> Cluster {
     let options = ClusterOptions::replicas(1).flag("--request-timeout", "60s").flag("--lock-idle-timeout", "50s");

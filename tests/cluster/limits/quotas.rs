@@ -38,6 +38,7 @@ fn write_over_quota_fails_alike_on_every_replica() {
     let error = |id| insert(cluster.replica(id), "shop", 1_000).expect_error(Code::QuotaExceeded).detail;
     assert!(error(1).contains("exceeds its quota of 14000 bytes"), "{}", error(1));
     assert_eq!([error(2), error(3)], [error(1), error(1)]);
+    replica.wait_for_log("quota exceeded");
     replica.put("/v1/db/shop/media/dog", &[1; 1_000]).expect_error(Code::QuotaExceeded);
     replica.get("/v1/db/shop/media/dog").expect(404);
     // A replacement keeps the media.
@@ -160,7 +161,7 @@ fn quota_limits_new_idempotency_keys_but_not_retries() {
         cluster.http.post_keyed(&replica.url("/v1/db/shop/query"), &format!("delete-{n}"), &body)
     };
     delete(0).expect(200);
-    write("shop", refused).expect_error(Code::Overloaded);
+    assert_eq!(write("shop", refused).expect(429).header("retry-after"), Some("60"));
     assert!((1..10).any(|n| delete(n).status == 429));
     replica.try_sql("shop", "DELETE FROM t", json!([])).expect(200);
     (0..30).for_each(|n| drop(write("free", n).expect(200)));
@@ -186,7 +187,7 @@ fn refused_uploads_are_charged_to_their_database_for_the_grace_period() {
     for byte in 1..=3 {
         upload(&cluster, "shop", byte, 20_000).expect_error(Code::QuotaExceeded);
     }
-    upload(&cluster, "shop", 4, 20_000).expect_error(Code::Overloaded);
+    assert_eq!(upload(&cluster, "shop", 4, 20_000).expect(429).header("retry-after"), Some("60"));
     upload(&cluster, "other", 5, 1_000).expect(201);
 
     let cluster = start("1s");
@@ -232,7 +233,7 @@ fn keys_in_the_catalogue_are_limited_for_a_name_with_a_quota() {
     assert!((30..60).any(|n| write("missing", n) == 429));
     assert_eq!(write("missing", 0), 404);
     let file = database_bytes("CREATE TABLE t(x)");
-    assert!((0..30).any(|_| replica.put("/v1/db/shop/file", &file).status == 429));
+    assert!((0..30).any(|_| replica.put("/v1/db/shop/file", &file).header("retry-after") == Some("10")));
     assert_eq!(write("shop", 0), 200);
 }
 

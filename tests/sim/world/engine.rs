@@ -353,7 +353,11 @@ impl Machine for Real {
             Register::Row(row) => number(&format!("SELECT v FROM kv WHERE k = {row}"), DATABASE),
             Register::File(file) => {
                 let file_id = workload::file_id(file);
-                let found = self.readers_of(DATABASE).metadata.media(&workload::name(DATABASE), &file_id);
+                let found = self.readers_of(DATABASE).metadata.media(
+                    &workload::name(DATABASE),
+                    &file_id,
+                    &CancelToken::detached(),
+                );
                 let found = found.map_err(|rejection| rejection.detail)?;
                 Ok(found.map_or(0, |(_, digest)| file_value(&digest)))
             }
@@ -372,8 +376,13 @@ impl Machine for Real {
     }
 
     fn overlay(&self, execution: u32) -> Result<Self::Overlay, String> {
-        let overlay =
-            self.readers_of(DATABASE).overlays.begin(&workload::name(DATABASE), true, Counters::default(), execution);
+        let overlay = self.readers_of(DATABASE).overlays.begin(
+            &workload::name(DATABASE),
+            true,
+            Counters::default(),
+            execution,
+            &CancelToken::detached(),
+        );
         overlay.map_err(|rejection| rejection.detail)
     }
 
@@ -413,7 +422,8 @@ impl Machine for Real {
         ] {
             contents.push_str(&self.rows(db, sql)?.join("\n"));
         }
-        let media = self.readers().metadata.media_list(&workload::name(DATABASE), None, 1_000);
+        let media =
+            self.readers().metadata.media_list(&workload::name(DATABASE), None, 1_000, &CancelToken::detached());
         contents.push_str(&format!("{:?}", media.map_err(|rejection| rejection.detail)?));
         Ok(Audit { tokens, tenants, contents })
     }

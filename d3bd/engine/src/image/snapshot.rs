@@ -27,7 +27,7 @@ use crate::database::media;
 use crate::error::DatabaseError;
 use crate::reader::catalogue::CatalogueReader;
 use crate::reader::pool::cancel_token::CancelToken;
-use crate::reader::pool::{Pool, timed_out};
+use crate::reader::pool::{Pool, renamed, timed_out};
 
 const DISPUTED: &str = "this copy does not match a majority of replicas";
 
@@ -250,11 +250,15 @@ impl Images {
     ///
     /// Fails with `db-not-found`, `request-timeout` if cancelled, or if the database cannot be read.
     pub fn export(&self, db: &DatabaseName, token: &CancelToken) -> Result<Export, Rejection> {
-        self.catalogue.read_database(db, token.deadline(), |connection| {
-            let image = self.pool.streams.open(&self.pool.watermarks, connection.id);
-            let exported = image.and_then(|image| image.export(token.clone()));
-            Ok(exported.map_err(|error| if token.is_cancelled() { timed_out() } else { Rejection::from(error) })?)
-        })
+        let (id, named) = self.catalogue.existing_origin(db)?;
+        // The pool decides whether the database is in service.
+        self.pool.read(id, token, |_| Ok(()))?;
+        let failure = |error| if token.is_cancelled() { timed_out() } else { Rejection::from(error) };
+        let image = self.pool.streams.open(&self.pool.watermarks, id).map_err(failure)?;
+        if image.state.named > named {
+            return Err(renamed());
+        }
+        image.export(token.clone()).map_err(failure)
     }
 
     /// Whether this replica's file of a database is durably in the given state, so that it can take the place of a

@@ -25,8 +25,8 @@ use d3b_sqlite::client_functions::Calls;
 use d3b_sqlite::context::OperationContext;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::heap::SqliteBaseline;
-use d3b_sqlite::limits::{ClientBucket, Failure, apply_quota, result_bytes_max};
+use d3b_sqlite::heap::{Retained, SqliteBaseline};
+use d3b_sqlite::limits::{ClientBucket, Failure, apply_quota, as_footprint, result_bytes_max};
 use d3b_sqlite::prepare;
 use d3b_sqlite::rejection::{deferred_violation, files_full};
 use d3b_sqlite::rowids::NewRowid;
@@ -43,6 +43,7 @@ use crate::database::{Database, apply};
 use crate::entry;
 use crate::reader::activity::{Activity, CpuAccount};
 use crate::reader::catalogue::{CatalogueReader, Origin};
+use crate::reader::pool::cancel_token::CancelToken;
 use crate::reader::pool::{Pool, failed, timed_out};
 use crate::reader::query::inspect::Inspection;
 pub use pages::set_page_memory;
@@ -136,23 +137,27 @@ impl Overlays {
     }
 
     /// Starts a transaction on an overlay of this replica's current state of a database. `counters` are the client
-    /// connection's counters, and `execution` is the version under which the commit will be applied.
+    /// connection's counters, and `execution` is the version under which the commit will be applied. Loading the schema is charged to
+    /// the client of `token`.
     ///
     /// # Errors
     ///
-    /// Fails if the database does not exist, is the catalogue, or cannot be read.
+    /// Fails if the database does not exist, is the catalogue, or cannot be read, or if the client has its fair share of memory.
     pub fn begin(
         &self,
         db: &DatabaseName,
         foreign_keys: bool,
         counters: Counters,
         execution: u32,
+        token: &CancelToken,
     ) -> Result<Overlay, Rejection> {
         let id = self.check_supported(db)?;
         let pool = &self.idle;
         let idle = pool.take(id);
         let start = SqliteBaseline::now();
-        let mut database = idle.map_or_else(|| pool.open(&self.pool.watermarks, id), Ok)?;
+        let load = || Ok(as_footprint(|| pool.open(&self.pool.watermarks, id))?);
+        let open = || self.activity.run(id, &token.account, false, || token.run_metered(Retained::default(), load));
+        let mut database = idle.map_or_else(open, Ok)?;
         database.charge(start).map_err(|_| too_large())?;
         Overlay::new(self, database, db, foreign_keys, counters, execution).map_err(|error| failed(&error))
     }
@@ -342,15 +347,15 @@ impl Overlay {
         };
         let used = self.account.used();
         let context = OperationContext { meter: Some(&meter), ..context };
-        let (result, report) = self.activity.run(id, &self.account, false, 0, || context.run(work));
+        let (result, report) = self.activity.run(id, &self.account, false, || context.run(work));
         self.took += self.account.used() - used;
-        let lacks_memory = report.is_overlay_full || report.allocation_failure == Some(Failure::Reads);
-        let is_full = self.database.charge(start).is_err() || lacks_memory;
+        let is_full = self.database.charge(start).is_err() || report.is_overlay_full;
         let is_preempted = self.slice.has_preempted();
         self.slice.begin(None);
         match d3b_sqlite::checksum::check(self.database.parts().0).map_err(OperationError::Failed).and(result) {
             _ if is_full => Err(too_large()),
-            // The commit could not reproduce this failure. Repeating only the statement would not help, so it is not `overloaded`.
+            // The commit could not reproduce these failures. Repeating only the statement would not help, so they are not `overloaded`.
+            _ if report.allocation_failure == Some(Failure::Pool) => Err(lacks_memory()),
             _ if report.are_files_full => Err(Rejection { code: Code::TooLarge, ..files_full() }),
             _ if is_preempted => Err(timed_out()),
             Ok(value) => Ok(value),
@@ -628,6 +633,12 @@ impl Overlay {
         let violated = self.database.has_deferred_violations().map_err(|error| failed(&error))?;
         if violated { Err(deferred_violation()) } else { Ok(()) }
     }
+}
+
+fn lacks_memory() -> Rejection {
+    let detail = "the transaction was rolled back: the running statements of this client, or of all clients, use too much memory";
+    Rejection::new(Code::TooLarge, detail)
+        .with_hint("repeat it when other statements have finished, or simplify its SQL")
 }
 
 fn too_large() -> Rejection {

@@ -10,7 +10,7 @@ use d3b_sqlite::reservation::Reservation;
 use rusqlite::Row;
 
 use super::pool::connection::ReadConnection;
-use super::{CancelToken, CatalogueReader, CommitProgress, deadline};
+use super::{CancelToken, CatalogueReader, CommitProgress};
 use crate::catalogue::not_found;
 use crate::database::InternalSql as _;
 use crate::database::changes::changed_rows::Changes;
@@ -72,7 +72,7 @@ impl ChangeFeeds {
         token: &CancelToken,
     ) -> Result<ChangesPage, Rejection> {
         let applied = self.progress.committed(db);
-        self.catalogue.read_database(db, token.deadline(), |connection| {
+        self.catalogue.read_database(db, token, |connection| {
             connection.snapshot(|connection| {
                 let applied = connection.state()?.0.max(applied);
                 check(connection, db, from, applied)?;
@@ -126,7 +126,7 @@ impl ChangeFeeds {
         from: Slot,
         read: impl FnOnce(&ReadConnection, Slot) -> Result<T, OperationError>,
     ) -> Result<T, Rejection> {
-        self.catalogue.read_database(db, deadline(), |connection| {
+        self.catalogue.read_database(db, &CancelToken::detached(), |connection| {
             if connection.id != id {
                 return Err(not_found(db).into());
             }
@@ -243,7 +243,8 @@ pub fn rewind(
 }
 
 fn entry(row: &Row<'_>, offset: PositionOffset, memory: &mut Reservation) -> Result<ChangedEntry, OperationError> {
-    let changes = Changes::decode(row.get_ref(3)?.as_blob().map_err(rusqlite::Error::from)?, memory)?;
+    let encoded = row.get_ref(3)?.as_blob().map_err(rusqlite::Error::from)?;
+    let changes = d3b_sqlite::heap::uncounted(|| Changes::decode(encoded, memory))?;
     let slot = Slot(row.get(0)?);
     Ok(ChangedEntry { slot, position: offset.position(slot), time_ms: row.get(1)?, account: row.get(2)?, changes })
 }

@@ -14,7 +14,7 @@ use rusqlite::{Row, params};
 
 use super::activity::Activity;
 use super::pool::connection::ReadConnection;
-use super::{CancelToken, CatalogueReader, END, LastOutcomes, Pool, deadline, timed_out};
+use super::{CancelToken, CatalogueReader, END, LastOutcomes, Pool, timed_out};
 use crate::catalogue::{not_found, quotas, released};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::requests::{self, StoredRequest};
@@ -86,14 +86,16 @@ impl Describer {
             if token.is_cancelled() {
                 return Err(timed_out());
             }
-            match self.summarized(id, stored) {
+            match self.summarized(id, stored, token) {
                 Ok(watermark) => databases.push(complete(info, watermark)),
                 // It was dropped after the catalogue was read, or its file is still being built.
                 Err(rejection) if rejection.code == Code::DatabaseNotFound => {
                     let Ok(name) = DatabaseName::new(info.name.clone()) else { continue };
                     databases.extend(self.catalogue.resolve(&name)?.map(|_| info));
                 }
-                Err(rejection) if rejection.code == Code::Overloaded => return Err(rejection),
+                Err(rejection) if matches!(rejection.code, Code::Overloaded | Code::RequestTimeout) => {
+                    return Err(rejection);
+                }
                 // An unreadable database is listed with its catalogue metadata only.
                 Err(_) => databases.push(info),
             }
@@ -102,13 +104,18 @@ impl Describer {
     }
 
     /// Returns the committed state of a database with its summary. `stored` is its watermark in the catalogue.
-    fn summarized(&self, id: DatabaseId, stored: Option<Watermark>) -> Result<Watermark, Rejection> {
+    fn summarized(
+        &self,
+        id: DatabaseId,
+        stored: Option<Watermark>,
+        token: &CancelToken,
+    ) -> Result<Watermark, Rejection> {
         let watermarks = &self.pool.watermarks;
         let known = watermarks.get_or(id, stored).filter(|watermark| watermark.summary.is_some());
         let is_served = self.pool.fenced(id).is_none();
         let found = if is_served { known.or_else(|| watermarks.summarize(id).ok()) } else { None };
         // The pool classifies errors, and decides whether a fenced database may be read.
-        found.map_or_else(|| self.pool.read(id, deadline(), read_summary), Ok)
+        found.map_or_else(|| self.pool.read(id, token, read_summary), Ok)
     }
 
     /// Describes one database.
@@ -116,8 +123,8 @@ impl Describer {
     /// # Errors
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
-    pub fn database(&self, db: &DatabaseName) -> Result<DatabaseInfo, Rejection> {
-        let (id, complaint, watermark) = self.catalogue.read_database(db, deadline(), |connection| {
+    pub fn database(&self, db: &DatabaseName, token: &CancelToken) -> Result<DatabaseInfo, Rejection> {
+        let (id, complaint, watermark) = self.catalogue.read_database(db, token, |connection| {
             Ok((connection.id, self.warnings.of(connection.id), read_summary(connection)?))
         })?;
         let sql = "/*d3b*/SELECT name, id, owner, created FROM tables WHERE name = ?";
@@ -137,14 +144,11 @@ impl Describer {
     ///
     /// Fails with `db-not-found`, with `request-timeout` if cancelled, at a memory limit, or if the database cannot be read.
     pub fn missing(&self, db: &DatabaseName, token: &CancelToken) -> Result<Vec<String>, Rejection> {
-        self.catalogue.read_database(db, token.deadline(), |pooled| {
+        self.catalogue.read_database(db, token, |pooled| {
             let (mut probe, guard) = connection::open_probe(&self.pool.watermarks.path(pooled.id))?;
             probe.progress_handler(super::STEPS_PER_CALL, Some(token.probe()))?;
-            let find = || {
-                let found = missing::find(&probe, || !token.is_cancelled());
-                checksum::check(&probe).and(found).map_err(|error| guard.limit_failure(error))
-            };
-            let found = token.meter().context().run(find).0?;
+            let found = missing::find(&probe, || !token.is_cancelled());
+            let found = checksum::check(&probe).and(found).map_err(|error| guard.limit_failure(error))?;
             if token.is_cancelled() { Err(timed_out().into()) } else { Ok(found) }
         })
     }
@@ -155,7 +159,7 @@ impl Describer {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn settings(&self, db: &DatabaseName, token: &CancelToken) -> Result<DatabaseSettings, Rejection> {
-        self.catalogue.read_database(db, token.deadline(), |connection| {
+        self.catalogue.read_database(db, token, |connection| {
             let mut read = connection.own("/*d3b*/SELECT concurrent FROM sqlite_d3b_state")?;
             Ok(DatabaseSettings { begin_concurrent: read.query_row([], |row| row.get(0))? })
         })
@@ -166,8 +170,8 @@ impl Describer {
     /// # Errors
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
-    pub fn schema(&self, db: &DatabaseName) -> Result<Schema, Rejection> {
-        self.catalogue.read_database(db, deadline(), |connection| {
+    pub fn schema(&self, db: &DatabaseName, token: &CancelToken) -> Result<Schema, Rejection> {
+        self.catalogue.read_database(db, token, |connection| {
             let sql = "/*d3b*/SELECT type, name, tbl_name, sql FROM sqlite_schema \
                        WHERE substr(tbl_name, 1, 11) <> 'sqlite_d3b_' ORDER BY rowid";
             let object = |row: &Row<'_>| {
@@ -182,8 +186,13 @@ impl Describer {
     /// # Errors
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
-    pub fn media(&self, db: &DatabaseName, file_id: &FileId) -> Result<Option<(MediaInfo, Digest)>, Rejection> {
-        self.catalogue.read_database(db, deadline(), |connection| {
+    pub fn media(
+        &self,
+        db: &DatabaseName,
+        file_id: &FileId,
+        token: &CancelToken,
+    ) -> Result<Option<(MediaInfo, Digest)>, Rejection> {
+        self.catalogue.read_database(db, token, |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id = ?";
             Ok(connection.find(sql, [file_id.as_str()], |row| media_of(row, connection.id))?)
         })
@@ -194,9 +203,15 @@ impl Describer {
     /// # Errors
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
-    pub fn media_list(&self, db: &DatabaseName, after: Option<&str>, limit: u32) -> Result<MediaList, Rejection> {
+    pub fn media_list(
+        &self,
+        db: &DatabaseName,
+        after: Option<&str>,
+        limit: u32,
+        token: &CancelToken,
+    ) -> Result<MediaList, Rejection> {
         let limit = limit.clamp(1, MEDIA_PAGE_MAX);
-        self.catalogue.read_database(db, deadline(), |connection| {
+        self.catalogue.read_database(db, token, |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id > ? \
                        ORDER BY file_id LIMIT ?";
             let read = |row: &Row<'_>| Ok(media_of(row, connection.id)?.0);
@@ -214,8 +229,13 @@ impl Describer {
     /// # Errors
     ///
     /// Fails if a database cannot be read.
-    pub fn request(&self, db: &DatabaseName, key: &IdempotencyKey) -> Result<Option<StoredRequest>, Rejection> {
-        self.scoped_request(db, db, None, key)
+    pub fn request(
+        &self,
+        db: &DatabaseName,
+        key: &IdempotencyKey,
+        token: &CancelToken,
+    ) -> Result<Option<StoredRequest>, Rejection> {
+        self.scoped_request(db, db, None, key, token)
     }
 
     /// Like [`Self::request`], for an operation's [database](d3b::Operation::database) and [scope](d3b::Operation::key_scope).
@@ -230,8 +250,9 @@ impl Describer {
         scope: &DatabaseName,
         account: Option<&AccountName>,
         key: &IdempotencyKey,
+        token: &CancelToken,
     ) -> Result<Option<StoredRequest>, Rejection> {
-        self.find_request(db, |connection, id| {
+        self.find_request(db, token, |connection, id| {
             // A retry that has found no database must not hide an execution.
             if id == DatabaseId::catalogue()
                 && let Some(dropped) = inheritance::find_dropped(connection, db, key)?
@@ -254,8 +275,13 @@ impl Describer {
     /// # Errors
     ///
     /// Fails if a database cannot be read.
-    pub fn latest_key(&self, db: &DatabaseName, prefix: &str) -> Result<Option<String>, Rejection> {
-        self.find_request(db, |connection, id| {
+    pub fn latest_key(
+        &self,
+        db: &DatabaseName,
+        prefix: &str,
+        token: &CancelToken,
+    ) -> Result<Option<String>, Rejection> {
+        self.find_request(db, token, |connection, id| {
             // Keys are printable ASCII until they are released. The unary plus makes SQLite use their index.
             let sql = "/*d3b*/SELECT ?2 || substr(key, length(?1) + 1) FROM sqlite_d3b_requests \
                        WHERE key >= ?1 AND key < ?1 || char(127) AND code = 'ok' AND NOT instr(key, char(10)) \
@@ -274,7 +300,7 @@ impl Describer {
         if let Some((code, state)) = self.outcomes.at(slot) {
             return Ok(Some((code.to_owned(), Fingerprint(state.fingerprint))));
         }
-        self.find_request(db, |connection, _| {
+        self.find_request(db, &CancelToken::detached(), |connection, _| {
             let sql = "/*d3b*/SELECT code, fingerprint FROM sqlite_d3b_requests WHERE slot = ?";
             Ok(connection.find(sql, [slot.0], |row| Ok((row.get(0)?, row.get(1)?)))?)
         })
@@ -286,7 +312,7 @@ impl Describer {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn complete(&self, databases: &mut [DatabaseInfo]) -> Result<(), Rejection> {
-        self.pool.read(DatabaseId::catalogue(), deadline(), |catalogue| {
+        self.pool.read_catalogue(|catalogue| {
             catalogue.snapshot(|catalogue| {
                 for info in databases.iter_mut().filter(|info| info.name != DatabaseName::CATALOGUE) {
                     info.token_generation = released::generation(catalogue, &info.name, END)?;
@@ -349,10 +375,8 @@ impl Describer {
         // Overflow pages are only freed. The others are written twice: to a WAL and to their file.
         let sql = "/*d3b*/SELECT 2 * coalesce(sum(? + 2 * octet_length(key) + min(octet_length(answer || fingerprint), \
                    4096)), 0) FROM sqlite_d3b_requests";
-        self.catalogue.read_database(db, token.deadline(), |connection| {
-            connection
-                .run_cancellable(token, |connection| Ok(connection.value(sql, [inheritance::KEY_OVERHEAD_BYTES])?))
-        })
+        self.catalogue
+            .read_database(db, token, |connection| Ok(connection.value(sql, [inheritance::KEY_OVERHEAD_BYTES])?))
     }
 
     /// Records whether an entry has left its database with the maximum number of idempotency keys.
@@ -374,13 +398,16 @@ impl Describer {
     /// # Errors
     ///
     /// Fails with `overloaded` if it cannot, or if it cannot be read.
-    pub fn check_key_space(&self, db: &DatabaseName, is_deletion: bool, time_ms: u64) -> Result<(), Rejection> {
+    pub fn check_key_space(
+        &self,
+        db: &DatabaseName,
+        is_deletion: bool,
+        time_ms: u64,
+        token: &CancelToken,
+    ) -> Result<(), Rejection> {
         let (quota, _) = self.catalogue.quota(db)?;
         let keys = if is_deletion { space::keys_max_for_deletions(quota) } else { space::keys_max(quota) };
-        match self
-            .catalogue
-            .read_database(db, deadline(), |connection| Ok(requests::is_full(connection, keys, time_ms)?))
-        {
+        match self.catalogue.read_database(db, token, |connection| Ok(requests::is_full(connection, keys, time_ms)?)) {
             Ok(true) => {
                 let detail = format!("database {db} has stored the {keys} idempotency keys that its quota allows");
                 Err(Rejection::new(Code::Overloaded, detail).with_hint(
@@ -402,10 +429,11 @@ impl Describer {
     fn find_request<T>(
         &self,
         db: &DatabaseName,
+        token: &CancelToken,
         find: impl Fn(&ReadConnection, DatabaseId) -> Result<Option<T>, OperationError>,
     ) -> Result<Option<T>, Rejection> {
         for (id, named) in self.catalogue.origin(db)?.into_iter().chain([(DatabaseId::catalogue(), Slot::ZERO)]) {
-            let found = self.pool.read(id, deadline(), |connection| {
+            let found = self.pool.read(id, token, |connection| {
                 let found = find(connection, id)?;
                 connection.slot_if_named(named).map(|_| found)
             })?;

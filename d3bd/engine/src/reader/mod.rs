@@ -23,7 +23,6 @@ mod tests;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use d3b::{DatabaseId, Slot};
 
@@ -50,9 +49,6 @@ pub use query::cache::Kind;
 pub use query::inspect::Inspection;
 pub use query::run::failure;
 pub use scrub::compare::{Comparisons, PinnedSnapshot};
-
-/// How long a read without a deadline waits for a connection.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Read access to an engine's databases.
 pub type Readers = Arc<ReadServices>;
@@ -82,7 +78,7 @@ impl ReadServices {
         let pool = Arc::new(Pool::new(directory, connections_max));
         let progress = Arc::<CommitProgress>::default();
         let catalogue = Arc::new(CatalogueReader::new(pool.clone(), progress.clone()));
-        let activity = Arc::<Activity>::default();
+        let activity = pool.activity.clone();
         let outcomes = Arc::<LastOutcomes>::default();
         let warnings = Arc::<IntegrityWarnings>::default();
         Arc::new(ReadServices {
@@ -148,8 +144,3 @@ impl ReadServices {
 
 /// A slot after all entries.
 const END: Slot = Slot(i64::MAX.unsigned_abs());
-
-/// The default deadline for reads that have none.
-fn deadline() -> Instant {
-    Instant::now() + CONNECTION_TIMEOUT
-}

@@ -1,6 +1,8 @@
 //! Tests of concurrent reads and exports.
 
 use std::fs;
+use std::sync::Barrier;
+use std::time::{Duration, Instant};
 
 use d3b::{Arguments, Code, IdempotencyKey, InsertMode, MediaChange, SinkClosed, Value, ValueRef};
 use d3b::{Rejection, RowSink, Slot, Statement};
@@ -387,20 +389,20 @@ fn databases_are_listed_and_described() {
     let databases = readers.metadata.databases(&DatabasePage::default(), &soon()).unwrap().databases;
     assert_eq!(databases.iter().map(|info| info.name.as_str()).collect::<Vec<_>>(), ["another", "shop"]);
     assert_eq!(databases[0].id, id.to_string());
-    let info = readers.metadata.database(&name("shop")).unwrap();
+    let info = readers.metadata.database(&name("shop"), &soon()).unwrap();
     assert_eq!(info, databases[1]);
     assert_eq!((info.owner.as_str(), info.slot, info.media), ("ann", 7, 3));
     assert_eq!((info.size % 4096, info.fingerprint.len(), info.created.as_str()), (0, 32, "2023-11-14T22:13:20.001Z"));
-    assert_eq!(readers.metadata.database(&name("schemas")).unwrap().name, "schemas");
-    assert_eq!(readers.metadata.database(&name("nowhere")).unwrap_err().code, Code::DatabaseNotFound);
-    let schema = readers.metadata.schema(&name("shop")).unwrap();
+    assert_eq!(readers.metadata.database(&name("schemas"), &soon()).unwrap().name, "schemas");
+    assert_eq!(readers.metadata.database(&name("nowhere"), &soon()).unwrap_err().code, Code::DatabaseNotFound);
+    let schema = readers.metadata.schema(&name("shop"), &soon()).unwrap();
     assert_eq!(schema.objects.iter().map(|object| object.name.as_str()).collect::<Vec<_>>(), ["t"]);
-    let (media, digest) = readers.metadata.media(&name("shop"), &file_id("cat")).unwrap().unwrap();
+    let (media, digest) = readers.metadata.media(&name("shop"), &file_id("cat"), &soon()).unwrap().unwrap();
     assert_eq!((media.size, media.slot, digest), (4, 5, blob.digest));
-    assert_eq!(readers.metadata.media(&name("shop"), &file_id("cow")).unwrap(), None);
-    let page = readers.metadata.media_list(&name("shop"), None, 2).unwrap();
+    assert_eq!(readers.metadata.media(&name("shop"), &file_id("cow"), &soon()).unwrap(), None);
+    let page = readers.metadata.media_list(&name("shop"), None, 2, &soon()).unwrap();
     assert_eq!((page.media.len(), page.next.as_deref()), (2, Some("dog")));
-    let page = readers.metadata.media_list(&name("shop"), Some("dog"), 2).unwrap();
+    let page = readers.metadata.media_list(&name("shop"), Some("dog"), 2, &soon()).unwrap();
     assert_eq!((page.media.len(), page.next.as_deref()), (1, None));
 }
 
@@ -416,7 +418,7 @@ fn listing_opens_no_database() {
     assert_eq!(before.iter().map(|info| info.name.as_str()).collect::<Vec<_>>(), ["closed", "shop"]);
     let written = lab.one(sql("shop", &["INSERT INTO t(x) VALUES(hex(zeroblob(10000)))"]));
     let after = list();
-    assert_eq!(after, [before[0].clone(), readers.metadata.database(&name("shop")).unwrap()]);
+    assert_eq!(after, [before[0].clone(), readers.metadata.database(&name("shop"), &soon()).unwrap()]);
     assert!(after[1].slot == written.slot.0 && after[1].size > before[1].size, "{after:?}");
 }
 
@@ -447,12 +449,12 @@ fn requests_and_outcomes_are_found() {
     let applied = lab.one_keyed("k", sql("shop", &["DELETE FROM t WHERE id = 1"]));
     let lost = lab.one_keyed("l", sql("nowhere", &["DELETE FROM t"]));
     let key = |text| IdempotencyKey::new(text).unwrap();
-    let stored = readers.metadata.request(&name("shop"), &key("k")).unwrap().unwrap();
+    let stored = readers.metadata.request(&name("shop"), &key("k"), &soon()).unwrap().unwrap();
     assert_eq!((stored.slot, Some(stored.outcome)), (applied.slot, applied.outcome));
     assert_eq!(stored.time_ms, lab.log[3].time_ms);
-    let stored = readers.metadata.request(&name("nowhere"), &key("l")).unwrap().unwrap();
+    let stored = readers.metadata.request(&name("nowhere"), &key("l"), &soon()).unwrap().unwrap();
     assert_eq!((stored.slot, Some(stored.outcome)), (lost.slot, lost.outcome));
-    assert_eq!(readers.metadata.request(&name("shop"), &key("never")).unwrap(), None);
+    assert_eq!(readers.metadata.request(&name("shop"), &key("never"), &soon()).unwrap(), None);
     let (code, fingerprint) = readers.metadata.outcome_at(&name("shop"), applied.slot).unwrap().unwrap();
     assert_eq!((code.as_str(), Some(fingerprint.0)), ("ok", applied.fingerprint));
     assert_eq!(readers.metadata.outcome_at(&name("nowhere"), lost.slot).unwrap().unwrap().0, "db-not-found");
@@ -479,7 +481,8 @@ fn no_open_file_outlives_its_database() {
             let targets = fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
             targets.filter(|target| target.to_string_lossy().starts_with(prefix.to_str().unwrap())).count()
         };
-        let begin = || readers.overlays.begin(&name("shop"), true, Default::default(), crate::EXECUTION).unwrap();
+        let begin =
+            || readers.overlays.begin(&name("shop"), true, Default::default(), crate::EXECUTION, &soon()).unwrap();
         let running = begin();
         drop(begin());
         readers
@@ -577,7 +580,7 @@ fn read_under_an_old_name_sees_no_write_to_the_new_one() {
     let (id, named) = readers.catalogue.existing_origin(&name("shop")).unwrap();
     let select = statement("SELECT * FROM t", vec![]);
     let read = || {
-        readers.pool.read(id, soon().deadline(), |connection| {
+        readers.pool.read(id, &soon(), |connection| {
             connection.named_snapshot(named, |connection, slot| {
                 query::run::query(connection, &select, slot, None, &mut CollectedRows::default())
             })
@@ -588,4 +591,38 @@ fn read_under_an_old_name_sees_no_write_to_the_new_one() {
     results(&lab.one(sql("store", &["INSERT INTO t(x) VALUES('secret')"])));
     assert_eq!(read().unwrap_err().code, Code::DatabaseNotFound);
     readers.queries.query(&name("store"), &select, &soon(), None, &mut CollectedRows::default()).unwrap();
+}
+
+#[test]
+fn loading_a_schema_is_charged_and_can_be_cancelled() {
+    let (mut lab, readers) = shop();
+    let views: Vec<String> = (0..1_000).map(|n| format!("CREATE VIEW v{n} AS SELECT 1")).collect();
+    results(&lab.one(sql("shop", &views.iter().map(String::as_str).collect::<Vec<_>>())));
+    let id = readers.catalogue.existing(&name("shop")).unwrap();
+    let expired = CancelToken::until(Instant::now());
+    assert_eq!(readers.pool.read(id, &expired, |_| Ok(())).unwrap_err().code, Code::RequestTimeout);
+    assert!(readers.pool.take_idle(id).is_none() && readers.pool.take_suspect().is_none());
+    let token = soon();
+    readers.pool.read(id, &token, |_| Ok(())).unwrap();
+    assert!(readers.pool.take_idle(id).is_some() && !token.account.used().is_zero());
+}
+
+#[test]
+fn idle_connections_keep_few_copies_of_a_large_schema() {
+    const COPIES: usize = 8;
+    let (mut lab, readers) = shop();
+    // Loaded, they take more than 20 MB.
+    let views: Vec<_> =
+        (0..250).map(|n| format!("CREATE VIEW v{n} AS SELECT 1 IN ({}1)", "1,".repeat(2_000))).collect();
+    results(&lab.one(sql("shop", &views.iter().map(String::as_str).collect::<Vec<_>>())));
+    let id = readers.catalogue.existing(&name("shop")).unwrap();
+    let token = soon().charged_to(CpuAccount::new(d3b::Client::Proxy));
+    let loaded = Barrier::new(COPIES);
+    std::thread::scope(|scope| {
+        for _ in 0..COPIES {
+            scope.spawn(|| readers.pool.read(id, &token, |_| Ok(loaded.wait())).unwrap());
+        }
+    });
+    let idle = std::iter::from_fn(|| readers.pool.take_idle(id)).count();
+    assert!((2..COPIES).contains(&idle), "{idle}");
 }

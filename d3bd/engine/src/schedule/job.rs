@@ -148,7 +148,7 @@ impl Job {
     pub fn run(&mut self, blobs: &dyn Blobs) {
         let account = self.cpu.clone();
         let activity = Arc::clone(&self.readers.activity);
-        activity.run(self.id, &account, self.backlog.waiting() > 1, 0, || self.run_to_end(blobs));
+        activity.run(self.id, &account, self.backlog.waiting() > 1, || self.run_to_end(blobs));
     }
 
     fn run_to_end(&mut self, blobs: &dyn Blobs) {

@@ -37,7 +37,7 @@ fn lab_with(schema: &str) -> Lab {
 /// A transaction that is still open after these statements, whether or not they succeeded.
 fn overlay(lab: &mut Lab, statements: &[&str]) -> Overlay {
     let mut overlay =
-        lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+        lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION, &soon()).unwrap();
     for text in statements {
         let stamp = StepStamp { time_ms: 1, seed: 2 };
         let step = overlay.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60));

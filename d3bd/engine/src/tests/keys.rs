@@ -264,13 +264,13 @@ fn replacement_inherits_media() {
     let change = MediaChange::Upload { file_id: file_id("cat"), blob: picture, media_type: "image/jpeg".to_owned() };
     lab.one(with_media(sql("shop", &[]), change));
     let readers = lab.engine().readers();
-    let before = readers.metadata.media(&name("shop"), &file_id("cat")).unwrap();
+    let before = readers.metadata.media(&name("shop"), &file_id("cat"), &soon()).unwrap();
     assert_eq!(before.as_ref().unwrap().1, picture.digest);
 
     let image = lab.blob(&database_file("CREATE TABLE t(id INTEGER PRIMARY KEY, x)"));
     for blob in [Some(image), None] {
         assert!(catalogue_result(&lab.one(upload("shop", blob, InsertMode::Replace))).1);
-        assert_eq!(readers.metadata.media(&name("shop"), &file_id("cat")).unwrap(), before);
+        assert_eq!(readers.metadata.media(&name("shop"), &file_id("cat"), &soon()).unwrap(), before);
     }
     let mut named = Vec::new();
     crate::MediaScan::default().advance(lab.engine(), &|| false, &mut |file| named.push(file.digest)).unwrap();
@@ -279,7 +279,7 @@ fn replacement_inherits_media() {
     // A dropped database loses its media.
     lab.one(delete("shop"));
     lab.one(create("shop"));
-    assert_eq!(readers.metadata.media(&name("shop"), &file_id("cat")).unwrap(), None);
+    assert_eq!(readers.metadata.media(&name("shop"), &file_id("cat"), &soon()).unwrap(), None);
 }
 
 #[test]
@@ -364,9 +364,10 @@ fn database_with_too_many_keys_has_room_once_they_are_removed() {
         writes += 1;
         assert!(writes < 100);
     }
-    assert!(readers.metadata.check_key_space(&db, true, lab.clock_ms).is_ok());
+    assert!(readers.metadata.check_key_space(&db, true, lab.clock_ms, &soon()).is_ok());
     assert!(readers.metadata.has_many_keys(&db));
-    let check = |after_ms| readers.metadata.check_key_space(&db, false, lab.clock_ms + after_ms).map_err(|it| it.code);
+    let check =
+        |after_ms| readers.metadata.check_key_space(&db, false, lab.clock_ms + after_ms, &soon()).map_err(|it| it.code);
     assert_eq!(check(KEY_RETENTION_MS), Err(Code::Overloaded));
     assert_eq!(check(KEY_RETENTION_MS + EXPIRED_KEPT_MS), Ok(()));
     assert!(!readers.metadata.has_many_keys(&db));

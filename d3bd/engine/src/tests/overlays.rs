@@ -42,8 +42,12 @@ fn pooled_connection_behaves_like_a_new_one() {
         (&["PRAGMA defer_foreign_keys = ON"], false),
         (&["INSERT INTO f VALUES('word')"], true),
     ] {
-        let mut overlay =
-            lab.engine().readers().overlays.begin(&name("shop"), is_reused, Counters::default(), EXECUTION).unwrap();
+        let mut overlay = lab
+            .engine()
+            .readers()
+            .overlays
+            .begin(&name("shop"), is_reused, Counters::default(), EXECUTION, &soon())
+            .unwrap();
         let cancel = overlay.canceller();
         earlier.iter().for_each(|text| drop(run(&mut overlay, text)));
         drop(overlay);
@@ -67,7 +71,7 @@ fn pooled_connection_keeps_the_time_limit_and_the_clients_settings() {
     results(&lab.one(sql("shop", &["CREATE TABLE c(t REFERENCES t(id))"])));
     for foreign_keys in [false, true, false] {
         let overlay =
-            lab.engine().readers().overlays.begin(&name("shop"), foreign_keys, Counters::default(), EXECUTION);
+            lab.engine().readers().overlays.begin(&name("shop"), foreign_keys, Counters::default(), EXECUTION, &soon());
         assert_eq!(run(&mut overlay.unwrap(), "INSERT INTO c VALUES(1)").result.is_err(), foreign_keys);
     }
     let slow = statement(&format!("SELECT {SLOW}"), vec![]);
@@ -194,7 +198,7 @@ fn pace_is_forgotten_when_the_program_may_change() {
     let delete = statement("DELETE FROM t WHERE id = 1", vec![]);
     let quick_runs = [false, true].map(|foreign_keys| {
         let overlays = &lab.engine().readers().overlays;
-        let begin = || overlays.begin(&name("shop"), foreign_keys, Counters::default(), EXECUTION).unwrap();
+        let begin = || overlays.begin(&name("shop"), foreign_keys, Counters::default(), EXECUTION, &soon()).unwrap();
         (0..10).filter(|_| run_either(&mut begin(), &delete).0).count()
     });
     assert!(quick_runs[0] > 0 && quick_runs[1] == 0, "{quick_runs:?}");

@@ -41,7 +41,7 @@ fn insert(db: &str, bytes: u32) -> Operation {
 }
 
 fn used(lab: &mut Lab) -> u64 {
-    lab.engine().readers().metadata.database(&name("shop")).unwrap().usage.stored()
+    lab.engine().readers().metadata.database(&name("shop"), &soon()).unwrap().usage.stored()
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn file_stays_within_six_times_the_quota() {
         let refused = attempts.find(|applied| matches!(applied.outcome, Some(Err(_))));
         check_code(&refused.unwrap_or_else(|| panic!("{write} was never refused")), Code::QuotaExceeded);
         assert_eq!(check_sizes(&mut lab), Ok(()), "{write}");
-        let file = lab.engine().readers().metadata.database(&name("shop")).unwrap().size;
+        let file = lab.engine().readers().metadata.database(&name("shop"), &soon()).unwrap().size;
         assert!((QUOTA / 2..=6 * QUOTA).contains(&file), "{schema}; {write}: {file} bytes");
     }
 }

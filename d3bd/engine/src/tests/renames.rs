@@ -305,7 +305,10 @@ fn transaction_ends_when_its_database_loses_its_name() {
     for change in changes {
         let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
         let readers = lab.engine().readers();
-        let mut overlay = readers.overlays.begin(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+        let mut overlay = readers
+            .overlays
+            .begin(&name("shop"), true, Counters::default(), EXECUTION, &CancelToken::detached())
+            .unwrap();
         let stamp = StepStamp { time_ms: START_MS, seed: 1 };
         let time_max = Duration::from_secs(60);
         let read = statement("SELECT * FROM t", vec![]);
@@ -411,7 +414,7 @@ fn replacement_brings_no_usage_of_its_other_name() {
     let mut lab = Lab::with_tables(Options::default(), ["next", "shop"]);
     let writes = |lab: &mut Lab| {
         let readers = lab.engine().readers();
-        let mut described = [readers.metadata.database(&name("shop")).unwrap()];
+        let mut described = [readers.metadata.database(&name("shop"), &CancelToken::detached()).unwrap()];
         readers.metadata.complete(&mut described).unwrap();
         described[0].usage.writes
     };

@@ -336,7 +336,7 @@ fn missing_files_are_found_on_first_use_or_by_the_audit() {
     paths.iter().for_each(|path| fs::remove_file(path).unwrap());
     lab.restart();
     let engine = lab.engine();
-    assert_eq!(engine.readers().metadata.schema(&name("shop")).unwrap_err().code, Code::DatabaseFenced);
+    assert_eq!(engine.readers().metadata.schema(&name("shop"), &soon()).unwrap_err().code, Code::DatabaseFenced);
     engine.fence_regressed().unwrap();
     assert_eq!(engine.scheduler.corrupt().keys().collect::<Vec<_>>(), [&ids[0]]);
     assert!(!engine.audit().unwrap());

@@ -114,7 +114,8 @@ fn fences_structurally_corrupt_database() {
     let Scrubbed::Corrupt { reason, .. } = scrub(&mut lab, true).remove(1) else { panic!("expected corruption") };
     lab.engine().set_corrupt(id, reason).unwrap();
     for _ in 0..2 {
-        let rejected = lab.engine().readers().metadata.schema(&DatabaseName::new("shop").unwrap()).unwrap_err();
+        let rejected =
+            lab.engine().readers().metadata.schema(&DatabaseName::new("shop").unwrap(), &soon()).unwrap_err();
         assert_eq!(rejected.code, Code::DatabaseFenced);
         lab.restart();
     }
@@ -140,7 +141,7 @@ fn user_caused_inconsistency_is_a_warning_not_corruption() {
         lab.engine().checkpoint().unwrap();
         assert!(matches!(scrub(&mut lab, true)[1], Scrubbed::Intact { .. }), "{statements:?}");
         let readers = lab.engine().readers();
-        let warning = readers.metadata.database(&DatabaseName::new("shop").unwrap()).unwrap().complaint;
+        let warning = readers.metadata.database(&DatabaseName::new("shop").unwrap(), &soon()).unwrap().complaint;
         assert_eq!(readers.warnings.by_name().get("shop"), warning.as_ref());
         if !reason.is_empty() {
             let warning = warning.expect("expected an integrity warning");

@@ -130,7 +130,7 @@ fn copies_of_generated_tables_stay_in_sync() {
             generator.step(&mut builder);
             for db in ["a", "app"].into_iter().filter(|_| round % 10 == 0) {
                 builder.lab.one(DatabaseOperation::KeepChanges { keep: true }.on(name(db)));
-                let schema = builder.lab.engine().readers().metadata.schema(&name(db));
+                let schema = builder.lab.engine().readers().metadata.schema(&name(db), &soon());
                 for table in schema.into_iter().flat_map(|schema| schema.objects).filter(|it| it.r#type == "table") {
                     // A filter forces each changed row through the scratch table.
                     if let Ok(copy) =

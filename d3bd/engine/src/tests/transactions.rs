@@ -12,7 +12,7 @@ pub(super) const STAMP: StepStamp = StepStamp { time_ms: 946_684_800_000, seed: 
 pub(super) const TIME_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn begin(lab: &mut Lab) -> Overlay {
-    lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION).unwrap()
+    lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION, &soon()).unwrap()
 }
 
 pub(super) fn run(overlay: &mut Overlay, sql: &str) -> StepResult {
@@ -166,7 +166,7 @@ fn transaction_inherits_connection_counters() {
     let mut lab = shop();
     lab.one(sql("shop", &["CREATE TABLE log(a DEFAULT (last_insert_rowid()), b, c)"]));
     let counters = Counters { last_insert_rowid: 42, changes: 3, total_changes: 9 };
-    let mut overlay = lab.engine().readers().overlays.begin(&name("shop"), true, counters, EXECUTION).unwrap();
+    let mut overlay = lab.engine().readers().overlays.begin(&name("shop"), true, counters, EXECUTION, &soon()).unwrap();
     run(&mut overlay, "CREATE TABLE other(x)").result.unwrap();
     let step = run(&mut overlay, "INSERT INTO log(b, c) VALUES(changes(), total_changes())").result.unwrap();
     assert_eq!(step.counters, Counters { last_insert_rowid: 1, changes: 1, total_changes: 10 });
@@ -287,7 +287,7 @@ fn transaction_may_disable_foreign_keys() {
     let mut lab = shop();
     lab.one(sql("shop", &["CREATE TABLE c(t REFERENCES t(id))"]));
     let mut overlay =
-        lab.engine().readers().overlays.begin(&name("shop"), false, Counters::default(), EXECUTION).unwrap();
+        lab.engine().readers().overlays.begin(&name("shop"), false, Counters::default(), EXECUTION, &soon()).unwrap();
     run(&mut overlay, "INSERT INTO c VALUES(1)").result.unwrap();
     lab.append(commit_of(overlay));
     lab.append(sql("shop", &["INSERT INTO c VALUES(2)"]));

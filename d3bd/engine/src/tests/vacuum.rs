@@ -80,5 +80,5 @@ fn listing_shows_the_state_after_vacuum() {
     results(&lab.one(sql("shop", &["VACUUM"])));
     let readers = lab.engine().readers();
     let listed = readers.metadata.databases(&crate::reader::DatabasePage::default(), &soon()).unwrap();
-    assert_eq!(listed.databases, [readers.metadata.database(&name("shop")).unwrap()]);
+    assert_eq!(listed.databases, [readers.metadata.database(&name("shop"), &soon()).unwrap()]);
 }

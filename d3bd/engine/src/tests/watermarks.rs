@@ -100,7 +100,7 @@ fn regressed_file_serves_nothing() {
         let to = lab.directory.path().join("copy");
         check_unreadable(&mut lab);
         assert_eq!(crate::tests::download(&readers, "shop", &to, &soon()).unwrap_err().code, Code::DatabaseFenced);
-        let overlay = readers.overlays.begin(&db, true, Counters::default(), EXECUTION);
+        let overlay = readers.overlays.begin(&db, true, Counters::default(), EXECUTION, &soon());
         assert_eq!(overlay.err().map(|rejection| rejection.code), Some(Code::DatabaseFenced));
         let copied = readers.images.copy_database(id, Slot::ZERO, &to, &mut |_| Ok(()));
         assert!(matches!(copied, Err(DatabaseError::Corrupt(_))), "{copied:?}");
@@ -263,7 +263,7 @@ fn rejects_snapshot_with_stale_copy() {
 fn database_beyond_the_log_is_found_on_first_use_or_by_the_audit() {
     let uses: [fn(&mut Lab, DatabaseId) -> bool; 3] = [
         |lab, _| lab.engine().audit().is_ok() && lab.engine().beyond_log().is_none(),
-        |lab, _| lab.engine().readers().metadata.schema(&name("shop")).is_ok(),
+        |lab, _| lab.engine().readers().metadata.schema(&name("shop"), &soon()).is_ok(),
         |lab, id| lab.engine().readers().watermarks.open_writer(id).is_ok(),
     ];
     for is_usable in uses {

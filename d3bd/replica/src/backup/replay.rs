@@ -8,6 +8,7 @@ use d3b::api::CorruptDatabase;
 use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
 use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Retry, Slot};
 use d3b_backup::archive::ArchivedDatabase;
+use d3b_engine::reader::CancelToken;
 use d3b_engine::snapshot::{Listed, leave_out};
 use d3b_engine::{
     Blobs as _, CheckError, DatabaseError, DatabaseImage, Fatal, Options, Replay, ReplayError, ReplayScope,
@@ -245,9 +246,13 @@ fn collect(
     let mismatch = |id: DatabaseId| causes.get(mismatches.get(&id)?);
     let only = target.database.as_ref().map(|(name, _)| name);
     let slot = engine.applied();
-    let described = only.map(|name| engine.readers().metadata.database(name)).transpose().map_err(|rejection| {
-        ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
-    })?;
+    let described = only
+        .map(|name| engine.readers().metadata.database(name, &CancelToken::detached()))
+        .transpose()
+        .map_err(|rejection| ApiError {
+            detail: format!("at slot {slot} of the backup, {}", rejection.detail),
+            ..rejection.into()
+        })?;
     let owner = described.map(|database| database.owner).unwrap_or_default();
     let refusal =
         |cause: &ReplayError| format!("{cause}; an admin can accept the result with d3bctl restore --accept-mismatch");

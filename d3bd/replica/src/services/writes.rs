@@ -17,6 +17,7 @@ use d3b::{
 };
 use d3b_driver::{DriverStatus, Event, WriteFailure, WriteRequest, precedes_key_lookup};
 use d3b_engine::Readers;
+use d3b_engine::reader::CancelToken;
 use d3b_paxos::types::Ticks;
 use futures_util::future::Either;
 use scopeguard::ScopeGuard;
@@ -27,7 +28,7 @@ use super::limiter::Limiter;
 use super::reads::Reads;
 use super::request::client;
 use super::request::describe::excerpt;
-use super::request::errors::{about, busy, unavailable};
+use super::request::errors::{EXPIRY_RETRY_AFTER, about, busy, throttled, unavailable};
 use super::request::options::{ReadOptions, WriteOptions};
 use super::request::statements::{StatementKind, TEXT_BYTES_MAX};
 use crate::error::stopping;
@@ -170,14 +171,16 @@ impl Writes {
         let read = ReadOptions::linearizable(deadline);
         let driver = Arc::clone(&self.driver);
         let account = options.author.as_ref().ok().and_then(|author| author.identity.account().cloned());
-        let stored = self.reads.on_database(db.clone(), read, move |readers, db, _| {
+        let stored = self.reads.on_database(db.clone(), read, move |readers, db, token| {
             let time_ms = driver.log_time_ms()?;
             if readers.catalogue.origin(db)?.is_none() {
                 readers.catalogue.check_has_keys(db, time_ms)?;
             }
+            // Loading the schema may outlast the deadline. If it finishes, a retry finds the key in time.
+            let token = CancelToken::detached().charged_to(token.account.clone());
             Ok(readers
                 .metadata
-                .scoped_request(db, &scope, account.as_ref(), &key)?
+                .scoped_request(db, &scope, account.as_ref(), &key, &token)?
                 .filter(|stored| !stored.has_expired(time_ms)))
         });
         Ok(stored.await?.filter(|stored| stored.request == options.request).map(|stored| match stored.outcome {
@@ -211,9 +214,10 @@ impl Writes {
         mut options: WriteOptions,
     ) -> Result<WriteResponse, ApiError> {
         self.driver.check_quarantine()?;
-        client::check(client::current().as_deref())?;
+        let request = client::current();
+        client::check(request.as_deref())?;
         let throttle = &self.reads.readers.activity.throttle;
-        let is_latency_bound = throttle.is_shared() && throttle.is_latency_bound(&client::current_client());
+        let is_latency_bound = request.is_some_and(|request| throttle.is_latency_bound(request.cpu.client()));
         let author = Some(Author { is_latency_bound, ..options.author.map_err(|error| *error)? });
         let db = operation.subject();
         let executor = operation.database();
@@ -248,9 +252,7 @@ impl Writes {
             None => None,
         };
         let blob = operation.blob();
-        if let Some(blob) = blob.filter(|_| !is_exempt && operation.needs_blob_to_apply()) {
-            self.uploads.charge_while_retained(db.clone(), blob);
-        }
+        let retained = blob.filter(|_| !is_exempt && operation.needs_blob_to_apply());
         let need = d3b_driver::need(&operation);
         let busy_until = options.busy_timeout.map_or(options.deadline, |timeout| Instant::now() + timeout);
         let waits_for_lock = operation.waits_for_lock()
@@ -303,6 +305,9 @@ impl Writes {
             extension: Ticks(options.extension.as_secs().saturating_mul(1_000)),
         }))?;
         ScopeGuard::into_inner(unsent);
+        if let Some(blob) = retained {
+            self.uploads.charge_while_retained(db.clone(), blob);
+        }
         let started_at = Instant::now();
         // Without a reply, the process is shutting down. The write may have been proposed.
         let outcome = reply.await.unwrap_or(Err(WriteFailure::OutcomeUnknown));
@@ -337,18 +342,19 @@ impl Writes {
         let is_deletion = only_deletes(operation);
         let driver = Arc::clone(&self.driver);
         let limiter = Arc::clone(&self.limiter);
+        let token = CancelToken::detached().charged_to(client::current().map(|it| it.cpu.clone()).unwrap_or_default());
         let check = move |readers: &Readers| {
             if executor.is_catalogue() || readers.catalogue.resolve(&executor)?.is_none() {
                 let (quota, _) = readers.catalogue.quota(&scope)?;
-                Ok(quota.map_or(Ok(()), |_| limiter.admit_catalogue_key(&scope))?)
+                Ok(quota.map_or(Ok(()), |_| limiter.admit_catalogue_key(&scope)))
             } else if readers.metadata.has_many_keys(&executor) {
-                let checked = readers.metadata.check_key_space(&executor, is_deletion, driver.log_time_ms()?);
-                checked.inspect_err(|_| _ = crate::metrics::THROTTLED.fetch_add(1, Ordering::Relaxed))
+                let checked = readers.metadata.check_key_space(&executor, is_deletion, driver.log_time_ms()?, &token);
+                Ok(checked.map_err(|rejection| throttled(rejection.into(), EXPIRY_RETRY_AFTER)))
             } else {
-                Ok(())
+                Ok(Ok(()))
             }
         };
-        Ok(self.reads.look_up(check).await?)
+        self.reads.look_up(check).await?
     }
 
     /// Changes accounts or tokens, and returns the slot of the change and the number of tokens it revoked.

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use d3b::thread::JoinHandle;
 use d3b::{Author, BlobReference, DatabaseId, DatabaseName, DatabaseOperation, Digest, Slot, lock};
 use d3b_driver::{ComparisonPlanner, Event, Phase, ScrubAction};
-use d3b_engine::reader::{PinnedSnapshot, Readers};
+use d3b_engine::reader::{CancelToken, PinnedSnapshot, Readers};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
 
 use crate::apply::{ApplierRequest, ApplierRequests};
@@ -234,7 +234,7 @@ impl ScrubRound {
 
     fn databases(&self) {
         // The structure check runs at full speed, and a large catalogue would compete with the start of the replica.
-        let catalogue = self.scrubber.readers.metadata.database(&DatabaseName::catalogue());
+        let catalogue = self.scrubber.readers.metadata.database(&DatabaseName::catalogue(), &CancelToken::detached());
         if !self.speed.read(catalogue.map_or(0, |info| info.size)) || !self.speed.rest() {
             return;
         }

@@ -21,14 +21,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use d3b::Client;
 use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::fair_share::Capacity;
+use d3b::{Client, Rejection};
 use rusqlite::Connection;
 
 use crate::context::{self, OperationContext};
 use crate::guard::Guard;
-use crate::heap::{Baseline, SqliteBaseline, Weight};
+use crate::heap::{Baseline, Retained, SqliteBaseline, Weight};
 use crate::{has_low_limits, time_slice};
 
 /// Maximum size of a string, blob or row in a write, in bytes. Part of the execution version: every replica rejects the
@@ -109,8 +109,8 @@ fn reads_bytes_max() -> u64 {
     2 * memory_bytes_max(true)
 }
 
-/// The limit for the temporary files of all concurrent reads, in bytes. One client's half holds the two files of the largest sort.
-fn read_files_bytes_max() -> u64 {
+/// The size of [`TEMPORARY_FILES`], in bytes. One client's half holds the two files of the largest sort.
+fn temporary_files_bytes_max() -> u64 {
     4 * default_limits().bytes
 }
 
@@ -235,11 +235,14 @@ impl MemoryPool {
 /// SQLite's large allocations for reads.
 static READS_MEMORY: MemoryPool = MemoryPool::empty();
 
-/// The small allocations of reads and of statements in open transactions, beyond [`UNPOOLED_FOOTPRINT`] each.
+/// The footprints of reads and of statements in open transactions, beyond [`UNPOOLED_FOOTPRINT`] each. That of a read includes
+/// its connection's schema.
 static FOOTPRINTS: MemoryPool = MemoryPool::empty();
 
 /// The size of [`FOOTPRINTS`], in bytes. One client's half is enough for any single statement.
-const FOOTPRINTS_BYTES_MAX: u64 = 1 << 30;
+fn footprints_bytes_max() -> u64 {
+    d3b::test_override("D3B_TEST_FOOTPRINTS_MAX").unwrap_or(1 << 30)
+}
 
 /// Ordinary statements need less than this many bytes, so a full pool does not affect them.
 const UNPOOLED_FOOTPRINT: u64 = 8 << 20;
@@ -261,7 +264,7 @@ impl ClientShare {
         let claimed = self.claimed.get();
         if wanted < claimed {
             FOOTPRINTS.release(self.bucket, claimed - wanted);
-        } else if wanted > claimed && !FOOTPRINTS.claim(self.bucket, wanted - claimed, FOOTPRINTS_BYTES_MAX) {
+        } else if wanted > claimed && !FOOTPRINTS.claim(self.bucket, wanted - claimed, footprints_bytes_max()) {
             return false;
         }
         self.claimed.set(wanted);
@@ -276,7 +279,7 @@ impl Drop for ClientShare {
 }
 
 /// The temporary files of reads and open transactions.
-static READS_FILES: MemoryPool = MemoryPool::empty();
+static TEMPORARY_FILES: MemoryPool = MemoryPool::empty();
 
 /// The client that memory is charged to, as a hash bucket. Collisions are rare, and the random hash key keeps clients from
 /// choosing them.
@@ -298,8 +301,8 @@ static NEXT_OWNER: AtomicU64 = AtomicU64::new(READS + 1);
 pub enum Failure {
     /// The system is out of memory.
     System,
-    /// Concurrent reads have exhausted the shared read memory.
-    Reads,
+    /// The client has its fair share of a [`MemoryPool`].
+    Pool,
     /// The stack is too deep, there are too many small allocations, or the CPU time is used up.
     Footprint,
 }
@@ -358,6 +361,8 @@ pub struct Meter {
     extra_memory: u64,
     /// Bytes that the enclosing operation holds in large allocations, see [`apart`].
     outer_memory: u64,
+    /// What its connection held before it started.
+    retained: Retained,
     heap: Baseline,
     sqlite_heap: SqliteBaseline,
     /// While a schema is [loaded](within_schema_limits): the start, and how many bytes it may add.
@@ -379,6 +384,7 @@ impl Meter {
             result_bytes_max: default_result_bytes_max(),
             extra_memory: 0,
             outer_memory: 0,
+            retained: Retained::default(),
             heap: Baseline::now(),
             sqlite_heap: SqliteBaseline::now(),
             schema_limit: None,
@@ -433,6 +439,12 @@ impl Meter {
     #[must_use]
     pub fn for_client(self, client: ClientBucket) -> Meter {
         Meter { client: ClientShare::new(client), ..self }
+    }
+
+    /// Adds what the connection of a read has kept from earlier ones to its footprint.
+    #[must_use]
+    pub fn with_retained(self, retained: Retained) -> Meter {
+        Meter { retained, ..self }
     }
 
     /// A meter for a [`quick::attempt`](crate::quick::attempt). The statement fails after a few thousand steps, or at a large index key, a
@@ -498,12 +510,12 @@ impl Meter {
         if self.owner == QUICK {
             return (!spend(QUICK_BATCH_WORK)).then_some(Failure::Footprint);
         }
-        let held = self.heap.growth().saturating_add_signed(self.sqlite_heap.change());
+        let held = (self.heap.growth() + self.retained.bytes() as u64).saturating_add_signed(self.sqlite_heap.change());
         let small = held.saturating_sub(self.usage.get().memory + self.outer_memory);
         if small > small_bytes_max() || self.schema_limit.is_some_and(|(start, bytes_max)| start.change() > bytes_max) {
             return Some(Failure::Footprint);
         }
-        self.client.as_ref().is_some_and(|client| !client.resize(small)).then_some(Failure::Reads)
+        self.client.as_ref().is_some_and(|client| !client.resize(small)).then_some(Failure::Pool)
     }
 
     fn excess(&self) -> Option<Excess> {
@@ -530,6 +542,22 @@ pub fn apart<T>(work: impl FnOnce() -> T) -> T {
     meter.outer_memory += meter.usage.get().memory;
     meter.usage.update(|usage| Usage { memory: 0, work: 0, check_at: 0, ..usage });
     meter.context().run(work).0
+}
+
+/// Charges the current read for its footprint now, because it may run for long without allocating.
+///
+/// # Errors
+///
+/// Fails if the footprint exceeds its limit or the client's fair share.
+pub fn check_footprint() -> Result<(), Rejection> {
+    with_meter(Meter::footprint_failure).flatten().and_then(Failure::rejection).map_or(Ok(()), Err)
+}
+
+/// Runs `load`, which prepares a connection that outlives the current read. All of its memory counts toward the footprint, because
+/// large allocations would stay charged to the client while the connection is idle.
+pub fn as_footprint<T>(load: impl FnOnce() -> T) -> T {
+    let meter = with_meter(Meter::clone).unwrap_or_else(Meter::unlimited);
+    Meter { owner: UNOWNED, ..meter }.context().run(load).0
 }
 
 /// Runs `load`, which loads a schema. More than `cpu_time` or [`loaded_schema_bytes_max`] is treated like too large a footprint.
@@ -686,7 +714,7 @@ pub(crate) struct TemporaryFile {
     /// The [`Meter::client`] that opened it.
     client: Option<ClientBucket>,
     quota: Option<FileQuota>,
-    /// Its part of its group, and of [`READS_FILES`], in bytes.
+    /// Its part of its group, and of [`TEMPORARY_FILES`], in bytes.
     claimed: Cell<u64>,
 }
 
@@ -708,7 +736,7 @@ impl TemporaryFile {
             group.0.load(Ordering::Relaxed) + more <= file_bytes_max.saturating_mul(QUOTA_FILES)
         };
         let fits = self.quota.as_ref().is_none_or(fits_group)
-            && self.client.is_none_or(|client| READS_FILES.claim(client, more, read_files_bytes_max()));
+            && self.client.is_none_or(|client| TEMPORARY_FILES.claim(client, more, temporary_files_bytes_max()));
         if fits {
             self.claimed.set(end);
             self.quota.iter().for_each(|quota| _ = quota.group.0.fetch_add(more, Ordering::Relaxed));
@@ -723,7 +751,7 @@ impl TemporaryFile {
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
         if let Some(client) = self.client {
-            READS_FILES.release(client, self.claimed.get());
+            TEMPORARY_FILES.release(client, self.claimed.get());
         }
         if let Some(quota) = &self.quota {
             quota.group.0.fetch_sub(self.claimed.get(), Ordering::Relaxed);
@@ -747,13 +775,15 @@ fn claim(size: u64) -> Option<AllocationHeader> {
             return None;
         }
         let mut usage = meter.after_work(size);
-        usage.memory += size;
-        if meter.owner != UNOWNED && usage.memory > memory_bytes_max(meter.owner == READS) + meter.extra_memory {
+        if meter.owner != UNOWNED {
+            usage.memory += size;
+        }
+        if usage.memory > memory_bytes_max(meter.owner == READS) + meter.extra_memory {
             return None;
         }
         let client = meter.bucket().unwrap_or_default();
         if meter.owner == READS && !READS_MEMORY.claim(client, size, reads_bytes_max()) {
-            context::note(|report| report.allocation_failure = Some(Failure::Reads));
+            context::note(|report| report.allocation_failure = Some(Failure::Pool));
             return None;
         }
         meter.usage.set(usage);
@@ -932,7 +962,7 @@ mod tests {
             (report.allocation_failure, meter, weight)
         };
         let reads = [1, 1, 1, 1, 2].map(read);
-        assert_eq!(reads.each_ref().map(|read| read.0), [None, None, None, Some(Failure::Reads), None]);
+        assert_eq!(reads.each_ref().map(|read| read.0), [None, None, None, Some(Failure::Pool), None]);
         drop(reads);
         assert_eq!(read(1).0, None);
     }

@@ -192,7 +192,7 @@ fn unless_local<T>(result: rusqlite::Result<T>) -> rusqlite::Result<rusqlite::Re
     // A module's constructor may report a failed allocation as any error.
     let allocation_failure = context::with_report(|report| report.allocation_failure).flatten();
     match (result, allocation_failure) {
-        (Err(_), Some(Failure::System | Failure::Reads)) => Err(sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)),
+        (Err(_), Some(Failure::System | Failure::Pool)) => Err(sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)),
         (Err(error), _) if has_code(&error, ErrorCode::SystemIoFailure) => Err(error),
         (result, _) => Ok(result),
     }

@@ -378,7 +378,7 @@ pub(super) fn release(database: &impl InternalSql, key: &str, before_ms: u64) ->
     database.own(sql)?.execute((key, before_ms)).map(drop)
 }
 
-/// [Releases](release) all keys of a database that replaces another in `slot`, removes their results, and marks them as foreign to
+/// [Releases](release) all keys of a database that replaces another in `entry`, removes their results, and marks them as foreign to
 /// its new name. Its removable rows must go, because the first row has to bound the keys that the other database has removed.
 pub(crate) fn release_all(database: &Database, entry: Entry<'_>) -> rusqlite::Result<()> {
     let removable_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS + EXPIRED_KEPT_MS);

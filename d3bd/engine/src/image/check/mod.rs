@@ -341,7 +341,7 @@ fn as_read<T>(token: &CancelToken, check: impl FnOnce() -> Result<T, CheckError>
     checked.map_err(|error| match (error, report.allocation_failure) {
         (_, Some(Failure::Footprint)) => too_complex().into(),
         (CheckError::Sqlite(error), None) if has_code(&error, ErrorCode::OutOfMemory) => too_complex().into(),
-        (CheckError::Sqlite(_), Some(Failure::Reads)) => CheckError::Overloaded,
+        (_, Some(Failure::Pool)) => CheckError::Overloaded,
         (error, _) => error,
     })
 }

@@ -103,21 +103,24 @@ impl CpuThrottle {
         Duration::from_nanos(self.paused_ns.load(Ordering::Relaxed))
     }
 
-    /// Runs `work`, which may block, in `context`. Returns its result with the CPU time after its last quantum. `report` receives the CPU
-    /// time of each quantum. `has_queue` says whether the client has more work waiting behind it.
+    /// Runs `work`, which may block, in `context`, and charges it to `account`. Returns its result with the CPU time after its last quantum.
+    /// `report` receives the CPU time of each quantum. `has_queue` says whether the client has more work waiting behind it.
     pub(super) fn run<T>(
         &self,
-        client: &Client,
+        account: &CpuAccount,
         has_queue: bool,
         report: impl Fn(Duration),
         context: OperationContext<'_>,
         work: impl FnOnce() -> T,
     ) -> (T, Duration) {
+        let client = account.client();
         let start = thread_cpu_time();
         let charged = Cell::new(start);
         let uncharged = || {
             let total = thread_cpu_time();
-            total.saturating_sub(charged.replace(total))
+            let used = total.saturating_sub(charged.replace(total));
+            account.add(used);
+            used
         };
         let resumed_at = Cell::new(None);
         let registration = OnceCell::new();

@@ -6,7 +6,7 @@ mod cpu;
 mod shares;
 mod statements;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -78,22 +78,11 @@ impl Activity {
         self.process.get() == Some(&(origin.replica, origin.incarnation))
     }
 
-    /// Runs `work` on a database, and counts `reads` and the statements that it runs. Its CPU time counts for the database and for
+    /// Runs `work` on a database, and counts the statements that it runs. Its CPU time counts for the database and for
     /// `account` while it runs, and it pauses if the client exceeds its share. `has_queue` says whether more work is waiting behind it.
-    pub(crate) fn run<T>(
-        &self,
-        id: DatabaseId,
-        account: &CpuAccount,
-        has_queue: bool,
-        reads: u64,
-        work: impl FnOnce() -> T,
-    ) -> T {
-        let reads = Cell::new(reads);
+    pub(crate) fn run<T>(&self, id: DatabaseId, account: &CpuAccount, has_queue: bool, work: impl FnOnce() -> T) -> T {
         let pending = RefCell::new(Vec::new());
-        let report = |used| {
-            account.add(used);
-            lock(&self.state).add(id, reads.take(), 0, used);
-        };
+        let report = |used| lock(&self.state).add(id, 0, 0, used);
         let collect = |run| {
             let mut pending = pending.borrow_mut();
             pending.push(run);
@@ -103,18 +92,14 @@ impl Activity {
             }
         };
         let context = OperationContext { runs: Some(&collect), ..OperationContext::default() };
-        let (value, rest) = self.throttle.run(account.client(), has_queue, report, context, work);
-        account.add(rest);
-        self.add(id, reads.get(), 0, rest, &pending.borrow());
+        let (value, rest) = self.throttle.run(account, has_queue, report, context, work);
+        self.add(id, 0, 0, rest, &pending.borrow());
         value
     }
 
     /// Like [`Activity::run`], for work that uses no database.
     pub fn charge<T>(&self, account: &CpuAccount, work: impl FnOnce() -> T) -> T {
-        let report = |used| account.add(used);
-        let (value, rest) = self.throttle.run(account.client(), false, report, OperationContext::default(), work);
-        account.add(rest);
-        value
+        self.throttle.run(account, false, drop, OperationContext::default(), work).0
     }
 
     /// Returns the temporary files of the reads and open transactions of a database that has a quota.

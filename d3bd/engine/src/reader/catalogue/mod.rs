@@ -16,7 +16,7 @@ use d3b_sqlite::error::OperationError;
 use rusqlite::OptionalExtension as _;
 use serde::de::DeserializeOwned;
 
-use super::{CommitProgress, Pool, ReadConnection, deadline};
+use super::{CancelToken, CommitProgress, Pool, ReadConnection};
 use crate::catalogue::access::LoadedAccounts;
 use crate::catalogue::parked;
 use crate::database::storage::files::fenced_rejection;
@@ -85,7 +85,7 @@ impl CatalogueReader {
             Err(generation) => generation,
         };
         let earlier = lock(&self.last_accounts).clone();
-        let loaded = self.pool.read(DatabaseId::catalogue(), deadline(), |catalogue| {
+        let loaded = self.pool.read_catalogue(|catalogue| {
             catalogue.snapshot(|catalogue| Ok(LoadedAccounts::read(catalogue, earlier.as_ref())?))
         })?;
         *lock(&self.last_accounts) = Some(loaded.clone());
@@ -110,18 +110,18 @@ impl CatalogueReader {
     }
 
     pub(super) fn read<T>(&self, read: impl Fn(&ReadConnection) -> rusqlite::Result<T>) -> Result<T, Rejection> {
-        self.pool.read(DatabaseId::catalogue(), deadline(), |connection| Ok(read(connection)?))
+        self.pool.read_catalogue(|connection| Ok(read(connection)?))
     }
 
     /// Runs `read` on the database that has a name. Fails with `db-not-found` if there is none, or if it was renamed concurrently.
     pub(crate) fn read_database<T>(
         &self,
         db: &DatabaseName,
-        deadline: Instant,
+        token: &CancelToken,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, Rejection> {
         let (id, named) = self.existing_origin(db)?;
-        self.pool.read(id, deadline, |connection| {
+        self.pool.read(id, token, |connection| {
             let value = read(connection)?;
             connection.slot_if_named(named).map(|_| value)
         })

@@ -1,12 +1,17 @@
 //! Resolves database names.
 
+use std::time::{Duration, Instant};
+
 use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot};
 
-use super::{CatalogueReader, Origin, deadline};
+use super::{CatalogueReader, Origin};
 use crate::catalogue::{live_ids_after, live_name, not_found, released, renamed_at};
 use crate::database::keys::inheritance::{drop_queue, incomplete_export};
 use crate::database::rows::{InternalSql as _, parse};
 use crate::reader::END;
+
+/// How long a lookup waits for a dropped or renamed database to save its idempotency keys.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl CatalogueReader {
     /// Returns the database that currently has a name, and the slot that gave it the name.
@@ -148,7 +153,8 @@ impl CatalogueReader {
         let incomplete = || self.read(|catalogue| incomplete_export(catalogue.connection(), name, END, now_ms));
         let Some(slot) = incomplete()? else { return Ok(()) };
         let renamed = self.read(|catalogue| renamed_at(catalogue, slot))?;
-        self.progress.wait(renamed.map_or_else(|| drop_queue(name, slot), |(id, _)| id), slot, deadline());
+        let queue = renamed.map_or_else(|| drop_queue(name, slot), |(id, _)| id);
+        self.progress.wait(queue, slot, Instant::now() + EXPORT_TIMEOUT);
         let detail = format!("this replica does not have the idempotency keys of the last database named {name}");
         let hint = format!("nothing was changed; try another replica, or create and drop {name} to discard the keys");
         incomplete()?.map_or(Ok(()), |_| Err(Rejection::new(Code::DatabaseFenced, detail).with_hint(hint)))
@@ -180,7 +186,7 @@ impl CatalogueReader {
 mod tests {
     use d3b::{Code, IdempotencyKey};
 
-    use crate::reader::{CancelToken, deadline};
+    use crate::reader::CancelToken;
     use crate::tests::{Lab, create, name, rename, sql};
 
     #[test]
@@ -196,11 +202,12 @@ mod tests {
         let names = &readers.catalogue.names;
         names.invalidate();
         names.set(&shop, origin, names.get(&shop).unwrap_err());
+        let token = CancelToken::detached();
         let errors = [
-            readers.metadata.database(&shop).err(),
-            readers.metadata.missing(&shop, &CancelToken::until(deadline())).err(),
-            readers.metadata.request(&shop, &IdempotencyKey::new("secret").unwrap()).err(),
-            readers.metadata.latest_key(&shop, "s").err(),
+            readers.metadata.database(&shop, &token).err(),
+            readers.metadata.missing(&shop, &token).err(),
+            readers.metadata.request(&shop, &IdempotencyKey::new("secret").unwrap(), &token).err(),
+            readers.metadata.latest_key(&shop, "s", &token).err(),
         ];
         assert_eq!(errors.map(|error| error.map(|it| it.code)), [Some(Code::DatabaseNotFound); 4]);
     }

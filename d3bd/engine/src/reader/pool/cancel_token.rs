@@ -2,15 +2,19 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use d3b::lock;
-use d3b_sqlite::limits::{ClientBucket, Meter};
+use d3b::{Code, Rejection, lock};
+use d3b_sqlite::heap::Retained;
+use d3b_sqlite::limits::{ClientBucket, Failure, Meter};
 use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::time_slice::throttle;
 use rusqlite::InterruptHandle;
 
 use crate::reader::CpuAccount;
+
+/// The timeout of a [detached](CancelToken::detached) read. It leaves time for the slowest schema to load.
+const DETACHED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A read's deadline, cancellation flag and accounts. Clones refer to the same read.
 #[derive(Clone, derive_more::Debug)]
@@ -40,6 +44,12 @@ impl CancelToken {
         }
     }
 
+    /// A token for one of d3b's own reads, which does not end with a request.
+    #[must_use]
+    pub fn detached() -> CancelToken {
+        CancelToken::until(Instant::now() + DETACHED_TIMEOUT)
+    }
+
     /// Charges the read's memory to the account's client, and its CPU time to the account.
     #[must_use]
     pub fn charged_to(self, account: CpuAccount) -> CancelToken {
@@ -49,6 +59,24 @@ impl CancelToken {
     /// A meter that charges SQLite's memory to the read's client, and stops when the read is cancelled.
     pub(crate) fn meter(&self) -> Meter {
         Meter::read(self.client, self.probe())
+    }
+
+    /// Runs `work` with that meter, on a connection that holds `retained`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `work` does, with `overloaded` if the client has its fair share of memory.
+    pub(crate) fn run_metered<T>(
+        &self,
+        retained: Retained,
+        work: impl FnOnce() -> Result<T, Rejection>,
+    ) -> Result<T, Rejection> {
+        let (result, report) = self.meter().with_retained(retained).context().run(work);
+        // d3b's own statements report a limit as this replica's lack of memory.
+        result.map_err(|error| {
+            let limit = report.allocation_failure.filter(|_| error.code == Code::NotReady);
+            limit.and_then(Failure::rejection).unwrap_or(error)
+        })
     }
 
     /// Returns a function for running SQL, which may pause it and then calls [`CancelToken::is_cancelled`].

@@ -1,17 +1,18 @@
 //! A read-only connection, used by one read at a time.
 
 use std::collections::HashMap;
+use std::path::Path;
 
 use d3b::sql::Sql;
-use d3b::{Code, DatabaseId, Rejection, Slot};
+use d3b::{DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::{Admission, describe};
-use d3b_sqlite::{checksum, limits, missing, quick};
+use d3b_sqlite::{checksum, connection, limits, missing, quick};
 use rusqlite::{CachedStatement, Connection, FileControl, Statement};
 
 use super::cancel_token::CancelToken;
-use super::{filter_functions, timed_out};
+use super::{filter_functions, renamed, timed_out};
 use crate::database::InternalSql;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::watermarks::Watermarks;
@@ -34,6 +35,8 @@ pub struct ReadConnection {
     pub scratch_tables: HashMap<String, (Connection, Guard)>,
     /// A [`ReadConnection::data_version`], and the database's [`ReadConnection::slots`] at that version.
     seen: Option<(u32, (Slot, Slot))>,
+    /// Whether [`ReadConnection::load`] is known to be complete. If not, the connection must not be reused.
+    pub(super) is_loaded: bool,
 }
 
 impl InternalSql for ReadConnection {
@@ -49,17 +52,26 @@ impl quick::Guarded for ReadConnection {
 }
 
 impl ReadConnection {
-    /// # Errors
-    ///
-    /// Fails if the database cannot be opened or has regressed.
-    pub(crate) fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<ReadConnection, DatabaseError> {
-        let (mut connection, guard, _) = watermarks.open_reader(id)?;
+    /// Opens a connection that has yet to be [loaded](ReadConnection::load).
+    pub(super) fn open(path: &Path, id: DatabaseId) -> Result<ReadConnection, DatabaseError> {
+        let (mut connection, guard) = connection::open_reader(path)?;
         quick::limit_steps(&mut connection)?;
-        missing::add_collations(&connection)?;
         filter_functions::register(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         let (admission, scratch_tables) = Default::default();
-        Ok(ReadConnection { id, connection, guard, admission, scratch_tables, seen: None })
+        Ok(ReadConnection { id, connection, guard, admission, scratch_tables, seen: None, is_loaded: false })
+    }
+
+    /// Loads the schema of a new connection, and checks that the database has not regressed. That can take seconds.
+    pub(super) fn load(&mut self, watermarks: &Watermarks) -> Result<(), Rejection> {
+        if !self.is_loaded {
+            limits::as_footprint(|| -> Result<_, DatabaseError> {
+                watermarks.check(self.id, self.connection())?;
+                Ok(missing::add_collations(&self.connection)?)
+            })?;
+            self.is_loaded = true;
+        }
+        Ok(())
     }
 
     /// Returns the underlying connection, with internal permissions.
@@ -106,13 +118,14 @@ impl ReadConnection {
         describe(&self.connection, &self.guard, sql)
     }
 
-    /// Runs a read that is interrupted when `token` is cancelled.
+    /// Loads the connection and runs a read. Both are interrupted when `token` is cancelled.
     ///
     /// # Errors
     ///
     /// Fails if `read` fails or is interrupted, or if the progress handler cannot be changed.
-    pub(crate) fn run_cancellable<T>(
+    pub(super) fn run_cancellable<T>(
         &mut self,
+        watermarks: &Watermarks,
         token: &CancelToken,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, OperationError> {
@@ -125,7 +138,11 @@ impl ReadConnection {
             is_cancelled()
         };
         self.connection.progress_handler(STEPS_PER_CALL, Some(should_interrupt))?;
-        let (result, _) = token.meter().context().run(|| read(self));
+        let is_new = !self.is_loaded;
+        let loaded = self.load(watermarks).and_then(|()| limits::check_footprint());
+        // If SQLite is interrupted while it loads the planner's statistics, it continues without them.
+        self.is_loaded &= !(is_new && token.is_cancelled());
+        let result = loaded.map_err(OperationError::from).and_then(|()| read(self));
         drop(running);
         quick::limit_steps(&mut self.connection)?;
         match result {
@@ -201,7 +218,7 @@ impl ReadConnection {
     pub(crate) fn slot_if_named(&self, named: Slot) -> Result<Slot, OperationError> {
         let (slot, last_named) = self.slots()?;
         if last_named > named {
-            return Err(Rejection::new(Code::DatabaseNotFound, "the database was renamed during the request").into());
+            return Err(renamed().into());
         }
         Ok(slot)
     }

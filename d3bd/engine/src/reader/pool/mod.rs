@@ -20,6 +20,8 @@ use crate::database;
 use crate::database::storage::files::fenced_rejection;
 use crate::database::storage::watermarks::Watermarks;
 use crate::error::DatabaseError;
+use crate::reader::activity::Activity;
+use cancel_token::CancelToken;
 use closer::Closer;
 use connection::ReadConnection;
 
@@ -29,6 +31,15 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 /// Minimum interval between sweeps for expired idle connections.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a read of the catalogue waits for a connection.
+const CATALOGUE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An idle connection is *large* if it retains more than this many bytes, which a page cache alone does not.
+const SMALL_BYTES_MAX: usize = 4 << 20;
+
+/// What all large idle connections may retain together, in bytes.
+const LARGE_IDLE_BYTES_MAX: usize = 2 * Retained::IDLE_BYTES_MAX;
+
 /// Maximum number of databases queued for a priority scrub.
 const SUSPECTS_MAX: usize = 64;
 
@@ -37,6 +48,7 @@ pub struct Pool {
     /// Databases queued for a priority scrub, without duplicates.
     suspects: Mutex<VecDeque<DatabaseId>>,
     pub(crate) watermarks: Arc<Watermarks>,
+    pub(crate) activity: Arc<Activity>,
     /// Maximum number of open connections, including idle ones. Each holds three file descriptors.
     connections_max: usize,
     state: Mutex<PoolState>,
@@ -93,6 +105,7 @@ impl Pool {
             streams: crate::Streams::default(),
             replayable: Mutex::default(),
             watermarks: Arc::new(Watermarks::new(directory)),
+            activity: Arc::default(),
             connections_max: connections_max.max(1),
             state: Mutex::default(),
             freed: Condvar::new(),
@@ -157,28 +170,46 @@ impl Pool {
         lock(&self.suspects).pop_front()
     }
 
-    /// Runs `read` with exclusive use of a connection.
+    /// Runs `read` with exclusive use of a connection. Its CPU time and memory, including those for the schema, are charged to
+    /// the client of `token`, and it is interrupted when that is cancelled.
     pub(crate) fn read<T>(
         &self,
         id: DatabaseId,
-        deadline: Instant,
+        token: &CancelToken,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, Rejection> {
-        let report_corruption = |rejection: &Rejection| {
-            if rejection.code == Code::DatabaseFenced && self.fenced(id).is_none() {
-                self.suspect(id);
-            }
-        };
-        let mut lease = self.take(id, deadline).inspect_err(report_corruption)?;
-        let result = read(lease.connection());
-        let result = match lease.connection().check().map_err(OperationError::Failed).and(result) {
-            Ok(value) => Ok(value),
-            Err(OperationError::Rejected(rejection)) => Err(rejection),
-            // Dropping the lease closes the connection.
-            Err(OperationError::Failed(error)) => return Err(failed(&error)).inspect_err(report_corruption),
-        };
-        lease.release();
-        result
+        let lease = self.take(id, token.deadline())?;
+        let read = |connection: &mut ReadConnection| connection.run_cancellable(&self.watermarks, token, read);
+        self.activity.run(id, &token.account, false, || token.run_metered(lease.retained, || lease.run(read)))
+    }
+
+    /// Within [`Pool::read`], replaces the connection with a new one and runs `read` on that.
+    pub(crate) fn reopen<T>(
+        &self,
+        connection: &mut ReadConnection,
+        token: &CancelToken,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Result<T, OperationError> {
+        *connection = self.open(connection.id)?;
+        connection.run_cancellable(&self.watermarks, token, read)
+    }
+
+    /// Runs d3b's own statements on the catalogue, without limits.
+    pub(crate) fn read_catalogue<T>(
+        &self,
+        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
+    ) -> Result<T, Rejection> {
+        self.take(DatabaseId::catalogue(), Instant::now() + CATALOGUE_TIMEOUT)?.run(|connection| {
+            connection.load(&self.watermarks)?;
+            read(connection)
+        })
+    }
+
+    /// Queues a database for a priority scrub if a read has failed because of corruption.
+    fn report(&self, id: DatabaseId, rejection: &Rejection) {
+        if rejection.code == Code::DatabaseFenced && self.fenced(id).is_none() {
+            self.suspect(id);
+        }
     }
 
     /// The databases that this replica has fenced, each with the reason.
@@ -244,7 +275,7 @@ impl Pool {
     /// # Errors
     ///
     /// Fails if the database is fenced or cannot be opened, or if no connection is available before the deadline.
-    pub(crate) fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
+    fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
         let mut state = self.lock();
         let evicted = loop {
             if let Some((Fence::Corrupt, reason)) = state.fenced.get(&id) {
@@ -270,7 +301,7 @@ impl Pool {
         drop((state, evicted));
         // From here on, dropping the lease releases the pool slot.
         let mut lease = Lease::new(self, None, epoch);
-        lease.connection = Some(self.open(id)?);
+        lease.connection = Some(self.open(id).inspect_err(|rejection| self.report(id, rejection))?);
         Ok(lease)
     }
 
@@ -279,14 +310,15 @@ impl Pool {
     /// # Errors
     ///
     /// Fails if the database was dropped, is corrupt or cannot be opened.
-    pub(crate) fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
-        if !self.watermarks.path(id).exists() {
+    fn open(&self, id: DatabaseId) -> Result<ReadConnection, Rejection> {
+        let path = self.watermarks.path(id);
+        if !path.exists() {
             if self.watermarks.is_lost(id) {
                 return Err(fenced_rejection(database::FILE_MISSING));
             }
             return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped concurrently"));
         }
-        Ok(ReadConnection::open(&self.watermarks, id)?)
+        Ok(ReadConnection::open(&path, id)?)
     }
 
     /// Takes an idle connection, if there is one. Does not block.
@@ -305,6 +337,18 @@ impl PoolState {
     fn remove_least_recently_used(&mut self) -> Option<Idle> {
         let lists = self.idle.values_mut().filter(|idle| !idle.is_empty());
         Some(lists.min_by_key(|idle| idle[0].since)?.remove(0))
+    }
+
+    /// Removes connections of the databases that have the most memory in large idle ones, until the total is within its limit.
+    fn remove_large(&mut self, removed: &mut Vec<Idle>) {
+        let held = |list: &[Idle]| -> usize {
+            list.iter().map(|idle| idle.retained.bytes()).filter(|bytes| *bytes > SMALL_BYTES_MAX).sum()
+        };
+        while self.idle.values().map(|list| held(list)).sum::<usize>() > LARGE_IDLE_BYTES_MAX
+            && let Some(list) = self.idle.values_mut().max_by_key(|list| held(list))
+        {
+            removed.push(list.remove(0));
+        }
     }
 
     fn remove_stale(&mut self, now: Instant) -> Vec<Idle> {
@@ -339,6 +383,25 @@ impl Lease<'_> {
         self.connection.as_mut().expect("a lease has a connection until it is consumed")
     }
 
+    /// Runs `read`, and releases the connection unless it has failed.
+    fn run<T>(mut self, read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>) -> Result<T, Rejection> {
+        let connection = self.connection();
+        let id = connection.id;
+        let result = read(connection);
+        let result = connection.check().map_err(OperationError::Failed).and(result);
+        let is_reusable = connection.is_loaded && !matches!(result, Err(OperationError::Failed(_)));
+        let result = result.map_err(|error| match error {
+            OperationError::Rejected(rejection) => rejection,
+            OperationError::Failed(error) => failed(&error),
+        });
+        if is_reusable {
+            self.release();
+        } else if let Err(rejection) = &result {
+            self.pool.report(id, rejection);
+        }
+        result
+    }
+
     /// Returns the connection to the pool, unless it retains much memory.
     pub fn release(mut self) {
         let mut retained = self.retained;
@@ -356,6 +419,9 @@ impl Lease<'_> {
         let is_outdated = state.epoch != self.epoch || state.fenced.contains_key(&connection.id);
         let list = if is_outdated { &mut unwanted } else { state.idle.entry(connection.id).or_default() };
         list.push(Idle { since: now, connection, retained });
+        if retained.bytes() > SMALL_BYTES_MAX {
+            state.remove_large(&mut unwanted);
+        }
         self.pool.freed.notify_one();
         self.pool.close(state, unwanted);
         // Its place in the pool is accounted for.
@@ -406,6 +472,11 @@ pub(crate) fn failed(error: &rusqlite::Error) -> Rejection {
         _ => Code::Internal,
     };
     Rejection::new(code, format!("cannot read the database: {error}"))
+}
+
+/// The error for a read whose database has lost the name under which it was found.
+pub(crate) fn renamed() -> Rejection {
+    Rejection::new(Code::DatabaseNotFound, "the database was renamed during the request")
 }
 
 /// The error for a read that timed out.

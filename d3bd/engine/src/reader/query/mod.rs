@@ -5,7 +5,7 @@ pub(crate) mod inspect;
 pub(super) mod run;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use d3b::sql::Sql;
 use d3b::{DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
@@ -42,9 +42,7 @@ impl Queries {
         if let Some(kind) = self.cache.kind(id, sql) {
             return Ok(kind);
         }
-        let kind = self.pool.read(id, token.deadline(), |connection| {
-            self.charge(connection, token, |connection| run::classify(connection, sql))
-        })?;
+        let kind = self.pool.read(id, token, |connection| run::classify(connection, sql))?;
         self.cache.set_kind(id, sql, kind);
         Ok(kind)
     }
@@ -102,18 +100,18 @@ impl Queries {
         let applied = self.progress.committed(db);
         let (id, named) = self.catalogue.existing_origin(db)?;
         let (quota, _) = self.catalogue.quota(db)?;
-        let run = |connection: &mut ReadConnection, slot| {
-            self.apply_quota(connection, quota)?;
-            run(connection, slot)
+        let read = |connection: &mut ReadConnection| {
+            self.activity.add(id, statements.len() as u64, 0, Duration::ZERO, &[]);
+            connection.named_snapshot(named, |connection, slot| {
+                self.apply_quota(connection, quota)?;
+                run(connection, slot)
+            })
         };
-        self.pool.read(id, token.deadline(), |connection| {
-            if statements.iter().any(|statement| run::lists_registrations(&statement.sql)) {
-                *connection = self.pool.open(id)?;
-            }
-            let read = || connection.run_cancellable(token, |connection| connection.named_snapshot(named, run));
-            let result = self.activity.run(id, &token.account, false, statements.len() as u64, read);
-            result.map(|(value, slot)| (value, slot.max(applied)))
-        })
+        let needs_new_connection = statements.iter().any(|statement| run::lists_registrations(&statement.sql));
+        let (value, slot) = self.pool.read(id, token, |connection| {
+            if needs_new_connection { self.pool.reopen(connection, token, read) } else { read(connection) }
+        })?;
+        Ok((value, slot.max(applied)))
     }
 
     /// Like [`Self::query`], but does not block. Only runs statements that are [guaranteed to take
@@ -161,9 +159,7 @@ impl Queries {
             self.apply_quota(connection, quota)?;
             read(connection)
         };
-        self.catalogue.read_database(db, token.deadline(), |connection| {
-            self.charge(connection, token, |connection| connection.snapshot(read))
-        })
+        self.catalogue.read_database(db, token, |connection| connection.snapshot(read))
     }
 
     /// Limits the temporary files of the running read, if its database has a quota.
@@ -181,18 +177,6 @@ impl Queries {
     ///
     /// Fails if the statement is invalid or not allowed, or the database does not exist.
     pub fn inspect(&self, db: &DatabaseName, sql: &Sql, token: &CancelToken) -> Result<Inspection, Rejection> {
-        self.catalogue.read_database(db, token.deadline(), |connection| {
-            self.charge(connection, token, |connection| inspect::inspect(connection, sql))
-        })
-    }
-
-    /// Runs a cancellable read, and charges its CPU time.
-    fn charge<T>(
-        &self,
-        connection: &mut ReadConnection,
-        token: &CancelToken,
-        read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
-    ) -> Result<T, OperationError> {
-        self.activity.run(connection.id, &token.account, false, 0, || connection.run_cancellable(token, read))
+        self.catalogue.read_database(db, token, |connection| inspect::inspect(connection, sql))
     }
 }

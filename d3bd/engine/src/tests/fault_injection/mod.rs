@@ -70,8 +70,12 @@ impl Reference {
             lab.append(with_media(sql("shop", &[]), change));
         });
         self.stage("interactive transaction", true, |lab| {
-            let mut overlay =
-                lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+            let mut overlay = lab
+                .engine()
+                .readers()
+                .overlays
+                .begin(&name("shop"), true, Counters::default(), EXECUTION, &soon())
+                .unwrap();
             for text in ["SELECT count(*) FROM parent", "INSERT INTO parent(name) VALUES('third')"] {
                 let stamp = StepStamp { time_ms: START_MS, seed: 7 };
                 overlay

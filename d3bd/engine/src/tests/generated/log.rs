@@ -216,7 +216,8 @@ impl Generator {
     fn transaction(&mut self, builder: &mut LogBuilder<'_>, database: &str) {
         let foreign_keys = !self.rng.one_in(8);
         let counters = Counters::default();
-        let overlay = builder.lab.engine().readers().overlays.begin(&name(database), foreign_keys, counters, EXECUTION);
+        let overlay =
+            builder.lab.engine().readers().overlays.begin(&name(database), foreign_keys, counters, EXECUTION, &soon());
         let Ok(mut overlay) = overlay else { return };
         let schema = builder.schema(database);
         for _ in 0..=self.rng.below(6) {

@@ -90,7 +90,7 @@ impl Databases {
     pub async fn full_info(&self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
         self.reads
             .on_database(db, options, move |readers, db, token| {
-                let mut info = readers.metadata.database(db)?;
+                let mut info = readers.metadata.database(db, token)?;
                 info.missing = readers.metadata.missing(db, token)?;
                 readers.metadata.complete(std::slice::from_mut(&mut info))?;
                 Ok(info)
@@ -104,7 +104,7 @@ impl Databases {
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn schema(&self, db: DatabaseName, options: ReadOptions) -> Result<Schema, ApiError> {
-        self.reads.on_database(db, options, move |readers, db, _| readers.metadata.schema(db)).await
+        self.reads.on_database(db, options, move |readers, db, token| readers.metadata.schema(db, token)).await
     }
 
     /// Returns the idempotency key of the latest successful write whose key starts with `prefix`.
@@ -118,7 +118,9 @@ impl Databases {
         prefix: String,
         options: ReadOptions,
     ) -> Result<Option<String>, ApiError> {
-        self.reads.on_database(db, options, move |readers, db, _| readers.metadata.latest_key(db, &prefix)).await
+        self.reads
+            .on_database(db, options, move |readers, db, token| readers.metadata.latest_key(db, &prefix, token))
+            .await
     }
 
     /// Looks up the outcome of a request by its idempotency key.
@@ -133,8 +135,8 @@ impl Databases {
         options: ReadOptions,
     ) -> Result<StoredRequest, ApiError> {
         let account = client::current().and_then(|request| request.author.identity.account().cloned());
-        let stored = self.reads.on_database(db.clone(), options, move |readers, db, _| {
-            readers.metadata.scoped_request(db, db, account.as_ref(), &key)
+        let stored = self.reads.on_database(db.clone(), options, move |readers, db, token| {
+            readers.metadata.scoped_request(db, db, account.as_ref(), &key, token)
         });
         stored.await?.ok_or_else(|| {
             ApiError::new(Code::NotFound, "no request with this idempotency key has been executed")

@@ -30,8 +30,8 @@ impl Quotas {
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn quota(&self, db: DatabaseName, options: ReadOptions) -> Result<QuotaInfo, ApiError> {
         self.reads
-            .on_database(db, options, |readers, db, _| {
-                let used = readers.metadata.database(db)?.usage.stored();
+            .on_database(db, options, |readers, db, token| {
+                let used = readers.metadata.database(db, token)?.usage.stored();
                 let (size, is_default) = readers.catalogue.quota(db)?;
                 let warning = size.filter(|size| used > *size).map(|size| {
                     format!(

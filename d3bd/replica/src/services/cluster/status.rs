@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use d3b::api::{ClusterInfo, LostMedia, OutOfServiceDatabase, ReplicaInfo};
 use d3b::{ApiError, Code, DatabaseId, DatabaseName, DiskId, ReplicaId, Slot, lock};
 use d3b_driver::{DriverStatus, MemberStatus, Phase, Unavailable};
+use d3b_engine::reader::CancelToken;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -188,7 +189,13 @@ impl ClusterView {
             cluster.corrupt.iter().take(NAMED_MAX).map(|it| it.id.parse().ok()).collect();
         let read = self.reads.look_up(move |readers| {
             let names: Vec<_> = ids.into_iter().map(|id| readers.catalogue.name_of(id?)).collect();
-            Ok((names, readers.metadata.database(&DatabaseName::catalogue()).map_or(0, |info| info.size)))
+            Ok((
+                names,
+                readers
+                    .metadata
+                    .database(&DatabaseName::catalogue(), &CancelToken::detached())
+                    .map_or(0, |info| info.size),
+            ))
         });
         let Ok((names, catalogue_bytes)) = read.await else { return };
         for (database, name) in cluster.corrupt.iter_mut().zip(names) {

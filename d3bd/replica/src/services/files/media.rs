@@ -45,7 +45,9 @@ impl Media {
         options: ReadOptions,
     ) -> Result<MediaList, ApiError> {
         self.reads
-            .on_database(db, options, move |readers, db, _| readers.metadata.media_list(db, after.as_deref(), limit))
+            .on_database(db, options, move |readers, db, token| {
+                readers.metadata.media_list(db, after.as_deref(), limit, token)
+            })
             .await
     }
 
@@ -56,8 +58,8 @@ impl Media {
     /// Returns `media-not-found` or `db-not-found`, or fails if the cluster is unavailable.
     pub async fn info(&self, db: DatabaseName, file_id: FileId, options: ReadOptions) -> Result<MediaFile, ApiError> {
         self.reads
-            .on_database(db, options, move |readers, db, _| {
-                let row = readers.metadata.media(db, &file_id)?;
+            .on_database(db, options, move |readers, db, token| {
+                let row = readers.metadata.media(db, &file_id, token)?;
                 let Some((info, digest)) = row else {
                     let detail = format!("database {db} has no media file {:?}", file_id.as_str());
                     return Err(Rejection::new(Code::MediaNotFound, detail));

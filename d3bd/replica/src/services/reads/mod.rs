@@ -67,7 +67,7 @@ impl Reads {
     ///
     /// Returns `db-not-found`, or fails if the cluster is unavailable.
     pub async fn info(&self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
-        self.on_database(db, options, move |readers, db, _| readers.metadata.database(db)).await
+        self.on_database(db, options, move |readers, db, token| readers.metadata.database(db, token)).await
     }
 
     /// Describes a statement's parameters and columns without running it.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use d3b::api::{RequestKind, RunningRequest, WaitState};
 use d3b::{DatabaseName, OperationResult, Outcome, RowSink, SinkClosed, Slot, Ticket, ValueRef, lock};
 use d3b_driver::transactions::TransactionId;
+use d3b_engine::reader::CpuAccount;
 
 use super::client::{self, ClientRequest};
 
@@ -128,6 +129,11 @@ impl RunningStatement {
         let age = Duration::from_millis(d3b::time::now_ms().saturating_sub(time_ms));
         let started_at = statement.started_at.checked_sub(age).unwrap_or(statement.started_at);
         RunningStatement { started_at, since_ms: time_ms.into(), ..statement }
+    }
+
+    /// The account that its SQL is charged to.
+    pub fn account(&self) -> CpuAccount {
+        self.request.as_ref().map(|request| request.cpu.clone()).unwrap_or_default()
     }
 
     pub fn set_state(&self, state: WaitState) {

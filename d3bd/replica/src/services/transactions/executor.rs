@@ -18,7 +18,7 @@ use d3b_driver::transactions::{
 };
 use d3b_driver::{Event, LockFailure, LockGrant, LockOwner, LockRequest};
 use d3b_engine::overlay::{Overlay, StepResult, name_lost};
-use d3b_engine::reader::{Demand, Inspection, timed_out};
+use d3b_engine::reader::{CancelToken, Demand, Inspection, timed_out};
 use d3b_paxos::types::Ticks;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -496,8 +496,7 @@ impl Request {
                 let mut overlay = opened.take().expect("an overlay is opened before it is adopted");
                 debug_assert!(self.workspace.overlay_permit.is_some(), "every overlay holds a permit");
                 overlay.set_limits(executor.writes.limits);
-                overlay
-                    .charge_to(self.workspace.listed.request.as_ref().map(|it| it.cpu.clone()).unwrap_or_default())?;
+                overlay.charge_to(self.workspace.listed.account())?;
                 if let Some(began) = self.workspace.transaction().filter(|it| !it.steps.is_empty()).map(|it| it.began) {
                     let time_max = (instant(deadline) + extension).saturating_duration_since(Instant::now());
                     let abandoned = CancellationToken::new().drop_guard();
@@ -524,7 +523,7 @@ impl Request {
     /// Opens an overlay of the replica's current state.
     async fn open(&mut self, deadline: Instant) -> Result<Overlay, Rejection> {
         let executor = &self.executor;
-        let Workspace { db, options, overlay_permit, .. } = &mut *self.workspace;
+        let Workspace { db, options, overlay_permit, listed, .. } = &mut *self.workspace;
         if overlay_permit.is_none() {
             let deadline = deadline.min(Instant::now() + PERMIT_TIMEOUT);
             *overlay_permit = Some(Arc::new(executor.overlay_permits.wait(&options.client, 1, deadline).await?));
@@ -546,9 +545,10 @@ impl Request {
         let readers = executor.reads.readers.clone();
         let db = db.clone();
         let permit = overlay_permit.clone();
+        let token = CancelToken::until(deadline).charged_to(listed.account());
         let open = move || {
             let _permit = permit;
-            readers.overlays.begin(&db, foreign_keys, counters, execution)
+            readers.overlays.begin(&db, foreign_keys, counters, execution, &token)
         };
         blocking(open).await?
     }
