@@ -41,7 +41,9 @@ pub(super) fn ctl(auth: &AuthCluster, arguments: &str) -> Value {
 #[track_caller]
 pub(super) fn wait_listed(auth: &AuthCluster, kind: RequestKind, state: WaitState) -> RunningRequest {
     wait_for(&format!("top shows a {kind:?} in state {state:?}"), || {
-        let list: RequestList = serde_json::from_value(ctl(auth, "top --db shop")).unwrap();
+        // It fails while a replica is slow to respond.
+        let printed = run(auth.cluster.d3bctl().env("D3B_TOKEN", &auth.root).args(["top", "--db", "shop"]), "");
+        let list: RequestList = serde_json::from_str(&printed.out).unwrap_or_else(|_| panic!("{printed:?}"));
         list.requests.into_iter().find(|it| it.kind == kind && it.state == state)
     })
 }
@@ -142,6 +144,56 @@ fn shape_is_listed_and_ends_at_a_kill_or_the_maximum_timeout() {
     ctl(&auth, "limits shop --timeout-max 300ms");
     // Electric's clients retry this code.
     assert!(shape().expect_error(Code::NotReady).detail.contains("timed out"));
+}
+
+#[test]
+fn kill_ends_an_import_and_the_validation_of_an_upload() {
+    let auth = &AuthCluster::with(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, "200"));
+    let tenant = sign(&new_key(auth), &claims("shop", "admin"));
+    let rows = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500000) SELECT i FROM n";
+    let file = d3b_tests::sample::database_bytes(&format!("CREATE TABLE t AS {rows}"));
+    let import = json!({"table": "t", "options": {"create": true}}).to_string() + "\nx\n" + &"1\n".repeat(4_000_000);
+    for (method, path, body, text) in [("PUT", "file", file, "validate"), ("POST", "import", import.into(), "import")] {
+        let url = auth.cluster.replica(1).url(&format!("/v1/db/shop/{path}"));
+        let send = || auth.cluster.http.send(method, &url, &[("authorization", &*format!("Bearer {tenant}"))], body);
+        std::thread::scope(|scope| {
+            let request = scope.spawn(send);
+            let work = wait_listed(auth, RequestKind::Read, WaitState::Running);
+            assert!(work.statement.contains(text), "{work:?}");
+            ctl(auth, &format!("kill {}", work.id));
+            request.join().unwrap().expect_error(Code::Cancelled);
+        });
+        wait_until("the work has ended", || ctl(auth, "top")["requests"] == json!([]));
+    }
+    auth.sql(&tenant, "shop", "SELECT * FROM t").expect_error(Code::SqlError);
+}
+
+#[test]
+fn kill_ends_a_relayed_request() {
+    let (mut auth, tenant) = start(3);
+    // A replica with another SQLite version relays every request for a database.
+    let relaying = auth.cluster.replica_mut(3);
+    relaying.stop();
+    relaying.set_environment("D3B_TEST_RELEASES_AHEAD", "1");
+    relaying.start_ready();
+    wait_until("the replica is relaying", || {
+        auth.get(&auth.root, "/v1/cluster").json::<Value>()["replicas"][2]["relays"] == true
+    });
+    wait_until("it knows the key", || auth.send(3, &tenant, "GET", "/v1/session", &Value::Null).status == 200);
+    std::thread::scope(|scope| {
+        let read = scope.spawn(|| auth.send(3, &tenant, "POST", "/v1/db/shop/query", &json!({"sql": ENDLESS})));
+        let id = wait_listed(&auth, RequestKind::Read, WaitState::Running).id;
+        auth.send(3, &auth.root, "DELETE", &format!("/v1/requests/{id}?cluster=true"), &Value::Null).expect(200);
+        read.join().unwrap().expect_error(Code::Cancelled);
+    });
+}
+
+#[test]
+fn kill_reports_a_replica_that_it_could_not_ask() {
+    let (mut auth, _) = start(3);
+    auth.cluster.replica_mut(3).stop();
+    let printed = run(auth.cluster.d3bctl().env("D3B_TOKEN", &auth.root).args(["kill", "1-unknown"]), "");
+    assert!(printed.code == 8 && printed.errors.contains("may not have been cancelled"), "{printed:?}");
 }
 
 #[test]
