@@ -132,6 +132,15 @@ fn rollback_cancels_the_replay_of_a_transaction() {
 const LONG: &str = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 15000000) \
     SELECT i FROM n WHERE i % 3000000 = 0";
 
+#[test]
+fn timeout_during_compilation_is_not_reported_as_a_lost_quorum() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    let sql = format!("SELECT ({LASTING}) IN ({}0)", "(SELECT x FROM t), ".repeat(5_000));
+    replica.post("/v1/db/shop/query?timeout=1ms", &json!({ "sql": sql })).expect_error(Code::RequestTimeout);
+}
+
 /// Returning `request-timeout` would keep the client from trying other replicas, which could serve the read.
 #[test]
 fn lagging_replica_reports_unavailable_instead_of_timeout() {

@@ -43,6 +43,12 @@ pub struct Queries {
     pub(crate) streams: PermitPool,
 }
 
+/// Whether a statement that could not be classified might succeed once this replica has caught up. After a timeout, there is no time
+/// for a read index, and its failure would be reported as a lost quorum.
+fn may_be_due_to_lag(rejection: &Rejection) -> bool {
+    !matches!(rejection.code, Code::StatementDenied | Code::Overloaded | Code::RequestTimeout)
+}
+
 impl Queries {
     /// Runs one statement, using SQLite to classify it as a read or a write. `write` is called only if needed.
     ///
@@ -93,7 +99,7 @@ impl Queries {
         write: &WriteOptions,
         listed: &mut Option<Listed>,
     ) -> Result<Kind, ApiError> {
-        if matches!(rejection.code, Code::StatementDenied | Code::Overloaded) {
+        if !may_be_due_to_lag(&rejection) {
             return Err(about(db, rejection));
         }
         self.reads.wait_until_fresh(read, Some(db)).await?;
@@ -157,7 +163,7 @@ impl Queries {
                 Err(ApiError::new(Code::MethodNotAllowed, "cannot execute a write on a read-only route")
                     .with_hint(format!("send it with POST /v1/db/{}/query", db.in_path())))
             }
-            Err(rejection) if rejection.code == Code::Overloaded => Err(about(&db, rejection)),
+            Err(rejection) if !may_be_due_to_lag(&rejection) => Err(about(&db, rejection)),
             // Let the query report the error, since this replica may just have been lagging.
             Ok(Kind::Read) | Err(_) => self.query(db, statement, options, sink, listed).await,
         }
