@@ -109,6 +109,39 @@ fn kill_and_suspension_end_a_cursor_that_is_not_being_fetched() {
 }
 
 #[test]
+fn large_writes_queue_outside_the_log_and_a_commit_passes_them() {
+    let options = ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s").flag("--request-timeout", "600s");
+    let auth = &AuthCluster::with(options.environment("D3B_TEST_WINDOW_PAUSE", "3600000"));
+    let tenant = &sign(&new_key(auth), &claims("shop", "writer"));
+    let insert = &json!({"sql": "INSERT INTO orders(user, total) VALUES(1, 4111 + 0 * length(?))", "args": ["x".repeat(400_000)]});
+    let send = |parameters: &str| auth.send(1, tenant, "POST", &format!("/v1/db/shop/query?{parameters}"), insert);
+    let id = begin(auth, 1, tenant).expect(201).json::<OpenedTransaction>().transaction;
+    send(&format!("transaction={id}")).expect(200);
+    std::thread::scope(|scope| {
+        let writes: Vec<_> = (0..5).map(|_| scope.spawn(|| send("timeout=600s"))).collect();
+        wait_until("two writes fill the window", || {
+            let list: RequestList = auth.get(&auth.root, "/v1/requests").expect(200).json();
+            let count =
+                |state| list.requests.iter().filter(|it| it.kind == RequestKind::Write && it.state == state).count();
+            [WaitState::LockWait, WaitState::Queued].map(count) == [2, 3]
+        });
+        send("timeout=2s").expect_error(Code::Busy);
+        let large = format!("UPDATE orders SET total = length('{}')", "x".repeat(400_000));
+        let requests = ["PRAGMA busy_timeout = 0", &large].map(|sql| json!({"type": "execute", "stmt": {"sql": sql}}));
+        let impatient = auth.send(1, tenant, "POST", "/v1/db/shop/v3/pipeline", &json!({"requests": requests}));
+        assert_eq!(impatient.expect(200).json::<Value>()["results"][1]["error"]["code"], "SQLITE_BUSY");
+        ctl(auth, &format!("kill {}", wait_listed(auth, RequestKind::Write, WaitState::Queued).id));
+        let other = json!({"sql": "CREATE TABLE large AS SELECT ?", "args": insert["args"]});
+        auth.send(1, &auth.root, "POST", "/v1/db/other/query", &other).expect(200);
+        auth.send(1, tenant, "POST", &format!("/v1/db/shop/transactions/{id}/commit"), &json!({})).expect(200);
+        let mut statuses: Vec<_> = writes.into_iter().map(|write| write.join().unwrap().status).collect();
+        statuses.sort_unstable();
+        assert_eq!(statuses, [200, 200, 200, 200, 409]);
+    });
+    assert_eq!(auth.sql(tenant, "shop", COUNT).rows(), json!([[5]]));
+}
+
+#[test]
 fn statement_is_listed_before_it_is_compiled() {
     let (auth, tenant) = &start(1);
     let reads = || auth.get(&auth.root, "/v1/db/shop").json::<DatabaseInfo>().usage.reads;

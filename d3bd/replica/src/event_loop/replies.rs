@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard};
 use d3b::{Outcome, Serial, Slot, Ticket};
 use foldhash::HashMap;
 use scopeguard::ScopeGuard;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::storage::blobs::BlobPin;
 use crate::tasks::fair_share::Permit;
@@ -16,8 +16,13 @@ type WriteResult = Result<(Slot, Outcome), WriteFailure>;
 /// A write awaiting the driver's reply.
 type ExpectedWrite = (oneshot::Sender<WriteResult>, HeldForWrite);
 
-/// The blob pin and the permit that a write holds until the driver replies, even if the client disconnects.
-type HeldForWrite = (Option<BlobPin>, Option<Permit>);
+/// What a write holds until the driver replies, even if the client disconnects.
+#[derive(Debug, Default)]
+pub(crate) struct HeldForWrite {
+    pub _pin: Option<BlobPin>,
+    pub _memory: Option<Permit>,
+    pub _window: Option<OwnedSemaphorePermit>,
+}
 
 #[derive(Debug, Default)]
 struct PendingWrites {
@@ -163,12 +168,12 @@ mod tests {
     #[tokio::test]
     async fn close_wakes_all_waiters() {
         let replies = Replies::default();
-        let write = replies.expect_write(Ticket(1), (None, None));
+        let write = replies.expect_write(Ticket(1), HeldForWrite::default());
         let read = replies.reads.expect(Ticket(2));
         replies.close();
         assert!(write.await.is_err());
         assert_eq!(read.await, None);
-        assert!(replies.expect_write(Ticket(3), (None, None)).await.is_err());
+        assert!(replies.expect_write(Ticket(3), HeldForWrite::default()).await.is_err());
         assert_eq!(replies.reads.expect(Ticket(4)).await, None);
     }
 }

@@ -1,5 +1,6 @@
 //! Enforces the limits of databases on new work. It never affects a write that is already in the log.
 
+use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -7,6 +8,7 @@ use std::time::{Duration, Instant};
 use d3b::api::limits::Limits;
 use d3b::{ApiError, Code, DatabaseName, lock};
 use foldhash::HashMap;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::request::client::{self, DatabasePermit};
 use super::request::errors::throttled;
@@ -14,12 +16,16 @@ use crate::metrics;
 
 /// A database that has been idle may use its rate for this long at once.
 const BURST: Duration = Duration::from_secs(1);
-/// The longest pause of a statement. It is well below the default time for which a transaction may leave its lock idle.
+/// The longest pause of a statement, or of a write whose window is stalled. It is well below the default time for which a transaction may leave its lock idle.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// A name with a quota may store this many idempotency keys in the catalogue at once, and then one per interval. They last 27 hours.
 const CATALOGUE_KEYS: u32 = 10_000;
 const CATALOGUE_KEY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The size of the large writes that this replica has in flight for one database. They are applied one at a time, so more would only
+/// form a queue in the log, which all databases share.
+const WINDOW_BYTES: usize = 1 << 20;
 
 /// The load of the databases that have recently been checked against a limit.
 #[derive(Default)]
@@ -35,6 +41,10 @@ struct DatabaseLoad {
     paced_at: Instant,
     /// Like `due_at`, for keys in the catalogue.
     keyed_at: Instant,
+    /// The unused part of [`WINDOW_BYTES`].
+    window: Arc<Semaphore>,
+    /// When a write last entered the window.
+    entered_at: Instant,
 }
 
 impl Limiter {
@@ -82,12 +92,38 @@ impl Limiter {
         ))
     }
 
+    /// Waits until a write of `bytes` fits into its database's [window](WINDOW_BYTES), or for a larger one, until that is empty.
+    ///
+    /// This only paces writes, and refuses none. It returns `None` at `until`, or once no write has entered for [`PAUSE_MAX`]: those
+    /// in the window are then probably waiting for a lock, a file or a slow statement.
+    pub(crate) async fn enter_window(
+        &self,
+        db: &DatabaseName,
+        bytes: usize,
+        until: Instant,
+    ) -> Option<OwnedSemaphorePermit> {
+        let pause_max = d3b::test_override("D3B_TEST_WINDOW_PAUSE").map_or(PAUSE_MAX, Duration::from_millis);
+        let give_up_at = || until.min(self.with_load(db, |load, _| load.entered_at) + pause_max);
+        let window = self.with_load(db, |load, _| Arc::clone(&load.window));
+        let mut entering = pin!(window.acquire_many_owned(bytes.min(WINDOW_BYTES) as u32));
+        loop {
+            match tokio::time::timeout_at(give_up_at().into(), &mut entering).await {
+                Ok(permit) => {
+                    self.with_load(db, |load, now| load.entered_at = now);
+                    return permit.ok();
+                }
+                Err(_) if Instant::now() >= give_up_at() => return None,
+                Err(_) => {}
+            }
+        }
+    }
+
     fn with_load<T>(&self, db: &DatabaseName, change: impl FnOnce(&mut DatabaseLoad, Instant) -> T) -> T {
         let now = Instant::now();
         let mut databases = lock(&self.databases);
         // Only before the map would grow, to amortize the cost.
         if databases.len() == databases.capacity() {
-            databases.retain(|_, load| load.in_progress() > 0 || load.paced_at.max(load.keyed_at) > now);
+            databases.retain(|_, load| load.is_in_use(now));
         }
         change(databases.entry(db.clone()).or_insert_with(|| DatabaseLoad::new(now)), now)
     }
@@ -95,7 +131,12 @@ impl Limiter {
 
 impl DatabaseLoad {
     fn new(now: Instant) -> DatabaseLoad {
-        DatabaseLoad { permit: Arc::default(), due_at: now, paced_at: now, keyed_at: now }
+        let window = Arc::new(Semaphore::new(WINDOW_BYTES));
+        DatabaseLoad { permit: Arc::default(), due_at: now, paced_at: now, keyed_at: now, window, entered_at: now }
+    }
+
+    fn is_in_use(&self, now: Instant) -> bool {
+        self.in_progress() > 0 || self.paced_at.max(self.keyed_at) > now || Arc::strong_count(&self.window) > 1
     }
 
     fn admit_key(&mut self, burst: u32, now: Instant) -> bool {
@@ -166,5 +207,22 @@ mod tests {
         let limits = Limits { rate: Some(2), ..Limits::default() };
         let is_admitted = |ms| load.admit(limits, now + Duration::from_millis(ms)).is_ok();
         assert_eq!([0, 499, 500].map(is_admitted), [true, false, true]);
+    }
+
+    #[tokio::test]
+    async fn write_waits_for_a_full_window_only_while_it_moves() {
+        let limiter = Limiter::default();
+        let [shop, other] = ["shop", "other"].map(|name| name.parse::<DatabaseName>().unwrap());
+        let far = Instant::now() + Duration::from_secs(3_600);
+        let oversized = limiter.enter_window(&shop, 8 * WINDOW_BYTES, far).await;
+        assert!(oversized.is_some() && limiter.enter_window(&other, WINDOW_BYTES, far).await.is_some());
+        assert!(limiter.with_load(&shop, |load, _| load.is_in_use(far)));
+        assert!(limiter.enter_window(&shop, 1, Instant::now()).await.is_none());
+        limiter.with_load(&shop, |load, _| load.entered_at = far);
+        let (next, ()) =
+            tokio::join!(biased; limiter.enter_window(&shop, WINDOW_BYTES, far), async { drop(oversized) });
+        assert!(next.is_some());
+        let stalled = tokio::time::timeout(Duration::from_secs(60), limiter.enter_window(&shop, 1, far));
+        assert!(stalled.await.unwrap().is_none());
     }
 }

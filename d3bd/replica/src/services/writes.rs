@@ -32,10 +32,11 @@ use super::request::errors::{EXPIRY_RETRY_AFTER, about, busy, throttled, unavail
 use super::request::options::{ReadOptions, WriteOptions};
 use super::request::statements::{StatementKind, TEXT_BYTES_MAX};
 use crate::error::stopping;
+use crate::event_loop::replies::HeldForWrite;
 use crate::storage::blobs::BlobStore;
 use crate::tasks::fair_share::{Permit, PermitPool};
 
-/// Commands up to this size, in bytes, are exempt from [`Writes::memory`].
+/// Commands up to this size, in bytes, are exempt from [`Writes::memory`] and from their database's window.
 const SMALL_WRITE: usize = 16 << 10;
 
 /// A batch with more statements waits for the write lock without asking whether it needs to.
@@ -260,7 +261,6 @@ impl Writes {
                 Some(statements) => !Box::pin(self.are_no_ops(&db, statements, options.deadline)).await,
                 None => true,
             };
-        let busy_until = waits_for_lock.then(|| self.driver.clock.ticks(busy_until));
         let ticket = self.driver.ticket();
         let origin = self.driver.origin(ticket);
         let unsent = self.driver.replies.unsent(ticket);
@@ -278,6 +278,9 @@ impl Writes {
         let scope = operation.key_scope();
         let stored = (!has_serial).then(|| key.clone());
         let text = excerpt(&operation, TEXT_BYTES_MAX);
+        // The writes in the window may be waiting for the lock, so a commit does not wait for them.
+        let may_queue =
+            waits_for_lock && !matches!(operation, Operation::Database(_, DatabaseOperation::Transaction(_)));
         let keyed = KeyedOperation { key, request: options.request, operation };
         let limits = self.limits.stamp();
         let counters = options.counters;
@@ -285,16 +288,28 @@ impl Writes {
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
         let running = self.reads.statements.begin(&db, StatementKind::Write(ticket), text);
         let request = running.request.as_deref();
-        let permit = tokio::select! {
+        let admit = async {
+            let window = if may_queue && command.len() > SMALL_WRITE {
+                // Half of the time is left for the write.
+                let until = Instant::now() + options.deadline.saturating_duration_since(Instant::now()) / 2;
+                Box::pin(self.limiter.enter_window(&db, command.len(), until.min(busy_until))).await
+            } else {
+                None
+            };
+            let memory = self.admit_write(&db, &executor, command.len().max(statement_bytes), options.deadline).await?;
+            Ok((window, memory))
+        };
+        let admitted = tokio::select! {
             biased;
-            permit = self.admit_write(&db, &executor, command.len().max(statement_bytes), options.deadline) => permit,
+            admitted = admit => admitted,
             () = client::gone(request) => Err(about(&db, client::check(request).err().unwrap_or_else(client::stopped_waiting))),
         };
-        let permit = permit.inspect_err(|_| running.is_withdrawn.store(true, Ordering::Relaxed))?;
+        let (_window, _memory) = admitted.inspect_err(|_| running.is_withdrawn.store(true, Ordering::Relaxed))?;
         running.set_state(WaitState::Committing);
         self.driver.check_disk_space(need, command.len())?;
-        let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
-        let reply = self.driver.replies.expect_write(ticket, (pin, permit));
+        let _pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
+        let busy_until = waits_for_lock.then(|| self.driver.clock.ticks(busy_until));
+        let reply = self.driver.replies.expect_write(ticket, HeldForWrite { _pin, _memory, _window });
         self.driver.send(Event::Write(WriteRequest {
             ticket,
             command,
@@ -391,8 +406,8 @@ impl Writes {
     /// Ensures that a majority has a blob. Each replica keeps it for the grace period.
     pub(crate) async fn hold(&self, blob: BlobReference, deadline: Instant) -> Result<(), ApiError> {
         let ticket = self.driver.ticket();
-        let pin = self.blobs.pin_uploaded(&blob)?;
-        let reply = self.driver.replies.expect_write(ticket, (Some(pin), None));
+        let held = HeldForWrite { _pin: Some(self.blobs.pin_uploaded(&blob)?), ..HeldForWrite::default() };
+        let reply = self.driver.replies.expect_write(ticket, held);
         let deadline = self.driver.clock.ticks(deadline);
         let request = WriteRequest {
             ticket,
