@@ -72,7 +72,7 @@ impl CancelToken {
         work: impl FnOnce() -> Result<T, Rejection>,
     ) -> Result<T, Rejection> {
         let (result, report) = self.meter().with_retained(retained).context().run(work);
-        // d3b's own statements report a limit as this replica's lack of memory.
+        // At a memory limit, d3b's own statements fail with `not-ready`, as if the replica were out of memory.
         result.map_err(|error| {
             let limit = report.allocation_failure.filter(|_| error.code == Code::NotReady);
             limit.and_then(Failure::rejection).unwrap_or(error)
