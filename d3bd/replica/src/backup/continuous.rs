@@ -34,7 +34,7 @@ use crate::settings::BackupSettings;
 use crate::storage::blobs::FetchError;
 use crate::storage::entry_blobs::blobs_needed_by;
 use crate::storage::snapshot::{PublishedSnapshot, Reservation};
-use crate::tasks::blocking::wait_for_task;
+use crate::tasks::blocking::{lower_priority, wait_for_task};
 use crate::tasks::process::Stop;
 use crate::tasks::worker::{Next, StepFailure, Worker};
 
@@ -175,7 +175,7 @@ struct TermState {
 
 impl Term {
     fn run(self: Arc<Term>) {
-        d3b_engine::ThreadPriority::of_this_thread().lower(2);
+        lower_priority(2);
         let term = Arc::clone(&self);
         let thread = d3b::thread::Builder::new("d3bd-retention").stack_size(d3b_engine::STACK_BYTES);
         if let Err(error) = thread.spawn(move || term.keep()) {
@@ -253,7 +253,7 @@ impl Term {
     }
 
     fn keep(self: Arc<Term>) {
-        d3b_engine::ThreadPriority::of_this_thread().lower(10);
+        lower_priority(10);
         let settled = self.backups.backup.status().map_or(0, |status| status.settled);
         let mut retention_task = RetentionTask::new(self.settings.keep.as_millis() as u64, settled);
         let round = ROUND.min(self.settings.keep / 4);

@@ -22,7 +22,7 @@ use crate::tasks::mailbox::{After, Handler};
 use crate::tasks::process::Clock;
 use effects::EffectRunner;
 
-/// Maximum age of the published status. Changes to its [outline](DriverStatus::outline) are published immediately.
+/// A published status of this age is replaced at the next event. Changes to its [outline](DriverStatus::outline) are published immediately.
 const STATUS_AGE_MAX: Ticks = Ticks(10);
 /// How often to signal liveness to the hosting process.
 const ALIVE_INTERVAL: Ticks = Ticks(1_000);

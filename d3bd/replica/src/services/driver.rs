@@ -72,8 +72,8 @@ impl DriverClient {
         }
     }
 
-    /// Returns the driver's current status. Forces a publish, because the published status can be a few milliseconds
-    /// old.
+    /// Returns the driver's current status. Forces a publish, because the published status can be about one heartbeat
+    /// old. A low-priority thread gets the published status: see [`crate::tasks::mailbox`].
     pub(crate) fn status(&self) -> Arc<DriverStatus> {
         self.events.publish();
         Arc::clone(&self.status.borrow())

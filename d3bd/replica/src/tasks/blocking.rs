@@ -1,5 +1,7 @@
 //! Runs blocking work, such as file I/O, off the async threads.
 
+use std::cell::Cell;
+
 use d3b::{ApiError, Code, Rejection};
 use futures_util::future::{MapErr, TryFutureExt as _};
 use tokio::sync::oneshot;
@@ -67,7 +69,10 @@ pub async fn blocking_future<T: Send + 'static>(
 /// nor delays process exit. The caller must limit concurrency.
 pub(crate) fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
     let (sender, result) = oneshot::channel();
-    let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(LOWERED.with(|()| work()))));
+    let work: Box<dyn FnOnce() + Send> = Box::new(move || {
+        lower_priority(BACKGROUND_NICENESS);
+        drop(sender.send(work()));
+    });
     if let Err(error) = d3b::thread::Builder::new("d3bd-bucket").spawn(work) {
         tracing::error!(%error, "cannot spawn a thread");
     }
@@ -91,22 +96,29 @@ pub(crate) fn wait_for_task<T: Send + 'static>(
 /// Takes a boxed closure, so that Tokio's large task code is instantiated only once.
 fn start(work: Box<dyn FnOnce() + Send>) {
     drop(tokio::task::spawn_blocking(|| {
-        lower_priority();
+        lower_priority(BACKGROUND_NICENESS);
         work();
     }));
 }
 
 /// Niceness of blocking threads (see `nice(1)`), so that consensus and short requests take priority over long-running
 /// work.
-const NICENESS: i32 = 5;
+pub(crate) const BACKGROUND_NICENESS: i32 = 5;
 
 thread_local! {
-    static LOWERED: () = d3b_engine::ThreadPriority::of_this_thread().lower(NICENESS);
+    static IS_LOWERED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Gives the current thread the priority of the blocking pool. Only the first call on a thread has an effect.
-pub(crate) fn lower_priority() {
-    LOWERED.with(|()| ());
+/// Sets the niceness of the current thread. Only the first call on a thread has an effect.
+pub(crate) fn lower_priority(niceness: i32) {
+    if !IS_LOWERED.replace(true) {
+        d3b_engine::ThreadPriority::of_this_thread().lower(niceness);
+    }
+}
+
+/// Whether the current thread has called [`lower_priority`].
+pub(crate) fn has_low_priority() -> bool {
+    IS_LOWERED.get()
 }
 
 /// A future for the result of [`blocking`].

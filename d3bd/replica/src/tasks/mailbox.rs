@@ -3,6 +3,9 @@
 //! The handler takes microseconds, less than it would take to wake a thread. The mailbox also has its own thread, which
 //! runs the handler when a timer is due and takes over from a sender that has run it [`CALLS_MAX`] times.
 //!
+//! A thread with a [low priority](has_low_priority) never locks the handler. On a busy machine, it could be descheduled for longer than
+//! an election timeout while it holds the lock (priority inversion).
+//!
 //! Some kinds of events can be deferred. For example, new writes stay queued while the log is writing a batch, until an
 //! event of another kind arrives. Under load, the handler then receives many of them in one call.
 
@@ -15,6 +18,8 @@ use std::time::{Duration, Instant};
 
 use d3b::lock;
 use d3b::thread::JoinHandle;
+
+use super::blocking::has_low_priority;
 
 /// Maximum number of handler calls that a sender makes per event.
 const CALLS_MAX: u32 = 4;
@@ -138,8 +143,11 @@ impl<E: Send + 'static> Mailbox<E> {
         self.queue().events.len()
     }
 
-    /// Makes the handler publish its state now. Does nothing if the handler is not running.
+    /// Makes the handler publish its state now. Does nothing if the handler is not running, or on a thread with a low priority.
     pub(crate) fn publish(&self) {
+        if has_low_priority() {
+            return;
+        }
         if let Ok(mut running) = self.running.lock()
             && let Some(running) = running.as_mut()
         {
@@ -183,6 +191,7 @@ impl<E: Send + 'static> Mailbox<E> {
 
     /// Calls the handler while events are due, up to `calls_max` times. Wakes the mailbox's thread for the rest.
     fn call(&self, calls_max: u32) {
+        let calls_max = if has_low_priority() { 0 } else { calls_max };
         for _ in 0..calls_max {
             if !self.is_due() {
                 return;
@@ -261,6 +270,7 @@ mod tests {
     use std::sync::mpsc::{Receiver, Sender, channel};
 
     use super::*;
+    use crate::tasks::blocking::{BACKGROUND_NICENESS, lower_priority};
 
     const IMMEDIATE: u8 = 1;
     const DEFERRABLE: u8 = 2;
@@ -290,7 +300,9 @@ mod tests {
     }
 
     impl Handler<TestEvent> for Rounds {
-        fn publish(&mut self) {}
+        fn publish(&mut self) {
+            self.calls.fetch_add(1, Ordering::Relaxed);
+        }
 
         fn handle(&mut self, burst: VecDeque<TestEvent>) -> After {
             let call = self.calls.fetch_add(1, Ordering::Relaxed);
@@ -319,6 +331,17 @@ mod tests {
         let (start_round, round_starts) = channel();
         let work = Rounds { start_round, in_flight: Vec::new(), next: Vec::new(), calls: Arc::default(), busy: false };
         (Mailbox::new(10_000, kind), round_starts, work)
+    }
+
+    /// Gives a mailbox a thread that only reports its first wakeup.
+    fn watch_wakeup(mailbox: &Mailbox<TestEvent>) -> Receiver<()> {
+        let (woken, wakeup) = channel();
+        let sleeper = std::thread::spawn(move || {
+            std::thread::park();
+            woken.send(())
+        });
+        mailbox.thread.set(sleeper.thread().clone()).unwrap();
+        wakeup
     }
 
     /// A lost wakeup delays an event by up to [`SLEEP_MAX`]. The test sends enough sequential events that lost wakeups
@@ -360,18 +383,33 @@ mod tests {
     #[test]
     fn publishing_hands_over_events_that_it_held_up() {
         let (mailbox, _round_starts, work) = rounds();
-        let (woken, wakeup) = channel();
-        let sleeper = std::thread::spawn(move || {
-            std::thread::park();
-            woken.send(())
-        });
-        mailbox.thread.set(sleeper.thread().clone()).unwrap();
+        let wakeup = watch_wakeup(&mailbox);
         let mut running = lock(&mailbox.running);
         *running = Some(RunningHandler { handler: Box::new(work), wakes_at: Instant::now() });
         mailbox.send(TestEvent::Ended);
         drop(running);
         mailbox.publish();
         wakeup.recv_timeout(Duration::from_secs(60)).expect("the mailbox's thread is woken");
+    }
+
+    #[test]
+    fn low_priority_thread_leaves_the_handler_to_the_mailbox_thread() {
+        let (mailbox, _round_starts, work) = rounds();
+        let calls = Arc::clone(&work.calls);
+        let wakeup = watch_wakeup(&mailbox);
+        *lock(&mailbox.running) = Some(RunningHandler { handler: Box::new(work), wakes_at: Instant::now() });
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                lower_priority(BACKGROUND_NICENESS);
+                mailbox.send(TestEvent::Ended);
+                mailbox.try_send(TestEvent::Ended).unwrap();
+                mailbox.publish();
+            });
+        });
+        assert_eq!((calls.load(Ordering::Relaxed), mailbox.len()), (0, 2));
+        wakeup.recv_timeout(Duration::from_secs(60)).expect("the mailbox's thread is woken");
+        mailbox.publish();
+        assert_eq!(calls.load(Ordering::Relaxed), 1);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::error::stopping;
 use crate::fatal::ReplicaError;
 use crate::services::reads::Reads;
 use crate::storage::blobs::{BlobStore, Census, MediaBucket};
-use crate::tasks::blocking::lower_priority;
+use crate::tasks::blocking::{BACKGROUND_NICENESS, lower_priority};
 use crate::tasks::process::Stop;
 use crate::tasks::worker::{Next, Step, Worker};
 
@@ -65,7 +65,7 @@ pub(crate) fn spawn(
 
 impl MediaMover {
     fn step(&mut self, interval: Duration) -> Step {
-        lower_priority();
+        lower_priority(BACKGROUND_NICENESS);
         // Ending the step without a round would report a failing bucket as healthy.
         let (started_at, census) = loop {
             match (SystemTime::now(), self.census()) {
