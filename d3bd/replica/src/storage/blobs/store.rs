@@ -37,11 +37,11 @@ pub struct BlobStore {
 struct StoreState {
     directory: PathBuf,
     temporary: PathBuf,
-    /// Pin count of each blob. Pinned blobs are not collected.
-    ///
-    /// The lock is also held while a blob is removed, installed or touched. Otherwise a blob that looks old could be
-    /// removed right after its upload was acknowledged.
+    /// Pin count of each blob. Pinned blobs are not collected. The event loop drops pins, so this is never locked during file I/O.
     pins: Mutex<BTreeMap<Digest, usize>>,
+    /// Held to pin, remove, install or touch a blob. Otherwise a blob that looks old could be removed right
+    /// after its upload was acknowledged. It is locked before `pins`.
+    files: Mutex<()>,
     chunks: ChunkCache,
     has_missing: AtomicBool,
     bucket: OnceLock<Arc<MediaBucket>>,
@@ -121,8 +121,12 @@ impl BlobStore {
     /// Removes the local copy of a file that is safe in the bucket, unless it is pinned or still in its grace period at
     /// `now`.
     pub(crate) fn evict(&self, digest: &Digest, grace: Duration, now: SystemTime) -> bool {
-        let pins = lock(&self.shared.pins);
-        !pins.contains_key(digest) && self.remove_if_old(&self.location(digest), grace, now).is_some()
+        let _guard = lock(&self.shared.files);
+        !self.is_pinned(digest) && self.remove_if_old(&self.location(digest), grace, now).is_some()
+    }
+
+    fn is_pinned(&self, digest: &Digest) -> bool {
+        lock(&self.shared.pins).contains_key(digest)
     }
 
     /// A directory for files that need not outlive this process.
@@ -134,6 +138,7 @@ impl BlobStore {
     /// Pins a blob against garbage collection. The blob need not exist yet.
     #[must_use]
     pub fn pin(&self, digest: &Digest) -> BlobPin {
+        let _guard = lock(&self.shared.files);
         *lock(&self.shared.pins).entry(*digest).or_default() += 1;
         BlobPin { shared: Arc::clone(&self.shared), digest: *digest }
     }
@@ -234,7 +239,7 @@ impl BlobStore {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         // The blocks of a replaced file are freed when this is closed, after the unlock.
         let _replaced = File::open(to);
-        let _guard = lock(&self.shared.pins);
+        let _guard = lock(&self.shared.files);
         std::fs::rename(from, to)
     }
 
@@ -277,7 +282,7 @@ impl BlobStore {
     /// Fails if the file cannot be touched or synced.
     pub fn renew(&self, digest: &Digest) -> io::Result<bool> {
         let file = {
-            let _guard = lock(&self.shared.pins);
+            let _guard = lock(&self.shared.files);
             let Some(file) = if_exists(self.open_file(digest))? else { return Ok(false) };
             file.set_modified(SystemTime::now())?;
             file
@@ -328,8 +333,8 @@ impl BlobStore {
                     (false, Ok(digest)) => referenced(digest),
                     (false, Err(_)) => true,
                 };
-                let pins = lock(&self.shared.pins);
-                let wanted = wanted || digest.is_ok_and(|digest| pins.contains_key(&digest));
+                let _guard = lock(&self.shared.files);
+                let wanted = wanted || digest.is_ok_and(|digest| self.is_pinned(&digest));
                 if !wanted && let Some(bytes) = self.remove_if_old(&entry.path(), grace, now) {
                     collected.count += 1;
                     collected.bytes += bytes;
@@ -440,6 +445,20 @@ mod tests {
 
     fn temporary_files(store: &BlobStore) -> usize {
         std::fs::read_dir(store.temporary_directory()).unwrap().count()
+    }
+
+    #[test]
+    fn unpinning_does_not_wait_for_file_operations() {
+        let (_directory, store) = store();
+        let (blob, pin) = store.put(b"photo").unwrap();
+        let _in_progress = lock(&store.shared.files);
+        let (unpinned, done) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            drop(pin);
+            unpinned.send(())
+        });
+        done.recv_timeout(Duration::from_secs(60)).expect("the pin is dropped");
+        assert!(!store.is_pinned(&blob.digest));
     }
 
     #[test]
