@@ -108,23 +108,52 @@ fn kill_and_suspension_end_a_cursor_that_is_not_being_fetched() {
     }
 }
 
+/// An insert whose argument has `bytes`.
+fn padded_insert(bytes: usize) -> Value {
+    json!({"sql": "INSERT INTO orders(user, total) VALUES(1, 4111 + 0 * length(?))", "args": ["x".repeat(bytes)]})
+}
+
+/// Waits until `at_lock` writes wait for the lock, and `queued` others for their window.
+fn wait_for_writes(auth: &AuthCluster, at_lock: usize, queued: usize) {
+    wait_until(&format!("{at_lock} writes wait for the lock and {queued} are queued"), || {
+        let list: RequestList = auth.get(&auth.root, "/v1/requests").expect(200).json();
+        let count =
+            |state| list.requests.iter().filter(|it| it.kind == RequestKind::Write && it.state == state).count();
+        [WaitState::LockWait, WaitState::Queued].map(count) == [at_lock, queued]
+    });
+}
+
 #[test]
-fn large_writes_queue_outside_the_log_and_a_commit_passes_them() {
-    let options = ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s").flag("--request-timeout", "600s");
-    let auth = &AuthCluster::with(options.environment("D3B_TEST_WINDOW_PAUSE", "3600000"));
-    let tenant = &sign(&new_key(auth), &claims("shop", "writer"));
-    let insert = &json!({"sql": "INSERT INTO orders(user, total) VALUES(1, 4111 + 0 * length(?))", "args": ["x".repeat(400_000)]});
+fn stalled_window_releases_its_writes() {
+    let (auth, tenant) = &start(1);
+    let insert = &padded_insert(400_000);
     let send = |parameters: &str| auth.send(1, tenant, "POST", &format!("/v1/db/shop/query?{parameters}"), insert);
     let id = begin(auth, 1, tenant).expect(201).json::<OpenedTransaction>().transaction;
     send(&format!("transaction={id}")).expect(200);
     std::thread::scope(|scope| {
-        let writes: Vec<_> = (0..5).map(|_| scope.spawn(|| send("timeout=600s"))).collect();
-        wait_until("two writes fill the window", || {
-            let list: RequestList = auth.get(&auth.root, "/v1/requests").expect(200).json();
-            let count =
-                |state| list.requests.iter().filter(|it| it.kind == RequestKind::Write && it.state == state).count();
-            [WaitState::LockWait, WaitState::Queued].map(count) == [2, 3]
-        });
+        for _ in 0..5 {
+            scope.spawn(|| send("timeout=600s").expect(200));
+        }
+        wait_for_writes(auth, 5, 0);
+        auth.send(1, tenant, "POST", &format!("/v1/db/shop/transactions/{id}/commit"), &json!({})).expect(200);
+    });
+    assert_eq!(auth.sql(tenant, "shop", COUNT).rows(), json!([[6]]));
+}
+
+#[test]
+fn large_writes_queue_outside_the_log_but_files_and_commits_pass_them() {
+    let options = ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s").flag("--request-timeout", "600s");
+    let auth = &AuthCluster::with(options.environment("D3B_TEST_WINDOW_PAUSE", "3600000"));
+    let tenant = &sign(&new_key(auth), &claims("shop", "writer"));
+    let insert = &padded_insert(400_000);
+    let send = |parameters: &str| auth.send(1, tenant, "POST", &format!("/v1/db/shop/query?{parameters}"), insert);
+    let id = begin(auth, 1, tenant).expect(201).json::<OpenedTransaction>().transaction;
+    send(&format!("transaction={id}")).expect(200);
+    std::thread::scope(|scope| {
+        let mut writes: Vec<_> = (0..5).map(|_| scope.spawn(|| send("timeout=600s"))).collect();
+        wait_for_writes(auth, 2, 3);
+        writes.push(scope.spawn(|| auth.send(1, tenant, "POST", "/v1/db/shop/query", &padded_insert(9 << 20))));
+        wait_for_writes(auth, 3, 3);
         send("timeout=2s").expect_error(Code::Busy);
         let large = format!("UPDATE orders SET total = length('{}')", "x".repeat(400_000));
         let requests = ["PRAGMA busy_timeout = 0", &large].map(|sql| json!({"type": "execute", "stmt": {"sql": sql}}));
@@ -136,9 +165,9 @@ fn large_writes_queue_outside_the_log_and_a_commit_passes_them() {
         auth.send(1, tenant, "POST", &format!("/v1/db/shop/transactions/{id}/commit"), &json!({})).expect(200);
         let mut statuses: Vec<_> = writes.into_iter().map(|write| write.join().unwrap().status).collect();
         statuses.sort_unstable();
-        assert_eq!(statuses, [200, 200, 200, 200, 409]);
+        assert_eq!(statuses, [200, 200, 200, 200, 200, 409]);
     });
-    assert_eq!(auth.sql(tenant, "shop", COUNT).rows(), json!([[5]]));
+    assert_eq!(auth.sql(tenant, "shop", COUNT).rows(), json!([[6]]));
 }
 
 #[test]

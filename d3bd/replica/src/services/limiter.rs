@@ -16,7 +16,8 @@ use crate::metrics;
 
 /// A database that has been idle may use its rate for this long at once.
 const BURST: Duration = Duration::from_secs(1);
-/// The longest pause of a statement, or of a write whose window is stalled. It is well below the default time for which a transaction may leave its lock idle.
+/// The longest pause of a statement, or of a write whose window is stalled. It is well below the default time for which a
+/// transaction may leave its lock idle.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// A name with a quota may store this many idempotency keys in the catalogue at once, and then one per interval. They last 27 hours.

@@ -34,7 +34,7 @@ use super::request::statements::{StatementKind, TEXT_BYTES_MAX};
 use crate::error::stopping;
 use crate::event_loop::replies::HeldForWrite;
 use crate::storage::blobs::BlobStore;
-use crate::tasks::fair_share::{Permit, PermitPool};
+use crate::tasks::fair_share::PermitPool;
 
 /// Commands up to this size, in bytes, are exempt from [`Writes::memory`] and from their database's window.
 const SMALL_WRITE: usize = 16 << 10;
@@ -56,6 +56,15 @@ pub struct WriteResponse {
     pub slot: Slot,
     /// The idempotency key under which the outcome is stored. SQL sent without a key has no stored outcome.
     pub key: Option<IdempotencyKey>,
+}
+
+/// The size of a write, in bytes.
+#[derive(Debug, Clone, Copy)]
+struct WriteSize {
+    /// The size of its command in the log.
+    command: usize,
+    /// See [`Operation::statement_bytes`].
+    statements: usize,
 }
 
 /// Returns the statements of a short batch or script that may write, if they are all [conditional](Sql::is_conditional).
@@ -288,28 +297,19 @@ impl Writes {
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
         let running = self.reads.statements.begin(&db, StatementKind::Write(ticket), text);
         let request = running.request.as_deref();
-        let admit = async {
-            let window = if may_queue && command.len() > SMALL_WRITE {
-                // Half of the time is left for the write.
-                let until = Instant::now() + options.deadline.saturating_duration_since(Instant::now()) / 2;
-                Box::pin(self.limiter.enter_window(&db, command.len(), until.min(busy_until))).await
-            } else {
-                None
-            };
-            let memory = self.admit_write(&db, &executor, command.len().max(statement_bytes), options.deadline).await?;
-            Ok((window, memory))
-        };
+        let size = WriteSize { command: command.len(), statements: statement_bytes };
+        let admit = self.admit_write(&db, &executor, size, may_queue.then_some(busy_until), options.deadline);
         let admitted = tokio::select! {
             biased;
             admitted = admit => admitted,
             () = client::gone(request) => Err(about(&db, client::check(request).err().unwrap_or_else(client::stopped_waiting))),
         };
-        let (_window, _memory) = admitted.inspect_err(|_| running.is_withdrawn.store(true, Ordering::Relaxed))?;
+        let admission = admitted.inspect_err(|_| running.is_withdrawn.store(true, Ordering::Relaxed))?;
         running.set_state(WaitState::Committing);
         self.driver.check_disk_space(need, command.len())?;
-        let _pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
+        let pin = blob.map(|blob| self.blobs.pin_uploaded(&blob)).transpose()?;
         let busy_until = waits_for_lock.then(|| self.driver.clock.ticks(busy_until));
-        let reply = self.driver.replies.expect_write(ticket, HeldForWrite { _pin, _memory, _window });
+        let reply = self.driver.replies.expect_write(ticket, HeldForWrite { _pin: pin, ..admission });
         self.driver.send(Event::Write(WriteRequest {
             ticket,
             command,
@@ -441,14 +441,24 @@ impl Writes {
     }
 
     /// Applies backpressure to a write. Small writes need no permit, because the connection limit bounds their total
-    /// size.
+    /// size. With `paced_until`, a large write first waits for its database's window, until then at most.
     async fn admit_write(
         &self,
         db: &DatabaseName,
         executor: &DatabaseName,
-        bytes: usize,
+        size: WriteSize,
+        paced_until: Option<Instant>,
         deadline: Instant,
-    ) -> Result<Option<Permit>, ApiError> {
+    ) -> Result<HeldForWrite, ApiError> {
+        let window = match paced_until {
+            Some(until) if size.command > SMALL_WRITE => {
+                // Half of the time is left for the write.
+                let halfway = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
+                Box::pin(self.limiter.enter_window(db, size.command, until.min(halfway))).await
+            }
+            _ => None,
+        };
+        let bytes = size.command.max(size.statements);
         let is_large = bytes > SMALL_WRITE;
         let has_room = || !self.reads.readers.progress.is_crowded(db, executor, is_large);
         loop {
@@ -456,13 +466,13 @@ impl Writes {
                 self.reads.wait_for_engine(deadline, has_room).await.map_err(crowded)?;
             }
             if !is_large {
-                return Ok(None);
+                return Ok(HeldForWrite::default());
             }
             let kib = bytes.div_ceil(1 << 10) as u64;
             let permit = self.memory.wait(&client::current_client(), kib, deadline).await?;
             // The writes that held the permits may have filled the queues.
             if has_room() {
-                return Ok(Some(permit));
+                return Ok(HeldForWrite { _pin: None, _memory: Some(permit), _window: window });
             }
         }
     }
