@@ -189,13 +189,8 @@ impl ClusterView {
             cluster.corrupt.iter().take(NAMED_MAX).map(|it| it.id.parse().ok()).collect();
         let read = self.reads.look_up(move |readers| {
             let names: Vec<_> = ids.into_iter().map(|id| readers.catalogue.name_of(id?)).collect();
-            Ok((
-                names,
-                readers
-                    .metadata
-                    .database(&DatabaseName::catalogue(), &CancelToken::detached())
-                    .map_or(0, |info| info.size),
-            ))
+            let catalogue = readers.metadata.database(&DatabaseName::catalogue(), &CancelToken::detached());
+            Ok((names, catalogue.map_or(0, |info| info.size)))
         });
         let Ok((names, catalogue_bytes)) = read.await else { return };
         for (database, name) in cluster.corrupt.iter_mut().zip(names) {
