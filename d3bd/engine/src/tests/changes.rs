@@ -107,9 +107,7 @@ fn omits_rolled_back_changes() {
         // SQLite 3.54.1 failed this statement without rolling it back.
         ("DELETE FROM code WHERE id = '03'", vec![r#"code: - [Text("03")] + []"#.to_owned()]),
     ] {
-        let overlay =
-            lab.engine().readers().overlays.begin(&name("shop"), true, d3b::Counters::default(), EXECUTION, &soon());
-        let mut overlay = overlay.unwrap();
+        let mut overlay = lab.begin("shop", true);
         for text in [text, "INSERT INTO t(x) VALUES(NULL)"] {
             let step = overlay.run(
                 statement(text, vec![]),
@@ -149,9 +147,7 @@ fn records_column_names_at_time_of_change() {
     assert!(changes.schema);
     assert_eq!(columns_of(&changes, 0), "a=Integer(1) s=Integer(2)");
     assert_eq!(columns_of(&changes, 1), "b=Integer(2) s=Integer(3) c=Integer(3)");
-    let overlay =
-        lab.engine().readers().overlays.begin(&name("shop"), true, d3b::Counters::default(), EXECUTION, &soon());
-    let mut overlay = overlay.unwrap();
+    let mut overlay = lab.begin("shop", true);
     for text in [
         "SAVEPOINT s",
         "ALTER TABLE t RENAME COLUMN b TO gone",

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use d3b::ResultParts;
 use d3b::script::ScriptText;
-use d3b::{Counters, ResultParts};
 use rusqlite::Connection;
 
 use super::*;
@@ -36,8 +36,7 @@ fn lab_with(schema: &str) -> Lab {
 
 /// A transaction that is still open after these statements, whether or not they succeeded.
 fn overlay(lab: &mut Lab, statements: &[&str]) -> Overlay {
-    let mut overlay =
-        lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION, &soon()).unwrap();
+    let mut overlay = lab.begin("shop", true);
     for text in statements {
         let stamp = StepStamp { time_ms: 1, seed: 2 };
         let step = overlay.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60));

@@ -65,6 +65,7 @@ use d3b::{
 use tempfile::TempDir;
 
 use crate::database::Database;
+use crate::overlay::Overlay;
 use crate::reader::{CancelToken, Demand, Kind};
 use crate::{ApplyResult, Blobs, EXECUTION, Engine, Fatal, Fingerprint, Job, Options};
 use generated::rng::Rng;
@@ -390,6 +391,12 @@ impl Lab {
     /// The only value in the result of a query.
     pub fn value(&mut self, database: &str, query: &str) -> Value {
         self.rows(database, query).pop().unwrap().pop().unwrap()
+    }
+
+    /// Begins an interactive transaction.
+    pub fn begin(&mut self, database: &str, foreign_keys: bool) -> Overlay {
+        let overlays = &self.engine().readers().overlays;
+        overlays.begin(&name(database), foreign_keys, d3b::Counters::default(), EXECUTION, &soon()).unwrap()
     }
 
     /// Stores bytes as a blob.

@@ -42,12 +42,7 @@ fn pooled_connection_behaves_like_a_new_one() {
         (&["PRAGMA defer_foreign_keys = ON"], false),
         (&["INSERT INTO f VALUES('word')"], true),
     ] {
-        let mut overlay = lab
-            .engine()
-            .readers()
-            .overlays
-            .begin(&name("shop"), is_reused, Counters::default(), EXECUTION, &soon())
-            .unwrap();
+        let mut overlay = lab.begin("shop", is_reused);
         let cancel = overlay.canceller();
         earlier.iter().for_each(|text| drop(run(&mut overlay, text)));
         drop(overlay);
@@ -70,9 +65,8 @@ fn pooled_connection_keeps_the_time_limit_and_the_clients_settings() {
     let mut lab = shop();
     results(&lab.one(sql("shop", &["CREATE TABLE c(t REFERENCES t(id))"])));
     for foreign_keys in [false, true, false] {
-        let overlay =
-            lab.engine().readers().overlays.begin(&name("shop"), foreign_keys, Counters::default(), EXECUTION, &soon());
-        assert_eq!(run(&mut overlay.unwrap(), "INSERT INTO c VALUES(1)").result.is_err(), foreign_keys);
+        let mut overlay = lab.begin("shop", foreign_keys);
+        assert_eq!(run(&mut overlay, "INSERT INTO c VALUES(1)").result.is_err(), foreign_keys);
     }
     let slow = statement(&format!("SELECT {SLOW}"), vec![]);
     let step = pooled(&mut lab).unwrap().run(slow, ResultParts::ALL, STAMP, Duration::ZERO);

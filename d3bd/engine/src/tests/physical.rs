@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use d3b::{Counters, ResultParts};
+use d3b::ResultParts;
 
 use super::*;
 use crate::overlay::StepStamp;
@@ -20,8 +20,7 @@ fn commit_that_read_schema_succeeds_despite_different_page_numbers() {
     other.restart();
     lab.one(sql("shop", &["CREATE TABLE later(x)"]));
 
-    let mut overlay =
-        lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION, &soon()).unwrap();
+    let mut overlay = lab.begin("shop", true);
     for text in ["SELECT * FROM sqlite_master", "INSERT INTO t(x) VALUES('paid')"] {
         let stamp = StepStamp { time_ms: 1, seed: 2 };
         overlay.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60)).result.unwrap();

@@ -12,7 +12,7 @@ pub(super) const STAMP: StepStamp = StepStamp { time_ms: 946_684_800_000, seed: 
 pub(super) const TIME_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn begin(lab: &mut Lab) -> Overlay {
-    lab.engine().readers().overlays.begin(&name("shop"), true, Counters::default(), EXECUTION, &soon()).unwrap()
+    lab.begin("shop", true)
 }
 
 pub(super) fn run(overlay: &mut Overlay, sql: &str) -> StepResult {
@@ -286,8 +286,7 @@ fn deferred_foreign_keys_are_checked_at_the_commit() {
 fn transaction_may_disable_foreign_keys() {
     let mut lab = shop();
     lab.one(sql("shop", &["CREATE TABLE c(t REFERENCES t(id))"]));
-    let mut overlay =
-        lab.engine().readers().overlays.begin(&name("shop"), false, Counters::default(), EXECUTION, &soon()).unwrap();
+    let mut overlay = lab.begin("shop", false);
     run(&mut overlay, "INSERT INTO c VALUES(1)").result.unwrap();
     lab.append(commit_of(overlay));
     lab.append(sql("shop", &["INSERT INTO c VALUES(2)"]));

@@ -9,7 +9,7 @@ pub(super) mod injector;
 
 use d3b::access::PasswordHash;
 use d3b::script::ScriptText;
-use d3b::{AccessChange, AccountName, Counters, Identity, ResultParts, Rights};
+use d3b::{AccessChange, AccountName, Identity, ResultParts, Rights};
 
 use super::crash::content;
 use super::*;
@@ -70,12 +70,7 @@ impl Reference {
             lab.append(with_media(sql("shop", &[]), change));
         });
         self.stage("interactive transaction", true, |lab| {
-            let mut overlay = lab
-                .engine()
-                .readers()
-                .overlays
-                .begin(&name("shop"), true, Counters::default(), EXECUTION, &soon())
-                .unwrap();
+            let mut overlay = lab.begin("shop", true);
             for text in ["SELECT count(*) FROM parent", "INSERT INTO parent(name) VALUES('third')"] {
                 let stamp = StepStamp { time_ms: START_MS, seed: 7 };
                 overlay
