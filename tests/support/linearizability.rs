@@ -9,7 +9,8 @@
 //!
 //! - An unknown operation that no other operation observes is left out.
 //! - An unknown operation that is observed is placed directly before its observer.
-//! - Among identical unknown operations, the earliest call is used first.
+//! - Among equivalent unknown operations, the earliest call is used first. Writes of values that no operation reads or
+//!   compares are all equivalent.
 //! - An operation that is eligible and does not change the state is linearized immediately.
 
 use std::collections::{HashMap, HashSet};
@@ -58,6 +59,14 @@ impl RegisterOperation {
         self.action == RegisterAction::Read || self.observed == Observed::Done(false)
     }
 
+    /// The value that this operation reads, or compares the register with.
+    fn compared_value(&self) -> Option<u64> {
+        match (self.action, self.observed) {
+            (RegisterAction::Swap { from: value, .. }, _) | (_, Observed::Value(value)) => Some(value),
+            _ => None,
+        }
+    }
+
     /// Whether this operation depends on its direct predecessor, an unknown operation that changed the value from
     /// `before` to `state`.
     fn needs(&self, before: u64, state: u64) -> bool {
@@ -91,6 +100,9 @@ impl RegisterOperation {
 #[error("register history is not linearizable:\n{0}")]
 pub struct NotLinearizable(String);
 
+/// Bounds the memory of the search, which can be exponential.
+const TRIED_MAX: usize = 2_000_000;
+
 /// A call or return event in the list of operations that are not yet linearized.
 #[derive(Debug, Clone, Copy)]
 struct CallOrReturn {
@@ -110,6 +122,10 @@ const HEAD: usize = 0;
 /// # Errors
 ///
 /// Fails if the history is not linearizable. The error message lists the history.
+///
+/// # Panics
+///
+/// Panics if the search is too large, so that no caller takes that for either result.
 pub fn check(history: &[RegisterOperation]) -> Result<(), NotLinearizable> {
     let mut ends = list(history);
     let twins = twins(history);
@@ -120,6 +136,7 @@ pub fn check(history: &[RegisterOperation]) -> Result<(), NotLinearizable> {
     let mut returns = history.iter().filter(|operation| !operation.is_unknown()).count();
     let mut at = ends[HEAD].next;
     while returns > 0 {
+        assert!(tried.len() <= TRIED_MAX, "the search for a linearization is too large:\n{}", describe(history));
         let end = ends[at];
         if at != HEAD && !end.is_return {
             let is_placed = |other: usize| placed[other / 64] & 1 << (other % 64) != 0;
@@ -187,14 +204,19 @@ struct OrderedStep {
     is_free: bool,
 }
 
-/// Maps each unknown operation to the previous unknown operation with the same action, if any.
+/// Maps each unknown operation to the previous unknown operation that is equivalent to it, if any.
 fn twins(history: &[RegisterOperation]) -> Vec<Option<usize>> {
+    let distinct: HashSet<u64> = history.iter().filter_map(RegisterOperation::compared_value).chain([0]).collect();
     let mut unknown: Vec<usize> = (0..history.len()).filter(|index| history[*index].is_unknown()).collect();
     unknown.sort_by_key(|index| (history[*index].called, *index));
     let mut twins = vec![None; history.len()];
     let mut last = HashMap::new();
     for index in unknown {
-        twins[index] = last.insert(history[index].action, index);
+        let class = match history[index].action {
+            RegisterAction::Write(value) if !distinct.contains(&value) => None,
+            action => Some(action),
+        };
+        twins[index] = last.insert(class, index);
     }
     twins
 }
@@ -349,6 +371,17 @@ mod tests {
         assert!(check(&history).is_err(), "the search should exhaust every order");
     }
 
+    /// Each delete needs one of the writes, and any of them will do.
+    #[test]
+    fn prunes_search_with_many_unread_values() {
+        let writes = (1..=40).map(|n| operation(n, 0, RegisterAction::Write(n), Observed::Unknown));
+        let delete = |n: u64| operation(100 + 2 * n, 101 + 2 * n, RegisterAction::Delete, Observed::Done(true));
+        let mut history: Vec<_> = writes.chain((0..40).map(delete)).collect();
+        assert!(check(&history).is_ok());
+        history.push(delete(40));
+        assert!(check(&history).is_err());
+    }
+
     /// Compares the checker with brute force on small random histories.
     #[test]
     fn agrees_with_brute_force() {
@@ -365,7 +398,7 @@ mod tests {
                     let called = below(12);
                     let (action, observed) = match below(10) {
                         0 | 1 => (RegisterAction::Write(1 + below(2)), Observed::Done(true)),
-                        2 => (RegisterAction::Write(1 + below(2)), Observed::Unknown),
+                        2 => (RegisterAction::Write(1 + below(4)), Observed::Unknown),
                         3 => (RegisterAction::Swap { from: below(3), to: 1 + below(2) }, Observed::Done(below(2) == 0)),
                         4 => (RegisterAction::Swap { from: below(3), to: 1 + below(2) }, Observed::Unknown),
                         5 => (RegisterAction::Delete, Observed::Done(below(2) == 0)),
