@@ -58,6 +58,13 @@ impl Voided {
         self.voids.iter().map(|(void, _)| void).filter(|void| !earlier.contains(void.slot))
     }
 
+    /// Returns whether an entry that some member may have executed was voided since an earlier list. A snapshot with that
+    /// list is then obsolete: its receiver could not tell whether the databases in it have executed or rejected the entry.
+    #[must_use]
+    pub fn has_unpromised_since(&self, earlier: &Voided) -> bool {
+        self.voids.iter().any(|(void, _)| !void.unpromised.is_empty() && !earlier.contains(void.slot))
+    }
+
     /// Returns the slots that the configuration in slot `at` has voided.
     pub fn added_in(&self, at: Slot) -> impl Iterator<Item = Slot> {
         self.voids.iter().filter(move |(_, added)| *added == at).map(|(void, _)| void.slot)

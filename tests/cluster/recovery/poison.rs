@@ -197,6 +197,39 @@ fn entry_applied_by_one_replica_is_not_voided() {
     cluster.assert_same_everywhere();
 }
 
+/// The databases of a snapshot are read as they are sent, so they may be past a void that its configuration does not list.
+#[test]
+fn snapshot_from_before_a_void_is_not_resumed() {
+    let options = ClusterOptions::default().flag("--snapshot-bytes-per-second", "1MiB");
+    let mut cluster = Cluster::with(options.flag("--log-retain-bytes", "1MiB").environment(DEADLY, "poison"));
+    cluster.create_with("shop", "t(x)");
+    cluster.replica_mut(3).kill();
+    let leader = cluster.leader_among(&[1, 2]);
+    (0..6).for_each(|_| _ = cluster.replica(leader).run("shop", "INSERT INTO t VALUES(randomblob(1000000))"));
+    cluster.compact_logs("shop");
+    assert_eq!(send(&cluster, cluster.leader_among(&[1, 2]), POISON), None);
+    restart_until(&mut cluster, "both replicas report each other as stalled", |cluster| {
+        [1, 2].into_iter().all(|id| stalled(cluster, id).len() == 2)
+    });
+    let slot = stalled(&cluster, 1)[&1];
+    let taken = |cluster: &Cluster| -> usize {
+        [1, 2].into_iter().map(|id| cluster.replica(id).output().matches("took a snapshot").count()).sum()
+    };
+    cluster.replica_mut(3).start();
+    wait_until("a snapshot is offered", || taken(&cluster) > 0);
+    cluster.replica_mut(3).kill();
+    let before = taken(&cluster);
+    wait_until("the entry is voided", || {
+        let mut command = cluster.d3bctl_at(&[1, 2]);
+        command.args(["log", "void", &slot.to_string(), "--yes"]).output().unwrap().status.success()
+    });
+
+    cluster.replica_mut(3).start_ready();
+    assert!(taken(&cluster) > before, "the old snapshot was installed");
+    assert_eq!(outcome(&cluster, 3).as_deref(), Some("voided"));
+    cluster.assert_same_everywhere();
+}
+
 #[test]
 fn operator_must_void_entry_while_replica_is_down() {
     let mut cluster = start(3, &[1, 2, 3]);

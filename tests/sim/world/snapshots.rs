@@ -115,6 +115,9 @@ impl<M: Machine> World<M> {
         let reference = BlobReference { digest, size: PIECES };
         let result = match files {
             _ if node.full => Err("the disk is full".to_owned()),
+            _ if process.driver.status().voided.has_unpromised_since(&configuration.voided) => {
+                Err("an entry was voided".to_owned())
+            }
             None => Err("a database is corrupt".to_owned()),
             Some(files) => {
                 let snapshot = Rc::new(Snapshot { slot, record, configuration, files, diverged: node.diverged });

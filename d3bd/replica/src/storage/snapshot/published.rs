@@ -174,7 +174,8 @@ impl PublishedSnapshot {
     pub fn offer(&self, status: &DriverStatus, readers: &Readers) -> Option<Offer> {
         let mut state = self.lock();
         let CurrentSnapshot { reference, manifest, origin, .. } = state.current.as_mut()?;
-        origin.take_if(|origin| !origin.holds(status, readers));
+        let is_obsolete = status.voided.has_unpromised_since(&manifest.configuration.voided);
+        origin.take_if(|origin| is_obsolete || !origin.holds(status, readers));
         Some(Offer {
             reference: *reference,
             manifest: Arc::clone(manifest),
