@@ -309,6 +309,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::StartsPersisted(starts) => self.start_exchange().handle_starts_persisted(*starts)?,
             Event::Applied(report) => self.handle_applied(report)?,
             Event::FileUnavailable(slot) => self.snapshots().skip_by_snapshot(slot),
+            Event::BlobFetched { result: Ok(()), .. } if !self.has_current_disk() => {}
             Event::BlobFetched { from, reference, result } => self.local.reply_to_offer(from, reference, result),
             Event::BlobFetching { from, reference } => {
                 self.local.send(from, PeerMessage::BlobFetching { digest: reference.digest })
@@ -503,6 +504,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 
     // Peers.
 
+    /// Returns whether the members have found no fault with this disk. Until then it may be an old copy that will be put aside,
+    /// so it must not count toward the majority that stores a file, whether it offers or fetches it. Offers are repeated.
+    fn has_current_disk(&self) -> bool {
+        self.local.core().is_some() && !self.starts.is_unchecked()
+    }
+
     /// Records that data has arrived from a peer.
     fn hear_from(&mut self, from: ReplicaId) {
         self.local.has_heard = true;
@@ -547,6 +554,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             }
             PeerMessage::HandedOverLockEnded(lock) => self.local.with_active(|active, _| active.locks.forget(&lock)),
             PeerMessage::BlobOffer(reference) => self.local.effects.push(Effect::FetchBlob { from, reference }),
+            PeerMessage::BlobHeld { .. } if !self.has_current_disk() => {}
             PeerMessage::BlobHeld { digest } => {
                 self.local.with_active(|active, ctx| active.handle_blob_held(ctx, from, &digest))
             }

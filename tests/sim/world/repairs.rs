@@ -20,8 +20,6 @@ pub(super) fn allowed_in_quarantine(message: &PeerMessage) -> bool {
     match message {
         PeerMessage::SnapshotRequest
         | PeerMessage::SnapshotUnavailable { .. }
-        // Blobs are verified by digest, so a quarantined replica's blobs are safe to use.
-        | PeerMessage::BlobHeld { .. }
         | PeerMessage::BlobFetching { .. }
         | PeerMessage::BlobFetchFailed { .. }
         // Its record of other replicas' starts is unaffected.
@@ -33,6 +31,7 @@ pub(super) fn allowed_in_quarantine(message: &PeerMessage) -> bool {
         | PeerMessage::Forward { .. }
         | PeerMessage::ForwardReply { .. }
         | PeerMessage::BlobOffer(_)
+        | PeerMessage::BlobHeld { .. }
         | PeerMessage::Gossip { .. }
         | PeerMessage::Contents { .. }
         | PeerMessage::About(_)

@@ -525,6 +525,24 @@ mod tests {
     }
 
     #[test]
+    fn confirms_offered_files_only_on_a_checked_disk() {
+        let confirms = |driver: &mut Tested| {
+            let reference = d3b::BlobReference { digest: d3b::Digest::of(b"cat"), size: 3 };
+            receive(driver, 2, 2, PeerMessage::BlobOffer(reference));
+            driver.handle(now(2), Event::BlobFetched { from: ReplicaId(2), reference, result: Ok(()) }).unwrap();
+            write_starts(driver, 2).iter().any(|(_, message)| matches!(message, PeerMessage::BlobHeld { .. }))
+        };
+        let mut current = driver(3, Starts::default());
+        let found = announced_id(&write_starts(&mut current, 0));
+        assert!(!confirms(&mut current));
+        receive(&mut current, 2, 2, noted(2, found, 0));
+        let start = announced_id(&receive(&mut current, 2, 3, noted(3, found, 0)));
+        assert!(confirms(&mut current));
+        receive(&mut current, 2, 3, PeerMessage::start(StartMessage::RolledBack { start }));
+        assert!(!confirms(&mut current));
+    }
+
+    #[test]
     fn reports_rollback_to_peer() {
         let mut driver = driver(3, Starts::default());
         let announce = |driver: &mut Tested, ids: &[u64]| {
