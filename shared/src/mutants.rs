@@ -118,6 +118,8 @@ define_mutants! {
         StartAddedUnchecked,
         /// A process that no member has reached sends every kind of message.
         CopySpeaksForOriginal,
+        /// A process that no member has reached announces configurations that it has chosen alone.
+        CopyAnnouncesOwnConfiguration,
         /// A quarantined replica serves reads.
         QuarantinedServesReads,
         /// A quarantined replica serves snapshots.

@@ -64,7 +64,7 @@ fn fixed_seeds_with_read_replicas() {
 #[test]
 fn fixed_seeds_with_transactions() {
     let mut covered = Vec::new();
-    for (engine, seeds) in [(MachineKind::Fake, 0..60), (MachineKind::Real, 0..3)] {
+    for (engine, seeds) in [(MachineKind::Fake, 0..120), (MachineKind::Real, 0..3)] {
         let options = RunOptions { scale: Scale::Transactions, ..options(engine) };
         let reports = seeds.map(|seed| run(seed, options).unwrap_or_else(|failure| panic!("{engine:?}: {failure}")));
         let runs: Vec<_> = reports.map(|report| report.transactions).collect();
@@ -264,22 +264,23 @@ fn regression_seeds() {
 const FIRST_SEEDS: &[(&str, u64)] = &[
     ("AnyValueInPhaseOne", 518),
     ("ApplyBeyondDurableUpto", 94),
-    ("BallotReusedAfterRestart", 487),
-    ("CarelessManifest", 282),
-    ("CarelessQuarantine", 71),
-    ("CommitRepeated", 118),
-    ("CopySpeaksForOriginal", 460),
-    ("ExecutionUpgradeByMajority", 14),
+    ("BallotReusedAfterRestart", 495),
+    ("CarelessManifest", 312),
+    ("CarelessQuarantine", 96),
+    ("CommitRepeated", 160),
+    ("CopyAnnouncesOwnConfiguration", 48),
+    ("CopySpeaksForOriginal", 875),
+    ("ExecutionUpgradeByMajority", 16),
     ("ExecutionWaitsForReaders", 37),
-    ("InactiveVersionOutvotes", 925),
-    ("NoPromiseCheck", 147),
-    ("OldDiskVotes", 42),
-    ("ProposalsAfterConfiguration", 659),
+    ("InactiveVersionOutvotes", 1_345),
+    ("NoPromiseCheck", 166),
+    ("OldDiskVotes", 84),
+    ("ProposalsAfterConfiguration", 978),
     ("QuarantinedServesReads", 24),
-    ("QuarantinedServesSnapshots", 504),
-    ("ReadBeforeBarrier", 52),
-    ("ReadIndexWithoutQuorum", 3_233),
-    ("ReadWithoutRound", 79),
+    ("QuarantinedServesSnapshots", 677),
+    ("ReadBeforeBarrier", 62),
+    ("ReadIndexWithoutQuorum", 3_348),
+    ("ReadWithoutRound", 113),
     ("VoidByMajority", 71),
 ];
 
@@ -305,7 +306,7 @@ fn catches_driver_mutants() {
         let scale = match mutant {
             // Files are collected after a few seconds, which is longer than most short runs.
             Mutant::UploadDeletedEarly => Scale::Files,
-            Mutant::ExecutionWaitsForReaders => Scale::Readers,
+            Mutant::ExecutionWaitsForReaders | Mutant::CopyAnnouncesOwnConfiguration => Scale::Readers,
             Mutant::VoidByMajority => Scale::Poison,
             Mutant::CancelledByMajority => Scale::Cancellations,
             Mutant::WriteLockNeverExpires => Scale::Transactions,

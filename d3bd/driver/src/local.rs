@@ -160,10 +160,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         }
     }
 
-    /// Sends the current configuration to a replica.
+    /// Sends the current configuration to a replica. A process that [may be a copy](Local::may_be_copy) sends the one from its
+    /// disk instead, because a copy of a sole voter chooses later ones that the original does not have.
     pub(crate) fn send_configuration(&mut self, to: ReplicaId) {
         let Some(replica) = self.core() else { return };
-        let hello = Hello { disk: self.start.settings.disk, formed: Some(replica.configuration().clone()) };
+        let inherited =
+            self.start.configuration.as_ref().filter(|_| self.may_be_copy() && !mutant!(CopyAnnouncesOwnConfiguration));
+        let configuration = inherited.unwrap_or(replica.configuration()).clone();
+        let hello = Hello { disk: self.start.settings.disk, formed: Some(configuration) };
         self.send(to, PeerMessage::Formation(hello));
     }
 
