@@ -165,7 +165,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         }
         // An active member will reach the entry soon, possibly before it learns that the entry is voided.
         let is_stuck = |id| self.stall_of(id).is_some() || self.stall_at(id, slot).is_some();
-        if let Some(id) = members.clone().find(|id| self.peers.is_active(*id, self.now.ticks) && !is_stuck(*id)) {
+        let is_active = |id| id == self.me() || self.peers.is_active(id, self.now.ticks);
+        if let Some(id) = members.clone().find(|id| is_active(*id) && !is_stuck(*id)) {
             return Err(MemberFailure::NotReached(id, slot));
         }
         Ok(())
@@ -281,6 +282,14 @@ mod tests {
         let behind = PeerMessage::Gossip { applied: Slot(1), fingerprints: Vec::new() };
         check(Some(behind), SLOT, Err(MemberFailure::NotReached(ReplicaId(2), SLOT)));
         check(Some(PeerMessage::Stalled(Stall { slot: SLOT, certain: false })), SLOT, Ok(()));
+    }
+
+    #[test]
+    fn operator_cannot_void_entry_that_this_replica_has_yet_to_reach() {
+        let mut driver = Driver::new(start(3, Repair::default()), Empty, now(0)).unwrap();
+        receive(&mut driver, 2, PeerMessage::Stalled(Stall { slot: SLOT, certain: true }));
+        let configuration = driver.local.core().unwrap().configuration();
+        assert_eq!(driver.local.check_void(configuration, SLOT), Err(MemberFailure::NotReached(ReplicaId(1), SLOT)));
     }
 
     #[test]
