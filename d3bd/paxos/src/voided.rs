@@ -59,7 +59,7 @@ impl Voided {
     }
 
     /// Returns whether an entry that some member may have executed was voided since an earlier list. A snapshot with that
-    /// list is then obsolete: its receiver could not tell whether the databases in it have executed or rejected the entry.
+    /// list is then obsolete: its receiver cannot determine whether its databases executed or rejected the entry.
     #[must_use]
     pub fn has_unpromised_since(&self, earlier: &Voided) -> bool {
         self.voids.iter().any(|(void, _)| !void.unpromised.is_empty() && !earlier.contains(void.slot))
