@@ -127,6 +127,8 @@ pub struct DriverStatus {
     pub repairs_lacking_space: Vec<DatabaseId>,
     /// The current leader, if known.
     pub leader: Option<ReplicaId>,
+    /// Whether this replica is the leader, and is transferring leadership.
+    pub is_transferring: bool,
     /// The highest promised ballot.
     pub ballot: Ballot,
     /// The local commit index.
@@ -351,6 +353,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             snapshot_failure: self.local.snapshot_failure.clone(),
             repairs_lacking_space: self.repairs.lacking_space(),
             leader,
+            is_transferring: core.as_ref().is_some_and(|core| core.transferring),
             ballot,
             commit,
             applied,

@@ -11,7 +11,7 @@ use d3b::api::TransactionMode;
 use d3b::entry::StepStamp;
 use d3b::{ApiError, Code, Effect, IdempotencyKey, OperationResult, Outcome, ReplicaId, Transaction, Value};
 use d3b_driver::transactions::{Begin, Commit, Finished, Intent, Timeouts, TransactionId};
-use d3b_driver::{Event, LOCK_LEASE, LockUpdate, PeerMessage, Unavailable, WriteFailure};
+use d3b_driver::{DriverStatus, Event, LOCK_LEASE, LockUpdate, PeerMessage, Phase, Unavailable, WriteFailure};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Ticks};
 
@@ -99,6 +99,8 @@ struct Lease {
     /// The replicas that the lock was handed over to, and until when each keeps it.
     heirs: BTreeMap<ReplicaId, u64>,
     is_handed_over: bool,
+    /// The ballot of the first leader that ended the handed-over lock while it accepted proposals.
+    ended_in: Option<Ballot>,
 }
 
 impl TransactionOracle {
@@ -143,8 +145,19 @@ impl TransactionOracle {
             && let Some(ballot) = ballot
         {
             let until = now + LEASE_MIN_US;
-            let lease = Lease { ballot, requested_at: now, until, heirs: BTreeMap::new(), is_handed_over: false };
+            let heirs = BTreeMap::new();
+            let lease = Lease { ballot, requested_at: now, until, heirs, is_handed_over: false, ended_in: None };
             self.leases.insert(key.clone(), lease);
+        }
+    }
+
+    /// Observes that a replica announces the end of a lock that was handed over. A leader whose transfer has timed out ends the
+    /// lock when it proposes the commit. That proposal is lost if the successor still takes over.
+    pub fn end_lease(&mut self, key: &IdempotencyKey, sender: &DriverStatus) {
+        if let Some(lease) =
+            self.leases.get_mut(key).filter(|_| sender.phase == Phase::Leader && !sender.is_transferring)
+        {
+            lease.ended_in.get_or_insert(sender.ballot);
         }
     }
 
@@ -424,7 +437,9 @@ impl<M: Machine> Transactions<'_, M> {
         let Some(lease) = request.key.as_ref().and_then(|key| world.transactions.leases.remove(key)) else {
             return Ok(());
         };
-        if request.attempts == 1 && world.time < lease.until && lease.ballot == world.oracle.core.highest_promise() {
+        let is_current = |ballot| ballot == world.oracle.core.highest_promise();
+        let has_kept_leader = is_current(lease.ballot) && lease.ended_in.is_none_or(is_current);
+        if request.attempts == 1 && world.time < lease.until && has_kept_leader {
             let coverage = &mut world.transactions.coverage;
             coverage.leased += 1;
             coverage.handed_over += u32::from(lease.is_handed_over);

@@ -550,6 +550,9 @@ impl<M: Machine> World<M> {
                 entries.iter().for_each(|entry| self.oracle.proposes(entry));
             }
         }
+        if let (PeerMessage::HandedOverLockEnded(lock), Some(process)) = (&message, &self.nodes[&from].process) {
+            self.transactions.end_lease(&lock.owner.key, &process.driver.status());
+        }
         if self.scenario.swaps_disks {
             Hosts::of(self).dial(from, to);
         }
