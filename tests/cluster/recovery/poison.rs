@@ -268,3 +268,28 @@ fn operator_must_void_entry_while_replica_is_down() {
     assert!(!crashes.contains_key(&1) && !crashes.contains_key(&2), "{crashes:?}");
     check_voided(&cluster);
 }
+
+#[test]
+fn missing_replica_that_applied_a_voided_entry_loses_it() {
+    let mut cluster = start(3, &[1, 2]);
+    wait_until("replica 3 leads", || {
+        cluster.d3bctl().args(["cluster", "transfer", "3"]).output().expect("failed to run d3bctl");
+        cluster.leader() == 3
+    });
+    assert_eq!(send(&cluster, 3, POISON), Some(200));
+    cluster.replica_mut(3).kill();
+    restart_until(&mut cluster, "both replicas report each other as stalled", |cluster| {
+        [1, 2].into_iter().all(|id| stalled(cluster, id).len() == 2)
+    });
+    let slot = stalled(&cluster, 1)[&1];
+    wait_until("the entry is voided", || {
+        let mut command = cluster.d3bctl_at(&[1, 2]);
+        command.args(["log", "void", &slot.to_string(), "--yes"]).output().unwrap().status.success()
+    });
+
+    cluster.replica_mut(3).start();
+    restart_until(&mut cluster, "the entry is voided on all replicas", |cluster| {
+        cluster.ids().into_iter().all(|id| outcome(cluster, id).as_deref() == Some("voided"))
+    });
+    check_voided(&cluster);
+}

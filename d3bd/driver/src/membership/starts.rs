@@ -543,6 +543,32 @@ mod tests {
     }
 
     #[test]
+    fn counts_confirmations_of_a_file_only_on_a_checked_disk() {
+        let blob = d3b::BlobReference { digest: d3b::Digest::of(b"cat"), size: 3 };
+        let mut driver = driver(3, Starts::default());
+        let found = announced_id(&write_starts(&mut driver, 0));
+        let upload = crate::WriteRequest {
+            ticket: d3b::Ticket(1),
+            command: bytes::Bytes::new(),
+            need: crate::Need::Little,
+            blob: Some(blob),
+            busy_until: None,
+            deadline: Ticks(9_000),
+            extension: Ticks(0),
+        };
+        driver.handle(now(1), Event::Write(upload)).unwrap();
+        let completes = |driver: &mut Tested| {
+            let message = PeerMessage::BlobHeld { digest: blob.digest };
+            driver.handle(now(2), Event::Peer { from: ReplicaId(2), message }).unwrap();
+            driver.local.effects.iter().any(|effect| matches!(effect, Effect::WriteDone { result: Ok(_), .. }))
+        };
+        assert!(!completes(&mut driver));
+        receive(&mut driver, 2, 2, noted(2, found, 0));
+        receive(&mut driver, 2, 3, noted(3, found, 0));
+        assert!(completes(&mut driver));
+    }
+
+    #[test]
     fn reports_rollback_to_peer() {
         let mut driver = driver(3, Starts::default());
         let announce = |driver: &mut Tested, ids: &[u64]| {
