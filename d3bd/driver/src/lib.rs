@@ -482,7 +482,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             self.local.broadcast_about();
             self.start_exchange().renew_start();
             self.start_exchange().announce_start();
-            self.broadcast_stall();
+            self.skip_stall();
             self.local.broadcast_failed();
             self.local.broadcast_hold_report();
             self.local.links.report(self.local.unavailable().is_none(), now.ticks);
@@ -579,7 +579,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             PeerMessage::Start { message, checksum } => {
                 self.start_exchange().handle_start_message(from, message, checksum)?
             }
-            PeerMessage::Stalled(stall) => self.local.handle_stalled(from, stall),
             PeerMessage::FailedEntries(entries) => {
                 self.local.peers.entry(from).failed = Some((entries, self.local.now.ticks));
             }

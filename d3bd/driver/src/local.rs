@@ -206,6 +206,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
             disk: self.disks.disk,
             sqlite,
             log_base: self.core().map_or(self.inactive_log.base, |core| core.status().base),
+            stall: self.stalled(),
         }
     }
 

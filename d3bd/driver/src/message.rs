@@ -108,8 +108,6 @@ pub enum PeerMessage {
         /// against bit flips in transit.
         checksum: u64,
     },
-    /// The sender is stalled at a poison entry.
-    Stalled(Stall),
     /// Requests the hash chains of the sender's unverified databases from an authoritative replica.
     ChainsRequest(Vec<DatabaseId>),
     /// An authoritative replica's response: each database's hash chain as of the given slot.
@@ -207,6 +205,8 @@ pub struct About {
     pub sqlite: UpgradeStatus,
     /// The first slot in the member's log.
     pub log_base: Slot,
+    /// The poison entry at which the member's current process is stalled.
+    pub stall: Option<Stall>,
 }
 
 /// A member's SQLite upgrade status.

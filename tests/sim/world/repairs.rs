@@ -48,8 +48,7 @@ pub(super) fn allowed_in_quarantine(message: &PeerMessage) -> bool {
         | PeerMessage::HandedOverLockEnded(_)
         | PeerMessage::FailedEntries(_)
         | PeerMessage::HoldReport(_)
-        | PeerMessage::AccountsChanged(_)
-        | PeerMessage::Stalled(_) => false,
+        | PeerMessage::AccountsChanged(_) => false,
     }
 }
 

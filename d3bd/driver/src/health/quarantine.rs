@@ -704,14 +704,7 @@ pub(crate) mod tests {
         for (durable, expected) in [(Slot(8), false), (Slot(9), true)] {
             let mut driver = driver(3, Repair { quarantined: Some("a test".to_owned()), auto: true });
             let sqlite = crate::message::UpgradeStatus { durable, ..driver.local.upgrade.standing() };
-            let about = crate::message::About {
-                execution: 1,
-                missing_files: None,
-                unserved: None,
-                disk: None,
-                sqlite,
-                log_base: Slot(1),
-            };
+            let about = crate::message::About { sqlite, ..driver.local.about() };
             let manifest = d3b::BlobReference { digest: d3b::Digest([1; 32]), size: 1 };
             let ready = PeerMessage::SnapshotReady { slot: Slot(9), manifest, vouched: None };
             for event in [

@@ -16,7 +16,8 @@
 //! Read replicas are included in these rules, because they also respond to clients.
 //!
 //! A stall report remains valid for the lifetime of the reporting process: a stalled replica can pass the slot only if
-//! it is voided, or by installing a snapshot from a member that never stalled there.
+//! it is voided, or by installing a snapshot from a member that never stalled there. The next process may retry
+//! the entry, so each [`About`](crate::message::About) replaces the report.
 
 use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot, mutant};
@@ -60,23 +61,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.unavailable().or_else(stalled).or(applies_nothing.then_some(Unavailable::DiskFull))
     }
 
-    /// Handles a member's stall report.
-    pub(crate) fn handle_stalled(&mut self, from: ReplicaId, stall: Stall) {
-        if self.peers.entry(from).stall.replace(stall).is_none_or(|before| before.slot != stall.slot) {
-            tracing::warn!(peer = %from, slot = %stall.slot, "a peer is stalled: the entry in this slot repeatedly crashed it");
-        }
-    }
-
     /// Returns a member's last known stall.
     pub(crate) fn stall_of(&self, id: ReplicaId) -> Option<Stall> {
-        if id == self.me() {
-            return self.stalled();
-        }
-        let has_passed = |slot| {
-            let is_voided = self.voided().is_some_and(|voided| voided.contains(slot));
-            self.peers.applied(id) >= Some(slot) && (is_voided || self.has_executed(id, slot))
-        };
-        self.peers.get(id)?.stall.filter(|stall| !has_passed(stall.slot))
+        if id == self.me() { self.stalled() } else { self.peers.about(id)?.stall }
     }
 
     /// Whether a peer has committed an entry, and not only deferred or parked it.
@@ -174,17 +161,16 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
-    /// Reports a local stall to the other members, and requests a snapshot from any member that has applied the entry.
-    pub(crate) fn broadcast_stall(&mut self) {
+    /// If this replica is stalled, requests a snapshot from any member that has applied the entry.
+    pub(crate) fn skip_stall(&mut self) {
         let Some(stall) = self.local.stalled() else { return };
-        self.local.send_to_members(&PeerMessage::Stalled(stall));
         if self.local.applied >= stall.slot.previous() {
             self.snapshots().skip_by_snapshot(stall.slot);
         }
     }
 
     /// Quarantines this replica if a newly chosen configuration voids an entry that it has executed, since its data has
-    /// then diverged. This happens only if an operator voided the entry while this replica was unreachable.
+    /// then diverged. This happens only if an operator voided the entry while this replica was unreachable or starting.
     pub(crate) fn check_voided(&mut self, chosen: &Configuration) {
         let me = self.local.me();
         if let Some((active, mut ctx)) = self.local.active()
@@ -217,6 +203,7 @@ impl<S: Storage> Active<S> {
 mod tests {
     use super::*;
     use crate::health::quarantine::tests::{Empty, Written, now, start};
+    use crate::message::{About, UpgradeStatus};
     use crate::{Event, Phase, Repair, Stage};
 
     const SLOT: Slot = Slot(5);
@@ -242,13 +229,20 @@ mod tests {
         driver.handle(now(1), Event::Peer { from: ReplicaId(from), message }).unwrap();
     }
 
+    fn about() -> About {
+        About { stall: None, ..stalled(&[]).local.about() }
+    }
+
+    fn stalled_at(slot: Slot, certain: bool) -> PeerMessage {
+        PeerMessage::About(About { stall: Some(Stall { slot, certain }), ..about() })
+    }
+
     fn is_voided_automatically(driver: &Driver<Empty, Written>) -> bool {
         matches!(driver.local.next_void(driver.local.core().unwrap()), Some(Change::Void { voids, .. }) if voids[0].slot == SLOT)
     }
 
     #[test]
     fn voids_entry_if_no_member_can_have_applied_it() {
-        let stalled_at = |slot, certain| PeerMessage::Stalled(Stall { slot, certain });
         let applied = |applied| PeerMessage::Gossip { applied, fingerprints: Vec::new() };
         let check = |last: Vec<PeerMessage>, expected: bool| {
             let mut driver = stalled(&[]);
@@ -263,7 +257,23 @@ mod tests {
         check(vec![stalled_at(SLOT.next(), true)], false);
         check(vec![applied(SLOT.previous())], false);
         // Replica 3 has since installed a snapshot.
-        check(vec![stalled_at(SLOT, true), applied(SLOT)], false);
+        check(vec![stalled_at(SLOT, true), applied(SLOT), PeerMessage::About(about())], false);
+    }
+
+    #[test]
+    fn stall_report_ends_with_its_process() {
+        let peer = ReplicaId(2);
+        // A reset is not always noticed.
+        for restart in [Event::ConnectionReset(peer), Event::Peer { from: peer, message: PeerMessage::About(about()) }]
+        {
+            let mut driver = stalled(&[]);
+            let configuration = driver.local.core().unwrap().configuration().clone();
+            receive(&mut driver, 2, PeerMessage::Gossip { applied: Slot(1), fingerprints: Vec::new() });
+            receive(&mut driver, 2, stalled_at(Slot(2), true));
+            assert_eq!(driver.local.check_void(&configuration, SLOT), Ok(()));
+            driver.handle(now(2), restart).unwrap();
+            assert_eq!(driver.local.check_void(&configuration, SLOT), Err(MemberFailure::NotReached(peer, SLOT)));
+        }
     }
 
     #[test]
@@ -281,13 +291,13 @@ mod tests {
         check(Some(gossip), SLOT, Err(MemberFailure::Applied(ReplicaId(2), SLOT)));
         let behind = PeerMessage::Gossip { applied: Slot(1), fingerprints: Vec::new() };
         check(Some(behind), SLOT, Err(MemberFailure::NotReached(ReplicaId(2), SLOT)));
-        check(Some(PeerMessage::Stalled(Stall { slot: SLOT, certain: false })), SLOT, Ok(()));
+        check(Some(stalled_at(SLOT, false)), SLOT, Ok(()));
     }
 
     #[test]
     fn operator_cannot_void_entry_that_this_replica_has_yet_to_reach() {
         let mut driver = Driver::new(start(3, Repair::default()), Empty, now(0)).unwrap();
-        receive(&mut driver, 2, PeerMessage::Stalled(Stall { slot: SLOT, certain: true }));
+        receive(&mut driver, 2, stalled_at(SLOT, true));
         let configuration = driver.local.core().unwrap().configuration();
         assert_eq!(driver.local.check_void(configuration, SLOT), Err(MemberFailure::NotReached(ReplicaId(1), SLOT)));
     }
@@ -297,16 +307,8 @@ mod tests {
         let rejected = Err(MemberFailure::Applied(ReplicaId(2), SLOT));
         for (executed, expected) in [(SLOT.previous(), Ok(())), (SLOT, rejected.clone())] {
             let mut driver = stalled(&[]);
-            let sqlite = crate::message::UpgradeStatus { executed, ..driver.local.upgrade.standing() };
-            let about = crate::message::About {
-                execution: 1,
-                missing_files: None,
-                unserved: None,
-                disk: None,
-                sqlite,
-                log_base: Slot(1),
-            };
-            receive(&mut driver, 2, PeerMessage::About(about));
+            let sqlite = UpgradeStatus { executed, ..driver.local.upgrade.standing() };
+            receive(&mut driver, 2, PeerMessage::About(About { sqlite, ..about() }));
             receive(&mut driver, 2, PeerMessage::Gossip { applied: SLOT, fingerprints: Vec::new() });
             let configuration = driver.local.core().unwrap().configuration().clone();
             assert_eq!(
@@ -322,16 +324,8 @@ mod tests {
     #[test]
     fn stuck_database_on_a_peer_does_not_prevent_a_snapshot_past_a_missing_file() {
         for (mut driver, expected) in [(failing(false), true), (stalled(&[]), false)] {
-            let sqlite = crate::message::UpgradeStatus { executed: Slot(1), ..driver.local.upgrade.standing() };
-            let about = crate::message::About {
-                execution: 1,
-                missing_files: None,
-                unserved: None,
-                disk: None,
-                sqlite,
-                log_base: Slot(1),
-            };
-            receive(&mut driver, 2, PeerMessage::About(about));
+            let sqlite = UpgradeStatus { executed: Slot(1), ..driver.local.upgrade.standing() };
+            receive(&mut driver, 2, PeerMessage::About(About { sqlite, ..about() }));
             receive(&mut driver, 2, PeerMessage::Gossip { applied: Slot(9), fingerprints: Vec::new() });
             driver.handle(now(1), Event::FileUnavailable(SLOT)).unwrap();
             assert_eq!(driver.snapshots().catch_up.is_some(), expected);
@@ -375,7 +369,7 @@ mod tests {
         let promised = PeerMessage::FailedEntries(failed(true));
         for (own, third, expected) in [
             (true, promised.clone(), true),
-            (true, PeerMessage::Stalled(Stall { slot: SLOT, certain: true }), true),
+            (true, stalled_at(SLOT, true), true),
             (true, PeerMessage::FailedEntries(failed(false)), false),
             (true, PeerMessage::Gossip { applied: Slot(1), fingerprints: Vec::new() }, false),
             (false, promised.clone(), false),

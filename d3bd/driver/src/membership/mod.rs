@@ -400,7 +400,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let Some(replica) = self.local.core() else { return };
         let configuration = replica.configuration();
         if configuration.members.contains_key(&from) {
-            self.local.peers.entry(from).about = Some(about);
+            let stalled_at = |about: About| about.stall.map(|stall| stall.slot);
+            let before = self.local.peers.entry(from).about.replace(about).and_then(stalled_at);
+            if let Some(slot) = stalled_at(about).filter(|slot| before != Some(*slot)) {
+                tracing::warn!(peer = %from, %slot, "a peer is stalled: the entry in this slot repeatedly crashed it");
+            }
             self.local.update_limiting_disk();
         } else if from < configuration.next_id {
             self.local.send_configuration(from);
@@ -463,14 +467,7 @@ mod tests {
         let mut driver: Driver<Empty, Written> = Driver::new(with_reader(), Empty, now(0)).unwrap();
         let space = |writes| DiskReport { writes, deletions: writes, ..DiskReport::default() };
         driver.handle(now(0), Event::Disk(space(1 << 30))).unwrap();
-        let about = About {
-            execution: 1,
-            missing_files: None,
-            unserved: None,
-            disk: Some(space(9)),
-            sqlite: driver.status().sqlite,
-            log_base: Slot(1),
-        };
+        let about = About { disk: Some(space(9)), ..driver.local.about() };
         driver.handle(now(0), Event::Peer { from: READER, message: PeerMessage::About(about) }).unwrap();
         assert_eq!(driver.status().limiting_disk, Some((ReplicaId(1), space(1 << 30))));
     }
@@ -487,9 +484,7 @@ mod tests {
         ] {
             let mut driver: Driver<Empty, Written> = Driver::new(start(3, Repair::default()), Empty, now(0)).unwrap();
             for (from, unserved) in [stays, leaves].into_iter().zip(unserved) {
-                let sqlite = driver.status().sqlite;
-                let about =
-                    About { execution: 1, missing_files: Some(0), unserved, disk: None, sqlite, log_base: Slot(1) };
+                let about = About { missing_files: Some(0), unserved, ..driver.local.about() };
                 driver.handle(now(0), Event::Peer { from, message: PeerMessage::About(about) }).unwrap();
             }
             assert_eq!(driver.membership().check_change(&Change::Remove { id: leaves }), expected, "{unserved:?}");
@@ -513,14 +508,7 @@ mod tests {
             start.last = Slot(5);
             let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
             let sqlite = SqliteUpgrade::new(id, SqliteVersion::FIRST, UpgradeMarker::FIRST, Slot(applied)).standing();
-            let about = About {
-                execution: 1,
-                missing_files: Some(0),
-                unserved: Some(0),
-                disk: None,
-                sqlite,
-                log_base: Slot(1),
-            };
+            let about = About { missing_files: Some(0), unserved: Some(0), sqlite, ..driver.local.about() };
             driver.handle(now(0), Event::Peer { from: id, message: PeerMessage::About(about) }).unwrap();
             let peer = d3b_paxos::PeerStatus { upto: Slot(upto), applied: Slot(applied), reachable: true };
             let status =

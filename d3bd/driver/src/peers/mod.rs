@@ -9,8 +9,8 @@ use d3b::entry::{FailedEntry, HoldReport};
 use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::types::{Configuration, Ticks};
 
+use crate::GOSSIP_INTERVAL;
 use crate::message::About;
-use crate::{GOSSIP_INTERVAL, Stall};
 
 /// The last known state of a peer.
 #[derive(Debug, Default)]
@@ -26,8 +26,6 @@ pub(crate) struct Peer {
     /// When its last gossip arrived.
     gossiped_at: Option<Ticks>,
     pub(crate) about: Option<About>,
-    /// Its reported stall, which stays valid for the lifetime of its process.
-    pub(crate) stall: Option<Stall>,
     /// The entries that it last reported as failed, and when.
     pub(crate) failed: Option<(Vec<FailedEntry>, Ticks)>,
     /// Its last report about a hold. The promises outlast its process and its connection.
@@ -62,7 +60,7 @@ impl Peers {
     pub(crate) fn lose(&mut self, id: ReplicaId) {
         let peer = self.entry(id);
         peer.heard_at = None;
-        peer.stall = None;
+        peer.about = peer.about.map(|about| About { stall: None, ..about });
         peer.failed = None;
     }
 
