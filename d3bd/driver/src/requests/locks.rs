@@ -32,6 +32,9 @@ use crate::requests::writes::HOLD_MAX;
 pub const LOCK_LEASE: Ticks = Ticks(3_000);
 /// A predicate lock expires this long after its grant.
 const PREDICATE_LEASE: Ticks = Ticks(1_000);
+/// Every request waits at least this long for a held lock. A contended lock passes from holder to holder and is never free,
+/// so a client that polls without a busy timeout would starve.
+const WAIT_MIN: Ticks = Ticks(10);
 /// How long the leader's reply to a lock request may take after the busy timeout.
 const REPLY_TIMEOUT: Ticks = Ticks(2_000);
 /// How long a request that is past its deadline waits without a leader. Its client may then find one through another replica.
@@ -108,6 +111,11 @@ fn lease_end(owner: &LockOwner, now: Ticks) -> Ticks {
     now.after(if owner.predicate.is_some() { PREDICATE_LEASE } else { LOCK_LEASE })
 }
 
+/// Returns how long the leader should let a request wait for a lock.
+pub(crate) fn wait_time(busy_until: Ticks, now: Ticks) -> Ticks {
+    Ticks(busy_until.0.saturating_sub(now.0)).max(WAIT_MIN)
+}
+
 #[derive(Debug, Default)]
 struct LockQueue {
     holder: Option<Holder>,
@@ -132,6 +140,8 @@ struct Waiter {
     requester: Requester,
     until: Ticks,
     has_waited: bool,
+    /// Whether it has let a more urgent request go first.
+    has_yielded: bool,
 }
 
 impl Locks {
@@ -158,7 +168,7 @@ impl Locks {
         self.waiting += 1;
         let queue = self.queues.entry(name).or_default();
         let has_waited = queue.holder.is_some() || !queue.waiting.is_empty();
-        queue.waiting.push(Waiter { owner, requester, until, has_waited });
+        queue.waiting.push(Waiter { owner, requester, until, has_waited, has_yielded: false });
         None
     }
 
@@ -355,11 +365,15 @@ impl LockQueue {
         self.holder.take_if(|holder| holder.until <= now && !mutant!(WriteLockNeverExpires))
     }
 
-    /// Takes the oldest request of the client that was served least recently.
+    /// Takes the oldest request of the client that was served least recently. That request yields once to the one of its client
+    /// that expires first, which may not last until it is the oldest.
     fn take_next(&mut self) -> Option<Waiter> {
         let served = |client: &Client| self.served.iter().position(|served| served == client);
-        let (next, _) = self.waiting.iter().enumerate().min_by_key(|(_, waiter)| served(&waiter.owner.client))?;
-        let next = self.waiting.remove(next);
+        let waiting = || self.waiting.iter().enumerate();
+        let (oldest, Waiter { owner, .. }) = waiting().min_by_key(|(_, waiter)| served(&waiter.owner.client))?;
+        let (urgent, _) = waiting().filter(|(_, it)| it.owner.client == owner.client).min_by_key(|(_, it)| it.until)?;
+        let has_yielded = std::mem::replace(&mut self.waiting[oldest].has_yielded, true);
+        let next = self.waiting.remove(if has_yielded { oldest } else { urgent });
         self.served.retain(|client| *client != next.owner.client);
         push_bounded(&mut self.served, next.owner.client.clone(), SERVED_MAX);
         Some(next)
@@ -616,6 +630,24 @@ mod tests {
             order.extend(leader.advance(1).map(|(id, ..)| id));
         }
         assert_eq!(order, [8, 2, 9, 3, 4]);
+    }
+
+    #[test]
+    fn short_and_long_waits_of_one_client_alternate() {
+        let mut leader = Leader::default();
+        (1..=3).for_each(|id| leader.request(1, id));
+        leader.advance(0);
+        let mut order = vec![1];
+        for (poller, now) in (10..14).zip((100..).step_by(100)) {
+            let until = Ticks(now).after(wait_time(Ticks(0), Ticks(now)));
+            leader.locks.request((ME, Ticket(poller)), owner(1, poller), until, Ticks(now));
+            assert_eq!(leader.advance(now), None);
+            leader.locks.unlock(&owner(1, order[order.len() - 1]));
+            order.extend(leader.advance(now + 1).map(|(id, _)| id));
+            leader.advance(until.0);
+        }
+        assert_eq!(order, [1, 10, 2, 12, 3]);
+        assert_eq!(leader.refused, [(11, LockResult::Busy), (13, LockResult::Busy)]);
     }
 
     #[test]

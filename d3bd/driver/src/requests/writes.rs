@@ -13,6 +13,7 @@ use d3b_paxos::types::Ticks;
 use crate::Need;
 use crate::event::{Unavailable, WriteFailure, WriteRequest};
 use crate::requests::deadlines::Deadlines;
+use crate::requests::locks::wait_time;
 
 /// The maximum number of in-flight writes from local clients. Further writes are rejected.
 const WRITES_MAX: usize = 16_384;
@@ -204,8 +205,8 @@ impl Writes {
                     pending.stage = WriteStage::Sent { to: leader, at: now, proposed: None };
                     pending.attempts = pending.attempts.saturating_add(1);
                     // The leader's reply must arrive before the deadline, or the outcome would be unknown.
-                    let hold_max = HOLD_MAX.0.min(time_left / 2);
-                    let hold = pending.busy_until.map(|until| Ticks(until.0.saturating_sub(now.0).min(hold_max)));
+                    let hold_max = HOLD_MAX.min(Ticks(time_left / 2));
+                    let hold = pending.busy_until.map(|until| wait_time(until, now).min(hold_max));
                     routable.commands.push(RoutedWrite {
                         ticket,
                         command: pending.command.clone(),
