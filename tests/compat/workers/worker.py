@@ -33,10 +33,11 @@ def run_diskcache():
     from diskcache import Cache
 
     # The last worker polls for the lock, as every constructor does, while the others keep its queue filled.
-    cache = Cache(".", timeout=0 if sys.argv[2] == "2" else TIMEOUT_SECONDS)
+    polls = sys.argv[2] == "2"
+    cache = Cache(".", timeout=0 if polls else TIMEOUT_SECONDS)
     for _ in rounds():
         # Only the write lock keeps another worker from doing the same job.
-        with cache.transact(retry=True):
+        with cache.transact(retry=polls):
             job = cache.get("next", 0)
             record("done", job)
             cache["next"] = job + 1

@@ -490,6 +490,14 @@ mod tests {
     }
 
     #[test]
+    fn write_without_a_busy_timeout_waits_briefly() {
+        let mut writes = Writes::default();
+        writes.add(WriteRequest { busy_until: Some(Ticks(0)), ..request(1, 600) }).unwrap();
+        assert_eq!(writes.take_routable(LEADER, Ticks(5)).commands[0].hold, Some(Ticks(10)));
+        assert_eq!(writes.locked(Ticket(1), LEADER, Ticks(15)), Some(WriteFailure::Busy));
+    }
+
+    #[test]
     fn locked_write_fails_at_its_busy_timeout_unless_in_doubt() {
         let mut writes = Writes::default();
         writes.add(request(1, 600)).unwrap();
