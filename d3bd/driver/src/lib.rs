@@ -506,6 +506,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 
     /// Returns whether the members have found no fault with this disk. Until then it may be an old copy that will be put aside,
     /// so it must not count toward the majority that stores a file, whether it offers or fetches it. Offers are repeated.
+    /// A sole voter needs no confirmations, and so is not held back.
     fn has_current_disk(&self) -> bool {
         self.local.core().is_some() && !self.starts.is_unchecked()
     }
@@ -609,7 +610,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 return self.membership().end_change(id, Err(MemberFailure::Rejected(error)));
             }
             Reply::Behind { peer, .. } => return self.snapshots().begin_catch_up(peer, false),
-            Reply::Superseded { configuration } => return self.membership().handle_superseded(&configuration),
+            Reply::Superseded { configuration } => return self.handle_superseded(&configuration),
             Reply::Proposed { id, slot, .. } => (id, ForwardResult::Proposed { slot }),
             Reply::NotLeader { id, .. } => (id, ForwardResult::NotLeader),
             Reply::Overloaded { id } => (id, ForwardResult::Overloaded),
@@ -626,7 +627,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     }
 
     fn membership(&mut self) -> Membership<'_, S, D> {
-        Membership { local: &mut self.local, members: &mut self.members, starts: &mut self.starts }
+        Membership { local: &mut self.local, members: &mut self.members }
     }
 
     fn health(&mut self) -> Health<'_, S, D> {

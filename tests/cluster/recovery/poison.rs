@@ -71,6 +71,14 @@ fn stalled(cluster: &Cluster, id: u32) -> BTreeMap<u32, u64> {
     replicas.into_iter().filter_map(|replica| Some((replica.id, replica.stalled?))).collect()
 }
 
+/// Voids an entry as the operator, through replicas 1 and 2.
+fn void_until_accepted(cluster: &Cluster, slot: u64) {
+    wait_until("the entry is voided", || {
+        let mut command = cluster.d3bctl_at(&[1, 2]);
+        command.args(["log", "void", &slot.to_string(), "--yes"]).output().unwrap().status.success()
+    });
+}
+
 /// Asserts that writes work, and that retrying the poison entry reports it as voided.
 #[track_caller]
 fn check_voided(cluster: &Cluster) {
@@ -219,10 +227,7 @@ fn snapshot_from_before_a_void_is_not_resumed() {
     wait_until("a snapshot is offered", || taken(&cluster) > 0);
     cluster.replica_mut(3).kill();
     let before = taken(&cluster);
-    wait_until("the entry is voided", || {
-        let mut command = cluster.d3bctl_at(&[1, 2]);
-        command.args(["log", "void", &slot.to_string(), "--yes"]).output().unwrap().status.success()
-    });
+    void_until_accepted(&cluster, slot);
 
     cluster.replica_mut(3).start_ready();
     assert!(taken(&cluster) > before, "the old snapshot was installed");
@@ -270,26 +275,24 @@ fn operator_must_void_entry_while_replica_is_down() {
 }
 
 #[test]
-fn missing_replica_that_applied_a_voided_entry_loses_it() {
+fn missing_replica_that_applied_a_voided_entry_is_quarantined() {
     let mut cluster = start(3, &[1, 2]);
     wait_until("replica 3 leads", || {
         cluster.d3bctl().args(["cluster", "transfer", "3"]).output().expect("failed to run d3bctl");
         cluster.leader() == 3
     });
     assert_eq!(send(&cluster, 3, POISON), Some(200));
-    cluster.replica_mut(3).kill();
+    // A crash could lose the entry before its checkpoint.
+    cluster.replica_mut(3).stop();
     restart_until(&mut cluster, "both replicas report each other as stalled", |cluster| {
         [1, 2].into_iter().all(|id| stalled(cluster, id).len() == 2)
     });
-    let slot = stalled(&cluster, 1)[&1];
-    wait_until("the entry is voided", || {
-        let mut command = cluster.d3bctl_at(&[1, 2]);
-        command.args(["log", "void", &slot.to_string(), "--yes"]).output().unwrap().status.success()
-    });
+    void_until_accepted(&cluster, stalled(&cluster, 1)[&1]);
 
-    cluster.replica_mut(3).start();
-    restart_until(&mut cluster, "the entry is voided on all replicas", |cluster| {
-        cluster.ids().into_iter().all(|id| outcome(cluster, id).as_deref() == Some("voided"))
-    });
+    let replica = cluster.replica_mut(3);
+    replica.set_environment("D3BD_REPAIR_AUTO", "true");
+    replica.start();
+    replica.wait_for_log("which the cluster has voided");
+    wait_until("the replica is rebuilt", || outcome(&cluster, 3).as_deref() == Some("voided"));
     check_voided(&cluster);
 }

@@ -17,7 +17,7 @@
 //!
 //! A stall report remains valid for the lifetime of the reporting process: a stalled replica can pass the slot only if
 //! it is voided, or by installing a snapshot from a member that never stalled there. The next process may retry
-//! the entry, so each [`About`](crate::message::About) replaces the report.
+//! the entry, so each [`About`](crate::message::About) replaces the report, and it expires with a silent member.
 
 use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot, mutant};
@@ -61,9 +61,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.unavailable().or_else(stalled).or(applies_nothing.then_some(Unavailable::DiskFull))
     }
 
-    /// Returns a member's last known stall.
+    /// Returns a member's current stall, as far as this replica knows.
     pub(crate) fn stall_of(&self, id: ReplicaId) -> Option<Stall> {
-        if id == self.me() { self.stalled() } else { self.peers.about(id)?.stall }
+        if id == self.me() { self.stalled() } else { self.peers.stall(id, self.now.ticks) }
     }
 
     /// Whether a peer has committed an entry, and not only deferred or parked it.
@@ -151,7 +151,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
             return Err(MemberFailure::NotStalled(slot));
         }
         // An active member will reach the entry soon, possibly before it learns that the entry is voided.
-        let is_stuck = |id| self.stall_of(id).is_some() || self.stall_at(id, slot).is_some();
+        let blocks = |stall: Stall| stall.slot < slot && !configuration.voided.contains(stall.slot);
+        let is_stuck = |id| self.stall_at(id, slot).is_some() || self.stall_of(id).is_some_and(blocks);
         let is_active = |id| id == self.me() || self.peers.is_active(id, self.now.ticks);
         if let Some(id) = members.clone().find(|id| is_active(*id) && !is_stuck(*id)) {
             return Err(MemberFailure::NotReached(id, slot));
@@ -258,6 +259,26 @@ mod tests {
         check(vec![applied(SLOT.previous())], false);
         // Replica 3 has since installed a snapshot.
         check(vec![stalled_at(SLOT, true), applied(SLOT), PeerMessage::About(about())], false);
+    }
+
+    #[test]
+    fn stall_report_of_a_silent_member_expires() {
+        let mut driver = stalled(&[]);
+        (2..=3).for_each(|from| receive(&mut driver, from, stalled_at(SLOT, true)));
+        assert!(is_voided_automatically(&driver));
+        driver.local.now = now(60_000);
+        assert!(!is_voided_automatically(&driver));
+    }
+
+    #[test]
+    fn later_or_voided_stall_does_not_keep_a_member_from_the_entry() {
+        for slot in [Slot(2), SLOT.next()] {
+            let mut driver = stalled(&[Slot(2)]);
+            receive(&mut driver, 2, PeerMessage::Gossip { applied: Slot(1), fingerprints: Vec::new() });
+            receive(&mut driver, 2, stalled_at(slot, true));
+            let checked = driver.local.check_void(driver.local.core().unwrap().configuration(), SLOT);
+            assert_eq!(checked, Err(MemberFailure::NotReached(ReplicaId(2), SLOT)), "stalled at {slot}");
+        }
     }
 
     #[test]
@@ -400,6 +421,16 @@ mod tests {
             driver.handle(now(1), Event::FailedEntries(Vec::new())).unwrap();
             driver.check_voided(&chosen);
             assert_eq!(matches!(driver.status().phase, Phase::Quarantined { .. }), !is_promised);
+        }
+    }
+
+    #[test]
+    fn configuration_from_a_peer_is_checked_for_voids_before_a_restart() {
+        for (slot, restarts) in [(SLOT, true), (SLOT.previous(), false)] {
+            let mut driver = stalled(&[]);
+            driver.handle_superseded(&void(driver.local.core().unwrap().configuration().clone(), &slot));
+            assert_eq!(driver.local.effects.iter().any(|it| matches!(it, Effect::RestartWith(_))), restarts);
+            assert_eq!(matches!(driver.status().phase, Phase::Quarantined { .. }), !restarts);
         }
     }
 

@@ -1,8 +1,9 @@
-//! Forms or joins a cluster, starting from an empty disk.
+//! Forms or joins a cluster from an empty disk, and adopts newer configurations from peers.
 
-use d3b::{ReplicaId, mutant};
+use d3b::{DiskId, ReplicaId, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::formation::{Formation, FormationState, Hello};
+use d3b_paxos::types::Configuration;
 
 use crate::message::PeerMessage;
 use crate::{Driver, DurabilityProof, Effect, Stage};
@@ -23,9 +24,42 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             }
             Stage::Active(_) => match hello.formed {
                 None => self.local.send_configuration(from),
-                Some(configuration) => self.membership().handle_peer_configuration(from, hello.disk, &configuration),
+                Some(configuration) => self.handle_peer_configuration(from, hello.disk, &configuration),
             },
             Stage::Adopting | Stage::Evicted(_) | Stage::Quarantined(_) => {}
+        }
+    }
+
+    /// Handles a configuration sent by another replica.
+    fn handle_peer_configuration(&mut self, from: ReplicaId, disk: DiskId, configuration: &Configuration) {
+        let Some(replica) = self.local.core() else { return };
+        let known = replica.configuration();
+        // All previously known members may have been replaced, so members of the new configuration are trusted too.
+        let is_member = |of: &Configuration| of.members.get(&from).is_some_and(|member| member.disk == disk);
+        let is_peer = is_member(known) || is_member(configuration);
+        if is_peer && configuration.cluster == known.cluster && configuration.epoch > known.epoch {
+            self.handle_superseded(configuration);
+        }
+    }
+
+    /// Handles a newer configuration reported by another member. Normally this replica adopts it from the log. If the
+    /// configuration excludes this replica, no leader will send it the log, so it evicts itself.
+    pub(crate) fn handle_superseded(&mut self, configuration: &Configuration) {
+        let me = self.local.me();
+        let named = configuration.members.get(&me).map(|member| member.disk);
+        if named == Some(self.local.start.settings.disk) {
+            self.starts.learn(configuration);
+            self.local.effects.push(Effect::Connect(configuration.clone()));
+            // A leader would replicate the configuration through the log. Without one, the others may need this
+            // replica's vote in the new configuration to elect a leader, so it adopts the configuration directly, like
+            // a joining replica.
+            let newer = self.local.core().is_some_and(|replica| replica.configuration().epoch < configuration.epoch);
+            if newer && self.local.leader().is_none() {
+                self.check_voided(configuration);
+                self.local.with_active(|_, ctx| ctx.effects.push(Effect::RestartWith(configuration.clone())));
+            }
+        } else {
+            self.local.leave(format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0));
         }
     }
 

@@ -10,7 +10,7 @@ pub(crate) mod starts;
 
 use std::collections::BTreeMap;
 
-use d3b::{DiskId, ReplicaId, Slot, Ticket, mutant};
+use d3b::{ReplicaId, Slot, Ticket, mutant};
 use d3b_paxos::types::{Change, Configuration, Epoch, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Status, Storage, StorageError};
 
@@ -18,7 +18,7 @@ use crate::event::list_ids;
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage, Requester};
 use crate::requests::cancellation::HOLD_TIMEOUT;
 use crate::requests::deadlines::Deadlines;
-use crate::{DurabilityProof, Effect, Local, Stage, StartState};
+use crate::{DurabilityProof, Effect, Local, Stage};
 use pace::Pace;
 
 /// The maximum number of pending membership requests.
@@ -74,7 +74,6 @@ impl Members {
 pub(crate) struct Membership<'a, S, D> {
     pub(crate) local: &'a mut Local<S, D>,
     pub(crate) members: &'a mut Members,
-    pub(crate) starts: &'a mut StartState,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
@@ -370,26 +369,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         self.local.effects.push(Effect::Connect(configuration));
     }
 
-    /// Handles a newer configuration reported by another member. Normally this replica adopts it from the log. If the
-    /// configuration excludes this replica, no leader will send it the log, so it evicts itself.
-    pub(crate) fn handle_superseded(&mut self, configuration: &Configuration) {
-        let me = self.local.me();
-        let named = configuration.members.get(&me).map(|member| member.disk);
-        if named == Some(self.local.start.settings.disk) {
-            self.starts.learn(configuration);
-            self.local.effects.push(Effect::Connect(configuration.clone()));
-            // A leader would replicate the configuration through the log. Without one, the others may need this
-            // replica's vote in the new configuration to elect a leader, so it adopts the configuration directly, like
-            // a joining replica.
-            let newer = self.local.core().is_some_and(|replica| replica.configuration().epoch < configuration.epoch);
-            if newer && self.local.leader().is_none() {
-                self.local.effects.push(Effect::RestartWith(configuration.clone()));
-            }
-        } else {
-            self.local.leave(format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0));
-        }
-    }
-
     /// Handles a replica's capability report, and sends the configuration to a removed replica. It might otherwise
     /// never learn of its removal: no member contacts it, and a learner never requests votes.
     pub(crate) fn handle_about(&mut self, from: ReplicaId, about: About) {
@@ -400,26 +379,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         let Some(replica) = self.local.core() else { return };
         let configuration = replica.configuration();
         if configuration.members.contains_key(&from) {
-            let stalled_at = |about: About| about.stall.map(|stall| stall.slot);
-            let before = self.local.peers.entry(from).about.replace(about).and_then(stalled_at);
-            if let Some(slot) = stalled_at(about).filter(|slot| before != Some(*slot)) {
-                tracing::warn!(peer = %from, %slot, "a peer is stalled: the entry in this slot repeatedly crashed it");
-            }
+            self.local.peers.record_about(from, about, self.local.now.ticks);
             self.local.update_limiting_disk();
         } else if from < configuration.next_id {
             self.local.send_configuration(from);
-        }
-    }
-
-    /// Handles a configuration sent by another replica.
-    pub(crate) fn handle_peer_configuration(&mut self, from: ReplicaId, disk: DiskId, configuration: &Configuration) {
-        let Some(replica) = self.local.core() else { return };
-        let known = replica.configuration();
-        // All previously known members may have been replaced, so members of the new configuration are trusted too.
-        let is_member = |of: &Configuration| of.members.get(&from).is_some_and(|member| member.disk == disk);
-        let is_peer = is_member(known) || is_member(configuration);
-        if is_peer && configuration.cluster == known.cluster && configuration.epoch > known.epoch {
-            self.handle_superseded(configuration);
         }
     }
 
@@ -445,7 +408,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
 
 #[cfg(test)]
 mod tests {
-    use d3b::SqliteVersion;
+    use d3b::{DiskId, SqliteVersion};
 
     use super::*;
     use crate::health::quarantine::tests::{Empty, Written, now, start};

@@ -9,8 +9,8 @@ use d3b::entry::{FailedEntry, HoldReport};
 use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::types::{Configuration, Ticks};
 
-use crate::GOSSIP_INTERVAL;
 use crate::message::About;
+use crate::{GOSSIP_INTERVAL, Stall};
 
 /// The last known state of a peer.
 #[derive(Debug, Default)]
@@ -25,7 +25,9 @@ pub(crate) struct Peer {
     held: Option<Slot>,
     /// When its last gossip arrived.
     gossiped_at: Option<Ticks>,
-    pub(crate) about: Option<About>,
+    about: Option<About>,
+    /// When `about` arrived, or `None` if the connection has closed since.
+    about_at: Option<Ticks>,
     /// The entries that it last reported as failed, and when.
     pub(crate) failed: Option<(Vec<FailedEntry>, Ticks)>,
     /// Its last report about a hold. The promises outlast its process and its connection.
@@ -60,7 +62,7 @@ impl Peers {
     pub(crate) fn lose(&mut self, id: ReplicaId) {
         let peer = self.entry(id);
         peer.heard_at = None;
-        peer.about = peer.about.map(|about| About { stall: None, ..about });
+        peer.about_at = None;
         peer.failed = None;
     }
 
@@ -123,6 +125,22 @@ impl Peers {
             Some((entries, at)) if is_recent(Some(*at), now) => entries,
             Some(_) | None => &[],
         }
+    }
+
+    /// The stall that a replica has recently reported.
+    pub(crate) fn stall(&self, id: ReplicaId, now: Ticks) -> Option<Stall> {
+        self.get(id).filter(|peer| is_recent(peer.about_at, now))?.about?.stall
+    }
+
+    /// Records a member's description of itself.
+    pub(crate) fn record_about(&mut self, from: ReplicaId, about: About, now: Ticks) {
+        let known = self.stall(from, now).map(|stall| stall.slot);
+        if let Some(Stall { slot, .. }) = about.stall.filter(|stall| known != Some(stall.slot)) {
+            tracing::warn!(peer = %from, %slot, "a peer is stalled: the entry in this slot repeatedly crashed it");
+        }
+        let peer = self.entry(from);
+        peer.about = Some(about);
+        peer.about_at = Some(now);
     }
 
     pub(crate) fn about(&self, id: ReplicaId) -> Option<About> {
