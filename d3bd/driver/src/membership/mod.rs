@@ -387,15 +387,15 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     }
 
     /// Leader only: sends the configuration to unresponsive members. They may have an old one that lists no current
-    /// member's address.
+    /// member's address, or whose voters are gone and so cannot record their start, without which they acknowledge nothing.
     pub(crate) fn notify_unresponsive_members(&mut self) {
         let Some(replica) = self.local.core().filter(|replica| replica.leader() == Some(self.local.me())) else {
             return;
         };
-        let others = replica.configuration().members.keys().copied().filter(|id| *id != self.local.me());
-        let unresponsive = others.filter(|id| self.local.peers.about(*id).is_none() || !self.local.is_reachable(*id));
-        for id in unresponsive.collect::<Vec<_>>() {
-            self.local.send_configuration(id);
+        for (id, peer) in replica.status().peers {
+            if !peer.reachable || !self.local.is_reachable(id) || self.local.peers.about(id).is_none() {
+                self.local.send_configuration(id);
+            }
         }
     }
 

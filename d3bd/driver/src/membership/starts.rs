@@ -592,6 +592,23 @@ mod tests {
         );
     }
 
+    /// The member may be waiting for former voters to record its start.
+    #[test]
+    fn leader_sends_configuration_to_member_that_acknowledges_nothing() {
+        let mut start = start(1, Repair::default());
+        let id = ReplicaId(2);
+        let add = d3b_paxos::types::Change::Add { id, disk: DiskId([2; 16]), peer: String::new(), replaces: None };
+        start.configuration = start.configuration.map(|alone| alone.changed(&add, Slot::ZERO).unwrap());
+        let mut driver: Tested = Driver::new(start, Empty, now(0)).unwrap();
+        let about = PeerMessage::About(driver.local.about());
+        receive(&mut driver, 600, 2, about.clone());
+        assert_eq!(driver.status().phase, Phase::Leader);
+        let sent = receive(&mut driver, 2_000, 2, about);
+        assert!(
+            sent.iter().any(|(_, message)| matches!(message, PeerMessage::Formation(Hello { formed: Some(_), .. })))
+        );
+    }
+
     #[test]
     fn keeps_voting_while_renewing_start_id() {
         let mut driver = driver(1, Starts::default());
