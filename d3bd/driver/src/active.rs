@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use d3b::entry::{FailedEntry, Hold};
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::message::{Envelope, Message};
-use d3b_paxos::types::{Now, PersistId, ProposalId, Ticks};
+use d3b_paxos::types::{Configuration, Now, PersistId, ProposalId, Ticks};
 use d3b_paxos::{Input, Ready, Replica, Reply, Storage, StorageError};
 
 use crate::apply::batching::Batching;
@@ -48,6 +48,8 @@ pub(crate) struct Active<S> {
     pub(crate) dispatched: Slot,
     /// The last hold that was passed to the engine.
     pub(crate) hold: Hold,
+    /// The newest configuration whose voids were checked against the dispatched entries. The core adopts it once it is durable.
+    pub(crate) checked: Configuration,
 }
 
 /// The part of [`Local`](crate::Local) that the methods of [`Active`] can access.
@@ -75,6 +77,7 @@ impl<D> Context<'_, D> {
 impl<S: Storage> Active<S> {
     pub(crate) fn new(core: Replica<S>, applied: Slot) -> Active<S> {
         Active {
+            checked: core.configuration().clone(),
             core,
             removed: None,
             leadership: Leadership::default(),

@@ -492,8 +492,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 
     /// Processes the core's output.
     fn follow_core(&mut self, ready: Ready) {
-        if let Some(chosen) = ready.persist.as_ref().and_then(|batch| batch.configuration.as_ref()) {
-            self.check_voided(chosen);
+        if let Some(chosen) = ready.persist.as_ref().and_then(|batch| batch.configuration.as_ref())
+            && let Some(active) = self.local.stage.as_active()
+        {
+            self.check_voided(chosen, self.local.start.before_parked(active.dispatched));
         }
         if let Some((active, mut ctx)) = self.local.active() {
             for reply in active.handle_ready(&mut ctx, ready) {

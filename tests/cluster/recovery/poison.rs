@@ -7,7 +7,7 @@ use std::time::Duration;
 use d3b::Code;
 use d3b::api::{LogPage, RequestOutcome};
 use d3b_tests::wait::wait_until_within;
-use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_until};
 use serde_json::{Value, json};
 
 use crate::limits::slow_queries::PAUSE_VARIABLE;
@@ -274,16 +274,15 @@ fn operator_must_void_entry_while_replica_is_down() {
     check_voided(&cluster);
 }
 
-#[test]
-fn missing_replica_that_applied_a_voided_entry_is_quarantined() {
+/// Lets replica 3 acknowledge the entry and go down. Restarts it after the operator has voided the entry.
+fn void_acknowledged_entry(take_down: impl FnOnce(&mut TestReplica)) -> Cluster {
     let mut cluster = start(3, &[1, 2]);
     wait_until("replica 3 leads", || {
         cluster.d3bctl().args(["cluster", "transfer", "3"]).output().expect("failed to run d3bctl");
         cluster.leader() == 3
     });
     assert_eq!(send(&cluster, 3, POISON), Some(200));
-    // A crash could lose the entry before its checkpoint.
-    cluster.replica_mut(3).stop();
+    take_down(cluster.replica_mut(3));
     restart_until(&mut cluster, "both replicas report each other as stalled", |cluster| {
         [1, 2].into_iter().all(|id| stalled(cluster, id).len() == 2)
     });
@@ -292,7 +291,20 @@ fn missing_replica_that_applied_a_voided_entry_is_quarantined() {
     let replica = cluster.replica_mut(3);
     replica.set_environment("D3BD_REPAIR_AUTO", "true");
     replica.start();
-    replica.wait_for_log("which the cluster has voided");
-    wait_until("the replica is rebuilt", || outcome(&cluster, 3).as_deref() == Some("voided"));
+    wait_until("the replica has lost the entry", || outcome(&cluster, 3).as_deref() == Some("voided"));
+    super::repair::wait_healed(&cluster);
     check_voided(&cluster);
+    cluster
+}
+
+#[test]
+fn stopped_replica_that_applied_a_voided_entry_is_quarantined() {
+    let cluster = void_acknowledged_entry(|replica| _ = replica.stop());
+    cluster.replica(3).wait_for_log("which the cluster has voided");
+}
+
+/// If the entry is after its last checkpoint, only the fingerprints reveal it.
+#[test]
+fn crashed_replica_that_applied_a_voided_entry_is_healed() {
+    void_acknowledged_entry(TestReplica::kill);
 }

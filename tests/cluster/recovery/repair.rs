@@ -83,7 +83,7 @@ fn wait_quarantined(cluster: &Cluster, id: u32) {
 
 /// Waits until no replica reports divergence.
 #[track_caller]
-fn wait_healed(cluster: &Cluster) {
+pub(super) fn wait_healed(cluster: &Cluster) {
     wait_until("no replica reports divergence", || {
         cluster.ids().iter().all(|id| cluster.replica(*id).cluster_info().divergent.is_empty())
     });

@@ -31,12 +31,12 @@ pub fn precedes_key_lookup(code: Code) -> bool {
 }
 
 impl<S: Storage> Active<S> {
-    /// Dispatches the next range of entries, unless the engine is still busy with the previous one or a batching window
-    /// is open. The range stops short of a poison entry.
+    /// Dispatches the next range of entries, unless the engine is still busy with the previous one, a void awaits adoption, or a
+    /// batching window is open. The range stops short of a poison entry.
     pub(crate) fn apply_next<D>(&mut self, ctx: &mut Context<'_, D>) {
         self.update_hold(ctx);
         let stalled = ctx.start.pending_stall(ctx.applied, Some(&self.core.configuration().voided));
-        if self.consumed < self.dispatched || ctx.now.ticks < self.batching.until {
+        if self.consumed < self.dispatched || self.awaits_void() || ctx.now.ticks < self.batching.until {
             return;
         }
         let Some(range) = self.to_apply.take() else { return };

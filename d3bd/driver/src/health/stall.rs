@@ -170,12 +170,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         }
     }
 
-    /// Quarantines this replica if a newly chosen configuration voids an entry that it has executed, since its data has
-    /// then diverged. This happens only if an operator voided the entry while this replica was unreachable or starting.
-    pub(crate) fn check_voided(&mut self, chosen: &Configuration) {
-        let me = self.local.me();
+    /// Quarantines this replica if a newly chosen configuration voids an entry up to `reached`, since its data has then
+    /// diverged. This happens only if an operator voided the entry while this replica was unreachable or starting. What an earlier
+    /// process applied after its last checkpoint is unknown here, and left to the fingerprints.
+    pub(crate) fn check_voided(&mut self, chosen: &Configuration, reached: Slot) {
         if let Some((active, mut ctx)) = self.local.active()
-            && let Err(slot) = active.void_entries(&mut ctx, me, chosen)
+            && let Err(slot) = active.void_entries(&mut ctx, chosen, reached)
         {
             self.snapshots().quarantine(format!("the replica applied slot {slot}, which the cluster has voided"));
         }
@@ -183,15 +183,23 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 }
 
 impl<S: Storage> Active<S> {
+    /// Whether a void is chosen but not adopted yet. An entry that was dispatched now would escape it.
+    pub(crate) fn awaits_void(&self) -> bool {
+        let adopted = self.core.configuration();
+        self.checked.epoch > adopted.epoch && self.checked.voided.since(&adopted.voided).next().is_some()
+    }
+
     /// Tells the engine to reject newly voided entries that were already dispatched to it. Fails with the first such
     /// slot that it has applied.
-    fn void_entries<D>(&self, ctx: &mut Context<'_, D>, me: ReplicaId, chosen: &Configuration) -> Result<(), Slot> {
-        let known = &self.core.configuration().voided;
-        let dispatched = ctx.start.before_parked(self.dispatched);
-        for void in chosen.voided.since(known).filter(|void| void.slot <= dispatched) {
+    fn void_entries<D>(&mut self, ctx: &mut Context<'_, D>, chosen: &Configuration, reached: Slot) -> Result<(), Slot> {
+        if chosen.epoch <= self.checked.epoch {
+            return Ok(());
+        }
+        let known = std::mem::replace(&mut self.checked, chosen.clone()).voided;
+        for void in chosen.voided.since(&known).filter(|void| void.slot <= reached) {
             match ctx.failed.iter().find(|entry| entry.slot == void.slot) {
                 Some(failed) => ctx.effects.push(Effect::Void(*failed)),
-                None if void.unpromised.contains(&me) => return Err(void.slot),
+                None if void.unpromised.contains(&ctx.me()) => return Err(void.slot),
                 // The engine has kept its promise. It holds the entry, or has discarded it, for example with its dropped database.
                 None => {}
             }
@@ -407,9 +415,33 @@ mod tests {
         let mut driver = failing(false);
         let configuration = driver.local.core().unwrap().configuration().clone();
         assert_eq!(driver.local.check_void(&configuration, SLOT), Ok(()), "an operator may void it");
-        driver.check_voided(&void(configuration, &SLOT));
+        driver.check_voided(&void(configuration, &SLOT), driver.local.applied);
         assert!(driver.local.effects.iter().any(|effect| matches!(effect, Effect::Void(entry) if entry.slot == SLOT)));
         assert!(!matches!(driver.status().phase, Phase::Quarantined { .. }));
+    }
+
+    #[test]
+    fn void_is_checked_once_although_several_peers_report_it() {
+        let mut driver = failing(false);
+        let chosen = void(driver.local.core().unwrap().configuration().clone(), &SLOT);
+        driver.handle_superseded(&chosen);
+        driver.handle(now(1), Event::FailedEntries(Vec::new())).unwrap();
+        driver.handle_superseded(&chosen);
+        assert!(!matches!(driver.status().phase, Phase::Quarantined { .. }));
+    }
+
+    #[test]
+    fn nothing_is_dispatched_until_a_chosen_void_is_adopted() {
+        let mut driver = failing(false);
+        let slot = Slot(8);
+        let unpromised = vec![ReplicaId(1)];
+        let chosen = driver.local.core().unwrap().configuration().changed(&Change::void(slot, unpromised), Slot(9));
+        driver.check_voided(&chosen.unwrap(), driver.local.applied);
+        driver.local.with_active(|active, ctx| {
+            active.to_apply = Some(slot..=slot);
+            active.apply_next(ctx);
+        });
+        assert!(!driver.local.effects.iter().any(|effect| matches!(effect, Effect::Apply(_))));
     }
 
     #[test]
@@ -419,7 +451,7 @@ mod tests {
             let change = driver.local.void_change(SLOT);
             let chosen = driver.local.core().unwrap().configuration().changed(&change, Slot(8)).unwrap();
             driver.handle(now(1), Event::FailedEntries(Vec::new())).unwrap();
-            driver.check_voided(&chosen);
+            driver.check_voided(&chosen, driver.local.applied);
             assert_eq!(matches!(driver.status().phase, Phase::Quarantined { .. }), !is_promised);
         }
     }
@@ -428,6 +460,8 @@ mod tests {
     fn configuration_from_a_peer_is_checked_for_voids_before_a_restart() {
         for (slot, restarts) in [(SLOT, true), (SLOT.previous(), false)] {
             let mut driver = stalled(&[]);
+            // As after only one crash on the entry.
+            driver.local.with_active(|active, _| active.dispatched = SLOT);
             driver.handle_superseded(&void(driver.local.core().unwrap().configuration().clone(), &slot));
             assert_eq!(driver.local.effects.iter().any(|it| matches!(it, Effect::RestartWith(_))), restarts);
             assert_eq!(matches!(driver.status().phase, Phase::Quarantined { .. }), !restarts);
@@ -439,7 +473,7 @@ mod tests {
         let check = |slot: Slot, expected: bool| {
             let mut driver = stalled(&[]);
             let chosen = void(driver.local.core().unwrap().configuration().clone(), &slot);
-            driver.check_voided(&chosen);
+            driver.check_voided(&chosen, driver.local.applied);
             assert_eq!(matches!(driver.status().phase, Phase::Quarantined { .. }), expected, "slot {slot}");
         };
         check(SLOT, false);

@@ -204,12 +204,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         if votes_change && reachable < needed {
             return Err(MemberFailure::Quorum { reachable, voters, needed });
         }
-        // If all remaining voters are stalled, the departing member may be the only one that has applied the entry, and
-        // they need its snapshot.
+        // If all remaining voters are stalled or silent, the departing member may be the only one that has applied the entry,
+        // and they need its snapshot.
         if let Change::Remove { id } = change
             && self.local.is_reachable(*id)
             && self.local.stall_of(*id).is_none()
-            && next.voters().all(|voter| self.local.stall_of(voter).is_some())
+            && next.voters().all(|voter| !self.local.is_present(voter) || self.local.stall_of(voter).is_some())
         {
             return Err(MemberFailure::InProgress);
         }
