@@ -264,7 +264,7 @@ fn regression_seeds() {
 const FIRST_SEEDS: &[(&str, u64)] = &[
     ("AnyValueInPhaseOne", 518),
     ("ApplyBeyondDurableUpto", 94),
-    ("BallotReusedAfterRestart", 495),
+    ("BallotReusedAfterRestart", 536),
     ("CarelessManifest", 312),
     ("CarelessQuarantine", 96),
     ("CommitRepeated", 190),
@@ -272,16 +272,16 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("CopySpeaksForOriginal", 875),
     ("ExecutionUpgradeByMajority", 16),
     ("ExecutionWaitsForReaders", 37),
-    ("InactiveVersionOutvotes", 1_345),
+    ("InactiveVersionOutvotes", 1_639),
     ("NoPromiseCheck", 413),
     ("OldDiskVotes", 84),
     ("ProposalsAfterConfiguration", 978),
     ("QuarantinedServesReads", 24),
     ("QuarantinedServesSnapshots", 677),
     ("ReadBeforeBarrier", 62),
-    ("ReadIndexWithoutQuorum", 3_348),
+    ("ReadIndexWithoutQuorum", 4_182),
     ("ReadWithoutRound", 113),
-    ("VoidByMajority", 71),
+    ("VoidByMajority", 72),
 ];
 
 /// Tries seeds until the mutant is caught.

@@ -50,7 +50,7 @@ impl<M: Machine> World<M> {
         let mut is_unapplied = |slot: &Slot| {
             let records = node.disk.log.read(*slot, *slot, 0).unwrap_or_default();
             let is_stored = records.first().is_none_or(|it| process.machine.has_applied(&chosen_entry(it, false)));
-            *slot > node.answered.max(process.machine.applied()) && !is_stored
+            *slot > node.deaths.possibly_applied().max(process.machine.applied()) && !is_stored
         };
         let (promised, refused) = hold.slots.iter().copied().partition(&mut is_unapplied);
         let event = Event::HoldReport(HoldReport { epoch: hold.epoch, promised, refused });

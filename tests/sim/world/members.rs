@@ -39,12 +39,14 @@ pub struct Operator {
     pub(super) ticket: u64,
     /// The members that were deliberately not healed when the faults ended.
     pub(super) left_broken: Vec<ReplicaId>,
+    /// When its last `log void` command has finished, in microseconds.
+    pub(super) voiding_until: u64,
 }
 
 impl Operator {
     #[must_use]
     pub fn new(random: Random) -> Operator {
-        Operator { random, pending: Vec::new(), ticket: 1 << 60, left_broken: Vec::new() }
+        Operator { random, pending: Vec::new(), ticket: 1 << 60, left_broken: Vec::new(), voiding_until: 0 }
     }
 
     /// Whether any request can still take effect.

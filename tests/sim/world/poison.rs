@@ -23,6 +23,8 @@ use super::world::{SimEvent, World};
 
 /// How long a replica stays stalled before the operator intervenes, which leaves time for automatic recovery.
 pub(super) const OPERATOR_DELAY_US: u64 = 20_000_000;
+/// How long a void takes. The operator restarts no replica meanwhile, as d3b-recovery(7) advises.
+const VOID_DURATION_US: u64 = 1_000_000;
 /// Maximum number of poison entries per run. Each one crashes every replica twice.
 const POISONS_MAX: u32 = 3;
 
@@ -117,13 +119,17 @@ impl<M: Machine> World<M> {
         let Some(process) = &mut node.process else { return Ok(()) };
         let status = process.driver.status();
         let Some(slot) = status.stalled else { return Ok(()) };
+        if time < self.operator.voiding_until {
+            self.after(self.operator.voiding_until - time, SimEvent::OperatorCheck { at: id, start });
+            return Ok(());
+        }
         self.after(OPERATOR_DELAY_US, SimEvent::OperatorCheck { at: id, start });
         // A quarantined replica is being rebuilt, and a restart would only interrupt that.
         if matches!(status.phase, Phase::Quarantined { .. }) || self.resolves_automatically(slot) {
             return Ok(());
         }
         if self.oracle.was_applied(slot) {
-            self.bring_back_if_needed(slot)?;
+            self.bring_back_if_needed(id, slot)?;
             self.note(1_700 + u64::from(id.0), |_| format!("*** the operator makes {id} retry slot {slot}"));
             self.crash(id, false)?;
             let node = self.node(id);
@@ -133,18 +139,23 @@ impl<M: Machine> World<M> {
             return Ok(());
         }
         self.note(1_800 + u64::from(id.0), |_| format!("*** the operator voids slot {slot}"));
+        self.operator.voiding_until = time + VOID_DURATION_US;
         let request = MemberRequest::Void(slot);
         let deadline = Ticks(now.ticks.0 + 5_000);
         self.operator.ticket += 1;
         self.event(id, Event::MemberRequest { ticket: Ticket(self.operator.ticket), request, deadline })
     }
 
-    /// Brings back the missing members if all others are stalled at `slot`, as d3b-recovery(7) advises.
-    fn bring_back_if_needed(&mut self, slot: Slot) -> Result<(), Violation> {
+    /// Brings back the missing members if all others are stalled at `slot`, as d3b-recovery(7) advises. If the replicas that
+    /// applied the entry were all removed, fixes the cause of the crashes on `stalled` instead.
+    fn bring_back_if_needed(&mut self, stalled: ReplicaId, slot: Slot) -> Result<(), Violation> {
         let is_stalled = |id: &ReplicaId| self.nodes[id].deaths.stall().is_some_and(|stall| stall.slot == slot);
         let is_voided = self.oracle.core.last_configuration().voided.contains(slot);
         if is_voided || !self.healthy_members().iter().all(is_stalled) {
             return Ok(());
+        }
+        if self.operator.left_broken.is_empty() {
+            self.node(stalled).is_immune = true;
         }
         // A replacement would remove a member that the final checks expect to serve.
         let members = &self.oracle.core.last_configuration().members;
