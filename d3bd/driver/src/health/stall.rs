@@ -171,8 +171,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     }
 
     /// Quarantines this replica if a newly chosen configuration voids an entry up to `reached`, since its data has then
-    /// diverged. This happens only if an operator voided the entry while this replica was unreachable or starting. What an earlier
-    /// process applied after its last checkpoint is unknown here, and left to the fingerprints.
+    /// diverged. This happens only if an operator voided the entry while this replica was unreachable or starting. A database may
+    /// be ahead of `reached`, after a crash or next to a slow one. Only the fingerprints reveal that.
     pub(crate) fn check_voided(&mut self, chosen: &Configuration, reached: Slot) {
         if let Some((active, mut ctx)) = self.local.active()
             && let Err(slot) = active.void_entries(&mut ctx, chosen, reached)
@@ -421,12 +421,12 @@ mod tests {
     }
 
     #[test]
-    fn void_is_checked_once_although_several_peers_report_it() {
+    fn void_is_checked_once() {
         let mut driver = failing(false);
         let chosen = void(driver.local.core().unwrap().configuration().clone(), &SLOT);
-        driver.handle_superseded(&chosen);
+        driver.check_voided(&chosen, driver.local.applied);
         driver.handle(now(1), Event::FailedEntries(Vec::new())).unwrap();
-        driver.handle_superseded(&chosen);
+        driver.check_voided(&chosen, driver.local.applied);
         assert!(!matches!(driver.status().phase, Phase::Quarantined { .. }));
     }
 

@@ -55,7 +55,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             // a joining replica.
             let newer = self.local.core().is_some_and(|replica| replica.configuration().epoch < configuration.epoch);
             if newer && self.local.leader().is_none() {
-                // The restart discards the entries that are only dispatched.
+                // A returning replica dispatches a poison entry again. That must not cost it a rebuild.
                 self.check_voided(configuration, self.local.upgrade.standing().executed);
                 self.local.with_active(|_, ctx| ctx.effects.push(Effect::RestartWith(configuration.clone())));
             }

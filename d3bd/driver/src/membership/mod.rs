@@ -455,6 +455,19 @@ mod tests {
     }
 
     #[test]
+    fn member_is_not_removed_while_the_others_are_stalled_or_silent() {
+        let stall = Some(crate::Stall { slot: Slot(1), certain: true });
+        let start = Start { stall, last: Slot(1), ..start(4, Repair::default()) };
+        let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
+        for (from, stall) in [(ReplicaId(2), stall), (ReplicaId(4), None)] {
+            let message = PeerMessage::About(About { stall, ..driver.local.about() });
+            driver.handle(now(0), Event::Peer { from, message }).unwrap();
+        }
+        let removal = Change::Remove { id: ReplicaId(4) };
+        assert_eq!(driver.membership().check_change(&removal), Err(MemberFailure::InProgress));
+    }
+
+    #[test]
     fn learner_is_promoted_although_a_slow_database_holds_back_its_applied_slot() {
         let id = ReplicaId(2);
         let add = Change::Add { id, disk: DiskId([2; 16]), peer: String::new(), replaces: None };
