@@ -299,7 +299,7 @@ fn void_acknowledged_entry(take_down: impl FnOnce(&mut TestReplica)) -> Cluster 
 
 #[test]
 fn stopped_replica_that_applied_a_voided_entry_is_quarantined() {
-    let cluster = void_acknowledged_entry(|replica| _ = replica.stop());
+    let cluster = void_acknowledged_entry(TestReplica::stop);
     cluster.replica(3).wait_for_log("which the cluster has voided");
 }
 

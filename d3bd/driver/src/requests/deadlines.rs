@@ -1,9 +1,18 @@
-//! A table of pending requests that time out.
+//! A table of pending requests that time out, and the shortest wait for a lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::Ticket;
 use d3b_paxos::types::Ticks;
+
+/// Every request waits at least this long for a held lock. A contended lock passes from holder to holder and is never free,
+/// so a client that polls without a busy timeout would starve.
+const LOCK_WAIT_MIN: Ticks = Ticks(10);
+
+/// Returns how long the leader should let a request wait for a lock.
+pub(crate) fn lock_wait(busy_until: Ticks, now: Ticks) -> Ticks {
+    Ticks(busy_until.0.saturating_sub(now.0)).max(LOCK_WAIT_MIN)
+}
 
 /// Requests by ticket. Each has exactly one deadline, and some state of type `T`.
 #[derive(Debug)]

@@ -32,9 +32,6 @@ use crate::requests::writes::HOLD_MAX;
 pub const LOCK_LEASE: Ticks = Ticks(3_000);
 /// A predicate lock expires this long after its grant.
 const PREDICATE_LEASE: Ticks = Ticks(1_000);
-/// Every request waits at least this long for a held lock. A contended lock passes from holder to holder and is never free,
-/// so a client that polls without a busy timeout would starve.
-const WAIT_MIN: Ticks = Ticks(10);
 /// How long the leader's reply to a lock request may take after the busy timeout.
 const REPLY_TIMEOUT: Ticks = Ticks(2_000);
 /// How long a request that is past its deadline waits without a leader. Its client may then find one through another replica.
@@ -109,11 +106,6 @@ fn names_in(db: &DatabaseName) -> RangeInclusive<LockName> {
 
 fn lease_end(owner: &LockOwner, now: Ticks) -> Ticks {
     now.after(if owner.predicate.is_some() { PREDICATE_LEASE } else { LOCK_LEASE })
-}
-
-/// Returns how long the leader should let a request wait for a lock.
-pub(crate) fn wait_time(busy_until: Ticks, now: Ticks) -> Ticks {
-    Ticks(busy_until.0.saturating_sub(now.0)).max(WAIT_MIN)
 }
 
 #[derive(Debug, Default)]
@@ -448,6 +440,7 @@ mod tests {
     use d3b::{Counters, Digest, KeyedOperation};
 
     use super::*;
+    use crate::requests::deadlines::lock_wait;
 
     const ME: ReplicaId = ReplicaId(1);
     const LATE: Ticks = Ticks(60_000);
@@ -639,7 +632,7 @@ mod tests {
         leader.advance(0);
         let mut order = vec![1];
         for (poller, now) in (10..14).zip((100..).step_by(100)) {
-            let until = Ticks(now).after(wait_time(Ticks(0), Ticks(now)));
+            let until = Ticks(now).after(lock_wait(Ticks(0), Ticks(now)));
             leader.locks.request((ME, Ticket(poller)), owner(1, poller), until, Ticks(now));
             assert_eq!(leader.advance(now), None);
             leader.locks.unlock(&owner(1, order[order.len() - 1]));

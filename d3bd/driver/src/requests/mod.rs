@@ -218,7 +218,7 @@ impl<S: Storage> Active<S> {
     fn route_lock_requests<D>(&mut self, ctx: &mut Context<'_, D>) {
         let Some(leader) = self.leadership.leader else { return };
         for LockRequest { ticket, owner, busy_until, .. } in self.lock_requests.take_unsent() {
-            let timeout_ms = locks::wait_time(busy_until, ctx.now.ticks).0;
+            let timeout_ms = deadlines::lock_wait(busy_until, ctx.now.ticks).0;
             if leader == ctx.me() {
                 self.queue_lock_request(ctx, (leader, ticket), owner, timeout_ms);
             } else {

@@ -12,8 +12,7 @@ use d3b_paxos::types::Ticks;
 
 use crate::Need;
 use crate::event::{Unavailable, WriteFailure, WriteRequest};
-use crate::requests::deadlines::Deadlines;
-use crate::requests::locks::wait_time;
+use crate::requests::deadlines::{Deadlines, lock_wait};
 
 /// The maximum number of in-flight writes from local clients. Further writes are rejected.
 const WRITES_MAX: usize = 16_384;
@@ -206,7 +205,7 @@ impl Writes {
                     pending.attempts = pending.attempts.saturating_add(1);
                     // The leader's reply must arrive before the deadline, or the outcome would be unknown.
                     let hold_max = HOLD_MAX.min(Ticks(time_left / 2));
-                    let hold = pending.busy_until.map(|until| wait_time(until, now).min(hold_max));
+                    let hold = pending.busy_until.map(|until| lock_wait(until, now).min(hold_max));
                     routable.commands.push(RoutedWrite {
                         ticket,
                         command: pending.command.clone(),
