@@ -42,8 +42,15 @@ pub struct EngineFiles {
     synced: Synced,
 }
 
-/// WAL contents as of the last sync, by file name.
-type Synced = BTreeMap<String, Vec<u8>>;
+/// The WALs as of the engine's last sync, by file name.
+type Synced = BTreeMap<String, SyncedLog>;
+
+#[derive(Debug)]
+struct SyncedLog {
+    bytes: Vec<u8>,
+    /// The digest of its main file at that time.
+    main: Option<Digest>,
+}
 
 impl EngineFiles {
     fn current(&self) -> PathBuf {
@@ -334,7 +341,11 @@ impl Machine for Real {
             // An engine thread may be deleting the files of dropped databases.
             let Ok(mut bytes) = std::fs::read(&path) else { continue };
             if power_cut && name.ends_with("-wal") {
-                tear(&mut bytes, self.synced.get(&name).map_or(&[], Vec::as_slice), random);
+                match self.synced.get(&name) {
+                    // SQLite has synced the WAL for a checkpoint since. Its older frames must not reappear over newer pages.
+                    Some(synced) if synced.main != digest_main_file(&path) => {}
+                    synced => tear(&mut bytes, synced.map_or(&[], |synced| &synced.bytes), random),
+                }
             }
             std::fs::write(after.join(name), bytes).expect("temp file I/O failed");
         }
@@ -603,9 +614,14 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 fn logs(directory: &Path) -> Synced {
     let logs = files(directory).into_iter().filter_map(|path| {
         let name = path.file_name()?.to_str()?.to_owned();
-        name.ends_with("-wal").then(|| (name, std::fs::read(&path).expect("temp file I/O failed")))
+        let read = || std::fs::read(&path).expect("temp file I/O failed");
+        name.ends_with("-wal").then(|| (name, SyncedLog { bytes: read(), main: digest_main_file(&path) }))
     });
     logs.collect()
+}
+
+fn digest_main_file(wal: &Path) -> Option<Digest> {
+    std::fs::read(wal.with_extension("sqlite3")).ok().map(|bytes| Digest::of(&bytes))
 }
 
 /// Simulates a torn write: reverts a random suffix of the unsynced data to its previous contents or to garbage.
