@@ -1,7 +1,8 @@
 //! The real engine on in-memory files, as a simulated replica's state machine.
 //!
 //! Killing a process leaves its files unchanged. A power failure truncates each WAL at an independent random point
-//! within its unsynced part, possibly in the middle of a page, and may leave garbage after that point.
+//! within its unsynced part, possibly in the middle of a page, and may leave garbage after that point. A WAL that SQLite
+//! has checkpointed since the engine's last sync is left whole.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

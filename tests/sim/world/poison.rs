@@ -146,8 +146,8 @@ impl<M: Machine> World<M> {
         self.event(id, Event::MemberRequest { ticket: Ticket(self.operator.ticket), request, deadline })
     }
 
-    /// Brings back the missing members if all others are stalled at `slot`, as d3b-recovery(7) advises. If the replicas that
-    /// applied the entry were all removed, fixes the cause of the crashes on `stalled` instead.
+    /// Brings back the missing members if all others are stalled at `slot`, as d3b-recovery(7) advises. If none is left to bring
+    /// back, for example because it was removed, fixes the cause of all crashes on `stalled` instead.
     fn bring_back_if_needed(&mut self, stalled: ReplicaId, slot: Slot) -> Result<(), Violation> {
         let is_stalled = |id: &ReplicaId| self.nodes[id].deaths.stall().is_some_and(|stall| stall.slot == slot);
         let is_voided = self.oracle.core.last_configuration().voided.contains(slot);
