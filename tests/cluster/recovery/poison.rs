@@ -71,6 +71,15 @@ fn stalled(cluster: &Cluster, id: u32) -> BTreeMap<u32, u64> {
     replicas.into_iter().filter_map(|replica| Some((replica.id, replica.stalled?))).collect()
 }
 
+/// Restarts replicas 1 and 2 until both are stalled. Returns the slot.
+#[track_caller]
+fn restart_until_stalled(cluster: &mut Cluster) -> u64 {
+    restart_until(cluster, "both replicas report each other as stalled", |cluster| {
+        [1, 2].into_iter().all(|id| stalled(cluster, id).len() == 2)
+    });
+    stalled(cluster, 1)[&1]
+}
+
 /// Voids an entry as the operator, through replicas 1 and 2.
 fn void_until_accepted(cluster: &Cluster, slot: u64) {
     wait_until("the entry is voided", || {
@@ -216,10 +225,7 @@ fn snapshot_from_before_a_void_is_not_resumed() {
     (0..6).for_each(|_| _ = cluster.replica(leader).run("shop", "INSERT INTO t VALUES(randomblob(1000000))"));
     cluster.compact_logs("shop");
     assert_eq!(send(&cluster, cluster.leader_among(&[1, 2]), POISON), None);
-    restart_until(&mut cluster, "both replicas report each other as stalled", |cluster| {
-        [1, 2].into_iter().all(|id| stalled(cluster, id).len() == 2)
-    });
-    let slot = stalled(&cluster, 1)[&1];
+    let slot = restart_until_stalled(&mut cluster);
     let taken = |cluster: &Cluster| -> usize {
         [1, 2].into_iter().map(|id| cluster.replica(id).output().matches("took a snapshot").count()).sum()
     };
@@ -241,10 +247,7 @@ fn operator_must_void_entry_while_replica_is_down() {
     cluster.replica_mut(3).kill();
     // The leader applies the entry as soon as it is chosen, and may crash before a follower learns of it.
     assert_eq!(send(&cluster, cluster.leader_among(&[1, 2]), POISON), None);
-    restart_until(&mut cluster, "both replicas report each other as stalled", |cluster| {
-        [1, 2].into_iter().all(|id| stalled(cluster, id).len() == 2)
-    });
-    let slot = stalled(&cluster, 1)[&1];
+    let slot = restart_until_stalled(&mut cluster);
     let replica = cluster.replica(1);
     replica.get("/readyz").expect_error(Code::NotReady);
     assert!(replica.get("/metrics").expect(200).text().contains("\nd3b_stalled 1\n"));
@@ -283,10 +286,8 @@ fn void_acknowledged_entry(take_down: impl FnOnce(&mut TestReplica)) -> Cluster 
     });
     assert_eq!(send(&cluster, 3, POISON), Some(200));
     take_down(cluster.replica_mut(3));
-    restart_until(&mut cluster, "both replicas report each other as stalled", |cluster| {
-        [1, 2].into_iter().all(|id| stalled(cluster, id).len() == 2)
-    });
-    void_until_accepted(&cluster, stalled(&cluster, 1)[&1]);
+    let slot = restart_until_stalled(&mut cluster);
+    void_until_accepted(&cluster, slot);
 
     let replica = cluster.replica_mut(3);
     replica.set_environment("D3BD_REPAIR_AUTO", "true");
