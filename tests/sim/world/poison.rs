@@ -23,7 +23,7 @@ use super::world::{SimEvent, World};
 
 /// How long a replica stays stalled before the operator intervenes, which leaves time for automatic recovery.
 pub(super) const OPERATOR_DELAY_US: u64 = 20_000_000;
-/// How long a void takes. The operator restarts no replica meanwhile, as d3b-recovery(7) advises.
+/// How long a void takes. The operator restarts no replica during that time, as d3b-recovery(7) advises.
 const VOID_DURATION_US: u64 = 1_000_000;
 /// Maximum number of poison entries per run. Each one crashes every replica twice.
 const POISONS_MAX: u32 = 3;
