@@ -1,8 +1,8 @@
 //! The real engine on in-memory files, as a simulated replica's state machine.
 //!
 //! Killing a process leaves its files unchanged. A power failure truncates each WAL at an independent random point
-//! within its unsynced part, possibly in the middle of a page, and may leave garbage after that point. A WAL that SQLite
-//! has checkpointed since the engine's last sync is left whole.
+//! within its unsynced part, possibly in the middle of a page, and may leave garbage after that point. If SQLite
+//! has checkpointed a WAL since the engine's last sync, the model trusts the checksum file's record of what is synced.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -342,11 +342,12 @@ impl Machine for Real {
             // An engine thread may be deleting the files of dropped databases.
             let Ok(mut bytes) = std::fs::read(&path) else { continue };
             if power_cut && name.ends_with("-wal") {
-                match self.synced.get(&name) {
-                    // SQLite has synced the WAL for a checkpoint since. Its older frames must not reappear over newer pages.
-                    Some(synced) if synced.main != digest_main_file(&path) => {}
-                    synced => tear(&mut bytes, synced.map_or(&[], |synced| &synced.bytes), random),
-                }
+                let synced = match self.synced.get(&name) {
+                    Some(synced) if synced.main == digest_main_file(&path) => synced.bytes.clone(),
+                    // SQLite may have synced the WAL for a checkpoint since. Older frames must not reappear over newer pages.
+                    _ => synced_prefix(&path, &bytes).to_vec(),
+                };
+                tear(&mut bytes, &synced, random);
             }
             std::fs::write(after.join(name), bytes).expect("temp file I/O failed");
         }
@@ -623,6 +624,20 @@ fn logs(directory: &Path) -> Synced {
 
 fn digest_main_file(wal: &Path) -> Option<Digest> {
     std::fs::read(wal.with_extension("sqlite3")).ok().map(|bytes| Digest::of(&bytes))
+}
+
+/// Returns the part of a WAL that the header of the checksum file records as synced.
+///
+/// See <https://www.sqlite.org/fileformat2.html#wal_file_format> for the sizes, and the position of the salt.
+fn synced_prefix<'w>(path: &Path, wal: &'w [u8]) -> &'w [u8] {
+    let header = std::fs::read(checksum::path(&path.with_extension("sqlite3"))).unwrap_or_default();
+    match header.as_chunks().0 {
+        [_, page_bytes, salt_1, salt_2, frames, ..] if wal.get(16..24) == Some(&[*salt_1, *salt_2].concat()) => {
+            let [page_bytes, frames] = [page_bytes, frames].map(|word| u32::from_le_bytes(*word) as usize);
+            wal.get(..32 + frames * (24 + page_bytes)).unwrap_or(wal)
+        }
+        _ => &[],
+    }
 }
 
 /// Simulates a torn write: reverts a random suffix of the unsynced data to its previous contents or to garbage.
