@@ -56,8 +56,8 @@ pub struct Node<M: Machine> {
     pub mark: Option<RangeInclusive<Slot>>,
     /// The last entry the previous process applied before it crashed.
     pub answered: Slot,
-    /// Whether an operator has fixed what made poison entries crash it.
-    pub is_immune: bool,
+    /// The poison entries whose cause an operator has fixed on this node.
+    pub immune_to: BTreeSet<Slot>,
     /// Wall-clock time minus true time.
     pub clock_offset_ms: i64,
     /// Clock speed, in clock milliseconds per true second. Takes effect at the next start.
@@ -170,7 +170,7 @@ impl<M: Machine> Node<M> {
             deaths: CrashHistory::default(),
             mark: None,
             answered: Slot::ZERO,
-            is_immune: false,
+            immune_to: BTreeSet::new(),
             clock_offset_ms: 0,
             pace: 1_000,
             slowness: 1,

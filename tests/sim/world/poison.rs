@@ -147,7 +147,7 @@ impl<M: Machine> World<M> {
     }
 
     /// Brings back the missing members if all others are stalled at `slot`, as d3b-recovery(7) advises. If none is left to bring
-    /// back, for example because it was removed, fixes the cause of all crashes on `stalled` instead.
+    /// back, for example because it was removed, fixes the cause of that crash on `stalled` instead.
     fn bring_back_if_needed(&mut self, stalled: ReplicaId, slot: Slot) -> Result<(), Violation> {
         let is_stalled = |id: &ReplicaId| self.nodes[id].deaths.stall().is_some_and(|stall| stall.slot == slot);
         let is_voided = self.oracle.core.last_configuration().voided.contains(slot);
@@ -155,7 +155,7 @@ impl<M: Machine> World<M> {
             return Ok(());
         }
         if self.operator.left_broken.is_empty() {
-            self.node(stalled).is_immune = true;
+            self.node(stalled).immune_to.insert(slot);
         }
         // A replacement would remove a member that the final checks expect to serve.
         let members = &self.oracle.core.last_configuration().members;

@@ -100,7 +100,10 @@ impl<M: Machine> World<M> {
         let entries = records.iter().map(|record| chosen_entry(record, process.voided.contains(&record.slot)));
         let interval = self.scenario.differing_interval;
         let mut entries: Vec<_> = entries.map(|entry| executed_by(node.release, interval, entry)).collect();
-        match entries.iter().position(|entry| !node.is_immune && process.machine.is_poison(entry, id)) {
+        match entries
+            .iter()
+            .position(|entry| !node.immune_to.contains(&entry.slot) && process.machine.is_poison(entry, id))
+        {
             Some(0) => return self.crash_on_poison(id, next..=upto),
             // A later entry is poison; apply the entries before it.
             Some(before) => entries.truncate(before),
