@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -120,8 +121,7 @@ impl Operator<'_> {
             "sudo systemctl start d3bd" if !is_running => replica.start(),
             "sudo systemctl stop d3bd" if is_running => replica.stop(),
             "sudo systemctl start d3bd" | "sudo systemctl stop d3bd" => {}
-            // This is what `Mount::fill` creates.
-            "df -h" => drop(std::fs::remove_file(replica.data_dir.join("lost+found"))),
+            "df -h" => free_space(&replica.data_dir),
             _ => {
                 let arguments = line.strip_prefix("sudo -u d3b d3bd ").unwrap_or_else(|| panic!("unknown: {line}"));
                 // Real hosts have the same data directory. Here, each has its own.
@@ -140,6 +140,18 @@ impl Operator<'_> {
         let output = command.stdin(Stdio::null()).output().expect("failed to run a command");
         self.transcript += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
         output.status.success()
+    }
+}
+
+/// Deletes what `Mount::fill` creates or else the `removed-TIME` directories, which a real operator would move to another disk.
+fn free_space(data_dir: &Path) {
+    if std::fs::remove_file(data_dir.join("lost+found")).is_ok() {
+        return;
+    }
+    for entry in std::fs::read_dir(data_dir).into_iter().flatten().flatten() {
+        if entry.file_name().to_str().is_some_and(|name| name.starts_with("removed-") && name != "removed-partial") {
+            let _ = std::fs::remove_dir_all(entry.path());
+        }
     }
 }
 

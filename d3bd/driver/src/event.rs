@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use d3b::api::SnapshotProblem;
 use d3b::entry::{Applied, FailedEntry, FingerprintRead, Hold, HoldReport};
 use d3b::{BlobReference, DatabaseId, Digest, Outcome, ReplicaId, Slot, SqliteVersion, Ticket};
 use d3b_paxos::PersistBatch;
@@ -89,7 +90,7 @@ pub enum Event<D> {
         of: u64,
     },
     /// The result of a snapshot download: the slot of the snapshot, which is ready to install.
-    SnapshotStaged { manifest: Digest, result: Result<Slot, String> },
+    SnapshotStaged { manifest: Digest, result: Result<Slot, SnapshotProblem> },
     /// An operator requests that this replica be rebuilt from a peer.
     Rebuild {
         /// Rebuild even if the replica is not quarantined.

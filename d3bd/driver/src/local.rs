@@ -1,5 +1,6 @@
 //! State shared by all driver subsystems: the current stage, the time, peer state and pending effects.
 
+use d3b::api::SnapshotProblem;
 use d3b::entry::{FailedEntry, HoldReport};
 use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::formation::Hello;
@@ -45,7 +46,7 @@ pub(crate) struct Local<S, D> {
     /// Whether any peer has sent something to this process.
     pub(crate) has_heard: bool,
     /// See [`DriverStatus::snapshot_failure`](crate::DriverStatus::snapshot_failure).
-    pub(crate) snapshot_failure: Option<String>,
+    pub(crate) snapshot_failure: Option<SnapshotProblem>,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use d3b::api::{CatchingUp, Divergence, LinkProblem};
+use d3b::api::{CatchingUp, Divergence, LinkProblem, SnapshotProblem};
 use d3b::{ClusterId, DatabaseId, DiskId, ReplicaId, Slot, SqliteVersion};
 use d3b_paxos::types::{Ballot, Epoch, LogTime, Ticks, Voided};
 use d3b_paxos::{Replica, Role, Status, Storage};
@@ -122,7 +122,7 @@ pub struct DriverStatus {
     /// The snapshot that this replica has requested or is downloading.
     pub catch_up: Option<CatchingUp>,
     /// Why this process last failed to get a snapshot.
-    pub snapshot_failure: Option<String>,
+    pub snapshot_failure: Option<SnapshotProblem>,
     /// The databases whose last repair failed because the disk had no space.
     pub repairs_lacking_space: Vec<DatabaseId>,
     /// The current leader, if known.

@@ -298,7 +298,7 @@ pub struct ClusterInfo {
     pub catching_up: Option<CatchingUp>,
     /// Why the last snapshot transfer failed, if the replica still needs one. Only admins see the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub snapshot_problem: Option<String>,
+    pub snapshot_problem: Option<SnapshotProblem>,
     /// The last slot in the replica's log.
     pub last: u64,
     /// The replica's highest known chosen slot.
@@ -481,6 +481,21 @@ pub struct LinkProblem {
     pub problem: String,
     /// A suggested fix.
     pub hint: String,
+}
+
+/// Why a snapshot transfer has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SnapshotProblem {
+    /// The error message.
+    pub cause: String,
+    /// Whether the receiver has refused the snapshot because it would not fit on its disk.
+    pub lacks_space: bool,
+}
+
+impl From<String> for SnapshotProblem {
+    fn from(cause: String) -> SnapshotProblem {
+        SnapshotProblem { cause, lacks_space: false }
+    }
 }
 
 /// Progress of a snapshot transfer.

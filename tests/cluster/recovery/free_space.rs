@@ -258,12 +258,7 @@ fn corrupt_log_on_a_crowded_disk_is_only_discarded_if_the_others_have_a_quorum()
     cluster.create_with("shop", "t AS SELECT randomblob(5000000)");
     cluster.assert_same_everywhere();
     [1, 3].into_iter().for_each(|id| cluster.replica_mut(id).stop());
-    // Plain SQLite does not update the page checksums.
-    let log = rusqlite::Connection::open(disk.path().join("log.sqlite3")).unwrap();
-    log.execute_batch("PRAGMA user_version = 7").unwrap();
-    drop(log);
-    cluster.replica_mut(1).start();
-    assert!(!cluster.replica_mut(1).wait_for_exit().success());
+    corrupt_log(&mut cluster, &disk);
     disk.fill_except(9 << 20);
     let rejoin = |cluster: &Cluster, words: &[&str]| cluster.replica(1).subcommand(words).output().unwrap();
     let refusal = |output: std::process::Output| String::from_utf8(output.stderr).unwrap();
@@ -277,6 +272,41 @@ fn corrupt_log_on_a_crowded_disk_is_only_discarded_if_the_others_have_a_quorum()
     assert!(rejoin(&cluster, &["rejoin", "--discard"]).status.success());
     heal(&mut cluster);
     cluster.assert_same_everywhere();
+}
+
+#[test]
+fn status_helps_if_the_data_kept_by_a_rejoin_leaves_no_space_for_the_snapshot() {
+    let Some(mut cluster) = are_met(&[needs::MOUNTS]).then(|| Cluster::prepare(ClusterOptions::default())) else {
+        return;
+    };
+    let disks = start_on_disks(&mut cluster, 64);
+    (0..36).for_each(|_| add_row(&cluster));
+    cluster.assert_same_everywhere();
+    cluster.compact_logs("big");
+    [1, 3].into_iter().for_each(|id| cluster.replica_mut(id).stop());
+    corrupt_log(&mut cluster, &disks[0]);
+    // Without a quorum, the data is kept although it does not fit twice.
+    cluster.replica(2).wait_no_quorum();
+    let kept = cluster.replica(1).subcommand(&["rejoin"]).output().unwrap();
+    assert!(kept.status.success(), "{kept:?}");
+    cluster.replica_mut(3).start_ready();
+    cluster.replica_mut(1).start();
+
+    let problem = wait_for_problem(&cluster, "cannot fetch a snapshot: the disk is too small");
+    assert_eq!(problem["next"], json!(["df -h"]));
+    assert!(problem["hint"].as_str().unwrap().contains("removed-TIME"), "{problem}");
+    heal(&mut cluster);
+    cluster.assert_same_everywhere();
+}
+
+/// Corrupts the log of the stopped replica 1, and lets it find out.
+fn corrupt_log(cluster: &mut Cluster, disk: &Mount) {
+    // Plain SQLite does not update the page checksums.
+    let log = rusqlite::Connection::open(disk.path().join("log.sqlite3")).unwrap();
+    log.execute_batch("PRAGMA user_version = 7").unwrap();
+    drop(log);
+    cluster.replica_mut(1).start();
+    assert!(!cluster.replica_mut(1).wait_for_exit().success());
 }
 
 /// Starts a cluster with the database `big` of 10 MB, on disks of 40 MiB. Returns the database's ID.

@@ -209,7 +209,7 @@ impl<M: Machine> World<M> {
         if let Some(process) = &mut self.node(id).process {
             process.fetches_snapshot = false;
         }
-        self.event(id, Event::SnapshotStaged { manifest, result })
+        self.event(id, Event::SnapshotStaged { manifest, result: result.map_err(Into::into) })
     }
 
     /// Restarts the process to install a fully fetched snapshot.
@@ -223,7 +223,7 @@ impl<M: Machine> World<M> {
                 Ok(())
             }
             None => {
-                let result = Err("the snapshot is not staged".to_owned());
+                let result = Err("the snapshot is not staged".to_owned().into());
                 self.complete(id, Event::SnapshotStaged { manifest, result })
             }
         }

@@ -1,7 +1,7 @@
 //! Snapshot catch-up. A replica that needs records that a peer has compacted requests a snapshot from that peer,
 //! downloads it, and restarts from it. The peer takes a new snapshot if it has no suitable one.
 
-use d3b::api::CatchingUp;
+use d3b::api::{CatchingUp, SnapshotProblem};
 use d3b::{BlobReference, Digest, ReplicaId, Slot, SqliteVersion, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
@@ -162,7 +162,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             return;
         };
         tracing::warn!(peer = %from, reason, recurring = true, "peer cannot provide a snapshot");
-        self.local.snapshot_failure = Some(format!("replica {from}: {reason}"));
+        self.local.snapshot_failure = Some(format!("replica {from}: {reason}").into());
         // An ordinary catch-up needs no action: the leader keeps reporting that this replica is behind, which triggers
         // a retry.
         if rejected.rebuild {
@@ -203,14 +203,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     /// Handles the result of a snapshot download.
-    pub(crate) fn handle_snapshot_staged(&mut self, manifest: Digest, result: Result<Slot, String>) {
+    pub(crate) fn handle_snapshot_staged(&mut self, manifest: Digest, result: Result<Slot, SnapshotProblem>) {
         let Some(catch_up) = self.catch_up.as_ref().filter(|it| it.manifest == Some(manifest)) else { return };
         let is_safe = |slot| match &self.local.stage {
             _ if catch_up.vouched.is_some() => true,
             Stage::Quarantined(quarantine) => self.local.upgrade.may_start_log_at(slot, &quarantine.configuration),
             _ => self.local.upgrade.is_covered_by(catch_up.from),
         };
-        let unverified = || "the snapshot may have been produced by an inactive SQLite version".to_owned();
+        let unverified = || "the snapshot may have been produced by an inactive SQLite version".to_owned().into();
         match result.and_then(|slot| is_safe(slot).then_some(slot).ok_or_else(unverified)) {
             Ok(slot) if slot > self.local.applied || catch_up.rebuild => {
                 tracing::info!(%slot, peer = %catch_up.from, "snapshot downloaded; restarting to install it");
@@ -218,9 +218,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
                 self.local.effects.push(Effect::InstallSnapshot { manifest });
             }
             Ok(_) => *self.catch_up = None,
-            Err(reason) => {
+            Err(problem) => {
+                let reason = &problem.cause;
                 tracing::warn!(peer = %catch_up.from, reason, recurring = true, "failed to download a snapshot");
-                self.local.snapshot_failure = Some(reason);
+                self.local.snapshot_failure = Some(problem);
                 self.local.upgrade.cancel_install();
                 if catch_up.rebuild { self.fail_rebuild() } else { self.pause_catch_up() }
             }
@@ -250,7 +251,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         *self.catch_up = None;
         if !has_failed {
             tracing::warn!(peer = %from, recurring = true, "no progress with a snapshot for {} ms", SNAPSHOT_TIMEOUT.0);
-            self.local.snapshot_failure = Some(format!("replica {from} has not responded"));
+            self.local.snapshot_failure = Some(format!("replica {from} has not responded").into());
         }
         if rebuild {
             self.rebuild_from_after(from);

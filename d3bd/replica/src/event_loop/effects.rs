@@ -123,7 +123,7 @@ impl EffectRunner {
             Effect::FetchSnapshot { from, manifest, rebuild } => self.fetch_snapshot(from, manifest, rebuild),
             Effect::InstallSnapshot { manifest } => match self.snapshots.schedule_install(manifest) {
                 Ok(()) => self.stop.request_restart(),
-                Err(reason) => return Some(Event::SnapshotStaged { manifest, result: Err(reason) }),
+                Err(reason) => return Some(Event::SnapshotStaged { manifest, result: Err(reason.into()) }),
             },
             Effect::MemberRequestDone { ticket, result } => self.replies.member_requests.done(ticket, result),
             Effect::CompactLog(base) => self.log.cut(base),

@@ -49,7 +49,7 @@ async fn cluster(ctx: &mut RequestContext) -> Result<Response> {
         let hidden = "details are visible to admins only";
         cluster.data_dir = None;
         cluster.media_problem = cluster.media_problem.map(|_| hidden.to_owned());
-        cluster.snapshot_problem = cluster.snapshot_problem.map(|_| hidden.to_owned());
+        cluster.snapshot_problem.iter_mut().for_each(|problem| hidden.clone_into(&mut problem.cause));
         if let Some(backup) = &mut cluster.backup {
             "the store".clone_into(&mut backup.url);
             backup.problem = backup.problem.take().map(|_| format!("a backup step is failing; {hidden}"));

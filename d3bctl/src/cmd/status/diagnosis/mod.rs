@@ -18,8 +18,8 @@ const STATUS: &str = "d3bctl status";
 const WAIT: &str = "d3bctl wait --for healthy";
 const REJOIN_EFFECT: &str = "d3bd rejoin moves its data aside, and it joins as a new replica";
 const CHOOSE_CLUSTER: &str = "decide which cluster to keep; see TWO CLUSTERS";
-const FREE_SPACE: &str =
-    "free space outside the data directory or in its removed-* directories, enlarge the volume, or delete a database";
+const FREE_SPACE: &str = "free space outside the data directory, move its removed-TIME directories to another disk, enlarge \
+                          the volume, or delete a database";
 
 /// A voter that is more entries behind than this could not take over soon.
 const LAG_MAX: u64 = 10_000;
@@ -61,6 +61,10 @@ impl Problem {
     fn other_cluster(peer: &str) -> Problem {
         let cause = format!("a different cluster is running at {peer}, where this one expects a member");
         Problem::new(cause, READ_MANUAL).hint(CHOOSE_CLUSTER)
+    }
+
+    fn no_space(cause: String, host: &str) -> Problem {
+        Problem::new(cause, "df -h").on(host).hint(FREE_SPACE)
     }
 
     fn then(mut self, next: impl Into<String>) -> Problem {
@@ -413,11 +417,14 @@ impl Diagnosis<'_> {
         let name = replica.name();
         let why = replica.why_unready();
         let mut problems = Vec::new();
-        if let Some(cause) = &view.snapshot_problem {
-            let hint = "if a disk is too full, delete any removed-* directory in its data directory, enlarge it, or delete a database";
-            problems.push(
-                Problem::new(format!("{name} cannot fetch a snapshot: {cause}"), READ_LOG).on(endpoint).hint(hint),
-            );
+        if let Some(problem) = &view.snapshot_problem {
+            let cause = format!("{name} cannot fetch a snapshot: {}", problem.cause);
+            problems.push(match problem.lacks_space {
+                true => Problem::no_space(cause, endpoint),
+                false => Problem::new(cause, READ_LOG)
+                    .on(endpoint)
+                    .hint(format!("if its disk or the sender's is full, {FREE_SPACE}")),
+            });
         }
         if let Some(progress) = view.catching_up {
             problems.push(Problem::new(format!("{name} {progress}"), WAIT));
@@ -447,8 +454,7 @@ impl Diagnosis<'_> {
         let db = database.name.as_ref().unwrap_or(&database.id);
         let cause = format!("database {db} is out of service on {}: {}", replica.name(), database.problem);
         if database.lacks_space {
-            return Problem::new(format!("{cause}; its disk has no space for a copy"), "df -h")
-                .on(endpoint)
+            return Problem::no_space(format!("{cause}; its disk has no space for a copy"), endpoint)
                 .hint(format!("{FREE_SPACE}; the repair is retried within five minutes"));
         }
         if database.local_fault {
@@ -492,7 +498,7 @@ impl Diagnosis<'_> {
             problems.push(Problem::new(backup.to_string(), "d3bctl backup check"));
         }
         if let Some(cause) = &view.backup_problem {
-            problems.push(Problem::new(format!("{name} cannot take a backup: {cause}"), "df -h").on(endpoint));
+            problems.push(Problem::no_space(format!("{name} cannot take a backup: {cause}"), endpoint));
         }
         if let Some(cause) = &view.media_problem {
             problems.push(Problem::new(format!("{name} cannot use the media bucket: {cause}"), READ_LOG).on(endpoint));
@@ -541,7 +547,7 @@ impl Diagnosis<'_> {
             problems.push(Problem::new(format!("{name} is {lag} entries behind"), WAIT));
         }
         if member.disk_full {
-            problems.push(Problem::new(format!("the disk of {name} is full"), "df -h").on(host).hint(FREE_SPACE));
+            problems.push(Problem::no_space(format!("the disk of {name} is full"), host));
         }
         let slots = member.stalled.iter().chain(&member.failed).take(LISTED_MAX);
         problems.extend(slots.map(|slot| self.failed_entry(main, &name, *slot)));

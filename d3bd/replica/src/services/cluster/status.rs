@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use d3b::api::{ClusterInfo, LostMedia, OutOfServiceDatabase, ReplicaInfo};
+use d3b::api::{ClusterInfo, LostMedia, OutOfServiceDatabase, ReplicaInfo, SnapshotProblem};
 use d3b::{ApiError, Code, DatabaseId, DatabaseName, DiskId, ReplicaId, Slot, lock};
 use d3b_driver::{DriverStatus, MemberStatus, Phase, Unavailable};
 use d3b_engine::reader::CancelToken;
@@ -338,6 +338,6 @@ impl ClusterView {
 }
 
 /// Returns why the last snapshot transfer failed, if the replica still needs one.
-fn snapshot_problem(status: &DriverStatus) -> Option<&String> {
+fn snapshot_problem(status: &DriverStatus) -> Option<&SnapshotProblem> {
     status.snapshot_failure.as_ref().filter(|_| status.catch_up.is_some())
 }

@@ -1,11 +1,13 @@
 //! Takes snapshots for peers on a background thread, and fetches snapshots from peers.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use d3b::api::SnapshotProblem;
 use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
 use d3b_engine::{Engine, Fingerprint, Readers};
 use d3b_paxos::Storage as _;
@@ -247,7 +249,12 @@ impl SnapshotFetcher {
         self.events.send(Event::SnapshotStaged { manifest: manifest.digest, result });
     }
 
-    async fn fetch(&self, from: ReplicaId, manifest: BlobReference, progress: &Progress) -> Result<Slot, String> {
+    async fn fetch(
+        &self,
+        from: ReplicaId,
+        manifest: BlobReference,
+        progress: &Progress,
+    ) -> Result<Slot, SnapshotProblem> {
         let earlier = d3b::lock(&self.staged).take().filter(|(staging, _)| staging.digest == manifest.digest);
         let staging = match earlier {
             Some((staging, _)) => staging,
@@ -262,10 +269,10 @@ impl SnapshotFetcher {
     }
 
     /// Fetches the manifest and the catalogue.
-    async fn begin(&self, from: ReplicaId, manifest: BlobReference) -> Result<Staging, String> {
+    async fn begin(&self, from: ReplicaId, manifest: BlobReference) -> Result<Staging, SnapshotProblem> {
         Manifest::check_size(&manifest).map_err(|error| error.to_string())?;
         let _pin = self.blobs.pin(&manifest.digest);
-        self.fetcher.fetch(manifest, &[from]).await.map_err(|error| error.to_string())?;
+        self.fetch_blob(from, manifest, "manifest").await?;
         let data_dir = self.data_dir.clone();
         let blobs = self.blobs.clone();
         // If the snapshot cannot fit, nothing may renew the offer. The peer would keep the files of dropped databases for it.
@@ -273,9 +280,7 @@ impl SnapshotFetcher {
         let mut staging = on_blocking_thread(begin).await?;
         let catalogue = staging.manifest().catalogue;
         let _pin = self.blobs.pin(&catalogue.digest);
-        let space = self.blobs.space().and_then(|space| space.for_catalogue(catalogue.size));
-        space.map_err(|error| format!("not enough disk space for the catalogue of the snapshot: {error}"))?;
-        self.fetcher.fetch(catalogue, &[from]).await.map_err(|error| error.to_string())?;
+        self.fetch_blob(from, catalogue, "catalogue").await?;
         let blobs = self.blobs.clone();
         let local = self.local.clone();
         on_blocking_thread(move || {
@@ -285,12 +290,21 @@ impl SnapshotFetcher {
         .await
     }
 
+    async fn fetch_blob(&self, from: ReplicaId, blob: BlobReference, what: &str) -> Result<(), SnapshotProblem> {
+        self.blobs.space().and_then(|space| space.for_catalogue(blob.size)).map_err(|error| SnapshotProblem {
+            cause: format!("not enough disk space for the {what} of the snapshot: {error}"),
+            lacks_space: error.kind() == ErrorKind::StorageFull,
+        })?;
+        self.fetcher.fetch(blob, &[from]).await.map_err(|error| error.to_string())?;
+        Ok(())
+    }
+
     async fn fetch_databases(
         &self,
         from: ReplicaId,
         staging: &Arc<Mutex<Staging>>,
         progress: &Progress,
-    ) -> Result<(), String> {
+    ) -> Result<(), SnapshotProblem> {
         loop {
             let local = self.local.clone();
             let (missing, of) = with_staging(staging, move |staging| {
@@ -322,7 +336,7 @@ impl SnapshotFetcher {
         ManifestDatabase { id, name, .. }: &ManifestDatabase,
         staging: &Arc<Mutex<Staging>>,
         progress: impl Fn(u64),
-    ) -> Result<(), String> {
+    ) -> Result<(), SnapshotProblem> {
         let id = *id;
         let (wanted, file, accepts_corrupt) = {
             let staging = d3b::lock(staging);
@@ -338,7 +352,7 @@ impl SnapshotFetcher {
                 db = %name,
                 "a database does not fit next to its old copy; it will be reported as missing, and fetched once that is deleted"
             ),
-            Err(error) => return Err(format!("cannot fetch database {name}: {error}")),
+            Err(error) => return Err(format!("cannot fetch database {name}: {error}").into()),
         }
         d3b::lock(staging).staged.insert(id, Staged::Omitted);
         Ok(())
@@ -356,7 +370,8 @@ impl SnapshotFetcher {
                 && let Some(_permit) = self.busy.begin()
             {
                 *d3b::lock(&self.staged) = None;
-                on_blocking_thread(move || remove_directory(&path)).await?;
+                let removed = blocking(move || remove_directory(&path)).await.map_err(String::from)?;
+                removed.map_err(|error| with_causes(&error))?;
             }
             Ok(Next::After(PROGRESS_INTERVAL))
         };
@@ -386,13 +401,17 @@ struct Progress {
 async fn with_staging<T: Send + 'static>(
     staging: &Arc<Mutex<Staging>>,
     work: impl FnOnce(&mut Staging) -> Result<T, StagingError> + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, SnapshotProblem> {
     let staging = Arc::clone(staging);
     on_blocking_thread(move || work(&mut d3b::lock(&staging))).await
 }
 
-async fn on_blocking_thread<T: Send + 'static, E: std::error::Error + Send + 'static>(
-    work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, String> {
-    blocking(work).await?.map_err(|error| crate::error::with_causes(&error))
+async fn on_blocking_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StagingError> + Send + 'static,
+) -> Result<T, SnapshotProblem> {
+    let result = blocking(work).await.map_err(String::from)?;
+    result.map_err(|error| SnapshotProblem {
+        cause: with_causes(&error),
+        lacks_space: matches!(error, StagingError::NoSpace(_)),
+    })
 }
