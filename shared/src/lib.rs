@@ -1,6 +1,6 @@
 //! Types shared by the d3b daemon, CLI and tests: IDs, operations and their outcomes, HTTP API bodies, and error codes.
 //!
-//! Only [`fs`], [`backoff`], [`thread`], [`client`], [`marker`] and [`tls`] do I/O or wait. The last three require the `client` feature.
+//! Only [`fs`], [`backoff`], [`thread`], [`client`], [`links`], [`marker`] and [`tls`] do I/O or wait. The last four require the `client` feature.
 
 #![warn(missing_docs)]
 
@@ -22,7 +22,7 @@ mod values;
 
 pub use api::shape;
 #[cfg(feature = "client")]
-pub use client::{marker, tls};
+pub use client::{links, marker, tls};
 pub use ids::position;
 pub use operation::{access, command, entry, lineage, restore, sink};
 pub use util::{backoff, effort, fair_share, fs, pools, sync, thread, time};

@@ -492,5 +492,6 @@ pub fn without_settings(mut command: Command, directory: &Path) -> Command {
         command.env_remove(name);
     }
     command.current_dir(directory).env("XDG_CONFIG_HOME", directory.join("no-configuration"));
+    command.env("XDG_STATE_HOME", directory.join("state"));
     command
 }

@@ -1,7 +1,7 @@
 //! A replacement for `libsqlite3.so.0` that implements [SQLite's C API](https://www.sqlite.org/c3ref/intro.html) on a d3b
 //! cluster.
 //!
-//! Opening a [marker](d3b::marker) creates a *linked* connection. Calls on all other connections go to the real SQLite.
+//! Opening a [linked path](d3b::links) creates a *linked* connection. Calls on all other connections go to the real SQLite.
 //!
 //! The handle of a linked connection is a real in-memory database that holds a copy of the schema. It prepares statements,
 //! provides their metadata, stores the last error and runs the program's functions. It never executes the program's

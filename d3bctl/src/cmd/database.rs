@@ -45,13 +45,13 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
             Exit::Rejected.with_hint(cause, &format!("close all programs that use the database, then run: {command}"))
         );
     }
+    if let Ok(Some(marker)) = Marker::read(file) {
+        let cause = format!("{} is a marker for database {}, not an SQLite file", file.display(), marker.database);
+        return Err(Exit::Rejected.with_hint(cause, "to get the data, run d3bctl download or d3bctl unlink"));
+    }
     let source = InputFile::open(file)?;
     let magic = source.prefix(HEADER.len()).map_err(at(file))?;
     if !magic.is_empty() && magic != HEADER {
-        if let Ok(Some(marker)) = Marker::read(file) {
-            let cause = format!("{} is a marker for database {}, not an SQLite file", file.display(), marker.database);
-            return Err(Exit::Rejected.with_hint(cause, "to get the data, run d3bctl download or d3bctl unlink"));
-        }
         let cause = format!("{} is not an SQLite 3 database", file.display());
         let hint = "to load a dump or other SQL, run d3bctl create DB, then d3bctl shell DB <FILE";
         return Err(Exit::Rejected.with_hint(cause, hint));

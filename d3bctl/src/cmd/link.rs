@@ -1,8 +1,9 @@
-//! The `link` and `unlink` commands, which replace a database file with a [`Marker`] and back.
+//! The `link` and `unlink` commands, which replace a database file with a [`Marker`] and back, and keep the user's [`Records`].
 //!
 //! Each replaces the file with a single rename, so after a crash the path holds either a complete database or a marker,
 //! and the command can be repeated.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,8 +12,9 @@ use std::path::{Path, PathBuf};
 use d3b::api::DatabaseInfo;
 use d3b::client::Request;
 use d3b::fs::{if_exists, parent_directory, sync_directory};
-use d3b::marker::{Marker, MarkerError};
-use d3b::{Code, DatabaseName, first_fingerprint, time};
+use d3b::links::{self, Records};
+use d3b::marker::{Header, Marker, MarkerError};
+use d3b::{Code, DatabaseName, Value, first_fingerprint, time};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 
@@ -22,6 +24,7 @@ use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, Result, at, rejected, usage};
 use crate::output::{Output, progress};
 use crate::session::{Session, print_error};
+use crate::sql::results::select;
 use crate::transfer::{Expected, InputFile, OutputFile, digest_rest, with_suffix};
 
 /// Appended to the name of the file that a marker replaces.
@@ -40,7 +43,8 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
     let marker = Marker { database, endpoints: session.failover_endpoints(), ca_file };
 
     let target = resolve(path)?;
-    let original = match Marker::read(&target).map_err(rejected)? {
+    let old = Marker::read(&target).map_err(rejected)?;
+    let original = match &old {
         Some(old) if old.database != marker.database && !force => {
             let cause = format!("{} is already linked to database {}", path.display(), old.database);
             return Err(Exit::Conflict.with_hint(cause, &format!("pass --force to link it to {db} instead")));
@@ -55,8 +59,14 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
         return output.print(format!("would link {} to database {db}", path.display()));
     }
 
+    let header = read_header(db, session)?;
+    let records = Records::of_user().and_then(|records| records.create().map(|()| records)).map_err(cannot_record)?;
     let kept = original.as_ref().filter(|original| original.file.length > 0).map(Original::keep).transpose()?;
-    marker.write(&target).map_err(rejected)?;
+    // A new marker would invalidate the records of other users, and this one may not be allowed to write it.
+    if !old.is_some_and(|old| is_equivalent(&old, &marker)) {
+        marker.write(&target, header).map_err(rejected)?;
+    }
+    records.add(path, &marker.database).map_err(cannot_record)?;
     remove_journals(&target)?;
     if let (Some(original), Some(kept)) = (&original, &kept)
         && let Some(process) = find_user(&original.metadata)
@@ -75,11 +85,10 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
 
 pub(super) fn unlink(arguments: &Unlink, session: &Session, output: &mut Output) -> Result<()> {
     let Unlink { path, force } = arguments;
+    let records = Records::of_user().map_err(cannot_record)?;
+    let Some(marker) = Marker::read(path).map_err(rejected)? else { return forget(path, &records, session, output) };
     let target = resolve(path)?;
     let metadata = fs::metadata(&target).map_err(at(path))?;
-    let Some(marker) = Marker::read(&target).map_err(rejected)? else {
-        return Err(rejected(format!("{} is not a d3b marker, so there is nothing to unlink", path.display())));
-    };
     let db = marker.database.as_str();
     let session = &session_for(&marker, session)?;
     let before = describe(db, session)?;
@@ -98,10 +107,45 @@ pub(super) fn unlink(arguments: &Unlink, session: &Session, output: &mut Output)
         let hint = "stop the programs that write to it and try again, or pass --force to accept an outdated copy";
         Err(Exit::Conflict.with_hint(format!("database {db} changed during the download"), hint))
     })?;
+    records.remove(path).map_err(cannot_record)?;
 
     let path = path.display().to_string();
     let message = format!("{path} is an ordinary SQLite file again; database {db} remains in the cluster");
     output.summary(&message, &[("path", path.as_str()), ("database", db)])
+}
+
+/// Unlinks a path whose marker was deleted or replaced. Leaves any file there as it is.
+fn forget(path: &Path, records: &Records, session: &Session, output: &mut Output) -> Result<()> {
+    let Some(db) = records.database(path) else {
+        fs::metadata(path).map_err(at(path))?;
+        return Err(rejected(format!("{} is not a d3b marker, so there is nothing to unlink", path.display())));
+    };
+    if session.settings.flags.dry_run {
+        return output.print(format!("would remove the link of {} to database {db}", path.display()));
+    }
+    records.remove(path).map_err(cannot_record)?;
+    let path = path.display().to_string();
+    let message = format!("{path} is no longer linked; it had no marker, so database {db} was not downloaded");
+    output.summary(&message, &[("path", path.as_str()), ("database", db.as_str())])
+}
+
+fn cannot_record(error: io::Error) -> CliError {
+    let hint = format!("set {} to a directory that you can write to", links::DIRECTORY);
+    Exit::Rejected.with_hint(format!("cannot update the list of linked paths: {error}"), &hint)
+}
+
+/// Whether two markers differ only in the order of their endpoints.
+fn is_equivalent(a: &Marker, b: &Marker) -> bool {
+    (&a.database, &a.ca_file) == (&b.database, &b.ca_file)
+        && BTreeSet::from_iter(&a.endpoints) == BTreeSet::from_iter(&b.endpoints)
+}
+
+fn read_header(db: &str, session: &Session) -> Result<Header> {
+    let read = |pragma| match select(session, db, pragma)?.concat()[..] {
+        [Value::Integer(value)] => Ok(value as i32),
+        _ => Err(rejected(format!("{pragma} has an unexpected result"))),
+    };
+    Ok(Header { user_version: read("PRAGMA user_version")?, application_id: read("PRAGMA application_id")? })
 }
 
 fn describe(db: &str, session: &Session) -> Result<DatabaseInfo> {

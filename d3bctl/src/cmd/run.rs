@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use d3b::Digest;
+use d3b::links::{self, Records};
 use directories::ProjectDirs;
 
 use crate::cli::{Globals, Run};
@@ -37,6 +38,8 @@ pub fn run(arguments: &Run, globals: &Globals) -> Result<()> {
     let mut command = Command::new(program);
     command.args(rest);
     pass_library(&mut command)?;
+    // The program may change HOME.
+    command.envs(Records::of_user().iter().map(|records| (links::DIRECTORY, records.directory())));
     pass_settings(&Session::open(globals)?, &mut command)?;
 
     let error = command.exec();

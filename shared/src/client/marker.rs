@@ -1,7 +1,8 @@
-//! Marker files: small text files that stand at a database's former path and name its cluster.
+//! Marker files: small files that stand at a database's former path and name its cluster.
 //!
-//! `d3bctl link` writes a marker, and the SQLite-compatible library reads it. Plain SQLite rejects a marker with "file
-//! is not a database", so a program that bypasses the library cannot write to a local file by accident.
+//! `d3bctl link` writes a marker, and the SQLite-compatible library reads it if its path is [linked](super::links). It starts with
+//! a [`Header`], for programs that identify a file before they open it, and continues in TOML. Plain SQLite rejects that header
+//! with "file is not a database", so a program that bypasses the library cannot write to a local file by accident.
 //!
 //! A marker is untrusted input: it can arrive in an archive or an upload, like any database file. It therefore neither
 //! holds credentials nor decides where they are sent; see [`Marker::client`].
@@ -19,17 +20,40 @@ use crate::client::{Endpoint, HttpClient};
 use crate::util::fs::{Existing, copy_access, if_exists, publish};
 use crate::{DatabaseName, InvalidId};
 
-const FIRST_LINE: &str = "# d3b marker, version 1\n";
+const HEADER_BYTES: usize = 100;
+const FIRST_LINE: &str = "\n# d3b marker, version 2\n";
 const COMMENT: &str = "\
 # This database is stored in a d3b cluster. Start programs that use it with `d3bctl run -- COMMAND`.
 # To turn it back into an ordinary SQLite file, run `d3bctl unlink` on this file.
 ";
+/// Minimum marker size, in bytes. GDAL reads 1,024 bytes to identify a file.
+const SIZE_MIN: usize = 1_025;
 /// Maximum marker size, in bytes.
 const SIZE_MAX: u64 = 16 << 10;
 /// SQLite's smallest page size. The size of a database file is a multiple of it, and the size of a marker never is.
 const PAGE_MIN: u64 = 512;
 
-/// The content of a marker file.
+/// The fields of [SQLite's header](https://www.sqlite.org/fileformat2.html#the_database_header) that identify a file's format.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Header {
+    /// The value of `PRAGMA user_version`.
+    pub user_version: i32,
+    /// The value of `PRAGMA application_id`.
+    pub application_id: i32,
+}
+
+impl Header {
+    fn encode(self) -> Vec<u8> {
+        // The page size is 4,096. SQLite must not read a file whose read version, the last byte here, is above 2.
+        let mut bytes = b"SQLite format 3\0\x10\0\xd3\xd3".to_vec();
+        bytes.resize(HEADER_BYTES, 0);
+        bytes[60..64].copy_from_slice(&self.user_version.to_be_bytes());
+        bytes[68..72].copy_from_slice(&self.application_id.to_be_bytes());
+        bytes
+    }
+}
+
+/// The content of a marker file, after its header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Marker {
@@ -94,10 +118,10 @@ impl Marker {
         let mut bytes = Vec::new();
         let read = fs::File::open(path).and_then(|file| file.take(SIZE_MAX).read_to_end(&mut bytes));
         if_exists(read).map_err(at(path))?;
-        if !bytes.starts_with(FIRST_LINE.as_bytes()) {
+        let Some(text) = bytes.get(HEADER_BYTES..).filter(|text| text.starts_with(FIRST_LINE.as_bytes())) else {
             return Ok(None);
-        }
-        toml::from_slice(&bytes)
+        };
+        toml::from_slice(text)
             .map(Some)
             .map_err(|error| MarkerError::Malformed { path: path.to_owned(), reason: error.message().to_owned() })
     }
@@ -108,17 +132,19 @@ impl Marker {
     /// # Errors
     ///
     /// Fails if the marker is too large or cannot be written, or if the owner cannot be preserved.
-    pub fn write(&self, path: &Path) -> Result<(), MarkerError> {
+    pub fn write(&self, path: &Path, header: Header) -> Result<(), MarkerError> {
         let malformed = |reason: String| MarkerError::Malformed { path: path.to_owned(), reason };
         let fields = toml::to_string(self).map_err(|error| malformed(error.to_string()))?;
-        let mut text = format!("{FIRST_LINE}{COMMENT}{fields}");
-        if (text.len() as u64).is_multiple_of(PAGE_MIN) {
-            text.push('\n');
+        let mut bytes = header.encode();
+        bytes.extend(format!("{FIRST_LINE}{COMMENT}{fields}").bytes());
+        bytes.resize(bytes.len().max(SIZE_MIN), b' ');
+        if (bytes.len() as u64).is_multiple_of(PAGE_MIN) {
+            bytes.push(b' ');
         }
-        if text.len() as u64 > SIZE_MAX {
+        if bytes.len() as u64 > SIZE_MAX {
             return Err(malformed(format!("it exceeds {SIZE_MAX} bytes")));
         }
-        replace(path, text.as_bytes()).map_err(at(path))
+        replace(path, &bytes).map_err(at(path))
     }
 
     /// Returns a client for the marker's cluster, configured by the environment variables that d3bctl reads.
@@ -203,7 +229,7 @@ pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn path_variable(name: &str) -> Option<PathBuf> {
+pub(super) fn path_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 

@@ -17,6 +17,7 @@
 
 mod endpoint;
 mod error;
+pub mod links;
 pub mod marker;
 mod request;
 mod resolver;

@@ -4,8 +4,10 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::Path;
 
-use d3b::marker::Marker;
+use d3b::marker::{Header, Marker};
 use d3b_tests::cluster::d3bctl;
+use d3b_tests::faults::needs::are_met;
+use d3b_tests::linked;
 use d3b_tests::sample::make_database;
 use d3b_tests::{Cluster, wait_for};
 use rusqlite::{Connection, ErrorCode};
@@ -143,7 +145,121 @@ fn marker_lists_every_replica_and_cannot_redirect_credentials() {
         (marker(&file).endpoints == expected).then_some(())
     });
 
-    Marker { endpoints: vec!["http://127.0.0.1:9".to_owned()], ..marker(&file) }.write(&file).unwrap();
+    Marker { endpoints: vec!["http://127.0.0.1:9".to_owned()], ..marker(&file) }
+        .write(&file, Header::default())
+        .unwrap();
     let printed = run(cluster.d3bctl().env("D3B_TOKEN", "secret").args(["unlink", "db"]), "");
     assert!(printed.code == 2 && printed.errors.contains("refusing to send credentials"), "{printed:?}");
+}
+
+/// Adds a row to the table `t` through the library. Returns the sum of its rows, or the error.
+fn insert(cluster: &Cluster, path: &str, links: &str) -> Result<i64, String> {
+    const PROGRAM: &str = "import sqlite3, sys; db = sqlite3.connect(sys.argv[1], isolation_level=None); \
+        db.executescript('CREATE TABLE IF NOT EXISTS t(x); INSERT INTO t VALUES(1)'); \
+        print(*db.execute('SELECT sum(x) FROM t').fetchone())";
+    let printed = run(cluster.d3bctl().env("D3B_LINKS", links).args(["run", "python3", "-c", PROGRAM, path]), "");
+    printed.out.trim().parse().map_err(|_| printed.errors)
+}
+
+#[track_caller]
+fn check_refused(cluster: &Cluster, path: &str, links: &str, fix: &str) {
+    let outcome = insert(cluster, path, links);
+    assert!(outcome.as_ref().is_err_and(|error| error.contains(fix)), "{path}: {outcome:?}");
+}
+
+/// Starts a replica with the database `shop`, which is linked at `app/db`.
+fn start_linked() -> Option<Cluster> {
+    let cluster = are_met(&[linked::NEEDS]).then(one_replica)?;
+    cluster.create_with("shop", "t(x)");
+    shell(&cluster, "mkdir app");
+    check(&cluster, "link shop app/db", 0, "");
+    Some(cluster)
+}
+
+#[track_caller]
+fn shell(cluster: &Cluster, script: &str) {
+    let status = std::process::Command::new("sh").args(["-ec", script]).current_dir(cluster.directory()).status();
+    assert!(status.unwrap().success(), "{script}");
+}
+
+#[test]
+fn marker_at_another_path_is_refused() {
+    let Some(cluster) = start_linked() else { return };
+    shell(&cluster, "cp app/db copy; cp -a app backup; ln app/db hard; ln -s app/db soft; ln -s app current");
+    for path in ["copy", "backup/db", "hard"] {
+        check_refused(&cluster, path, "", "run d3bctl link shop /");
+    }
+    assert_eq!((insert(&cluster, "soft", ""), insert(&cluster, "current/db", "")), (Ok(1), Ok(2)));
+    shell(&cluster, "mv app/db moved");
+    check_refused(&cluster, "moved", "", "is not linked to it");
+    shell(&cluster, "mv moved app/db; chmod 600 app/db");
+    assert_eq!(insert(&cluster, "app/db", ""), Ok(3));
+
+    // Both fixes work.
+    check(&cluster, "unlink copy", 0, "ordinary SQLite file");
+    check(&cluster, "link shop backup/db", 0, "");
+    let sums = ["copy", "copy", "backup/db", "app/db"].map(|path| insert(&cluster, path, ""));
+    assert_eq!(sums, [Ok(4), Ok(5), Ok(4), Ok(5)]);
+}
+
+#[test]
+fn linked_path_without_its_marker_is_refused() {
+    let Some(cluster) = start_linked() else { return };
+    make_database(&cluster.directory().join("other"), TABLE);
+    let scripts = ["rm app/db", ": >app/db", "cp other app/db", "cp other new; mv new app/db", "rm -r app; mkdir app"];
+    for (count, script) in (1..).zip(scripts) {
+        shell(&cluster, script);
+        check_refused(&cluster, "app/db", "", "run d3bctl link --force shop /");
+        check(&cluster, "link --force shop app/db", 0, "");
+        assert_eq!(insert(&cluster, "app/db", ""), Ok(count), "{script}");
+    }
+
+    shell(&cluster, "ln -s app/db alias");
+    check(&cluster, "link shop alias", 0, "");
+    shell(&cluster, "rm alias");
+    check_refused(&cluster, "alias", "", "run d3bctl unlink /");
+    check(&cluster, "unlink alias", 0, "no longer linked");
+    assert_eq!((insert(&cluster, "alias", ""), insert(&cluster, "app/db", "")), (Ok(1), Ok(6)));
+    shell(&cluster, "rm -r app");
+    check(&cluster, "unlink app/db", 0, "no longer linked");
+    shell(&cluster, "mkdir app");
+    assert_eq!(insert(&cluster, "app/db", ""), Ok(1));
+}
+
+#[test]
+fn restoring_a_copy_of_the_marker_is_refused() {
+    let Some(cluster) = start_linked() else { return };
+    for (count, script) in (1..).zip(["cp saved app/db", "cp -p saved new; mv new app/db"]) {
+        shell(&cluster, &format!("cp -p app/db saved; {script}"));
+        check_refused(&cluster, "app/db", "", "has not changed database shop");
+        check(&cluster, "link shop app/db", 0, "");
+        assert_eq!(insert(&cluster, "app/db", ""), Ok(count), "{script}");
+    }
+
+    // Another user's link leaves this one valid.
+    let linked = run(cluster.d3bctl().env("D3B_LINK_DIR", "elsewhere").args(["link", "shop", "app/db"]), "");
+    assert_eq!((linked.code, insert(&cluster, "app/db", "")), (0, Ok(3)));
+    cluster.create("staging");
+    check(&cluster, "link staging staging", 0, "");
+    shell(&cluster, "cp staging app/db");
+    check_refused(&cluster, "app/db", "", "is a marker for database staging, but this path is not linked to it");
+}
+
+#[test]
+fn declared_links_need_no_records() {
+    let Some(cluster) = start_linked() else { return };
+    let root = cluster.directory().canonicalize().unwrap().display().to_string();
+    shell(
+        &cluster,
+        "mkdir releases; for n in 1 2; do cp -r app releases/$n; done; mkdir releases/3; ln -s releases/1 current",
+    );
+    let current = format!("other=/other:shop={root}/current/db");
+    assert_eq!(insert(&cluster, "current/db", &current), Ok(1));
+    check_refused(&cluster, "releases/2/db", &current, "is not linked to it");
+
+    let all = format!("sh*={root}/releases/*/db");
+    assert_eq!((insert(&cluster, "current/db", &all), insert(&cluster, "releases/2/db", &all)), (Ok(2), Ok(3)));
+    check_refused(&cluster, "releases/3/db", &all, "remove the path from D3B_LINKS");
+    check_refused(&cluster, "app/db", &format!("other={root}/app/db"), "is not linked to it");
+    check_refused(&cluster, "plain", "app/db", "invalid D3B_LINKS");
 }

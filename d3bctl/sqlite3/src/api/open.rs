@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use d3b::client::Body;
-use d3b::marker::{Marker, MarkerError};
-use d3b::{DatabaseName, lock};
+use d3b::marker::{Header, Marker};
+use d3b::{DatabaseName, links, lock};
 use libsqlite3_sys as ffi;
 
 use super::forwarded::pass_temp_directory;
@@ -24,7 +24,7 @@ use crate::local::prepared::string;
 use crate::local::schema::SchemaCopy;
 use crate::remote::cluster::{Cluster, unique_id};
 
-/// For test suites: if set, new databases are created in the cluster, with this prefix in their names.
+/// For test suites: if set, every path counts as linked, and new databases are created in the cluster with this prefix in their names.
 const LINK_ALL: &str = "D3B_LINK_ALL";
 
 /// Automatic extensions call the real SQLite directly, so they would see the empty schema copy.
@@ -74,7 +74,7 @@ pub(super) fn release_if_closed(db: Locked) -> impl Sized {
     db.unlock()
 }
 
-/// Replaces a connection that the real SQLite has just opened, if its file is a marker. That way, the real SQLite interprets
+/// Replaces a connection that the real SQLite has just opened, if its path is linked. That way, the real SQLite interprets
 /// URIs and flags. It does not reject a marker until the first statement.
 ///
 /// # Safety
@@ -138,12 +138,12 @@ struct Target {
 
 /// `path` is empty for an in-memory or temporary database, and `name` is what the program passed.
 fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Target>> {
-    match Marker::read(path) {
-        Ok(Some(marker)) => return Ok(Some(Target { marker, lease: None })),
-        Ok(None) | Err(MarkerError::File { .. }) => {}
-        Err(error) => return Err(cannot_open(error)),
+    let target = |marker| Target { marker, lease: None };
+    let Ok(prefix) = std::env::var(LINK_ALL) else { return Ok(links::resolve(path).map_err(cannot_open)?.map(target)) };
+    let marker = Marker::read(path).map_err(cannot_open)?;
+    if marker.is_some() || is_readonly {
+        return Ok(marker.map(target));
     }
-    let Some(prefix) = std::env::var(LINK_ALL).ok().filter(|_| !is_readonly) else { return Ok(None) };
     if path.as_os_str().is_empty() {
         let temporary = TemporaryDatabase::open(&prefix, name)?;
         return Ok(Some(Target { marker: temporary.marker.clone(), lease: Some(temporary) }));
@@ -152,8 +152,8 @@ fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Targ
         return Ok(None);
     }
     let marker = create_database(&prefix)?;
-    marker.write(path).map_err(cannot_open)?;
-    Ok(Some(Target { marker, lease: None }))
+    marker.write(path, Header::default()).map_err(cannot_open)?;
+    Ok(Some(target(marker)))
 }
 
 fn cannot_open(cause: impl std::fmt::Display) -> Error {
