@@ -48,7 +48,7 @@ impl Connection {
         foreign_keys.step()?;
         let stream = Stream::new(cluster);
         // The server enforces them by default, but most builds of SQLite do not.
-        if foreign_keys.value(0)? == Value::Integer(0) {
+        if foreign_keys.value(0) == Value::Integer(0) {
             stream.configure("foreign_keys", 0);
         }
         Ok(Connection {

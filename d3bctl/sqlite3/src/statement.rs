@@ -13,7 +13,7 @@ use libsqlite3_sys as ffi;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::local::library::real;
-use crate::local::prepared::{Prepared, string, utf8};
+use crate::local::prepared::{Prepared, string};
 use crate::local::values::OwnedValue;
 use crate::remote::rows::{Column, Failure, Rows};
 use crate::remote::stream::Description;
@@ -99,7 +99,7 @@ impl Statement {
         if prepared.handle().is_null() {
             return Ok((None, used));
         }
-        let sql = Sql::from(utf8(&text[..used])?);
+        let sql = Sql::from(str::from_utf8(&text[..used]).map_err(|_| invalid_sql())?);
         if schema.has_ignored.get() {
             return Err(Error::unsupported("SQLITE_IGNORE from an authorizer"));
         }
@@ -111,10 +111,12 @@ impl Statement {
     }
 
     fn prepare_remotely(connection: &Connection, text: &[u8], local: Error) -> Result<(Option<Statement>, usize)> {
-        let text = text.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+        let (text, invalid) = text.utf8_chunks().next().map_or(("", &[][..]), |chunk| (chunk.valid(), chunk.invalid()));
         let first = sql::statements(text).next().ok_or(local)?;
         let end = first.as_ptr().addr() - text.as_ptr().addr() + first.len();
-        let length = end + sql::first_complete(&text[end..]).unwrap_or(0);
+        // Without a semicolon, the statement continues after the invalid bytes.
+        let terminator = sql::first_complete(&text[end..]).or(invalid.is_empty().then_some(0));
+        let length = end + terminator.ok_or_else(invalid_sql)?;
         let sql = Sql::from(&text[..length]);
         let description = match connection.stream.describe(&sql) {
             Ok(description) => description,
@@ -285,6 +287,10 @@ impl ColumnOverride {
         let values = columns.iter().map(|column| Ok([create(Some(&column.name))?, create(column.decltype.as_ref())?]));
         Ok(ColumnOverride { values: values.collect::<Result<_>>()?, columns })
     }
+}
+
+fn invalid_sql() -> Error {
+    Error::d3b(ffi::SQLITE_ERROR, "SQL must be valid UTF-8 on a linked database; bind other text as a parameter")
 }
 
 /// Whether a statement's result columns may depend on the schema.

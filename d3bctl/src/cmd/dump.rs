@@ -355,6 +355,7 @@ fn literal(value: &ValueRef<'_>) -> String {
         ValueRef::Real(real) if real.is_infinite() => if *real > 0.0 { "9e999" } else { "-9e999" }.to_owned(),
         ValueRef::Real(real) => exact(*real),
         ValueRef::Text(text) => text_literal(text),
+        ValueRef::RawText(bytes) => format!("CAST({} AS TEXT)", sql::quoted_blob(bytes)),
         ValueRef::Blob(bytes) => sql::quoted_blob(bytes),
     }
 }

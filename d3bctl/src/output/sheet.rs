@@ -228,7 +228,7 @@ impl Sheet {
         match value {
             Value::Text(text) if *text != self.null || text.is_empty() => escaped(text, keep_lines),
             Value::Blob(bytes) => quoted_blob(bytes),
-            Value::Null | Value::Integer(_) | Value::Real(_) | Value::Text(_) => self.cell(value),
+            Value::Null | Value::Integer(_) | Value::Real(_) | Value::Text(_) | Value::RawText(_) => self.cell(value),
         }
     }
 
@@ -269,6 +269,7 @@ pub(super) fn cell(value: &Value) -> String {
         Value::Real(real) => format!("{real:?}"),
         Value::Text(text) if text == NULL => format!("'{NULL}'"),
         Value::Text(text) => escaped(text, false),
+        Value::RawText(bytes) => escaped(&String::from_utf8_lossy(bytes), false),
         Value::Blob(bytes) if bytes.len() <= BLOB_SHOWN_MAX => quoted_blob(bytes),
         Value::Blob(bytes) => format!("{}... ({} bytes)", quoted_blob(&bytes[..BLOB_SHOWN_MAX]), bytes.len()),
     }

@@ -416,6 +416,7 @@ pub(super) fn literals<'v>(values: impl IntoIterator<Item = &'v Value>) -> Strin
         Value::Real(real) if real.fract() == 0.0 => format!("{:.0}", real + 0.0),
         Value::Real(real) => real.to_string(),
         Value::Text(text) => quoted_text(text),
+        Value::RawText(bytes) => quoted_text(&String::from_utf8_lossy(bytes)),
         Value::Blob(bytes) => quoted_blob(bytes),
     };
     values.into_iter().map(literal).collect::<Vec<_>>().join("/")

@@ -45,6 +45,15 @@ fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>, dialect: Dialect) {
             out.extend_from_slice(b"{\"type\":\"text\",\"value\":");
             write_string(out, text);
         }
+        ValueRef::RawText(bytes) => {
+            out.extend_from_slice(b"{\"type\":\"text\",");
+            if dialect == Dialect::Extended {
+                write_blob(out, bytes);
+            } else {
+                out.extend_from_slice(b"\"value\":");
+                write_string(out, &String::from_utf8_lossy(bytes));
+            }
+        }
         ValueRef::Blob(bytes) => {
             out.extend_from_slice(b"{\"type\":\"blob\",");
             write_blob(out, bytes);

@@ -29,6 +29,7 @@ pub(super) fn write_row(out: &mut Vec<u8>, values: &[ValueRef<'_>]) {
             ValueRef::Integer(integer) => sint64::encode(2, integer, out),
             ValueRef::Real(real) => double::encode(3, real, out),
             ValueRef::Text(text) => write_bytes(out, 4, text.as_bytes()),
+            ValueRef::RawText(bytes) => write_bytes(out, 4, String::from_utf8_lossy(bytes).as_bytes()),
             ValueRef::Blob(bytes) => write_bytes(out, 5, bytes),
         });
     }

@@ -266,6 +266,7 @@ pub(crate) fn size_bound(value: &ValueRef<'_>) -> usize {
         }
         // Some formats encode blobs as hex.
         ValueRef::Blob(bytes) => 2 * bytes.len(),
+        ValueRef::RawText(bytes) => ESCAPE_BYTES_MAX * bytes.len(),
         other => other.size(),
     }
 }

@@ -138,6 +138,7 @@ fn write_value(out: &mut Vec<u8>, value: &Value) {
         Value::Real(real) if real.is_finite() => write(out, real),
         Value::Real(real) => write_string(out, if *real > 0.0 { "Infinity" } else { "-Infinity" }),
         Value::Text(text) => write_string(out, text),
+        Value::RawText(bytes) => write_string(out, &String::from_utf8_lossy(bytes)),
         // Postgres's hex format for bytea.
         Value::Blob(bytes) => write_string(out, &format!("\\x{}", data_encoding::HEXLOWER.encode(bytes))),
     }

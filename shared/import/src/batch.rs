@@ -195,6 +195,7 @@ fn literal(value: &Value) -> String {
             format!("unistr({})", quoted_text(&text.replace('\\', r"\\").replace('\0', r"\0000")))
         }
         Value::Text(text) => quoted_text(text),
+        Value::RawText(bytes) => format!("CAST({} AS TEXT)", d3b::sql::quoted_blob(bytes)),
         Value::Blob(bytes) => d3b::sql::quoted_blob(bytes),
     }
 }

@@ -22,6 +22,7 @@ pub fn write_row(out: &mut Vec<u8>, values: &[ValueRef<'_>]) {
         // Debug gives the shortest representation that round-trips. Infinities are `inf` and `-inf`.
         ValueRef::Real(real) => write!(out, "{real:?}").expect("writing to a Vec cannot fail"),
         ValueRef::Text(text) => write_text(out, text),
+        ValueRef::RawText(bytes) => write_text(out, &String::from_utf8_lossy(bytes)),
         ValueRef::Blob(bytes) => write_base64(out, bytes),
     });
     out.extend_from_slice(b"\r\n");

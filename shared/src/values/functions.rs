@@ -162,7 +162,8 @@ pub enum CallOutcome {
     },
 }
 
-/// An argument or result. In JSON it is a Hrana value, except that an infinite float has the value `"inf"` or `"-inf"`.
+/// An argument or result. In JSON it is a Hrana value, except that an infinite float has the value `"inf"` or `"-inf"`, and
+/// that text has `base64` instead of a value if it is not valid UTF-8.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CallValue(pub Value);
 
@@ -192,15 +193,18 @@ impl Serialize for CallValue {
             return self.0.serialize(serializer);
         }
         let tagged = |r#type, value| Tagged { r#type, value: Shallow(value), base64: None };
+        let binary = |kind, bytes: &[u8]| Tagged {
+            base64: Some(STANDARD_NO_PAD.encode(bytes)),
+            ..tagged(kind, serde_json::Value::Null)
+        };
         let tagged = match &self.0 {
             Value::Null => tagged(Kind::Null, serde_json::Value::Null),
             Value::Integer(integer) => tagged(Kind::Integer, integer.to_string().into()),
             Value::Real(real) if real.is_finite() => tagged(Kind::Float, (*real).into()),
             Value::Real(real) => tagged(Kind::Float, real.to_string().into()),
             Value::Text(text) => tagged(Kind::Text, text.as_str().into()),
-            Value::Blob(bytes) => {
-                Tagged { base64: Some(STANDARD_NO_PAD.encode(bytes)), ..tagged(Kind::Blob, serde_json::Value::Null) }
-            }
+            Value::RawText(bytes) => binary(Kind::Text, bytes),
+            Value::Blob(bytes) => binary(Kind::Blob, bytes),
         };
         tagged.serialize(serializer)
     }
@@ -228,7 +232,9 @@ impl<'de> Deserialize<'de> for CallValue {
             },
             (Kind::Float, number) => number.as_f64().map(Value::Real),
             (Kind::Text, serde_json::Value::String(text)) => Some(Value::Text(text)),
-            (Kind::Text, _) => None,
+            (Kind::Text, _) => {
+                base64.as_deref().map(decode_blob).transpose().map_err(D::Error::custom)?.map(Value::text)
+            }
             (Kind::Blob, _) => {
                 let text = base64.ok_or_else(|| D::Error::custom("the blob is missing the field base64"))?;
                 Some(Value::Blob(decode_blob(&text).map_err(D::Error::custom)?))

@@ -293,6 +293,7 @@ pub fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>, style: Style) {
         ValueRef::Integer(integer) => write_integer(out, *integer, style.integers),
         ValueRef::Real(real) => write_real(out, *real, style.non_json),
         ValueRef::Text(text) => write_string(out, text),
+        ValueRef::RawText(bytes) => write_string(out, &String::from_utf8_lossy(bytes)),
         ValueRef::Blob(bytes) => match style.non_json {
             NonJsonValues::Tagged => {
                 out.extend_from_slice(b"{\"$blob\":\"");

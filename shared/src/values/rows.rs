@@ -17,9 +17,17 @@ pub enum Value {
     Text(String),
     /// Bytes.
     Blob(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// Text that is not valid UTF-8, which SQLite [stores as it is](https://www.sqlite.org/invalidutf.html). Formats that cannot
+    /// carry it use replacement characters.
+    RawText(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 impl Value {
+    /// Returns text with these bytes.
+    pub fn text(bytes: Vec<u8>) -> Value {
+        String::from_utf8(bytes).map_or_else(|invalid| Value::RawText(invalid.into_bytes()), Value::Text)
+    }
+
     /// Borrows the value.
     pub fn as_ref(&self) -> ValueRef<'_> {
         match self {
@@ -28,6 +36,7 @@ impl Value {
             Value::Real(real) => ValueRef::Real(*real),
             Value::Text(text) => ValueRef::Text(Cow::Borrowed(text)),
             Value::Blob(bytes) => ValueRef::Blob(bytes),
+            Value::RawText(bytes) => ValueRef::RawText(bytes),
         }
     }
 }
@@ -41,10 +50,12 @@ pub enum ValueRef<'a> {
     Integer(i64),
     /// A 64-bit float.
     Real(f64),
-    /// Text. Owned only if invalid UTF-8 had to be replaced.
+    /// Text.
     Text(Cow<'a, str>),
     /// Bytes.
     Blob(&'a [u8]),
+    /// See [`Value::RawText`].
+    RawText(&'a [u8]),
 }
 
 impl ValueRef<'_> {
@@ -56,6 +67,7 @@ impl ValueRef<'_> {
             ValueRef::Real(real) => Value::Real(*real),
             ValueRef::Text(text) => Value::Text(text.clone().into_owned()),
             ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
+            ValueRef::RawText(bytes) => Value::RawText(bytes.to_vec()),
         }
     }
 
@@ -65,7 +77,7 @@ impl ValueRef<'_> {
             ValueRef::Null => 1,
             ValueRef::Integer(_) | ValueRef::Real(_) => 8,
             ValueRef::Text(text) => text.len(),
-            ValueRef::Blob(bytes) => bytes.len(),
+            ValueRef::Blob(bytes) | ValueRef::RawText(bytes) => bytes.len(),
         }
     }
 }

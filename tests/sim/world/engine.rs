@@ -597,7 +597,7 @@ impl RowSink for RowLines {
             ValueRef::Integer(integer) => integer.to_string(),
             ValueRef::Real(real) => real.to_string(),
             ValueRef::Text(text) => text.clone().into_owned(),
-            ValueRef::Blob(bytes) => format!("{bytes:02x?}"),
+            ValueRef::Blob(bytes) | ValueRef::RawText(bytes) => format!("{bytes:02x?}"),
         };
         self.0.push(values.iter().map(value).collect::<Vec<_>>().join(" | "));
         Ok(())

@@ -391,7 +391,7 @@ impl FakeData {
         let Arguments::Positional(values) = &statement.arguments else { return Ok(result) };
         let integer = |index: usize| match values.get(index) {
             Some(Value::Integer(integer)) => *integer,
-            Some(Value::Null | Value::Real(_) | Value::Text(_) | Value::Blob(_)) | None => 0,
+            Some(Value::Null | Value::Real(_) | Value::Text(_) | Value::RawText(_) | Value::Blob(_)) | None => 0,
         };
         let account = usize::try_from(integer(0)).unwrap_or(0) % self.accounts.len();
         result.rows_affected = match statement.sql.as_str() {

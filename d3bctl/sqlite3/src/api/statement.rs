@@ -16,7 +16,7 @@ use super::handles::{
 use super::open::release_if_closed;
 use crate::error::{Error, Result};
 use crate::local::library::{address, real};
-use crate::local::prepared::{read_value, utf8};
+use crate::local::prepared::read_value;
 use crate::statement::Statement;
 
 type Wide = *const c_void;
@@ -83,13 +83,13 @@ export! {
         bind(&it, index, Ok(if value.is_nan() { Value::Null } else { Value::Real(value) }), real)
     };
     fn sqlite3_bind_text(handle: Stmt, index: c_int, text: Text, length: c_int, free: Destructor) -> c_int = |it, real| {
-        bind(&it, index, text_value(text.cast(), length.into(), ffi::SQLITE_UTF8), real)
+        bind(&it, index, text_value(&it, text.cast(), length.into(), ffi::SQLITE_UTF8), real)
     };
     fn sqlite3_bind_text16(handle: Stmt, index: c_int, text: Wide, length: c_int, free: Destructor) -> c_int = |it, real| {
-        bind(&it, index, text_value(text, length.into(), ffi::SQLITE_UTF16), real)
+        bind(&it, index, text_value(&it, text, length.into(), ffi::SQLITE_UTF16), real)
     };
     fn sqlite3_bind_text64(handle: Stmt, index: c_int, text: Text, length: u64, free: Destructor, encoding: u8) -> c_int =
-        |it, real| bind(&it, index, text_value(text.cast(), length as i64, encoding.into()), real);
+        |it, real| bind(&it, index, text_value(&it, text.cast(), length as i64, encoding.into()), real);
     fn sqlite3_bind_blob(handle: Stmt, index: c_int, data: *const u8, length: c_int, free: Destructor) -> c_int =
         |it, real| bind(&it, index, blob_value(data, length.max(0) as u64), real);
     fn sqlite3_bind_blob64(handle: Stmt, index: c_int, data: *const u8, length: u64, free: Destructor) -> c_int =
@@ -101,7 +101,7 @@ export! {
         bind(&it, index, checked(length).map(|length| Value::Blob(vec![0; length])), real)
     };
     fn sqlite3_bind_value(handle: Stmt, index: c_int, value: SqlValue) -> c_int = |it, real| {
-        bind(&it, index, read_value(value), real)
+        bind(&it, index, Ok(read_value(value)), real)
     };
     fn sqlite3_bind_pointer(handle: Stmt, index: c_int, pointer: Wide, kind: Text, free: Destructor) -> c_int =
         |it, real| bind(&it, index, Err(Error::unsupported("sqlite3_bind_pointer")), real);
@@ -387,21 +387,21 @@ unsafe fn blob_value(data: *const u8, length: u64) -> Result<Value> {
 /// # Safety
 ///
 /// `text` must be NULL, or readable up to its terminator or for `length` bytes.
-unsafe fn text_value(text: Wide, length: i64, encoding: c_int) -> Result<Value> {
+unsafe fn text_value(it: &LockedStatement, text: Wide, length: i64, encoding: c_int) -> Result<Value> {
     if text.is_null() {
         return Ok(Value::Null);
     }
-    let count = checked(length.max(0) as u64)?;
-    // SAFETY: `text` is not NULL, and the caller guarantees `count` bytes.
-    let bytes = || unsafe { std::slice::from_raw_parts(text.cast::<u8>(), count) };
-    Ok(Value::Text(match encoding {
-        // SAFETY: guaranteed by the caller.
-        ffi::SQLITE_UTF16 | ffi::SQLITE_UTF16LE => unsafe { utf16(text, length) },
-        ffi::SQLITE_UTF16BE => return Err(Error::unsupported("big-endian UTF-16")),
-        // SAFETY: `text` is not NULL, and a negative length means that it is terminated.
-        _ if length < 0 => utf8(unsafe { CStr::from_ptr(text.cast()) }.to_bytes())?.to_owned(),
-        _ => utf8(bytes())?.to_owned(),
-    }))
+    let is_wide = matches!(encoding, ffi::SQLITE_UTF16 | ffi::SQLITE_UTF16LE | ffi::SQLITE_UTF16BE);
+    // SAFETY: `text` is not NULL, and the caller guarantees the length or the terminator.
+    let bytes = unsafe {
+        let length = match length {
+            0.. => checked(length as u64)?,
+            _ if is_wide => 2 * (0..).take_while(|at| text.cast::<u16>().add(*at).read_unaligned() != 0).count(),
+            _ => libc::strlen(text.cast()),
+        };
+        std::slice::from_raw_parts(text.cast::<u8>(), length)
+    };
+    if is_wide { it.db.values.convert(bytes, encoding) } else { Ok(Value::text(bytes.to_vec())) }
 }
 
 /// Runs each statement in `sql`, and passes each row's values and column names to `row`.

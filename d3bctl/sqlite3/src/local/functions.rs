@@ -77,7 +77,7 @@ fn run(query: &Prepared, arguments: &Arguments<'_>) -> Result<Value> {
     let value = query.value(0);
     // An active statement would keep the program from changing the schema or its functions.
     query.start([])?;
-    value
+    Ok(value)
 }
 
 /// `d3b_argument(arguments, row, column)`

@@ -29,30 +29,25 @@ pub(crate) unsafe fn last_error(db: *mut ffi::sqlite3) -> Error {
     unsafe { Error::new(real!(sqlite3_extended_errcode(db)), string(real!(sqlite3_errmsg(db)))) }
 }
 
-/// Validates text for the cluster, whose protocols carry only UTF-8.
-pub(crate) fn utf8(bytes: &[u8]) -> Result<&str> {
-    str::from_utf8(bytes).map_err(|_| Error::d3b(ffi::SQLITE_MISMATCH, "text must be valid UTF-8; use a BLOB instead"))
-}
-
 /// Copies a value out of SQLite.
 ///
 /// # Safety
 ///
 /// `value` must be valid, and no other thread may use it.
-pub(crate) unsafe fn read_value(value: *mut ffi::sqlite3_value) -> Result<Value> {
+pub(crate) unsafe fn read_value(value: *mut ffi::sqlite3_value) -> Value {
     // SAFETY: SQLite returns either NULL or a pointer to `sqlite3_value_bytes` bytes.
     unsafe {
         let bytes = |data: *const u8| match usize::try_from(real!(sqlite3_value_bytes(value))) {
             Ok(length) if !data.is_null() => std::slice::from_raw_parts(data, length),
             _ => &[],
         };
-        Ok(match real!(sqlite3_value_type(value)) {
+        match real!(sqlite3_value_type(value)) {
             ffi::SQLITE_INTEGER => Value::Integer(real!(sqlite3_value_int64(value))),
             ffi::SQLITE_FLOAT => Value::Real(real!(sqlite3_value_double(value))),
-            ffi::SQLITE_TEXT => Value::Text(utf8(bytes(real!(sqlite3_value_text(value))))?.to_owned()),
+            ffi::SQLITE_TEXT => Value::text(bytes(real!(sqlite3_value_text(value))).to_vec()),
             ffi::SQLITE_BLOB => Value::Blob(bytes(real!(sqlite3_value_blob(value)).cast()).to_vec()),
             _ => Value::Null,
-        })
+        }
     }
 }
 
@@ -90,7 +85,6 @@ impl Prepared {
 
     /// Resets the statement and binds its first parameters.
     pub fn start<'v>(&self, arguments: impl IntoIterator<Item = &'v Value>) -> Result<()> {
-        const UTF8: u8 = ffi::SQLITE_UTF8 as u8;
         let copy = ffi::SQLITE_TRANSIENT();
         // SAFETY: the handle is valid, and SQLite copies text and blobs.
         unsafe {
@@ -100,9 +94,8 @@ impl Prepared {
                     Value::Null => real!(sqlite3_bind_null(self.0, index)),
                     Value::Integer(integer) => real!(sqlite3_bind_int64(self.0, index, *integer)),
                     Value::Real(real) => real!(sqlite3_bind_double(self.0, index, *real)),
-                    Value::Text(text) => {
-                        real!(sqlite3_bind_text64(self.0, index, text.as_ptr().cast(), text.len() as u64, copy, UTF8))
-                    }
+                    Value::Text(text) => self.bind_text(index, text.as_bytes(), ffi::SQLITE_UTF8),
+                    Value::RawText(text) => self.bind_text(index, text, ffi::SQLITE_UTF8),
                     Value::Blob(bytes) => {
                         real!(sqlite3_bind_blob64(self.0, index, bytes.as_ptr().cast(), bytes.len() as u64, copy))
                     }
@@ -110,6 +103,20 @@ impl Prepared {
             }
         }
         Ok(())
+    }
+
+    /// Resets the statement and binds text in one of SQLite's encodings to its first parameter.
+    pub fn start_with_text(&self, text: &[u8], encoding: c_int) -> Result<()> {
+        self.start([])?;
+        self.check(self.bind_text(1, text, encoding))
+    }
+
+    fn bind_text(&self, index: c_int, text: &[u8], encoding: c_int) -> c_int {
+        let copy = ffi::SQLITE_TRANSIENT();
+        // SAFETY: the handle is valid, and SQLite copies the text.
+        unsafe {
+            real!(sqlite3_bind_text64(self.0, index, text.as_ptr().cast(), text.len() as u64, copy, encoding as u8))
+        }
     }
 
     /// Advances to the next row. Returns false at the end.
@@ -123,7 +130,7 @@ impl Prepared {
     }
 
     /// Returns a column of the current row.
-    pub fn value(&self, column: c_int) -> Result<Value> {
+    pub fn value(&self, column: c_int) -> Value {
         // SAFETY: the value stays valid until the next step.
         unsafe { read_value(real!(sqlite3_column_value(self.0, column))) }
     }

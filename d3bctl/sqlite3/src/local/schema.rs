@@ -159,7 +159,7 @@ impl SchemaCopy {
         let query = self.prepare(&self.objects_query())?;
         let mut objects = Vec::new();
         while query.step()? {
-            objects.extend(SchemaObject::from_row((0..4).map(|column| query.value(column)).collect::<Result<_>>()?));
+            objects.extend(SchemaObject::from_row((0..4).map(|column| query.value(column)).collect()));
         }
         Ok(objects)
     }

@@ -1,5 +1,7 @@
 //! Turns the cluster's values into real `sqlite3_value` objects, so that type conversions are exactly SQLite's.
 
+use std::ffi::c_int;
+
 use d3b::sql::quoted_name;
 use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
@@ -44,6 +46,13 @@ impl ValueFactory {
         // SAFETY: the connection outlives the statement.
         let prepared = unsafe { Prepared::new(self.db.handle(), call.as_bytes(), 0) };
         !prepared.is_err_and(|error| error.reason() == Some(Reason::NoSuchFunction))
+    }
+
+    /// Converts text from one of SQLite's encodings to UTF-8.
+    pub fn convert(&self, text: &[u8], encoding: c_int) -> Result<Value> {
+        self.select.start_with_text(text, encoding)?;
+        self.select.step()?;
+        Ok(self.select.value(0))
     }
 
     pub fn create(&self, value: &Value) -> Result<OwnedValue> {

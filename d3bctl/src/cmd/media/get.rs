@@ -185,7 +185,7 @@ fn ids_of(db: &str, sql: &str, session: &Session) -> Result<(Vec<String>, Endpoi
             Some(Value::Text(text)) => text,
             Some(Value::Integer(integer)) => integer.to_string(),
             Some(Value::Real(real)) => format!("{real:?}"),
-            Some(Value::Blob(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
+            Some(Value::Blob(bytes) | Value::RawText(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
         };
         if seen.insert(id.clone()) {
             ids.push(id);

@@ -87,7 +87,7 @@ fn hash_value(seed: u64, value: &Value) -> u64 {
         Value::Integer(integer) => hash(seed, &integer.to_le_bytes()),
         Value::Real(real) => hash(seed, &real.to_le_bytes()),
         Value::Text(text) => hash(seed, text.as_bytes()),
-        Value::Blob(bytes) => hash(seed, bytes),
+        Value::Blob(bytes) | Value::RawText(bytes) => hash(seed, bytes),
     }
 }
 

@@ -145,6 +145,7 @@ impl Calls {
                 Ok(Some(Value::Integer(integer))) => call.set_integer(*integer),
                 Ok(Some(Value::Real(real))) => ffi::sqlite3_result_double(context, *real),
                 Ok(Some(Value::Text(text))) => call.set_text(text.as_bytes()),
+                Ok(Some(Value::RawText(bytes))) => call.set_text(bytes),
                 Ok(Some(Value::Blob(blob))) => call.set_blob(blob),
                 Ok(None) => ffi::sqlite3_result_pointer(context, context.cast(), PLACEHOLDER.as_ptr(), None),
                 Err((message, code)) => self.fail(&call, &message, code),
@@ -305,7 +306,7 @@ fn read_row(call: &FunctionCall<'_>) -> Option<Row> {
     let read = |index| match call.kind(index) {
         ffi::SQLITE_INTEGER => Some(Value::Integer(call.integer(index))),
         ffi::SQLITE_FLOAT => Some(Value::Real(call.real(index))),
-        ffi::SQLITE_TEXT => Some(Value::Text(String::from_utf8_lossy(call.text(index).unwrap_or_default()).into())),
+        ffi::SQLITE_TEXT => Some(Value::text(call.text(index).unwrap_or_default().to_vec())),
         ffi::SQLITE_BLOB => Some(Value::Blob(call.blob(index).to_vec())),
         _ => (!is_placeholder(call.arguments[index])).then_some(Value::Null),
     };

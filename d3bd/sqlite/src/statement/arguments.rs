@@ -65,21 +65,21 @@ pub fn bind_one(
         Value::Integer(integer) => ValueRef::Integer(*integer),
         Value::Real(real) => ValueRef::Real(*real),
         Value::Text(text) => ValueRef::Text(text.as_bytes()),
+        Value::RawText(bytes) => ValueRef::Text(bytes),
         Value::Blob(bytes) => ValueRef::Blob(bytes),
     };
     let explain = |it: Rejection| Rejection { detail: format!("cannot bind argument {index}: {}", it.detail), ..it };
     statement.raw_bind_parameter(index, value).map_err(|error| guard.failure(error).map_rejection(explain))
 }
 
-/// Converts a value read from SQLite. Invalid UTF-8 in text is replaced.
+/// Converts a value read from SQLite.
 pub fn from_sqlite(value: ValueRef<'_>) -> d3b::ValueRef<'_> {
     match value {
         ValueRef::Null => d3b::ValueRef::Null,
         ValueRef::Integer(integer) => d3b::ValueRef::Integer(integer),
         ValueRef::Real(real) => d3b::ValueRef::Real(real),
-        // `from_utf8` is several times faster than `from_utf8_lossy`.
         ValueRef::Text(bytes) => {
-            d3b::ValueRef::Text(str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into))
+            str::from_utf8(bytes).map_or(d3b::ValueRef::RawText(bytes), |text| d3b::ValueRef::Text(text.into()))
         }
         ValueRef::Blob(bytes) => d3b::ValueRef::Blob(bytes),
     }

@@ -11,7 +11,6 @@ LIBRARY = next(path for path in re.split("[: ]", os.environ["LD_PRELOAD"]) if "s
 HEADER = re.sub(r"/\*.*?\*/", "", Path("/usr/include/sqlite3.h").read_text(), flags=re.DOTALL)
 PROTOTYPES = {name: (result, parameters) for result, name, parameters in re.findall(r"^SQLITE_API ([^;(]*?)\b(sqlite3\w+)\s*\(([^;]*)\);", HEADER, re.MULTILINE)}
 IOERR = 10
-MISMATCH = 20
 ROW = 100
 DONE = 101
 TRANSIENT = c_void_p(-1)
@@ -100,6 +99,25 @@ def statements(db):
     api.finalize(stmt)
 
 
+def text(db):
+    """Perl binds Latin-1 and binary strings as text, and Tcl encodes NUL as C0 80."""
+    identity = CFUNCTYPE(None, c_void_p, c_int, POINTER(c_void_p))(lambda context, _, values: api.result_value(context, values[0]))
+    yield api.create_function(db, b"identity", 1, 1, None, identity, None, None), run(db, "CREATE TABLE words(w TEXT UNIQUE)")
+    utf8, utf16le, utf16be = 1, 2, 3
+    values = [(b"caf\xe9", utf8), (b"caf\xe8", utf8), (b"a\xc0\x80", utf8), (bytes(range(256)), utf8)]
+    values += [(b"\0\xe9", utf16be), (b"\xff\xfeb\0", utf16le), (b"a\0\x3d\xd8", utf16le)]
+    for before, after in ("SELECT 1", "DELETE FROM words"), ("BEGIN", "COMMIT"):
+        yield run(db, before)
+        for sql in "INSERT INTO words VALUES(?) RETURNING w", "SELECT w FROM words WHERE w = ?", "SELECT identity(?)":
+            stmt = prepare(db, sql)
+            for value, encoding in values:
+                yield api.bind_text64(stmt, 1, value, len(value), TRANSIENT, encoding), api.step(stmt), api.column_type(stmt, 0)
+                yield string_at(api.column_blob(stmt, 0), api.column_bytes(stmt, 0)), api.step(stmt), api.reset(stmt)
+            api.finalize(stmt)
+        yield table(db, "SELECT hex(w) FROM words"), run(db, after)
+    yield run(db, "DROP TABLE words")
+
+
 def state(db):
     yield api.db_name(db, 0), api.db_readonly(db, b"main")
     yield run(db, "BEGIN; UPDATE t SET id = id + 10"), api.get_autocommit(db), api.txn_state(db, None), run(db, "ROLLBACK")
@@ -163,7 +181,7 @@ def copies(db):
 
 def observe(path):
     db = out(api.open_v2, path, after=[6, None])
-    results = [repr(result) for part in [statements, state, callbacks, copies] for result in part(db)]
+    results = [repr(result) for part in [statements, text, state, callbacks, copies] for result in part(db)]
     return [*results, api.db_filename(db, b"main").endswith(path), api.close_v2(db)]
 
 
@@ -206,16 +224,17 @@ def check_refusals():
 
 def check_differences():
     """Checks the differences that docs/reference/c-api.md lists."""
-    Path("offline.db").write_text(re.sub(r"127\.0\.0\.1:\d+", "127.0.0.1:1", Path("linked.db").read_text()))
+    Path("offline.db").write_bytes(re.sub(rb"127\.0\.0\.1:\d+", b"127.0.0.1:1", Path("linked.db").read_bytes()))
+    os.environ["D3B_LINKS"] = f"app={Path('offline.db').resolve()}"
     assert run(out(api.open, b"offline.db"), "SELECT * FROM t")[0] == IOERR
     Path("linked.db").chmod(0o444)
     db = out(api.open, b"linked.db")
     assert api.db_readonly(db, b"main") == 0 and run(db, "INSERT INTO t VALUES(20, CAST(x'ff' AS TEXT))")[0] == 0
     api.set_last_insert_rowid(db, 3)
     assert table(db, "SELECT last_insert_rowid()")[1] == b"20"
-    assert table(db, "SELECT v, CAST(v AS BLOB) FROM t WHERE id = 20")[2:] == ["\ufffd".encode(), b"\xff"]
-    stmt = prepare(db, "SELECT ?")
-    assert api.bind_text(stmt, 1, b"\xff", 1, TRANSIENT) == api.step(stmt) == MISMATCH
+    # Only the server can prepare the second statement.
+    for sql in b"SELECT '\xe9'", b"DELETE FROM t WHERE sha256(id) NOT NULL /* \xe9 */ AND id = 0":
+        assert api.exec(db, sql, None, None, None) != 0 and b"SQL must be valid UTF-8" in api.errmsg(db)
     assert (timeout := table(db, "PRAGMA busy_timeout")[1]) == b"10000", timeout
     assert run(db, "SELECT missing FROM t")[0] != 0 and api.error_offset(db) == -1
     assert f'"{api.libversion().decode()}"' in HEADER and api.compileoption_used(b"D3B_PATCHES") == 0

@@ -299,7 +299,7 @@ fn collect_rows(
     }
 }
 
-/// The size of a value after it is copied, in bytes.
+/// The size of a value in bytes, once any invalid UTF-8 is replaced.
 pub fn size(value: ValueRef<'_>) -> u64 {
     match value {
         ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 0,

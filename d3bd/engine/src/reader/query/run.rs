@@ -232,7 +232,7 @@ fn send_rows(
         let mut values = Vec::with_capacity(width);
         let mut row_bytes = 0;
         for column in 0..width {
-            // SQLite may share one value between columns, but converting invalid UTF-8 copies it.
+            // SQLite may share one value between columns, but a sink copies each.
             let value = row.get_ref(column)?;
             row_bytes += statement::size(value);
             if row_bytes > ROW_BYTES_MAX {

@@ -293,6 +293,7 @@ fn bind_one(prepared: &mut rusqlite::Statement<'_>, index: usize, value: &Value)
         Value::Integer(integer) => ValueRef::Integer(*integer),
         Value::Real(real) => ValueRef::Real(*real),
         Value::Text(text) => ValueRef::Text(text.as_bytes()),
+        Value::RawText(bytes) => ValueRef::Text(bytes),
         Value::Blob(bytes) => ValueRef::Blob(bytes),
     };
     prepared.raw_bind_parameter(index, value).unwrap();

@@ -125,6 +125,7 @@ impl EntryForm {
             is_truncated |= value.as_ref().size() > bytes_max;
             match value {
                 Value::Text(text) => d3b::shortened_bytes(text, bytes_max).into(),
+                Value::RawText(bytes) => d3b::shortened_bytes(&String::from_utf8_lossy(bytes), bytes_max).into(),
                 Value::Blob(blob) if blob.len() > bytes_max => {
                     format!("(a blob of {})", ByteSize(blob.len() as u64)).into()
                 }
