@@ -3,20 +3,23 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::{c_int, c_void};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::functions::{CallValue, Declaration, Functions};
+use d3b::marker::Marker;
 use d3b::sql::Sql;
 use d3b::{ApiError, Code, Reason, Value};
 use libsqlite3_sys as ffi;
 
 use crate::error::{Error, Result};
 use crate::local::functions;
-use crate::local::schema::{SchemaCopy, SchemaObject, called_functions};
+use crate::local::schema::{SchemaCopy, SchemaImage, SchemaObject, called_functions};
 use crate::local::values::ValueFactory;
 use crate::remote::cluster::Cluster;
 use crate::remote::rows::{Failure, Rows};
 use crate::remote::stream::{Stmt, Stream};
+use crate::spares::{self, Key};
 
 /// How often a statement starts over because the transaction between its rounds of function calls was lost.
 const RESTARTS_MAX: u32 = 3;
@@ -29,6 +32,9 @@ pub(crate) struct Connection {
     pub values: ValueFactory,
     pub stream: Stream,
     pub is_readonly: bool,
+    key: Key,
+    /// The schema that this connection has started with or, before that, one from an earlier connection.
+    image: RefCell<Option<Arc<SchemaImage>>>,
     /// The program's functions, with lowercase names.
     functions: RefCell<Vec<Declaration>>,
     /// Those that replace a built-in function.
@@ -41,8 +47,18 @@ pub(crate) struct Connection {
     pub is_interrupted: AtomicBool,
 }
 
+impl Drop for Connection {
+    fn drop(&mut self) {
+        spares::put(self.key.clone(), self.stream.cluster.client(), self.image.take());
+    }
+}
+
 impl Connection {
-    pub fn new(schema: SchemaCopy, cluster: Cluster, is_readonly: bool) -> Result<Connection> {
+    /// Reads the credentials. Does not connect yet.
+    pub fn new(schema: SchemaCopy, marker: &Marker, is_readonly: bool) -> Result<Connection> {
+        let key = Key { access: marker.access()?, database: marker.database.clone() };
+        let (client, image) = spares::take(&key);
+        let cluster = Cluster::new(key.database.clone(), client.map_or_else(|| key.access.client(), Ok)?);
         functions::install(&schema);
         let foreign_keys = schema.prepare("PRAGMA foreign_keys")?;
         foreign_keys.step()?;
@@ -56,6 +72,8 @@ impl Connection {
             values: ValueFactory::new()?,
             stream,
             is_readonly,
+            key,
+            image: RefCell::new(image),
             functions: RefCell::default(),
             overrides: RefCell::default(),
             busy_handler: Cell::new(None),
@@ -95,9 +113,20 @@ impl Connection {
 
     /// Fetches the cluster's schema.
     pub fn refresh_schema(&self) -> Result<()> {
+        let is_first = self.schema.is_blank();
+        let image = self.image.borrow().clone().filter(|_| is_first);
+        if let Some(image) = image
+            && image.is_current(&self.query(&self.schema.digest_query())?)
+        {
+            return self.schema.load(&image);
+        }
         let objects: Vec<_> =
             self.query(&self.schema.objects_query())?.into_iter().filter_map(SchemaObject::from_row).collect();
-        self.schema.update(&objects, self.stream.has_written())
+        self.schema.update(&objects, self.stream.has_written())?;
+        if is_first {
+            self.image.replace(self.schema.image(objects).map(Arc::new));
+        }
+        Ok(())
     }
 
     /// Runs one of the library's own queries on the cluster.

@@ -4,6 +4,7 @@ use std::ffi::c_int;
 use std::fmt::Display;
 
 use d3b::client::ClientError;
+use d3b::marker::MarkerError;
 use d3b::{ApiError, Code, Effect, Reason};
 use libsqlite3_sys as ffi;
 
@@ -71,6 +72,12 @@ impl From<ApiError> for Error {
             (_, Some(hint)) => Error::d3b(code, format_args!("{} ({hint})", error.detail)),
             (_, None) => Error::d3b(code, error.detail),
         }
+    }
+}
+
+impl From<MarkerError> for Error {
+    fn from(error: MarkerError) -> Error {
+        Error::d3b(ffi::SQLITE_CANTOPEN, error)
     }
 }
 

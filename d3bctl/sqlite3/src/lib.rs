@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `api` | The exported functions |
 //! | `connection`, `statement` | The state behind linked handles |
+//! | `spares` | The sockets and schemas of closed connections |
 //! | `local` | The real SQLite: loading it, values, the schema copy and user-defined functions |
 //! | `remote` | The Hrana stream: retries, transaction replay and result streaming |
 
@@ -21,4 +22,5 @@ mod connection;
 mod error;
 mod local;
 mod remote;
+mod spares;
 mod statement;

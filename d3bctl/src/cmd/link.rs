@@ -152,7 +152,7 @@ fn describe(db: &str, session: &Session) -> Result<DatabaseInfo> {
     Ok(session.send(&session.read(&["v1", "db", db]))?.json()?)
 }
 
-/// Returns a session for the marker's cluster. As in [`Marker::client`], a marker cannot redirect credentials.
+/// Returns a session for the marker's cluster. As in [`Marker::access`], a marker cannot redirect credentials.
 fn session_for(marker: &Marker, session: &Session) -> Result<Session> {
     let Settings { flags, endpoints, credentials, .. } = &session.settings;
     if marker.endpoints.is_empty() {

@@ -96,7 +96,7 @@ fn link_library(library: &Path, directory: PathBuf) -> Result<PathBuf> {
     }
 }
 
-/// Translates options, the context and the login into the variables that [`d3b::marker::Marker::client`] reads.
+/// Translates options, the context and the login into the variables that [`d3b::marker::Marker::access`] reads.
 fn pass_settings(session: &Session, command: &mut Command) -> Result<()> {
     let Settings { flags, credentials, .. } = &session.settings;
     // The program may change its working directory.

@@ -65,6 +65,7 @@ pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody> {
     let message = WireMessage::new(bytes)?;
     Ok(CursorBody {
         baton: message.text(1)?,
+        settings: None,
         batch: batch(message.bytes(2).unwrap_or_default(), &ItemCount::default())?,
     })
 }

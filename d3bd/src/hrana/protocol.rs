@@ -46,6 +46,8 @@ pub(super) struct ExecuteBody {
 #[derive(Debug, Deserialize)]
 pub(super) struct CursorBody {
     pub baton: Option<String>,
+    /// An extension for the drop-in library: PRAGMAs that assign session settings before the batch runs.
+    pub settings: Option<String>,
     pub batch: HranaBatch,
 }
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use d3b::api::TransactionMode;
 use d3b::functions::{CallValue, Functions, Round, StepFunctions, row_size};
 use d3b::position::HistoryId;
-use d3b::session::{Action, Flag, Setting, StreamState, StreamTransaction};
-use d3b::sql::Sql;
+use d3b::session::{ASSIGNMENTS_BYTES_MAX, Action, Flag, Setting, StreamState, StreamTransaction};
+use d3b::sql::{Sql, StatementInfo};
 use d3b::{
     ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseId, DatabaseName, Digest, Effect,
     IdempotencyKey, OperationResult, Reason, ResultParts, Slot, Statement, StatementResult, Value, sql,
@@ -133,6 +133,23 @@ impl Stream {
             stream.admit()?;
         }
         Ok(stream)
+    }
+
+    /// Applies PRAGMAs that assign session settings, and are separated by semicolons.
+    ///
+    /// # Errors
+    ///
+    /// Fails on any other SQL, and inside a transaction, whose host would not get the settings.
+    pub fn configure(&mut self, assignments: &str) -> Result<()> {
+        let is_allowed = self.is_autocommit() && assignments.len() <= ASSIGNMENTS_BYTES_MAX;
+        let settings = &mut self.state.session.settings;
+        if is_allowed && sql::statements(assignments).all(|sql| settings.follow(&StatementInfo::of(sql))) {
+            return Ok(());
+        }
+        let hint = format!(
+            "send at most {ASSIGNMENTS_BYTES_MAX} bytes of PRAGMAs that assign session settings, outside a transaction"
+        );
+        Err(bad_request("invalid settings").with_hint(hint))
     }
 
     /// Lets other tasks run if the request has used its time slice. Every loop over a request's items must call this: an item may

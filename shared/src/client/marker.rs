@@ -5,11 +5,12 @@
 //! with "file is not a database", so a program that bypasses the library cannot write to a local file by accident.
 //!
 //! A marker is untrusted input: it can arrive in an archive or an upload, like any database file. It therefore neither
-//! holds credentials nor decides where they are sent; see [`Marker::client`].
+//! holds credentials nor decides where they are sent; see [`Marker::access`].
 
 use std::fs::{self};
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -147,7 +148,7 @@ impl Marker {
         replace(path, &bytes).map_err(at(path))
     }
 
-    /// Returns a client for the marker's cluster, configured by the environment variables that d3bctl reads.
+    /// Returns how to reach the marker's cluster, given the environment variables that d3bctl reads.
     ///
     /// * Without credentials, it uses the marker's endpoints. `D3B_CA` overrides the marker's CA.
     /// * With credentials (`D3B_ACCOUNT` and `D3B_PASSWORD`, `D3B_TOKEN_FILE`, `D3B_TOKEN` or `D3B_CERT`), it uses only
@@ -156,8 +157,8 @@ impl Marker {
     ///
     /// # Errors
     ///
-    /// Fails if an endpoint is invalid, a file is unreadable, or the credentials are for another cluster.
-    pub fn client(&self) -> Result<HttpClient, MarkerError> {
+    /// Fails if an endpoint is invalid, the token file is unreadable, or the credentials are for another cluster.
+    pub fn access(&self) -> Result<Access, MarkerError> {
         let own = parse_endpoints(self.endpoints.iter().map(String::as_str))?;
         if own.is_empty() {
             return Err(MarkerError::NoEndpoints);
@@ -175,13 +176,39 @@ impl Marker {
             (trusted, ca)
         };
         let key = path_variable("D3B_KEY");
-        let identity = certificate
+        let modified = [&ca, &certificate, &key].map(|file| file.as_ref()?.metadata().ok()?.modified().ok());
+        Ok(Access { endpoints, authorization, ca, certificate, key, modified })
+    }
+}
+
+/// A cluster's endpoints, and the credentials for it. Equal values can share connections.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("access to {endpoints:?}")]
+pub struct Access {
+    endpoints: Vec<Endpoint>,
+    authorization: Option<String>,
+    ca: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+    /// When each of these files was last written.
+    modified: [Option<SystemTime>; 3],
+}
+
+impl Access {
+    /// Creates a client.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a certificate, the key or the token is unusable.
+    pub fn client(&self) -> Result<HttpClient, MarkerError> {
+        let identity = self
+            .certificate
             .as_deref()
-            .map(|certificate| IdentityFiles { certificate, key: key.as_deref().unwrap_or(certificate) });
-        let tls = ClientTls::read(ca.as_deref(), identity)?;
-        let client = HttpClient::new(endpoints, &tls, concat!("d3b-sqlite3/", env!("CARGO_PKG_VERSION")));
-        match authorization {
-            Some(authorization) => Ok(client.with_authorization(&authorization)?),
+            .map(|certificate| IdentityFiles { certificate, key: self.key.as_deref().unwrap_or(certificate) });
+        let tls = ClientTls::read(self.ca.as_deref(), identity)?;
+        let client = HttpClient::new(self.endpoints.clone(), &tls, concat!("d3b-sqlite3/", env!("CARGO_PKG_VERSION")));
+        match &self.authorization {
+            Some(authorization) => Ok(client.with_authorization(authorization)?),
             None => Ok(client),
         }
     }

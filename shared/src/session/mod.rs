@@ -13,7 +13,7 @@ use crate::sql::pragma::{Pragma, is_true};
 use crate::sql::{StatementInfo, TransactionControl, TransactionMode};
 use crate::{Code, Counters, Rejection, StatementResult};
 pub use nesting::Nesting;
-pub use settings::{Flag, Setting, Settings};
+pub use settings::{ASSIGNMENTS_BYTES_MAX, Flag, Setting, Settings};
 
 /// What an adapter must do for a statement.
 #[derive(Debug, Clone, PartialEq)]

@@ -6,8 +6,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::sql::pragma::{self, NO_OPERATION, Pragma, PragmaRule, TuningValues, is_true};
-use crate::sql::{StatementInfo, significant_tokens};
+use crate::sql::{StatementInfo, quoted_text, significant_tokens};
 use crate::{StatementResult, Value};
+
+/// Maximum length of [`Settings::assignments`], with separators.
+pub const ASSIGNMENTS_BYTES_MAX: usize = 2_048;
 
 /// A boolean PRAGMA that changes what later statements do. Only [`Flag::ForeignKeys`] is on by default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
@@ -161,7 +164,32 @@ impl Settings {
         self.values.extend(setting.parse(value).map(|number| (setting.name().to_owned(), number)));
     }
 
-    pub(super) fn reset(&mut self, flag: Flag) {
+    /// Records a PRAGMA that assigns a valid value to a setting. Returns false for any other statement.
+    pub fn follow(&mut self, statement: &StatementInfo) -> bool {
+        let assignment = Setting::of(statement).and_then(|setting| {
+            Some((setting.name().to_owned(), setting.parse(statement.pragma()?.value.as_deref()?)?))
+        });
+        assignment.map(|(name, value)| self.values.insert(name, value)).is_some()
+    }
+
+    /// Adds the values of `newer`, in place of any older ones.
+    pub fn extend(&mut self, newer: Settings) {
+        self.values.extend(newer.values);
+    }
+
+    /// The PRAGMAs that assign these values. Together, they have fewer than [`ASSIGNMENTS_BYTES_MAX`] bytes.
+    pub fn assignments(&self) -> Vec<String> {
+        let assignment = |(name, value): (&String, &i64)| match pragma::rule(name) {
+            Some(PragmaRule::Setting(_, Some(TuningValues::Keyword(keywords)))) => {
+                Some(format!("PRAGMA {name}={}", quoted_text(keywords.get(usize::try_from(*value).ok()?)?)))
+            }
+            _ => Some(format!("PRAGMA {name}={value}")),
+        };
+        self.values.iter().filter_map(assignment).collect()
+    }
+
+    /// Forgets the value of a flag.
+    pub fn reset(&mut self, flag: Flag) {
         self.values.remove(flag.name());
     }
 
@@ -194,6 +222,21 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn assignments_restore_every_setting() {
+        let mut settings = Settings::default();
+        for name in pragma::PRAGMAS.iter().map(|(name, _)| *name).chain(Flag::all().map(Flag::name)) {
+            for value in ["4294967295", "-9223372036854775807", "'delete'", "memory"] {
+                settings.follow(&StatementInfo::of(&format!("PRAGMA {name} = {value}")));
+                let mut restored = Settings::default();
+                assert!(settings.assignments().iter().all(|sql| restored.follow(&StatementInfo::of(sql))), "{name}");
+                assert_eq!(restored, settings);
+                assert!(settings.assignments().join(";").len() < ASSIGNMENTS_BYTES_MAX / 2);
+            }
+        }
+        assert!(settings.values.len() > 20);
+    }
 
     #[test]
     fn agrees_with_the_table_of_pragmas() {

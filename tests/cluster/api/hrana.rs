@@ -536,6 +536,32 @@ fn handles_lone_surrogates_and_infinities() {
 }
 
 #[test]
+fn only_the_library_gets_raw_text_and_may_attach_settings() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create("shop");
+    let url = cluster.replica(1).url("/v1/db/shop/v3/cursor");
+    let library = [("d3b-extensions", "library")];
+    let send = |headers: &[(&str, &str)], baton: &Value, settings: &str, sql: &str| {
+        let body = json!({"baton": baton, "settings": settings, "batch": {"steps": [{"stmt": {"sql": sql}}]}});
+        cluster.http.send("POST", &url, headers, &body.to_string())
+    };
+    let row = |headers: &[(&str, &str)]| {
+        let sql = "SELECT CAST(x'e9' AS TEXT), foreign_keys FROM pragma_foreign_keys";
+        let text = send(headers, &Value::Null, "PRAGMA foreign_keys=0", sql).expect(200).text();
+        serde_json::from_str::<Value>(text.lines().nth(2).unwrap()).unwrap()["row"].take()
+    };
+    assert_eq!(row(&library), json!([{"type": "text", "base64": "6Q"}, {"type": "integer", "value": "0"}]));
+    assert_eq!(row(&[]), json!([{"type": "text", "value": "\u{fffd}"}, {"type": "integer", "value": "1"}]));
+
+    for settings in ["SELECT 1", "PRAGMA user_version=1", "PRAGMA foreign_keys", &"PRAGMA query_only=0;".repeat(200)] {
+        send(&library, &Value::Null, settings, "SELECT 1").expect(400);
+    }
+    let begun = send(&library, &Value::Null, "", "BEGIN").expect(200).text();
+    let state: Value = serde_json::from_str(begun.lines().next().unwrap()).unwrap();
+    send(&library, &state["baton"], "PRAGMA foreign_keys=0", "SELECT 1").expect(400);
+}
+
+#[test]
 fn describe_validates_alter_table_and_accepts_extensions() {
     let cluster = Cluster::start();
     cluster.create_with("shop", "t(n)");

@@ -13,10 +13,10 @@ use tempfile::NamedTempFile;
 
 use super::connection::is_main;
 use super::handles::{Db, Handle, Locked, Shared, Stmt, Text, export, lookup, register, unregister};
-use super::statement::{allocate, finalize, prepare, store};
+use super::statement::{finalize, prepare, store};
 use crate::error::{Error, Result};
 use crate::local::library::real;
-use crate::local::prepared::{PrivateDatabase, last_error};
+use crate::local::prepared::{PrivateDatabase, allocate, last_error};
 
 type BackupHandle = *mut ffi::sqlite3_backup;
 

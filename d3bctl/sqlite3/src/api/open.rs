@@ -110,7 +110,7 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
                 return Err(Error::unsupported("sqlite3_auto_extension"));
             }
             let linked = Linked {
-                connection: Connection::new(SchemaCopy::new(*db), Cluster::new(&marker)?, is_readonly)?,
+                connection: Connection::new(SchemaCopy::new(*db), &marker, is_readonly)?,
                 mutex: real!(sqlite3_db_mutex(*db)),
                 path: Filename::new(&path),
                 statements: RefCell::default(),
@@ -140,7 +140,7 @@ struct Target {
 fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Target>> {
     let target = |marker| Target { marker, lease: None };
     let Ok(prefix) = std::env::var(LINK_ALL) else { return Ok(links::resolve(path).map_err(cannot_open)?.map(target)) };
-    let marker = Marker::read(path).map_err(cannot_open)?;
+    let marker = Marker::read(path)?;
     if marker.is_some() || is_readonly {
         return Ok(marker.map(target));
     }
@@ -152,12 +152,16 @@ fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Targ
         return Ok(None);
     }
     let marker = create_database(&prefix)?;
-    marker.write(path, Header::default()).map_err(cannot_open)?;
+    marker.write(path, Header::default())?;
     Ok(Some(target(marker)))
 }
 
 fn cannot_open(cause: impl std::fmt::Display) -> Error {
     Error::d3b(ffi::SQLITE_CANTOPEN, cause)
+}
+
+fn cluster_of(marker: &Marker) -> Result<Cluster> {
+    Ok(Cluster::new(marker.database.clone(), marker.access()?.client()?))
 }
 
 fn create_database(prefix: &str) -> Result<Marker> {
@@ -167,7 +171,7 @@ fn create_database(prefix: &str) -> Result<Marker> {
         endpoints: endpoints.split(',').map(str::to_owned).collect(),
         ca_file: None,
     };
-    Cluster::new(&marker)?.upload(Body::default())?;
+    cluster_of(&marker)?.upload(Body::default())?;
     Ok(marker)
 }
 
@@ -195,7 +199,7 @@ impl TemporaryDatabase {
 impl Drop for TemporaryDatabase {
     fn drop(&mut self) {
         if self.process == std::process::id() {
-            let _ = Cluster::new(&self.marker).and_then(|cluster| cluster.delete());
+            let _ = cluster_of(&self.marker).and_then(|cluster| cluster.delete());
         }
     }
 }

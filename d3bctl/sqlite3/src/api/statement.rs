@@ -16,7 +16,7 @@ use super::handles::{
 use super::open::release_if_closed;
 use crate::error::{Error, Result};
 use crate::local::library::{address, real};
-use crate::local::prepared::read_value;
+use crate::local::prepared::{allocate, read_value};
 use crate::statement::Statement;
 
 type Wide = *const c_void;
@@ -225,17 +225,6 @@ pub(super) unsafe fn store<T>(out: *mut T, value: T) {
         // SAFETY: it is not NULL, so the caller guarantees that it is valid.
         unsafe { out.write(value) };
     }
-}
-
-/// Copies bytes to memory that the program frees with `sqlite3_free`.
-pub(super) fn allocate<T>(bytes: &[u8]) -> *mut T {
-    // SAFETY: SQLite accepts any size, and returns NULL on failure.
-    let copy = unsafe { real!(sqlite3_malloc64(bytes.len() as u64)) };
-    if !copy.is_null() {
-        // SAFETY: `copy` is a new allocation of this length.
-        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), copy.cast(), bytes.len()) };
-    }
-    copy.cast()
 }
 
 /// Prepares the first statement in `text`. Returns its handle, which is NULL if it is empty, and its length in bytes.

@@ -29,6 +29,17 @@ pub(crate) unsafe fn last_error(db: *mut ffi::sqlite3) -> Error {
     unsafe { Error::new(real!(sqlite3_extended_errcode(db)), string(real!(sqlite3_errmsg(db)))) }
 }
 
+/// Copies bytes to memory that is freed with `sqlite3_free`.
+pub(crate) fn allocate<T>(bytes: &[u8]) -> *mut T {
+    // SAFETY: SQLite accepts any size, and returns NULL on failure.
+    let copy = unsafe { real!(sqlite3_malloc64(bytes.len() as u64)) };
+    if !copy.is_null() {
+        // SAFETY: `copy` is a new allocation of this length.
+        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), copy.cast(), bytes.len()) };
+    }
+    copy.cast()
+}
+
 /// Copies a value out of SQLite.
 ///
 /// # Safety

@@ -8,12 +8,12 @@ use std::collections::HashSet;
 use std::ffi::{c_char, c_int, c_void};
 use std::ptr::null_mut;
 
-use d3b::Value;
 use d3b::sql::{self, Sql, StatementInfo, TokenKind, TransactionControl, quoted_name};
+use d3b::{Digest, Value};
 use libsqlite3_sys as ffi;
 
-use super::library::real;
-use super::prepared::Prepared;
+use super::library::{find, real};
+use super::prepared::{Prepared, allocate};
 use crate::error::{Error, Result};
 
 pub(crate) type Authorizer =
@@ -42,8 +42,28 @@ impl SchemaObject {
     }
 }
 
+/// A serialized copy. Loading it costs as much as opening a file, whereas creating its objects takes quadratic time.
+pub(crate) struct SchemaImage {
+    bytes: Vec<u8>,
+    /// The cluster's objects, in its order.
+    objects: Vec<SchemaObject>,
+    digest: Digest,
+    /// Whether all of them could be created. Another connection may have the functions or modules for the rest.
+    is_complete: bool,
+    called: HashSet<String>,
+}
+
+impl SchemaImage {
+    /// Whether it has the schema for which [`SchemaCopy::digest_query`] has returned these rows.
+    pub fn is_current(&self, rows: &[Vec<Value>]) -> bool {
+        rows == [[Value::Blob(self.digest.0.to_vec())]]
+    }
+}
+
 pub(crate) struct SchemaCopy {
     db: *mut ffi::sqlite3,
+    /// Whether it has yet to get its first schema.
+    is_blank: Cell<bool>,
     /// Whether it must be refreshed before the next statement is prepared.
     pub is_stale: Cell<bool>,
     /// Whether it has changes that the open transaction may still roll back.
@@ -68,6 +88,7 @@ impl SchemaCopy {
         unsafe { create_function(db, c"d3b_raise", 2, raise) };
         SchemaCopy {
             db,
+            is_blank: Cell::new(true),
             is_stale: Cell::new(true),
             is_provisional: Cell::new(false),
             has_temporary: Cell::new(false),
@@ -141,7 +162,7 @@ impl SchemaCopy {
         self.called.borrow().contains(function)
     }
 
-    /// Lists the objects that [`SchemaCopy::update`] compares. Virtual tables come first, because they create shadow tables.
+    /// Lists the objects that [`SchemaCopy::update`] compares.
     pub fn objects_query(&self) -> String {
         let temporary = if self.has_temporary.get() {
             "UNION ALL SELECT 'temp', type, name, sql FROM sqlite_temp_master"
@@ -150,9 +171,53 @@ impl SchemaCopy {
         };
         format!(
             "SELECT * FROM (SELECT 'main' AS owner, type, name, sql FROM main.sqlite_master {temporary}) \
-             WHERE sql NOT NULL AND name NOT GLOB 'sqlite_*' \
-             ORDER BY owner, sql NOT GLOB 'CREATE VIRTUAL *', type <> 'table', type <> 'view'"
+             WHERE sql NOT NULL AND name NOT GLOB 'sqlite_*'"
         )
+    }
+
+    /// Hashes the definitions of those objects.
+    pub fn digest_query(&self) -> String {
+        format!("SELECT sha256(group_concat(sql, ';')) FROM ({})", self.objects_query())
+    }
+
+    pub fn is_blank(&self) -> bool {
+        self.is_blank.get()
+    }
+
+    /// Serializes a copy that has just got `objects` as its first schema. Returns `None` if the local SQLite cannot do that.
+    pub fn image(&self, objects: Vec<SchemaObject>) -> Option<SchemaImage> {
+        find("sqlite3_serialize\0")?;
+        let mut size = 0;
+        // SAFETY: the connection is open. SQLite returns NULL, or an allocation of `size` bytes.
+        let bytes = self.internally(|| unsafe {
+            let data = real!(sqlite3_serialize(self.db, c"main".as_ptr(), &raw mut size, 0));
+            let bytes = (!data.is_null()).then(|| std::slice::from_raw_parts(data, size as usize).to_vec());
+            real!(sqlite3_free(data.cast()));
+            bytes
+        })?;
+        let definitions: Vec<_> = objects.iter().map(|object| object.sql.as_str()).collect();
+        let digest = Digest::of(definitions.join(";").as_bytes());
+        let is_complete = self.objects().ok()?.len() == objects.len();
+        Some(SchemaImage { bytes, objects, digest, is_complete, called: self.called.borrow().clone() })
+    }
+
+    /// Gives a blank copy the schema of an image.
+    pub fn load(&self, image: &SchemaImage) -> Result<()> {
+        let size = image.bytes.len() as i64;
+        let flags = ffi::SQLITE_DESERIALIZE_FREEONCLOSE | ffi::SQLITE_DESERIALIZE_RESIZEABLE;
+        // SAFETY: the connection is open, and takes ownership of the allocation even if it fails.
+        let is_loaded = self.internally(|| unsafe {
+            let data: *mut u8 = allocate(&image.bytes);
+            !data.is_null()
+                && real!(sqlite3_deserialize(self.db, c"main".as_ptr(), data, size, size, flags)) == ffi::SQLITE_OK
+        });
+        self.called.replace(image.called.clone());
+        self.is_blank.set(!is_loaded);
+        if !is_loaded || !image.is_complete {
+            self.update(&image.objects, false)?;
+        }
+        self.is_stale.set(false);
+        Ok(())
     }
 
     fn objects(&self) -> Result<Vec<SchemaObject>> {
@@ -166,6 +231,10 @@ impl SchemaCopy {
 
     /// Makes the copy equal to the cluster's schema. Skips objects that the local SQLite cannot create.
     pub fn update(&self, current: &[SchemaObject], is_provisional: bool) -> Result<()> {
+        if self.is_blank.replace(false) {
+            // Each table and index has a page.
+            self.execute("PRAGMA page_size=512")?;
+        }
         let wanted: HashSet<_> = current.iter().collect();
         for outdated in self.objects()?.iter().filter(|object| !wanted.contains(object)) {
             let _ =
@@ -173,7 +242,13 @@ impl SchemaCopy {
         }
         // Dropping a table has also dropped its indexes and triggers.
         let present: HashSet<_> = self.objects()?.into_iter().collect();
-        for object in current.iter().filter(|object| !present.contains(object) && is_plain_create(&object.sql)) {
+        let mut missing: Vec<_> =
+            current.iter().filter(|it| !present.contains(it) && is_plain_create(&it.sql)).collect();
+        // Virtual tables come first, because they create shadow tables.
+        missing.sort_by_key(|it| {
+            (&it.schema, !it.sql.starts_with("CREATE VIRTUAL "), it.kind != "table", it.kind != "view")
+        });
+        for object in missing {
             let _ = self.execute(&object.definition());
             self.called.borrow_mut().extend(called_functions(&object.sql));
         }

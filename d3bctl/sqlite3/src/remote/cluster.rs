@@ -6,10 +6,8 @@ use std::io::{self, BufRead, BufReader};
 use std::time::Duration;
 
 use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
-use d3b::marker::Marker;
 use d3b::session::{KEEP_ALIVE_INTERVAL, StreamTransaction};
 use d3b::{DatabaseName, IdempotencyKey};
-use libsqlite3_sys as ffi;
 use uuid::{NoContext, Timestamp, Uuid};
 
 use super::heartbeat::Heartbeat;
@@ -44,15 +42,14 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Reads the credentials. Does not connect yet.
-    pub fn new(marker: &Marker) -> Result<Cluster> {
-        let client = marker.client().map_err(|error| Error::d3b(ffi::SQLITE_CANTOPEN, error))?;
+    /// Does not connect yet.
+    pub fn new(database: DatabaseName, client: HttpClient) -> Cluster {
         let process = Cell::new(std::process::id());
-        let heartbeat = RefCell::new(Heartbeat::new());
-        Ok(Cluster { database: marker.database.clone(), client: RefCell::new(client), process, heartbeat })
+        Cluster { database, client: RefCell::new(client), process, heartbeat: RefCell::new(Heartbeat::new()) }
     }
 
-    fn client(&self) -> HttpClient {
+    /// Returns a client whose sockets belong to this process.
+    pub fn client(&self) -> HttpClient {
         if self.process.replace(std::process::id()) != self.process.get() {
             // The parent still uses the old sockets.
             std::mem::forget(self.client.replace_with(|client| client.renewed()));

@@ -4,7 +4,7 @@ use std::io::{BufRead, ErrorKind};
 
 use d3b::client::ClientError;
 use d3b::functions::{CallValue, MissingResults, RESULTS_MISSING};
-use d3b::{ApiError, Value};
+use d3b::{ApiError, StatementResult, Value};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -109,6 +109,12 @@ pub(crate) struct Rows {
 }
 
 impl Rows {
+    /// Converts a result of the session, which has at most one row and no declared types.
+    pub(super) fn local(mut result: StatementResult) -> Rows {
+        let columns = result.columns.into_iter().map(|name| Column { name, decltype: None }).collect();
+        Rows { columns, first: result.rows.pop(), body: None }
+    }
+
     /// Reads up to the first row, so that a statement that fails earlier can be retried.
     pub(super) fn open(body: Box<dyn BufRead>, poll: Poll<'_>) -> Result<Rows, Failure> {
         let mut rows = Rows { body: Some(body), ..Rows::default() };

@@ -10,15 +10,14 @@
 //! Once an attempt of a write or `COMMIT` is in doubt, a refusal of the next one is never reported as such.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::io::{BufRead, Cursor};
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::client::Response;
 use d3b::functions::{CallValue, Functions};
-use d3b::session::{Action, Flag, KEEP_ALIVE_HEADER, Nesting, Setting, StreamState};
-use d3b::sql::{Sql, TransactionControl};
+use d3b::session::{Action, Flag, KEEP_ALIVE_HEADER, Nesting, Session, Setting, Settings, StreamState};
+use d3b::sql::{Sql, StatementInfo, TransactionControl};
 use d3b::{ApiError, Code, Counters, Digest, Effect, IdempotencyKey, Reason, Retry};
 use libsqlite3_sys as ffi;
 use serde::{Deserialize, Serialize};
@@ -50,6 +49,16 @@ impl<'a> Stmt<'a> {
     }
 }
 
+/// Returns the JSON members of a cursor request, except for its baton.
+fn request_members(settings: &Settings, stmt: &Stmt<'_>) -> String {
+    let stmt = serde_json::to_string(stmt).expect("a statement serializes to JSON");
+    let batch = format!(r#""batch":{{"steps":[{{"stmt":{stmt}}}]}}"#);
+    match settings.assignments().join(";") {
+        none if none.is_empty() => batch,
+        assignments => format!(r#""settings":{},{batch}"#, json!(assignments)),
+    }
+}
+
 /// A Hrana `DescribeResult`.
 #[derive(Default, Deserialize)]
 pub(crate) struct Description {
@@ -63,17 +72,6 @@ struct Reply {
     /// Identifies a result in a transaction.
     digest: Option<Digest>,
     outcome: Result<Rows, Failure>,
-}
-
-/// The last PRAGMA that has changed each setting.
-#[derive(Default)]
-struct Settings(VecDeque<Sql>);
-
-impl Settings {
-    fn add(&mut self, pragma: Sql) {
-        self.0.retain(|other| changed_setting(other) != changed_setting(&pragma));
-        self.0.push_back(pragma);
-    }
 }
 
 fn changed_setting(sql: &Sql) -> Option<Setting> {
@@ -90,7 +88,7 @@ struct Transaction {
     /// Determines which statement commits it. The rest of the session is in the baton.
     nesting: Nesting,
     has_written: bool,
-    /// Each statement as JSON, with the digest of its result. `None` if it must not be replayed.
+    /// The [`request_members`] of each statement, with the digest of its result. `None` if it must not be replayed.
     journal: Option<Vec<(String, Option<Digest>)>>,
     journal_bytes: usize,
     /// Set if it was lost and could not be replayed. Every statement except `ROLLBACK` fails with this.
@@ -169,7 +167,7 @@ pub(crate) struct Stream {
     transaction: RefCell<Option<Transaction>>,
     /// A transaction whose `COMMIT` has failed, with its last state. Another `COMMIT` or a `ROLLBACK` still refers to it.
     failed_commit: RefCell<Option<(StreamState, Transaction)>>,
-    /// PRAGMAs to send before the next statement. Opening and configuring a connection needs no network.
+    /// Settings that the server does not have yet. Opening and configuring a connection needs no network.
     settings: RefCell<Settings>,
     /// The total time spent reading responses that were kept alive.
     kept_alive: Cell<Duration>,
@@ -191,21 +189,40 @@ impl Stream {
 
     /// Sets a PRAGMA before the next statement.
     pub fn configure(&self, name: &str, value: i32) {
-        self.settings.borrow_mut().add(format!("PRAGMA {name}={value}").into());
+        self.settings.borrow_mut().follow(&StatementInfo::of(&format!("PRAGMA {name}={value}")));
     }
 
-    /// Sends the queued settings before a statement, unless they could keep it from ending or settling a transaction.
+    /// Queues a PRAGMA that only assigns a setting, outside a transaction, and returns its result.
+    fn queue_setting(&self, sql: &Sql) -> Option<Rows> {
+        if !self.is_autocommit() || !self.settings.borrow_mut().follow(sql.info()) {
+            return None;
+        }
+        Some(match Session::default().route(sql.info()) {
+            Ok(Action::Reply(result)) => Rows::local(result),
+            _ => Rows::default(),
+        })
+    }
+
+    /// Runs the queued settings in the open transaction, unless they could keep it from ending or being settled. Outside a
+    /// transaction, they travel with the next statement.
     fn send_settings(&self, next: Kind, poll: Poll<'_>) -> Result<(), Failure> {
         let needs_no_replica = next == Kind::Rollback || next == Kind::Commit && !self.has_written();
-        if needs_no_replica || self.is_in_doubt() || self.has_unsettled_commit() {
+        if next == Kind::Autocommit || needs_no_replica || self.is_in_doubt() {
             return Ok(());
         }
-        let first = || self.settings.borrow().0.front().cloned();
-        while let Some(pragma) = first() {
-            self.run(&Stmt::new(&pragma), poll)?;
-            self.settings.borrow_mut().0.pop_front();
+        let settings = self.settings.borrow().clone();
+        for pragma in settings.assignments() {
+            self.run(&Stmt::new(&pragma.into()), poll)?;
         }
+        self.note_sent(&settings);
         Ok(())
+    }
+
+    /// Empties the queue of settings, unless a callback has changed it since `sent` was copied.
+    fn note_sent(&self, sent: &Settings) {
+        if *self.settings.borrow() == *sent {
+            self.settings.take();
+        }
     }
 
     /// Replaces the state, and returns the previous one.
@@ -230,6 +247,9 @@ impl Stream {
     /// Runs a statement.
     pub fn execute(&self, stmt: &Stmt<'_>, poll: Poll<'_>) -> Result<Rows, Failure> {
         self.follow_failed_commit(stmt.sql).map_err(Failure::Local)?;
+        if let Some(rows) = self.queue_setting(stmt.sql) {
+            return Ok(rows);
+        }
         let kind = self.kind_of(stmt.sql);
         let is_concurrent = self.state.borrow().transaction.as_ref().is_some_and(|it| it.is_concurrent);
         let outcome = self.send_settings(kind, poll).and_then(|()| self.run(stmt, poll));
@@ -325,7 +345,7 @@ impl Stream {
         let mut transaction = self.transaction.take()?;
         self.set_state(transaction.origin.clone());
         let newer = self.settings.replace(std::mem::take(&mut transaction.settings));
-        newer.0.into_iter().for_each(|pragma| self.settings.borrow_mut().add(pragma));
+        self.settings.borrow_mut().extend(newer);
         Some(transaction)
     }
 
@@ -368,7 +388,10 @@ impl Stream {
             Some(error) => return Err(Failure::Local(error)),
             None => {}
         }
-        let json = serde_json::to_string(stmt).expect("a statement serializes to JSON");
+        // Settling a commit returns to its baton, which would lose them.
+        let takes_settings = kind == Kind::Autocommit && !self.has_unsettled_commit();
+        let settings = if takes_settings { self.settings.borrow().clone() } else { Settings::default() };
+        let json = request_members(&settings, stmt);
         let is_in_doubt = self.is_in_doubt();
         let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());
         let may_commit = match kind {
@@ -386,7 +409,7 @@ impl Stream {
             let replayed = if must_replay { self.replay() } else { Ok(()) };
             must_replay = replayed.is_err();
             let failure = match replayed.and_then(|()| self.attempt(&mut call, poll)) {
-                Ok(reply) => return self.accept(stmt.sql, kind, json, reply),
+                Ok(reply) => return self.accept(stmt.sql, kind, json, settings, reply),
                 Err(failure) => failure,
             };
             let recovery = call.recovery(&failure);
@@ -446,7 +469,7 @@ impl Stream {
 
     fn exchange(&self, call: &mut Call<'_>, poll: Poll<'_>) -> Result<Reply, Failure> {
         let baton = json!(self.state.borrow().baton);
-        let body = format!(r#"{{"baton":{baton},"batch":{{"steps":[{{"stmt":{}}}]}}}}"#, call.json);
+        let body = format!(r#"{{"baton":{baton},{}}}"#, call.json);
         let request = self.cluster.cursor(body, call.key.as_ref(), call.may_commit);
         let mut response = self.cluster.send(request)?;
         call.is_in_doubt |= response.follows_lost_attempt();
@@ -463,8 +486,18 @@ impl Stream {
         Ok(Reply { state, digest, outcome: Rows::open(body, poll) })
     }
 
-    /// Moves to the state after a statement.
-    fn accept(&self, sql: &Sql, kind: Kind, json: String, reply: Reply) -> Result<Rows, Failure> {
+    /// Moves to the state after a statement, which has carried `settings`.
+    fn accept(
+        &self,
+        sql: &Sql,
+        kind: Kind,
+        json: String,
+        mut settings: Settings,
+        reply: Reply,
+    ) -> Result<Rows, Failure> {
+        self.note_sent(&settings);
+        // It ends with the transaction.
+        settings.reset(Flag::DeferForeignKeys);
         let Reply { mut state, digest, outcome } = reply;
         let is_autocommit = state.is_autocommit;
         // A statement that was abandoned between its rounds must time out.
@@ -479,7 +512,7 @@ impl Stream {
         let transaction = transaction.get_or_insert_with(|| Transaction {
             // The rounds of an autocommit statement precede its transaction.
             origin: StreamState { transaction: None, ..origin },
-            settings: Settings::default(),
+            settings,
             process: std::process::id(),
             nesting: if sql.info().is_savepoint() { Nesting::Autocommit } else { Nesting::Begun },
             has_written: false,
@@ -494,7 +527,7 @@ impl Stream {
         }
         let is_lasting = |setting| !matches!(setting, Setting::Flag(Flag::ForeignKeys | Flag::DeferForeignKeys));
         if outcome.is_ok() && changed_setting(sql).is_some_and(is_lasting) {
-            transaction.settings.add(sql.clone());
+            transaction.settings.follow(sql.info());
         }
         let has_run = match &outcome {
             Err(Failure::Server(error)) => !matches!(error.code, Code::Busy | Code::RequestTimeout),

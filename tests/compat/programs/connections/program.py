@@ -1,0 +1,126 @@
+"""Each function starts with a spare socket and schema."""
+
+import ctypes
+import os
+import sqlite3
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+from cluster import statement_count
+
+ENDPOINTS = os.environ["D3B_ENDPOINTS"].split(",")
+api = ctypes.CDLL(None)
+api.sqlite3_column_decltype.restype = ctypes.c_char_p
+
+
+def connect():
+    return closing(sqlite3.connect("app.db", isolation_level=None))
+
+
+def once(*statements):
+    """Runs statements on a new connection, and returns the rows of the last."""
+    with connect() as db:
+        return [db.execute(sql).fetchall() for sql in statements][-1]
+
+
+def elsewhere(*arguments):
+    subprocess.run(["d3bctl", *arguments], check=True, stdout=subprocess.DEVNULL)
+
+
+def tcp_sockets():
+    """Returns the inodes of this process's TCP sockets."""
+    inodes = {line.split()[9] for line in Path("/proc/self/net/tcp").read_text().splitlines()[1:]}
+    return {str(path.stat().st_ino) for path in Path("/proc/self/fd").iterdir() if path.exists()} & inodes
+
+
+def declared_type(sql):
+    """Prepares a query on a new connection without running it. Returns `None` if that fails."""
+    db, stmt = ctypes.c_void_p(), ctypes.c_void_p()
+    api.sqlite3_open(b"app.db", ctypes.byref(db))
+    failed = api.sqlite3_prepare_v2(db, sql, -1, ctypes.byref(stmt), None)
+    declared = None if failed else api.sqlite3_column_decltype(stmt, 0)
+    api.sqlite3_finalize(stmt)
+    api.sqlite3_close(db)
+    return declared
+
+
+def connecting_takes_one_request_and_no_socket():
+    sockets, requests = tcp_sockets(), statement_count(ENDPOINTS)
+    for _ in range(3):
+        assert once("PRAGMA foreign_keys = ON", "PRAGMA journal_mode = WAL", "SELECT count(*) FROM t") == [(0,)]
+    assert (tcp_sockets(), statement_count(ENDPOINTS)) == (sockets, requests + 6) and sockets
+
+
+def session_state_is_not_inherited():
+    once("CREATE TEMP TABLE t(hidden)", "INSERT INTO t VALUES(1)", "PRAGMA foreign_keys = ON", "SELECT 1", "PRAGMA query_only = ON")
+    once("BEGIN", "CREATE TABLE uncommitted(a)")
+    assert once("SELECT total_changes(), foreign_keys FROM pragma_foreign_keys") == [(0, 0)]
+    assert declared_type(b"SELECT hidden FROM t") is declared_type(b"SELECT a FROM uncommitted") is None
+    once("DELETE FROM t")
+
+
+def changes_by_other_clients_are_seen_before_the_first_step():
+    for declared in "INT", "TEXT":
+        elsewhere("query", "app", f"CREATE TABLE u(a {declared})")
+        assert [declared_type(b"SELECT a FROM u") for _ in range(2)] == [declared.encode()] * 2
+        elsewhere("query", "app", "DROP TABLE u")
+    assert declared_type(b"SELECT a FROM u") is None
+
+
+def inherited_schema_can_be_changed():
+    with connect() as db:
+        db.executescript("ALTER TABLE t ADD b; CREATE VIRTUAL TABLE words USING fts5(w); CREATE INDEX i ON t(b)")
+    for _ in range(2):
+        assert once("SELECT b, w FROM t, words('x')") == []
+    once("DROP TABLE words", "DROP INDEX i", "ALTER TABLE t DROP b")
+
+
+def inherited_schema_still_calls_functions():
+    elsewhere("query", "app", "CREATE VIEW v AS SELECT upper('a')")
+    assert once("SELECT * FROM v") == [("A",)]
+    with connect() as db:
+        db.create_function("upper", 1, lambda _: "own")
+        assert db.execute("SELECT * FROM v").fetchall() == [("own",)]
+
+
+def other_credentials_get_another_socket():
+    sockets = tcp_sockets()
+    os.environ["D3B_TOKEN"] = "other"
+    try:
+        once("SELECT 1")
+    except sqlite3.Error:
+        pass
+    del os.environ["D3B_TOKEN"]
+    assert tcp_sockets() > sockets
+
+
+def child_opens_its_own_socket():
+    sockets = tcp_sockets()
+    if (child := os.fork()) == 0:
+        once("SELECT 1")
+        os._exit(0 if tcp_sockets() > sockets else 1)
+    assert os.waitpid(child, 0)[1] == 0
+    assert once("SELECT 1") == [(1,)] and tcp_sockets() == sockets
+
+
+def program_may_close_every_descriptor():
+    os.closerange(3, 1000)
+    files = [os.open("own", os.O_RDWR | os.O_CREAT) for _ in range(50)]
+    assert once("SELECT 1") == [(1,)]
+    assert all(os.path.samestat(os.fstat(file), os.stat("own")) for file in files) and os.stat("own").st_size == 0
+
+
+once("CREATE TABLE t(a)")
+for check in [
+    connecting_takes_one_request_and_no_socket,
+    session_state_is_not_inherited,
+    changes_by_other_clients_are_seen_before_the_first_step,
+    inherited_schema_can_be_changed,
+    inherited_schema_still_calls_functions,
+    other_credentials_get_another_socket,
+    child_opens_its_own_socket,
+    program_may_close_every_descriptor,
+]:
+    once("SELECT 1")
+    check()

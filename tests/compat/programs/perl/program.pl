@@ -1,0 +1,18 @@
+use strict;
+use warnings;
+use DBI;
+use Digest::SHA 'sha256';
+
+my $db = DBI->connect("dbi:SQLite:dbname=$ARGV[0]", '', '', { RaiseError => 1 });
+$db->do('CREATE TABLE files(id INTEGER PRIMARY KEY, name TEXT UNIQUE, digest BLOB)');
+$db->do('INSERT INTO files(name, digest) VALUES(?, ?)', undef, $_, sha256($_)) for "caf\xe9", "caf\xe8", 'plain';
+
+# A value that is read and written back must not change.
+$db->begin_work;
+for my $row (@{ $db->selectall_arrayref('SELECT name, digest FROM files') }) {
+    print $db->do('UPDATE files SET name = ? WHERE digest = ?', undef, @$row), "\n";
+}
+$db->commit;
+for my $row (@{ $db->selectall_arrayref('SELECT name, digest, typeof(digest) FROM files ORDER BY name') }) {
+    print join(' ', map { unpack 'H*', $_ } @$row), "\n";
+}
