@@ -72,3 +72,6 @@ macro_rules! mutant {
         false
     };
 }
+
+/// The write and read version in the SQLite header of a marker. SQLite must not read a file whose read version is above 2.
+pub const MARKER_FORMAT_VERSION: u8 = 0xd3;

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ffi::{CString, c_int, c_uint};
+use std::ffi::{CStr, CString, c_int, c_uint};
 use std::time::Instant;
 
 use d3b::functions::CallValue;
@@ -160,13 +160,14 @@ impl Statement {
         // SAFETY: the handle is valid, and SQLite has allocated the string.
         let expanded = unsafe {
             let expanded = Some(real!(sqlite3_expanded_sql(self.handle))).filter(|it| !it.is_null())?;
-            let copy = string(expanded);
+            let copy = CStr::from_ptr(expanded).to_owned();
             real!(sqlite3_free(expanded.cast()));
             copy
         };
         if self.description.is_none() {
-            return CString::new(expanded).ok();
+            return Some(expanded);
         }
+        let expanded = expanded.to_string_lossy();
         let tokens: Vec<_> = sql::tokens(&expanded).map(|token| token.text).collect();
         let mut literals = tokens.split(|text| *text == SEPARATOR).skip(1).step_by(2).map(<[_]>::concat);
         let replace = |token: sql::SqlToken<'_>| match token.kind {

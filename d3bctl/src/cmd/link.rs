@@ -44,14 +44,13 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
 
     let target = resolve(path)?;
     let old = Marker::read(&target).map_err(rejected)?;
-    let original = match &old {
-        Some(old) if old.database != marker.database && !force => {
-            let cause = format!("{} is already linked to database {}", path.display(), old.database);
-            return Err(Exit::Conflict.with_hint(cause, &format!("pass --force to link it to {db} instead")));
-        }
-        Some(_) => None,
-        None => Original::lock(&target)?,
-    };
+    let records = Records::of_user().map_err(cannot_record)?;
+    let mut linked = records.database(path).into_iter().chain(old.as_ref().map(|old| old.database.to_string()));
+    if let Some(other) = linked.find(|other| other != db && !force) {
+        let cause = format!("{} is already linked to database {other}", path.display());
+        return Err(Exit::Conflict.with_hint(cause, &format!("pass --force to link it to {db} instead")));
+    }
+    let original = if old.is_some() { None } else { Original::lock(&target)? };
     if let Some(original) = original.as_ref().filter(|_| !force) {
         original.check_uploaded(&info, session)?;
     }
@@ -60,10 +59,10 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
     }
 
     let header = read_header(db, session)?;
-    let records = Records::of_user().and_then(|records| records.create().map(|()| records)).map_err(cannot_record)?;
+    records.create().map_err(cannot_record)?;
     let kept = original.as_ref().filter(|original| original.file.length > 0).map(Original::keep).transpose()?;
     // A new marker would invalidate the records of other users, and this one may not be allowed to write it.
-    if !old.is_some_and(|old| is_equivalent(&old, &marker)) {
+    if *force || !old.is_some_and(|old| is_equivalent(&old, &marker)) {
         marker.write(&target, header).map_err(rejected)?;
     }
     records.add(path, &marker.database).map_err(cannot_record)?;
@@ -125,7 +124,7 @@ fn forget(path: &Path, records: &Records, session: &Session, output: &mut Output
     }
     records.remove(path).map_err(cannot_record)?;
     let path = path.display().to_string();
-    let message = format!("{path} is no longer linked; it had no marker, so database {db} was not downloaded");
+    let message = format!("{path} is no longer linked to database {db}; it had no marker, and was left as it is");
     output.summary(&message, &[("path", path.as_str()), ("database", db.as_str())])
 }
 

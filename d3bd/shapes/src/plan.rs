@@ -294,7 +294,7 @@ impl ShapePlan {
             }
             let mut rows = statement.raw_query();
             while let Some(row) = rows.next().map_err(failed)? {
-                let value = |column| row.get_ref(column).map(|value| from_sqlite(value).to_owned());
+                let value = |column| row.get_ref(column).map(replace_invalid);
                 let width = row.as_ref().column_count();
                 let bytes = (0..width).map(|column| row.get_ref(column).map(value_bytes)).sum::<Result<u64, _>>()?;
                 memory.grow(self.row_overhead + bytes as usize)?;
@@ -404,6 +404,14 @@ impl<'r> StoredRow<'r> {
             ValueSource::Rowid => rowid,
             ValueSource::Column(at) => self.values.get(at).unwrap_or(&Value::Null),
         }
+    }
+}
+
+/// Copies a value. As in the change feed, invalid UTF-8 is replaced.
+fn replace_invalid(value: ValueRef<'_>) -> Value {
+    match from_sqlite(value) {
+        d3b::ValueRef::RawText(bytes) => Value::Text(String::from_utf8_lossy(bytes).into_owned()),
+        other => other.to_owned(),
     }
 }
 

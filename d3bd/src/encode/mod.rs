@@ -259,14 +259,13 @@ pub(crate) const ESCAPE_BYTES_MAX: usize = 6;
 
 /// Estimates an upper bound for a value's encoded size, so that memory can be reserved before a large value is written.
 pub(crate) fn size_bound(value: &ValueRef<'_>) -> usize {
+    let escapes =
+        |text: &[u8]| (ESCAPE_BYTES_MAX - 1) * text.iter().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count();
     match value {
-        ValueRef::Text(text) if text.len() > SMALL => {
-            text.len()
-                + (ESCAPE_BYTES_MAX - 1) * text.bytes().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count()
-        }
+        ValueRef::Text(text) if text.len() > SMALL => text.len() + escapes(text.as_bytes()),
         // Some formats encode blobs as hex.
         ValueRef::Blob(bytes) => 2 * bytes.len(),
-        ValueRef::RawText(bytes) => ESCAPE_BYTES_MAX * bytes.len(),
+        ValueRef::RawText(bytes) => (value.size() + escapes(bytes)).max(bytes.len().div_ceil(3) * 4),
         other => other.size(),
     }
 }

@@ -5,64 +5,37 @@
 //!
 //! A process that cannot see a link cannot use its marker either, so no process uses a link without noticing its loss.
 
-use std::fs::{self, Metadata};
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use directories::ProjectDirs;
-use glob::{MatchOptions, Pattern};
 use serde::{Deserialize, Serialize};
 
-use super::marker::{Marker, MarkerError, path_variable, variable};
+use super::marker::{Marker, MarkerError, file_version, path_variable, variable};
 use crate::util::fs::{Existing, if_exists, parent_directory, publish, sync_directory};
 use crate::{DatabaseName, Digest};
 
-/// The environment variable that declares links, as `DB=PATH` entries separated by `:`. Both parts may be glob patterns.
+/// The environment variable that declares links, as `DB=PATH` entries separated by `:`. A `*` in `PATH` matches part
+/// of one file name, and a `*` in `DB` stands for the same text.
 pub const DECLARED: &str = "D3B_LINKS";
 /// The environment variable that overrides the directory of [`Records`].
 pub const DIRECTORY: &str = "D3B_LINK_DIR";
 
-/// Why a path cannot be opened. Each message names the fix, because programs show nothing else.
+/// Why a path cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// The file is a marker, but its path has no link to that database.
-    #[error(
-        "{path} is a marker for database {db}, but this path is not linked to it, and a copied marker holds no data (for a \
-         file with the current data, run d3bctl unlink {path}; to use the live database, run d3bctl link {db} {path}, or set \
-         {DECLARED}={db}={path})"
-    )]
-    NotLinked {
-        /// The marker.
-        path: String,
-        /// The database that it names.
-        db: DatabaseName,
-    },
-    /// The path is linked, but its file is not a marker.
-    #[error(
-        "{path} is linked to database {db}, but its marker was deleted or replaced (to use the database as it is, run d3bctl \
-         link --force {db} {path}; to keep this file's data instead, first run d3bctl upload --replace {db} {path}; to leave \
-         the cluster, {undo})"
-    )]
-    MarkerLost {
-        /// The linked path.
-        path: String,
-        /// The database's name, or a pattern.
-        db: String,
-        /// How to remove the link.
-        undo: String,
-    },
-    /// The marker was written after it was linked, as it is by someone who restores a copy of it.
-    #[error(
-        "the marker {path} was overwritten or touched, which has not changed database {db} (to restore older data, run d3bctl \
-         rollback or d3bctl upload --replace; to use the database as it is, run d3bctl link {db} {path})"
-    )]
-    MarkerRewritten {
-        /// The marker.
-        path: String,
-        /// The database that it names.
-        db: DatabaseName,
+    /// A path's link and its file disagree. The message names the fixes, because programs show nothing else.
+    #[error("{cause} ({})", fixes.join("; "))]
+    Mismatch {
+        /// What has happened.
+        cause: String,
+        /// The alternatives, each with its command.
+        fixes: Vec<String>,
     },
     /// [`DECLARED`] cannot be parsed.
     #[error("invalid {DECLARED}: expected DB=/ABSOLUTE/PATH, but found {0:?}")]
@@ -72,33 +45,103 @@ pub enum LinkError {
     Marker(#[from] MarkerError),
 }
 
-/// Returns the marker at `path`, or `None` if that is an ordinary path.
+/// Returns the marker at `path`, or `None` if that is an ordinary path. It need not exist.
 ///
 /// # Errors
 ///
 /// Fails if only one of the link and the marker exists, or if they disagree.
 pub fn resolve(path: &Path) -> Result<Option<Marker>, LinkError> {
-    let declared = variable(DECLARED).unwrap_or_default();
-    let Ok(path) = fs::canonicalize(path) else { return Ok(None) };
-    let declared: Vec<_> = parse(&declared)?.into_iter().filter(|it| it.covers(&path)).collect();
-    let record = Records::of_user().ok().and_then(|records| records.get(&path));
-    let shown = || path.display().to_string();
-    let Some(marker) = Marker::read(&path)? else {
-        let (db, undo) = match (declared.first(), record) {
-            (Some(link), _) => (link.database.to_owned(), format!("remove the path from {DECLARED}")),
-            (None, Some(record)) => (record.database.to_string(), format!("run d3bctl unlink {}", shown())),
-            (None, None) => return Ok(None),
-        };
-        return Err(LinkError::MarkerLost { path: shown(), db, undo });
-    };
-    if declared.iter().any(|link| matches(link.database, marker.database.as_str())) {
-        return Ok(Some(marker));
+    let links = Link::all_of(path)?;
+    let marker = Marker::read(path)?;
+    let database = marker.as_ref().map(|marker| marker.database.as_str());
+    if let Some(link) = links.iter().find(|link| Some(link.database.as_str()) != database) {
+        return Err(link.marker_lost(marker.is_none() && path.metadata().is_ok_and(|file| file.len() > 0)));
     }
-    match record.filter(|record| declared.is_empty() && record.database == marker.database) {
-        Some(record) if path.metadata().is_ok_and(|file| version(&file) == record.marker) => Ok(Some(marker)),
-        Some(_) => Err(LinkError::MarkerRewritten { path: shown(), db: marker.database }),
-        None => Err(LinkError::NotLinked { path: shown(), db: marker.database }),
+    let Some(database) = database else { return Ok(None) };
+    let version = file_version(path).ok();
+    if links.iter().any(|link| link.version.is_none() || link.version == version) {
+        return Ok(marker);
     }
+    Err(links.first().map_or_else(|| not_linked(path, database), Link::marker_rewritten))
+}
+
+/// A declared or recorded link.
+struct Link {
+    path: PathBuf,
+    database: String,
+    /// The [`file_version`] that the marker must have. `None` if the link is declared, because deployments replace its marker.
+    version: Option<String>,
+}
+
+impl Link {
+    /// Returns the links of the path's [`names`]. Declarations override records.
+    fn all_of(path: &Path) -> Result<Vec<Link>, LinkError> {
+        let names = names(path);
+        let declared = variable(DECLARED).unwrap_or_default();
+        let mut links: Vec<Link> = parse(&declared)?.iter().filter_map(|it| it.link_of(&names)).collect();
+        if links.is_empty()
+            && let Ok(records) = Records::of_user()
+        {
+            links.extend(names.iter().filter_map(|name| records.get(name)));
+        }
+        Ok(links)
+    }
+
+    /// Only a file that `has_data` may be worth uploading.
+    fn marker_lost(&self, has_data: bool) -> LinkError {
+        let Link { path, database, version } = self;
+        let cause =
+            format!("{} is linked to database {database}, but its marker was deleted or replaced", path.display());
+        let arguments = arguments(database, path);
+        let mut fixes = vec![format!("to use the database as it is, run d3bctl link --force {arguments}")];
+        if has_data {
+            fixes.push(format!("to replace its data with this file's, first run d3bctl upload --replace {arguments}"));
+        }
+        fixes.push(match version {
+            Some(_) => format!("to leave the cluster, run d3bctl unlink {}", quoted(&path.to_string_lossy())),
+            None => format!("to leave the cluster, remove the path from {DECLARED}"),
+        });
+        LinkError::Mismatch { cause, fixes }
+    }
+
+    fn marker_rewritten(&self) -> LinkError {
+        let Link { path, database, .. } = self;
+        let cause = format!(
+            "the marker {} was overwritten or touched, which has not changed database {database}",
+            path.display()
+        );
+        let fixes = vec![
+            "to restore older data, run d3bctl rollback".to_owned(),
+            format!("to use the database as it is, run d3bctl link {}", arguments(database, path)),
+        ];
+        LinkError::Mismatch { cause, fixes }
+    }
+}
+
+fn not_linked(path: &Path, database: &str) -> LinkError {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let shown = path.to_string_lossy();
+    let cause = format!(
+        "{shown} is a marker for database {database}, but this path is not linked to it; a copied marker holds no data"
+    );
+    let fixes = vec![
+        format!("for a file with the current data, run d3bctl unlink {}", quoted(&shown)),
+        format!(
+            "to use the live database, run d3bctl link {} as this user, or set {DECLARED}={}",
+            arguments(database, &path),
+            quoted(&format!("{database}={shown}"))
+        ),
+    ];
+    LinkError::Mismatch { cause, fixes }
+}
+
+fn arguments(database: &str, path: &Path) -> String {
+    format!("{} {}", quoted(database), quoted(&path.to_string_lossy()))
+}
+
+/// Quotes a word for the shell. Only one with a NUL cannot be quoted, which no name or path has.
+fn quoted(word: &str) -> Cow<'_, str> {
+    shlex::try_quote(word).unwrap_or_default()
 }
 
 /// An entry of [`DECLARED`].
@@ -109,10 +152,17 @@ struct Declaration<'a> {
 }
 
 impl Declaration<'_> {
-    /// `path` must be canonical.
-    fn covers(&self, path: &Path) -> bool {
-        path.to_str().is_some_and(|path| matches(self.path, path))
-            || fs::canonicalize(self.path).is_ok_and(|declared| declared == path)
+    /// Returns the link that it declares for a file with these [`names`].
+    fn link_of(&self, names: &BTreeSet<PathBuf>) -> Option<Link> {
+        let Some((prefix, suffix)) = self.path.split_once('*') else {
+            let link = Link { path: self.path.into(), database: self.database.to_owned(), version: None };
+            return (!self::names(&link.path).is_disjoint(names)).then_some(link);
+        };
+        names.iter().find_map(|name| {
+            let text = name.to_str()?.strip_prefix(prefix)?.strip_suffix(suffix)?;
+            let link = Link { path: name.clone(), database: self.database.replace('*', text), version: None };
+            (!text.contains('/') && text != "..").then_some(link)
+        })
     }
 }
 
@@ -130,24 +180,14 @@ fn parse(mut list: &str) -> Result<Vec<Declaration<'_>>, LinkError> {
     Ok(declarations)
 }
 
-fn matches(pattern: &str, text: &str) -> bool {
-    let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
-    pattern == text || Pattern::new(pattern).is_ok_and(|pattern| pattern.matches_with(text, options))
-}
-
 /// A link that `d3bctl link` has made.
 #[derive(Serialize, Deserialize)]
 struct Record {
     /// Only for people who read the file.
     path: String,
     database: DatabaseName,
-    /// The marker's [`version`].
+    /// The marker's [`file_version`].
     marker: String,
-}
-
-/// Changes if a file is written or replaced, but not with its owner or permissions.
-fn version(file: &Metadata) -> String {
-    format!("inode {}, modified {}.{:09}", file.ino(), file.mtime(), file.mtime_nsec())
 }
 
 /// A directory with one file for each linked path. It is outside the program's directories, which the program may copy or delete.
@@ -183,13 +223,13 @@ impl Records {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)
     }
 
-    /// Durably links `path` to `database`, whose marker must be there. If `path` is a symbolic link, its target is linked too.
+    /// Durably links `path` to `database`, whose marker must be there. Symbolic links are linked along with their targets.
     ///
     /// # Errors
     ///
     /// Fails on an I/O error.
     pub fn add(&self, path: &Path, database: &DatabaseName) -> io::Result<()> {
-        let marker = version(&path.metadata()?);
+        let marker = file_version(path)?;
         for path in names(path) {
             let record =
                 Record { path: path.display().to_string(), database: database.clone(), marker: marker.clone() };
@@ -200,8 +240,8 @@ impl Records {
     }
 
     /// Returns the database that `path` is linked to. The path need not exist.
-    pub fn database(&self, path: &Path) -> Option<DatabaseName> {
-        names(path).find_map(|path| self.get(&path)).map(|record| record.database)
+    pub fn database(&self, path: &Path) -> Option<String> {
+        names(path).iter().find_map(|path| self.get(path)).map(|link| link.database)
     }
 
     /// Durably removes the link of `path`, if it has one.
@@ -218,8 +258,9 @@ impl Records {
         Ok(())
     }
 
-    fn get(&self, path: &Path) -> Option<Record> {
-        toml::from_slice(&fs::read(self.file(path)).ok()?).ok()
+    fn get(&self, path: &Path) -> Option<Link> {
+        let record: Record = toml::from_slice(&fs::read(self.file(path)).ok()?).ok()?;
+        Some(Link { path: path.to_owned(), database: record.database.to_string(), version: Some(record.marker) })
     }
 
     fn file(&self, path: &Path) -> PathBuf {
@@ -227,13 +268,12 @@ impl Records {
     }
 }
 
-/// Returns the canonical paths that `path` has now, and would have after a regular file has replaced it.
-fn names(path: &Path) -> impl Iterator<Item = PathBuf> {
-    let directory = parent_directory(path);
-    let directory = fs::canonicalize(directory).or_else(|_| std::path::absolute(directory));
-    let own = directory.ok().zip(path.file_name()).map(|(directory, name)| directory.join(name));
-    let target = fs::canonicalize(path).ok().filter(|target| Some(target) != own.as_ref());
-    own.into_iter().chain(target)
+/// Returns the absolute names of a path: as it is written, with its directory resolved, and fully resolved. A program may replace
+/// or redirect any symbolic link along the way, so a link applies to each of them.
+fn names(path: &Path) -> BTreeSet<PathBuf> {
+    let directory = fs::canonicalize(parent_directory(path)).ok();
+    let own = directory.zip(path.file_name()).map(|(directory, name)| directory.join(name));
+    [std::path::absolute(path).ok(), own, fs::canonicalize(path).ok()].into_iter().flatten().collect()
 }
 
 #[cfg(test)]
@@ -250,9 +290,16 @@ mod tests {
     }
 
     #[test]
-    fn star_stays_within_one_directory() {
-        assert!(matches("/releases/*/app.db", "/releases/7/app.db"));
-        assert!(!matches("/releases/*/app.db", "/releases/7/backup/app.db"));
-        assert!(matches("/[1]/app.db", "/[1]/app.db"));
+    fn star_matches_within_one_file_name_and_names_the_database() {
+        let declaration = Declaration { database: "tenant-*", path: "/tenants/*.db" };
+        let database = |path: &str| declaration.link_of(&[path.into()].into()).map(|link| link.database);
+        assert_eq!(database("/tenants/ann.db").as_deref(), Some("tenant-ann"));
+        assert_eq!((database("/tenants/backup/ann.db"), database("/tenants/ann.db.old")), (None, None));
+    }
+
+    #[test]
+    fn commands_are_quoted() {
+        let message = not_linked(Path::new("/my files/db"), "a;b").to_string();
+        assert!(message.contains("d3bctl link 'a;b' '/my files/db'"), "{message}");
     }
 }

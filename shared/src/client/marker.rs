@@ -9,8 +9,8 @@
 
 use std::fs::{self};
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::client::tls::{ClientTls, IdentityFiles, TlsError};
 use crate::client::{Endpoint, HttpClient};
 use crate::util::fs::{Existing, copy_access, if_exists, publish};
-use crate::{DatabaseName, InvalidId};
+use crate::{DatabaseName, InvalidId, MARKER_FORMAT_VERSION};
 
 const HEADER_BYTES: usize = 100;
 const FIRST_LINE: &str = "\n# d3b marker, version 2\n";
@@ -45,8 +45,9 @@ pub struct Header {
 
 impl Header {
     fn encode(self) -> Vec<u8> {
-        // The page size is 4,096. SQLite must not read a file whose read version, the last byte here, is above 2.
-        let mut bytes = b"SQLite format 3\0\x10\0\xd3\xd3".to_vec();
+        // The page size is 4,096.
+        let mut bytes = b"SQLite format 3\0\x10\0".to_vec();
+        bytes.extend([MARKER_FORMAT_VERSION; 2]);
         bytes.resize(HEADER_BYTES, 0);
         bytes[60..64].copy_from_slice(&self.user_version.to_be_bytes());
         bytes[68..72].copy_from_slice(&self.application_id.to_be_bytes());
@@ -176,8 +177,8 @@ impl Marker {
             (trusted, ca)
         };
         let key = path_variable("D3B_KEY");
-        let modified = [&ca, &certificate, &key].map(|file| file.as_ref()?.metadata().ok()?.modified().ok());
-        Ok(Access { endpoints, authorization, ca, certificate, key, modified })
+        let versions = [&ca, &certificate, &key].map(|file| file_version(file.as_ref()?).ok());
+        Ok(Access { endpoints, authorization, ca, certificate, key, versions })
     }
 }
 
@@ -190,8 +191,8 @@ pub struct Access {
     ca: Option<PathBuf>,
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
-    /// When each of these files was last written.
-    modified: [Option<SystemTime>; 3],
+    /// The [`file_version`] of each of these files.
+    versions: [Option<String>; 3],
 }
 
 impl Access {
@@ -212,6 +213,12 @@ impl Access {
             None => Ok(client),
         }
     }
+}
+
+/// Changes if a file is written or replaced, but not with its owner or permissions.
+pub(super) fn file_version(path: &Path) -> io::Result<String> {
+    let file = path.metadata()?;
+    Ok(format!("inode {}, modified {}.{:09}", file.ino(), file.mtime(), file.mtime_nsec()))
 }
 
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {

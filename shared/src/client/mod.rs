@@ -58,7 +58,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Minimum remaining time for which another attempt is worthwhile.
 const WAIT_MIN: Duration = Duration::from_millis(20);
 /// Idle connection timeout. Must be shorter than d3bd's.
-const IDLE_MAX: Duration = Duration::from_secs(5);
+pub const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// A client for one cluster. Clones share a connection pool.
 #[derive(Clone, derive_more::Debug)]

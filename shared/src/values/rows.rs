@@ -71,13 +71,18 @@ impl ValueRef<'_> {
         }
     }
 
-    /// Returns the size in bytes, as counted against result limits.
+    /// Returns the size in bytes, as counted against result limits. Invalid UTF-8 counts as its replacement.
     pub fn size(&self) -> usize {
         match self {
             ValueRef::Null => 1,
             ValueRef::Integer(_) | ValueRef::Real(_) => 8,
             ValueRef::Text(text) => text.len(),
-            ValueRef::Blob(bytes) | ValueRef::RawText(bytes) => bytes.len(),
+            ValueRef::Blob(bytes) => bytes.len(),
+            ValueRef::RawText(bytes) => {
+                let replacement =
+                    |invalid: &[u8]| if invalid.is_empty() { 0 } else { char::REPLACEMENT_CHARACTER.len_utf8() };
+                bytes.utf8_chunks().map(|chunk| chunk.valid().len() + replacement(chunk.invalid())).sum()
+            }
         }
     }
 }

@@ -75,6 +75,10 @@ fn round_trip_keeps_the_old_file_its_permissions_and_symbolic_links() {
     assert_eq!(sum(&file).unwrap_err().sqlite_error_code(), Some(ErrorCode::NotADatabase));
     check(&cluster, "upload other alias", 1, "is a marker for database shop");
 
+    let uploaded =
+        cluster.http.send("PUT", &cluster.replica(1).url("/v1/db/other/file"), &[], fs::read(&file).unwrap());
+    assert!(uploaded.text().contains("is a d3b marker"));
+
     ctl(&cluster, 0, &["query", "shop", "INSERT INTO t VALUES(10)"], "");
     // The marker names the cluster, so no endpoint is needed.
     assert_eq!(run(d3bctl(cluster.directory()).args(["unlink", "alias"]), "").code, 0);
@@ -154,7 +158,7 @@ fn marker_lists_every_replica_and_cannot_redirect_credentials() {
 
 /// Adds a row to the table `t` through the library. Returns the sum of its rows, or the error.
 fn insert(cluster: &Cluster, path: &str, links: &str) -> Result<i64, String> {
-    const PROGRAM: &str = "import sqlite3, sys; db = sqlite3.connect(sys.argv[1], isolation_level=None); \
+    const PROGRAM: &str = "import sqlite3, sys; db = sqlite3.connect(sys.argv[1], isolation_level=None, uri=True); \
         db.executescript('CREATE TABLE IF NOT EXISTS t(x); INSERT INTO t VALUES(1)'); \
         print(*db.execute('SELECT sum(x) FROM t').fetchone())";
     let printed = run(cluster.d3bctl().env("D3B_LINKS", links).args(["run", "python3", "-c", PROGRAM, path]), "");
@@ -206,6 +210,12 @@ fn marker_at_another_path_is_refused() {
 fn linked_path_without_its_marker_is_refused() {
     let Some(cluster) = start_linked() else { return };
     make_database(&cluster.directory().join("other"), TABLE);
+    shell(&cluster, "mv app moved");
+    for name in ["app/db", "file:app/db?mode=ro"] {
+        let error = insert(&cluster, name, "").unwrap_err();
+        assert!(error.contains("deleted or replaced") && !error.contains("upload"), "{error}");
+    }
+    shell(&cluster, "mv moved app");
     let scripts = ["rm app/db", ": >app/db", "cp other app/db", "cp other new; mv new app/db", "rm -r app; mkdir app"];
     for (count, script) in (1..).zip(scripts) {
         shell(&cluster, script);
@@ -220,6 +230,11 @@ fn linked_path_without_its_marker_is_refused() {
     check_refused(&cluster, "alias", "", "run d3bctl unlink /");
     check(&cluster, "unlink alias", 0, "no longer linked");
     assert_eq!((insert(&cluster, "alias", ""), insert(&cluster, "app/db", "")), (Ok(1), Ok(6)));
+    shell(&cluster, "ln -s app current");
+    check(&cluster, "link shop current/db", 0, "");
+    shell(&cluster, "mkdir next; ln -sfn next current; ln -sf ../other app/db");
+    check_refused(&cluster, "current/db", "", "deleted or replaced");
+    check_refused(&cluster, "app/db", "", "first run d3bctl upload --replace shop /");
     shell(&cluster, "rm -r app");
     check(&cluster, "unlink app/db", 0, "no longer linked");
     shell(&cluster, "mkdir app");
@@ -242,7 +257,8 @@ fn restoring_a_copy_of_the_marker_is_refused() {
     cluster.create("staging");
     check(&cluster, "link staging staging", 0, "");
     shell(&cluster, "cp staging app/db");
-    check_refused(&cluster, "app/db", "", "is a marker for database staging, but this path is not linked to it");
+    check_refused(&cluster, "app/db", "", "run d3bctl link --force shop /");
+    check(&cluster, "link staging app/db", 6, "already linked to database shop");
 }
 
 #[test]
@@ -257,9 +273,13 @@ fn declared_links_need_no_records() {
     assert_eq!(insert(&cluster, "current/db", &current), Ok(1));
     check_refused(&cluster, "releases/2/db", &current, "is not linked to it");
 
-    let all = format!("sh*={root}/releases/*/db");
+    let all = format!("shop={root}/releases/*/db");
     assert_eq!((insert(&cluster, "current/db", &all), insert(&cluster, "releases/2/db", &all)), (Ok(2), Ok(3)));
     check_refused(&cluster, "releases/3/db", &all, "remove the path from D3B_LINKS");
-    check_refused(&cluster, "app/db", &format!("other={root}/app/db"), "is not linked to it");
+    check_refused(&cluster, "app/db", &format!("other={root}/app/db"), "is linked to database other");
+    shell(&cluster, "mkdir tenants; cp app/db tenants/op; cp app/db tenants/op-copy");
+    let tenants = format!("sh*={root}/tenants/*");
+    assert_eq!(insert(&cluster, "tenants/op", &tenants), Ok(4));
+    check_refused(&cluster, "tenants/op-copy", &tenants, "is linked to database shop-copy");
     check_refused(&cluster, "plain", "app/db", "invalid D3B_LINKS");
 }

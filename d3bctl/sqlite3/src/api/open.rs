@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr, c_int, c_void};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -79,26 +79,30 @@ pub(super) fn release_if_closed(db: Locked) -> impl Sized {
 ///
 /// # Safety
 ///
-/// If `opened` is `SQLITE_OK`, `db` must point to a new connection that no other thread knows yet.
+/// If `opened` is `SQLITE_OK` or `SQLITE_CANTOPEN`, `db` must point to a new connection that no other thread knows yet.
 unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
-    if opened != ffi::SQLITE_OK {
-        return opened;
-    }
     pass_temp_directory();
-    // SAFETY: `*db` is open, as the caller guarantees. `filename` is not used after that connection is closed, and `*db`
+    // SAFETY: `*db` is open or NULL, as the caller guarantees. `filename` is not used after that connection is closed, and `*db`
     // is then only used if it was reopened.
     unsafe {
-        let filename = real!(sqlite3_db_filename(*db, c"main".as_ptr()));
-        let path = if filename.is_null() { CString::default() } else { CStr::from_ptr(filename).to_owned() };
+        let mut path = CString::default();
         // File permissions do not count: a marker may well be on a read-only mount.
-        let is_readonly = flags & ffi::SQLITE_OPEN_READONLY != 0
-            || !path.is_empty()
-                && (string(real!(sqlite3_uri_parameter(filename, c"mode".as_ptr()))) == "ro"
-                    || real!(sqlite3_uri_boolean(filename, c"immutable".as_ptr(), 0)) != 0);
-        let Some(target) = find_target(Path::new(OsStr::from_bytes(path.to_bytes())), name, is_readonly).transpose()
-        else {
-            return opened;
+        let mut is_readonly = flags & ffi::SQLITE_OPEN_READONLY != 0;
+        let target = match opened & 0xff {
+            ffi::SQLITE_OK => {
+                let filename = real!(sqlite3_db_filename(*db, c"main".as_ptr()));
+                if !filename.is_null() && *filename != 0 {
+                    CStr::from_ptr(filename).clone_into(&mut path);
+                    is_readonly |= string(real!(sqlite3_uri_parameter(filename, c"mode".as_ptr()))) == "ro"
+                        || real!(sqlite3_uri_boolean(filename, c"immutable".as_ptr(), 0)) != 0;
+                }
+                find_target(Path::new(OsStr::from_bytes(path.to_bytes())), name, is_readonly)
+            }
+            // Explain why a linked path has no file.
+            ffi::SQLITE_CANTOPEN => links::resolve(&written_path(name)).map(|_| None).map_err(cannot_open),
+            _ => Ok(None),
         };
+        let Some(target) = target.transpose() else { return opened };
         real!(sqlite3_close(*db));
         let kept = ffi::SQLITE_OPEN_NOMUTEX | ffi::SQLITE_OPEN_FULLMUTEX | ffi::SQLITE_OPEN_EXRESCODE;
         match real!(sqlite3_open_v2(c":memory:".as_ptr(), db, flags & kept | ffi::SQLITE_OPEN_READWRITE, null())) {
@@ -139,7 +143,12 @@ struct Target {
 /// `path` is empty for an in-memory or temporary database, and `name` is what the program passed.
 fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Target>> {
     let target = |marker| Target { marker, lease: None };
-    let Ok(prefix) = std::env::var(LINK_ALL) else { return Ok(links::resolve(path).map_err(cannot_open)?.map(target)) };
+    let Ok(prefix) = std::env::var(LINK_ALL) else {
+        // SQLite has resolved the symbolic links in `path`, but they may be linked too.
+        let Ok(opened) = path.canonicalize() else { return Ok(None) };
+        let written = Some(written_path(name)).filter(|written| written.canonicalize().is_ok_and(|it| it == opened));
+        return Ok(links::resolve(&written.unwrap_or(opened)).map_err(cannot_open)?.map(target));
+    };
     let marker = Marker::read(path)?;
     if marker.is_some() || is_readonly {
         return Ok(marker.map(target));
@@ -154,6 +163,13 @@ fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Targ
     let marker = create_database(&prefix)?;
     marker.write(path, Header::default())?;
     Ok(Some(target(marker)))
+}
+
+/// Returns the path in a file name or [URI](https://www.sqlite.org/uri.html), without decoding any escapes.
+fn written_path(name: &str) -> PathBuf {
+    let Some(uri) = name.strip_prefix("file:") else { return name.into() };
+    let path = uri.split(['?', '#']).next().unwrap_or(uri);
+    path.strip_prefix("//localhost").or(path.strip_prefix("//")).unwrap_or(path).into()
 }
 
 fn cannot_open(cause: impl std::fmt::Display) -> Error {

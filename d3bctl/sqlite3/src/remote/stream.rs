@@ -220,7 +220,8 @@ impl Stream {
 
     /// Empties the queue of settings, unless a callback has changed it since `sent` was copied.
     fn note_sent(&self, sent: &Settings) {
-        if *self.settings.borrow() == *sent {
+        // Settling a commit returns to the baton of its transaction, which lacks them.
+        if *self.settings.borrow() == *sent && !self.has_unsettled_commit() {
             self.settings.take();
         }
     }
@@ -342,9 +343,9 @@ impl Stream {
         if self.transaction.borrow().as_ref().is_some_and(|transaction| transaction.process == std::process::id()) {
             self.rewind();
         }
-        let mut transaction = self.transaction.take()?;
+        let transaction = self.transaction.take()?;
         self.set_state(transaction.origin.clone());
-        let newer = self.settings.replace(std::mem::take(&mut transaction.settings));
+        let newer = self.settings.replace(transaction.settings.clone());
         self.settings.borrow_mut().extend(newer);
         Some(transaction)
     }
@@ -388,9 +389,7 @@ impl Stream {
             Some(error) => return Err(Failure::Local(error)),
             None => {}
         }
-        // Settling a commit returns to its baton, which would lose them.
-        let takes_settings = kind == Kind::Autocommit && !self.has_unsettled_commit();
-        let settings = if takes_settings { self.settings.borrow().clone() } else { Settings::default() };
+        let settings = if kind == Kind::Autocommit { self.settings.borrow().clone() } else { Settings::default() };
         let json = request_members(&settings, stmt);
         let is_in_doubt = self.is_in_doubt();
         let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());

@@ -451,6 +451,18 @@ fn setting_waits_until_an_unknown_commit_is_settled_or_abandoned() {
 }
 
 #[test]
+fn reads_keep_their_settings_while_a_commit_is_unknown() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (mut program, _proxy, _cluster) = program_in_doubt("PRAGMA case_sensitive_like = ON; BEGIN", "COMMIT");
+    for next in ["SELECT 1", "COMMIT"] {
+        program.run_all(next);
+        assert_eq!(program.run("SELECT 'a' LIKE 'A'"), Ok(vec![json!("0")]), "{next}");
+    }
+}
+
+#[test]
 fn shell_does_not_call_an_unknown_commit_rolled_back() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(n)");

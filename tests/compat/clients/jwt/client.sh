@@ -2,7 +2,7 @@
 # d3bctl, @libsql/client and the drop-in library.
 # Usage: client.sh DATABASE_URL D3BCTL GUIDE
 set -eu -o pipefail
-export D3B_ENDPOINTS=${1%/v1/*} XDG_CONFIG_HOME=$PWD
+export D3B_ENDPOINTS=${1%/v1/*} XDG_CONFIG_HOME=$PWD XDG_STATE_HOME=$PWD
 program=$2 guide=$3
 d3bctl() { "$program" --yes "$@"; }
 example() { # example LANGUAGE: prints the code in that language from the guide's section

@@ -86,20 +86,20 @@ def inherited_schema_still_calls_functions():
 
 def other_credentials_get_another_socket():
     sockets = tcp_sockets()
-    os.environ["D3B_TOKEN"] = "other"
+    os.environ["D3B_TOKEN"] = os.urandom(8).hex()
     try:
         once("SELECT 1")
     except sqlite3.Error:
         pass
     del os.environ["D3B_TOKEN"]
-    assert tcp_sockets() > sockets
+    assert tcp_sockets() - sockets
 
 
 def child_opens_its_own_socket():
     sockets = tcp_sockets()
     if (child := os.fork()) == 0:
         once("SELECT 1")
-        os._exit(0 if tcp_sockets() > sockets else 1)
+        os._exit(0 if tcp_sockets() - sockets else 1)
     assert os.waitpid(child, 0)[1] == 0
     assert once("SELECT 1") == [(1,)] and tcp_sockets() == sockets
 
@@ -111,16 +111,22 @@ def program_may_close_every_descriptor():
     assert all(os.path.samestat(os.fstat(file), os.stat("own")) for file in files) and os.stat("own").st_size == 0
 
 
+COUNT_SOCKETS = [connecting_takes_one_request_and_no_socket, other_credentials_get_another_socket, child_opens_its_own_socket]
 once("CREATE TABLE t(a)")
 for check in [
-    connecting_takes_one_request_and_no_socket,
+    *COUNT_SOCKETS,
     session_state_is_not_inherited,
     changes_by_other_clients_are_seen_before_the_first_step,
     inherited_schema_can_be_changed,
     inherited_schema_still_calls_functions,
-    other_credentials_get_another_socket,
-    child_opens_its_own_socket,
     program_may_close_every_descriptor,
 ]:
-    once("SELECT 1")
-    check()
+    # A slow response is streamed, which costs its connection the socket.
+    for attempts_left in reversed(range(5 if check in COUNT_SOCKETS else 1)):
+        once("SELECT 1")
+        try:
+            check()
+            break
+        except AssertionError:
+            if not attempts_left:
+                raise

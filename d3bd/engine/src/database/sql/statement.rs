@@ -303,12 +303,7 @@ fn collect_rows(
 pub fn size(value: ValueRef<'_>) -> u64 {
     match value {
         ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 0,
-        ValueRef::Text(bytes) if str::from_utf8(bytes).is_err() => {
-            let replacement =
-                |invalid: &[u8]| if invalid.is_empty() { 0 } else { char::REPLACEMENT_CHARACTER.len_utf8() };
-            bytes.utf8_chunks().map(|chunk| (chunk.valid().len() + replacement(chunk.invalid())) as u64).sum()
-        }
-        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len() as u64,
+        ValueRef::Text(_) | ValueRef::Blob(_) => arguments::from_sqlite(value).size() as u64,
     }
 }
 

@@ -398,6 +398,10 @@ fn check_header(path: &Path) -> Result<[u8; HEADER_BYTES], CheckError> {
         };
         return Err(not_a_database(format!("the file is not a SQLite database: {cause}")).with_hint(hint).into());
     }
+    if header[19] == d3b::MARKER_FORMAT_VERSION {
+        let error = not_a_database("the file is a d3b marker, which holds no data");
+        return Err(error.with_hint("download the database that it is linked to, and upload that").into());
+    }
     if header[18] > 2 || header[19] > 2 {
         return Err(not_a_database("unsupported file format version: the file requires a newer SQLite").into());
     }
