@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::functions::{CallValue, Declaration, Functions};
-use d3b::marker::Marker;
+use d3b::marker::{Access, Marker};
 use d3b::sql::Sql;
 use d3b::{ApiError, Code, Reason, Value};
 use libsqlite3_sys as ffi;
 
 use crate::error::{Error, Result};
 use crate::local::functions;
-use crate::local::schema::{SchemaCopy, SchemaImage, SchemaObject, called_functions};
+use crate::local::schema::{SchemaCopy, SchemaObject, called_functions};
 use crate::local::values::ValueFactory;
 use crate::remote::cluster::Cluster;
 use crate::remote::rows::{Failure, Rows};
 use crate::remote::stream::{Stmt, Stream};
-use crate::spares::{self, Key};
+use crate::spares;
 
 /// How often a statement starts over because the transaction between its rounds of function calls was lost.
 const RESTARTS_MAX: u32 = 3;
@@ -32,9 +32,7 @@ pub(crate) struct Connection {
     pub values: ValueFactory,
     pub stream: Stream,
     pub is_readonly: bool,
-    key: Key,
-    /// The schema that this connection has started with or, before that, one from an earlier connection.
-    image: RefCell<Option<Arc<SchemaImage>>>,
+    access: Access,
     /// The program's functions, with lowercase names.
     functions: RefCell<Vec<Declaration>>,
     /// Those that replace a built-in function.
@@ -49,16 +47,16 @@ pub(crate) struct Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        spares::put(self.key.clone(), self.stream.cluster.client(), self.image.take());
+        spares::put_client(self.access.clone(), self.stream.cluster.client());
     }
 }
 
 impl Connection {
     /// Reads the credentials. Does not connect yet.
     pub fn new(schema: SchemaCopy, marker: &Marker, is_readonly: bool) -> Result<Connection> {
-        let key = Key { access: marker.access()?, database: marker.database.clone() };
-        let (client, image) = spares::take(&key);
-        let cluster = Cluster::new(key.database.clone(), client.map_or_else(|| key.access.client(), Ok)?);
+        let access = marker.access()?;
+        let cluster =
+            Cluster::new(marker.database.clone(), spares::take_client(&access).map_or_else(|| access.client(), Ok)?);
         functions::install(&schema);
         let foreign_keys = schema.prepare("PRAGMA foreign_keys")?;
         foreign_keys.step()?;
@@ -72,8 +70,7 @@ impl Connection {
             values: ValueFactory::new()?,
             stream,
             is_readonly,
-            key,
-            image: RefCell::new(image),
+            access,
             functions: RefCell::default(),
             overrides: RefCell::default(),
             busy_handler: Cell::new(None),
@@ -114,17 +111,19 @@ impl Connection {
     /// Fetches the cluster's schema.
     pub fn refresh_schema(&self) -> Result<()> {
         let is_first = self.schema.is_blank();
-        let image = self.image.borrow().clone().filter(|_| is_first);
-        if let Some(image) = image
+        let database = &self.stream.cluster.database;
+        if is_first
+            && let Some(image) = spares::find_image(database)
             && image.is_current(&self.query(&self.schema.digest_query())?)
         {
+            spares::put_image(database, Arc::clone(&image));
             return self.schema.load(&image);
         }
         let objects: Vec<_> =
             self.query(&self.schema.objects_query())?.into_iter().filter_map(SchemaObject::from_row).collect();
         self.schema.update(&objects, self.stream.has_written())?;
-        if is_first {
-            self.image.replace(self.schema.image(objects).map(Arc::new));
+        if is_first && let Some(image) = self.schema.image(objects) {
+            spares::put_image(database, Arc::new(image));
         }
         Ok(())
     }

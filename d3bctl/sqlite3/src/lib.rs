@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `api` | The exported functions |
 //! | `connection`, `statement` | The state behind linked handles |
-//! | `spares` | The sockets and schemas of closed connections |
+//! | `spares` | The sockets and schemas that later connections reuse |
 //! | `local` | The real SQLite: loading it, values, the schema copy and user-defined functions |
 //! | `remote` | The Hrana stream: retries, transaction replay and result streaming |
 

@@ -1,4 +1,4 @@
-//! What closed connections leave to the process's next ones: sockets and parsed schemas, but never session state.
+//! What connections leave to the process's later ones: sockets and parsed schemas, but never session state.
 //!
 //! Many programs connect for each request, so connecting must be cheap.
 
@@ -15,23 +15,12 @@ use d3b::marker::Access;
 
 use crate::local::schema::SchemaImage;
 
+/// Maximum length of each list.
 const SPARES_MAX: usize = 16;
 
-/// The most recent comes last. Nobody waits for the lock, because a forked process may have inherited it.
-static SPARES: Mutex<Vec<Spare>> = Mutex::new(Vec::new());
-
-/// The cluster and credentials that a spare is valid for, and the database that it suits best.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Key {
-    pub access: Access,
-    pub database: DatabaseName,
-}
-
-struct Spare {
-    key: Key,
-    client: Option<IdleClient>,
-    image: Option<Arc<SchemaImage>>,
-}
+// The most recent entries come last. Nobody waits for these locks, because a forked process may have inherited them.
+static CLIENTS: Mutex<Vec<(Access, IdleClient)>> = Mutex::new(Vec::new());
+static IMAGES: Mutex<Vec<(DatabaseName, Arc<SchemaImage>)>> = Mutex::new(Vec::new());
 
 /// A client whose sockets the program does not know about.
 struct IdleClient {
@@ -70,32 +59,40 @@ fn file_id(file: &File) -> Option<(u64, u64)> {
 }
 
 /// Locks the list, and closes the sockets that are too old to be reused. Their successors start with the first endpoint again.
-fn spares() -> Option<MutexGuard<'static, Vec<Spare>>> {
-    let mut spares = SPARES.try_lock().ok()?;
-    for spare in spares.iter_mut() {
-        spare.client.take_if(|client| client.since.elapsed() > IDLE_MAX).and_then(IdleClient::wake);
-    }
-    Some(spares)
+fn clients() -> Option<MutexGuard<'static, Vec<(Access, IdleClient)>>> {
+    let mut clients = CLIENTS.try_lock().ok()?;
+    clients.extract_if(.., |(_, client)| client.since.elapsed() > IDLE_MAX).for_each(|(_, client)| drop(client.wake()));
+    Some(clients)
 }
 
-/// Returns a client for the key's cluster, and a schema that the database may have.
-pub(crate) fn take(key: &Key) -> (Option<HttpClient>, Option<Arc<SchemaImage>>) {
-    let Some(mut spares) = spares() else { return (None, None) };
-    let exact = spares.iter().rposition(|spare| spare.key == *key);
-    // Databases of tenants have the same schema. Until the list is full, every other database keeps its own spare.
-    let other = || spares.iter().position(|spare| spare.key.access == key.access);
-    if let Some(index) = exact.or_else(|| other().filter(|_| spares.len() == SPARES_MAX)) {
-        let spare = spares.remove(index);
-        return (spare.client.and_then(IdleClient::wake), spare.image);
-    }
-    (None, spares.iter().rfind(|spare| spare.key.access == key.access).and_then(|spare| spare.image.clone()))
+/// Takes the client of a closed connection.
+pub(crate) fn take_client(access: &Access) -> Option<HttpClient> {
+    let mut clients = clients()?;
+    let index = clients.iter().rposition(|(other, _)| other == access)?;
+    clients.remove(index).1.wake()
 }
 
-/// Keeps what a closed connection leaves, in place of the oldest spare if there are too many.
-pub(crate) fn put(key: Key, client: HttpClient, image: Option<Arc<SchemaImage>>) {
-    let Some(mut spares) = spares() else { return };
-    if spares.len() == SPARES_MAX {
-        spares.remove(0).client.and_then(IdleClient::wake);
+/// Keeps the client of a closed connection.
+pub(crate) fn put_client(access: Access, client: HttpClient) {
+    let Some(mut clients) = clients() else { return };
+    if clients.len() == SPARES_MAX {
+        clients.remove(0).1.wake();
     }
-    spares.push(Spare { key, client: IdleClient::new(client), image });
+    clients.extend(IdleClient::new(client).map(|client| (access, client)));
+}
+
+/// Returns a schema that the database may have: its last one, or else another database's, because tenants share their schema.
+pub(crate) fn find_image(database: &DatabaseName) -> Option<Arc<SchemaImage>> {
+    let images = IMAGES.try_lock().ok()?;
+    images.iter().find(|(other, _)| other == database).or(images.last()).map(|(_, image)| Arc::clone(image))
+}
+
+/// Keeps a database's schema, in place of its previous one.
+pub(crate) fn put_image(database: &DatabaseName, image: Arc<SchemaImage>) {
+    let Ok(mut images) = IMAGES.try_lock() else { return };
+    images.retain(|(other, _)| other != database);
+    if images.len() == SPARES_MAX {
+        images.remove(0);
+    }
+    images.push((database.clone(), image));
 }

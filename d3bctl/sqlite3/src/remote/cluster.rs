@@ -33,7 +33,7 @@ fn slow(request: Request) -> Request {
 }
 
 pub(crate) struct Cluster {
-    database: DatabaseName,
+    pub database: DatabaseName,
     /// The replica that responded last comes first.
     client: RefCell<HttpClient>,
     /// The process that owns the client's sockets.
