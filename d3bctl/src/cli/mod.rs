@@ -76,7 +76,7 @@ pub enum RemoteCommand {
     Create(DatabaseArgument),
     /// Download a consistent copy of a database
     Download(Download),
-    /// Replace an SQLite file with a marker that refers programs to a database; see run
+    /// Replace an SQLite file with a marker that refers your programs to a database; see run
     Link(Link),
     /// Replace a marker with a current copy of its database
     Unlink(Unlink),

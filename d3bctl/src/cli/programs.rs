@@ -12,14 +12,14 @@ pub struct Link {
     /// Path that the program opens; an existing file is kept as PATH.before-d3b
     #[arg(value_hint = ValueHint::FilePath)]
     pub path: PathBuf,
-    /// Link even if the file has changes that are not in the database, or is linked to another database
+    /// Link even if the file has changes that are not in the database, or is linked to another database; always writes a new marker
     #[arg(long)]
     pub force: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct Unlink {
-    /// Marker file created by link
+    /// Marker or linked path; if its marker is gone, only the link is removed
     #[arg(value_hint = ValueHint::FilePath)]
     pub path: PathBuf,
     /// Unlink even if the database is still being written to

@@ -61,8 +61,7 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
     let header = read_header(db, session)?;
     records.create().map_err(cannot_record)?;
     let kept = original.as_ref().filter(|original| original.file.length > 0).map(Original::keep).transpose()?;
-    // A new marker would invalidate the records of other users, and this one may not be allowed to write it.
-    if *force || !old.is_some_and(|old| is_equivalent(&old, &marker)) {
+    if *force || !old.is_some_and(|old| is_usable(&old, &marker, path)) {
         marker.write(&target, header).map_err(rejected)?;
     }
     records.add(path, &marker.database).map_err(cannot_record)?;
@@ -133,10 +132,12 @@ fn cannot_record(error: io::Error) -> CliError {
     Exit::Rejected.with_hint(format!("cannot update the list of linked paths: {error}"), &hint)
 }
 
-/// Whether two markers differ only in the order of their endpoints.
-fn is_equivalent(a: &Marker, b: &Marker) -> bool {
-    (&a.database, &a.ca_file) == (&b.database, &b.ca_file)
-        && BTreeSet::from_iter(&a.endpoints) == BTreeSet::from_iter(&b.endpoints)
+/// Whether the marker at `path` can stay. A new one would invalidate the records of other users, who may have other settings. So a
+/// user without a valid record keeps any marker for the same cluster.
+fn is_usable(old: &Marker, new: &Marker, path: &Path) -> bool {
+    let [old_endpoints, new_endpoints] = [old, new].map(|marker| BTreeSet::from_iter(&marker.endpoints));
+    let is_current = old_endpoints == new_endpoints && old.ca_file == new.ca_file;
+    is_current || links::resolve(path).is_err() && !old_endpoints.is_disjoint(&new_endpoints)
 }
 
 fn read_header(db: &str, session: &Session) -> Result<Header> {

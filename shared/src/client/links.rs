@@ -54,15 +54,17 @@ pub fn resolve(path: &Path) -> Result<Option<Marker>, LinkError> {
     let links = Link::all_of(path)?;
     let marker = Marker::read(path)?;
     let database = marker.as_ref().map(|marker| marker.database.as_str());
-    if let Some(link) = links.iter().find(|link| Some(link.database.as_str()) != database) {
-        return Err(link.marker_lost(marker.is_none() && path.metadata().is_ok_and(|file| file.len() > 0)));
-    }
-    let Some(database) = database else { return Ok(None) };
     let version = file_version(path).ok();
-    if links.iter().any(|link| link.version.is_none() || link.version == version) {
-        return Ok(marker);
+    let is_for_marker = |link: &Link| Some(link.database.as_str()) == database;
+    let is_valid = links.iter().any(|link| is_for_marker(link) && (link.version.is_none() || link.version == version));
+    match (links.iter().find(|link| !is_for_marker(link)), database) {
+        (Some(link), Some(database)) if is_valid => Err(link.redirected(database)),
+        (Some(link), _) => Err(link.marker_lost(marker.is_none() && path.metadata().is_ok_and(|file| file.len() > 0))),
+        (None, Some(database)) if !is_valid => {
+            Err(links.first().map_or_else(|| not_linked(path, database), Link::marker_rewritten))
+        }
+        (None, _) => Ok(marker),
     }
-    Err(links.first().map_or_else(|| not_linked(path, database), Link::marker_rewritten))
 }
 
 /// A declared or recorded link.
@@ -74,17 +76,29 @@ struct Link {
 }
 
 impl Link {
-    /// Returns the links of the path's [`names`]. Declarations override records.
+    /// Returns the first declaration that covers one of the path's [`names`], or else their records.
     fn all_of(path: &Path) -> Result<Vec<Link>, LinkError> {
         let names = names(path);
         let declared = variable(DECLARED).unwrap_or_default();
-        let mut links: Vec<Link> = parse(&declared)?.iter().filter_map(|it| it.link_of(&names)).collect();
-        if links.is_empty()
-            && let Ok(records) = Records::of_user()
-        {
-            links.extend(names.iter().filter_map(|name| records.get(name)));
+        if let Some(link) = parse(&declared)?.iter().find_map(|it| it.link_of(&names)) {
+            return Ok(vec![link]);
         }
-        Ok(links)
+        let Ok(records) = Records::of_user() else { return Ok(Vec::new()) };
+        Ok(names.iter().filter_map(|name| records.get(name)).collect())
+    }
+
+    /// A symbolic link now leads to a path that is linked to `other`. The fixes must leave that link as it is.
+    fn redirected(&self, other: &str) -> LinkError {
+        let Link { path, database, .. } = self;
+        let cause = format!(
+            "{} is linked to database {database}, but now leads to the marker of database {other}",
+            path.display()
+        );
+        let fixes = vec![
+            format!("to use {database}, restore the symbolic link"),
+            format!("to use {other}, run d3bctl link --force {}", arguments(other, path)),
+        ];
+        LinkError::Mismatch { cause, fixes }
     }
 
     /// Only a file that `has_data` may be worth uploading.
@@ -136,7 +150,8 @@ fn not_linked(path: &Path, database: &str) -> LinkError {
 }
 
 fn arguments(database: &str, path: &Path) -> String {
-    format!("{} {}", quoted(database), quoted(&path.to_string_lossy()))
+    let end_of_options = if database.starts_with('-') { "-- " } else { "" };
+    format!("{end_of_options}{} {}", quoted(database), quoted(&path.to_string_lossy()))
 }
 
 /// Quotes a word for the shell. Only one with a NUL cannot be quoted, which no name or path has.
@@ -183,11 +198,15 @@ fn parse(mut list: &str) -> Result<Vec<Declaration<'_>>, LinkError> {
 /// A link that `d3bctl link` has made.
 #[derive(Serialize, Deserialize)]
 struct Record {
-    /// Only for people who read the file.
+    /// With replacement characters, unless it is valid UTF-8.
     path: String,
     database: DatabaseName,
     /// The marker's [`file_version`].
     marker: String,
+}
+
+fn read_record(file: &Path) -> Option<Record> {
+    toml::from_slice(&fs::read(file).ok()?).ok()
 }
 
 /// A directory with one file for each linked path. It is outside the program's directories, which the program may copy or delete.
@@ -244,22 +263,25 @@ impl Records {
         names(path).iter().find_map(|path| self.get(path)).map(|link| link.database)
     }
 
-    /// Durably removes the link of `path`, if it has one.
+    /// Durably removes the links of `path`, and of all other names for its file.
     ///
     /// # Errors
     ///
     /// Fails on an I/O error.
     pub fn remove(&self, path: &Path) -> io::Result<()> {
-        for path in names(path) {
-            if if_exists(fs::remove_file(self.file(&path)))?.is_some() {
-                sync_directory(&self.0)?;
-            }
+        let Some(entries) = if_exists(fs::read_dir(&self.0))? else { return Ok(()) };
+        let own = names(path);
+        let is_alias = |record: Record| !names(Path::new(&record.path)).is_disjoint(&own);
+        let aliases =
+            entries.flatten().map(|entry| entry.path()).filter(|file| read_record(file).is_some_and(is_alias));
+        for file in aliases.chain(own.iter().map(|name| self.file(name))) {
+            if_exists(fs::remove_file(file))?;
         }
-        Ok(())
+        sync_directory(&self.0)
     }
 
     fn get(&self, path: &Path) -> Option<Link> {
-        let record: Record = toml::from_slice(&fs::read(self.file(path)).ok()?).ok()?;
+        let record = read_record(&self.file(path))?;
         Some(Link { path: path.to_owned(), database: record.database.to_string(), version: Some(record.marker) })
     }
 

@@ -79,7 +79,7 @@ pub enum MarkerError {
         source: io::Error,
     },
     /// The file starts like a marker, but the rest is invalid.
-    #[error("{} is not a valid d3b marker: {reason}", path.display())]
+    #[error("{} is not a valid d3b marker: {reason} (delete it, and run d3bctl link again)", path.display())]
     Malformed {
         /// The marker.
         path: PathBuf,

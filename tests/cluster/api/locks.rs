@@ -548,6 +548,20 @@ fn setting_does_not_keep_a_program_from_rolling_back() {
 }
 
 #[test]
+fn rollback_after_a_failed_commit_keeps_later_settings() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let (cluster, [_, mut writer, _]) = shop("300ms");
+    let mut program = LinkedProgram::start(&cluster.endpoints(), "shop");
+    program.run_all("PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; UPDATE t SET n = n + 1 RETURNING n");
+    program.freeze(|| _ = writer.run("UPDATE t SET n = 7"));
+    assert!(program.run("COMMIT").unwrap_err().starts_with("SQLITE_ABORT_ROLLBACK"));
+    program.run_all("PRAGMA foreign_keys = ON; SELECT 1; ROLLBACK");
+    assert_eq!(program.run("PRAGMA foreign_keys"), Ok(vec![json!("1")]));
+}
+
+#[test]
 fn settings_but_not_counters_outlast_a_transaction_that_ends_without_the_cluster() {
     if !are_met(&[linked::NEEDS]) {
         return;

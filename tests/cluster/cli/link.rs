@@ -251,14 +251,32 @@ fn restoring_a_copy_of_the_marker_is_refused() {
         assert_eq!(insert(&cluster, "app/db", ""), Ok(count), "{script}");
     }
 
-    // Another user's link leaves this one valid.
-    let linked = run(cluster.d3bctl().env("D3B_LINK_DIR", "elsewhere").args(["link", "shop", "app/db"]), "");
+    // Another user's link leaves this one valid, although their settings differ.
+    let endpoints = format!("{},http://127.0.0.1:9", cluster.endpoints()[0]);
+    let mut command = d3bctl(cluster.directory());
+    let linked = run(command.env("D3B_LINK_DIR", "elsewhere").args(["-e", &endpoints, "link", "shop", "app/db"]), "");
     assert_eq!((linked.code, insert(&cluster, "app/db", "")), (0, Ok(3)));
     cluster.create("staging");
     check(&cluster, "link staging staging", 0, "");
     shell(&cluster, "cp staging app/db");
     check_refused(&cluster, "app/db", "", "run d3bctl link --force shop /");
     check(&cluster, "link staging app/db", 6, "already linked to database shop");
+}
+
+#[test]
+fn other_names_of_a_linked_path_follow_their_symbolic_links() {
+    let Some(cluster) = start_linked() else { return };
+    cluster.create("staging");
+    shell(&cluster, "mkdir next; ln -s app current");
+    check(&cluster, "link staging next/db", 0, "");
+    check(&cluster, "link shop current/db", 0, "");
+    assert_eq!(insert(&cluster, "current/db", ""), Ok(1));
+    shell(&cluster, "ln -sfn next current");
+    check_refused(&cluster, "current/db", "", "run d3bctl link --force staging /");
+    check(&cluster, "link --force staging current/db", 0, "");
+    assert_eq!(["current/db", "next/db", "app/db"].map(|path| insert(&cluster, path, "")), [Ok(1), Ok(2), Ok(2)]);
+    check(&cluster, "unlink next/db", 0, "");
+    assert_eq!(insert(&cluster, "current/db", ""), Ok(3));
 }
 
 #[test]
@@ -278,7 +296,7 @@ fn declared_links_need_no_records() {
     check_refused(&cluster, "releases/3/db", &all, "remove the path from D3B_LINKS");
     check_refused(&cluster, "app/db", &format!("other={root}/app/db"), "is linked to database other");
     shell(&cluster, "mkdir tenants; cp app/db tenants/op; cp app/db tenants/op-copy");
-    let tenants = format!("sh*={root}/tenants/*");
+    let tenants = format!("sh*={root}/tenants/*:other={root}/tenants/op");
     assert_eq!(insert(&cluster, "tenants/op", &tenants), Ok(4));
     check_refused(&cluster, "tenants/op-copy", &tenants, "is linked to database shop-copy");
     check_refused(&cluster, "plain", "app/db", "invalid D3B_LINKS");

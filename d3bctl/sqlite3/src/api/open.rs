@@ -99,7 +99,9 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
                 find_target(Path::new(OsStr::from_bytes(path.to_bytes())), name, is_readonly)
             }
             // Explain why a linked path has no file.
-            ffi::SQLITE_CANTOPEN => links::resolve(&written_path(name)).map(|_| None).map_err(cannot_open),
+            ffi::SQLITE_CANTOPEN if matches!(written_path(name).try_exists(), Ok(false)) => {
+                links::resolve(&written_path(name)).map(|_| None).map_err(cannot_open)
+            }
             _ => Ok(None),
         };
         let Some(target) = target.transpose() else { return opened };

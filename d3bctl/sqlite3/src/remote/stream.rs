@@ -215,12 +215,16 @@ impl Stream {
             self.run(&Stmt::new(&pragma.into()), poll)?;
         }
         self.note_sent(&settings);
+        // They may include those that the transaction has started with, which are missing from its origin.
+        if let Some(transaction) = &mut *self.transaction.borrow_mut() {
+            transaction.settings.extend(settings);
+        }
         Ok(())
     }
 
     /// Empties the queue of settings, unless a callback has changed it since `sent` was copied.
     fn note_sent(&self, sent: &Settings) {
-        // Settling a commit returns to the baton of its transaction, which lacks them.
+        // Settling a commit returns to the baton of its transaction, which does not have them.
         if *self.settings.borrow() == *sent && !self.has_unsettled_commit() {
             self.settings.take();
         }
@@ -343,9 +347,9 @@ impl Stream {
         if self.transaction.borrow().as_ref().is_some_and(|transaction| transaction.process == std::process::id()) {
             self.rewind();
         }
-        let transaction = self.transaction.take()?;
+        let mut transaction = self.transaction.take()?;
         self.set_state(transaction.origin.clone());
-        let newer = self.settings.replace(transaction.settings.clone());
+        let newer = self.settings.replace(std::mem::take(&mut transaction.settings));
         self.settings.borrow_mut().extend(newer);
         Some(transaction)
     }
