@@ -268,6 +268,16 @@ macro_rules! export {
 
 pub(super) use export;
 
+/// Like `strnlen`, for UTF-16. Both lengths are in bytes.
+///
+/// # Safety
+///
+/// `text` must be readable up to its terminator or for `bytes_max` bytes, whichever comes first.
+pub(super) unsafe fn utf16_length(text: *const c_void, bytes_max: usize) -> usize {
+    // SAFETY: guaranteed by the caller. The read needs no alignment.
+    2 * (0..bytes_max / 2).take_while(|at| unsafe { text.cast::<u16>().add(*at).read_unaligned() } != 0).count()
+}
+
 /// Converts terminated UTF-16, or `length` bytes of it if that is not negative.
 ///
 /// # Safety
@@ -277,9 +287,8 @@ pub(super) unsafe fn utf16(text: *const c_void, length: i64) -> String {
     // SAFETY: the index is below the length, or not past the terminator. The read needs no alignment.
     let unit = |index| unsafe { text.cast::<u16>().add(index).read_unaligned() };
     let count = if text.is_null() { Ok(0) } else { usize::try_from(length) };
-    let units: Vec<u16> = match count {
-        Ok(bytes) => (0..bytes / 2).map(unit).collect(),
-        Err(_) => (0..).map(unit).take_while(|unit| *unit != 0).collect(),
-    };
+    // SAFETY: without a length, the text is terminated.
+    let bytes = count.unwrap_or_else(|_| unsafe { utf16_length(text, usize::MAX) });
+    let units: Vec<u16> = (0..bytes / 2).map(unit).collect();
     String::from_utf16_lossy(&units)
 }

@@ -12,6 +12,7 @@ use libsqlite3_sys as ffi;
 
 use super::handles::{
     Db, Handle as _, Locked, LockedStatement, Shared, Stmt, Text, export, lookup, register, unregister, utf16,
+    utf16_length,
 };
 use super::open::release_if_closed;
 use crate::error::{Error, Result};
@@ -282,9 +283,8 @@ unsafe fn prepare_utf16(
     // SAFETY: `sql` is readable up to its terminator or for `length` bytes, whichever comes first. The conversion keeps the
     // number of code units, so the tail is within that. The outputs are NULL or writable.
     unsafe {
-        let units_max = if sql.is_null() { 0 } else { usize::try_from(length).unwrap_or(c_int::MAX as usize) / 2 };
-        let units = (0..units_max).take_while(|at| sql.cast::<u16>().add(*at).read_unaligned() != 0).count();
-        let text = utf16(sql, 2 * units as i64);
+        let bytes_max = if sql.is_null() { 0 } else { usize::try_from(length).unwrap_or(c_int::MAX as usize) };
+        let text = utf16(sql, utf16_length(sql, bytes_max) as i64);
         let (code, used) = prepare_into(db, text.as_bytes(), flags, out);
         store(tail, sql.byte_add(2 * text[..used].encode_utf16().count()));
         code
@@ -385,7 +385,7 @@ unsafe fn text_value(it: &LockedStatement, text: Wide, length: i64, encoding: c_
     let bytes = unsafe {
         let length = match length {
             0.. => checked(length as u64)?,
-            _ if is_wide => 2 * (0..).take_while(|at| text.cast::<u16>().add(*at).read_unaligned() != 0).count(),
+            _ if is_wide => utf16_length(text, usize::MAX),
             _ => libc::strlen(text.cast()),
         };
         std::slice::from_raw_parts(text.cast::<u8>(), length)
