@@ -38,8 +38,8 @@ pub use operation::access::{AccessChange, Author, Identity, Rights, Role};
 pub use operation::command::{Command, Origin, Serial, Ticket};
 pub use operation::{
     Arguments, Batch, BlobReference, CatalogueChange, CatalogueOperation, Counters, DatabaseOperation, Expectation,
-    InsertMode, KeyedOperation, MediaChange, Operation, OperationResult, Outcome, ResultDigest, ResultParts, RowidRule,
-    Statement, StatementResult, Transaction, TransactionStep,
+    InsertMode, KeyedOperation, MediaChange, NamedTimeZone, Operation, OperationResult, Outcome, ResultDigest,
+    ResultParts, RowidRule, SettingsChange, Statement, StatementResult, Transaction, TransactionStep,
 };
 pub use util::fair_share::Client;
 pub use util::random::random_bytes;
@@ -49,6 +49,7 @@ pub use util::test_override::test_override;
 pub use util::text::{percent_encoded, shortened, shortened_bytes, truncate_bytes};
 pub use util::time::parse_duration;
 pub use values::rows::{RowSink, RowUsage, SinkClosed, Value, ValueRef};
+pub use values::time_zone::{TimeZone, TimeZoneTooLarge};
 
 /// Marks a mutation point: evaluates to `true` if a test has enabled the named [`mutants::Mutant`].
 ///

@@ -24,6 +24,7 @@ mod api {
     pub mod sessions;
     pub mod shapes;
     pub mod sinks;
+    mod time_zones;
     pub mod transactions;
     pub mod uploads;
     pub mod websocket;

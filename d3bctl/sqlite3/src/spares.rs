@@ -14,6 +14,7 @@ use d3b::client::{HttpClient, IDLE_MAX};
 use d3b::marker::Access;
 
 use crate::local::schema::SchemaImage;
+use crate::local::time_zone::ZoneKey;
 
 /// Maximum length of each list.
 const SPARES_MAX: usize = 16;
@@ -21,6 +22,8 @@ const SPARES_MAX: usize = 16;
 // The most recent entries come last. Nobody waits for these locks, because a forked process may have inherited them.
 static CLIENTS: Mutex<Vec<(Access, IdleClient)>> = Mutex::new(Vec::new());
 static IMAGES: Mutex<Vec<(DatabaseName, Arc<SchemaImage>)>> = Mutex::new(Vec::new());
+
+static TIME_ZONE: Mutex<Option<(ZoneKey, Arc<str>)>> = Mutex::new(None);
 
 /// A client whose sockets the program does not know about.
 struct IdleClient {
@@ -95,4 +98,14 @@ pub(crate) fn put_image(database: &DatabaseName, image: Arc<SchemaImage>) {
         images.remove(0);
     }
     images.push((database.clone(), image));
+}
+
+pub(crate) fn find_time_zone(key: &ZoneKey) -> Option<Arc<str>> {
+    TIME_ZONE.try_lock().ok()?.as_ref().filter(|(other, _)| other == key).map(|(_, rules)| Arc::clone(rules))
+}
+
+pub(crate) fn put_time_zone(key: ZoneKey, rules: Arc<str>) {
+    if let Ok(mut time_zone) = TIME_ZONE.try_lock() {
+        *time_zone = Some((key, rules));
+    }
 }

@@ -15,7 +15,14 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("unlink", &["d3bctl unlink shop.sqlite3"]),
     ("list", &["d3bctl list", "d3bctl list --sort cpu --limit 10"]),
     ("info", &["d3bctl info shop"]),
-    ("settings", &["d3bctl settings shop", "d3bctl settings shop --begin-concurrent true"]),
+    (
+        "settings",
+        &[
+            "d3bctl settings shop",
+            "d3bctl settings shop --begin-concurrent true",
+            "d3bctl settings shop --time-zone Europe/Berlin",
+        ],
+    ),
     ("quota", &["d3bctl quota shop --size 500MB", "d3bctl quota --default --size 1GiB", "d3bctl quota shop"]),
     (
         "limits",

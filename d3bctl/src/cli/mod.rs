@@ -178,6 +178,9 @@ pub struct DatabaseSettings {
     /// Whether a plain BEGIN means BEGIN CONCURRENT
     #[arg(long, value_name = "true|false")]
     pub begin_concurrent: Option<bool>,
+    /// Time zone of SQL's 'localtime' and 'utc' modifiers: an IANA name such as Europe/Berlin, or none
+    #[arg(long, value_name = "ZONE")]
+    pub time_zone: Option<String>,
 }
 
 #[derive(Debug, Args)]

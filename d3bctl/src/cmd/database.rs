@@ -6,7 +6,10 @@ use std::time::Duration;
 use clap::ValueEnum as _;
 use clap::builder::PossibleValue;
 use d3b::Code;
-use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, DatabaseSettings, IntegrityWarning, Schema, SchemaObject};
+use d3b::api::{
+    DatabaseChange, DatabaseInfo, DatabaseList, DatabaseSettings, IntegrityWarning, Schema, SchemaObject,
+    SettingsRequest,
+};
 use d3b::client::{Body, ClientError, Method, Request, Response};
 use d3b::marker::Marker;
 
@@ -277,17 +280,22 @@ pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(
 }
 
 pub(super) fn settings(arguments: &cli::DatabaseSettings, session: &Session, output: &mut Output) -> Result<()> {
+    const NO_TIME_ZONE: &str = "none";
     let path = ["v1", "db", &arguments.db, "settings"];
-    let response = match arguments.begin_concurrent {
-        None => Some(session.send(&session.read(&path))?),
-        Some(begin_concurrent) => {
-            let request = Request::new(Method::PUT, &path).json(&DatabaseSettings { begin_concurrent });
-            session.write(&session.change(request, &arguments.db))?
-        }
+    let time_zone = arguments.time_zone.clone().map(|name| Some(name).filter(|name| name != NO_TIME_ZONE));
+    let change = SettingsRequest { begin_concurrent: arguments.begin_concurrent, time_zone };
+    let response = if change == SettingsRequest::default() {
+        Some(session.send(&session.read(&path))?)
+    } else {
+        session.write(&session.change(Request::new(Method::PUT, &path).json(&change), &arguments.db))?
     };
     let Some(response) = response else { return Ok(()) };
     let (settings, body): (DatabaseSettings, _) = response.json_and_bytes()?;
-    output.object(&body, vec![("begin_concurrent", text(settings.begin_concurrent.to_string()))])
+    let time_zone = text(settings.time_zone.unwrap_or_else(|| NO_TIME_ZONE.to_owned()));
+    output.object(
+        &body,
+        vec![("begin_concurrent", text(settings.begin_concurrent.to_string())), ("time_zone", time_zone)],
+    )
 }
 
 const SCHEMA_COLUMNS: &[Column<SchemaObject>] = columns!["type" = |object| text(&object.r#type), name, table, sql,];

@@ -161,9 +161,8 @@ async fn upload(ctx: &mut RequestContext) -> Result<Response> {
 /// files of the catalogue.
 async fn find_database(ctx: &RequestContext, file_id: &FileId) -> Result<DatabaseName> {
     let statement = Statement {
-        sql: "SELECT name FROM tables WHERE fileid = ?".into(),
         arguments: Arguments::Positional(vec![Value::Text(file_id.as_str().to_owned())]),
-        expect: None,
+        ..Statement::new("SELECT name FROM tables WHERE fileid = ?")
     };
     let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..ctx.read_options() };
     let (results, _) = ctx.services().queries.read_batch(DatabaseName::catalogue(), vec![statement], options).await?;

@@ -129,7 +129,7 @@ pub(crate) struct SqlValue;
 /// Builds a statement from SQL text and JSON arguments.
 pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statement> {
     let arguments = parse_arguments(args).map_err(|error| bad_request(error.to_string()))?;
-    let statement = Statement { sql: sql.into(), arguments, expect: None };
+    let statement = Statement { arguments, ..Statement::new(sql) };
     check_size(&statement)?;
     Ok(statement)
 }

@@ -35,8 +35,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let (body, dialect) = decode::body(ctx, decode::cursor).await?;
     let mut stream = Stream::open(ctx, db, body.baton.as_deref())?;
-    if let Some(settings) = body.settings.filter(|_| dialect == Dialect::Extended) {
-        stream.configure(&settings)?;
+    if dialect == Dialect::Extended {
+        body.settings.map_or(Ok(()), |settings| stream.configure(&settings))?;
+        stream.time_zone = body.time_zone.as_deref().map(decode::time_zone).transpose()?;
     }
     let steps = steps::from_batch(&mut stream, body.batch).await?;
     if dialect == Dialect::Extended

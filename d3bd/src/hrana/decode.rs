@@ -3,8 +3,8 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use d3b::Value;
 use d3b::functions::CallValue;
+use d3b::{TimeZone, Value};
 use d3b_replica::blocking_if;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -42,6 +42,12 @@ pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
     serde_json::from_str(text).map_err(|error| bad_request(format_args!("invalid Hrana request: {error}")))
 }
 
+pub(super) fn time_zone(base64: &str) -> Result<TimeZone> {
+    let invalid = |cause: &dyn std::fmt::Display| bad_request(format_args!("invalid time_zone: {cause}"));
+    let bytes = data_encoding::BASE64.decode(base64.as_bytes()).map_err(|error| invalid(&error))?;
+    TimeZone::from_bytes(bytes).map_err(|error| invalid(&error))
+}
+
 /// Counts the steps, arguments and conditions of one protobuf message.
 #[derive(Default)]
 pub(super) struct ItemCount(Cell<usize>);
@@ -66,6 +72,7 @@ pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody> {
     Ok(CursorBody {
         baton: message.text(1)?,
         settings: None,
+        time_zone: None,
         batch: batch(message.bytes(2).unwrap_or_default(), &ItemCount::default())?,
     })
 }

@@ -11,7 +11,7 @@ use d3b::session::{ASSIGNMENTS_BYTES_MAX, Action, Flag, Setting, StreamState, St
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
     ApiError, Arguments, Author, Batch, Client, Code, Counters, DatabaseId, DatabaseName, Digest, Effect,
-    IdempotencyKey, OperationResult, Reason, ResultParts, Slot, Statement, StatementResult, Value, sql,
+    IdempotencyKey, OperationResult, Reason, ResultParts, Slot, Statement, StatementResult, TimeZone, Value, sql,
 };
 use d3b_replica::{
     BeginOptions, Executed, Inspection, Level, Services, StatementReply, StatementRequest, WriteOptions,
@@ -84,6 +84,8 @@ pub(super) struct Stream {
     failure: Option<Box<ApiError>>,
     /// The idempotency key and digest of a request that the client may retry. It has a single statement.
     pub request: Option<(IdempotencyKey, Digest)>,
+    /// The time zone of this request's statements, in place of the database's.
+    pub time_zone: Option<TimeZone>,
     /// Covers this request's results.
     memory: Memory,
     /// Covers the copies of stored SQL.
@@ -123,6 +125,7 @@ impl Stream {
             is_ending: false,
             failure: None,
             request: None,
+            time_zone: None,
             memory: ctx.result_memory(),
             copies: Memory::new(&ctx.shared.body_memory, ctx.caller.client()),
             step_memory: ctx.result_memory(),
@@ -436,7 +439,8 @@ impl Stream {
         let positional = stmt.args.unwrap_or_default().into_iter().map(|argument| argument.0).collect();
         let named = stmt.named_args.unwrap_or_default();
         let values = if named.is_empty() { positional } else { in_order(&sql, positional, named)? };
-        let statement = Statement { sql: sql.into(), arguments: Arguments::Positional(values), expect: None };
+        let time_zone = self.time_zone.clone();
+        let statement = Statement { arguments: Arguments::Positional(values), time_zone, ..Statement::new(sql) };
         check_size(&statement)?;
         Ok(statement)
     }
@@ -758,6 +762,8 @@ impl Stream {
     /// Runs the first statements of a new transaction, and ends it if one fails.
     async fn set_up(&mut self, statements: Vec<Statement>) -> Result<()> {
         for statement in statements {
+            // The later statements then need not repeat it.
+            let statement = Statement { time_zone: self.time_zone.clone(), ..statement };
             if let Err(error) = self.run_in_transaction(statement, ResultParts::NOTHING).await {
                 self.close().await;
                 return Err(error);

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::sql::TransactionMode;
 pub use requests::{Cancelled, RequestKind, RequestList, RunningRequest, WaitState};
+pub use settings::{DatabaseSettings, SettingsRequest};
 
 pub mod access;
 pub mod backup;
@@ -18,6 +19,7 @@ pub mod history;
 pub mod limits;
 pub mod log;
 mod requests;
+mod settings;
 pub mod shape;
 pub mod sinks;
 pub mod statements;
@@ -67,14 +69,6 @@ pub struct DatabaseInfo {
     /// unicase`. Statements that need them fail. Omitted from database lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
-}
-
-/// Body of `GET` and `PUT /v1/db/{db}/settings`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct DatabaseSettings {
-    /// Whether a plain `BEGIN` means `BEGIN CONCURRENT`.
-    pub begin_concurrent: bool,
 }
 
 /// An integrity problem in a database that is still served because no replica has a better copy. The cause is usually

@@ -217,9 +217,9 @@ mod tests {
                 operation: Batch {
                     named: Some(crate::Slot(3)),
                     statements: vec![Statement {
-                        sql: "INSERT INTO t VALUES(?, ?)".into(),
                         arguments: Arguments::Positional(vec![Value::Real(0.5), Value::Null]),
-                        expect: None,
+                        time_zone: crate::TimeZone::sample(|_| 3_600).ok(),
+                        ..Statement::new("INSERT INTO t VALUES(?, ?)")
                     }],
                     ..Batch::default()
                 }
@@ -276,7 +276,7 @@ mod tests {
             (DatabaseOperation::KeepChanges { keep: true }, Kind::KeepChanges),
             (DatabaseOperation::Compare, Kind::Compare),
             (DatabaseOperation::ReserveRowids { table: "t".to_owned(), count: 1, gap: 0 }, Kind::ReserveRowids),
-            (DatabaseOperation::SetTransactionMode { concurrent: true }, Kind::SetTransactionMode),
+            (DatabaseOperation::ChangeSettings(crate::SettingsChange::default()), Kind::ChangeSettings),
         ];
         let of_catalogue = [
             (CatalogueChange::Delete { name: db.clone(), discard_keys: false }.into(), None),
@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn earliest_time_is_latest_step_time() {
         let step = |time_ms| TransactionStep {
-            statement: Statement { sql: "SELECT 1".into(), arguments: Arguments::Positional(Vec::new()), expect: None },
+            statement: Statement::new("SELECT 1"),
             time_ms,
             seed: 1,
             reads: true,

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::script::ScriptText;
-use crate::{BlobReference, DatabaseName, FileId, Operation, Slot, Statement, Transaction};
+use crate::{BlobReference, DatabaseName, FileId, Operation, Slot, Statement, TimeZone, Transaction};
 
 /// An operation that one database executes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, strum::EnumDiscriminants)]
@@ -40,11 +40,26 @@ pub enum DatabaseOperation {
         /// How many rowids to leave for the holder of the write lock. If it is 0, the operation waits for the lock instead.
         gap: u32,
     },
-    /// Sets whether a plain `BEGIN` means `BEGIN CONCURRENT`.
-    SetTransactionMode {
-        /// The new value.
-        concurrent: bool,
-    },
+    /// Changes the database's settings. See [`DatabaseSettings::from_result`](crate::api::DatabaseSettings::from_result).
+    ChangeSettings(SettingsChange),
+}
+
+/// New values for a database's settings. `None` keeps one unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct SettingsChange {
+    /// Whether a plain `BEGIN` means `BEGIN CONCURRENT`.
+    pub begin_concurrent: Option<bool>,
+    /// The time zone of statements that have none. `Some(None)` removes it.
+    pub time_zone: Option<Option<NamedTimeZone>>,
+}
+
+/// A time zone, with its rules as of when it was set.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct NamedTimeZone {
+    /// Its IANA name, such as `Europe/Berlin`. It is only displayed.
+    pub name: String,
+    /// What converts times.
+    pub rules: TimeZone,
 }
 
 impl DatabaseOperation {
@@ -61,7 +76,7 @@ impl DatabaseOperation {
             Self::Transaction(transaction) => !transaction.steps.is_empty(),
             Self::ReserveRowids { gap, .. } => *gap == 0,
             Self::Script(_) | Self::Large { .. } => true,
-            Self::KeepChanges { .. } | Self::Compare | Self::SetTransactionMode { .. } => false,
+            Self::KeepChanges { .. } | Self::Compare | Self::ChangeSettings(_) => false,
         }
     }
 
@@ -72,7 +87,7 @@ impl DatabaseOperation {
             Self::Sql(Batch { media: Some(MediaChange::Upload { blob, .. }), .. }) => Some(*blob),
             Self::Script(ScriptText::Blob(blob)) | Self::Large { blob, .. } => Some(*blob),
             Self::Sql(_) | Self::Transaction(_) | Self::Script(ScriptText::Inline(_)) | Self::Compare => None,
-            Self::KeepChanges { .. } | Self::ReserveRowids { .. } | Self::SetTransactionMode { .. } => None,
+            Self::KeepChanges { .. } | Self::ReserveRowids { .. } | Self::ChangeSettings(_) => None,
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::sql::{StatementInfo, Vacuum};
 use crate::{AccessChange, DatabaseId, DatabaseName, Digest, IdempotencyKey, Rejection};
 
 pub use catalogue::{CatalogueChange, CatalogueOperation, InsertMode};
-pub use database::{Batch, DatabaseOperation, MediaChange};
+pub use database::{Batch, DatabaseOperation, MediaChange, NamedTimeZone, SettingsChange};
 pub use statement::*;
 
 /// A reference to a file in the replicas' blob stores. File contents are never stored in the log.

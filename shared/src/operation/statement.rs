@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sql::Sql;
 use crate::values::functions::StepFunctions;
-use crate::{RowUsage, Slot, Value};
+use crate::{RowUsage, Slot, TimeZone, Value};
 
 /// The arguments of one statement.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -41,19 +41,22 @@ pub struct Statement {
     pub arguments: Arguments,
     /// An optional assertion about the result.
     pub expect: Option<Expectation>,
+    /// The client's time zone. Without one, a statement has that of its transaction's first step, or else the database's.
+    pub time_zone: Option<TimeZone>,
 }
 
 impl Statement {
     /// Creates a statement without arguments or an expectation.
     pub fn new(sql: impl Into<Sql>) -> Statement {
-        Statement { sql: sql.into(), arguments: Arguments::default(), expect: None }
+        Statement { sql: sql.into(), arguments: Arguments::default(), expect: None, time_zone: None }
     }
 
-    /// Returns the combined size of the SQL text and arguments, in bytes.
+    /// Returns the combined size of the SQL text, arguments and time zone, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         let size = |value: &Value| value.as_ref().size();
         self.sql.len()
+            + self.time_zone.as_ref().map_or(0, |zone| zone.as_bytes().len())
             + match &self.arguments {
                 Arguments::Positional(values) => values.iter().map(size).sum::<usize>(),
                 Arguments::Named(values) => values.iter().map(|(name, value)| name.len() + size(value)).sum(),
@@ -224,4 +227,12 @@ pub struct Transaction {
     /// The statements the client ran. Empty for an abandoned transaction, which is rejected so that an earlier request
     /// with the same key cannot take effect later.
     pub steps: Vec<TransactionStep>,
+}
+
+impl Transaction {
+    /// The time zone of the first statement. The others need not repeat it.
+    #[must_use]
+    pub fn time_zone(&self) -> Option<&TimeZone> {
+        self.steps.first()?.statement.time_zone.as_ref()
+    }
 }

@@ -4,3 +4,4 @@ pub mod csv;
 pub mod functions;
 pub mod json;
 pub(crate) mod rows;
+pub(crate) mod time_zone;

@@ -314,10 +314,10 @@ fn setting_makes_plain_begin_concurrent() {
         let printed = ctl(&cluster, 0, &[&["-o", "json", "settings", "shop"], arguments].concat(), "");
         serde_json::from_str::<Value>(&printed.out).unwrap()
     };
-    assert_eq!(settings(&[]), json!({"begin_concurrent": false}));
+    assert_eq!(settings(&[]), json!({"begin_concurrent": false, "time_zone": null}));
     for concurrent in [false, true, false] {
         settings(&["--begin-concurrent", &concurrent.to_string()]);
-        assert_eq!(settings(&[]), json!({"begin_concurrent": concurrent}));
+        assert_eq!(settings(&[]), json!({"begin_concurrent": concurrent, "time_zone": null}));
         first.run("BEGIN; INSERT INTO t(n) VALUES(1)");
         second.run("PRAGMA busy_timeout = 200; BEGIN");
         assert_eq!(second.try_run("INSERT INTO t(n) VALUES(2)").is_ok(), concurrent);

@@ -61,6 +61,7 @@ pub struct Database {
     pub is_exact: bool,
     /// Whether it has had a quota of its own, or comes from a database that had one.
     pub may_have_quota: bool,
+    pub time_zone: Option<String>,
     pub marks: Vec<Mark>,
 }
 
@@ -74,7 +75,14 @@ impl Database {
     pub fn new(bytes: &[u8]) -> Database {
         let file = NamedTempFile::with_prefix("d3b-model-").expect("failed to create model file");
         std::fs::write(&file, bytes).expect("failed to write model file");
-        Database { file, media: BTreeMap::new(), is_exact: true, may_have_quota: false, marks: Vec::new() }
+        Database {
+            file,
+            media: BTreeMap::new(),
+            is_exact: true,
+            may_have_quota: false,
+            time_zone: None,
+            marks: Vec::new(),
+        }
     }
 
     pub fn bytes(&self) -> Vec<u8> {
@@ -91,6 +99,7 @@ impl Database {
             media: self.media.clone(),
             is_exact: self.is_exact,
             may_have_quota: self.may_have_quota,
+            time_zone: self.time_zone.clone(),
             ..Database::new(&self.bytes())
         }
     }

@@ -118,6 +118,11 @@ pub enum Step {
         db: Option<String>,
         size: Option<u64>,
     },
+    /// Sets a database's time zone to one of [`TIME_ZONES`], or removes it.
+    TimeZone {
+        db: String,
+        zone: Option<String>,
+    },
     /// Suspends a database, lets it continue with generous limits, and revokes its tokens.
     Suspend {
         db: String,
@@ -274,6 +279,9 @@ pub enum Route {
         functions: Vec<String>,
     },
 }
+
+/// Each with its local time at midnight UTC on 1 July 2020.
+pub const TIME_ZONES: [(&str, &str); 2] = [("Europe/Berlin", "02:00:00"), ("Asia/Kathmandu", "05:45:00")];
 
 pub const FUNCTION_RESULT: &str = "client";
 

@@ -138,7 +138,7 @@ fn rejects_foreign_or_locked_data_directory() {
     set_version("99");
     let printed = startup_error(on_directory(&cluster, 1, &data_dir));
     assert!(printed.contains("version") && printed.contains("99"), "{printed}");
-    set_version("6");
+    set_version("7");
 
     // A log file that is not a database is rejected rather than replaced.
     let saved = std::fs::read(&log).expect("failed to open log");

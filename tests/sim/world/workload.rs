@@ -102,7 +102,7 @@ pub(super) fn integer(value: u64) -> Value {
 #[must_use]
 pub fn statement(sql: &str, arguments: &[u64], expect: Option<Expectation>) -> Statement {
     let arguments = Arguments::Positional(arguments.iter().copied().map(integer).collect());
-    Statement { sql: sql.into(), arguments, expect }
+    Statement { arguments, expect, ..Statement::new(sql) }
 }
 
 /// Builds the operation that performs `action` and stores its token. If `files` is set, database uploads carry a blob.

@@ -4,4 +4,5 @@ pub(crate) mod functions;
 pub(crate) mod library;
 pub(crate) mod prepared;
 pub(crate) mod schema;
+pub(crate) mod time_zone;
 pub(crate) mod values;

@@ -26,6 +26,7 @@ use serde_json::json;
 use super::cluster::{Cluster, new_key};
 use super::rows::{Column, Failure, Poll, Rows, check_complete, read_line};
 use crate::error::{Error, Result};
+use crate::local::time_zone;
 
 /// How long a statement is retried after its first failure, by [`Stream::retry_clock`].
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,9 +51,9 @@ impl<'a> Stmt<'a> {
 }
 
 /// Returns the JSON members of a cursor request, except for its baton.
-fn request_members(settings: &Settings, stmt: &Stmt<'_>) -> String {
+fn request_members(settings: &Settings, stmt: &Stmt<'_>, time_zone: &str) -> String {
     let stmt = serde_json::to_string(stmt).expect("a statement serializes to JSON");
-    let batch = format!(r#""batch":{{"steps":[{{"stmt":{stmt}}}]}}"#);
+    let batch = format!(r#""time_zone":"{time_zone}","batch":{{"steps":[{{"stmt":{stmt}}}]}}"#);
     match settings.assignments().join(";") {
         none if none.is_empty() => batch,
         assignments => format!(r#""settings":{},{batch}"#, json!(assignments)),
@@ -394,7 +395,7 @@ impl Stream {
             None => {}
         }
         let settings = if kind == Kind::Autocommit { self.settings.borrow().clone() } else { Settings::default() };
-        let json = request_members(&settings, stmt);
+        let json = request_members(&settings, stmt, &time_zone::current().map_err(Failure::Local)?);
         let is_in_doubt = self.is_in_doubt();
         let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());
         let may_commit = match kind {

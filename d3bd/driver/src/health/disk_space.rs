@@ -120,7 +120,7 @@ fn database_need(operation: &DatabaseOperation) -> Need {
             _ if batch.statements.iter().all(|it| it.sql.info().may_run_on_full_disk()) => Need::Removal,
             _ => Need::Write,
         },
-        D::Compare | D::ReserveRowids { .. } | D::SetTransactionMode { .. } => Need::Little,
+        D::Compare | D::ReserveRowids { .. } | D::ChangeSettings(_) => Need::Little,
         D::KeepChanges { keep: false } => Need::Removal,
         // An abort. A client must be able to end a lost transaction before it can delete rows.
         D::Transaction(transaction) if transaction.steps.is_empty() => Need::Removal,

@@ -34,7 +34,7 @@ use crate::database::keys::requests::{self, Verdict};
 use crate::database::keys::space::KeySpace;
 use crate::database::size::Size;
 use crate::database::sql::{rowids, statement, transaction};
-use crate::database::{InternalSql as _, changes, media, script};
+use crate::database::{InternalSql as _, changes, media, script, settings};
 use crate::entry::Entry;
 use crate::mutants;
 
@@ -124,10 +124,9 @@ fn execute_fresh(
             let reserved = rowids::reserve(database, table, *count, *gap).map(|result| vec![result]);
             (reserved, format!("reserve rowids of {table} below {:?}", database.reservations.get(table)))
         }
-        DatabaseOperation::SetTransactionMode { concurrent } => {
-            database.own("/*d3b*/UPDATE sqlite_d3b_state SET concurrent = ?")?.execute([concurrent])?;
-            database.is_concurrent = *concurrent;
-            (Ok(Vec::new()), format!("concurrent {concurrent}"))
+        DatabaseOperation::ChangeSettings(change) => {
+            let (result, change) = settings::change(database, change)?;
+            (Ok(vec![result]), change)
         }
         DatabaseOperation::Compare => unreachable!("the job handles comparisons"),
     };
@@ -169,7 +168,9 @@ fn execute_transaction(
     let entry = Entry { counters: transaction.counters, seed, ..entry };
     database.set_foreign_keys(transaction.foreign_keys)?;
     database.guard.interactive.set(true);
-    let replayed = atomically(database, entry, false, |database| transaction::replay(database, entry, transaction));
+    let replayed = atomically(database, entry, false, |database| {
+        context::in_time_zone(transaction.time_zone(), || transaction::replay(database, entry, transaction))
+    });
     database.guard.interactive.set(false);
     replayed
 }
@@ -282,7 +283,8 @@ fn run(database: &mut Database, batch: &Batch, mode: Mode, slot: Slot) -> Result
     for (index, statement) in statements.iter().enumerate() {
         #[cfg(debug_assertions)]
         crash_if_requested(&statement.sql);
-        let result = statement::run(database, statement, mode, &mut budget);
+        let run = || statement::run(database, statement, mode, &mut budget);
+        let result = context::in_time_zone(statement.time_zone.as_ref(), run);
         let locate = |rejection| Rejection { statement: u32::try_from(index).ok(), ..rejection };
         results.push(result.map_err(|error| error.map_rejection(locate))?);
     }
@@ -338,8 +340,10 @@ pub(crate) fn atomically<T>(
     );
     let reservations = Arc::clone(&database.reservations);
     let unreserved = |new: NewRowid<'_>| rowids::unreserved(&reservations, new);
+    let time_zone = database.settings.time_zone().cloned();
     let context = OperationContext {
         entry: Some(&source),
+        time_zone: time_zone.as_ref(),
         txid: Some(TxidSource { seed: entry.seed, offset: database.id.offset() }),
         rowids: if reservations.is_empty() { None } else { Some(&unreserved) },
         captures_rows: database.keeps_changes,

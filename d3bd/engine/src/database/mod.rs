@@ -11,6 +11,7 @@ pub(crate) mod keys;
 pub(crate) mod media;
 pub(crate) mod rows;
 pub(crate) mod script;
+pub(crate) mod settings;
 pub(crate) mod size;
 pub(crate) mod sql;
 pub(crate) mod storage;
@@ -39,6 +40,7 @@ use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
 use crate::database::changes::changed_rows;
 use crate::database::fingerprint::{Fingerprint, Indexes, Recorder};
 use crate::database::keys::space::KeySpace;
+use crate::database::settings::Settings;
 use crate::database::size::{Growth, Size};
 use crate::database::sql::{rowids, shadow_tables, temporary};
 use crate::database::storage::files;
@@ -55,8 +57,9 @@ const FORMAT: u32 = 1;
 /// statements.
 ///
 /// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
-///   it, `named` the slot that gave it its name, and `fingerprint` its fingerprint after `slot`. `concurrent` is the default transaction mode.
+///   it, `named` the slot that gave it its name, and `fingerprint` its fingerprint after `slot`.
 ///   Then follow its [`Size`] and [`KeySpace`]. The row fits in a page, so where a replica commits does not change the page layout.
+/// * `sqlite_d3b_settings` holds the [`Settings`], once they have been changed.
 /// * `sqlite_d3b_reservations` holds the [reserved rowids](rowids), if there are any.
 /// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::keys::requests`]. `code` is
 ///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot. `imported` is the slot
@@ -73,7 +76,6 @@ const TABLES: &str = "
         named INTEGER NOT NULL,
         slot INTEGER NOT NULL,
         fingerprint BLOB NOT NULL,
-        concurrent INTEGER NOT NULL DEFAULT 0,
         row_bytes INTEGER NOT NULL DEFAULT 0,
         schema_bytes INTEGER NOT NULL DEFAULT 0,
         media_bytes INTEGER NOT NULL DEFAULT 0,
@@ -82,6 +84,7 @@ const TABLES: &str = "
         result_bytes INTEGER NOT NULL DEFAULT 0,
         results_after INTEGER NOT NULL DEFAULT 0
     );
+    CREATE TABLE sqlite_d3b_settings(id INTEGER PRIMARY KEY CHECK(id = 1), settings BLOB NOT NULL);
     CREATE TABLE sqlite_d3b_reservations(id INTEGER PRIMARY KEY CHECK(id = 1), reservations BLOB NOT NULL);
     CREATE TABLE sqlite_d3b_requests(
         slot INTEGER PRIMARY KEY,
@@ -172,8 +175,7 @@ pub(crate) struct Database {
     shadow_tables: HashSet<String>,
     /// Whether the change feed is enabled, see [`crate::database::changes`].
     pub keeps_changes: bool,
-    /// Whether a plain `BEGIN` means `BEGIN CONCURRENT`.
-    pub is_concurrent: bool,
+    pub settings: Settings,
     pub reservations: rowids::Reservations,
     /// The logical size that the open transaction will commit. Always zero for the catalogue.
     pub size: Size,
@@ -326,7 +328,7 @@ impl Database {
             changed_columns: HashMap::new(),
             shadow_tables: HashSet::new(),
             keeps_changes: false,
-            is_concurrent: false,
+            settings: Settings::default(),
             reservations: Arc::default(),
             size: Size::default(),
             key_space: KeySpace::default(),
@@ -546,21 +548,22 @@ impl Database {
     /// Fails if the row cannot be read.
     pub fn reload_state(&mut self) -> rusqlite::Result<()> {
         debug_assert_eq!(self.state, self.committed, "reloading would forget an applied entry");
-        let sql = "/*d3b*/SELECT slot, fingerprint, concurrent, (SELECT reservations FROM sqlite_d3b_reservations), \
+        let sql = "/*d3b*/SELECT slot, fingerprint, (SELECT settings FROM sqlite_d3b_settings), \
+                   (SELECT reservations FROM sqlite_d3b_reservations), \
                    row_bytes, schema_bytes, media_bytes, admitted_bytes, named, keys, result_bytes, results_after \
                    FROM sqlite_d3b_state";
-        let (state, is_concurrent, reservations, size, key_space) = self.own(sql)?.query_row([], |row| {
+        let (state, settings, reservations, size, key_space) = self.own(sql)?.query_row([], |row| {
             let reservations = row.get_ref(3)?.as_blob_or_null()?.map(postcard::from_bytes).transpose();
             let reservations = reservations.map_err(|_| sqlite_failure(ffi::SQLITE_CORRUPT, None))?;
             let state =
                 State { slot: Slot(row.get(0)?), fingerprint: row.get(1)?, named: Slot(row.get(8)?), ..self.state };
             let size = Size { rows: row.get(4)?, schema: row.get(5)?, media: row.get(6)?, admitted: row.get(7)? };
             let key_space = KeySpace { keys: row.get(9)?, result_bytes: row.get(10)?, results_after: row.get(11)? };
-            Ok((state, row.get(2)?, reservations, size, key_space))
+            Ok((state, Settings::decode(row.get_ref(2)?)?, reservations, size, key_space))
         })?;
         self.state = state;
         self.committed = state;
-        self.is_concurrent = is_concurrent;
+        self.settings = settings;
         self.size = size;
         self.key_space = key_space;
         self.reservations = Arc::new(reservations.unwrap_or_default());

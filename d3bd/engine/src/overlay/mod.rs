@@ -19,7 +19,7 @@ use d3b::functions::{Call, StepFunctions};
 use d3b::sql::{Sql, StatementInfo};
 use d3b::{
     Code, Counters, DatabaseId, DatabaseName, Reason, Rejection, ResultDigest, ResultParts, RowidRule, Slot, Statement,
-    StatementResult, Transaction, TransactionStep,
+    StatementResult, TimeZone, Transaction, TransactionStep,
 };
 use d3b_sqlite::client_functions::Calls;
 use d3b_sqlite::context::OperationContext;
@@ -249,7 +249,7 @@ impl Overlay {
     /// Whether a plain `BEGIN` means `BEGIN CONCURRENT` in this snapshot.
     #[must_use]
     pub fn is_concurrent_by_default(&self) -> bool {
-        self.database.is_concurrent
+        self.database.settings.begin_concurrent
     }
 
     /// Replaces the default limits of the transaction's statements.
@@ -521,8 +521,10 @@ impl Overlay {
             recorder.borrow_mut().pin(new, reserved)
         };
         let source = entry::source(step.time_ms, step.seed, self.execution);
+        let time_zone = step.statement.time_zone.clone().or_else(|| self.time_zone());
         let context = OperationContext {
             entry: Some(&source),
+            time_zone: time_zone.as_ref(),
             txid: Some(TxidSource { seed: self.transaction.steps.first().unwrap_or(step).seed, offset: id.offset() }),
             rowids: Some(&choose),
             ..OperationContext::default()
@@ -530,6 +532,11 @@ impl Overlay {
         let outcome = run(self, context);
         self.rowids = reserved_rowids.map(RefCell::into_inner);
         (outcome, recorder.into_inner().finish())
+    }
+
+    /// The time zone of the steps that have none.
+    fn time_zone(&self) -> Option<TimeZone> {
+        self.transaction.time_zone().or(self.database.settings.time_zone()).cloned()
     }
 
     /// Records a step that has left the transaction open.
@@ -559,12 +566,13 @@ impl Overlay {
     fn replay(&mut self, steps: Vec<TransactionStep>, time_max: Duration) -> Result<(), Rejection> {
         debug_assert!(self.transaction.steps.is_empty(), "a replay precedes all new statements");
         let txid = steps.first().map(|first| TxidSource { seed: first.seed, offset: self.database.id.offset() });
+        let time_zone = steps.first().and_then(|first| first.statement.time_zone.clone()).or_else(|| self.time_zone());
         let execution = self.execution;
-        let repeated =
-            self.run_limited(OperationContext { txid, ..OperationContext::default() }, time_max, |database| {
-                let repeat = |step: &TransactionStep| transaction::repeat(database, step, step.time_ms, execution);
-                steps.iter().map(repeat).find(|outcome| !matches!(outcome, Ok(Ok(())))).unwrap_or(Ok(Ok(())))
-            });
+        let context = OperationContext { txid, time_zone: time_zone.as_ref(), ..OperationContext::default() };
+        let repeated = self.run_limited(context, time_max, |database| {
+            let repeat = |step: &TransactionStep| transaction::repeat(database, step, step.time_ms, execution);
+            steps.iter().map(repeat).find(|outcome| !matches!(outcome, Ok(Ok(())))).unwrap_or(Ok(Ok(())))
+        });
         self.transaction.steps = steps;
         repeated?
     }

@@ -63,7 +63,11 @@ impl OverlayPool {
     /// Returns a database's default transaction mode as its last transaction saw it, if a connection is idle.
     pub(super) fn was_concurrent(&self, id: DatabaseId) -> Option<bool> {
         let state = lock(&self.0);
-        state.idle.iter().rfind(|(_, database)| database.id == id).map(|(_, database)| database.is_concurrent)
+        state
+            .idle
+            .iter()
+            .rfind(|(_, database)| database.id == id)
+            .map(|(_, database)| database.settings.begin_concurrent)
     }
 
     /// Closes the connections to a database whose file is about to be replaced or removed.

@@ -159,10 +159,7 @@ impl Describer {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn settings(&self, db: &DatabaseName, token: &CancelToken) -> Result<DatabaseSettings, Rejection> {
-        self.catalogue.read_database(db, token, |connection| {
-            let mut read = connection.own("/*d3b*/SELECT concurrent FROM sqlite_d3b_state")?;
-            Ok(DatabaseSettings { begin_concurrent: read.query_row([], |row| row.get(0))? })
-        })
+        self.catalogue.read_database(db, token, |connection| Ok(connection.head()?.settings.describe()))
     }
 
     /// Returns a database's schema, excluding d3b's internal tables.

@@ -489,7 +489,7 @@ pub(crate) fn file_id(text: &str) -> FileId {
 }
 
 pub(crate) fn statement(sql: &str, arguments: Vec<Value>) -> Statement {
-    Statement { sql: sql.into(), arguments: Arguments::Positional(arguments), expect: None }
+    Statement { arguments: Arguments::Positional(arguments), ..Statement::new(sql) }
 }
 
 pub(crate) fn sql(database: &str, texts: &[&str]) -> Operation {

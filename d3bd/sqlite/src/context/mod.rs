@@ -8,8 +8,8 @@
 //! set. Its report starts empty, and its events also count for the contexts around it. Nothing outlives
 //! [`OperationContext::run`], so there is nothing to clear, and no outcome depends on what the thread ran before.
 //!
-//! * [`random`], [`txid`] and [`rowids`] replace the sources of nondeterminism, and [`client_functions`] supplies the
-//!   results of a client's functions.
+//! * [`random`], `local_time`, [`txid`] and [`rowids`] replace the sources of nondeterminism, and [`client_functions`]
+//!   supplies the results of a client's functions.
 //! * [`limits`] and [`time_slice`] bound a statement's memory, work, time and writes. [`reservation`] bounds the rows that
 //!   reads copy out of SQLite, and [`metered`] the maintenance that has to evaluate a user's schema.
 //! * [`runs`] reports what each user statement has cost.
@@ -17,6 +17,7 @@
 pub mod client_functions;
 pub mod heap;
 pub mod limits;
+pub(crate) mod local_time;
 pub mod metered;
 pub mod random;
 pub mod reservation;
@@ -29,6 +30,8 @@ use std::cell::{Cell, RefCell};
 use std::ffi::c_int;
 use std::sync::Arc;
 use std::time::Duration;
+
+use d3b::TimeZone;
 
 use crate::client_functions::Calls;
 use crate::limits::{Failure, Meter};
@@ -62,6 +65,8 @@ pub struct OperationContext<'a> {
     pub cpu_deadline: Option<&'a Duration>,
     /// The log time and random seed. Without them, SQL sees the wall clock and system randomness.
     pub entry: Option<&'a EntrySource>,
+    /// Converts times to and from local time. Without one, that fails.
+    pub time_zone: Option<&'a TimeZone>,
     /// Makes `d3b_txid()` available.
     pub txid: Option<TxidSource>,
     /// Chooses the generated rowids. It must not panic or run SQL.
@@ -87,7 +92,7 @@ pub struct OperationContext<'a> {
 /// What happened in an [`OperationContext`] that SQLite's results do not show.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
-    /// SQL read the clock.
+    /// SQL read the clock, or asked for the time zone.
     pub has_read_clock: bool,
     /// The result of `d3b_txid()`, if SQL called it.
     pub txid: Option<u64>,
@@ -163,6 +168,7 @@ impl<'a> OperationContext<'a> {
             is_counted: self.is_counted.or(outer.is_counted),
             cpu_deadline: self.cpu_deadline.or(outer.cpu_deadline),
             entry: self.entry.or(outer.entry),
+            time_zone: self.time_zone.or(outer.time_zone),
             txid: self.txid.or(outer.txid),
             rowids: self.rowids.or(outer.rowids),
             calls: self.calls.or(outer.calls),
@@ -180,6 +186,11 @@ impl<'a> OperationContext<'a> {
 /// Runs `work` in a context that inherits everything, to get a report about `work` alone.
 pub fn observe<T>(work: impl FnOnce() -> T) -> (T, Report) {
     OperationContext::default().run(work)
+}
+
+/// Runs `work` in a time zone, or else in that of the current context.
+pub fn in_time_zone<T>(time_zone: Option<&TimeZone>, work: impl FnOnce() -> T) -> T {
+    if time_zone.is_none() { work() } else { OperationContext { time_zone, ..OperationContext::default() }.run(work).0 }
 }
 
 /// Records an event in the reports of the current context and of all contexts around it.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use d3b::sql::pragma::{NO_OPERATION, Pragma};
 use d3b::sql::{Sql, StatementInfo, Vacuum};
-use d3b::{Code, Reason, Rejection};
+use d3b::{Code, Reason, Rejection, TimeZone};
 use foldhash::HashMap;
 use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::{CachedStatement, Connection, ErrorCode, Statement, StatementStatus, ffi};
@@ -295,7 +295,10 @@ fn excess_names(sql: &str) -> Option<Rejection> {
 pub fn describe<'c>(connection: &'c Connection, guard: &Guard, sql: &Sql) -> Result<Statement<'c>, OperationError> {
     let is_engine_command = sql.info().is_vacuum() || sql.info().column_change().is_some();
     let substitute = is_engine_command.then(|| Sql::from(NO_OPERATION));
-    prepare_single(connection, guard, substitute.as_ref().unwrap_or(sql))
+    // The planner may convert a time, but its plan is discarded.
+    context::in_time_zone(Some(&TimeZone::default()), || {
+        prepare_single(connection, guard, substitute.as_ref().unwrap_or(sql))
+    })
 }
 
 /// Prepares the first statement of SQL that contains text from a user's schema. Unlike [`Connection::prepare`], it does not compile

@@ -3,7 +3,7 @@
 //!
 //! **Time.** SQLite asks its VFS for the current time in `datetime('now')`, CURRENT_TIMESTAMP, defaults and triggers.
 //! In an entry's [context], the VFS returns the entry's log time; otherwise it returns the
-//! wall clock. Conversions to or from local time fail, because the client's time zone is unknown.
+//! wall clock.
 //!
 //! **Failed syncs.** After a failed sync the disk contents are unknown, and SQLite does not always report the failure.
 //! The file remembers it, see [`check_syncs`].
@@ -85,7 +85,7 @@ pub(crate) fn now_ms() -> u64 {
     context::get(|context| Some(context.entry?.time_ms)).unwrap_or_else(d3b::time::now_ms)
 }
 
-/// Registers the VFS with SQLite and sets local time to UTC. Later calls do nothing.
+/// Registers the VFS with SQLite and keeps it from using the host's time zone. Later calls do nothing.
 ///
 /// # Panics
 ///
@@ -112,9 +112,8 @@ pub fn register() {
             vfs.xCurrentTimeInt64 = Some(current_time_int64);
             let vfs = Box::leak(Box::new(vfs));
             assert_eq!(ffi::sqlite3_vfs_register(vfs, 0), ffi::SQLITE_OK, "failed to register the d3b VFS");
-            // Makes every conversion to or from local time fail.
-            ffi::sqlite3_test_control(ffi::SQLITE_TESTCTRL_LOCALTIME_FAULT, 1 as c_int);
         }
+        context::local_time::install();
     });
 }
 

@@ -28,7 +28,7 @@ pub use read::{ArchiveError, Item, Part, read, verify};
 pub use write::ArchiveWriter;
 
 /// Archive format version.
-pub const FORMAT: u32 = 7;
+pub const FORMAT: u32 = 8;
 /// The media type of an archive.
 pub const MEDIA_TYPE: &str = "application/vnd.d3b.backup";
 
@@ -170,7 +170,7 @@ pub struct StagedRestore {
 }
 
 /// The version byte at the start of every log part.
-pub const LOG_VERSION: u8 = 6;
+pub const LOG_VERSION: u8 = 7;
 
 /// Builds a log part from `count` concatenated entries. Each is a record and an optional
 /// [`RecordedState`](d3b::entry::RecordedState), encoded with postcard.

@@ -17,7 +17,7 @@ use strum::VariantArray as _;
 use crate::exclusions::EXCLUSIONS;
 use crate::model::Model;
 use crate::script::{
-    Cause, Expect, Fault, MACHINES, Mishap, Mode, READER, Race, Request, Rival, Route, Setup, Stall, Step,
+    Cause, Expect, Fault, MACHINES, Mishap, Mode, READER, Race, Request, Rival, Route, Setup, Stall, Step, TIME_ZONES,
 };
 use crate::system::SCRATCH;
 
@@ -89,6 +89,10 @@ const ACTIONS: &[(u64, Action)] = &[
     (10, |it, target| Step::ReplaceDatabase { db: target.db(), name: it.name(), by_rename: it.random.percent(50) }),
     (6, |it, _| Step::Drop { db: it.name() }),
     (10, |it, target| Step::Quota { db: Some(target.db()), size: it.quota() }),
+    (8, |it, target| {
+        let zone = TIME_ZONES.get(it.random.below(3) as usize).map(|(name, _)| (*name).to_owned());
+        Step::TimeZone { db: target.db(), zone }
+    }),
     (6, |_, target| Step::Suspend { db: target.db() }),
     (4, |it, _| Step::Quota { db: None, size: it.quota() }),
     (12, |it, target| Step::PutMedia { db: target.db(), id: it.pick(MEDIA_IDS), size: it.size(0, 18) as usize - 1 }),

@@ -13,6 +13,7 @@ use super::sql::statement;
 use crate::failure::{Checked, Oracle, body, elements, successful};
 use crate::generate::{DATABASES, MEASURED};
 use crate::model::{Database, Rows};
+use crate::script::TIME_ZONES;
 use crate::system::bystander::BYSTANDER;
 
 /// Returns a query for each table, which digests its rowids and stored columns and shows the first rows. Of virtual
@@ -74,6 +75,9 @@ impl Run<'_> {
         let list = body(&successful(self.system.get(&format!("{url}/media"))?)?);
         for id in elements(&list["media"]).iter().filter_map(|file| file["file_id"].as_str()) {
             rows.push(media_row(id, &successful(self.system.get(&format!("{url}{}", media_path(id)))?)?.body));
+        }
+        if let Some(zone) = body(&successful(self.system.get(&format!("{url}/settings"))?)?)["time_zone"].as_str() {
+            rows.push(json!([zone, self.query(url, "SELECT time('2020-07-01', 'localtime')")?.rows()[0][0]]));
         }
         Ok(rows)
     }
@@ -142,6 +146,8 @@ impl Run<'_> {
         if database.is_exact {
             let mut expected = local_tables(database)?;
             expected.extend(database.media.iter().map(|(id, bytes)| media_row(id, bytes)));
+            let zone = TIME_ZONES.iter().find(|(name, _)| database.time_zone.as_deref() == Some(name));
+            expected.extend(zone.map(|zone| json!(zone)));
             Oracle::Model.compare("the contents differ", db, &first.unwrap_or_default(), &expected)?;
             self.count("checks: contents match the model");
         }

@@ -77,6 +77,7 @@ impl Run<'_> {
         let required = if is_intact { Required::Success } else { Required::SuccessOr("not-a-database") };
         if self.change("PUT", db, "/file", database.bytes(), required)? {
             database.may_have_quota = self.model.get(db).is_some_and(|replaced| replaced.may_have_quota);
+            database.time_zone = None;
             database.media = self.model.remove(db).map(|replaced| replaced.media).unwrap_or_default();
             self.model.insert(db.to_owned(), database);
             self.orphan_transactions(db);
@@ -181,6 +182,13 @@ impl Run<'_> {
         if !(code(&response) == "disk-full" && self.system.has_own_disks()) {
             successful(response)?;
             self.has_default_quota = size.is_some();
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_time_zone(&mut self, db: &str, zone: Option<&str>) -> Checked {
+        if self.change("PUT", db, "/settings", json!({ "time_zone": zone }).to_string(), self.if_exists(db))? {
+            self.database(db).time_zone = zone.map(str::to_owned);
         }
         Ok(())
     }

@@ -142,6 +142,7 @@ impl<'a> Run<'a> {
             Step::ReplaceDatabase { db, name, by_rename } => self.replace_database(db, name, *by_rename),
             Step::Rename { db, name } => self.rename(db, name),
             Step::Drop { db } => self.drop_database(db),
+            Step::TimeZone { db, zone } => self.set_time_zone(db, zone.as_deref()),
             Step::Suspend { db } => self.suspend(db),
             Step::Quota { db, size } => self.set_quota(db.as_deref(), *size),
             Step::PutMedia { db, id, size } => self.put_media(db, id, *size),

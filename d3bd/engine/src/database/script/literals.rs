@@ -34,5 +34,5 @@ pub(super) fn statement(mut sql: Sql) -> Result<Statement, Rejection> {
         let detail = format!("the statement exceeds {} MiB, not counting its large literals", bytes_max >> 20);
         return Err(Rejection::new(Code::TooLarge, detail).with_hint("insert fewer rows per INSERT statement"));
     }
-    Ok(Statement { sql, arguments: Arguments::Positional(values), expect: None })
+    Ok(Statement { arguments: Arguments::Positional(values), ..Statement::new(sql) })
 }

@@ -94,7 +94,7 @@ pub(crate) fn edit_schema(
     as_user: &mut AsUser<'_>,
 ) -> Result<StatementResult, OperationError> {
     check_no_temporary(database, "UPDATE sqlite_schema")?;
-    let query = Statement { sql: query.into(), arguments: arguments.clone(), expect: None };
+    let query = Statement { arguments: arguments.clone(), ..Statement::new(query) };
     let rows = as_user(database, &query).map_err(undoing)?.rows;
     for row in &rows {
         edit_row(database, row, as_user).map_err(undoing)?;

@@ -83,6 +83,7 @@ pub(crate) fn repeat(
     let source = crate::entry::source(time_ms, step.seed, execution);
     let context = OperationContext {
         entry: Some(&source),
+        time_zone: step.statement.time_zone.as_ref(),
         rowids: Some(&choose),
         calls: calls.as_ref(),
         // It has counted when the client ran it.

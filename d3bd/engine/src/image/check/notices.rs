@@ -31,8 +31,8 @@ pub(super) fn find(
         let is_modifier = |text: &str| ["'localtime'", "'utc'"].iter().any(|known| text.eq_ignore_ascii_case(known));
         let words: Vec<&str> = d3b::sql::significant_tokens(sql).map(|token| token.text).collect();
         if words.windows(2).any(|pair| pair[0] == "," && is_modifier(pair[1])) {
-            notices
-                .push(format!("{kind} {name} uses the 'localtime' or 'utc' modifier; converting a time with it fails"));
+            let hint = "except in linked programs, that needs d3bctl settings DB --time-zone ZONE";
+            notices.push(format!("{kind} {name} uses the 'localtime' or 'utc' modifier; {hint}"));
         }
         if kind == "table" {
             notices.extend(check_foreign_keys(copy, name)?);

@@ -8,13 +8,14 @@ use d3b::{DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::{Admission, describe};
-use d3b_sqlite::{checksum, connection, limits, missing, quick};
+use d3b_sqlite::{checksum, connection, context, limits, missing, quick};
 use rusqlite::{CachedStatement, Connection, FileControl, Statement};
 
 use super::cancel_token::CancelToken;
 use super::{filter_functions, renamed, timed_out};
 use crate::database::InternalSql;
 use crate::database::fingerprint::Fingerprint;
+use crate::database::settings::Settings;
 use crate::database::storage::watermarks::Watermarks;
 use crate::error::DatabaseError;
 
@@ -49,6 +50,15 @@ impl quick::Guarded for ReadConnection {
     fn guarded(&self) -> (&Connection, &Guard) {
         (&self.connection, &self.guard)
     }
+}
+
+/// What a read needs to know about its snapshot.
+pub(crate) struct Head {
+    /// The last applied slot.
+    slot: Slot,
+    /// The slot that gave the database its name.
+    named: Slot,
+    pub settings: Settings,
 }
 
 impl ReadConnection {
@@ -183,15 +193,16 @@ impl ReadConnection {
         result
     }
 
-    /// Like [`ReadConnection::snapshot`], after [`ReadConnection::slot_if_named`]. Passes that slot to `read`, and returns it.
+    /// Like [`ReadConnection::snapshot`], after [`ReadConnection::slot_if_named`], and in the database's time zone. Passes
+    /// that slot to `read`, and returns it.
     pub(crate) fn named_snapshot<T>(
         &mut self,
         named: Slot,
         read: impl FnOnce(&mut ReadConnection, Slot) -> Result<T, OperationError>,
     ) -> Result<(T, Slot), OperationError> {
         self.snapshot(|connection| {
-            let slot = connection.slot_if_named(named)?;
-            Ok((read(connection, slot)?, slot))
+            let Head { slot, settings, .. } = connection.head_if_named(named)?;
+            Ok((context::in_time_zone(settings.time_zone(), || read(connection, slot))?, slot))
         })
     }
 
@@ -204,8 +215,8 @@ impl ReadConnection {
     pub(crate) fn slot_of_last_read(&mut self, named: Slot) -> rusqlite::Result<Option<Slot>> {
         let version = self.data_version()?;
         if self.seen.is_none_or(|(seen, _)| seen != version) {
-            let slots = self.slots()?;
-            self.seen = Some((self.data_version()?, slots));
+            let head = self.head()?;
+            self.seen = Some((self.data_version()?, (head.slot, head.named)));
         }
         Ok(self.seen.filter(|(seen, slots)| *seen == version && slots.1 <= named).map(|(_, (slot, _))| slot))
     }
@@ -216,17 +227,18 @@ impl ReadConnection {
     ///
     /// Returns `db-not-found` if it was renamed since. It may then contain writes that the caller has no right to see.
     pub(crate) fn slot_if_named(&self, named: Slot) -> Result<Slot, OperationError> {
-        let (slot, last_named) = self.slots()?;
-        if last_named > named {
-            return Err(renamed().into());
-        }
-        Ok(slot)
+        Ok(self.head_if_named(named)?.slot)
     }
 
-    /// The last applied slot, and the slot that gave the database its name.
-    fn slots(&self) -> rusqlite::Result<(Slot, Slot)> {
-        self.own("/*d3b*/SELECT slot, named FROM sqlite_d3b_state")?
-            .query_row([], |row| Ok((Slot(row.get(0)?), Slot(row.get(1)?))))
+    fn head_if_named(&self, named: Slot) -> Result<Head, OperationError> {
+        Some(self.head()?).filter(|head| head.named <= named).ok_or_else(|| renamed().into())
+    }
+
+    pub(crate) fn head(&self) -> rusqlite::Result<Head> {
+        let sql = "/*d3b*/SELECT slot, named, (SELECT settings FROM sqlite_d3b_settings) FROM sqlite_d3b_state";
+        self.own(sql)?.query_row([], |row| {
+            Ok(Head { slot: Slot(row.get(0)?), named: Slot(row.get(1)?), settings: Settings::decode(row.get_ref(2)?)? })
+        })
     }
 
     /// A counter that changes when a statement starts reading and finds that the database has changed.

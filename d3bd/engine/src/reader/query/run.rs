@@ -63,7 +63,8 @@ pub(crate) fn query(
     let version = pragma.filter(|pragma| pragma.name == "data_version");
     let version =
         version.map(|_| Statement { sql: format!("SELECT {} AS data_version", slot.0).into(), ..statement.clone() });
-    run(connection, version.as_ref().unwrap_or(statement), result_bytes_max, sink)
+    let statement = version.as_ref().unwrap_or(statement);
+    context::in_time_zone(statement.time_zone.as_ref(), || run(connection, statement, result_bytes_max, sink))
 }
 
 /// Rejects a PRAGMA that only affects later statements, when there are none. SQLite itself resets `defer_foreign_keys`
@@ -94,7 +95,7 @@ pub(super) fn batch(
     let mut sink = BatchSink { results: Vec::new(), memory, error: None };
     for (index, statement) in (0..).zip(statements) {
         let locate = |rejection| Rejection { statement: Some(index), ..rejection };
-        run(connection, statement, None, &mut sink)
+        context::in_time_zone(statement.time_zone.as_ref(), || run(connection, statement, None, &mut sink))
             .map_err(|error| sink.error.take().unwrap_or(error).map_rejection(locate))?;
     }
     Ok(sink.results)

@@ -178,6 +178,8 @@ const NONDETERMINISTIC: &[&str] = &[
     "datetime()",
     "strftime('%Y-%m-%d %H:%M:%f', 'now', '-{n} days')",
     "julianday('now')",
+    "datetime('now', 'localtime')",
+    "unixepoch('2024-0{n}-01', 'utc')",
     "unixepoch('subsec')",
     "CURRENT_TIMESTAMP",
     "CURRENT_DATE",

@@ -1,10 +1,11 @@
 //! Generates whole logs: creates and drops, statement batches, application requests, duplicate keys and uploads.
 
 use std::fs;
+use std::sync::LazyLock;
 
 use d3b::{
-    Arguments, Batch, CatalogueChange, Counters, DatabaseOperation, Expectation, MediaChange, Operation, ResultParts,
-    Statement,
+    Arguments, Batch, CatalogueChange, Counters, DatabaseOperation, Expectation, MediaChange, NamedTimeZone, Operation,
+    ResultParts, SettingsChange, Statement, TimeZone,
 };
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
@@ -178,7 +179,12 @@ impl Generator {
             5 | 6 => self.upload_file(builder, database),
             7 => self.raw_change(builder, database),
             8..=11 => self.media(builder, database),
-            12 => builder.push_bytes(None),
+            12 if self.pure || self.rng.one_in(2) => builder.push_bytes(None),
+            12 => {
+                let zone = self.time_zone().map(|rules| NamedTimeZone { name: "generated".to_owned(), rules });
+                let change = SettingsChange { time_zone: Some(zone), ..SettingsChange::default() };
+                self.send(builder, DatabaseOperation::ChangeSettings(change).on(name(database)));
+            }
             13 if self.rng.one_in(2) => {
                 let keep = !self.rng.one_in(4);
                 self.send(builder, DatabaseOperation::KeepChanges { keep }.on(name(database)));
@@ -272,7 +278,20 @@ impl Generator {
             1 => Some(Expectation::RowsReturned(self.rng.below(2))),
             _ => None,
         };
-        Statement { sql: sql.into(), arguments: Arguments::Positional(std::mem::take(&mut self.arguments)), expect }
+        Statement {
+            arguments: Arguments::Positional(std::mem::take(&mut self.arguments)),
+            expect,
+            time_zone: if self.pure { None } else { self.time_zone() },
+            ..Statement::new(sql)
+        }
+    }
+
+    fn time_zone(&mut self) -> Option<TimeZone> {
+        static ZONES: LazyLock<[TimeZone; 2]> = LazyLock::new(|| {
+            let summer = |time| if time / (182 * 86_400) % 2 == 0 { 3_600 } else { 7_200 };
+            [TimeZone::sample(summer).unwrap(), TimeZone::sample(|_| -12_600).unwrap()]
+        });
+        ZONES.get(self.rng.below(3) as usize).cloned()
     }
 
     fn upload_file(&mut self, builder: &mut LogBuilder<'_>, database: &str) {

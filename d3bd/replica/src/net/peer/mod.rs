@@ -45,7 +45,7 @@ use rejections::{Subject, warn};
 
 /// The highest supported peer protocol version. Two replicas use the highest version that both support. Version 2 added
 /// message checksums.
-pub(crate) const VERSION: u8 = 5;
+pub(crate) const VERSION: u8 = 6;
 /// Maximum number of bytes queued for one peer. Further messages are dropped.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The kernel closes a connection whose sent data stays unacknowledged for this long. Outgoing message connections use

@@ -275,9 +275,13 @@ fn describe_database_operation(operation: &DatabaseOperation) -> (&'static str, 
         D::KeepChanges { keep: true } => ("changes", Some("enable change data capture".to_owned())),
         D::KeepChanges { keep: false } => ("changes", Some("disable change data capture".to_owned())),
         D::ReserveRowids { table, count, .. } => ("rowids", Some(format!("reserve {count} rowids in table {table}"))),
-        D::SetTransactionMode { concurrent } => {
-            let mode = if *concurrent { "concurrent" } else { "deferred" };
-            ("settings", Some(format!("set the default transaction mode to {mode}")))
+        D::ChangeSettings(d3b::SettingsChange { begin_concurrent, time_zone }) => {
+            let mode = begin_concurrent.map(|concurrent| if concurrent { "concurrent" } else { "deferred" });
+            let zone = time_zone.as_ref().map(|zone| zone.as_ref().map_or("none", |zone| &zone.name));
+            let changes = [("default transaction mode", mode), ("time zone", zone)].into_iter();
+            let changes: Vec<_> =
+                changes.filter_map(|(name, value)| Some(format!("set the {name} to {}", value?))).collect();
+            ("settings", Some(changes.join(", and ")))
         }
         D::Compare => ("compare", Some("compare contents across replicas".to_owned())),
     }

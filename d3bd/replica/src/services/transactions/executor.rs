@@ -584,7 +584,7 @@ impl Request {
             return Ok(TransactionReply::Ran(reply));
         }
         self.pace().await?;
-        let StatementRequest { statement, functions, context, shown, extension, .. } = request;
+        let StatementRequest { mut statement, functions, context, shown, extension, .. } = request;
         self.workspace.listed.set_text(&statement.sql);
         let mut intent = Intent {
             predicate: self.turn.predicate_of(&statement),
@@ -604,6 +604,7 @@ impl Request {
         self.prepare_statement(intent, extension, &mut cancelled).await?;
         let fresh =
             StepStamp { time_ms: self.executor.driver.log_time_ms()?, seed: u64::from_le_bytes(d3b::random_bytes()) };
+        statement.time_zone.take_if(|zone| self.workspace.transaction().and_then(|it| it.time_zone()) == Some(zone));
         // The previous statement's rules were not known when it was admitted.
         let previous = self.workspace.transaction().and_then(|it| it.steps.last()).map_or(0, |it| it.rowid_bytes());
         let size = (TransactionStep::request_bytes(&statement, functions.as_deref()) + previous) as u64;

@@ -34,7 +34,7 @@ pub(super) const FILE: &str = vfs::LOG_FILE;
 /// The name of the log's file while it is being formatted.
 pub(super) const TEMPORARY: &str = "log.sqlite3.new";
 /// The data directory format version.
-const VERSION: u32 = 6;
+const VERSION: u32 = 7;
 /// The version byte that precedes each entry and most `meta` values.
 const ENTRY_VERSION: u8 = 1;
 

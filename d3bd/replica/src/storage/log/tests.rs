@@ -162,7 +162,7 @@ fn detects_bit_flip_in_key_or_identity() {
     connect(directory.path()).execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
     let path = directory.path().join(store::FILE);
     let intact = std::fs::read(&path).unwrap();
-    for text in ["base", "replica1", "format6"] {
+    for text in ["base", "replica1", "format7"] {
         let mut bytes = intact.clone();
         bytes[intact.windows(text.len()).rposition(|window| window == text.as_bytes()).unwrap() + text.len() - 1] ^= 2;
         std::fs::write(&path, bytes).unwrap();
@@ -184,9 +184,9 @@ fn rejects_directory_of_other_version_or_program() {
     let directory = tempfile::tempdir().unwrap();
     open_at(directory.path()).0.log.close();
     let connection = connect(directory.path());
-    connection.execute("UPDATE meta SET value = '7' WHERE key = 'format'", []).unwrap();
+    connection.execute("UPDATE meta SET value = '99' WHERE key = 'format'", []).unwrap();
     drop(connection);
-    assert!(fails(directory.path(), 1).contains("format version 7, but this build supports version 6"));
+    assert!(fails(directory.path(), 1).contains("format version 99, but this build supports version 7"));
     let foreign = tempfile::tempdir().unwrap();
     std::fs::write(foreign.path().join("thesis.txt"), "years of work").unwrap();
     assert!(fails(foreign.path(), 1).contains("thesis.txt"));

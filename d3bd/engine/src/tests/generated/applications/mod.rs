@@ -34,13 +34,13 @@ pub(crate) fn complete(sql: &str, pure: bool) -> String {
 
 /// A statement with positional arguments.
 fn positional(sql: &str, arguments: Vec<Value>) -> Statement {
-    Statement { sql: sql.into(), arguments: Arguments::Positional(arguments), expect: None }
+    Statement { arguments: Arguments::Positional(arguments), ..Statement::new(sql) }
 }
 
 /// A statement with named arguments.
 fn named(sql: &str, arguments: Vec<(&str, Value)>) -> Statement {
     let arguments = arguments.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    Statement { sql: sql.into(), arguments: Arguments::Named(arguments), expect: None }
+    Statement { arguments: Arguments::Named(arguments), ..Statement::new(sql) }
 }
 
 /// Adds the expectation that the statement changes `rows` rows.
