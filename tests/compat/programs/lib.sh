@@ -8,11 +8,61 @@ need() { # need PACKAGE...: installs missing Debian packages
   dpkg -s "$@" &>/dev/null || DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" >/dev/null
 }
 
+# For packages that would start a web server if they were installed.
+unpack() { # unpack PACKAGE...: extracts Debian packages to $PROGRAM_CACHE/unpacked
+  [ ! -d "$PROGRAM_CACHE/unpacked" ] || return 0
+  local package
+  apt-get download -qq "$@"
+  for package in *.deb; do dpkg -x "$package" unpacked; done
+  mv unpacked "$PROGRAM_CACHE"
+}
+
+need_python() { # need_python PIP_ARGUMENT...: puts a virtual environment with these packages first in PATH
+  local venv
+  venv=$PROGRAM_CACHE/venv-$({ python3 -VV && echo "$@"; } | sha256sum | cut -c -16)
+  if [ ! -e "$venv/complete" ]; then
+    python3 -m venv --clear "$venv"
+    "$venv/bin/pip" install -q --disable-pip-version-check "$@"
+    touch "$venv/complete"
+  fi
+  PATH=$venv/bin:$PATH
+}
+
 expect() { # expect EXPECTED ACTUAL
   [ "$1" = "$2" ] || { printf 'expected:\n%s\ngot:\n%s\n' "$1" "$2" >&2; return 1; }
 }
 
 new_database() { d3bctl create app >/dev/null && d3bctl link app "$1" >/dev/null; } # new_database PATH
+
+move_database() { d3bctl upload app "$1" >/dev/null && d3bctl link app "$1" >/dev/null; } # move_database PATH
+
+# compare FILE FUNCTION SQL: calls FUNCTION in the directory `site`, and again after restoring that directory and moving
+# FILE to the cluster. The second call has a wrapper for its commands as arguments. Both calls must print the same, and
+# leave the same schema and the same result of SQL, which may also be a command of the sqlite3 shell.
+compare() {
+  need sqlite3
+  cp -a site initial
+  (cd site && "$2") >plain.txt 2>server.log
+  mv site plain
+  mv initial site
+  move_database "site/$1"
+  (cd site && "$2" d3bctl run --) >linked.txt 2>server.log
+  d3bctl download app linked.db >/dev/null
+  contents "plain/$1" "$3" >>plain.txt
+  contents linked.db "$3" >>linked.txt
+  diff plain.txt linked.txt
+}
+
+contents() { # contents FILE SQL
+  # Alembic writes a table's constraints in a random order.
+  sqlite3 "$1" 'SELECT sql FROM sqlite_schema' | sed 's/, *$//' | sort
+  sqlite3 "$1" "$2"
+}
+
+refused() { # refused TEXT COMMAND...: the command must fail, and print TEXT
+  if "${@:2}" &>server.log; then echo "succeeded: ${*:2}" >&2 && return 1; fi
+  grep -qF -- "$1" server.log
+}
 
 # Reads from the cluster without the library.
 query() { d3bctl query -o csv --no-header app "$1" | tr -d '\r'; }
