@@ -15,12 +15,14 @@ pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 pub(crate) struct Error {
     pub code: c_int,
     pub message: String,
+    /// The byte offset of the token that has kept a statement from being prepared.
+    pub offset: Option<u32>,
 }
 
 impl Error {
     /// An error with SQLite's own message.
     pub fn new(code: c_int, message: impl Into<String>) -> Error {
-        Error { code, message: message.into() }
+        Error { code, message: message.into(), offset: None }
     }
 
     /// An error that a local file would not cause. The prefix identifies d3b as its source.
@@ -67,7 +69,7 @@ impl From<ApiError> for Error {
                 Error::d3b(code, format_args!("{} (a linked database cannot use custom collations)", error.detail))
             }
             // Programs match on these messages.
-            (Code::SqlError | Code::Constraint, _) => Error::new(code, error.detail),
+            (Code::SqlError | Code::Constraint, _) => Error { code, message: error.detail, offset: error.offset },
             (Code::Busy, _) => Error::new(code, "database is locked"),
             (_, Some(hint)) => Error::d3b(code, format_args!("{} ({hint})", error.detail)),
             (_, None) => Error::d3b(code, error.detail),
@@ -97,7 +99,7 @@ mod tests {
     #[test]
     fn keeps_the_messages_that_programs_match_on() {
         let convert = |code, detail| {
-            let Error { code, message } = ApiError::new(code, detail).with_hint("a hint").into();
+            let Error { code, message, .. } = ApiError::new(code, detail).with_hint("a hint").into();
             (code, message)
         };
         let unique = "UNIQUE constraint failed: t.x";

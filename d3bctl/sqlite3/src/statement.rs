@@ -2,17 +2,18 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ffi::{CStr, CString, c_int, c_uint};
+use std::ffi::{CStr, CString, c_char, c_int, c_uint};
 use std::time::Instant;
 
 use d3b::functions::CallValue;
-use d3b::sql::{self, Sql, TokenKind};
+use d3b::session::Setting;
+use d3b::sql::{self, Sql, StatementInfo, TokenKind, TransactionControl, TransactionMode};
 use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
 
 use crate::connection::Connection;
 use crate::error::{Error, Result};
-use crate::local::library::real;
+use crate::local::library::{find, real};
 use crate::local::prepared::{Prepared, string};
 use crate::local::values::OwnedValue;
 use crate::remote::rows::{Column, Failure, Rows};
@@ -35,9 +36,20 @@ const SEPARATOR: &str = "/**/";
 /// Result columns that differ from what the handle reports.
 struct ColumnOverride {
     columns: Vec<Column>,
-    /// The name and declared type of each.
-    values: Vec<[OwnedValue; 2]>,
+    metadata: Vec<ColumnMetadata>,
 }
+
+/// The results of `sqlite3_column_name` and similar functions.
+pub(crate) struct ColumnMetadata {
+    pub name: OwnedValue,
+    pub decltype: OwnedValue,
+    pub database: OwnedValue,
+    pub table: OwnedValue,
+    pub origin: OwnedValue,
+}
+
+/// The flags of `sqlite3_prepare_v3`, or `None` for the legacy `sqlite3_prepare`.
+pub(crate) type PrepareFlags = Option<c_uint>;
 
 /// A running statement.
 struct Run {
@@ -49,6 +61,7 @@ pub(crate) struct Statement {
     /// A statement on the schema copy, which is never stepped.
     pub handle: *mut ffi::sqlite3_stmt,
     pub sql: CString,
+    pub flags: PrepareFlags,
     /// The same text, as it is sent to the cluster.
     text: Sql,
     /// Set if only the cluster could prepare the SQL. The handle is then a placeholder with the same parameters.
@@ -62,13 +75,15 @@ pub(crate) struct Statement {
     run: RefCell<Option<Run>>,
     /// When the current execution started.
     pub started: Cell<Option<Instant>>,
-    /// The error of the last step, which `sqlite3_reset` reports again.
-    error: RefCell<Option<Error>>,
+    /// The outcome of the last step since a reset, which `sqlite3_reset` reports again.
+    outcome: RefCell<Option<Result<()>>>,
 }
 
 impl Statement {
     /// Prepares the first statement in `text`. Returns it, unless it is empty, and its length in bytes.
-    pub fn prepare(connection: &Connection, text: &[u8], flags: c_uint) -> Result<(Option<Statement>, usize)> {
+    ///
+    /// `text` should include its terminator. Otherwise SQLite copies it, and applies its length limit to all statements together.
+    pub fn prepare(connection: &Connection, text: &[u8], flags: PrepareFlags) -> Result<(Option<Statement>, usize)> {
         let schema = &connection.schema;
         let was_stale = schema.is_stale.get();
         if was_stale {
@@ -85,17 +100,27 @@ impl Statement {
         match prepared {
             // The authorizer sees only what is prepared locally.
             Err(error) if error.reason().is_some_and(|it| NOT_LOCAL.contains(&it)) && !schema.has_authorizer() => {
-                Self::prepare_remotely(connection, text, error)
+                Self::prepare_remotely(connection, without_terminator(text), flags, error)
             }
             prepared => prepared,
         }
     }
 
-    fn prepare_locally(connection: &Connection, text: &[u8], flags: c_uint) -> Result<(Option<Statement>, usize)> {
+    fn prepare_locally(
+        connection: &Connection,
+        text: &[u8],
+        flags: PrepareFlags,
+    ) -> Result<(Option<Statement>, usize)> {
         let schema = &connection.schema;
         schema.has_ignored.set(false);
+        // Some PRAGMAs fail or have no effect if they are prepared in a transaction.
+        let is_in_transaction = !connection.stream.is_autocommit() && schema.execute("BEGIN").is_ok();
         // SAFETY: the connection is not freed while it has statements.
-        let (prepared, used) = unsafe { Prepared::new(schema.handle(), text, flags) }?;
+        let prepared = unsafe { Prepared::new(schema.handle(), text, flags.unwrap_or(0)) };
+        if is_in_transaction {
+            schema.execute("COMMIT")?;
+        }
+        let (prepared, used) = prepared?;
         if prepared.handle().is_null() {
             return Ok((None, used));
         }
@@ -107,17 +132,26 @@ impl Statement {
             // Most PRAGMAs take effect when they are prepared, and this one would freeze the copy.
             let _ = schema.execute("PRAGMA query_only=0");
         }
-        Ok((Some(Statement::new(prepared.into_handle(), sql, None)), used))
+        Ok((Some(Statement::new(prepared.into_handle(), sql, flags, None)), used))
     }
 
-    fn prepare_remotely(connection: &Connection, text: &[u8], local: Error) -> Result<(Option<Statement>, usize)> {
+    fn prepare_remotely(
+        connection: &Connection,
+        text: &[u8],
+        flags: PrepareFlags,
+        local: Error,
+    ) -> Result<(Option<Statement>, usize)> {
         let (text, invalid) = text.utf8_chunks().next().map_or(("", &[][..]), |chunk| (chunk.valid(), chunk.invalid()));
-        let first = sql::statements(text).next().ok_or(local)?;
+        let first = sql::statements(text).next().ok_or_else(|| local.clone())?;
         let end = first.as_ptr().addr() - text.as_ptr().addr() + first.len();
         // Without a semicolon, the statement continues after the invalid bytes.
         let terminator = sql::first_complete(&text[end..]).or(invalid.is_empty().then_some(0));
         let length = end + terminator.ok_or_else(invalid_sql)?;
         let sql = Sql::from(&text[..length]);
+        // The cluster describes such a statement without checking it.
+        if sql.info().creates_temporary() && local.reason() == Some(Reason::ObjectExists) {
+            return Err(local);
+        }
         let description = match connection.stream.describe(&sql) {
             Ok(description) => description,
             // A description cannot include the program's functions. Errors are reported when it runs.
@@ -131,13 +165,18 @@ impl Statement {
         let parameters = sql::tokens(&sql).filter(|token| token.kind == TokenKind::Parameter);
         let list: String = parameters.map(|token| format!(",{SEPARATOR}{}{SEPARATOR}", token.text)).collect();
         let placeholder = connection.schema.prepare(&format!("SELECT 0 IN (0{list})"))?;
-        let columns = ColumnOverride::new(connection, description.cols.clone())?;
-        let statement = Statement::new(placeholder.into_handle(), sql, Some(description));
+        let columns = ColumnOverride::new(connection, description.cols.clone(), None)?;
+        let statement = Statement::new(placeholder.into_handle(), sql, flags, Some(description));
         statement.columns.replace(Some(columns));
         Ok((Some(statement), length))
     }
 
-    fn new(handle: *mut ffi::sqlite3_stmt, sql: Sql, description: Option<Description>) -> Statement {
+    fn new(
+        handle: *mut ffi::sqlite3_stmt,
+        sql: Sql,
+        flags: PrepareFlags,
+        description: Option<Description>,
+    ) -> Statement {
         // SAFETY: the handle is valid.
         let count = unsafe { real!(sqlite3_bind_parameter_count(handle)) };
         Statement {
@@ -145,13 +184,14 @@ impl Statement {
             sql: CString::new(sql.as_str()).unwrap_or_default(),
             is_unconfirmed: Cell::new(description.is_none() && expands_star(&sql)),
             text: sql,
+            flags,
             description,
             arguments: RefCell::new((0..count).map(|_| CallValue(Value::Null)).collect()),
             unbound: RefCell::default(),
             columns: RefCell::new(None),
             run: RefCell::new(None),
             started: Cell::new(None),
-            error: RefCell::new(None),
+            outcome: RefCell::new(None),
         }
     }
 
@@ -196,7 +236,7 @@ impl Statement {
     /// Advances to the next row. Returns false at the end. After that, or after an error, the next step starts over.
     pub fn step(&self, connection: &Connection) -> Result<bool> {
         let stepped = self.advance(connection);
-        self.error.replace(stepped.as_ref().err().cloned());
+        self.outcome.replace(Some(stepped.clone().map(drop)));
         stepped
     }
 
@@ -226,10 +266,23 @@ impl Statement {
         Ok(true)
     }
 
-    /// Abandons the current execution, and returns the error of its last step.
-    pub fn reset(&self) -> Result<()> {
+    /// Abandons the current execution, and returns the outcome of its last step, if it has had one.
+    pub fn reset(&self) -> Option<Result<()>> {
         self.run.take();
-        self.error.take().map_or(Ok(()), Err)
+        self.outcome.take()
+    }
+
+    /// Returns the `SQLITE_TXN_*` state that the statement needs while it runs.
+    pub fn transaction_state(&self) -> c_int {
+        let info = self.text.info();
+        match info.control() {
+            Some(TransactionControl::Begin(TransactionMode::Immediate)) => ffi::SQLITE_TXN_WRITE,
+            None if info.may_write() => ffi::SQLITE_TXN_WRITE,
+            None if Setting::of(info).is_none() && !matches!(info, StatementInfo::Explain { .. }) => {
+                ffi::SQLITE_TXN_READ
+            }
+            _ => ffi::SQLITE_TXN_NONE,
+        }
     }
 
     /// Returns the number of values in the current row, if there is one.
@@ -247,10 +300,13 @@ impl Statement {
         self.is_unconfirmed.set(false);
         let is_equal = match &*self.columns.borrow() {
             Some(current) => current.columns == columns,
-            None => self.local_columns() == columns,
+            // SAFETY: the handle is valid.
+            None => unsafe { local_columns(self.handle) == columns },
         };
         if !is_equal {
-            self.columns.replace(Some(ColumnOverride::new(connection, columns.to_vec())?));
+            // The copy may have changed since the handle was prepared.
+            let current = self.text.info().is_data().then(|| connection.schema.prepare(&self.text).ok()).flatten();
+            self.columns.replace(Some(ColumnOverride::new(connection, columns.to_vec(), current)?));
             if self.description.is_none() && expands_star(&self.text) {
                 connection.schema.is_stale.set(true);
             }
@@ -258,19 +314,8 @@ impl Statement {
         Ok(())
     }
 
-    fn local_columns(&self) -> Vec<Column> {
-        // SAFETY: the handle is valid, and the indexes are in range.
-        unsafe {
-            let column = |index| Column {
-                name: string(real!(sqlite3_column_name(self.handle, index))),
-                decltype: Some(string(real!(sqlite3_column_decltype(self.handle, index)))).filter(|it| !it.is_empty()),
-            };
-            (0..real!(sqlite3_column_count(self.handle))).map(column).collect()
-        }
-    }
-
-    /// Passes each column's name and declared type to `read`, unless the handle reports them correctly.
-    pub fn read_override<T>(&self, connection: &Connection, read: impl FnOnce(&[[OwnedValue; 2]]) -> T) -> Option<T> {
+    /// Passes the columns' metadata to `read`, unless the handle reports it correctly.
+    pub fn read_override<T>(&self, connection: &Connection, read: impl FnOnce(&[ColumnMetadata]) -> T) -> Option<T> {
         // Some drivers label all rows with the names that they read before the first step. Another client may have altered
         // the table since the schema was copied.
         if self.is_unconfirmed.replace(false)
@@ -278,16 +323,64 @@ impl Statement {
         {
             let _ = self.confirm_columns(connection, &description.cols);
         }
-        self.columns.borrow().as_ref().map(|columns| read(&columns.values))
+        self.columns.borrow().as_ref().map(|columns| read(&columns.metadata))
     }
 }
 
 impl ColumnOverride {
-    fn new(connection: &Connection, columns: Vec<Column>) -> Result<ColumnOverride> {
-        let create = |text: Option<&String>| connection.values.create(&text.cloned().map_or(Value::Null, Value::Text));
-        let values = columns.iter().map(|column| Ok([create(Some(&column.name))?, create(column.decltype.as_ref())?]));
-        Ok(ColumnOverride { values: values.collect::<Result<_>>()?, columns })
+    /// The cluster does not report the columns' origins. They are taken from `local` if that has the same columns.
+    fn new(connection: &Connection, columns: Vec<Column>, local: Option<Prepared>) -> Result<ColumnOverride> {
+        // SAFETY: the handle is valid.
+        let is_equal = |local: &Prepared| unsafe { local_columns(local.handle()) } == columns;
+        let local = local.filter(|local| is_equal(local) && find("sqlite3_column_origin_name\0").is_some());
+        let create = |text: Option<String>| connection.values.create(&text.map_or(Value::Null, Value::Text));
+        let describe = |(index, column): (c_int, &Column)| {
+            // SAFETY: the handle is valid, and the index is in range.
+            let [database, table, origin] = local.as_ref().map_or_else(Default::default, |local| unsafe {
+                [
+                    optional(real!(sqlite3_column_database_name(local.handle(), index))),
+                    optional(real!(sqlite3_column_table_name(local.handle(), index))),
+                    optional(real!(sqlite3_column_origin_name(local.handle(), index))),
+                ]
+            });
+            Ok(ColumnMetadata {
+                name: create(Some(column.name.clone()))?,
+                decltype: create(column.decltype.clone())?,
+                database: create(database)?,
+                table: create(table)?,
+                origin: create(origin)?,
+            })
+        };
+        Ok(ColumnOverride { metadata: (0..).zip(&columns).map(describe).collect::<Result<_>>()?, columns })
     }
+}
+
+/// # Safety
+///
+/// `handle` must be valid.
+unsafe fn local_columns(handle: *mut ffi::sqlite3_stmt) -> Vec<Column> {
+    // SAFETY: guaranteed by the caller. The indexes are in range.
+    unsafe {
+        let column = |index| Column {
+            name: string(real!(sqlite3_column_name(handle, index))),
+            decltype: optional(real!(sqlite3_column_decltype(handle, index))),
+        };
+        (0..real!(sqlite3_column_count(handle))).map(column).collect()
+    }
+}
+
+/// Copies a C string, unless it is NULL or empty.
+///
+/// # Safety
+///
+/// `text` must be NULL or terminated.
+unsafe fn optional(text: *const c_char) -> Option<String> {
+    // SAFETY: guaranteed by the caller.
+    Some(unsafe { string(text) }).filter(|text| !text.is_empty())
+}
+
+pub(crate) fn without_terminator(text: &[u8]) -> &[u8] {
+    text.strip_suffix(b"\0").unwrap_or(text)
 }
 
 fn invalid_sql() -> Error {

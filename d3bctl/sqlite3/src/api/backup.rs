@@ -126,7 +126,7 @@ unsafe fn start(to: Db, to_schema: Text, from: Db, from_schema: Text) -> Result<
         let source = from.state().map(|db| LocalCopy::new(&db, from_schema, true)).transpose()?;
         let handle_of = |copy: &Option<LocalCopy>, own| copy.as_ref().map_or(own, |copy| copy.db.handle());
         let real_to = handle_of(&target, to);
-        let pin = to.state().map(|db| prepare(&db, b"SELECT 1", 0)).transpose()?.map(|(pin, _)| pin);
+        let pin = to.state().map(|db| prepare(&db, b"SELECT 1", Some(0))).transpose()?.map(|(pin, _)| pin);
         let handle = real!(sqlite3_backup_init(real_to, to_schema, handle_of(&source, from), from_schema));
         if handle.is_null() {
             pin.and_then(Handle::state).into_iter().for_each(finalize);

@@ -88,7 +88,7 @@ impl Blob {
             bytes: RefCell::default(),
         };
         blob.load(db, rowid)?;
-        blob.pin = prepare(db, b"SELECT 1", 0)?.0;
+        blob.pin = prepare(db, b"SELECT 1", Some(0))?.0;
         let blob = Arc::new(Shared(blob));
         let handle = Arc::as_ptr(&blob).cast_mut().cast();
         register(handle, blob);

@@ -8,6 +8,7 @@ use d3b::functions::Declaration;
 use libsqlite3_sys as ffi;
 
 use super::handles::{Db, LegacyTracer, Linked, Locked, Profiler, Text, Tracer, Tracing, export, lookup, utf16};
+use super::statement::running_state;
 use crate::connection::{BusyHandler, ProgressHandler};
 use crate::error::Error;
 use crate::local::prepared::string;
@@ -22,8 +23,7 @@ export! {
     fn sqlite3_total_changes(handle: Db) -> c_int = |db, _| db.stream.counters().total_changes as c_int;
     fn sqlite3_total_changes64(handle: Db) -> i64 = |db, _| db.stream.counters().total_changes;
     fn sqlite3_last_insert_rowid(handle: Db) -> i64 = |db, _| {
-        let rowid = db.stream.counters().last_insert_rowid;
-        db.linked().rowid_override.get().filter(|(_, replaced)| *replaced == rowid).map_or(rowid, |(set, _)| set)
+        db.linked().rowid_override.get().map_or(db.stream.counters().last_insert_rowid, |(set, _)| set)
     };
     fn sqlite3_set_last_insert_rowid(handle: Db, rowid: i64) -> () = |db, _| {
         db.linked().rowid_override.set(Some((rowid, db.stream.counters().last_insert_rowid)));
@@ -31,10 +31,8 @@ export! {
     fn sqlite3_get_autocommit(handle: Db) -> c_int = |db, _| {
         (db.stream.is_autocommit() && !db.stream.has_unsettled_commit()).into()
     };
-    fn sqlite3_txn_state(handle: Db, schema: Text) -> c_int = |db, real| match is_main(schema) {
-        true if db.stream.has_written() || db.stream.has_unsettled_commit() => ffi::SQLITE_TXN_WRITE,
-        true if !db.stream.is_autocommit() => ffi::SQLITE_TXN_READ,
-        _ => real(),
+    fn sqlite3_txn_state(handle: Db, schema: Text) -> c_int = |db, real| {
+        if is_main(schema) { transaction_state(&db) } else { real() }
     };
     fn sqlite3_db_filename(handle: Db, schema: Text) -> Text = |db, real| {
         if is_main(schema) { db.linked().path.0 } else { real() }
@@ -45,7 +43,7 @@ export! {
     fn sqlite3_table_column_metadata(
         handle: Db, schema: Text, table: Text, column: Text, decltype: Opaque, collation: Opaque, not_null: Opaque,
         primary_key: Opaque, autoincrement: Opaque
-    ) -> c_int = |db, real| db.refresh_schema().map_or_else(|error| db.report(Err(error)), |()| real());
+    ) -> c_int = |db, real| db.refresh_schema().map_or_else(|error| db.report(Err(error)), |()| db.adopt(real()));
 
     // Another thread calls these while a statement holds the mutex.
     fn sqlite3_interrupt(handle: Db) -> () = |real| match lookup::<_, Linked>(handle) {
@@ -134,6 +132,16 @@ export! {
 pub(super) unsafe fn is_main(schema: Text) -> bool {
     // SAFETY: guaranteed by the caller.
     schema.is_null() || unsafe { string(schema) }.eq_ignore_ascii_case("main")
+}
+
+fn transaction_state(db: &Locked) -> c_int {
+    let open = match db.stream.is_autocommit() {
+        _ if db.stream.has_written() || db.stream.has_unsettled_commit() => ffi::SQLITE_TXN_WRITE,
+        true => ffi::SQLITE_TXN_NONE,
+        false => db.linked().transaction_state.get(),
+    };
+    let highest = if db.is_readonly { ffi::SQLITE_TXN_READ } else { ffi::SQLITE_TXN_WRITE };
+    running_state(db).max(open).min(highest)
 }
 
 /// Records a function if `code`, the result of registering it, is `SQLITE_OK`.

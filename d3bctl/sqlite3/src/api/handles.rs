@@ -13,8 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use d3b::lock;
 use libsqlite3_sys as ffi;
 
+use super::status::Status;
 use crate::connection::Connection;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::local::library::real;
 use crate::statement::Statement;
 
@@ -102,6 +103,9 @@ pub(super) struct Linked {
     /// The marker's absolute path, or empty for a temporary database.
     pub path: Filename,
     pub statements: RefCell<HashMap<Stmt, Rc<Statement>>>,
+    pub status: Cell<Status>,
+    /// The highest `SQLITE_TXN_*` state that a statement of the open transaction has needed.
+    pub transaction_state: Cell<c_int>,
     pub tracing: Cell<Tracing>,
     /// Whether `sqlite3_close_v2` was called. The last statement then frees the connection.
     pub is_closed: Cell<bool>,
@@ -139,7 +143,22 @@ impl Locked {
 
     /// Sets or clears the connection's error, and returns the result code.
     pub fn report(&self, result: Result<()>) -> c_int {
+        let failed = |error: &Error| Status { code: error.code, offset: error.offset };
+        self.linked().status.set(result.as_ref().err().map(failed).unwrap_or_default());
         self.schema.report(result)
+    }
+
+    /// Reports `SQLITE_ROW` or `SQLITE_DONE`, and returns it.
+    pub fn report_step(&self, code: c_int) -> c_int {
+        self.report(Ok(()));
+        self.linked().status.set(Status { code, offset: None });
+        code
+    }
+
+    /// Reports the result of a function of the real SQLite that has set or cleared the error itself, and returns it.
+    pub fn adopt(&self, code: c_int) -> c_int {
+        self.linked().status.take();
+        code
     }
 
     /// Releases the mutex, and returns what keeps the state alive.

@@ -8,4 +8,5 @@ mod forwarded;
 mod handles;
 mod open;
 mod statement;
+mod status;
 mod unsupported;

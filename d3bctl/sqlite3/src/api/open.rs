@@ -120,6 +120,8 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
                 mutex: real!(sqlite3_db_mutex(*db)),
                 path: Filename::new(&path),
                 statements: RefCell::default(),
+                status: Cell::default(),
+                transaction_state: Cell::new(ffi::SQLITE_TXN_NONE),
                 tracing: Cell::default(),
                 is_closed: Cell::new(false),
                 rowid_override: Cell::new(None),

@@ -18,7 +18,7 @@ use super::open::release_if_closed;
 use crate::error::{Error, Result};
 use crate::local::library::{address, real};
 use crate::local::prepared::{allocate, read_value};
-use crate::statement::Statement;
+use crate::statement::{ColumnMetadata, PrepareFlags, Statement, without_terminator};
 
 type Wide = *const c_void;
 type Destructor = *const c_void;
@@ -27,34 +27,33 @@ type RowCallback = unsafe extern "C" fn(*mut c_void, c_int, *mut Text, *mut Text
 
 /// SQLite's default limit on the length of a value, in bytes.
 const VALUE_BYTES_MAX: u64 = 1_000_000_000;
-/// Indexes into a column's overridden metadata.
-const NAME: usize = 0;
-const DECLTYPE: usize = 1;
 
-/// Exports the three versions of `sqlite3_prepare` for one encoding. Only the last has flags.
+/// Exports the three versions of `sqlite3_prepare` for one encoding, each with its [`PrepareFlags`].
 macro_rules! prepares {
-    ($text:ty, $prepare:ident: $($name:ident $(($flags:ident))?),+) => {
-        export! { $(fn $name(handle: Db, sql: $text, length: c_int, $($flags: c_uint,)? out: *mut Stmt, tail: *mut $text) -> c_int =
-            |db, _| $prepare(&db, sql, length, 0 $(| $flags)?, out, tail);)+ }
+    ($text:ty, $prepare:ident: $($name:ident($($parameter:ident)?) = $flags:expr),+) => {
+        export! { $(fn $name(handle: Db, sql: $text, length: c_int, $($parameter: c_uint,)? out: *mut Stmt, tail: *mut $text) -> c_int =
+            |db, _| $prepare(&db, sql, length, $flags, out, tail);)+ }
     };
 }
 
-prepares!(Text, prepare_utf8: sqlite3_prepare, sqlite3_prepare_v2, sqlite3_prepare_v3(flags));
-prepares!(Wide, prepare_utf16: sqlite3_prepare16, sqlite3_prepare16_v2, sqlite3_prepare16_v3(flags));
+prepares!(Text, prepare_utf8: sqlite3_prepare() = None, sqlite3_prepare_v2() = Some(0), sqlite3_prepare_v3(flags) = Some(flags));
+prepares!(Wide, prepare_utf16: sqlite3_prepare16() = None, sqlite3_prepare16_v2() = Some(0), sqlite3_prepare16_v3(flags) = Some(flags));
 
 export! {
     fn sqlite3_step(handle: Stmt) -> c_int = |it, _| match step(&it) {
-        Ok(true) => ffi::SQLITE_ROW,
-        Ok(false) => it.db.report(Ok(())) | ffi::SQLITE_DONE,
+        Ok(true) => it.db.report_step(ffi::SQLITE_ROW),
+        Ok(false) => it.db.report_step(ffi::SQLITE_DONE),
+        // Only `sqlite3_reset` or `sqlite3_finalize` then reports the cause.
+        Err(error) if it.flags.is_none() && error.code & 0xff != ffi::SQLITE_BUSY => {
+            it.db.report(Err(Error::new(ffi::SQLITE_ERROR, "SQL logic error")))
+        }
         Err(error) => it.db.report(Err(error)),
     };
-    fn sqlite3_reset(handle: Stmt) -> c_int = |it, _| it.db.report(reset(&it));
+    fn sqlite3_reset(handle: Stmt) -> c_int = |it, _| reset(&it);
     fn sqlite3_finalize(handle: Stmt) -> c_int = |it, _| {
-        let outcome = reset(&it);
-        let db = it.db.schema.handle();
+        let code = reset(&it);
         finalize(it);
-        // Finalizing clears the connection's error, and may have freed the connection.
-        db.state().map_or(ffi::SQLITE_OK, |db| db.report(outcome))
+        code
     };
 
     fn sqlite3_sql(handle: Stmt) -> Text = |it, _| it.sql.as_ptr();
@@ -112,18 +111,6 @@ export! {
     };
     fn sqlite3_column_value(handle: Stmt, column: c_int) -> SqlValue = |it, real| it.value(column).unwrap_or_else(real);
     fn sqlite3_data_count(handle: Stmt) -> c_int = |it, _| it.row_length().unwrap_or(0) as c_int;
-    fn sqlite3_column_name(handle: Stmt, column: c_int) -> Text = |it, real| {
-        metadata(&it, column, NAME, |value| real!(sqlite3_value_text(value)).cast()).unwrap_or_else(real)
-    };
-    fn sqlite3_column_name16(handle: Stmt, column: c_int) -> Wide = |it, real| {
-        metadata(&it, column, NAME, |value| value_text16(value)).unwrap_or_else(real)
-    };
-    fn sqlite3_column_decltype(handle: Stmt, column: c_int) -> Text = |it, real| {
-        metadata(&it, column, DECLTYPE, |value| real!(sqlite3_value_text(value)).cast()).unwrap_or_else(real)
-    };
-    fn sqlite3_column_decltype16(handle: Stmt, column: c_int) -> Wide = |it, real| {
-        metadata(&it, column, DECLTYPE, |value| value_text16(value)).unwrap_or_else(real)
-    };
 
     fn sqlite3_exec(handle: Db, sql: Text, callback: Option<RowCallback>, context: *mut c_void, message: *mut *mut c_char) -> c_int =
     |db, _| {
@@ -175,16 +162,26 @@ accessors! {
     sqlite3_column_bytes16 -> c_int = |value| call_on_value(address!(sqlite3_value_bytes16), value);
 }
 
-/// Exports the functions that name a column's origin, which is unknown if the schema copy has other columns.
-macro_rules! origins {
-    ($($name:ident)+) => {
-        export! { $(fn $name(handle: Stmt, column: c_int) -> Wide = |it, real| it.read_override(&it.db, |_| null()).unwrap_or_else(real);)+ }
+/// Exports the UTF-8 and UTF-16 functions for each part of a column's metadata.
+macro_rules! metadata {
+    ($($part:ident: $name:ident $name16:ident;)+) => {
+        export! { $(
+            fn $name(handle: Stmt, column: c_int) -> Text = |it, real| {
+                metadata(&it, column, |column| real!(sqlite3_value_text(column.$part.handle())).cast()).unwrap_or_else(real)
+            };
+            fn $name16(handle: Stmt, column: c_int) -> Wide = |it, real| {
+                metadata(&it, column, |column| value_text16(column.$part.handle())).unwrap_or_else(real)
+            };
+        )+ }
     };
 }
 
-origins! {
-    sqlite3_column_database_name sqlite3_column_database_name16 sqlite3_column_table_name sqlite3_column_table_name16
-    sqlite3_column_origin_name sqlite3_column_origin_name16
+metadata! {
+    name: sqlite3_column_name sqlite3_column_name16;
+    decltype: sqlite3_column_decltype sqlite3_column_decltype16;
+    database: sqlite3_column_database_name sqlite3_column_database_name16;
+    table: sqlite3_column_table_name sqlite3_column_table_name16;
+    origin: sqlite3_column_origin_name sqlite3_column_origin_name16;
 }
 
 /// Calls one of the UTF-16 accessors, for which `libsqlite3_sys` has no declarations.
@@ -205,14 +202,9 @@ unsafe fn value_text16(value: SqlValue) -> Wide {
     unsafe { call_on_value(address!(sqlite3_value_text16), value) }
 }
 
-fn metadata<T>(
-    it: &LockedStatement,
-    column: c_int,
-    part: usize,
-    read: impl Fn(SqlValue) -> *const T,
-) -> Option<*const T> {
+fn metadata<T>(it: &LockedStatement, column: c_int, read: impl Fn(&ColumnMetadata) -> *const T) -> Option<*const T> {
     it.read_override(&it.db, |columns| {
-        usize::try_from(column).ok().and_then(|column| columns.get(column)).map_or(null(), |it| read(it[part].handle()))
+        usize::try_from(column).ok().and_then(|column| columns.get(column)).map_or(null(), read)
     })
 }
 
@@ -229,7 +221,7 @@ pub(super) unsafe fn store<T>(out: *mut T, value: T) {
 }
 
 /// Prepares the first statement in `text`. Returns its handle, which is NULL if it is empty, and its length in bytes.
-pub(super) fn prepare(db: &Locked, text: &[u8], flags: c_uint) -> Result<(Stmt, usize)> {
+pub(super) fn prepare(db: &Locked, text: &[u8], flags: PrepareFlags) -> Result<(Stmt, usize)> {
     let (statement, length) = Statement::prepare(db, text, flags)?;
     let Some(statement) = statement else { return Ok((null_mut(), length)) };
     let handle = statement.handle;
@@ -242,10 +234,10 @@ pub(super) fn prepare(db: &Locked, text: &[u8], flags: c_uint) -> Result<(Stmt, 
 /// # Safety
 ///
 /// `out` must be NULL or valid for writes.
-unsafe fn prepare_into(db: &Locked, text: &[u8], flags: c_uint, out: *mut Stmt) -> (c_int, usize) {
+unsafe fn prepare_into(db: &Locked, text: &[u8], flags: PrepareFlags, out: *mut Stmt) -> (c_int, usize) {
     let (handle, used, outcome) = match prepare(db, text, flags) {
         Ok((handle, used)) => (handle, used, Ok(())),
-        Err(error) => (null_mut(), text.len(), Err(error)),
+        Err(error) => (null_mut(), without_terminator(text).len(), Err(error)),
     };
     // SAFETY: guaranteed by the caller.
     unsafe { store(out, handle) };
@@ -255,14 +247,22 @@ unsafe fn prepare_into(db: &Locked, text: &[u8], flags: c_uint, out: *mut Stmt) 
 /// # Safety
 ///
 /// Same as `sqlite3_prepare_v3`.
-unsafe fn prepare_utf8(db: &Locked, sql: Text, length: c_int, flags: c_uint, out: *mut Stmt, tail: *mut Text) -> c_int {
+unsafe fn prepare_utf8(
+    db: &Locked,
+    sql: Text,
+    length: c_int,
+    flags: PrepareFlags,
+    out: *mut Stmt,
+    tail: *mut Text,
+) -> c_int {
     if sql.is_null() {
         return db.report(Err(Error::new(ffi::SQLITE_MISUSE, "bad parameter or other API misuse")));
     }
     // SAFETY: `sql` is readable up to its terminator or for `length` bytes, and `used` is within that. The outputs are NULL
     // or writable.
     unsafe {
-        let length = libc::strnlen(sql, usize::try_from(length).unwrap_or(c_int::MAX as usize));
+        let bytes_max = usize::try_from(length).unwrap_or(c_int::MAX as usize);
+        let length = bytes_max.min(libc::strnlen(sql, bytes_max) + 1);
         let (code, used) = prepare_into(db, std::slice::from_raw_parts(sql.cast(), length), flags, out);
         store(tail, sql.add(used));
         code
@@ -276,7 +276,7 @@ unsafe fn prepare_utf16(
     db: &Locked,
     sql: Wide,
     length: c_int,
-    flags: c_uint,
+    flags: PrepareFlags,
     out: *mut Stmt,
     tail: *mut Wide,
 ) -> c_int {
@@ -284,7 +284,7 @@ unsafe fn prepare_utf16(
     // number of code units, so the tail is within that. The outputs are NULL or writable.
     unsafe {
         let bytes_max = if sql.is_null() { 0 } else { usize::try_from(length).unwrap_or(c_int::MAX as usize) };
-        let text = utf16(sql, utf16_length(sql, bytes_max) as i64);
+        let text = utf16(sql, utf16_length(sql, bytes_max) as i64) + "\0";
         let (code, used) = prepare_into(db, text.as_bytes(), flags, out);
         store(tail, sql.byte_add(2 * text[..used].encode_utf16().count()));
         code
@@ -293,7 +293,8 @@ unsafe fn prepare_utf16(
 
 fn step(it: &LockedStatement) -> Result<bool> {
     let linked = it.db.linked();
-    if it.started.get().is_none() {
+    let is_first = it.started.get().is_none();
+    if is_first {
         // As in SQLite, an interrupt lasts until no statement is running.
         if it.db.is_interrupted.load(Ordering::Relaxed)
             && linked.statements.borrow().values().all(|other| other.started.get().is_none())
@@ -307,12 +308,38 @@ fn step(it: &LockedStatement) -> Result<bool> {
             unsafe { callback(context, it.expanded_sql().as_ref().unwrap_or(&it.sql).as_ptr()) };
         }
     }
+    let was_autocommit = it.db.stream.is_autocommit();
     let stepped = it.step(&it.db);
+    if is_first {
+        follow_start(it, was_autocommit, stepped.is_ok());
+    }
     match stepped {
         Ok(true) => linked.tracing.get().emit(ffi::SQLITE_TRACE_ROW, it.handle.cast(), null_mut()),
         _ => finish(it),
     }
     stepped
+}
+
+/// Updates what the connection reports, after the first step of a statement.
+fn follow_start(it: &LockedStatement, was_autocommit: bool, has_succeeded: bool) {
+    let linked = it.db.linked();
+    let rowid = it.db.stream.counters().last_insert_rowid;
+    linked.rowid_override.update(|set| set.filter(|(_, replaced)| *replaced == rowid));
+    if it.db.stream.is_autocommit() {
+        return;
+    }
+    // A new transaction includes the statements that are running.
+    let before = if was_autocommit { running_state(&it.db) } else { linked.transaction_state.get() };
+    // A write that has failed may not have got the lock. The stream knows.
+    let highest = if has_succeeded { ffi::SQLITE_TXN_WRITE } else { ffi::SQLITE_TXN_READ };
+    linked.transaction_state.set(before.max(it.transaction_state().min(highest)));
+}
+
+/// Returns the highest `SQLITE_TXN_*` state that a running statement needs.
+pub(super) fn running_state(db: &Locked) -> c_int {
+    let statements = db.linked().statements.borrow();
+    let running = statements.values().filter(|it| it.started.get().is_some());
+    running.map(|it| it.transaction_state()).fold(ffi::SQLITE_TXN_NONE, c_int::max)
 }
 
 /// Ends a statement's execution, if it has started.
@@ -326,9 +353,10 @@ fn finish(it: &LockedStatement) {
     it.db.linked().tracing.get().emit(ffi::SQLITE_TRACE_PROFILE, it.handle.cast(), (&raw mut nanoseconds).cast());
 }
 
-fn reset(it: &LockedStatement) -> Result<()> {
+/// Resets a statement. The connection keeps its error unless the statement has run.
+fn reset(it: &LockedStatement) -> c_int {
     finish(it);
-    it.reset()
+    it.reset().map_or(ffi::SQLITE_OK, |outcome| it.db.report(outcome))
 }
 
 /// Frees a statement, and its connection if that was closed and waits for it.
@@ -344,7 +372,7 @@ pub(super) fn finalize(it: LockedStatement) {
 
 /// Binds a value. The real function checks the index and takes ownership of the program's memory.
 fn bind(it: &LockedStatement, index: c_int, value: Result<Value>, real: impl FnOnce() -> c_int) -> c_int {
-    let code = real();
+    let code = it.db.adopt(real());
     if code != ffi::SQLITE_OK {
         return code;
     }
@@ -400,10 +428,10 @@ unsafe fn text_value(it: &LockedStatement, text: Wide, length: i64, encoding: c_
 /// `sql` must be NULL or a C string.
 unsafe fn exec(db: &Locked, sql: Text, mut row: impl FnMut(Vec<Text>, Vec<Text>) -> Result<()>) -> Result<()> {
     // SAFETY: guaranteed by the caller.
-    let mut rest = if sql.is_null() { &[] } else { unsafe { CStr::from_ptr(sql) }.to_bytes() };
-    while !rest.is_empty() {
-        let (handle, used) = prepare(db, rest, 0)?;
-        rest = &rest[used..];
+    let mut rest = if sql.is_null() { &[] } else { unsafe { CStr::from_ptr(sql) }.to_bytes_with_nul() };
+    while !without_terminator(rest).is_empty() {
+        let (handle, used) = prepare(db, rest, Some(0))?;
+        rest = rest[used..].trim_ascii_start();
         let Some(it) = handle.state() else { continue };
         let mut run = || {
             while step(&it)? {

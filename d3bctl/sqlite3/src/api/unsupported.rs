@@ -77,10 +77,6 @@ export! {
     fn sqlite3_file_control(handle: Db, schema: Text, operation: c_int, argument: Word) -> c_int = |db, _| {
         db.report(Err(Error { code: ffi::SQLITE_NOTFOUND, ..Error::unsupported("sqlite3_file_control") }))
     };
-    fn sqlite3_stmt_status(handle: Stmt, counter: c_int, reset: c_int) -> c_int = |it, _| {
-        refuse(&it.db, "sqlite3_stmt_status");
-        0
-    };
     fn sqlite3_transfer_bindings(from: Stmt, to: Stmt) -> c_int = |real| {
         from.state().or_else(|| to.state()).map_or_else(real, |it| refuse(&it.db, "sqlite3_transfer_bindings"))
     };
@@ -97,5 +93,5 @@ export! {
 
 fn create_collation(db: &Locked, name: &str, real: impl FnOnce() -> c_int) -> c_int {
     let is_built_in = ["BINARY", "NOCASE", "RTRIM"].iter().any(|known| known.eq_ignore_ascii_case(name));
-    if is_built_in { refuse(db, &format!("redefining the collation {name}")) } else { real() }
+    if is_built_in { refuse(db, &format!("redefining the collation {name}")) } else { db.adopt(real()) }
 }

@@ -51,7 +51,7 @@ pub(crate) fn evaluate(
     let result = |call: &Call| {
         let outcome = match value_of(call) {
             Ok(value) => CallOutcome::Value(CallValue(value)),
-            Err(Error { code, message }) => CallOutcome::Error { message, code },
+            Err(Error { code, message, .. }) => CallOutcome::Error { message, code },
         };
         CallResult { call: call.id, outcome }
     };

@@ -6,7 +6,7 @@ use std::ptr::null_mut;
 use d3b::Value;
 use libsqlite3_sys as ffi;
 
-use super::library::real;
+use super::library::{find, real};
 use crate::error::{Error, Result};
 
 /// Copies a C string. NULL becomes the empty string.
@@ -80,7 +80,11 @@ impl Prepared {
         unsafe {
             match real!(sqlite3_prepare_v3(db, start, length, flags, &raw mut handle, &raw mut tail)) {
                 ffi::SQLITE_OK => Ok((Prepared(handle), tail.offset_from_unsigned(start))),
-                _ => Err(last_error(db)),
+                _ => {
+                    // It is new in 3.38.
+                    let offset = find("sqlite3_error_offset\0").map(|_| real!(sqlite3_error_offset(db)));
+                    Err(Error { offset: offset.and_then(|offset| offset.try_into().ok()), ..last_error(db) })
+                }
             }
         }
     }

@@ -130,7 +130,7 @@ impl SchemaCopy {
 
     /// Stores a result where `sqlite3_errmsg` and similar functions find it, and returns its result code.
     pub fn report(&self, result: Result<()>) -> c_int {
-        let Err(Error { code, message }) = result else {
+        let Err(Error { code, message, .. }) = result else {
             // SAFETY: the connection is open. Executing nothing clears the error.
             unsafe { real!(sqlite3_exec(self.db, c"".as_ptr(), None, null_mut(), null_mut())) };
             return ffi::SQLITE_OK;
@@ -138,9 +138,9 @@ impl SchemaCopy {
         // Before 3.51, only a failing statement can set an error. Its result code also respects
         // `sqlite3_extended_result_codes`.
         let raised = self.prepare("SELECT d3b_raise(?, ?)").and_then(|raise| {
-            raise.start(&[Value::Integer(code.into()), Value::Text(message)])?;
+            self.internally(|| raise.start(&[Value::Integer(code.into()), Value::Text(message)]))?;
             // SAFETY: the statement is valid.
-            Ok(unsafe { real!(sqlite3_step(raise.handle())) })
+            Ok(self.internally(|| unsafe { real!(sqlite3_step(raise.handle())) }))
         });
         raised.ok().filter(|raised| *raised == code).unwrap_or(code & 0xff)
     }

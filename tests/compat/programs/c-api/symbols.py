@@ -3,42 +3,13 @@
 import os
 import re
 import subprocess
-from ctypes import CDLL, CFUNCTYPE, POINTER, byref, c_char_p, c_double, c_int, c_int64, c_void_p, cast
+from ctypes import CFUNCTYPE, POINTER, byref, c_char_p, c_double, c_int, c_int64, c_void_p, cast
 from ctypes import create_string_buffer, string_at
 from pathlib import Path
 
-LIBRARY = next(path for path in re.split("[: ]", os.environ["LD_PRELOAD"]) if "sqlite3" in path)
-HEADER = re.sub(r"/\*.*?\*/", "", Path("/usr/include/sqlite3.h").read_text(), flags=re.DOTALL)
-PROTOTYPES = {name: (result, parameters) for result, name, parameters in re.findall(r"^SQLITE_API ([^;(]*?)\b(sqlite3\w+)\s*\(([^;]*)\);", HEADER, re.MULTILINE)}
+from c_api import DONE, HEADER, PROTOTYPES, ROW, TRANSIENT, api, called, read_wide, wide
+
 IOERR = 10
-ROW = 100
-DONE = 101
-TRANSIENT = c_void_p(-1)
-called = set()
-
-
-class Api:
-    library = CDLL(LIBRARY)
-
-    def __getattr__(self, short):
-        name = short if short.startswith("sqlite3") else f"sqlite3_{short}"
-        called.add(name)
-        function, result = getattr(self.library, name), PROTOTYPES[name][0]
-        types = {r"char ?\*|filename": c_char_p, r"\*": c_void_p, "int64": c_int64, "double": c_double, r"\bvoid": None, "": c_int}
-        function.restype = next(kind for pattern, kind in types.items() if re.search(pattern, result))
-        return lambda *arguments: function(*(c_int64(it) if isinstance(it, int) else it for it in arguments))
-
-
-api = Api()
-
-
-def wide(text):
-    return f"{text}\0".encode("utf-16-le")
-
-
-def read_wide(address):
-    length = next(length for length in range(0, 1000, 2) if string_at(address + length, 2) == b"\0\0")
-    return string_at(address, length).decode("utf-16-le")
 
 
 def out(function, *before, after=()):
@@ -84,7 +55,7 @@ def statements(db):
     for part in ["name", "decltype", "database_name", "table_name", "origin_name"]:
         yield getattr(api, f"column_{part}")(stmt, 1), read_wide(getattr(api, f"column_{part}16")(stmt, 1))
     while api.step(stmt) == ROW:
-        yield api.stmt_busy(stmt), api.data_count(stmt), api.column_type(stmt, 1), api.column_int(stmt, 0)
+        yield api.errcode(db), api.stmt_busy(stmt), api.data_count(stmt), api.column_type(stmt, 1), api.column_int(stmt, 0)
         yield api.column_int64(stmt, 0), api.column_double(stmt, 0), api.column_text(stmt, 0), api.column_bytes16(stmt, 0)
         yield read_wide(api.column_text16(stmt, 0)), string_at(api.column_blob(stmt, 1), api.column_bytes(stmt, 1))
         value = api.value_dup(api.column_value(stmt, 1))
@@ -198,7 +169,7 @@ def check_refusals():
         refused(name, db)
     for name in ["", "_strm", "_v2", "_v2_strm"]:
         refused(f"sqlite3changeset_apply{name}", db)
-    for name in ["stmt_status", "stmt_scanstatus", "transfer_bindings"]:
+    for name in ["stmt_scanstatus", "transfer_bindings"]:
         refused(name, stmt)
     refused("bind_pointer", stmt, 1)
     # MAINDBNAME, ENABLE_TRIGGER, RESET_DATABASE and REVERSE_SCANORDER.
@@ -236,11 +207,13 @@ def check_differences():
     for sql in b"SELECT '\xe9'", b"DELETE FROM t WHERE sha256(id) NOT NULL /* \xe9 */ AND id = 0":
         assert api.exec(db, sql, None, None, None) != 0 and b"SQL must be valid UTF-8" in api.errmsg(db)
     assert (timeout := table(db, "PRAGMA busy_timeout")[1]) == b"10000", timeout
-    assert run(db, "SELECT missing FROM t")[0] != 0 and api.error_offset(db) == -1
+    # Only the server gets as far as the second function.
+    assert run(db, "SELECT sha256(1), missing(1)")[0] != 0 and api.error_offset(db) == 18
     assert f'"{api.libversion().decode()}"' in HEADER and api.compileoption_used(b"D3B_PATCHES") == 0
 
     stmt = prepare(db, "SELECT id FROM t WHERE id >= 20")
     assert api.step(stmt) == ROW and run(db, "INSERT INTO t VALUES(21, x'00')")[0] == 0 and api.step(stmt) == DONE
+    assert api.stmt_status(stmt, 4, 0) == 0 and read_wide(api.errmsg16(db)) == "no more rows available"
 
     ignore_reads = CFUNCTYPE(c_int, c_void_p, c_int)(lambda _, action: 2 if action == 20 else 0)
     assert run(db, "SELECT 'a' REGEXP 'a'")[0] == 0
