@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashSet};
-use std::ffi::{c_int, c_void};
+use std::ffi::{CString, c_int, c_void};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +10,6 @@ use d3b::functions::{CallValue, Declaration, Functions};
 use d3b::marker::{Access, Marker};
 use d3b::sql::Sql;
 use d3b::{ApiError, Code, Reason, Value};
-use libsqlite3_sys as ffi;
 
 use crate::error::{Error, Result};
 use crate::local::functions;
@@ -27,11 +26,20 @@ const RESTARTS_MAX: u32 = 3;
 pub(crate) type BusyHandler = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
 pub(crate) type ProgressHandler = unsafe extern "C" fn(*mut c_void) -> c_int;
 
+/// How the program has opened a connection.
+pub(crate) struct OpenOptions {
+    /// The marker's absolute path, or empty for a temporary database.
+    pub path: CString,
+    pub is_readonly: bool,
+    /// Whether it has passed `SQLITE_OPEN_URI`.
+    pub accepts_uris: bool,
+}
+
 pub(crate) struct Connection {
     pub schema: SchemaCopy,
     pub values: ValueFactory,
     pub stream: Stream,
-    pub is_readonly: bool,
+    pub options: OpenOptions,
     access: Access,
     /// The program's functions, with lowercase names.
     functions: RefCell<Vec<Declaration>>,
@@ -53,7 +61,7 @@ impl Drop for Connection {
 
 impl Connection {
     /// Reads the credentials. Does not connect yet.
-    pub fn new(schema: SchemaCopy, marker: &Marker, is_readonly: bool) -> Result<Connection> {
+    pub fn new(schema: SchemaCopy, marker: &Marker, options: OpenOptions) -> Result<Connection> {
         let access = marker.access()?;
         let cluster =
             Cluster::new(marker.database.clone(), spares::take_client(&access).map_or_else(|| access.client(), Ok)?);
@@ -69,7 +77,7 @@ impl Connection {
             schema,
             values: ValueFactory::new()?,
             stream,
-            is_readonly,
+            options,
             access,
             functions: RefCell::default(),
             overrides: RefCell::default(),
@@ -136,8 +144,8 @@ impl Connection {
 
     /// Fails if this connection must not change the database.
     pub fn check_writable(&self) -> Result<()> {
-        if self.is_readonly {
-            return Err(Error::new(ffi::SQLITE_READONLY, "attempt to write a readonly database"));
+        if self.options.is_readonly {
+            return Err(Error::readonly());
         }
         // A function can be called for an attempt that is discarded, but its writes would stay.
         if self.stream.is_in_function.get() {
@@ -146,11 +154,8 @@ impl Connection {
         self.hooks.borrow().first().map_or(Ok(()), |hook| Err(Error::unsupported(&format!("writing with {hook}"))))
     }
 
-    /// Runs one of the program's statements on the cluster.
+    /// Runs one of the program's statements on the cluster, after [`crate::dispatch`] has admitted it.
     pub fn execute(&self, sql: &Sql, args: &[CallValue]) -> Result<Rows> {
-        if sql.info().may_write() {
-            self.check_writable()?;
-        }
         let was_in_transaction = !self.stream.is_autocommit();
         let outcome = self.execute_rounds(sql, args);
         let is_in_transaction = !self.stream.is_autocommit();

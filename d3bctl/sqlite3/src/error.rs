@@ -38,9 +38,18 @@ impl Error {
         Error::d3b(ffi::SQLITE_ERROR, format_args!("{feature} is not supported on a linked database"))
     }
 
+    /// Appends what the user can do about it.
+    pub fn with_hint(self, hint: &str) -> Error {
+        Error { message: format!("{} ({hint})", self.message), ..self }
+    }
+
     /// The cause of an error from the local SQLite.
     pub fn reason(&self) -> Option<Reason> {
         d3b::sql::message::reason(&self.message)
+    }
+
+    pub fn readonly() -> Error {
+        Error::new(ffi::SQLITE_READONLY, "attempt to write a readonly database")
     }
 
     pub fn interrupted() -> Error {
@@ -66,12 +75,15 @@ impl From<ApiError> for Error {
         });
         match (error.code, error.hint) {
             (Code::SqlError, _) if error.reason == Some(Reason::NoSuchCollation) => {
-                Error::d3b(code, format_args!("{} (a linked database cannot use custom collations)", error.detail))
+                Error::d3b(code, error.detail).with_hint(
+                    "a linked database cannot use custom collations; use BINARY, NOCASE or RTRIM, or sort by a function that \
+                     returns a sort key",
+                )
             }
             // Programs match on these messages.
             (Code::SqlError | Code::Constraint, _) => Error { code, message: error.detail, offset: error.offset },
             (Code::Busy, _) => Error::new(code, "database is locked"),
-            (_, Some(hint)) => Error::d3b(code, format_args!("{} ({hint})", error.detail)),
+            (_, Some(hint)) => Error::d3b(code, error.detail).with_hint(&hint),
             (_, None) => Error::d3b(code, error.detail),
         }
     }

@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `api` | The exported functions |
 //! | `connection`, `statement` | The state behind linked handles |
+//! | `dispatch` | The statements that the cluster cannot run alone, such as `VACUUM INTO` |
 //! | `spares` | The sockets and schemas that later connections reuse |
 //! | `local` | The real SQLite: loading it, values, the schema copy and user-defined functions |
 //! | `remote` | The Hrana stream: retries, transaction replay and result streaming |
@@ -19,6 +20,7 @@
 
 mod api;
 mod connection;
+mod dispatch;
 mod error;
 mod local;
 mod remote;

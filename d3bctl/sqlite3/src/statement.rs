@@ -12,6 +12,7 @@ use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
 
 use crate::connection::Connection;
+use crate::dispatch;
 use crate::error::{Error, Result};
 use crate::local::library::{find, real};
 use crate::local::prepared::{Prepared, string};
@@ -253,7 +254,7 @@ impl Statement {
                     return Err(error.clone());
                 }
                 let arguments = self.arguments.take();
-                let rows = connection.execute(&self.text, &arguments);
+                let rows = dispatch::execute(connection, &self.text, &arguments);
                 self.arguments.replace(arguments);
                 let rows = rows?;
                 self.confirm_columns(connection, &rows.columns)?;

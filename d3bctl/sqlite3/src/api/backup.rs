@@ -2,29 +2,22 @@
 //! are downloaded from a linked source and uploaded to a linked destination.
 
 use std::cell::Cell;
-use std::ffi::{CString, c_int, c_uint};
-use std::os::unix::ffi::OsStrExt as _;
+use std::ffi::{c_int, c_uint};
 use std::ptr::null_mut;
 use std::sync::Arc;
 
 use d3b::client::Body;
 use libsqlite3_sys as ffi;
-use tempfile::NamedTempFile;
 
 use super::connection::is_main;
 use super::handles::{Db, Handle, Locked, Shared, Stmt, Text, export, lookup, register, unregister};
 use super::statement::{finalize, prepare, store};
 use crate::error::{Error, Result};
+use crate::local::copy::LocalCopy;
 use crate::local::library::real;
-use crate::local::prepared::{PrivateDatabase, allocate, last_error};
+use crate::local::prepared::{allocate, last_error};
 
 type BackupHandle = *mut ffi::sqlite3_backup;
-
-/// A temporary file that takes the place of a linked database.
-struct LocalCopy {
-    db: PrivateDatabase,
-    file: NamedTempFile,
-}
 
 impl LocalCopy {
     /// Creates a copy that is empty, or current if `is_source`.
@@ -32,7 +25,7 @@ impl LocalCopy {
     /// # Safety
     ///
     /// `schema` must be NULL or a C string.
-    unsafe fn new(db: &Locked, schema: Text, is_source: bool) -> Result<LocalCopy> {
+    unsafe fn of(db: &Locked, schema: Text, is_source: bool) -> Result<LocalCopy> {
         // SAFETY: guaranteed by the caller.
         if !unsafe { is_main(schema) } {
             return Err(Error::unsupported("copying a database other than main"));
@@ -40,10 +33,7 @@ impl LocalCopy {
         if db.stream.has_written() || !is_source && !db.stream.is_autocommit() {
             return Err(Error::d3b(ffi::SQLITE_ERROR, "cannot copy a database during a transaction; commit it first"));
         }
-        let mut file = NamedTempFile::new().map_err(Error::io)?;
-        if is_source { db.stream.cluster.download(file.as_file_mut()) } else { db.check_writable() }?;
-        let path = CString::new(file.path().as_os_str().as_bytes()).map_err(Error::io)?;
-        Ok(LocalCopy { db: PrivateDatabase::open(&path)?, file })
+        LocalCopy::new(false, |file| if is_source { db.stream.cluster.download(file) } else { db.check_writable() })
     }
 
     fn upload(&self, db: &Locked) -> Result<()> {
@@ -107,7 +97,7 @@ export! {
     };
 
     fn sqlite3_serialize(handle: Db, schema: Text, size: *mut i64, flags: c_uint) -> *mut u8 = |db, _| {
-        let bytes = LocalCopy::new(&db, schema, true).and_then(|copy| std::fs::read(copy.file.path()).map_err(Error::io));
+        let bytes = LocalCopy::of(&db, schema, true).and_then(|copy| std::fs::read(copy.file.path()).map_err(Error::io));
         store(size, bytes.as_ref().map_or(-1, |bytes| bytes.len() as i64));
         let copy = bytes.as_ref().ok().filter(|_| flags & ffi::SQLITE_SERIALIZE_NOCOPY == 0).map(|bytes| allocate(bytes));
         db.report(bytes.map(drop));
@@ -122,8 +112,8 @@ unsafe fn start(to: Db, to_schema: Text, from: Db, from_schema: Text) -> Result<
     // SAFETY: the caller guarantees that both connections are open and both names are C strings. The local copies that
     // replace them stay open in the registry until the backup is finished.
     unsafe {
-        let target = to.state().map(|db| LocalCopy::new(&db, to_schema, false)).transpose()?;
-        let source = from.state().map(|db| LocalCopy::new(&db, from_schema, true)).transpose()?;
+        let target = to.state().map(|db| LocalCopy::of(&db, to_schema, false)).transpose()?;
+        let source = from.state().map(|db| LocalCopy::of(&db, from_schema, true)).transpose()?;
         let handle_of = |copy: &Option<LocalCopy>, own| copy.as_ref().map_or(own, |copy| copy.db.handle());
         let real_to = handle_of(&target, to);
         let pin = to.state().map(|db| prepare(&db, b"SELECT 1", Some(0))).transpose()?.map(|(pin, _)| pin);

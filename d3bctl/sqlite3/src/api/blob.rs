@@ -13,6 +13,7 @@ use libsqlite3_sys as ffi;
 
 use super::handles::{Db, Handle, Locked, Shared, Stmt, Text, export, lookup, register, unregister};
 use super::statement::{finalize, prepare, store};
+use crate::dispatch;
 use crate::error::{Error, Result};
 use crate::local::prepared::string;
 
@@ -126,7 +127,7 @@ impl Blob {
 
     fn write(&self, db: &Locked, offset: usize, data: &[u8]) -> Result<()> {
         if !self.is_writable {
-            return Err(Error::new(ffi::SQLITE_READONLY, "attempt to write a readonly database"));
+            return Err(Error::readonly());
         }
         let Blob { table, column, .. } = self;
         let old = format!("CAST({column} AS BLOB)");
@@ -138,7 +139,7 @@ impl Blob {
         let length = Value::Integer(self.bytes.borrow().len() as i64);
         let args =
             [Value::Integer(offset as i64), Value::Blob(data.to_vec()), Value::Integer(self.rowid.get()), length];
-        db.execute(&update.into(), &args.map(CallValue))?;
+        dispatch::execute(db, &update.into(), &args.map(CallValue))?;
         if db.stream.counters().changes == 0 {
             return Err(Error::new(ffi::SQLITE_ABORT, "query aborted"));
         }

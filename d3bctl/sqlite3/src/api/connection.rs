@@ -35,10 +35,10 @@ export! {
         if is_main(schema) { transaction_state(&db) } else { real() }
     };
     fn sqlite3_db_filename(handle: Db, schema: Text) -> Text = |db, real| {
-        if is_main(schema) { db.linked().path.0 } else { real() }
+        if is_main(schema) { db.linked().filename.0 } else { real() }
     };
     fn sqlite3_db_readonly(handle: Db, schema: Text) -> c_int = |db, real| {
-        if is_main(schema) { db.is_readonly.into() } else { real() }
+        if is_main(schema) { db.options.is_readonly.into() } else { real() }
     };
     fn sqlite3_table_column_metadata(
         handle: Db, schema: Text, table: Text, column: Text, decltype: Opaque, collation: Opaque, not_null: Opaque,
@@ -140,7 +140,7 @@ fn transaction_state(db: &Locked) -> c_int {
         true => ffi::SQLITE_TXN_NONE,
         false => db.linked().transaction_state.get(),
     };
-    let highest = if db.is_readonly { ffi::SQLITE_TXN_READ } else { ffi::SQLITE_TXN_WRITE };
+    let highest = if db.options.is_readonly { ffi::SQLITE_TXN_READ } else { ffi::SQLITE_TXN_WRITE };
     running_state(db).max(open).min(highest)
 }
 

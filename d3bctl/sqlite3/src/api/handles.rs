@@ -100,8 +100,7 @@ pub(super) struct Linked {
     pub connection: Connection,
     /// NULL if the program has disabled SQLite's mutexes.
     pub mutex: *mut ffi::sqlite3_mutex,
-    /// The marker's absolute path, or empty for a temporary database.
-    pub path: Filename,
+    pub filename: Filename,
     pub statements: RefCell<HashMap<Stmt, Rc<Statement>>>,
     pub status: Cell<Status>,
     /// The highest `SQLITE_TXN_*` state that a statement of the open transaction has needed.

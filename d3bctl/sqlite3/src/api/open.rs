@@ -17,7 +17,7 @@ use libsqlite3_sys as ffi;
 
 use super::forwarded::pass_temp_directory;
 use super::handles::{Db, Filename, Linked, Locked, Shared, Text, export, register, unregister, utf16};
-use crate::connection::Connection;
+use crate::connection::{Connection, OpenOptions};
 use crate::error::{Error, Result};
 use crate::local::library::real;
 use crate::local::prepared::string;
@@ -115,10 +115,12 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
             if HAS_AUTO_EXTENSION.load(Ordering::Relaxed) {
                 return Err(Error::unsupported("sqlite3_auto_extension"));
             }
+            let filename = Filename::new(&path);
+            let options = OpenOptions { path, is_readonly, accepts_uris: flags & ffi::SQLITE_OPEN_URI != 0 };
             let linked = Linked {
-                connection: Connection::new(SchemaCopy::new(*db), &marker, is_readonly)?,
+                connection: Connection::new(SchemaCopy::new(*db), &marker, options)?,
                 mutex: real!(sqlite3_db_mutex(*db)),
-                path: Filename::new(&path),
+                filename,
                 statements: RefCell::default(),
                 status: Cell::default(),
                 transaction_state: Cell::new(ffi::SQLITE_TXN_NONE),

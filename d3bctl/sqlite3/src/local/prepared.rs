@@ -167,9 +167,10 @@ impl Drop for Prepared {
 pub(crate) struct PrivateDatabase(*mut ffi::sqlite3);
 
 impl PrivateDatabase {
-    pub fn open(path: &CStr) -> Result<PrivateDatabase> {
+    /// `flags` are added to those for reading and writing.
+    pub fn open(path: &CStr, flags: c_int) -> Result<PrivateDatabase> {
         let mut db = PrivateDatabase(null_mut());
-        let flags = ffi::SQLITE_OPEN_READWRITE | ffi::SQLITE_OPEN_NOMUTEX;
+        let flags = flags | ffi::SQLITE_OPEN_READWRITE | ffi::SQLITE_OPEN_NOMUTEX;
         // SAFETY: the path is terminated.
         unsafe {
             match real!(sqlite3_open_v2(path.as_ptr(), &raw mut db.0, flags, std::ptr::null())) {
@@ -177,6 +178,12 @@ impl PrivateDatabase {
                 _ => Err(last_error(db.0)),
             }
         }
+    }
+
+    /// The statement must be dropped before the connection.
+    pub fn prepare(&self, sql: &str) -> Result<Prepared> {
+        // SAFETY: the connection is open, and `sqlite3_close` does not free it while it has statements.
+        unsafe { Prepared::new(self.0, sql.as_bytes(), 0) }.map(|(prepared, _)| prepared)
     }
 
     pub fn handle(&self) -> *mut ffi::sqlite3 {

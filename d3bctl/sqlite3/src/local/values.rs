@@ -35,16 +35,13 @@ pub(crate) struct ValueFactory {
 
 impl ValueFactory {
     pub fn new() -> Result<ValueFactory> {
-        let db = PrivateDatabase::open(c":memory:")?;
-        // SAFETY: the connection outlives the statement.
-        Ok(ValueFactory { select: unsafe { Prepared::new(db.handle(), b"SELECT ?", 0) }?.0, db })
+        let db = PrivateDatabase::open(c":memory:", 0)?;
+        Ok(ValueFactory { select: db.prepare("SELECT ?")?, db })
     }
 
     /// Whether SQLite has a built-in function with this name.
     pub fn is_built_in(&self, function: &str) -> bool {
-        let call = format!("SELECT {}()", quoted_name(function));
-        // SAFETY: the connection outlives the statement.
-        let prepared = unsafe { Prepared::new(self.db.handle(), call.as_bytes(), 0) };
+        let prepared = self.db.prepare(&format!("SELECT {}()", quoted_name(function)));
         !prepared.is_err_and(|error| error.reason() == Some(Reason::NoSuchFunction))
     }
 

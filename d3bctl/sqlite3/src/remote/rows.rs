@@ -1,5 +1,6 @@
 //! Decodes the response of a Hrana cursor.
 
+use std::collections::VecDeque;
 use std::io::{BufRead, ErrorKind};
 
 use d3b::client::ClientError;
@@ -103,29 +104,36 @@ pub(super) fn check_complete(body: &[u8]) -> Result<(), Failure> {
 #[derive(Default)]
 pub(crate) struct Rows {
     pub columns: Vec<Column>,
-    first: Option<Vec<Value>>,
+    /// The rows that precede those in `body`.
+    buffered: VecDeque<Vec<Value>>,
     /// `None` after the last row.
     body: Option<Box<dyn BufRead>>,
 }
 
 impl Rows {
-    /// Converts a result of the session, which has at most one row and no declared types.
-    pub(super) fn local(mut result: StatementResult) -> Rows {
-        let columns = result.columns.into_iter().map(|name| Column { name, decltype: None }).collect();
-        Rows { columns, first: result.rows.pop(), body: None }
+    /// A result that does not come from the cluster.
+    pub fn new(columns: Vec<String>, rows: Vec<Vec<Value>>) -> Rows {
+        let columns = columns.into_iter().map(|name| Column { name, decltype: None }).collect();
+        Rows { columns, buffered: rows.into(), body: None }
+    }
+
+    /// Converts a result of the session, which has no declared types.
+    pub(super) fn local(result: StatementResult) -> Rows {
+        Rows::new(result.columns, result.rows)
     }
 
     /// Reads up to the first row, so that a statement that fails earlier can be retried.
     pub(super) fn open(body: Box<dyn BufRead>, poll: Poll<'_>) -> Result<Rows, Failure> {
         let mut rows = Rows { body: Some(body), ..Rows::default() };
-        rows.first = rows.next(poll)?;
+        let first = rows.next(poll)?;
+        rows.buffered.extend(first);
         Ok(rows)
     }
 
     /// Returns the next row, or `None` at the end.
     pub fn next(&mut self, poll: Poll<'_>) -> Result<Option<Vec<Value>>, Failure> {
-        if let Some(first) = self.first.take() {
-            return Ok(Some(first));
+        if let Some(row) = self.buffered.pop_front() {
+            return Ok(Some(row));
         }
         while let Some(body) = &mut self.body {
             match read_line(body, poll)? {

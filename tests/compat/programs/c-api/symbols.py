@@ -150,9 +150,46 @@ def copies(db):
         run(memory, "CREATE TABLE restored(a)")
 
 
+def vacuum(db):
+    def into(db, expression, name):
+        """Returns the outcome, and the contents of the file."""
+        stmt = prepare(db, f"VACUUM {expression}")
+        api.bind_text(stmt, 1, name.encode(), -1, TRANSIENT)
+        outcome = api.step(stmt), api.finalize(stmt), api.errmsg(db)
+        contents = outcome[0] == DONE and table(out(api.open, name.encode()), "SELECT id, hex(v) FROM t")
+        Path(name).unlink(missing_ok=True)
+        return outcome, contents
+
+    expressions = ["'copy.db'", "?;", "(SELECT 'copy' FROM t) || '.db'", "'file:' || :name || '?mode=rwc'", "NULL", "1", "'missing/copy.db'"]
+    for expression in expressions:
+        yield into(db, f"INTO {expression}", "copy.db")
+    yield into(db, "main INTO ?", "copy.db"), run(db, "VACUUM temp INTO 'copy.db'"), Path("copy.db").exists()
+    for contents in [b"", b"other data" * 100, Path("serialized.db").read_bytes()]:
+        Path("copy.db").write_bytes(contents)
+        yield into(db, "INTO ?", "copy.db")
+    for before, after in ("BEGIN", "ROLLBACK"), ("PRAGMA query_only = 1", "PRAGMA query_only = 0"):
+        yield run(db, before), into(db, "INTO ?", "copy.db"), run(db, after)
+    readonly = out(api.open_v2, api.db_filename(db, b"main"), after=[1, None])
+    result = into(readonly, "INTO ?", "copy.db")
+    assert result[1], result
+    yield result, run(readonly, "VACUUM"), api.close(readonly)
+
+
+def locks(db):
+    """A read-only connection takes no write lock, and a timeout replaces a busy handler."""
+    path = api.db_filename(db, b"main")
+    readonly = out(api.open_v2, path, after=[1, None])
+    other = out(api.open, path)
+    calls = []
+    handler = CFUNCTYPE(c_int)(lambda: calls.append(1) or 0)
+    yield run(readonly, "BEGIN IMMEDIATE"), api.busy_timeout(db, 0), run(db, "BEGIN IMMEDIATE"), run(readonly, "COMMIT")
+    yield api.busy_handler(other, handler, None), run(other, "PRAGMA busy_timeout = 1"), run(other, "DELETE FROM t"), calls
+    yield run(db, "ROLLBACK"), api.close(readonly), api.close(other)
+
+
 def observe(path):
     db = out(api.open_v2, path, after=[6, None])
-    results = [repr(result) for part in [statements, text, state, callbacks, copies] for result in part(db)]
+    results = [repr(result) for part in [statements, text, state, callbacks, copies, vacuum, locks] for result in part(db)]
     return [*results, api.db_filename(db, b"main").endswith(path), api.close_v2(db)]
 
 
@@ -189,7 +226,8 @@ def check_refusals():
         assert f"sqlite3_{hook} is not supported".encode() in run(db, "DELETE FROM t")[1]
         getattr(api, hook)(db, None, None)
     api.create_collation(db, b"own", 1, None, callback)
-    assert b"custom collations" in run(db, "SELECT v FROM t ORDER BY v COLLATE own")[1]
+    assert re.search(b"custom collations; use .* a sort key", run(db, "SELECT v FROM t ORDER BY v COLLATE own")[1])
+    assert re.search(b"^d3b: ATTACH .* its own connection", run(db, "ATTACH 'plain.db' AS other")[1])
     assert table(db, "SELECT count(*) FROM t")[1] == b"2"
 
 
