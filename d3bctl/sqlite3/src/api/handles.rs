@@ -103,6 +103,8 @@ pub(super) struct Linked {
     pub filename: Filename,
     pub statements: RefCell<HashMap<Stmt, Rc<Statement>>>,
     pub status: Cell<Status>,
+    /// See `sqlite3_extended_result_codes`.
+    pub has_extended_codes: Cell<bool>,
     /// The highest `SQLITE_TXN_*` state that a statement of the open transaction has needed.
     pub transaction_state: Cell<c_int>,
     pub tracing: Cell<Tracing>,
@@ -143,8 +145,11 @@ impl Locked {
     /// Sets or clears the connection's error, and returns the result code.
     pub fn report(&self, result: Result<()>) -> c_int {
         let failed = |error: &Error| Status { code: error.code, offset: error.offset };
-        self.linked().status.set(result.as_ref().err().map(failed).unwrap_or_default());
-        self.schema.report(result)
+        let status = result.as_ref().err().map(failed).unwrap_or_default();
+        self.linked().status.set(status);
+        // After `sqlite3_close_v2`, the handle can no longer store an error, so its result code is not reliable.
+        self.schema.report(result);
+        if self.linked().has_extended_codes.get() { status.code } else { status.code & 0xff }
     }
 
     /// Reports `SQLITE_ROW` or `SQLITE_DONE`, and returns it.

@@ -123,6 +123,7 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
                 filename,
                 statements: RefCell::default(),
                 status: Cell::default(),
+                has_extended_codes: Cell::new(flags & ffi::SQLITE_OPEN_EXRESCODE != 0),
                 transaction_state: Cell::new(ffi::SQLITE_TXN_NONE),
                 tracing: Cell::default(),
                 is_closed: Cell::new(false),

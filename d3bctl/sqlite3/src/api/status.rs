@@ -51,6 +51,10 @@ static ROW_MESSAGE: &[u16] = &wide(b"another row available\0");
 static DONE_MESSAGE: &[u16] = &wide(b"no more rows available\0");
 
 export! {
+    fn sqlite3_extended_result_codes(handle: Db, is_on: c_int) -> c_int = |db, real| {
+        db.linked().has_extended_codes.set(is_on != 0);
+        real()
+    };
     fn sqlite3_errcode(handle: Db) -> c_int = |db, real| stepped(&db).unwrap_or_else(real);
     fn sqlite3_extended_errcode(handle: Db) -> c_int = |db, real| stepped(&db).unwrap_or_else(real);
     fn sqlite3_errmsg(handle: Db) -> Text = |db, real| stepped(&db).map_or_else(real, |code| real!(sqlite3_errstr(code)));
