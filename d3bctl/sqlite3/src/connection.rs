@@ -7,21 +7,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::functions::{CallValue, Declaration, Functions};
-use d3b::marker::{Access, Marker};
-use d3b::sql::Sql;
+use d3b::marker::Marker;
+use d3b::sql::{self, Sql, StatementInfo};
 use d3b::{ApiError, Code, Reason, Value};
 
 use crate::error::{Error, Result};
 use crate::local::functions;
-use crate::local::schema::{SchemaCopy, SchemaObject, called_functions};
+use crate::local::schema::{SchemaCopy, SchemaImage, SchemaObject, called_functions};
 use crate::local::values::ValueFactory;
 use crate::remote::cluster::Cluster;
+use crate::remote::inserts::Inserts;
 use crate::remote::rows::{Failure, Rows};
 use crate::remote::stream::{Stmt, Stream};
 use crate::spares;
 
 /// How often a statement starts over because the transaction between its rounds of function calls was lost.
 const RESTARTS_MAX: u32 = 3;
+/// After this many consecutive runs of an `INSERT`, a request is worth finding out whether they can be queued.
+const REPEATS_MIN: u32 = 4;
 
 pub(crate) type BusyHandler = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
 pub(crate) type ProgressHandler = unsafe extern "C" fn(*mut c_void) -> c_int;
@@ -35,12 +38,23 @@ pub(crate) struct OpenOptions {
     pub accepts_uris: bool,
 }
 
+/// Whether the schema copy started as an image that another connection had confirmed.
+#[derive(Clone)]
+enum Assumption {
+    /// It did not, or the image has proved to be current.
+    None,
+    Unconfirmed(Arc<SchemaImage>),
+    Outdated,
+}
+
 pub(crate) struct Connection {
     pub schema: SchemaCopy,
     pub values: ValueFactory,
     pub stream: Stream,
     pub options: OpenOptions,
-    access: Access,
+    assumption: RefCell<Assumption>,
+    /// The open transaction's last statement, and how often it has succeeded in a row.
+    repeats: RefCell<Option<(Sql, u32)>>,
     /// The program's functions, with lowercase names.
     functions: RefCell<Vec<Declaration>>,
     /// Those that replace a built-in function.
@@ -53,18 +67,10 @@ pub(crate) struct Connection {
     pub is_interrupted: AtomicBool,
 }
 
-impl Drop for Connection {
-    fn drop(&mut self) {
-        spares::put_client(self.access.clone(), self.stream.cluster.client());
-    }
-}
-
 impl Connection {
     /// Reads the credentials. Does not connect yet.
     pub fn new(schema: SchemaCopy, marker: &Marker, options: OpenOptions) -> Result<Connection> {
-        let access = marker.access()?;
-        let cluster =
-            Cluster::new(marker.database.clone(), spares::take_client(&access).map_or_else(|| access.client(), Ok)?);
+        let cluster = Cluster::new(marker)?;
         functions::install(&schema);
         let foreign_keys = schema.prepare("PRAGMA foreign_keys")?;
         foreign_keys.step()?;
@@ -78,7 +84,8 @@ impl Connection {
             values: ValueFactory::new()?,
             stream,
             options,
-            access,
+            assumption: RefCell::new(Assumption::None),
+            repeats: RefCell::default(),
             functions: RefCell::default(),
             overrides: RefCell::default(),
             busy_handler: Cell::new(None),
@@ -116,22 +123,70 @@ impl Connection {
         self.is_interrupted.load(Ordering::Relaxed) || self.progress_handler.get().is_some_and(handler_stops)
     }
 
+    /// Makes the schema copy ready to prepare a statement. Returns whether it has just been compared with the cluster's.
+    pub fn ready_schema(&self) -> Result<bool> {
+        let Cluster { access, database, .. } = &self.stream.cluster;
+        if let Some(image) = self.schema.is_blank().then(|| spares::lock().recent_image(access, database)).flatten() {
+            self.schema.load(&image)?;
+            self.assumption.replace(Assumption::Unconfirmed(image));
+        }
+        // The cluster corrects everything else when the statement runs.
+        let needs_exact = |image: &SchemaImage| {
+            self.schema.has_authorizer() || image.has_views() && !self.overrides.borrow().is_empty()
+        };
+        let is_doubtful = matches!(&*self.assumption.borrow(), Assumption::Unconfirmed(image) if needs_exact(image));
+        if !self.schema.is_stale.get() && !is_doubtful {
+            return Ok(false);
+        }
+        self.refresh_schema().map(|()| true)
+    }
+
+    /// Whether the schema copy has never been compared with the cluster's.
+    pub fn is_schema_assumed(&self) -> bool {
+        matches!(*self.assumption.borrow(), Assumption::Unconfirmed(_))
+    }
+
+    /// Whether the statements that were prepared on an assumed schema have the right one.
+    pub fn confirm_assumption(&self) -> bool {
+        if self.is_schema_assumed() {
+            let _ = self.refresh_schema();
+        }
+        !matches!(*self.assumption.borrow(), Assumption::Outdated)
+    }
+
+    /// Records that the cluster's schema has changed, for this connection and for later ones.
+    pub fn invalidate_schema(&self) {
+        self.schema.is_stale.set(true);
+        if self.is_schema_assumed() {
+            self.assumption.replace(Assumption::Outdated);
+        }
+        spares::lock().doubt_images(&self.stream.cluster.database);
+    }
+
     /// Fetches the cluster's schema.
     pub fn refresh_schema(&self) -> Result<()> {
+        let Cluster { access, database, .. } = &self.stream.cluster;
         let is_first = self.schema.is_blank();
-        let database = &self.stream.cluster.database;
-        if is_first
-            && let Some(image) = spares::find_image(database)
-            && image.is_current(&self.query(&self.schema.digest_query())?)
-        {
-            spares::put_image(database, Arc::clone(&image));
-            return self.schema.load(&image);
+        let assumption = self.assumption.borrow().clone();
+        let image = match assumption {
+            Assumption::Unconfirmed(image) => Some(image),
+            _ => is_first.then(|| spares::lock().likely_image(access, database)).flatten(),
+        };
+        if let Some(image) = image {
+            if image.is_current(&self.query(&self.schema.digest_query())?) {
+                spares::lock().put_image(access, database, Arc::clone(&image));
+                self.assumption.replace(Assumption::None);
+                return if is_first { self.schema.load(&image) } else { Ok(()) };
+            }
+            self.invalidate_schema();
         }
         let objects: Vec<_> =
             self.query(&self.schema.objects_query())?.into_iter().filter_map(SchemaObject::from_row).collect();
-        self.schema.update(&objects, self.stream.has_written())?;
+        let has_changed = self.schema.update(&objects, self.stream.has_written())?;
         if is_first && let Some(image) = self.schema.image(objects) {
-            spares::put_image(database, Arc::new(image));
+            spares::lock().put_image(access, database, Arc::new(image));
+        } else if has_changed {
+            spares::lock().doubt_images(database);
         }
         Ok(())
     }
@@ -157,14 +212,51 @@ impl Connection {
     /// Runs one of the program's statements on the cluster, after [`crate::dispatch`] has admitted it.
     pub fn execute(&self, sql: &Sql, args: &[CallValue]) -> Result<Rows> {
         let was_in_transaction = !self.stream.is_autocommit();
-        let outcome = self.execute_rounds(sql, args);
+        let repeats = self.repeats.take().filter(|(last, _)| last == sql).map_or(0, |(_, count)| count);
+        let outcome = self.plan_inserts(sql, repeats).and_then(|()| self.execute_rounds(sql, args));
         let is_in_transaction = !self.stream.is_autocommit();
         match &outcome {
-            Ok(_) => self.schema.follow(sql, is_in_transaction),
+            Ok(_) => {
+                self.repeats.replace(is_in_transaction.then(|| (sql.clone(), repeats.saturating_add(1))));
+                self.follow(sql, is_in_transaction);
+            }
             Err(_) if was_in_transaction && !is_in_transaction => self.schema.follow_rollback(),
             Err(_) => {}
         }
         outcome
+    }
+
+    /// Follows a statement that has succeeded.
+    fn follow(&self, sql: &Sql, is_in_transaction: bool) {
+        if !self.schema.follow(sql, is_in_transaction) {
+            return;
+        }
+        if self.is_schema_assumed() {
+            self.invalidate_schema();
+        } else {
+            spares::lock().doubt_images(&self.stream.cluster.database);
+        }
+    }
+
+    /// Lets the stream queue the next runs of an `INSERT` that has succeeded `repeats` times, if nothing but a limit or an outage
+    /// can make them fail. The write lock keeps the schema from changing.
+    fn plan_inserts(&self, sql: &Sql, repeats: u32) -> Result<()> {
+        let is_due = repeats >= REPEATS_MIN && repeats.is_power_of_two() && *sql.info() == StatementInfo::Insert;
+        if !is_due || self.stream.is_queuing() || self.stream.is_concurrent() || !self.stream.has_written() {
+            return Ok(());
+        }
+        let Some(mut inserts) = Inserts::parse(sql) else { return Ok(()) };
+        let Some(accepts_null) = self.schema.check_plain_insert(sql) else { return Ok(()) };
+        let query = self.schema.definitions_query(&inserts.table);
+        let definitions = self.schema.rows(&query)?;
+        // The copy may have compiled the statement without foreign keys.
+        let has_keys =
+            |value: &Value| matches!(value, Value::Text(sql) if sql::tokens(sql).any(|it| it.is("REFERENCES")));
+        if !definitions.iter().flatten().any(has_keys) && self.query(&query)? == definitions {
+            inserts.accepts_null = accepts_null;
+            self.stream.start_queuing(inserts);
+        }
+        Ok(())
     }
 
     /// Repeats a statement until the cluster has the results of all its function calls, and the write lock.

@@ -73,6 +73,8 @@ pub(crate) struct Statement {
     columns: RefCell<Option<ColumnOverride>>,
     /// Whether the columns come from a `*`, and the cluster has not confirmed them yet.
     is_unconfirmed: Cell<bool>,
+    /// Likewise for all columns, if they come from an assumed schema.
+    is_assumed: Cell<bool>,
     run: RefCell<Option<Run>>,
     /// When the current execution started.
     pub started: Cell<Option<Instant>>,
@@ -86,15 +88,12 @@ impl Statement {
     /// `text` should include its terminator. Otherwise SQLite copies it, and applies its length limit to all statements together.
     pub fn prepare(connection: &Connection, text: &[u8], flags: PrepareFlags) -> Result<(Option<Statement>, usize)> {
         let schema = &connection.schema;
-        let was_stale = schema.is_stale.get();
-        if was_stale {
-            connection.refresh_schema()?;
-        }
+        let is_current = connection.ready_schema()?;
         let mut prepared = Self::prepare_locally(connection, text, flags);
         let is_about_schema = |error: &Error| {
             error.code == ffi::SQLITE_ERROR && !matches!(error.reason(), Some(Reason::NoSuchFunction | Reason::Syntax))
         };
-        if !was_stale && prepared.as_ref().is_err_and(is_about_schema) {
+        if !is_current && prepared.as_ref().is_err_and(is_about_schema) {
             connection.refresh_schema()?;
             prepared = Self::prepare_locally(connection, text, flags);
         }
@@ -133,7 +132,9 @@ impl Statement {
             // Most PRAGMAs take effect when they are prepared, and this one would freeze the copy.
             let _ = schema.execute("PRAGMA query_only=0");
         }
-        Ok((Some(Statement::new(prepared.into_handle(), sql, flags, None)), used))
+        let statement = Statement::new(prepared.into_handle(), sql, flags, None);
+        statement.is_assumed.set(connection.is_schema_assumed() && statement.text.info().is_data());
+        Ok((Some(statement), used))
     }
 
     fn prepare_remotely(
@@ -184,6 +185,7 @@ impl Statement {
             handle,
             sql: CString::new(sql.as_str()).unwrap_or_default(),
             is_unconfirmed: Cell::new(description.is_none() && expands_star(&sql)),
+            is_assumed: Cell::new(false),
             text: sql,
             flags,
             description,
@@ -299,6 +301,7 @@ impl Statement {
     /// Adopts the cluster's result columns if the handle has others.
     fn confirm_columns(&self, connection: &Connection, columns: &[Column]) -> Result<()> {
         self.is_unconfirmed.set(false);
+        self.is_assumed.set(false);
         let is_equal = match &*self.columns.borrow() {
             Some(current) => current.columns == columns,
             // SAFETY: the handle is valid.
@@ -309,7 +312,7 @@ impl Statement {
             let current = self.text.info().is_data().then(|| connection.schema.prepare(&self.text).ok()).flatten();
             self.columns.replace(Some(ColumnOverride::new(connection, columns.to_vec(), current)?));
             if self.description.is_none() && expands_star(&self.text) {
-                connection.schema.is_stale.set(true);
+                connection.invalidate_schema();
             }
         }
         Ok(())
@@ -319,7 +322,7 @@ impl Statement {
     pub fn read_override<T>(&self, connection: &Connection, read: impl FnOnce(&[ColumnMetadata]) -> T) -> Option<T> {
         // Some drivers label all rows with the names that they read before the first step. Another client may have altered
         // the table since the schema was copied.
-        if self.is_unconfirmed.replace(false)
+        if (self.is_unconfirmed.replace(false) || self.is_assumed.replace(false) && !connection.confirm_assumption())
             && let Ok(description) = connection.stream.describe(&self.text)
         {
             let _ = self.confirm_columns(connection, &description.cols);

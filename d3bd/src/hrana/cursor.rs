@@ -4,7 +4,8 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::{ApiError, DatabaseName};
+use d3b::session::StreamState;
+use d3b::{ApiError, DatabaseName, ResultParts, Statement};
 use d3b_replica::{Executed, Level};
 use futures_util::StreamExt as _;
 use warp::reply::Response;
@@ -40,14 +41,22 @@ pub(crate) async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<R
         stream.time_zone = body.time_zone.as_deref().map(decode::time_zone).transpose()?;
     }
     let steps = steps::from_batch(&mut stream, body.batch).await?;
-    if dialect == Dialect::Extended
-        && let Some(key) = ctx.idempotency_key()?
-    {
-        if steps.len() != 1 {
-            return Err(bad_request(format!("an idempotency key covers one statement, not {}", steps.len())));
-        }
-        stream.request = Some((key, request_digest(&[b"cursor", ctx.json.get().map_or(&[], |body| body)])));
+    let key = if dialect == Dialect::Extended { ctx.idempotency_key()? } else { None };
+    if key.is_some() && steps.len() != 1 {
+        return Err(bad_request(format!("an idempotency key covers one statement, not {}", steps.len())));
     }
+    if dialect == Dialect::Extended && body.begin {
+        let form = Encoding::Entries(dialect).form(0, ResultParts::NOTHING);
+        // The error comes with a baton, because it may have ended the stream.
+        if let Err(error) = Box::pin(stream.run(Statement::new("BEGIN"), None, form)).await {
+            let state = json_line(&StreamState { has_failed_to_begin: true, ..stream.extended_state() });
+            return Ok(respond(
+                dialect.cursor_type(),
+                [state, Error::new(&error, dialect).step_entry(0, dialect)].concat(),
+            ));
+        }
+    }
+    stream.request = key.map(|key| (key, request_digest(&[b"cursor", ctx.json.get().map_or(&[], |body| body)])));
     let no_memory = Memory::new(&ctx.shared.body_memory, ctx.caller.client());
     let body = std::mem::replace(&mut ctx.body_memory, no_memory);
     let last = last_to_run(&mut stream, &steps, 0).await;

@@ -72,6 +72,7 @@ pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody> {
     Ok(CursorBody {
         baton: message.text(1)?,
         settings: None,
+        begin: false,
         time_zone: None,
         batch: batch(message.bytes(2).unwrap_or_default(), &ItemCount::default())?,
     })

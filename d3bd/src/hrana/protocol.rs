@@ -48,6 +48,9 @@ pub(super) struct CursorBody {
     pub baton: Option<String>,
     /// An extension for the drop-in library: PRAGMAs that assign session settings before the batch runs.
     pub settings: Option<String>,
+    /// Likewise: whether a deferred `BEGIN` runs after those.
+    #[serde(default)]
+    pub begin: bool,
     /// Likewise: the rules of the program's time zone, in base64.
     pub time_zone: Option<String>,
     pub batch: HranaBatch,

@@ -217,6 +217,7 @@ impl Stream {
         StreamState {
             baton: Some(self.baton()),
             is_autocommit: self.is_autocommit(),
+            has_failed_to_begin: false,
             counters: self.counters(),
             transaction: transaction.map(|transaction| StreamTransaction {
                 id: transaction.id.to_string(),

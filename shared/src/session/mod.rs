@@ -54,12 +54,15 @@ pub const KEEP_ALIVE_INTERVAL: std::time::Duration = std::time::Duration::from_s
 pub const KEEP_ALIVE_HEADER: &str = "d3b-keep-alive";
 
 /// What a Hrana stream reports to the drop-in library about its session, in the first line of a cursor's response.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct StreamState {
     /// The baton for the next request, or `None` before the first.
     pub baton: Option<String>,
     /// Whether the client has no open transaction.
     pub is_autocommit: bool,
+    /// Whether the error is that of the `BEGIN` before the statement, which has therefore not run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed_to_begin: bool,
     /// See [`Session::counters`].
     pub counters: Counters,
     /// The client's transaction, or that of a statement which waits for the client's functions.

@@ -39,8 +39,9 @@ impl LocalCopy {
     fn upload(&self, db: &Locked) -> Result<()> {
         let file = self.file.reopen().map_err(Error::io)?;
         let length = file.metadata().map_err(Error::io)?.len();
-        db.schema.is_stale.set(true);
-        db.stream.cluster.upload(Body::file(file, length))?;
+        let uploaded = db.stream.cluster.upload(Body::file(file, length));
+        db.invalidate_schema();
+        uploaded?;
         // The replacement has ended this connection's own stream. This query takes that error, and starts the next stream.
         drop(db.query("SELECT 1"));
         Ok(())

@@ -140,7 +140,7 @@ impl Blob {
         let args =
             [Value::Integer(offset as i64), Value::Blob(data.to_vec()), Value::Integer(self.rowid.get()), length];
         dispatch::execute(db, &update.into(), &args.map(CallValue))?;
-        if db.stream.counters().changes == 0 {
+        if db.stream.changes().0 == 0 {
             return Err(Error::new(ffi::SQLITE_ABORT, "query aborted"));
         }
         self.bytes.borrow_mut()[offset..][..data.len()].copy_from_slice(data);

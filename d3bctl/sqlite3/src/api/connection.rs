@@ -18,15 +18,15 @@ use crate::local::schema::Authorizer;
 type Opaque = *mut c_void;
 
 export! {
-    fn sqlite3_changes(handle: Db) -> c_int = |db, _| db.stream.counters().changes as c_int;
-    fn sqlite3_changes64(handle: Db) -> i64 = |db, _| db.stream.counters().changes;
-    fn sqlite3_total_changes(handle: Db) -> c_int = |db, _| db.stream.counters().total_changes as c_int;
-    fn sqlite3_total_changes64(handle: Db) -> i64 = |db, _| db.stream.counters().total_changes;
+    fn sqlite3_changes(handle: Db) -> c_int = |db, _| db.stream.changes().0 as c_int;
+    fn sqlite3_changes64(handle: Db) -> i64 = |db, _| db.stream.changes().0;
+    fn sqlite3_total_changes(handle: Db) -> c_int = |db, _| db.stream.changes().1 as c_int;
+    fn sqlite3_total_changes64(handle: Db) -> i64 = |db, _| db.stream.changes().1;
     fn sqlite3_last_insert_rowid(handle: Db) -> i64 = |db, _| {
-        db.linked().rowid_override.get().map_or(db.stream.counters().last_insert_rowid, |(set, _)| set)
+        db.linked().rowid_override.get().map_or_else(|| db.stream.last_insert_rowid(), |(set, _)| set)
     };
     fn sqlite3_set_last_insert_rowid(handle: Db, rowid: i64) -> () = |db, _| {
-        db.linked().rowid_override.set(Some((rowid, db.stream.counters().last_insert_rowid)));
+        db.linked().rowid_override.set(Some((rowid, db.stream.last_insert_rowid())));
     };
     fn sqlite3_get_autocommit(handle: Db) -> c_int = |db, _| {
         (db.stream.is_autocommit() && !db.stream.has_unsettled_commit()).into()

@@ -17,6 +17,7 @@ use super::status::Status;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::local::library::real;
+use crate::spares::{self, Spares};
 use crate::statement::Statement;
 
 pub(super) type Db = *mut ffi::sqlite3;
@@ -31,13 +32,13 @@ static REGISTRY: Mutex<Registry> = Mutex::new(BTreeMap::new());
 static IS_USED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    static HELD_ACROSS_FORK: Cell<Option<MutexGuard<'static, Registry>>> = const { Cell::new(None) };
+    static HELD_ACROSS_FORK: Cell<Option<(MutexGuard<'static, Registry>, MutexGuard<'static, Spares>)>> = const { Cell::new(None) };
 }
 
-/// Keeps a child process from inheriting the registry's lock from a thread that it does not have.
+/// Keeps a child process from inheriting a global lock from a thread that it does not have.
 pub(super) fn install_fork_handlers() {
     extern "C" fn before() {
-        let _ = HELD_ACROSS_FORK.try_with(|held| held.set(Some(lock(&REGISTRY))));
+        let _ = HELD_ACROSS_FORK.try_with(|held| held.set(Some((lock(&REGISTRY), spares::lock()))));
     }
     extern "C" fn after() {
         let _ = HELD_ACROSS_FORK.try_with(Cell::take);

@@ -183,10 +183,6 @@ fn cannot_open(cause: impl std::fmt::Display) -> Error {
     Error::d3b(ffi::SQLITE_CANTOPEN, cause)
 }
 
-fn cluster_of(marker: &Marker) -> Result<Cluster> {
-    Ok(Cluster::new(marker.database.clone(), marker.access()?.client()?))
-}
-
 fn create_database(prefix: &str) -> Result<Marker> {
     let endpoints = std::env::var("D3B_ENDPOINTS").map_err(|_| cannot_open("D3B_LINK_ALL requires D3B_ENDPOINTS"))?;
     let marker = Marker {
@@ -194,7 +190,7 @@ fn create_database(prefix: &str) -> Result<Marker> {
         endpoints: endpoints.split(',').map(str::to_owned).collect(),
         ca_file: None,
     };
-    cluster_of(&marker)?.upload(Body::default())?;
+    Cluster::new(&marker)?.upload(Body::default())?;
     Ok(marker)
 }
 
@@ -222,7 +218,7 @@ impl TemporaryDatabase {
 impl Drop for TemporaryDatabase {
     fn drop(&mut self) {
         if self.process == std::process::id() {
-            let _ = cluster_of(&self.marker).and_then(|cluster| cluster.delete());
+            let _ = Cluster::new(&self.marker).and_then(|cluster| cluster.delete());
         }
     }
 }

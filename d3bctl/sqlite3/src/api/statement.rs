@@ -323,8 +323,7 @@ fn step(it: &LockedStatement) -> Result<bool> {
 /// Updates what the connection reports, after the first step of a statement.
 fn follow_start(it: &LockedStatement, was_autocommit: bool, has_succeeded: bool) {
     let linked = it.db.linked();
-    let rowid = it.db.stream.counters().last_insert_rowid;
-    linked.rowid_override.update(|set| set.filter(|(_, replaced)| *replaced == rowid));
+    linked.rowid_override.update(|set| set.filter(|(_, replaced)| *replaced == it.db.stream.last_insert_rowid()));
     if it.db.stream.is_autocommit() {
         return;
     }

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::ffi::{c_char, c_int, c_void};
 use std::ptr::null_mut;
 
-use d3b::sql::{self, Sql, StatementInfo, TokenKind, TransactionControl, quoted_name};
+use d3b::sql::{self, Sql, StatementInfo, TokenKind, TransactionControl, quoted_name, quoted_text};
 use d3b::{Digest, Value};
 use libsqlite3_sys as ffi;
 
@@ -18,6 +18,11 @@ use crate::error::{Error, Result};
 
 pub(crate) type Authorizer =
     unsafe extern "C" fn(*mut c_void, c_int, *const c_char, *const c_char, *const c_char, *const c_char) -> c_int;
+
+/// The [opcodes](https://sqlite.org/opcode.html) of an `INSERT` that cannot fail, skip its row or return one.
+const PLAIN_OPCODES: &str = "\
+    Affinity Blob Close Copy Goto IdxInsert Init Insert Int64 IntCopy Integer MakeRecord NewRowid Noop Null OpenWrite Real \
+    RealAffinity ReleaseReg SCopy SoftNull String8 TableLock Transaction Variable";
 
 /// A row of [`SchemaCopy::objects_query`].
 #[derive(PartialEq, Eq, Hash)]
@@ -57,6 +62,10 @@ impl SchemaImage {
     /// Whether it has the schema for which [`SchemaCopy::digest_query`] has returned these rows.
     pub fn is_current(&self, rows: &[Vec<Value>]) -> bool {
         rows == [[Value::Blob(self.digest.0.to_vec())]]
+    }
+
+    pub fn has_views(&self) -> bool {
+        self.objects.iter().any(|object| object.kind == "view")
     }
 }
 
@@ -165,12 +174,12 @@ impl SchemaCopy {
     /// Lists the objects that [`SchemaCopy::update`] compares.
     pub fn objects_query(&self) -> String {
         let temporary = if self.has_temporary.get() {
-            "UNION ALL SELECT 'temp', type, name, sql FROM sqlite_temp_master"
+            "UNION ALL SELECT 'temp', type, name, sql, tbl_name FROM sqlite_temp_master"
         } else {
             ""
         };
         format!(
-            "SELECT * FROM (SELECT 'main' AS owner, type, name, sql FROM main.sqlite_master {temporary}) \
+            "SELECT * FROM (SELECT 'main' AS owner, type, name, sql, tbl_name FROM main.sqlite_master {temporary}) \
              WHERE sql NOT NULL AND name NOT GLOB 'sqlite_*'"
         )
     }
@@ -178,6 +187,43 @@ impl SchemaCopy {
     /// Hashes the definitions of those objects.
     pub fn digest_query(&self) -> String {
         format!("SELECT sha256(group_concat(sql, ';')) FROM ({})", self.objects_query())
+    }
+
+    /// Lists the definitions of a table, with its indexes and triggers.
+    pub fn definitions_query(&self, table: &str) -> String {
+        let objects = self.objects_query();
+        format!(
+            "SELECT owner, sql FROM ({objects}) WHERE tbl_name = {} COLLATE NOCASE ORDER BY 1, 2",
+            quoted_text(table)
+        )
+    }
+
+    /// Returns `None` unless an `INSERT` adds exactly one row, whatever its arguments are apart from NULL. Otherwise returns whether
+    /// they may be NULL too.
+    pub fn check_plain_insert(&self, sql: &Sql) -> Option<bool> {
+        let mut accepts_null = true;
+        for instruction in self.rows(&format!("EXPLAIN {}", sql.as_str())).ok()? {
+            let [_, Value::Text(opcode), code, ..] = &instruction[..] else { return None };
+            match opcode.as_str() {
+                "HaltIfNull" => accepts_null = false,
+                "Halt" if *code == Value::Integer(0) => {}
+                _ if PLAIN_OPCODES.split(' ').any(|plain| plain == opcode) => {}
+                _ => return None,
+            }
+        }
+        Some(accepts_null)
+    }
+
+    /// Runs one of the library's own queries on the copy.
+    pub fn rows(&self, sql: &str) -> Result<Vec<Vec<Value>>> {
+        let query = self.prepare(sql)?;
+        // SAFETY: the statement is valid.
+        let width = unsafe { real!(sqlite3_column_count(query.handle())) };
+        let mut rows = Vec::new();
+        while query.step()? {
+            rows.push((0..width).map(|column| query.value(column)).collect());
+        }
+        Ok(rows)
     }
 
     pub fn is_blank(&self) -> bool {
@@ -221,22 +267,19 @@ impl SchemaCopy {
     }
 
     fn objects(&self) -> Result<Vec<SchemaObject>> {
-        let query = self.prepare(&self.objects_query())?;
-        let mut objects = Vec::new();
-        while query.step()? {
-            objects.extend(SchemaObject::from_row((0..4).map(|column| query.value(column)).collect()));
-        }
-        Ok(objects)
+        Ok(self.rows(&self.objects_query())?.into_iter().filter_map(SchemaObject::from_row).collect())
     }
 
-    /// Makes the copy equal to the cluster's schema. Skips objects that the local SQLite cannot create.
-    pub fn update(&self, current: &[SchemaObject], is_provisional: bool) -> Result<()> {
+    /// Makes the copy equal to the cluster's schema. Skips objects that the local SQLite cannot create. Returns whether
+    /// they differed.
+    pub fn update(&self, current: &[SchemaObject], is_provisional: bool) -> Result<bool> {
         if self.is_blank.replace(false) {
             // Each table and index has a page.
             self.execute("PRAGMA page_size=512")?;
         }
         let wanted: HashSet<_> = current.iter().collect();
-        for outdated in self.objects()?.iter().filter(|object| !wanted.contains(object)) {
+        let before = self.objects()?;
+        for outdated in before.iter().filter(|object| !wanted.contains(object)) {
             let _ =
                 self.execute(&format!("DROP {} {}.{}", outdated.kind, outdated.schema, quoted_name(&outdated.name)));
         }
@@ -254,13 +297,15 @@ impl SchemaCopy {
         }
         self.is_stale.set(false);
         self.is_provisional.set(is_provisional);
-        Ok(())
+        Ok(before.iter().collect::<HashSet<_>>() != wanted)
     }
 
-    /// Follows a statement that has succeeded in the cluster.
-    pub fn follow(&self, sql: &Sql, is_in_transaction: bool) {
+    /// Follows a statement that has succeeded in the cluster. Returns whether it, or the transaction that it has ended, may have
+    /// changed the schema.
+    pub fn follow(&self, sql: &Sql, is_in_transaction: bool) -> bool {
         let info = sql.info();
         let names_schema = || sql::tokens(sql).any(|it| it.names("sqlite_master") || it.names("sqlite_schema"));
+        let is_edit = *info == StatementInfo::Update && names_schema();
         if info.is_ddl() {
             self.has_temporary.set(self.has_temporary.get() || info.creates_temporary());
             if matches!(info, StatementInfo::Create { has_query: true, .. }) || self.execute(sql).is_err() {
@@ -268,14 +313,13 @@ impl SchemaCopy {
             }
             self.called.borrow_mut().extend(called_functions(sql));
             self.is_provisional.set(true);
-        } else if *info == StatementInfo::Update && names_schema() {
+        } else if is_edit {
             self.is_stale.set(true);
         } else if let Some(TransactionControl::Rollback | TransactionControl::RollbackTo(_)) = info.control() {
             self.follow_rollback();
         }
-        if !is_in_transaction {
-            self.is_provisional.set(false);
-        }
+        let was_provisional = !is_in_transaction && self.is_provisional.replace(false);
+        was_provisional || is_edit || info.is_ddl()
     }
 
     pub fn follow_rollback(&self) {

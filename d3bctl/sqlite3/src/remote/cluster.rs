@@ -1,11 +1,12 @@
 //! HTTP requests for one database.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::time::Duration;
 
 use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
+use d3b::marker::{Access, Marker};
 use d3b::session::{KEEP_ALIVE_INTERVAL, StreamTransaction};
 use d3b::{DatabaseName, IdempotencyKey};
 use uuid::{NoContext, Timestamp, Uuid};
@@ -13,6 +14,7 @@ use uuid::{NoContext, Timestamp, Uuid};
 use super::heartbeat::Heartbeat;
 use super::spool::Spool;
 use crate::error::{Error, Result};
+use crate::spares::{self, Sockets};
 
 /// How long a replica may be silent before it is presumed dead. Every request is safe to repeat on the next one.
 const RESPONSE_TIMEOUT: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(3);
@@ -34,27 +36,41 @@ fn slow(request: Request) -> Request {
 
 pub(crate) struct Cluster {
     pub database: DatabaseName,
-    /// The replica that responded last comes first.
+    pub access: Access,
+    /// The replica that responded last comes first. It has no sockets, because each request borrows some.
     client: RefCell<HttpClient>,
-    /// The process that owns the client's sockets.
-    process: Cell<u32>,
     heartbeat: RefCell<Heartbeat>,
 }
 
-impl Cluster {
-    /// Does not connect yet.
-    pub fn new(database: DatabaseName, client: HttpClient) -> Cluster {
-        let process = Cell::new(std::process::id());
-        Cluster { database, client: RefCell::new(client), process, heartbeat: RefCell::new(Heartbeat::new()) }
-    }
+/// The sockets of a response. Keep them until its body has been read.
+pub(super) struct Loan<'a> {
+    sockets: Option<Sockets>,
+    access: &'a Access,
+}
 
-    /// Returns a client whose sockets belong to this process.
-    pub fn client(&self) -> HttpClient {
-        if self.process.replace(std::process::id()) != self.process.get() {
-            // The parent still uses the old sockets.
-            std::mem::forget(self.client.replace_with(|client| client.renewed()));
+impl Loan<'_> {
+    /// Returns a reader for a response of unknown length. It keeps the sockets, so dropping it can cancel the query by closing them.
+    pub fn spool(mut self, response: Response) -> io::Result<Box<dyn BufRead>> {
+        let client = self.sockets.take().expect("only this method and dropping end a loan").client;
+        Ok(Box::new(BufReader::with_capacity(64 << 10, Spool::start(response, client)?)))
+    }
+}
+
+impl Drop for Loan<'_> {
+    fn drop(&mut self) {
+        if let Some(sockets) = self.sockets.take() {
+            spares::lock().put_sockets(self.access.clone(), sockets);
         }
-        self.client.borrow().clone()
+    }
+}
+
+impl Cluster {
+    /// Reads the credentials. Does not connect yet.
+    pub fn new(marker: &Marker) -> Result<Cluster> {
+        let access = marker.access()?;
+        let spare = spares::lock().new_client(&access);
+        let client = RefCell::new(spare.map_or_else(|| access.client(), Ok)?);
+        Ok(Cluster { database: marker.database.clone(), access, client, heartbeat: RefCell::new(Heartbeat::new()) })
     }
 
     /// Keeps `transaction` from timing out, in place of the previous one.
@@ -91,23 +107,21 @@ impl Cluster {
         }
     }
 
-    pub(super) fn send(&self, request: Request) -> Result<Response, ClientError> {
-        let response = self.client().send(&request)?;
+    pub(super) fn send(&self, request: Request) -> Result<(Response, Loan<'_>), ClientError> {
+        let spare = spares::lock().take_sockets(&self.access);
+        let mut loan = Loan { sockets: spare, access: &self.access };
+        let client = &mut loan.sockets.get_or_insert_with(|| Sockets::new(self.client.borrow().renewed())).client;
+        client.prefer(&self.client.borrow().endpoints()[0]);
+        let response = client.send(&request)?;
+        client.prefer(response.endpoint());
         self.client.borrow_mut().prefer(response.endpoint());
-        Ok(response)
-    }
-
-    /// Returns a reader for a response of unknown length. Later requests use other connections, so dropping the reader can
-    /// cancel the query by closing its own.
-    pub(super) fn spool(&self, response: Response) -> io::Result<Box<dyn BufRead>> {
-        let spool = Spool::start(response, self.client.replace_with(|client| client.renewed()))?;
-        Ok(Box::new(BufReader::with_capacity(64 << 10, spool)))
+        Ok((response, loan))
     }
 
     /// Writes a current copy of the database to `file`.
     pub fn download(&self, file: &mut File) -> Result<()> {
         let request = self.request(Method::GET, &["file"]);
-        let mut response = self.send(slow(request))?;
+        let (mut response, _loan) = self.send(slow(request))?;
         io::copy(&mut response, file).map(drop).map_err(|error| Error::io(format_args!("download failed: {error}")))
     }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod cluster;
 mod heartbeat;
+pub(crate) mod inserts;
 pub(crate) mod rows;
 mod spool;
 pub(crate) mod stream;

@@ -7,23 +7,27 @@
 //! | `COMMIT` | It is repeated; the transaction ID is its idempotency key |
 //! | Anything else in a transaction | It is repeated with the same key, and its host repeats the response. If that was too large to keep, or without the host, the transaction is replayed. If a result differs from what the program has seen, it can only be rolled back |
 //!
+//! A deferred `BEGIN` and the settings before it travel with the next statement, and [`Inserts`] before the next one.
+//!
 //! Once an attempt of a write or `COMMIT` is in doubt, a refusal of the next one is never reported as such.
 
 use std::cell::{Cell, RefCell};
 use std::io::{BufRead, Cursor};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
 use d3b::client::Response;
 use d3b::functions::{CallValue, Functions};
 use d3b::session::{Action, Flag, KEEP_ALIVE_HEADER, Nesting, Session, Setting, Settings, StreamState};
-use d3b::sql::{Sql, StatementInfo, TransactionControl};
+use d3b::sql::{Sql, StatementInfo, TransactionControl, TransactionMode};
 use d3b::{ApiError, Code, Counters, Digest, Effect, IdempotencyKey, Reason, Retry};
 use libsqlite3_sys as ffi;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::cluster::{Cluster, new_key};
+use super::inserts::Inserts;
 use super::rows::{Column, Failure, Poll, Rows, check_complete, read_line};
 use crate::error::{Error, Result};
 use crate::local::time_zone;
@@ -32,6 +36,8 @@ use crate::local::time_zone;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// How long after a lost response its transaction may still hold the write lock, with a margin.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A transaction whose requests exceed this many bytes cannot be replayed.
 const JOURNAL_BYTES_MAX: usize = 16 << 20;
 
@@ -50,13 +56,29 @@ impl<'a> Stmt<'a> {
     }
 }
 
-/// Returns the JSON members of a cursor request, except for its baton.
-fn request_members(settings: &Settings, stmt: &Stmt<'_>, time_zone: &str) -> String {
-    let stmt = serde_json::to_string(stmt).expect("a statement serializes to JSON");
-    let batch = format!(r#""time_zone":"{time_zone}","batch":{{"steps":[{{"stmt":{stmt}}}]}}"#);
-    match settings.assignments().join(";") {
-        none if none.is_empty() => batch,
-        assignments => format!(r#""settings":{},{batch}"#, json!(assignments)),
+/// A cursor request, except for its baton.
+#[derive(Clone)]
+struct Request {
+    settings: Settings,
+    /// Whether a deferred `BEGIN` precedes the statement.
+    begins: bool,
+    /// A [`Stmt`] in JSON.
+    stmt: String,
+    time_zone: Arc<str>,
+}
+
+impl Request {
+    fn new(stmt: &Stmt<'_>, time_zone: Arc<str>) -> Request {
+        let stmt = serde_json::to_string(stmt).expect("a statement serializes to JSON");
+        Request { settings: Settings::default(), begins: false, stmt, time_zone }
+    }
+
+    fn body(&self, baton: Option<&str>) -> String {
+        let Request { settings, begins, stmt, time_zone } = self;
+        let assignments = Some(settings.assignments().join(";")).filter(|it| !it.is_empty());
+        let (baton, settings) = (json!(baton), json!(assignments));
+        let state = format!(r#""baton":{baton},"settings":{settings},"begin":{begins},"time_zone":"{time_zone}""#);
+        format!(r#"{{{state},"batch":{{"steps":[{{"stmt":{stmt}}}]}}}}"#)
     }
 }
 
@@ -89,18 +111,46 @@ struct Transaction {
     /// Determines which statement commits it. The rest of the session is in the baton.
     nesting: Nesting,
     has_written: bool,
-    /// The [`request_members`] of each statement, with the digest of its result. `None` if it must not be replayed.
-    journal: Option<Vec<(String, Option<Digest>)>>,
+    /// Each request, with the digest of its result if the program has seen one. `None` if it must not be replayed.
+    journal: Option<Vec<(Request, Option<Digest>)>>,
     journal_bytes: usize,
     /// Set if it was lost and could not be replayed. Every statement except `ROLLBACK` fails with this.
     failure: Option<Error>,
     /// Whether a `COMMIT` has failed with an unknown outcome.
     is_in_doubt: bool,
+    /// The last statement, if its further runs cannot fail.
+    inserts: Option<Inserts>,
+}
+
+impl Transaction {
+    fn new(origin: StreamState, nesting: Nesting) -> Transaction {
+        Transaction {
+            // The rounds of an autocommit statement precede its transaction.
+            origin: StreamState { transaction: None, ..origin },
+            settings: Settings::default(),
+            process: std::process::id(),
+            nesting,
+            has_written: false,
+            journal: Some(Vec::new()),
+            journal_bytes: 0,
+            failure: None,
+            is_in_doubt: false,
+            inserts: None,
+        }
+    }
+
+    fn record(&mut self, request: Request, digest: Option<Digest>) {
+        self.journal_bytes += request.stmt.len() + size_of::<Request>();
+        self.journal.take_if(|_| self.journal_bytes > JOURNAL_BYTES_MAX);
+        if let Some(journal) = &mut self.journal {
+            journal.push((request, digest));
+        }
+    }
 }
 
 /// A statement, over all of its attempts.
 struct Call<'a> {
-    json: &'a str,
+    request: &'a Request,
     kind: Kind,
     /// Set unless the statement is an autocommit read.
     key: Option<IdempotencyKey>,
@@ -172,11 +222,13 @@ pub(crate) struct Stream {
     settings: RefCell<Settings>,
     /// The total time spent reading responses that were kept alive.
     kept_alive: Cell<Duration>,
+    /// When the response was lost to a statement that may have started a transaction, whose ID is therefore unknown.
+    orphaned: Cell<Option<Instant>>,
 }
 
 impl Stream {
     pub fn new(cluster: Cluster) -> Stream {
-        let state = StreamState { baton: None, is_autocommit: true, counters: Counters::default(), transaction: None };
+        let state = StreamState { is_autocommit: true, ..StreamState::default() };
         Stream {
             cluster,
             is_in_function: Cell::new(false),
@@ -185,6 +237,7 @@ impl Stream {
             failed_commit: RefCell::new(None),
             settings: RefCell::default(),
             kept_alive: Cell::default(),
+            orphaned: Cell::default(),
         }
     }
 
@@ -204,11 +257,11 @@ impl Stream {
         })
     }
 
-    /// Runs the queued settings in the open transaction, unless they could keep it from ending or being settled. Outside a
-    /// transaction, they travel with the next statement.
+    /// Runs the queued settings in the open transaction, unless they could keep it from ending or being settled. While the
+    /// server has no transaction, they travel with the next statement.
     fn send_settings(&self, next: Kind, poll: Poll<'_>) -> Result<(), Failure> {
         let needs_no_replica = next == Kind::Rollback || next == Kind::Commit && !self.has_written();
-        if next == Kind::Autocommit || needs_no_replica || self.is_in_doubt() {
+        if self.state.borrow().is_autocommit || needs_no_replica || self.is_in_doubt() {
             return Ok(());
         }
         let settings = self.settings.borrow().clone();
@@ -246,19 +299,91 @@ impl Stream {
         self.transaction.borrow().as_ref().is_some_and(|transaction| transaction.has_written)
     }
 
-    pub fn counters(&self) -> Counters {
-        self.state.borrow().counters
+    /// Whether the open transaction runs without the write lock.
+    pub fn is_concurrent(&self) -> bool {
+        self.state.borrow().transaction.as_ref().is_some_and(|it| it.is_concurrent)
+    }
+
+    /// Returns `changes()` and `total_changes()`.
+    pub fn changes(&self) -> (i64, i64) {
+        let Counters { changes, total_changes, .. } = self.state.borrow().counters;
+        match self.with_inserts(|inserts| inserts.count() as i64) {
+            None | Some(0) => (changes, total_changes),
+            Some(queued) => (1, total_changes + queued),
+        }
+    }
+
+    /// Only the cluster knows it, so this sends the queued inserts.
+    pub fn last_insert_rowid(&self) -> i64 {
+        self.send_inserts(false);
+        self.state.borrow().counters.last_insert_rowid
+    }
+
+    fn with_inserts<T>(&self, work: impl FnOnce(&mut Inserts) -> T) -> Option<T> {
+        self.transaction.borrow_mut().as_mut()?.inserts.as_mut().map(work)
+    }
+
+    pub fn is_queuing(&self) -> bool {
+        self.with_inserts(|_| ()).is_some()
+    }
+
+    /// Queues the next runs of an `INSERT`, until another statement runs or the transaction ends.
+    pub fn start_queuing(&self, inserts: Inserts) {
+        if let Some(transaction) = &mut *self.transaction.borrow_mut() {
+            transaction.inserts = Some(inserts);
+        }
+    }
+
+    /// Queues a statement and returns true, or else sends the queue.
+    fn queue_insert(&self, stmt: &Stmt<'_>) -> bool {
+        let Some(is_same) = self.with_inserts(|inserts| inserts.sql == *stmt.sql) else { return false };
+        if is_same
+            && self.transaction_failure().is_none()
+            && self.with_inserts(|it| it.accepts(stmt.args)) == Some(true)
+        {
+            if self.with_inserts(|inserts| inserts.is_full()) == Some(true) {
+                self.send_inserts(true);
+            }
+            return self.with_inserts(|inserts| inserts.push(stmt.args)).is_some();
+        }
+        self.send_inserts(false);
+        if let Some(transaction) = self.transaction.borrow_mut().as_mut().filter(|_| !is_same) {
+            transaction.inserts = None;
+        }
+        false
+    }
+
+    /// Sends the queued inserts. The program has seen them succeed, so after a failure the transaction can only be rolled back.
+    fn send_inserts(&self, has_more: bool) {
+        let Some(mut statements) = self.with_inserts(|inserts| inserts.take(has_more)) else { return };
+        let nesting = self.transaction.borrow().as_ref().map(|it| it.nesting.clone()).unwrap_or_default();
+        let send = |(sql, args): (Sql, Vec<_>)| self.run(&Stmt { args: &args, ..Stmt::new(&sql) }, &|| false).map(drop);
+        let Err(Error { code, message, .. }) = statements.try_for_each(send).map_err(Error::from) else { return };
+        self.abandon();
+        let cause = message.trim_start_matches("d3b: ");
+        let failure = Some(Error::d3b(code, format_args!("an earlier INSERT has failed, so roll back: {cause}")));
+        let transaction = Transaction::new(self.state.borrow().clone(), nesting);
+        self.transaction.replace(Some(Transaction { failure, has_written: true, ..transaction }));
     }
 
     /// Runs a statement.
     pub fn execute(&self, stmt: &Stmt<'_>, poll: Poll<'_>) -> Result<Rows, Failure> {
+        if self.queue_insert(stmt) {
+            return Ok(Rows::default());
+        }
         self.follow_failed_commit(stmt.sql).map_err(Failure::Local)?;
         if let Some(rows) = self.queue_setting(stmt.sql) {
             return Ok(rows);
         }
         let kind = self.kind_of(stmt.sql);
-        let is_concurrent = self.state.borrow().transaction.as_ref().is_some_and(|it| it.is_concurrent);
-        let outcome = self.send_settings(kind, poll).and_then(|()| self.run(stmt, poll));
+        if kind == Kind::Autocommit
+            && stmt.sql.info().control() == Some(&TransactionControl::Begin(TransactionMode::Deferred))
+        {
+            self.transaction.replace(Some(Transaction::new(self.state.borrow().clone(), Nesting::Begun)));
+            return Ok(Rows::default());
+        }
+        let is_concurrent = self.is_concurrent();
+        let outcome = self.send_settings(kind, poll).and_then(|()| self.run_despite_orphan(stmt, poll));
         match outcome {
             _ if self.is_autocommit() => outcome,
             Err(failure) if matches!(kind, Kind::Commit | Kind::Rollback) => {
@@ -269,6 +394,21 @@ impl Stream {
                 self.run(&Stmt::new(&"COMMIT".into()), poll).inspect_err(|_| self.abandon()).and(outcome)
             }
             _ => outcome,
+        }
+    }
+
+    /// Runs a statement, and repeats it while the transaction of a lost attempt may hold the write lock.
+    fn run_despite_orphan(&self, stmt: &Stmt<'_>, poll: Poll<'_>) -> Result<Rows, Failure> {
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut orphaned = None;
+        loop {
+            let outcome = self.run(stmt, poll);
+            orphaned = orphaned.or(self.orphaned.take());
+            let is_busy = matches!(&outcome, Err(Failure::Server(error)) if error.code == Code::Busy);
+            if !is_busy || orphaned.is_none_or(|since| since.elapsed() > ORPHAN_TIMEOUT) {
+                return outcome;
+            }
+            std::thread::sleep(backoff.next_delay());
         }
     }
 
@@ -333,7 +473,7 @@ impl Stream {
     pub fn describe(&self, sql: &str) -> Result<Description, Failure> {
         let body = json!({"baton": self.state.borrow().baton, "requests": [{"type": "describe", "sql": sql}]});
         let request = self.cluster.hrana("pipeline", body.to_string());
-        let response = self.cluster.send(request)?;
+        let (response, _loan) = self.cluster.send(request)?;
         let response: serde_json::Value = response.json()?;
         let result = &response["results"][0];
         Description::deserialize(&result["response"]["result"]).map_err(|_| Failure::decode(result["error"].clone()))
@@ -394,8 +534,11 @@ impl Stream {
             Some(error) => return Err(Failure::Local(error)),
             None => {}
         }
-        let settings = if kind == Kind::Autocommit { self.settings.borrow().clone() } else { Settings::default() };
-        let json = request_members(&settings, stmt, &time_zone::current().map_err(Failure::Local)?);
+        let mut request = Request::new(stmt, time_zone::current().map_err(Failure::Local)?);
+        if self.state.borrow().is_autocommit {
+            request.settings = self.settings.borrow().clone();
+            request.begins = kind != Kind::Autocommit;
+        }
         let is_in_doubt = self.is_in_doubt();
         let is_later_round = stmt.functions.as_ref().is_some_and(|functions| functions.context.is_some());
         let may_commit = match kind {
@@ -405,7 +548,7 @@ impl Stream {
             Kind::Rollback => is_in_doubt,
         };
         let needs_key = kind != Kind::Autocommit || stmt.sql.info().may_write() || stmt.sql.info().control().is_some();
-        let mut call = Call { json: &json, kind, key: needs_key.then(new_key), may_commit, is_in_doubt };
+        let mut call = Call { request: &request, kind, key: needs_key.then(new_key), may_commit, is_in_doubt };
         let mut deadline = None;
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut must_replay = false;
@@ -413,7 +556,7 @@ impl Stream {
             let replayed = if must_replay { self.replay() } else { Ok(()) };
             must_replay = replayed.is_err();
             let failure = match replayed.and_then(|()| self.attempt(&mut call, poll)) {
-                Ok(reply) => return self.accept(stmt.sql, kind, json, settings, reply),
+                Ok(reply) => return self.accept(stmt.sql, kind, request, reply),
                 Err(failure) => failure,
             };
             let recovery = call.recovery(&failure);
@@ -462,21 +605,36 @@ impl Stream {
 
     /// Sends a statement. A reply is final: it may hold an SQL error, but nothing that [`Recovery`] handles.
     fn attempt(&self, call: &mut Call<'_>, poll: Poll<'_>) -> Result<Reply, Failure> {
-        let reply = self.exchange(call, poll).inspect_err(|failure| call.note(failure))?;
+        let reply = self.exchange(call, poll).inspect_err(|failure| {
+            call.note(failure);
+            self.note_orphan(call, matches!(failure, Failure::Transport(_)));
+        })?;
         let Err(failure) = reply.outcome else { return Ok(reply) };
         call.note(&failure);
+        // For the program, the transaction stays open.
+        if let Some(transaction) = self.transaction.borrow_mut().as_mut().filter(|_| reply.state.has_failed_to_begin) {
+            transaction.origin = reply.state.clone();
+            self.set_state(reply.state);
+            return Err(failure);
+        }
         if call.is_in_doubt || call.recovery(&failure) != Recovery::None {
             return Err(failure);
         }
         Ok(Reply { outcome: Err(failure), ..reply })
     }
 
+    fn note_orphan(&self, call: &Call<'_>, is_lost: bool) {
+        if is_lost && call.request.begins {
+            self.orphaned.set(Some(Instant::now()));
+        }
+    }
+
     fn exchange(&self, call: &mut Call<'_>, poll: Poll<'_>) -> Result<Reply, Failure> {
-        let baton = json!(self.state.borrow().baton);
-        let body = format!(r#"{{"baton":{baton},{}}}"#, call.json);
+        let body = call.request.body(self.state.borrow().baton.as_deref());
         let request = self.cluster.cursor(body, call.key.as_ref(), call.may_commit);
-        let mut response = self.cluster.send(request)?;
+        let (mut response, loan) = self.cluster.send(request)?;
         call.is_in_doubt |= response.follows_lost_attempt();
+        self.note_orphan(call, response.follows_lost_attempt());
         let mut digest = None;
         let (state, body): (StreamState, Box<dyn BufRead>) = if let Some(body) = self.read_whole(&mut response)? {
             let mut body = Cursor::new(body);
@@ -484,24 +642,15 @@ impl Stream {
             digest = (!state.is_autocommit).then(|| Digest::of(&body.get_ref()[body.position() as usize..]));
             (state, Box::new(body))
         } else {
-            let mut body = self.cluster.spool(response).map_err(|error| Failure::Local(Error::io(error)))?;
+            let mut body = loan.spool(response).map_err(|error| Failure::Local(Error::io(error)))?;
             (read_line(&mut body, &|| false)?, body)
         };
         Ok(Reply { state, digest, outcome: Rows::open(body, poll) })
     }
 
-    /// Moves to the state after a statement, which has carried `settings`.
-    fn accept(
-        &self,
-        sql: &Sql,
-        kind: Kind,
-        json: String,
-        mut settings: Settings,
-        reply: Reply,
-    ) -> Result<Rows, Failure> {
-        self.note_sent(&settings);
-        // It ends with the transaction.
-        settings.reset(Flag::DeferForeignKeys);
+    /// Moves to the state after a statement.
+    fn accept(&self, sql: &Sql, kind: Kind, mut request: Request, reply: Reply) -> Result<Rows, Failure> {
+        self.note_sent(&request.settings);
         let Reply { mut state, digest, outcome } = reply;
         let is_autocommit = state.is_autocommit;
         // A statement that was abandoned between its rounds must time out.
@@ -513,18 +662,15 @@ impl Stream {
             *transaction = None;
             return outcome;
         }
-        let transaction = transaction.get_or_insert_with(|| Transaction {
-            // The rounds of an autocommit statement precede its transaction.
-            origin: StreamState { transaction: None, ..origin },
-            settings,
-            process: std::process::id(),
-            nesting: if sql.info().is_savepoint() { Nesting::Autocommit } else { Nesting::Begun },
-            has_written: false,
-            journal: Some(Vec::new()),
-            journal_bytes: 0,
-            failure: None,
-            is_in_doubt: false,
-        });
+        let nesting = if sql.info().is_savepoint() { Nesting::Autocommit } else { Nesting::Begun };
+        let transaction = transaction.get_or_insert_with(|| Transaction::new(origin, nesting));
+        transaction.settings.extend(request.settings.clone());
+        // It ends with the transaction.
+        transaction.settings.reset(Flag::DeferForeignKeys);
+        if std::mem::take(&mut request.begins) {
+            let begin = Request::new(&Stmt::new(&"BEGIN".into()), Arc::clone(&request.time_zone));
+            transaction.record(Request { settings: std::mem::take(&mut request.settings), ..begin }, None);
+        }
         transaction.is_in_doubt = false;
         if let Some(control) = sql.info().control().filter(|_| outcome.is_ok()) {
             transaction.nesting.follow(control);
@@ -538,15 +684,12 @@ impl Stream {
             Err(Failure::Calls(_)) => false,
             Ok(_) | Err(_) => true,
         };
-        if has_run {
-            transaction.has_written |= sql.info().may_write();
-            transaction.journal_bytes += json.len();
-            transaction.journal.take_if(|_| transaction.journal_bytes > JOURNAL_BYTES_MAX);
-        }
+        transaction.has_written |= has_run && sql.info().may_write();
         // Replaying a failed COMMIT could make it succeed.
         let is_failed_commit = outcome.is_err() && kind == Kind::Commit;
-        if let Some(journal) = transaction.journal.as_mut().filter(|_| has_run && !is_failed_commit) {
-            journal.push((json, digest));
+        if has_run && !is_failed_commit {
+            transaction.journal.take_if(|_| digest.is_none());
+            transaction.record(request, digest);
         }
         outcome
     }
@@ -560,14 +703,14 @@ impl Stream {
             Failure::Local(Error::d3b(ffi::SQLITE_BUSY_SNAPSHOT, message))
         };
         let journal = self.transaction.borrow().as_ref().and_then(|transaction| transaction.journal.clone());
-        for (index, (json, digest)) in journal.ok_or_else(|| lost("cannot be replayed"))?.iter().enumerate() {
+        for (index, (request, digest)) in journal.ok_or_else(|| lost("cannot be replayed"))?.iter().enumerate() {
             // The key also keeps the server from committing an autocommit write.
             let key = Some(new_key());
             let kind = if index == 0 { Kind::Autocommit } else { Kind::InTransaction };
             let reply =
-                self.attempt(&mut Call { json, kind, key, may_commit: false, is_in_doubt: false }, &|| false)?;
+                self.attempt(&mut Call { request, kind, key, may_commit: false, is_in_doubt: false }, &|| false)?;
             self.set_state(reply.state);
-            if reply.digest.is_none() || reply.digest != *digest {
+            if reply.digest.is_none() || digest.is_some() && reply.digest != *digest {
                 return Err(lost("its results have changed since"));
             }
         }
@@ -628,7 +771,8 @@ mod tests {
             (server(Code::Constraint), Kind::InTransaction, Recovery::None),
             (server(Code::DiskFull), Kind::Autocommit, Recovery::None),
         ] {
-            let call = Call { json: "", kind, key: None, may_commit: false, is_in_doubt: false };
+            let request = Request::new(&Stmt::new(&"".into()), "".into());
+            let call = Call { request: &request, kind, key: None, may_commit: false, is_in_doubt: false };
             assert_eq!(call.recovery(&failure), expected, "{kind:?}: {:?}", Error::from(failure));
         }
     }

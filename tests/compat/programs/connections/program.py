@@ -35,21 +35,48 @@ def tcp_sockets():
 
 
 def declared_type(sql):
-    """Prepares a query on a new connection without running it. Returns `None` if that fails."""
+    """Returns what a new connection reports before the first step of a query, or `None` if the query fails."""
     db, stmt = ctypes.c_void_p(), ctypes.c_void_p()
     api.sqlite3_open(b"app.db", ctypes.byref(db))
     failed = api.sqlite3_prepare_v2(db, sql, -1, ctypes.byref(stmt), None)
     declared = None if failed else api.sqlite3_column_decltype(stmt, 0)
+    if not failed and api.sqlite3_step(stmt) not in (sqlite3.SQLITE_ROW, sqlite3.SQLITE_DONE):
+        declared = None
     api.sqlite3_finalize(stmt)
     api.sqlite3_close(db)
     return declared
 
 
-def connecting_takes_one_request_and_no_socket():
+def connecting_takes_no_request_and_no_socket():
     sockets, requests = tcp_sockets(), statement_count(ENDPOINTS)
-    for _ in range(3):
-        assert once("PRAGMA foreign_keys = ON", "PRAGMA journal_mode = WAL", "SELECT count(*) FROM t") == [(0,)]
-    assert (tcp_sockets(), statement_count(ENDPOINTS)) == (sockets, requests + 6) and sockets
+    unclosed = [sqlite3.connect("app.db") for _ in range(3)]
+    for db in unclosed:
+        db.executescript("PRAGMA foreign_keys = ON; PRAGMA journal_mode = WAL; SELECT count(*) FROM t")
+    assert (tcp_sockets(), statement_count(ENDPOINTS)) == (sockets, requests + 3) and sockets
+
+
+def deferred_begin_takes_no_request():
+    requests = statement_count(ENDPOINTS)
+    once("BEGIN", "DELETE FROM t", "COMMIT")
+    assert statement_count(ENDPOINTS) == requests + 2
+
+
+def failure_of_deferred_begin_leaves_the_transaction_open():
+    with connect() as db:
+        db.execute("SELECT * FROM t")
+        elsewhere("download", "app", "copy.db")
+        elsewhere("upload", "--replace", "app", "copy.db")
+        db.execute("BEGIN")
+        try:
+            db.execute("INSERT INTO t VALUES(1)")
+        except sqlite3.OperationalError as error:
+            assert "was replaced" in str(error) and db.in_transaction
+        else:
+            raise AssertionError("the connection has not noticed the replacement")
+        db.execute("INSERT INTO t VALUES(2)")
+        assert db.execute("SELECT a FROM t").fetchall() == [(2,)]
+        db.execute("ROLLBACK")
+    assert once("SELECT a FROM t") == []
 
 
 def session_state_is_not_inherited():
@@ -68,6 +95,19 @@ def changes_by_other_clients_are_seen_before_the_first_step():
     assert declared_type(b"SELECT a FROM u") is None
 
 
+def authorizer_sees_the_current_schema():
+    once("CREATE VIEW shown AS SELECT 1 AS x")
+    once("SELECT x FROM shown")
+    elsewhere("query", "app", "DROP VIEW shown")
+    elsewhere("query", "app", "CREATE VIEW shown AS SELECT a AS x FROM t")
+    read = []
+    with connect() as db:
+        db.set_authorizer(lambda _action, table, *_: read.append(table) or sqlite3.SQLITE_OK)
+        db.execute("SELECT x FROM shown")
+    assert "t" in read
+    once("DROP VIEW shown")
+
+
 def inherited_schema_can_be_changed():
     with connect() as db:
         db.executescript("ALTER TABLE t ADD b; CREATE VIRTUAL TABLE words USING fts5(w); CREATE INDEX i ON t(b)")
@@ -77,8 +117,15 @@ def inherited_schema_can_be_changed():
 
 
 def inherited_schema_still_calls_functions():
+    once("CREATE VIEW v AS SELECT 1")
+    once("SELECT * FROM v")
+    elsewhere("query", "app", "DROP VIEW v")
     elsewhere("query", "app", "CREATE VIEW v AS SELECT upper('a')")
-    assert once("SELECT * FROM v") == [("A",)]
+    for _ in range(2):
+        check_own_function()
+
+
+def check_own_function():
     with connect() as db:
         db.create_function("upper", 1, lambda _: "own")
         assert db.execute("SELECT * FROM v").fetchall() == [("own",)]
@@ -111,17 +158,24 @@ def program_may_close_every_descriptor():
     assert all(os.path.samestat(os.fstat(file), os.stat("own")) for file in files) and os.stat("own").st_size == 0
 
 
-COUNT_SOCKETS = [connecting_takes_one_request_and_no_socket, other_credentials_get_another_socket, child_opens_its_own_socket]
+COUNT_SOCKETS = [
+    connecting_takes_no_request_and_no_socket,
+    deferred_begin_takes_no_request,
+    other_credentials_get_another_socket,
+    child_opens_its_own_socket,
+]
 once("CREATE TABLE t(a)")
 for check in [
     *COUNT_SOCKETS,
     session_state_is_not_inherited,
     changes_by_other_clients_are_seen_before_the_first_step,
+    authorizer_sees_the_current_schema,
+    failure_of_deferred_begin_leaves_the_transaction_open,
     inherited_schema_can_be_changed,
     inherited_schema_still_calls_functions,
     program_may_close_every_descriptor,
 ]:
-    # A slow response is streamed, which costs its connection the socket.
+    # A slow response is streamed, which costs the socket, and a slow test outlasts the spares.
     for attempts_left in reversed(range(5 if check in COUNT_SOCKETS else 1)):
         once("SELECT 1")
         try:
