@@ -95,7 +95,7 @@ forward! {
     sqlite3_realloc sqlite3_realloc64 sqlite3_release_memory sqlite3_result_blob sqlite3_result_blob64
     sqlite3_result_double sqlite3_result_error sqlite3_result_error16 sqlite3_result_error_code
     sqlite3_result_error_nomem sqlite3_result_error_toobig sqlite3_result_int sqlite3_result_int64 sqlite3_result_null
-    sqlite3_result_pointer sqlite3_result_str sqlite3_result_subtype sqlite3_result_text sqlite3_result_text16
+    sqlite3_result_pointer sqlite3_result_str sqlite3_result_text sqlite3_result_text16
     sqlite3_result_text16be sqlite3_result_text16le sqlite3_result_text64 sqlite3_result_value sqlite3_result_zeroblob
     sqlite3_result_zeroblob64 sqlite3_rtree_geometry_callback sqlite3_rtree_query_callback sqlite3_set_auxdata
     sqlite3_set_clientdata sqlite3_set_errmsg sqlite3_setlk_timeout sqlite3_shutdown sqlite3_sleep sqlite3_snapshot_cmp

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr, c_int, c_void};
+use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::ptr::{null, null_mut};
@@ -100,7 +101,7 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
             }
             // Explain why a linked path has no file.
             ffi::SQLITE_CANTOPEN if matches!(written_path(name).try_exists(), Ok(false)) => {
-                links::resolve(&written_path(name)).map(|_| None).map_err(cannot_open)
+                resolve(&written_path(name)).map(|_| None)
             }
             _ => Ok(None),
         };
@@ -154,7 +155,7 @@ fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Targ
         // SQLite has resolved the symbolic links in `path`, but they may be linked too.
         let Ok(opened) = path.canonicalize() else { return Ok(None) };
         let written = Some(written_path(name)).filter(|written| written.canonicalize().is_ok_and(|it| it == opened));
-        return Ok(links::resolve(&written.unwrap_or(opened)).map_err(cannot_open)?.map(target));
+        return Ok(resolve(&written.unwrap_or(opened))?.map(target));
     };
     let marker = Marker::read(path)?;
     if marker.is_some() || is_readonly {
@@ -170,6 +171,16 @@ fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Targ
     let marker = create_database(&prefix)?;
     marker.write(path, Header::default())?;
     Ok(Some(target(marker)))
+}
+
+/// Returns the marker at a linked path. The first error is also printed, because programs such as Trac hide why opening has failed.
+fn resolve(path: &Path) -> Result<Option<Marker>> {
+    static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
+    links::resolve(path).map_err(cannot_open).inspect_err(|error| {
+        if !HAS_PRINTED.swap(true, Ordering::Relaxed) {
+            let _ = writeln!(std::io::stderr(), "{}", error.message);
+        }
+    })
 }
 
 /// Returns the path in a file name or [URI](https://www.sqlite.org/uri.html), without decoding any escapes.

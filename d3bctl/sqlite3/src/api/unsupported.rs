@@ -77,6 +77,13 @@ export! {
     fn sqlite3_file_control(handle: Db, schema: Text, operation: c_int, argument: Word) -> c_int = |db, _| {
         db.report(Err(Error { code: ffi::SQLITE_NOTFOUND, ..Error::unsupported("sqlite3_file_control") }))
     };
+    fn sqlite3_result_subtype(context: *mut ffi::sqlite3_context, subtype: u32) -> () = |real| {
+        if subtype == 0 || real!(sqlite3_context_db_handle(context)).state().is_none() {
+            return real();
+        }
+        let message = Error::unsupported("sqlite3_result_subtype").message;
+        real!(sqlite3_result_error(context, message.as_ptr().cast(), message.len() as c_int));
+    };
     fn sqlite3_transfer_bindings(from: Stmt, to: Stmt) -> c_int = |real| {
         from.state().or_else(|| to.state()).map_or_else(real, |it| refuse(&it.db, "sqlite3_transfer_bindings"))
     };

@@ -106,7 +106,8 @@ def queued_rows_follow_savepoints_and_closing():
     db = start()
     db.execute("SAVEPOINT a")
     db.executemany(INSERT, ROWS)
-    db.executescript("ROLLBACK TO a; COMMIT; BEGIN")
+    for sql in "ROLLBACK TO a", "COMMIT", "BEGIN":
+        db.execute(sql)
     db.executemany(INSERT, ROWS)
     db.close()
     assert stored() == ROWS
