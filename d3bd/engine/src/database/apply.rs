@@ -100,18 +100,16 @@ fn execute_fresh(
             Err(error) => (Err(error), String::new()),
         },
         DatabaseOperation::Transaction(transaction) => {
-            let replayed = execute_transaction(database, entry, transaction);
-            database.set_foreign_keys(true)?;
-            (replayed.map(|()| Vec::new()), String::new())
+            (execute_transaction(database, entry, transaction).map(|()| Vec::new()), String::new())
         }
         DatabaseOperation::Script(text) => {
+            database.set_foreign_keys(true)?;
             let results = atomically(database, entry, false, |database| match text {
                 ScriptText::Inline(bytes) => script::run(database, &mut &bytes[..], text.size()),
                 ScriptText::Blob(_) => {
                     script::run(database, &mut file.expect("the job opened the script file"), text.size())
                 }
             });
-            database.set_foreign_keys(true)?;
             database.defer_foreign_keys(false)?;
             (results, String::new())
         }
@@ -140,6 +138,7 @@ pub(crate) fn execute_batch(
     batch: &Batch,
     mode: Mode,
 ) -> Result<Vec<StatementResult>, OperationError> {
+    database.set_foreign_keys(true)?;
     // The inner error rejects the operation without rolling it back.
     let run = |database: &mut Database| match context::observe(|| run(database, batch, mode, entry.slot)) {
         (Err(OperationError::Rejected(rejection)), report)
@@ -157,7 +156,7 @@ pub(crate) fn execute_batch(
     results.map_err(|error| error.map_rejection(with_counters))
 }
 
-/// Executes the commit of an interactive transaction, and leaves foreign keys set as that transaction had them.
+/// Executes the commit of an interactive transaction.
 fn execute_transaction(
     database: &mut Database,
     entry: Entry<'_>,

@@ -927,7 +927,7 @@ impl Database {
     }
 
     /// Enables or disables foreign key enforcement. No violations are pending between operations, so this is safe
-    /// inside a transaction.
+    /// inside a transaction. A change expires all prepared statements, so each operation sets what it needs and leaves it.
     ///
     /// # Errors
     ///
