@@ -17,7 +17,7 @@ const MESSAGE_BYTES_MAX: usize = 16 << 10;
 const READ_MEMORY: &str =
     "read memory limit reached: this client's reads use half of it, or all clients together use too much";
 const FILES_FULL: &str = "the temporary files of this client or database would exceed its share or its quota";
-const LOCAL_TIME: &str = "the 'localtime' and 'utc' modifiers need a time zone, and the database has none";
+const LOCAL_TIME: &str = "the 'localtime' and 'utc' modifiers need a time zone";
 
 /// Converts a SQLite error into a deterministic rejection.
 ///
@@ -133,8 +133,9 @@ fn sql_error(message: &str) -> Rejection {
     let Some((reason, name)) = translate(message) else { return Rejection::new(Code::SqlError, message) };
     let rejection = |detail: &str| Rejection::new(Code::SqlError, detail).with_reason(reason);
     match reason {
-        Reason::LocalTime => rejection(LOCAL_TIME)
-            .with_hint("set one with d3bctl settings DB --time-zone ZONE, or use an offset such as '+02:00'"),
+        Reason::LocalTime => rejection(LOCAL_TIME).with_hint(
+            "use an offset such as '+02:00' or, except for a shape, run d3bctl settings DB --time-zone ZONE",
+        ),
         Reason::NoQueryPlan => rejection(message).with_hint(
             "INDEXED BY names an unusable index, or the table needs a collation that d3bctl info lists as missing",
         ),

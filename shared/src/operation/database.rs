@@ -76,7 +76,8 @@ impl DatabaseOperation {
             Self::Transaction(transaction) => !transaction.steps.is_empty(),
             Self::ReserveRowids { gap, .. } => *gap == 0,
             Self::Script(_) | Self::Large { .. } => true,
-            Self::KeepChanges { .. } | Self::Compare | Self::ChangeSettings(_) => false,
+            Self::ChangeSettings(change) => change.time_zone.is_some(),
+            Self::KeepChanges { .. } | Self::Compare => false,
         }
     }
 

@@ -559,6 +559,11 @@ fn only_the_library_gets_raw_text_and_may_attach_settings() {
     let begun = send(&library, &Value::Null, "", "BEGIN").expect(200).text();
     let state: Value = serde_json::from_str(begun.lines().next().unwrap()).unwrap();
     send(&library, &state["baton"], "PRAGMA foreign_keys=0", "SELECT 1").expect(400);
+    for (time_zone, status) in [("AAAA".repeat(682), 200), ("AAAA".repeat(683), 400), ("not base64".to_owned(), 400)] {
+        let stmt = json!({"sql": "SELECT datetime('now', 'localtime')"});
+        let body = json!({"time_zone": time_zone, "batch": {"steps": [{"stmt": stmt}]}});
+        cluster.http.send("POST", &url, &library, &body.to_string()).expect(status);
+    }
 }
 
 #[test]

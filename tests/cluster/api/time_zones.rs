@@ -51,6 +51,18 @@ fn settings_change_independently_and_unknown_zones_are_refused() {
     assert_eq!(settings, json!({"begin_concurrent": false, "time_zone": "Asia/Tokyo"}));
 }
 
+#[test]
+fn changing_the_zone_waits_for_the_write_lock() {
+    let cluster = one_replica();
+    ctl(&cluster, 0, &["create", "shop"], "");
+    let mut holder = Stream::new(&cluster, "shop");
+    holder.run("BEGIN IMMEDIATE").unwrap();
+    let body = json!({"time_zone": "Asia/Tokyo"}).to_string();
+    assert_ne!(cluster.replica(1).put("/v1/db/shop/settings?timeout=300ms", body.as_bytes()).status, 200);
+    holder.run("COMMIT").unwrap();
+    assert_eq!(set_zone(&cluster, "UTC")["time_zone"], "UTC");
+}
+
 /// With statistics, SQLite evaluates constant expressions while it compiles a statement.
 #[test]
 fn planner_converts_times_too() {
