@@ -137,7 +137,7 @@ impl Session {
             if setting == Setting::Flag(Flag::ForeignKeys) && was_open {
                 self.expects_no_keys = !is_true(value);
             } else {
-                self.settings.set(setting, value);
+                self.settings.follow(statement);
             }
         }
         if !self.in_transaction() && (was_open || commits(statement)) {

@@ -160,10 +160,6 @@ impl Settings {
         self.values.contains_key(flag.name())
     }
 
-    pub(super) fn set(&mut self, setting: Setting, value: &str) {
-        self.values.extend(setting.parse(value).map(|number| (setting.name().to_owned(), number)));
-    }
-
     /// Records a PRAGMA that assigns a valid value to a setting. Returns false for any other statement.
     pub fn follow(&mut self, statement: &StatementInfo) -> bool {
         let assignment = Setting::of(statement).and_then(|setting| {
