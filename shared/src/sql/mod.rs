@@ -1,6 +1,7 @@
 //! Everything that d3b knows about SQL text: its tokens, where statements end, and what kind each one is.
 
 mod alter;
+mod index;
 mod info;
 pub mod keywords;
 pub(crate) mod lexer;
@@ -12,6 +13,7 @@ pub(crate) mod split;
 use std::collections::HashMap;
 
 pub use alter::{Alteration, ColumnChange};
+pub use index::{resumed_index, split_index, suspended_index};
 pub use info::{Sql, StatementInfo, TemporaryCommand, TransactionControl, TransactionMode, Vacuum};
 pub use lexer::{SqlToken, TokenKind, significant_tokens, tokens};
 pub use redact::{normalized, without_values};

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::ffi::c_int;
 
 use d3b::sql::message::Finding;
-use d3b::sql::{SqlToken, TokenKind, find_unnested, quoted_name, significant_tokens, span};
+use d3b::sql::{quoted_name, resumed_index, split_index, suspended_index};
 use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::context::OperationContext;
@@ -20,9 +20,6 @@ use crate::error::has_code;
 use crate::metered::Metered;
 use crate::missing::{self, ask};
 use crate::prepare::prepare_first;
-
-/// The condition of a suspended index.
-const SUSPENDED: &str = "0 /* d3b: the entries depend on the build of SQLite; create the index again without this 0 */";
 
 /// An index created by CREATE INDEX or by a constraint.
 pub struct IndexDefinition {
@@ -43,25 +40,9 @@ impl IndexDefinition {
         connection.prepare(&sql)?.query_map([], index)?.collect()
     }
 
-    /// Splits the definition into the part before WHERE and the condition after it. Neither ends with a comment.
+    /// See [`split_index`].
     pub(crate) fn split(&self) -> (&str, Option<&str>) {
-        let sql = &self.sql;
-        let words: Vec<_> = significant_tokens(sql).take_while(|token| token.kind != TokenKind::Semicolon).collect();
-        let end = |words: &[SqlToken<'_>]| span(sql, words).map_or(0, |span| span.end);
-        // An expression may have a subquery that SQLite discards, such as `(SELECT 1 WHERE 1) NOT IN ()`.
-        match find_unnested(&words, |token| token.is("WHERE")) {
-            Some(at) => (&sql[..end(&words[..at])], Some(&sql[span(sql, &words[at + 1..]).unwrap_or_default()])),
-            None => (&sql[..end(&words)], None),
-        }
-    }
-
-    /// The original definition of a suspended index.
-    fn resumed(&self) -> Option<String> {
-        let (head, Some(condition)) = self.split() else { return None };
-        Some(match condition.strip_prefix(SUSPENDED)?.strip_prefix(" AND (")?.strip_suffix(')')? {
-            "1" => head.to_owned(),
-            condition => format!("{head} WHERE {condition}"),
-        })
+        split_index(&self.sql)
     }
 
     /// Rebuilds the index. Returns false if it needs a missing function or collation.
@@ -82,7 +63,7 @@ impl IndexDefinition {
     ///
     /// Fails on an I/O error, or if the rows violate a unique index.
     pub fn resume(&self, connection: &Metered<'_>) -> rusqlite::Result<bool> {
-        self.resumed().map_or(Ok(false), |sql| self.replace(connection, &sql).map(|()| true))
+        resumed_index(&self.sql).map_or(Ok(false), |sql| self.replace(connection, &sql).map(|()| true))
     }
 
     fn replace(&self, connection: &Metered<'_>, sql: &str) -> rusqlite::Result<()> {
@@ -206,8 +187,7 @@ pub fn suspend(copy: &Metered<'_>) -> rusqlite::Result<Vec<String>> {
         }
     }
     let suspend = |index: &IndexDefinition| {
-        let (head, condition) = index.split();
-        index.replace(copy, &format!("{head} WHERE {SUSPENDED} AND ({})", condition.unwrap_or("1")))?;
+        index.replace(copy, &suspended_index(&index.sql))?;
         Ok(index.name.clone())
     };
     differing.into_iter().map(|at| suspend(&indexes[at])).collect()
