@@ -13,7 +13,7 @@ use d3b::api::DatabaseInfo;
 use d3b::client::Request;
 use d3b::fs::{if_exists, parent_directory, sync_directory};
 use d3b::links::{self, Records};
-use d3b::marker::{Header, Marker, MarkerError};
+use d3b::marker::{self, Header, Marker, MarkerError};
 use d3b::{Code, DatabaseName, Value, first_fingerprint, time};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
@@ -64,6 +64,8 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
     if *force || !old.is_some_and(|old| is_usable(&old, &marker, path)) {
         marker.write(&target, header).map_err(rejected)?;
     }
+    // Without the permission or the file system's support, one way of overwriting the marker goes unnoticed.
+    let _ = allocate(&target);
     records.add(path, &marker.database).map_err(cannot_record)?;
     remove_journals(&target)?;
     if let (Some(original), Some(kept)) = (&original, &kept)
@@ -125,6 +127,17 @@ fn forget(path: &Path, records: &Records, session: &Session, output: &mut Output
     let path = path.display().to_string();
     let message = format!("{path} is no longer linked to database {db}; it had no marker, and was left as it is");
     output.summary(&message, &[("path", path.as_str()), ("database", db.as_str())])
+}
+
+/// Gives a marker its [`marker::ALLOCATED_BYTES`]. That may change its modification time, which other users have recorded.
+fn allocate(path: &Path) -> io::Result<()> {
+    if cfg!(target_os = "linux") && !marker::is_allocated(&path.metadata()?) {
+        let file = File::options().write(true).open(path)?;
+        #[cfg(target_os = "linux")]
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, marker::ALLOCATED_BYTES)?;
+        file.sync_all()?;
+    }
+    Ok(())
 }
 
 fn cannot_record(error: io::Error) -> CliError {

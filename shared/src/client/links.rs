@@ -173,8 +173,13 @@ impl Declaration<'_> {
             let link = Link { path: self.path.into(), database: self.database.to_owned(), version: None };
             return (!self::names(&link.path).is_disjoint(names)).then_some(link);
         };
+        // A relative path has the resolved name of the working directory.
+        let (directory, start) = prefix.rsplit_once('/')?;
+        let resolved = fs::canonicalize(directory).ok().and_then(|it| Some(format!("{}/{start}", it.to_str()?)));
         names.iter().find_map(|name| {
-            let text = name.to_str()?.strip_prefix(prefix)?.strip_suffix(suffix)?;
+            let text = name.to_str()?;
+            let text =
+                text.strip_prefix(prefix).or_else(|| text.strip_prefix(resolved.as_ref()?))?.strip_suffix(suffix)?;
             let link = Link { path: name.clone(), database: self.database.replace('*', text), version: None };
             (!text.contains('/') && text != "..").then_some(link)
         })

@@ -215,10 +215,24 @@ impl Access {
     }
 }
 
+/// How many bytes to allocate for a marker. `cp -p` restores a file's modification time, but frees the blocks beyond its end.
+pub const ALLOCATED_BYTES: u64 = 32 << 10;
+
+/// Whether a file has [`ALLOCATED_BYTES`].
+pub fn is_allocated(file: &fs::Metadata) -> bool {
+    file.blocks() * 512 >= ALLOCATED_BYTES
+}
+
 /// Changes if a file is written or replaced, but not with its owner or permissions.
 pub(super) fn file_version(path: &Path) -> io::Result<String> {
     let file = path.metadata()?;
-    Ok(format!("inode {}, modified {}.{:09}", file.ino(), file.mtime(), file.mtime_nsec()))
+    Ok(format!(
+        "inode {}, modified {}.{:09}, allocated {}",
+        file.ino(),
+        file.mtime(),
+        file.mtime_nsec(),
+        is_allocated(&file)
+    ))
 }
 
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
