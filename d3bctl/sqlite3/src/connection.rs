@@ -38,21 +38,13 @@ pub(crate) struct OpenOptions {
     pub accepts_uris: bool,
 }
 
-/// Whether the schema copy started as an image that another connection had confirmed.
-#[derive(Clone)]
-enum Assumption {
-    /// It did not, or the image has proved to be current.
-    None,
-    Unconfirmed(Arc<SchemaImage>),
-    Outdated,
-}
-
 pub(crate) struct Connection {
     pub schema: SchemaCopy,
     pub values: ValueFactory,
     pub stream: Stream,
     pub options: OpenOptions,
-    assumption: RefCell<Assumption>,
+    /// The image that the schema copy equals, if only another connection has compared it with the cluster's.
+    assumed: RefCell<Option<Arc<SchemaImage>>>,
     /// The open transaction's last statement, and how often it has succeeded in a row.
     repeats: RefCell<Option<(Sql, u32)>>,
     /// The program's functions, with lowercase names.
@@ -84,7 +76,7 @@ impl Connection {
             values: ValueFactory::new()?,
             stream,
             options,
-            assumption: RefCell::new(Assumption::None),
+            assumed: RefCell::default(),
             repeats: RefCell::default(),
             functions: RefCell::default(),
             overrides: RefCell::default(),
@@ -128,14 +120,13 @@ impl Connection {
         let Cluster { access, database, .. } = &self.stream.cluster;
         if let Some(image) = self.schema.is_blank().then(|| spares::lock().recent_image(access, database)).flatten() {
             self.schema.load(&image)?;
-            self.assumption.replace(Assumption::Unconfirmed(image));
+            self.assumed.replace(Some(image));
         }
         // The cluster corrects everything else when the statement runs.
         let needs_exact = |image: &SchemaImage| {
             self.schema.has_authorizer() || image.has_views() && !self.overrides.borrow().is_empty()
         };
-        let is_doubtful = matches!(&*self.assumption.borrow(), Assumption::Unconfirmed(image) if needs_exact(image));
-        if !self.schema.is_stale.get() && !is_doubtful {
+        if !self.schema.is_stale.get() && !self.assumed.borrow().as_deref().is_some_and(needs_exact) {
             return Ok(false);
         }
         self.refresh_schema().map(|()| true)
@@ -143,23 +134,19 @@ impl Connection {
 
     /// Whether the schema copy has never been compared with the cluster's.
     pub fn is_schema_assumed(&self) -> bool {
-        matches!(*self.assumption.borrow(), Assumption::Unconfirmed(_))
+        self.assumed.borrow().is_some()
     }
 
-    /// Whether the statements that were prepared on an assumed schema have the right one.
-    pub fn confirm_assumption(&self) -> bool {
-        if self.is_schema_assumed() {
-            let _ = self.refresh_schema();
-        }
-        !matches!(*self.assumption.borrow(), Assumption::Outdated)
+    /// Confirms an assumed schema before the next statement, for a program that would need a request for each otherwise. In a
+    /// transaction, that query could cause a conflict.
+    pub fn stop_assuming(&self) {
+        self.schema.is_stale.update(|is_stale| is_stale || self.is_schema_assumed() && self.stream.is_autocommit());
     }
 
     /// Records that the cluster's schema has changed, for this connection and for later ones.
     pub fn invalidate_schema(&self) {
         self.schema.is_stale.set(true);
-        if self.is_schema_assumed() {
-            self.assumption.replace(Assumption::Outdated);
-        }
+        self.assumed.take();
         spares::lock().doubt_images(&self.stream.cluster.database);
     }
 
@@ -167,15 +154,13 @@ impl Connection {
     pub fn refresh_schema(&self) -> Result<()> {
         let Cluster { access, database, .. } = &self.stream.cluster;
         let is_first = self.schema.is_blank();
-        let assumption = self.assumption.borrow().clone();
-        let image = match assumption {
-            Assumption::Unconfirmed(image) => Some(image),
-            _ => is_first.then(|| spares::lock().likely_image(access, database)).flatten(),
-        };
+        let image =
+            if is_first { spares::lock().likely_image(access, database) } else { self.assumed.borrow().clone() };
         if let Some(image) = image {
             if image.is_current(&self.query(&self.schema.digest_query())?) {
                 spares::lock().put_image(access, database, Arc::clone(&image));
-                self.assumption.replace(Assumption::None);
+                self.assumed.take();
+                self.schema.is_stale.set(is_first);
                 return if is_first { self.schema.load(&image) } else { Ok(()) };
             }
             self.invalidate_schema();
@@ -249,10 +234,9 @@ impl Connection {
         let Some(accepts_null) = self.schema.check_plain_insert(sql) else { return Ok(()) };
         let query = self.schema.definitions_query(&inserts.table);
         let definitions = self.schema.rows(&query)?;
-        // The copy may have compiled the statement without foreign keys.
-        let has_keys =
-            |value: &Value| matches!(value, Value::Text(sql) if sql::tokens(sql).any(|it| it.is("REFERENCES")));
-        if !definitions.iter().flatten().any(has_keys) && self.query(&query)? == definitions {
+        // The copy may have compiled the statement with other PRAGMAs than the cluster.
+        let has_constraint = |value: &Value| matches!(value, Value::Text(sql) if sql::tokens(sql).any(|it| it.is_any(&["REFERENCES", "CHECK"])));
+        if !definitions.iter().flatten().any(has_constraint) && self.query(&query)? == definitions {
             inserts.accepts_null = accepts_null;
             self.stream.start_queuing(inserts);
         }

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use d3b::Value;
 use d3b::functions::CallValue;
 use d3b::session::{Flag, Setting};
 use d3b::sql::{self, Sql, SqlToken, StatementInfo, TokenKind, TransactionControl, TransactionMode};
+use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
 
 use crate::connection::Connection;
@@ -24,7 +24,7 @@ pub(crate) fn execute(connection: &Connection, sql: &Sql, args: &[CallValue]) ->
             Err(Error::unsupported("ATTACH").with_hint(advice))
         }
         info if info.may_write() => write(connection, sql, args),
-        // As in SQLite, a read-only connection never takes the write lock.
+        // As in SQLite, this takes no write lock on a read-only connection.
         info if connection.options.is_readonly
             && info.control() == Some(&TransactionControl::Begin(TransactionMode::Immediate)) =>
         {
@@ -64,10 +64,9 @@ fn write(connection: &Connection, sql: &Sql, args: &[CallValue]) -> Result<Rows>
             outcome => outcome,
         };
     }
-    // A read-only connection may still write to temporary tables, and run statements that have nothing to do.
-    if sql.is_conditional() {
-        connection.refresh_schema()?;
-    }
+    // A read-only connection may still write to temporary tables, and run statements that have nothing to do. The copy decides
+    // that, so it must not have a temporary table that the cluster has dropped.
+    connection.refresh_schema()?;
     match transactions(connection, sql)?.as_slice() {
         [] => Err(Error::readonly()),
         opened if opened.iter().any(|it| it.is_write && it.database != TEMPORARY) => Err(Error::readonly()),
@@ -116,10 +115,15 @@ fn vacuum(connection: &Connection, sql: &Sql, args: &[CallValue]) -> Result<Rows
     // The expression may have subqueries. Its parameters keep their numbers.
     let name = execute(connection, &format!("SELECT {}", &sql[target]).into(), args)?.next(&|| false)?;
     check_query_only(connection)?;
-    let copy = LocalCopy::new(connection.options.accepts_uris, |file| connection.stream.cluster.download(file))?;
+    let copy = LocalCopy::download(&connection.stream.cluster, connection.options.accepts_uris)?;
     let vacuum = copy.db.prepare("VACUUM INTO ?")?;
     vacuum.start(name.iter().flatten())?;
-    vacuum.step()?;
+    vacuum.step().map_err(|error| match error.reason() {
+        Some(Reason::NoSuchFunction | Reason::NoSuchCollation) => {
+            error.with_hint("use sqlite3_backup_init or d3bctl download")
+        }
+        _ => error,
+    })?;
     Ok(Rows::default())
 }
 
@@ -141,7 +145,7 @@ fn database_list(connection: &Connection) -> Rows {
 
 /// Returns the PRAGMA behind a `pragma_*` table, if it describes the connection.
 fn connection_pragma(table: &SqlToken<'_>) -> Option<String> {
-    let (prefix, name) = table.text.trim_matches(['"', '`', '[', ']']).split_at_checked("pragma_".len())?;
+    let (prefix, name) = table.text.trim_matches(['"', '\'', '`', '[', ']']).split_at_checked("pragma_".len())?;
     let info = prefix.eq_ignore_ascii_case("pragma_").then(|| StatementInfo::of(&format!("PRAGMA {name}")))?;
     // The cluster applies the other flags to the connection that runs the query.
     let is_setting =
@@ -153,7 +157,8 @@ fn connection_pragma(table: &SqlToken<'_>) -> Option<String> {
 /// Hides each such table behind a common table expression with the result of its PRAGMA. The cluster's table would describe a
 /// replica's connection. Returns `None` if the query has none.
 fn with_pragma_tables(connection: &Connection, sql: &Sql) -> Result<Option<Sql>> {
-    let pragmas: BTreeSet<_> = sql::significant_tokens(sql).filter_map(|token| connection_pragma(&token)).collect();
+    let mut pragmas: BTreeSet<_> = sql::significant_tokens(sql).filter_map(|token| connection_pragma(&token)).collect();
+    pragmas.retain(|name| !is_defined(connection, sql, &format!("pragma_{name}")));
     if pragmas.is_empty() {
         return Ok(None);
     }
@@ -167,7 +172,19 @@ fn with_pragma_tables(connection: &Connection, sql: &Sql) -> Result<Option<Sql>>
         Ok(format!("pragma_{name}({}) AS (VALUES {})", columns.join(", "), rows.join(", ")))
     };
     let definitions: Vec<_> = pragmas.iter().map(define).collect::<Result<_>>()?;
-    Ok(Some(with_tables(sql, &definitions.join(", ")).into()))
+    Ok(Some(with_tables(sql, &pragmas, &definitions.join(", ")).into()))
+}
+
+/// Whether the schema or the query has its own table with this name.
+fn is_defined(connection: &Connection, sql: &str, table: &str) -> bool {
+    let tokens: Vec<_> = sql::significant_tokens(sql).collect();
+    let starts_definition = |rest: &[SqlToken<'_>]| {
+        let columns = rest.iter().position(|token| token.text == ")").filter(|_| rest[0].text == "(");
+        matches!(&rest[columns.map_or(0, |end| end + 1)..], [word, next, ..]
+            if word.is("AS") && (next.text == "(" || next.is_any(&["NOT", "MATERIALIZED"])))
+    };
+    (1..tokens.len()).any(|at| tokens[at - 1].names(table) && starts_definition(&tokens[at..]))
+        || connection.schema.rows(&connection.schema.definitions_query(table)).is_ok_and(|rows| !rows.is_empty())
 }
 
 fn literal(value: &Value) -> String {
@@ -180,14 +197,24 @@ fn literal(value: &Value) -> String {
     }
 }
 
-/// Adds common table expressions to a query. They cannot be called, so the tables lose their empty argument lists.
-fn with_tables(sql: &str, definitions: &str) -> String {
+/// Adds common table expressions to a query. They cannot be called or qualified, so the tables of `pragmas` lose their empty argument
+/// lists and their schemas.
+fn with_tables(sql: &str, pragmas: &BTreeSet<String>, definitions: &str) -> String {
     let tokens: Vec<_> = sql::significant_tokens(sql).skip_while(|token| token.kind == TokenKind::Semicolon).collect();
+    let is_table = |token| connection_pragma(token).is_some_and(|name| pragmas.contains(&name));
     let mut text = sql.to_owned();
-    for call in tokens.windows(3).rev() {
-        if connection_pragma(&call[0]).is_some() && call[1].text == "(" && call[2].text == ")" {
-            text.replace_range(sql::span(sql, &call[1..]).unwrap_or_default(), " ");
-        }
+    for window in tokens.windows(3) {
+        let excess = match window {
+            [table, open, close] if is_table(table) && open.text == "(" && close.text == ")" => &window[1..],
+            [schema, dot, table]
+                if is_table(table) && dot.text == "." && (schema.names("main") || schema.names("temp")) =>
+            {
+                &window[..2]
+            }
+            _ => continue,
+        };
+        let span = sql::span(sql, excess).unwrap_or_default();
+        text.replace_range(span.clone(), &" ".repeat(span.len()));
     }
     // `RECURSIVE` has no effect in SQLite.
     let keywords = tokens.iter().take_while(|token| token.is_any(&["WITH", "RECURSIVE"])).count();
@@ -202,10 +229,10 @@ mod tests {
     #[test]
     fn adds_tables_to_any_form_of_query() {
         for (query, expected) in [
-            ("; SELECT * FROM pragma_busy_timeout()t", "WITH X SELECT * FROM pragma_busy_timeout t"),
+            ("; SELECT * FROM main.pragma_busy_timeout()t", "WITH X SELECT * FROM      pragma_busy_timeout  t"),
             ("with recursive a AS (SELECT f()) VALUES(1)", "WITH X, a AS (SELECT f()) VALUES(1)"),
         ] {
-            assert_eq!(with_tables(query, "X"), expected);
+            assert_eq!(with_tables(query, &["busy_timeout".to_owned()].into(), "X"), expected);
         }
     }
 }

@@ -22,6 +22,7 @@ mod api;
 mod connection;
 mod dispatch;
 mod error;
+mod literals;
 mod local;
 mod remote;
 mod spares;

@@ -17,48 +17,42 @@ use crate::local::schema::SchemaImage;
 use crate::local::time_zone::ZoneKey;
 
 /// Maximum number of idle clients. A process needs one for each concurrent request.
-const CLIENTS_MAX: usize = 256;
+const CLIENTS_MAX: usize = 64;
 const IMAGES_MAX: usize = 16;
 /// How long new connections assume that a schema is unchanged, after the cluster has confirmed it.
 const ASSUMED_MAX: Duration = Duration::from_secs(5);
 
 /// In each list, the most recent entries come last.
 pub(crate) struct Spares {
-    clients: Vec<(Access, Instant, Sockets)>,
+    clients: Vec<(Access, Instant, HttpClient)>,
+    canary: Option<Canary>,
     images: Vec<SpareImage>,
     pub time_zone: Option<(ZoneKey, Arc<str>)>,
 }
 
 /// Locks the spares. The fork handlers do that too, so a child never inherits the lock.
 pub(crate) fn lock() -> MutexGuard<'static, Spares> {
-    static SPARES: Mutex<Spares> = Mutex::new(Spares { clients: Vec::new(), images: Vec::new(), time_zone: None });
+    static SPARES: Mutex<Spares> =
+        Mutex::new(Spares { clients: Vec::new(), canary: None, images: Vec::new(), time_zone: None });
     d3b::lock(&SPARES)
 }
 
-/// A client whose sockets the program does not know about.
-pub(crate) struct Sockets {
-    pub client: HttpClient,
+/// Shows whether the idle sockets still belong to the library. They do not after a fork, or if the program has closed all
+/// descriptors, as daemons do. Their numbers may then refer to its own files.
+struct Canary {
     process: u32,
-    /// Shows whether the program has closed all descriptors, as daemons do. Their numbers may then refer to its own files.
-    canary: Option<(File, (u64, u64))>,
+    file: File,
+    id: (u64, u64),
 }
 
-impl Sockets {
-    /// `client` must not have connected yet.
-    pub fn new(client: HttpClient) -> Sockets {
-        let canary = UnixDatagram::unbound().ok().map(|socket| File::from(OwnedFd::from(socket)));
-        let canary = canary.and_then(|file| file_id(&file).map(|id| (file, id)));
-        Sockets { client, process: std::process::id(), canary }
+impl Canary {
+    fn new() -> Option<Canary> {
+        let file = File::from(OwnedFd::from(UnixDatagram::unbound().ok()?));
+        Some(Canary { process: std::process::id(), id: file_id(&file)?, file })
     }
 
-    /// Returns `None`, and leaves the descriptors untouched, unless they still belong to the client.
-    fn wake(self) -> Option<Sockets> {
-        let is_own = |(file, id): &(File, _)| self.process == std::process::id() && file_id(file) == Some(*id);
-        if self.canary.as_ref().is_some_and(is_own) {
-            return Some(self);
-        }
-        std::mem::forget(self);
-        None
+    fn is_alive(&self) -> bool {
+        self.process == std::process::id() && file_id(&self.file) == Some(self.id)
     }
 }
 
@@ -77,27 +71,30 @@ struct SpareImage {
 impl Spares {
     /// Closes the sockets that are too old to be reused. Their successors start with the first endpoint again.
     fn expire(&mut self) {
+        if !self.canary.as_ref().is_some_and(Canary::is_alive) {
+            std::mem::forget((self.canary.take(), std::mem::take(&mut self.clients)));
+            self.canary = Canary::new();
+        }
         let now = Instant::now();
-        let is_old = |(_, since, _): &(_, Instant, _)| now - *since > IDLE_MAX;
-        let count = self.clients.partition_point(is_old).max(self.clients.len().saturating_sub(CLIENTS_MAX));
-        self.clients.drain(..count).for_each(|(.., sockets)| drop(sockets.wake()));
+        self.clients.retain(|(_, since, _)| now - *since <= IDLE_MAX);
     }
 
     /// Returns a client without sockets, which starts with the replica that has responded last.
     pub fn new_client(&mut self, access: &Access) -> Option<HttpClient> {
         self.expire();
-        self.clients.iter().rfind(|(other, ..)| other == access).map(|(.., sockets)| sockets.client.renewed())
+        self.clients.iter().rfind(|(other, ..)| other == access).map(|(.., client)| client.renewed())
     }
 
-    pub fn take_sockets(&mut self, access: &Access) -> Option<Sockets> {
+    /// Takes a client with its idle sockets.
+    pub fn take_client(&mut self, access: &Access) -> Option<HttpClient> {
         self.expire();
         let index = self.clients.iter().rposition(|(other, ..)| other == access)?;
-        self.clients.remove(index).2.wake()
+        Some(self.clients.remove(index).2)
     }
 
-    pub fn put_sockets(&mut self, access: Access, sockets: Sockets) {
-        if sockets.canary.is_some() {
-            self.clients.push((access, Instant::now(), sockets));
+    pub fn put_client(&mut self, access: Access, client: HttpClient) {
+        if self.canary.is_some() && self.clients.len() < CLIENTS_MAX {
+            self.clients.push((access, Instant::now(), client));
         }
     }
 

@@ -14,6 +14,7 @@ use libsqlite3_sys as ffi;
 use crate::connection::Connection;
 use crate::dispatch;
 use crate::error::{Error, Result};
+use crate::literals::{self, invalid_sql};
 use crate::local::library::{find, real};
 use crate::local::prepared::{Prepared, string};
 use crate::local::values::OwnedValue;
@@ -68,13 +69,13 @@ pub(crate) struct Statement {
     /// Set if only the cluster could prepare the SQL. The handle is then a placeholder with the same parameters.
     pub description: Option<Description>,
     arguments: RefCell<Vec<CallValue>>,
+    /// The values of the parameters that only `text` has. See [`literals`].
+    literals: Vec<CallValue>,
     /// The parameters whose values the cluster cannot take, by index.
     unbound: RefCell<BTreeMap<c_int, Error>>,
     columns: RefCell<Option<ColumnOverride>>,
-    /// Whether the columns come from a `*`, and the cluster has not confirmed them yet.
+    /// Whether the columns come from a `*` or from an assumed schema, and the cluster has not confirmed them yet.
     is_unconfirmed: Cell<bool>,
-    /// Likewise for all columns, if they come from an assumed schema.
-    is_assumed: Cell<bool>,
     run: RefCell<Option<Run>>,
     /// When the current execution started.
     pub started: Cell<Option<Instant>>,
@@ -124,7 +125,11 @@ impl Statement {
         if prepared.handle().is_null() {
             return Ok((None, used));
         }
-        let sql = Sql::from(str::from_utf8(&text[..used]).map_err(|_| invalid_sql())?);
+        // SAFETY: the handle is valid.
+        let (count, width) = unsafe {
+            (real!(sqlite3_bind_parameter_count(prepared.handle())), real!(sqlite3_column_count(prepared.handle())))
+        };
+        let (sql, literals) = literals::lift(&text[..used], count as usize)?;
         if schema.has_ignored.get() {
             return Err(Error::unsupported("SQLITE_IGNORE from an authorizer"));
         }
@@ -132,8 +137,11 @@ impl Statement {
             // Most PRAGMAs take effect when they are prepared, and this one would freeze the copy.
             let _ = schema.execute("PRAGMA query_only=0");
         }
-        let statement = Statement::new(prepared.into_handle(), sql, flags, None);
-        statement.is_assumed.set(connection.is_schema_assumed() && statement.text.info().is_data());
+        let is_assumed = connection.is_schema_assumed() && width > 0 && sql.info().is_data();
+        let mut statement = Statement::new(prepared.into_handle(), sql, flags, None);
+        statement.sql = CString::new(&text[..used]).unwrap_or_default();
+        statement.literals = literals.into_iter().map(CallValue).collect();
+        statement.is_unconfirmed.update(|has_star| has_star || is_assumed);
         Ok((Some(statement), used))
     }
 
@@ -185,11 +193,11 @@ impl Statement {
             handle,
             sql: CString::new(sql.as_str()).unwrap_or_default(),
             is_unconfirmed: Cell::new(description.is_none() && expands_star(&sql)),
-            is_assumed: Cell::new(false),
             text: sql,
             flags,
             description,
             arguments: RefCell::new((0..count).map(|_| CallValue(Value::Null)).collect()),
+            literals: Vec::new(),
             unbound: RefCell::default(),
             columns: RefCell::new(None),
             run: RefCell::new(None),
@@ -256,7 +264,8 @@ impl Statement {
                     return Err(error.clone());
                 }
                 let arguments = self.arguments.take();
-                let rows = dispatch::execute(connection, &self.text, &arguments);
+                let all = (!self.literals.is_empty()).then(|| [&arguments[..], &self.literals].concat());
+                let rows = dispatch::execute(connection, &self.text, all.as_ref().unwrap_or(&arguments));
                 self.arguments.replace(arguments);
                 let rows = rows?;
                 self.confirm_columns(connection, &rows.columns)?;
@@ -301,11 +310,14 @@ impl Statement {
     /// Adopts the cluster's result columns if the handle has others.
     fn confirm_columns(&self, connection: &Connection, columns: &[Column]) -> Result<()> {
         self.is_unconfirmed.set(false);
-        self.is_assumed.set(false);
         let is_equal = match &*self.columns.borrow() {
             Some(current) => current.columns == columns,
             // SAFETY: the handle is valid.
-            None => unsafe { local_columns(self.handle) == columns },
+            None => match unsafe { local_columns(self.handle) } {
+                // The cluster names columns after the rewritten text.
+                local if self.sql.as_bytes() != self.text.as_bytes() => local.len() == columns.len(),
+                local => local == columns,
+            },
         };
         if !is_equal {
             // The copy may have changed since the handle was prepared.
@@ -322,10 +334,11 @@ impl Statement {
     pub fn read_override<T>(&self, connection: &Connection, read: impl FnOnce(&[ColumnMetadata]) -> T) -> Option<T> {
         // Some drivers label all rows with the names that they read before the first step. Another client may have altered
         // the table since the schema was copied.
-        if (self.is_unconfirmed.replace(false) || self.is_assumed.replace(false) && !connection.confirm_assumption())
+        if self.is_unconfirmed.replace(false)
             && let Ok(description) = connection.stream.describe(&self.text)
         {
             let _ = self.confirm_columns(connection, &description.cols);
+            connection.stop_assuming();
         }
         self.columns.borrow().as_ref().map(|columns| read(&columns.metadata))
     }
@@ -385,10 +398,6 @@ unsafe fn optional(text: *const c_char) -> Option<String> {
 
 pub(crate) fn without_terminator(text: &[u8]) -> &[u8] {
     text.strip_suffix(b"\0").unwrap_or(text)
-}
-
-fn invalid_sql() -> Error {
-    Error::d3b(ffi::SQLITE_ERROR, "SQL must be valid UTF-8 on a linked database; bind other text as a parameter")
 }
 
 /// Whether a statement's result columns may depend on the schema.

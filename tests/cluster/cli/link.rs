@@ -211,7 +211,7 @@ fn linked_path_without_its_marker_is_refused() {
     let Some(cluster) = start_linked() else { return };
     make_database(&cluster.directory().join("other"), TABLE);
     shell(&cluster, "mv app moved");
-    for name in ["app/db", "file:app/db?mode=ro"] {
+    for name in ["app/db", "file:app/db?mode=ro", "file:a%70p/db?mode=rw"] {
         let error = insert(&cluster, name, "").unwrap_err();
         assert!(error.contains("deleted or replaced") && !error.contains("upload"), "{error}");
     }
@@ -244,7 +244,7 @@ fn linked_path_without_its_marker_is_refused() {
 #[test]
 fn restoring_a_copy_of_the_marker_is_refused() {
     let Some(cluster) = start_linked() else { return };
-    for (count, script) in (1..).zip(["cp saved app/db", "cp -p saved new; mv new app/db"]) {
+    for (count, script) in (1..).zip(["cp saved app/db", "cp -p saved new; mv new app/db", "cp -p saved app/db"]) {
         shell(&cluster, &format!("cp -p app/db saved; {script}"));
         check_refused(&cluster, "app/db", "", "has not changed database shop");
         check(&cluster, "link shop app/db", 0, "");
@@ -255,12 +255,25 @@ fn restoring_a_copy_of_the_marker_is_refused() {
     let endpoints = format!("{},http://127.0.0.1:9", cluster.endpoints()[0]);
     let mut command = d3bctl(cluster.directory());
     let linked = run(command.env("D3B_LINK_DIR", "elsewhere").args(["-e", &endpoints, "link", "shop", "app/db"]), "");
-    assert_eq!((linked.code, insert(&cluster, "app/db", "")), (0, Ok(3)));
+    assert_eq!((linked.code, insert(&cluster, "app/db", "")), (0, Ok(4)));
     cluster.create("staging");
     check(&cluster, "link staging staging", 0, "");
     shell(&cluster, "cp staging app/db");
     check_refused(&cluster, "app/db", "", "run d3bctl link --force shop /");
     check(&cluster, "link staging app/db", 6, "already linked to database shop");
+}
+
+#[test]
+fn open_connection_outlives_its_marker() {
+    const PROGRAM: &str = "import os, sqlite3; db = sqlite3.connect('app/db', isolation_level=None); \
+        os.remove('app/db'); db.execute('INSERT INTO t VALUES(5)')";
+    let Some(cluster) = start_linked() else { return };
+    assert_eq!(run(cluster.d3bctl().args(["run", "python3", "-c", PROGRAM]), "").code, 0);
+    assert_eq!(run(cluster.d3bctl().args(["query", "shop", "PRAGMA user_version = 7"]), "").code, 0);
+    check(&cluster, "link --force shop app/db", 0, "");
+    assert_eq!(insert(&cluster, "app/db", ""), Ok(6));
+    // See https://sqlite.org/fileformat.html#user_version_number.
+    assert_eq!(std::fs::read(cluster.directory().join("app/db")).unwrap()[60..64], [0, 0, 0, 7]);
 }
 
 #[test]
@@ -299,5 +312,7 @@ fn declared_links_need_no_records() {
     let tenants = format!("sh*={root}/tenants/*:other={root}/tenants/op");
     assert_eq!(insert(&cluster, "tenants/op", &tenants), Ok(4));
     check_refused(&cluster, "tenants/op-copy", &tenants, "is linked to database shop-copy");
+    shell(&cluster, "ln -s tenants alias");
+    assert_eq!(insert(&cluster, "tenants/op", &format!("sh*={root}/alias/*")), Ok(5));
     check_refused(&cluster, "plain", "app/db", "invalid D3B_LINKS");
 }

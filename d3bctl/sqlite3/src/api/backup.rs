@@ -33,7 +33,11 @@ impl LocalCopy {
         if db.stream.has_written() || !is_source && !db.stream.is_autocommit() {
             return Err(Error::d3b(ffi::SQLITE_ERROR, "cannot copy a database during a transaction; commit it first"));
         }
-        LocalCopy::new(false, |file| if is_source { db.stream.cluster.download(file) } else { db.check_writable() })
+        if is_source {
+            LocalCopy::download(&db.stream.cluster, false)
+        } else {
+            db.check_writable().and_then(|()| LocalCopy::empty())
+        }
     }
 
     fn upload(&self, db: &Locked) -> Result<()> {

@@ -23,6 +23,7 @@ static CONSTRUCTOR: extern "C" fn() = initialize;
 extern "C" fn initialize() {
     resolve();
     install_fork_handlers();
+    super::open::has_original_stderr();
     if let Some(version) = find("sqlite3_version\0") {
         // SAFETY: in the real SQLite, this symbol is a constant C string, and the library is never unloaded.
         let version = unsafe { CStr::from_ptr(version.cast()) }.to_bytes();

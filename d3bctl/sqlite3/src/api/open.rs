@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr, c_int, c_void};
 use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use d3b::client::Body;
 use d3b::marker::{Header, Marker};
@@ -94,7 +95,7 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
                 let filename = real!(sqlite3_db_filename(*db, c"main".as_ptr()));
                 if !filename.is_null() && *filename != 0 {
                     CStr::from_ptr(filename).clone_into(&mut path);
-                    is_readonly |= string(real!(sqlite3_uri_parameter(filename, c"mode".as_ptr()))) == "ro"
+                    is_readonly |= has_readonly_mode(filename)
                         || real!(sqlite3_uri_boolean(filename, c"immutable".as_ptr(), 0)) != 0;
                 }
                 find_target(Path::new(OsStr::from_bytes(path.to_bytes())), name, is_readonly)
@@ -142,6 +143,20 @@ unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
     }
 }
 
+/// Whether any `mode` parameter is `ro`. SQLite applies all of them, but `sqlite3_uri_parameter` returns the first.
+///
+/// # Safety
+///
+/// `filename` must come from `sqlite3_db_filename`.
+unsafe fn has_readonly_mode(filename: Text) -> bool {
+    // SAFETY: each key is a C string, and its value follows it. See https://sqlite.org/c3ref/vfs.html.
+    unsafe {
+        let mut keys =
+            (0..c_int::MAX).map(|index| real!(sqlite3_uri_key(filename, index))).take_while(|key| !key.is_null());
+        keys.any(|key| CStr::from_ptr(key) == c"mode" && CStr::from_ptr(key.add("mode\0".len())) == c"ro")
+    }
+}
+
 /// The cluster database that a connection uses.
 struct Target {
     marker: Marker,
@@ -177,17 +192,25 @@ fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Targ
 fn resolve(path: &Path) -> Result<Option<Marker>> {
     static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
     links::resolve(path).map_err(cannot_open).inspect_err(|error| {
-        if !HAS_PRINTED.swap(true, Ordering::Relaxed) {
+        if !HAS_PRINTED.swap(true, Ordering::Relaxed) && has_original_stderr() {
             let _ = writeln!(std::io::stderr(), "{}", error.message);
         }
     })
 }
 
-/// Returns the path in a file name or [URI](https://www.sqlite.org/uri.html), without decoding any escapes.
+/// Whether descriptor 2 is what it was at the first call, when the library was loaded. A daemon may reuse it for a file.
+pub(super) fn has_original_stderr() -> bool {
+    static ORIGINAL: OnceLock<Option<(u64, u64)>> = OnceLock::new();
+    let current = std::fs::metadata("/proc/self/fd/2").ok().map(|file| (file.dev(), file.ino()));
+    ORIGINAL.get_or_init(|| current).is_some_and(|original| Some(original) == current)
+}
+
+/// Returns the path in a file name or [URI](https://www.sqlite.org/uri.html).
 fn written_path(name: &str) -> PathBuf {
     let Some(uri) = name.strip_prefix("file:") else { return name.into() };
     let path = uri.split(['?', '#']).next().unwrap_or(uri);
-    path.strip_prefix("//localhost").or(path.strip_prefix("//")).unwrap_or(path).into()
+    let path = path.strip_prefix("//localhost").or(path.strip_prefix("//")).unwrap_or(path);
+    OsStr::from_bytes(&Vec::from_iter(percent_encoding::percent_decode_str(path))).into()
 }
 
 fn cannot_open(cause: impl std::fmt::Display) -> Error {

@@ -1,14 +1,16 @@
 //! Temporary files that take the place of a linked database.
 
 use std::ffi::CString;
-use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
 
+use d3b::Value;
+use d3b::sql::{quoted_name, resumed_index};
 use libsqlite3_sys as ffi;
 use tempfile::NamedTempFile;
 
 use super::prepared::PrivateDatabase;
 use crate::error::{Error, Result};
+use crate::remote::cluster::Cluster;
 
 /// A temporary file, opened with the real SQLite. Deleted on drop.
 pub(crate) struct LocalCopy {
@@ -17,10 +19,39 @@ pub(crate) struct LocalCopy {
 }
 
 impl LocalCopy {
-    /// Opens what `fill` has written. `accepts_uris` applies to the file names in its statements.
-    pub fn new(accepts_uris: bool, fill: impl FnOnce(&mut File) -> Result<()>) -> Result<LocalCopy> {
+    pub fn empty() -> Result<LocalCopy> {
+        LocalCopy::open(NamedTempFile::new().map_err(Error::io)?, false)
+    }
+
+    /// Copies the database, with all of its indexes. `accepts_uris` applies to the file names in the copy's statements.
+    pub fn download(cluster: &Cluster, accepts_uris: bool) -> Result<LocalCopy> {
         let mut file = NamedTempFile::new().map_err(Error::io)?;
-        fill(file.as_file_mut())?;
+        let has_suspended = cluster.download(file.as_file_mut())?;
+        let copy = LocalCopy::open(file, accepts_uris)?;
+        if has_suspended {
+            copy.resume_indexes()
+                .map_err(|error| error.with_hint("use d3bctl download, which leaves such an index empty"))?;
+        }
+        Ok(copy)
+    }
+
+    /// Rebuilds the indexes that depend on the build of SQLite, because this build will read the copy.
+    fn resume_indexes(&self) -> Result<()> {
+        let indexes = self.db.prepare("SELECT name, sql FROM sqlite_master WHERE type = 'index'")?;
+        let mut statements = Vec::new();
+        while indexes.step()? {
+            if let (Value::Text(name), Value::Text(sql)) = (indexes.value(0), indexes.value(1))
+                && let Some(create) = resumed_index(&sql)
+            {
+                statements.extend([format!("DROP INDEX {}", quoted_name(&name)), create]);
+            }
+        }
+        // `sqlite3_serialize` reads only the file.
+        statements.push("PRAGMA wal_checkpoint".to_owned());
+        statements.iter().try_for_each(|sql| self.db.prepare(sql)?.step().map(drop))
+    }
+
+    fn open(file: NamedTempFile, accepts_uris: bool) -> Result<LocalCopy> {
         let path = CString::new(file.path().as_os_str().as_bytes()).map_err(Error::io)?;
         let flags = if accepts_uris { ffi::SQLITE_OPEN_URI } else { 0 };
         Ok(LocalCopy { db: PrivateDatabase::open(&path, flags)?, file })

@@ -20,13 +20,15 @@ pub(crate) struct ZoneKey {
 
 /// Returns the zone's rules in base64.
 pub(crate) fn current() -> Result<Arc<str>> {
+    // `localtime_r` takes a lock that a forked child would inherit.
+    let mut spares = spares::lock();
     let key = ZoneKey { variable: std::env::var_os("TZ"), offsets: PROBES.map(offset_at) };
-    if let Some((_, rules)) = spares::lock().time_zone.as_ref().filter(|(known, _)| *known == key) {
+    if let Some((_, rules)) = spares.time_zone.as_ref().filter(|(known, _)| *known == key) {
         return Ok(Arc::clone(rules));
     }
     let zone = TimeZone::sample(offset_at).map_err(Error::io)?;
     let rules = Arc::from(data_encoding::BASE64.encode(zone.as_bytes()));
-    spares::lock().time_zone = Some((key, Arc::clone(&rules)));
+    spares.time_zone = Some((key, Arc::clone(&rules)));
     Ok(rules)
 }
 

@@ -14,7 +14,7 @@ use uuid::{NoContext, Timestamp, Uuid};
 use super::heartbeat::Heartbeat;
 use super::spool::Spool;
 use crate::error::{Error, Result};
-use crate::spares::{self, Sockets};
+use crate::spares;
 
 /// How long a replica may be silent before it is presumed dead. Every request is safe to repeat on the next one.
 const RESPONSE_TIMEOUT: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(3);
@@ -44,22 +44,22 @@ pub(crate) struct Cluster {
 
 /// The sockets of a response. Keep them until its body has been read.
 pub(super) struct Loan<'a> {
-    sockets: Option<Sockets>,
+    client: Option<HttpClient>,
     access: &'a Access,
 }
 
 impl Loan<'_> {
     /// Returns a reader for a response of unknown length. It keeps the sockets, so dropping it can cancel the query by closing them.
     pub fn spool(mut self, response: Response) -> io::Result<Box<dyn BufRead>> {
-        let client = self.sockets.take().expect("only this method and dropping end a loan").client;
+        let client = self.client.take().expect("only this method and dropping end a loan");
         Ok(Box::new(BufReader::with_capacity(64 << 10, Spool::start(response, client)?)))
     }
 }
 
 impl Drop for Loan<'_> {
     fn drop(&mut self) {
-        if let Some(sockets) = self.sockets.take() {
-            spares::lock().put_sockets(self.access.clone(), sockets);
+        if let Some(client) = self.client.take() {
+            spares::lock().put_client(self.access.clone(), client);
         }
     }
 }
@@ -108,9 +108,9 @@ impl Cluster {
     }
 
     pub(super) fn send(&self, request: Request) -> Result<(Response, Loan<'_>), ClientError> {
-        let spare = spares::lock().take_sockets(&self.access);
-        let mut loan = Loan { sockets: spare, access: &self.access };
-        let client = &mut loan.sockets.get_or_insert_with(|| Sockets::new(self.client.borrow().renewed())).client;
+        let spare = spares::lock().take_client(&self.access);
+        let mut loan = Loan { client: spare, access: &self.access };
+        let client = loan.client.get_or_insert_with(|| self.client.borrow().renewed());
         client.prefer(&self.client.borrow().endpoints()[0]);
         let response = client.send(&request)?;
         client.prefer(response.endpoint());
@@ -118,11 +118,12 @@ impl Cluster {
         Ok((response, loan))
     }
 
-    /// Writes a current copy of the database to `file`.
-    pub fn download(&self, file: &mut File) -> Result<()> {
+    /// Writes a current copy of the database to `file`. Returns whether it has suspended indexes.
+    pub fn download(&self, file: &mut File) -> Result<bool> {
         let request = self.request(Method::GET, &["file"]);
         let (mut response, _loan) = self.send(slow(request))?;
-        io::copy(&mut response, file).map(drop).map_err(|error| Error::io(format_args!("download failed: {error}")))
+        io::copy(&mut response, file).map_err(|error| Error::io(format_args!("download failed: {error}")))?;
+        Ok(response.header("d3b-suspended-indexes").is_some())
     }
 
     /// Creates or replaces the database. An empty body creates an empty one.

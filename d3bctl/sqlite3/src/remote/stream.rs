@@ -355,10 +355,17 @@ impl Stream {
 
     /// Sends the queued inserts. The program has seen them succeed, so after a failure the transaction can only be rolled back.
     fn send_inserts(&self, has_more: bool) {
-        let Some(mut statements) = self.with_inserts(|inserts| inserts.take(has_more)) else { return };
+        let Some((count, mut statements)) = self.with_inserts(|it| (it.count() as i64, it.take(has_more))) else {
+            return;
+        };
         let nesting = self.transaction.borrow().as_ref().map(|it| it.nesting.clone()).unwrap_or_default();
+        let expected = self.state.borrow().counters.total_changes + count;
         let send = |(sql, args): (Sql, Vec<_>)| self.run(&Stmt { args: &args, ..Stmt::new(&sql) }, &|| false).map(drop);
-        let Err(Error { code, message, .. }) = statements.try_for_each(send).map_err(Error::from) else { return };
+        let Error { code, message, .. } = match statements.try_for_each(send) {
+            Ok(()) if self.state.borrow().counters.total_changes == expected => return,
+            Ok(()) => Error::new(ffi::SQLITE_ABORT, "it has not added exactly one row"),
+            Err(failure) => failure.into(),
+        };
         self.abandon();
         let cause = message.trim_start_matches("d3b: ");
         let failure = Some(Error::d3b(code, format_args!("an earlier INSERT has failed, so roll back: {cause}")));
@@ -380,6 +387,13 @@ impl Stream {
             && stmt.sql.info().control() == Some(&TransactionControl::Begin(TransactionMode::Deferred))
         {
             self.transaction.replace(Some(Transaction::new(self.state.borrow().clone(), Nesting::Begun)));
+            return Ok(Rows::default());
+        }
+        // An empty transaction needs no request. One could only deliver an error that is meant for the next statement.
+        let is_empty = self.state.borrow().is_autocommit && self.transaction_failure().is_none();
+        if is_empty && matches!(kind, Kind::Commit | Kind::Rollback) {
+            self.abandon();
+            self.configure(Flag::DeferForeignKeys.name(), 0);
             return Ok(Rows::default());
         }
         let is_concurrent = self.is_concurrent();

@@ -43,11 +43,14 @@ struct Case {
 fn cases() -> Vec<Case> {
     const LOCKING: &[&str] = &["BEGIN IMMEDIATE", INSERTS[0], INSERTS[1], "COMMIT"];
     const CONCURRENT: &[&str] = &["BEGIN CONCURRENT", INSERTS[0], "COMMIT"];
+    const DEFERRED: &[&str] = &["BEGIN", INSERTS[0], INSERTS[1], "COMMIT"];
     const CANCELLED: &[&str] = &["BEGIN DEFERRED", INSERTS[0], "ROLLBACK"];
     const AUTOCOMMIT: &[&str] = &[INSERTS[0]];
     let mut cases = Vec::new();
     for protocol in PROTOCOLS {
-        for (statements, steps) in [(LOCKING, 0..4), (CONCURRENT, 1..3), (CANCELLED, 1..3), (AUTOCOMMIT, 0..1)] {
+        for (statements, steps) in
+            [(LOCKING, 0..4), (DEFERRED, 1..3), (CONCURRENT, 1..3), (CANCELLED, 1..3), (AUTOCOMMIT, 0..1)]
+        {
             for step in steps {
                 let case = Case { db: format!("case-{}", cases.len()), protocol, statements, step, gives_up: false };
                 if statements[step] == "COMMIT" && protocol != Protocol::Library {

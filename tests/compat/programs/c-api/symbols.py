@@ -35,6 +35,14 @@ def table(db, sql):
     return result
 
 
+def serialize(db):
+    size = c_int64()
+    data = api.library.sqlite3_serialize
+    called.add("sqlite3_serialize")
+    data.restype = c_void_p
+    Path("serialized.db").write_bytes(string_at(data(c_void_p(db), b"main", byref(size), 0), size.value))
+
+
 def statements(db):
     yield run(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, v BLOB); INSERT INTO t VALUES(7, x'010203'), (8, 'é');")
     yield api.changes(db), api.changes64(db), api.total_changes(db), api.total_changes64(db), api.last_insert_rowid(db)
@@ -135,11 +143,7 @@ def copies(db):
     yield api.blob_reopen(blob, 7), api.blob_bytes(blob), api.blob_write(blob, b"\0", 1, 1), api.blob_write(blob, b"ab", 2, 2)
     yield api.blob_read(blob, buffer, 3, 0), buffer.raw, api.blob_close(blob), table(db, "SELECT typeof(v), hex(v) FROM t")
 
-    size = c_int64()
-    data = api.library.sqlite3_serialize
-    called.add("sqlite3_serialize")
-    data.restype = c_void_p
-    Path("serialized.db").write_bytes(string_at(data(c_void_p(db), b"main", byref(size), 0), size.value))
+    serialize(db)
     yield table(out(api.open16, wide("serialized.db")), "SELECT id FROM t")
 
     memory = out(api.open, b":memory:")
@@ -174,6 +178,15 @@ def vacuum(db):
     assert result[1], result
     yield result, run(readonly, "VACUUM"), api.close(readonly)
 
+    # A download suspends this index.
+    run(db, "CREATE TABLE prices(a REAL); INSERT INTO prices VALUES(1.0 / 3); CREATE UNIQUE INDEX shown ON prices('EUR ' || a)")
+    serialize(db)
+    yield run(db, "VACUUM INTO 'copy.db'"), run(db, "DROP TABLE prices")
+    for name in "copy.db", "serialized.db":
+        copy = out(api.open, name.encode())
+        yield run(copy, "INSERT INTO prices SELECT * FROM prices"), table(copy, "PRAGMA integrity_check"), api.close(copy)
+    Path("copy.db").unlink()
+
 
 def locks(db):
     """A read-only connection takes no write lock, and a timeout replaces a busy handler."""
@@ -185,6 +198,17 @@ def locks(db):
     yield run(readonly, "BEGIN IMMEDIATE"), api.busy_timeout(db, 0), run(db, "BEGIN IMMEDIATE"), run(readonly, "COMMIT")
     yield api.busy_handler(other, handler, None), run(other, "PRAGMA busy_timeout = 1"), run(other, "DELETE FROM t"), calls
     yield run(db, "ROLLBACK"), api.close(readonly), api.close(other)
+
+    # SQLITE_OPEN_READWRITE | SQLITE_OPEN_URI
+    readonly = out(api.open_v2, b"file:" + path + b"?mode=rw&mode=ro", after=[0x42, None])
+    yield run(readonly, "BEGIN; CREATE TEMP TABLE t(a)"), api.step(delete := prepare(readonly, "DELETE FROM t"))
+    yield run(readonly, "ROLLBACK"), api.step(delete), api.finalize(delete), api.close(readonly), table(db, "SELECT id FROM t")
+
+    run(db, "CREATE TABLE pragma_cache_size(a); INSERT INTO pragma_cache_size VALUES(1)")
+    yield table(db, "SELECT * FROM pragma_cache_size"), run(db, "DROP TABLE pragma_cache_size")
+    yield table(db, "WITH pragma_busy_timeout(a) AS (SELECT 5) SELECT * FROM pragma_busy_timeout")
+    for name in "main.pragma_database_list", "'pragma_database_list'":
+        yield table(db, f"SELECT file != '' FROM {name} WHERE name = 'main'")
 
 
 def observe(path):
@@ -219,6 +243,10 @@ def check_refusals():
     for name, text in [("", b"nocase"), ("_v2", b"nocase"), ("16", wide("nocase"))]:
         refused(f"create_collation{name}", db, text, 1)
 
+    set_subtype = CFUNCTYPE(None, c_void_p)(lambda context: api.result_subtype(context, 1))
+    api.create_function(db, b"typed", 0, 1, None, set_subtype, None, None)
+    assert b"sqlite3_result_subtype is not supported" in run(db, "SELECT typed()")[1]
+
     # These can be registered, and the statements that need them fail.
     callback = CFUNCTYPE(c_int)(lambda: 0)
     for hook in ["commit_hook", "rollback_hook", "update_hook", "preupdate_hook"]:
@@ -242,8 +270,8 @@ def check_differences():
     api.set_last_insert_rowid(db, 3)
     assert table(db, "SELECT last_insert_rowid()")[1] == b"20"
     # Only the server can prepare the second statement.
-    for sql in b"SELECT '\xe9'", b"DELETE FROM t WHERE sha256(id) NOT NULL /* \xe9 */ AND id = 0":
-        assert api.exec(db, sql, None, None, None) != 0 and b"SQL must be valid UTF-8" in api.errmsg(db)
+    for sql in b"SELECT 1 AS \xe9", b"DELETE FROM t WHERE sha256(id) NOT NULL /* \xe9 */ AND id = 0":
+        assert api.exec(db, sql, None, None, None) != 0 and b"invalid UTF-8" in api.errmsg(db)
     assert (timeout := table(db, "PRAGMA busy_timeout")[1]) == b"10000", timeout
     # Only the server gets as far as the second function.
     assert run(db, "SELECT sha256(1), missing(1)")[0] != 0 and api.error_offset(db) == 18

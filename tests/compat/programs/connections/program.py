@@ -66,6 +66,7 @@ def failure_of_deferred_begin_leaves_the_transaction_open():
         db.execute("SELECT * FROM t")
         elsewhere("download", "app", "copy.db")
         elsewhere("upload", "--replace", "app", "copy.db")
+        db.executescript("BEGIN; COMMIT")
         db.execute("BEGIN")
         try:
             db.execute("INSERT INTO t VALUES(1)")
@@ -93,6 +94,22 @@ def changes_by_other_clients_are_seen_before_the_first_step():
         assert [declared_type(b"SELECT a FROM u") for _ in range(2)] == [declared.encode()] * 2
         elsewhere("query", "app", "DROP TABLE u")
     assert declared_type(b"SELECT a FROM u") is None
+
+
+def reading_columns_early_causes_no_conflict():
+    with connect() as holder:
+        holder.executescript("BEGIN; CREATE INDEX unrelated ON t(a)")
+        once("SELECT 1")
+        db, stmt = ctypes.c_void_p(), ctypes.c_void_p()
+        api.sqlite3_open(b"app.db", ctypes.byref(db))
+        api.sqlite3_exec(db, b"BEGIN", None, None, None)
+        api.sqlite3_prepare_v2(db, b"DELETE FROM t", -1, ctypes.byref(stmt), None)
+        assert api.sqlite3_column_count(stmt) == 0
+        holder.execute("COMMIT")
+    assert api.sqlite3_step(stmt) == sqlite3.SQLITE_DONE
+    api.sqlite3_finalize(stmt)
+    api.sqlite3_close(db)
+    once("DROP INDEX unrelated")
 
 
 def authorizer_sees_the_current_schema():
@@ -169,6 +186,7 @@ for check in [
     *COUNT_SOCKETS,
     session_state_is_not_inherited,
     changes_by_other_clients_are_seen_before_the_first_step,
+    reading_columns_early_causes_no_conflict,
     authorizer_sees_the_current_schema,
     failure_of_deferred_begin_leaves_the_transaction_open,
     inherited_schema_can_be_changed,

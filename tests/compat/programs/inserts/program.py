@@ -36,7 +36,7 @@ ODD_VALUES = [None, 1, -1, "not a number"]
 
 
 def connect(path="app.db"):
-    return sqlite3.connect(path, isolation_level=None)
+    return sqlite3.connect(path, isolation_level=None, timeout=60)
 
 
 def elsewhere(*arguments):
@@ -102,6 +102,16 @@ def constraint_added_by_another_client_is_reported_for_its_row():
     assert stored() == ROWS + rows[:20]
 
 
+def check_constraint_counts_although_the_driver_caches_pragmas():
+    db = connect()
+    db.executescript("DROP TABLE t; CREATE TABLE t(a CHECK(a < 30), b)")
+    for value in 0, 1, 0:
+        db.execute(f"PRAGMA ignore_check_constraints = {value}")
+    db.execute("BEGIN")
+    assert db.executemany("INSERT OR IGNORE INTO t VALUES(?, ?)", ROWS).rowcount == 29
+    db.close()
+
+
 def queued_rows_follow_savepoints_and_closing():
     db = start()
     db.execute("SAVEPOINT a")
@@ -136,6 +146,7 @@ def queued_rows_survive_the_leader():
 results_are_those_of_a_file()
 many_rows_take_few_requests()
 constraint_added_by_another_client_is_reported_for_its_row()
+check_constraint_counts_although_the_driver_caches_pragmas()
 queued_rows_follow_savepoints_and_closing()
 failure_of_queued_rows_fails_the_transaction()
 queued_rows_survive_the_leader()

@@ -6,6 +6,8 @@ use Digest::SHA 'sha256';
 my $db = DBI->connect("dbi:SQLite:dbname=$ARGV[0]", '', '', { RaiseError => 1 });
 $db->do('CREATE TABLE files(id INTEGER PRIMARY KEY, name TEXT UNIQUE, digest BLOB)');
 $db->do('INSERT INTO files(name, digest) VALUES(?, ?)', undef, $_, sha256($_)) for "caf\xe9", "caf\xe8", 'plain';
+$db->do('INSERT INTO files(name, digest) VALUES(' . $db->quote("l'\xe9t\xe9") . ", ?) -- \xe9", undef, 'quoted');
+print $db->selectrow_array('SELECT id FROM files WHERE name = ' . $db->quote("caf\xe8")), "\n";
 
 # A value that is read and written back must not change.
 $db->begin_work;

@@ -1,0 +1,55 @@
+//! SQL that is not valid UTF-8. The cluster takes such bytes only as values, so the string literals that have them become
+//! parameters. Perl's `quote` produces them.
+
+use d3b::Value;
+use d3b::sql::{self, ParameterNumbers, Sql, TokenKind};
+
+use crate::error::{Error, Result};
+
+/// Returns a statement in UTF-8, and the values of the parameters that it has gained after its own `count`.
+pub(crate) fn lift(text: &[u8], count: usize) -> Result<(Sql, Vec<Value>)> {
+    if let Ok(text) = str::from_utf8(text) {
+        return Ok((text.into(), Vec::new()));
+    }
+    // SQLite treats all bytes above 127 alike, so Latin-1 has the same tokens.
+    let latin1: String = text.iter().copied().map(char::from).collect();
+    let bytes = |text: &str| text.chars().map(|it| it as u8).collect::<Vec<_>>();
+    let mut numbers = ParameterNumbers::default();
+    let mut lifted = String::new();
+    let mut literals = Vec::new();
+    for token in sql::tokens(&latin1) {
+        lifted += &match (token.kind, String::from_utf8(bytes(token.text))) {
+            (TokenKind::Parameter, _) => format!("?{} ", numbers.assign(token.text).ok_or_else(invalid_sql)?),
+            (_, Ok(valid)) => valid,
+            (TokenKind::Space, _) => " ".to_owned(),
+            (TokenKind::Quoted, _) if token.text.starts_with('\'') => {
+                literals.push(Value::RawText(bytes(&token.name().ok_or_else(invalid_sql)?)));
+                format!("?{} ", count + literals.len())
+            }
+            _ => return Err(invalid_sql()),
+        };
+    }
+    let lifted = Sql::from(lifted);
+    // Definitions and PRAGMAs cannot have parameters.
+    if literals.is_empty() || lifted.info().is_data() { Ok((lifted, literals)) } else { Err(invalid_sql()) }
+}
+
+pub(crate) fn invalid_sql() -> Error {
+    let error = Error::unsupported("invalid UTF-8 in this part of a statement");
+    error.with_hint("use UTF-8 in names and definitions, and bind other text as a parameter")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_keep_their_numbers() {
+        let (sql, literals) = lift(b"SELECT :a, '\xe9''s', ?, '\xc3\xa9', :a /* \xff */", 2).unwrap();
+        assert_eq!(sql.as_str(), "SELECT ?1 , ?3 , ?2 , '\u{e9}', ?1   ");
+        assert_eq!(literals, [Value::RawText(b"\xe9's".to_vec())]);
+        for text in [&b"SELECT 1 AS \xe9"[..], b"SELECT \"\xe9\"", b"CREATE TABLE t(a DEFAULT '\xe9')"] {
+            assert!(lift(text, 0).is_err());
+        }
+    }
+}
