@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from connection import Connection
 from differences import DIFFERENCES
 from generate import SCHEMA, sequence
+from mutants import COUNTEREXAMPLES, EXAMPLES
 
 SEQUENCES = 100
 PATHS = ["plain.db", "linked.db"]
@@ -42,29 +43,54 @@ def restore(path):
         db.executescript(f"PRAGMA journal_mode = WAL; BEGIN; PRAGMA user_version = 0; {drops} {SCHEMA} COMMIT")
 
 
-def compare(calls, tally):
-    """Returns the steps up to the first unexpected difference and the fields that differ, or `None`."""
+def excuse(steps):
+    """Returns the fields of the last step that differ unexpectedly, and the rules that explain the others."""
+    fields = steps[-1].new_differences(steps[-2] if steps[1:] else None)
+    rules = []
+    for rule in DIFFERENCES:
+        if fields & rule.fields and rule(steps):
+            fields -= rule.fields
+            rules.append(rule)
+    return fields, rules
+
+
+def compare(calls, tally, mutant=None):
+    """Returns the steps up to the first unexpected difference and the fields that differ, or `None`.
+
+    `mutant` replaces fields of the marker's last observation.
+    """
     for path in PATHS:
         restore(path)
     with closing(Connection(PATHS[0])) as file, closing(Connection(PATHS[1])) as marker:
         steps = []
-        for call in calls:
+        for count, call in enumerate(calls, 1):
             step = Step(call, *({"result": getattr(it, call[0])(*call[1:])} | it.state() for it in (file, marker)))
             if step.file["result"] is None and step.marker["result"] is None:
                 continue
             step.has_expired = call[0] == "step" and step.file["result"] == 1 and file.is_expired(call[1])
-            fields = step.new_differences(steps[-1] if steps else None)
+            if mutant and count == len(calls):
+                step.marker |= mutant
             steps.append(step)
             tally["calls"] += 1
-            for difference in DIFFERENCES:
-                if fields & (difference.fields or fields) and difference(steps):
-                    tally[difference.__name__] += 1
-                    if not difference.fields:
-                        return None
-                    fields -= difference.fields
+            fields, rules = excuse(steps)
+            tally.update(rule.__name__ for rule in rules)
             if fields:
                 return steps, fields
+            if any(rule.ends for rule in rules):
+                break
     return None
+
+
+def test_rules():
+    for rule in DIFFERENCES:
+        calls, mutants = EXAMPLES[rule]
+        tally = Counter()
+        assert not compare(calls, tally) and tally[rule.__name__], f"{rule.__name__} does not excuse its example"
+        for mutant in mutants:
+            assert compare(calls, Counter(), mutant), f"the example of {rule.__name__} passes with {mutant}"
+    for calls, mutant in COUNTEREXAMPLES:
+        assert not compare(calls, Counter()), f"{calls} fails without a mutant"
+        assert compare(calls, Counter(), mutant), f"{calls} passes with {mutant}"
 
 
 def shrink(steps, fields):
@@ -98,6 +124,7 @@ def seeds():
 
 
 def main():
+    test_rules()
     tally = Counter()
     for seed in seeds():
         if failure := compare(sequence(seed), tally):
