@@ -1,6 +1,8 @@
 //! SQL that is not valid UTF-8. The cluster takes such bytes only as values, so the string literals that have them become
 //! parameters. Perl's `quote` produces them.
 
+use std::collections::HashMap;
+
 use d3b::Value;
 use d3b::sql::{self, ParameterNumbers, Sql, TokenKind};
 
@@ -17,14 +19,21 @@ pub(crate) fn lift(text: &[u8], count: usize) -> Result<(Sql, Vec<Value>)> {
     let mut numbers = ParameterNumbers::default();
     let mut lifted = String::new();
     let mut literals = Vec::new();
+    let mut lifted_numbers = HashMap::new();
     for token in sql::tokens(&latin1) {
         lifted += &match (token.kind, String::from_utf8(bytes(token.text))) {
             (TokenKind::Parameter, _) => format!("?{} ", numbers.assign(token.text).ok_or_else(invalid_sql)?),
             (_, Ok(valid)) => valid,
-            (TokenKind::Space, _) => " ".to_owned(),
+            // As in an upload.
+            (TokenKind::Space, _) => token.text.to_owned(),
             (TokenKind::Quoted, _) if token.text.starts_with('\'') => {
-                literals.push(Value::RawText(bytes(&token.name().ok_or_else(invalid_sql)?)));
-                format!("?{} ", count + literals.len())
+                // `GROUP BY` and `ORDER BY` must still recognize an expression that repeats one.
+                let next = count + literals.len() + 1;
+                let number = *lifted_numbers.entry(token.text).or_insert(next);
+                if number == next {
+                    literals.push(Value::RawText(bytes(&token.name().ok_or_else(invalid_sql)?)));
+                }
+                format!("?{number} ")
             }
             _ => return Err(invalid_sql()),
         };
@@ -45,8 +54,8 @@ mod tests {
 
     #[test]
     fn parameters_keep_their_numbers() {
-        let (sql, literals) = lift(b"SELECT :a, '\xe9''s', ?, '\xc3\xa9', :a /* \xff */", 2).unwrap();
-        assert_eq!(sql.as_str(), "SELECT ?1 , ?3 , ?2 , '\u{e9}', ?1   ");
+        let (sql, literals) = lift(b"SELECT :a, '\xe9''s', ?, '\xc3\xa9', :a, '\xe9''s' /* \xff */", 2).unwrap();
+        assert_eq!(sql.as_str(), "SELECT ?1 , ?3 , ?2 , '\u{e9}', ?1 , ?3  /* \u{ff} */");
         assert_eq!(literals, [Value::RawText(b"\xe9's".to_vec())]);
         for text in [&b"SELECT 1 AS \xe9"[..], b"SELECT \"\xe9\"", b"CREATE TABLE t(a DEFAULT '\xe9')"] {
             assert!(lift(text, 0).is_err());

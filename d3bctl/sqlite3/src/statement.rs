@@ -315,7 +315,9 @@ impl Statement {
             // SAFETY: the handle is valid.
             None => match unsafe { local_columns(self.handle) } {
                 // The cluster names columns after the rewritten text.
-                local if self.sql.as_bytes() != self.text.as_bytes() => local.len() == columns.len(),
+                local if self.sql.as_bytes() != self.text.as_bytes() && !expands_star(&self.text) => {
+                    local.len() == columns.len()
+                }
                 local => local == columns,
             },
         };

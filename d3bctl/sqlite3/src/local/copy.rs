@@ -3,8 +3,8 @@
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt as _;
 
-use d3b::Value;
 use d3b::sql::{quoted_name, resumed_index};
+use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
 use tempfile::NamedTempFile;
 
@@ -29,26 +29,37 @@ impl LocalCopy {
         let has_suspended = cluster.download(file.as_file_mut())?;
         let copy = LocalCopy::open(file, accepts_uris)?;
         if has_suspended {
-            copy.resume_indexes()
-                .map_err(|error| error.with_hint("use d3bctl download, which leaves such an index empty"))?;
+            copy.resume_indexes()?;
         }
         Ok(copy)
     }
 
-    /// Rebuilds the indexes that depend on the build of SQLite, because this build will read the copy.
+    /// Rebuilds the indexes that depend on the build of SQLite, because this build will read the copy. If it cannot evaluate one,
+    /// it cannot write to that table either.
     fn resume_indexes(&self) -> Result<()> {
         let indexes = self.db.prepare("SELECT name, sql FROM sqlite_master WHERE type = 'index'")?;
-        let mut statements = Vec::new();
+        let mut suspended = Vec::new();
         while indexes.step()? {
             if let (Value::Text(name), Value::Text(sql)) = (indexes.value(0), indexes.value(1))
                 && let Some(create) = resumed_index(&sql)
             {
-                statements.extend([format!("DROP INDEX {}", quoted_name(&name)), create]);
+                suspended.push((name, create));
+            }
+        }
+        let run = |sql: &str| self.db.prepare(sql)?.step().map(drop);
+        for (name, create) in suspended {
+            run("BEGIN")?;
+            run(&format!("DROP INDEX {}", quoted_name(&name)))?;
+            match run(&create) {
+                Ok(()) => run("COMMIT")?,
+                Err(error) if matches!(error.reason(), Some(Reason::NoSuchFunction | Reason::NoSuchCollation)) => {
+                    run("ROLLBACK")?
+                }
+                Err(error) => return Err(error.with_hint("use d3bctl download, which leaves such an index empty")),
             }
         }
         // `sqlite3_serialize` reads only the file.
-        statements.push("PRAGMA wal_checkpoint".to_owned());
-        statements.iter().try_for_each(|sql| self.db.prepare(sql)?.step().map(drop))
+        run("PRAGMA wal_checkpoint")
     }
 
     fn open(file: NamedTempFile, accepts_uris: bool) -> Result<LocalCopy> {

@@ -694,7 +694,10 @@ impl Stream {
             transaction.settings.follow(sql.info());
         }
         let has_run = match &outcome {
-            Err(Failure::Server(error)) => !matches!(error.code, Code::Busy | Code::RequestTimeout),
+            Err(Failure::Server(error)) => {
+                !matches!(error.code, Code::Busy | Code::RequestTimeout)
+                    && error.sqlite_code != Some(ffi::SQLITE_READONLY)
+            }
             Err(Failure::Calls(_)) => false,
             Ok(_) | Err(_) => true,
         };

@@ -293,6 +293,8 @@ def check_differences():
     run(db, "ROLLBACK")
 
     assert run(db, "CREATE TEMP TABLE scratch(a)")[0] == 0 and table(db, "SELECT last_insert_rowid()")[1] == b"21"
+    # Only the server has this function, and a download suspends the index.
+    assert run(db, "CREATE TABLE p(a REAL); INSERT INTO p VALUES(1.0 / 3); CREATE INDEX hashed ON p(sha256('' || a))")[0] == 0
     memory = out(api.open, b":memory:")
     for source, destination in [(db, memory), (memory, db)]:
         backup = api.backup_init(destination, b"main", source, b"main")

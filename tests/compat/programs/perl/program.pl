@@ -9,6 +9,14 @@ $db->do('INSERT INTO files(name, digest) VALUES(?, ?)', undef, $_, sha256($_)) f
 $db->do('INSERT INTO files(name, digest) VALUES(' . $db->quote("l'\xe9t\xe9") . ", ?) -- \xe9", undef, 'quoted');
 print $db->selectrow_array('SELECT id FROM files WHERE name = ' . $db->quote("caf\xe8")), "\n";
 
+# Another connection renames a column.
+$db->do('CREATE TABLE renamed AS SELECT 1 AS old');
+DBI->connect("dbi:SQLite:dbname=$ARGV[0]")->do('ALTER TABLE renamed RENAME old TO new');
+my $query = $db->prepare("SELECT * FROM renamed WHERE '\xe9' != ''");
+$query->execute;
+print keys %{ $query->fetchrow_hashref }, "\n";
+$query->finish;
+
 # A value that is read and written back must not change.
 $db->begin_work;
 for my $row (@{ $db->selectall_arrayref('SELECT name, digest FROM files') }) {

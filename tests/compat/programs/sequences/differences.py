@@ -266,5 +266,7 @@ def transaction_state_follows_the_kind_of_statement(steps):
     if is_nested and begins and state == max(start, TXN_READ, *map(kind, statements[: begins[0]])):
         return True
     # Any other statement can fail before or after it has taken its lock. It must have those that it took on the file.
+    if code(step.file) == READONLY and len(statements) == 1:
+        needed = max(start, TXN_READ)
     taken = step.file["txn_state"] if not steps[1:] or step.file["txn_state"] > steps[-2].file["txn_state"] else TXN_NONE
     return max(start, taken) <= state <= needed
