@@ -12,6 +12,7 @@
 //! | `api` | The exported functions |
 //! | `connection`, `statement` | The state behind linked handles |
 //! | `dispatch` | The statements that the cluster cannot run alone, such as `VACUUM INTO` |
+//! | `literals` | SQL that is not valid UTF-8 |
 //! | `spares` | The sockets and schemas that later connections reuse |
 //! | `local` | The real SQLite: loading it, values, the schema copy and user-defined functions |
 //! | `remote` | The Hrana stream: retries, transaction replay and result streaming |

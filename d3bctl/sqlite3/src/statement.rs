@@ -71,6 +71,8 @@ pub(crate) struct Statement {
     arguments: RefCell<Vec<CallValue>>,
     /// The values of the parameters that only `text` has. See [`literals`].
     literals: Vec<CallValue>,
+    /// The columns of `text`, if that differs from the handle's. SQLite names an expression after its text.
+    lifted_columns: Option<Vec<Column>>,
     /// The parameters whose values the cluster cannot take, by index.
     unbound: RefCell<BTreeMap<c_int, Error>>,
     columns: RefCell<Option<ColumnOverride>>,
@@ -141,6 +143,11 @@ impl Statement {
         let mut statement = Statement::new(prepared.into_handle(), sql, flags, None);
         statement.sql = CString::new(&text[..used]).unwrap_or_default();
         statement.literals = literals.into_iter().map(CallValue).collect();
+        if width > 0 && statement.text.as_bytes() != &text[..used] {
+            // SAFETY: the new handle is valid.
+            statement.lifted_columns =
+                schema.prepare(&statement.text).ok().map(|it| unsafe { local_columns(it.handle()) });
+        }
         statement.is_unconfirmed.update(|has_star| has_star || is_assumed);
         Ok((Some(statement), used))
     }
@@ -198,6 +205,7 @@ impl Statement {
             description,
             arguments: RefCell::new((0..count).map(|_| CallValue(Value::Null)).collect()),
             literals: Vec::new(),
+            lifted_columns: None,
             unbound: RefCell::default(),
             columns: RefCell::new(None),
             run: RefCell::new(None),
@@ -310,16 +318,11 @@ impl Statement {
     /// Adopts the cluster's result columns if the handle has others.
     fn confirm_columns(&self, connection: &Connection, columns: &[Column]) -> Result<()> {
         self.is_unconfirmed.set(false);
-        let is_equal = match &*self.columns.borrow() {
-            Some(current) => current.columns == columns,
+        let is_equal = match (&*self.columns.borrow(), &self.lifted_columns) {
+            (Some(current), _) => current.columns == columns,
+            (None, Some(lifted)) => lifted == columns,
             // SAFETY: the handle is valid.
-            None => match unsafe { local_columns(self.handle) } {
-                // The cluster names columns after the rewritten text.
-                local if self.sql.as_bytes() != self.text.as_bytes() && !expands_star(&self.text) => {
-                    local.len() == columns.len()
-                }
-                local => local == columns,
-            },
+            (None, None) => unsafe { local_columns(self.handle) == columns },
         };
         if !is_equal {
             // The copy may have changed since the handle was prepared.

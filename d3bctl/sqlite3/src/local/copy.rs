@@ -3,7 +3,7 @@
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt as _;
 
-use d3b::sql::{quoted_name, resumed_index};
+use d3b::sql::{quoted_name, resumed_index, significant_tokens};
 use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
 use tempfile::NamedTempFile;
@@ -23,7 +23,7 @@ impl LocalCopy {
         LocalCopy::open(NamedTempFile::new().map_err(Error::io)?, false)
     }
 
-    /// Copies the database, with all of its indexes. `accepts_uris` applies to the file names in the copy's statements.
+    /// Copies the database. `accepts_uris` applies to the file names in the copy's statements.
     pub fn download(cluster: &Cluster, accepts_uris: bool) -> Result<LocalCopy> {
         let mut file = NamedTempFile::new().map_err(Error::io)?;
         let has_suspended = cluster.download(file.as_file_mut())?;
@@ -34,8 +34,8 @@ impl LocalCopy {
         Ok(copy)
     }
 
-    /// Rebuilds the indexes that depend on the build of SQLite, because this build will read the copy. If it cannot evaluate one,
-    /// it cannot write to that table either.
+    /// Rebuilds the indexes that depend on the build of SQLite, because this build will read the copy. One that it cannot evaluate
+    /// stays suspended, unless that would lose a constraint.
     fn resume_indexes(&self) -> Result<()> {
         let indexes = self.db.prepare("SELECT name, sql FROM sqlite_master WHERE type = 'index'")?;
         let mut suspended = Vec::new();
@@ -48,11 +48,15 @@ impl LocalCopy {
         }
         let run = |sql: &str| self.db.prepare(sql)?.step().map(drop);
         for (name, create) in suspended {
+            let is_unique = significant_tokens(&create).nth(1).is_some_and(|token| token.is("UNIQUE"));
             run("BEGIN")?;
             run(&format!("DROP INDEX {}", quoted_name(&name)))?;
             match run(&create) {
                 Ok(()) => run("COMMIT")?,
-                Err(error) if matches!(error.reason(), Some(Reason::NoSuchFunction | Reason::NoSuchCollation)) => {
+                Err(error)
+                    if !is_unique
+                        && matches!(error.reason(), Some(Reason::NoSuchFunction | Reason::NoSuchCollation)) =>
+                {
                     run("ROLLBACK")?
                 }
                 Err(error) => return Err(error.with_hint("use d3bctl download, which leaves such an index empty")),

@@ -299,6 +299,8 @@ def check_differences():
     for source, destination in [(db, memory), (memory, db)]:
         backup = api.backup_init(destination, b"main", source, b"main")
         assert api.backup_step(backup, -1) == DONE and api.backup_finish(backup) == 0
+    assert run(db, "CREATE UNIQUE INDEX unique_hash ON p(sha256('' || a))")[0] == 0
+    assert api.serialize(db, b"main", None, 0) is None and b"d3bctl download" in api.errmsg(db)
     assert table(db, "SELECT last_insert_rowid()")[1] == b"0" and b"no such table" in run(db, "SELECT a FROM scratch")[1]
 
     api.auto_extension(extension := CFUNCTYPE(c_int)(lambda: 0))

@@ -16,6 +16,7 @@ my $query = $db->prepare("SELECT * FROM renamed WHERE '\xe9' != ''");
 $query->execute;
 print keys %{ $query->fetchrow_hashref }, "\n";
 $query->finish;
+print unpack('H*', $_), "\n" for sort keys %{ $db->selectrow_hashref("SELECT *, '\xe9' FROM files") };
 
 # A value that is read and written back must not change.
 $db->begin_work;
