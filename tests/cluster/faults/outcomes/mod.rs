@@ -43,7 +43,7 @@ struct Case {
 fn cases() -> Vec<Case> {
     const LOCKING: &[&str] = &["BEGIN IMMEDIATE", INSERTS[0], INSERTS[1], "COMMIT"];
     const CONCURRENT: &[&str] = &["BEGIN CONCURRENT", INSERTS[0], "COMMIT"];
-    const DEFERRED: &[&str] = &["BEGIN", INSERTS[0], INSERTS[1], "COMMIT"];
+    const DEFERRED: &[&str] = &["BEGIN DEFERRED", INSERTS[0], INSERTS[1], "COMMIT"];
     const CANCELLED: &[&str] = &["BEGIN DEFERRED", INSERTS[0], "ROLLBACK"];
     const AUTOCOMMIT: &[&str] = &[INSERTS[0]];
     let mut cases = Vec::new();
