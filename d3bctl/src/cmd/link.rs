@@ -65,6 +65,7 @@ pub(super) fn link(arguments: &Link, session: &Session, output: &mut Output) -> 
         marker.write(&target, header).map_err(rejected)?;
     }
     // Without the permission or the file system's support, one way of overwriting the marker goes unnoticed.
+    #[cfg(target_os = "linux")]
     let _ = allocate(&target);
     records.add(path, &marker.database).map_err(cannot_record)?;
     remove_journals(&target)?;
@@ -130,10 +131,10 @@ fn forget(path: &Path, records: &Records, session: &Session, output: &mut Output
 }
 
 /// Gives a marker its [`marker::ALLOCATED_BYTES`]. That may change its modification time, which other users have recorded.
+#[cfg(target_os = "linux")]
 fn allocate(path: &Path) -> io::Result<()> {
-    if cfg!(target_os = "linux") && !marker::is_allocated(&path.metadata()?) {
+    if !marker::is_allocated(&path.metadata()?) {
         let file = File::options().write(true).open(path)?;
-        #[cfg(target_os = "linux")]
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, marker::ALLOCATED_BYTES)?;
         file.sync_all()?;
     }

@@ -1,6 +1,6 @@
 //! Formats requests as curl commands.
 
-use d3b::client::{Endpoint, Method, Request};
+use d3b::client::{Endpoint, Method, Request, shell_quoted};
 
 use crate::config::credentials::Credentials;
 use crate::config::settings::Settings;
@@ -10,11 +10,11 @@ pub fn command(endpoint: &Endpoint, settings: &Settings, request: &Request, body
     let Settings { flags, credentials, .. } = settings;
     let mut words = vec!["curl".to_owned()];
     for (option, path) in [("--cacert", &flags.ca), ("--cert", &flags.cert), ("--key", &flags.key)] {
-        words.extend(path.as_ref().map(|path| format!("{option} {}", quoted(&path.to_string_lossy()))));
+        words.extend(path.as_ref().map(|path| format!("{option} {}", shell_quoted(&path.to_string_lossy()))));
     }
     words.extend(credentials.as_ref().map(|credentials| match credentials {
         Credentials::Token(_) | Credentials::Login(_) => "-H \"Authorization: Bearer $D3B_TOKEN\"".to_owned(),
-        Credentials::Password { account, .. } => format!("-u {}", quoted(account)),
+        Credentials::Password { account, .. } => format!("-u {}", shell_quoted(account)),
     }));
     if request.method == Method::HEAD {
         words.push("-I".to_owned());
@@ -23,23 +23,13 @@ pub fn command(endpoint: &Endpoint, settings: &Settings, request: &Request, body
     }
     // curl sets a form's content type and boundary itself.
     let headers = request.headers.iter().filter(|(_, value)| !value.starts_with("multipart/form-data"));
-    words.extend(headers.map(|(name, value)| format!("-H {}", quoted(&format!("{name}: {value}")))));
-    words.extend(body.iter().copied().map(quoted));
+    words.extend(headers.map(|(name, value)| format!("-H {}", shell_quoted(&format!("{name}: {value}")))));
+    words.extend(body.iter().copied().map(shell_quoted));
     if let Some(bytes) = request.body.in_memory().filter(|bytes| body.is_empty() && !bytes.is_empty()) {
-        words.push(format!("--data-binary {}", quoted(&String::from_utf8_lossy(&bytes))));
+        words.push(format!("--data-binary {}", shell_quoted(&String::from_utf8_lossy(&bytes))));
     }
-    words.push(quoted(&format!("{endpoint}{}", request.target)));
+    words.push(shell_quoted(&format!("{endpoint}{}", request.target)));
     words.join(" ")
-}
-
-/// Shell-quotes a word if necessary.
-pub fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | ':' | '@' | '%' | '+' | ',');
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@
 //!
 //! A process that cannot see a link cannot use its marker either, so no process uses a link without noticing its loss.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write as _};
@@ -17,6 +16,7 @@ use directories::ProjectDirs;
 use serde::{Deserialize, Serialize};
 
 use super::marker::{Marker, MarkerError, file_version, path_variable, variable};
+use super::shell_quoted;
 use crate::util::fs::{Existing, if_exists, parent_directory, publish, sync_directory};
 use crate::{DatabaseName, Digest};
 
@@ -112,7 +112,7 @@ impl Link {
             fixes.push(format!("to replace its data with this file's, first run d3bctl upload --replace {arguments}"));
         }
         fixes.push(match version {
-            Some(_) => format!("to leave the cluster, run d3bctl unlink {}", quoted(&path.to_string_lossy())),
+            Some(_) => format!("to leave the cluster, run d3bctl unlink {}", shell_quoted(&path.to_string_lossy())),
             None => format!("to leave the cluster, remove the path from {DECLARED}"),
         });
         LinkError::Mismatch { cause, fixes }
@@ -139,11 +139,11 @@ fn not_linked(path: &Path, database: &str) -> LinkError {
         "{shown} is a marker for database {database}, but this path is not linked to it; a copied marker holds no data"
     );
     let fixes = vec![
-        format!("for a file with the current data, run d3bctl unlink {}", quoted(&shown)),
+        format!("for a file with the current data, run d3bctl unlink {}", shell_quoted(&shown)),
         format!(
             "to use the live database, run d3bctl link {} as this user, or set {DECLARED}={}",
             arguments(database, &path),
-            quoted(&format!("{database}={shown}"))
+            shell_quoted(&format!("{database}={shown}"))
         ),
     ];
     LinkError::Mismatch { cause, fixes }
@@ -151,12 +151,7 @@ fn not_linked(path: &Path, database: &str) -> LinkError {
 
 fn arguments(database: &str, path: &Path) -> String {
     let end_of_options = if database.starts_with('-') { "-- " } else { "" };
-    format!("{end_of_options}{} {}", quoted(database), quoted(&path.to_string_lossy()))
-}
-
-/// Quotes a word for the shell. Only one with a NUL cannot be quoted, which no name or path has.
-fn quoted(word: &str) -> Cow<'_, str> {
-    shlex::try_quote(word).unwrap_or_default()
+    format!("{end_of_options}{} {}", shell_quoted(database), shell_quoted(&path.to_string_lossy()))
 }
 
 /// An entry of [`DECLARED`].

@@ -367,5 +367,17 @@ impl Failures {
     }
 }
 
+/// Quotes a word for a POSIX shell, if necessary. For commands that are shown to the user.
+///
+/// Unlike `shlex`, it always uses single quotes, which keeps JSON readable.
+pub fn shell_quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+,".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests;

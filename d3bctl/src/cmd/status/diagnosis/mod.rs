@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use d3b::api::{ClusterInfo, LostMedia, OutOfServiceDatabase, ReplicaInfo, Vacancy};
+use d3b::client::shell_quoted;
 use d3b::{ApiError, Code, ReplicaId};
 use serde::Serialize;
-
-use crate::output::curl::quoted;
 
 const START: &str = "sudo systemctl start d3bd";
 const STOP: &str = "sudo systemctl stop d3bd";
@@ -119,14 +118,14 @@ impl Seen<'_> {
     /// Returns a `d3bd` command for its data directory.
     fn d3bd(&self, arguments: &str) -> String {
         let directory = self.view.data_dir.as_deref().unwrap_or("/var/lib/d3b");
-        format!("sudo -u d3b d3bd {arguments} --data-dir {}", quoted(directory))
+        format!("sudo -u d3b d3bd {arguments} --data-dir {}", shell_quoted(directory))
     }
 
     /// Returns a `d3bctl` command that cannot reach another cluster.
     fn d3bctl(&self, command: &str, operands: &[&str]) -> String {
         let separator = if operands.iter().any(|operand| operand.starts_with('-')) { " --" } else { "" };
-        let operands: String = operands.iter().map(|operand| format!(" {}", quoted(operand))).collect();
-        format!("d3bctl -e {} {command}{separator}{operands}", quoted(self.endpoint))
+        let operands: String = operands.iter().map(|operand| format!(" {}", shell_quoted(operand))).collect();
+        format!("d3bctl -e {} {command}{separator}{operands}", shell_quoted(self.endpoint))
     }
 
     fn why_unready(&self) -> &str {
@@ -254,7 +253,7 @@ impl Diagnosis<'_> {
             problem
         } else if self.has_quorum() && members.clone().all(is_complete) {
             let endpoints = members.map(|it| it.endpoint).collect::<Vec<_>>().join(",");
-            Problem::new(unknown, format!("d3bctl -e {} status", quoted(&endpoints)))
+            Problem::new(unknown, format!("d3bctl -e {} status", shell_quoted(&endpoints)))
                 .hint("no member is missing, so correct this endpoint or drop it")
         } else if members.clone().any(|it| !it.view.vacancies.is_empty()) {
             // It may have old data, or be a new member that restarts. The vacancy or the member has the command.
