@@ -139,8 +139,6 @@ pub struct DriverStatus {
     pub last: Slot,
     /// The first slot in the log.
     pub base: Slot,
-    /// The log time last announced by a leader and when it was announced, or `None` if no leader has been heard from.
-    pub log_time: Option<(LogTime, Ticks)>,
     /// When the leader was last heard from. On the leader itself, when it last had a quorum.
     pub leader_heard_at: Option<Ticks>,
     /// When this replica was last *settled*: in contact with a leader, caught up to the leader's commit index, and
@@ -328,6 +326,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         (self.local.core().map_or(self.local.applied, |core| core.commit()), self.local.applied)
     }
 
+    /// Returns the log time last announced by a leader and when it was announced, or `None` if no leader has been heard from.
+    #[must_use]
+    pub fn log_time(&self) -> Option<(LogTime, Ticks)> {
+        self.local.core()?.log_time()
+    }
+
     #[must_use]
     pub fn status(&self) -> DriverStatus {
         let outline @ Outline { leader, ballot, epoch, start_known, .. } = self.outline();
@@ -359,7 +363,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             applied,
             last: core.as_ref().map_or(self.local.inactive_log.last, |core| core.last),
             base: core.as_ref().map_or(self.local.inactive_log.base, |core| core.base),
-            log_time: active.and_then(|active| active.core.log_time()),
             leader_heard_at: active.and_then(|active| active.leadership.heard_at),
             settled_at: active.and_then(|active| active.leadership.settled_at),
             start_known,

@@ -362,6 +362,7 @@ impl OpenReplica {
             events: events.clone(),
         };
         let driver_client = Arc::new(DriverClient {
+            log_time: Arc::default(),
             replica: settings.id,
             incarnation,
             clock,
@@ -476,8 +477,17 @@ impl OpenReplica {
         disk_monitor::watch(&settings.data_dir, disk_pressure, readers.clone(), events.clone(), &stop)
             .map_err(ReplicaError::no_thread)?;
         let now = clock.now().ticks;
-        let event_loop =
-            EventLoop { driver, effects, watchdog, clock, status, alive: host.alive, alive_at: now, published_at: now };
+        let event_loop = EventLoop {
+            driver,
+            effects,
+            watchdog,
+            clock,
+            status,
+            log_time: Arc::clone(&services.driver.log_time),
+            alive: host.alive,
+            alive_at: now,
+            published_at: now,
+        };
         let ended = Arc::clone(&stop);
         let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
         host.runtime.spawn(stop.cancels(backlog::run(Arc::clone(&enroller.cluster))));

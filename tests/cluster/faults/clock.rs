@@ -107,3 +107,19 @@ fn log_time_ignores_one_wrong_clock() {
     }
     cluster.assert_same_everywhere();
 }
+
+/// While the leader's clock is behind, only entries advance log time, so a transaction cannot estimate it from an older one.
+#[test]
+fn transaction_never_sees_a_time_before_the_last_write() {
+    if !are_met(&[needs::PRELOAD]) {
+        return;
+    }
+    let (cluster, faults) = start();
+    cluster.create_with("clock", "times(at INTEGER)");
+    faults.iter().for_each(|faults| faults.set_clock(-HOUR_MS));
+    for id in cluster.ids().into_iter().cycle().take(90) {
+        let written = log_time(&cluster, id);
+        let seen = log_time_in_transaction(&cluster, id);
+        assert!(seen >= written, "log time went backwards from {written} to {seen}");
+    }
+}

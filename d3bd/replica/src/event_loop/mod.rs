@@ -7,11 +7,11 @@ pub(crate) mod replies;
 pub(crate) mod timeline;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b_driver::{Driver, DriverStatus, Event, PeerMessage};
-use d3b_paxos::types::Ticks;
+use d3b_paxos::types::{LogTime, Ticks};
 use tokio::sync::watch;
 
 use crate::apply::watchdog::Watchdog;
@@ -44,6 +44,9 @@ pub(crate) fn kind(event: &DriverEvent) -> u8 {
     }
 }
 
+/// The latest value of [`Driver::log_time`]. The published status would be too old for it.
+pub(crate) type AnnouncedTime = Arc<Mutex<Option<(LogTime, Ticks)>>>;
+
 /// The driver and the state needed to execute its effects.
 pub(crate) struct EventLoop {
     pub(crate) driver: Driver<LogReader, Durable>,
@@ -51,6 +54,7 @@ pub(crate) struct EventLoop {
     pub(crate) watchdog: Watchdog,
     pub(crate) clock: Clock,
     pub(crate) status: watch::Sender<Arc<DriverStatus>>,
+    pub(crate) log_time: AnnouncedTime,
     pub(crate) alive: fn(),
     pub(crate) alive_at: Ticks,
     pub(crate) published_at: Ticks,
@@ -69,6 +73,8 @@ impl EventLoop {
         }
         loop {
             let effects = self.driver.decide(now)?;
+            // This precedes the effects, so that no client sees an entry before its time.
+            *d3b::lock(&self.log_time) = self.driver.log_time();
             if effects.is_empty() {
                 break;
             }

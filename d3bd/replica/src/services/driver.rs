@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::request::errors::unavailable;
 use crate::error::stopping;
+use crate::event_loop::AnnouncedTime;
 use crate::event_loop::replies::{Replies, Waiters};
 use crate::storage::events::{DriverEvent, Events};
 use crate::tasks::mailbox::Refused;
@@ -27,6 +28,7 @@ pub struct DriverClient {
     pub(crate) events: Events,
     pub(crate) replies: Arc<Replies>,
     pub(crate) status: watch::Receiver<Arc<DriverStatus>>,
+    pub(crate) log_time: AnnouncedTime,
     pub(crate) next_ticket: AtomicU64,
     /// The earliest tick at which to notify the driver of another local read.
     pub(crate) local_read_due: AtomicU64,
@@ -127,15 +129,13 @@ impl DriverClient {
     }
 
     /// Estimates the current log time, in milliseconds since the Unix epoch, from the leader's last timestamp and the
-    /// time elapsed since.
+    /// time elapsed since. It is never before an entry that this replica has applied from its log.
     ///
     /// # Errors
     ///
     /// Returns `not-ready` if this replica has not heard from a leader yet.
     pub(crate) fn log_time_ms(&self) -> Result<u64, Rejection> {
-        // The published status will do. A fresh one has to wait for the driver.
-        let published = self.status.borrow().log_time;
-        let (time, at) = published.or_else(|| self.status().log_time).ok_or_else(no_leader_yet)?;
+        let (time, at) = d3b::lock(&self.log_time).ok_or_else(no_leader_yet)?;
         // Both instants are rounded, and the estimate must not be ahead of the leader.
         let elapsed = self.clock.ticks(Instant::now()).0.saturating_sub(at.0).saturating_sub(1);
         Ok(time.after(Ticks(elapsed)))
