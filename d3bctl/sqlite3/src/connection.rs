@@ -235,7 +235,10 @@ impl Connection {
         let query = self.schema.definitions_query(&inserts.table);
         let definitions = self.schema.rows(&query)?;
         // The copy may have compiled the statement with other PRAGMAs than the cluster.
-        let has_constraint = |value: &Value| matches!(value, Value::Text(sql) if sql::tokens(sql).any(|it| it.is_any(&["REFERENCES", "CHECK"])));
+        let has_constraint = |value: &Value| match value {
+            Value::Text(sql) => sql::tokens(sql).any(|it| it.is_any(&["REFERENCES", "CHECK"])),
+            _ => false,
+        };
         if !definitions.iter().flatten().any(has_constraint) && self.query(&query)? == definitions {
             inserts.accepts_null = accepts_null;
             self.stream.start_queuing(inserts);

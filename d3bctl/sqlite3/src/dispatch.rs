@@ -90,13 +90,13 @@ fn transactions(connection: &Connection, sql: &Sql) -> Result<Vec<Opened>> {
         let offset = error.offset.and_then(|offset| (offset + start as u32).checked_sub("EXPLAIN ".len() as u32));
         Error { offset, ..error }
     })?;
-    let mut opened = Vec::new();
-    while program.step()? {
-        if matches!(program.value(1), Value::Text(opcode) if opcode == "Transaction") {
-            opened.push(Opened { database: program.value(2), is_write: program.value(3) != Value::Integer(0) });
+    let opened = |instruction: &Vec<Value>| match &instruction[..] {
+        [_, Value::Text(opcode), database, mode, ..] if opcode == "Transaction" => {
+            Some(Opened { database: database.clone(), is_write: *mode != Value::Integer(0) })
         }
-    }
-    Ok(opened)
+        _ => None,
+    };
+    Ok(program.rows()?.iter().filter_map(opened).collect())
 }
 
 /// Runs any form of `VACUUM`. `VACUUM [schema] INTO expression` runs on a download.

@@ -2,17 +2,43 @@
 //! parameters. Perl's `quote` produces them.
 
 use std::collections::HashMap;
+use std::ffi::CString;
 
 use d3b::Value;
+use d3b::functions::CallValue;
 use d3b::sql::{self, ParameterNumbers, Sql, TokenKind};
 
 use crate::error::{Error, Result};
 
-/// Returns a statement in UTF-8, and the values of the parameters that it has gained after its own `count`.
-pub(crate) fn lift(text: &[u8], count: usize) -> Result<(Sql, Vec<Value>)> {
-    if let Ok(text) = str::from_utf8(text) {
-        return Ok((text.into(), Vec::new()));
+/// The text of a statement.
+pub(crate) struct Source {
+    /// As the program has passed it.
+    pub original: CString,
+    /// As it is sent to the cluster.
+    pub sql: Sql,
+    /// The values of the parameters that only `sql` has. They follow the others.
+    pub literals: Vec<CallValue>,
+}
+
+impl Source {
+    /// `count` is the number of parameters in `text`.
+    pub fn new(text: &[u8], count: usize) -> Result<Source> {
+        let (sql, literals) = match str::from_utf8(text) {
+            Ok(text) => (text.into(), Vec::new()),
+            Err(_) => lift(text, count)?,
+        };
+        let literals = literals.into_iter().map(CallValue).collect();
+        Ok(Source { original: CString::new(text).unwrap_or_default(), sql, literals })
     }
+
+    /// Whether the cluster gets another text than the local SQLite.
+    pub fn is_lifted(&self) -> bool {
+        self.sql.as_bytes() != self.original.as_bytes()
+    }
+}
+
+/// Returns a statement in UTF-8, and the values of the parameters that it has gained after its own `count`.
+fn lift(text: &[u8], count: usize) -> Result<(Sql, Vec<Value>)> {
     // SQLite treats all bytes above 127 alike, so Latin-1 has the same tokens.
     let latin1: String = text.iter().copied().map(char::from).collect();
     let bytes = |text: &str| text.chars().map(|it| it as u8).collect::<Vec<_>>();

@@ -32,8 +32,7 @@ pub(crate) struct Spares {
 
 /// Locks the spares. The fork handlers do that too, so a child never inherits the lock.
 pub(crate) fn lock() -> MutexGuard<'static, Spares> {
-    static SPARES: Mutex<Spares> =
-        Mutex::new(Spares { clients: Vec::new(), canary: None, images: Vec::new(), time_zone: None });
+    static SPARES: Mutex<Spares> = Mutex::new(Spares::new());
     d3b::lock(&SPARES)
 }
 
@@ -69,6 +68,10 @@ struct SpareImage {
 }
 
 impl Spares {
+    const fn new() -> Spares {
+        Spares { clients: Vec::new(), canary: None, images: Vec::new(), time_zone: None }
+    }
+
     /// Closes the sockets that are too old to be reused. Their successors start with the first endpoint again.
     fn expire(&mut self) {
         if !self.canary.as_ref().is_some_and(Canary::is_alive) {
@@ -126,5 +129,56 @@ impl Spares {
     /// Records that a database's schema may have changed.
     pub fn doubt_images(&mut self, database: &DatabaseName) {
         self.images.iter_mut().filter(|it| it.database == *database).for_each(|it| it.confirmed = None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TICK: Duration = Duration::from_millis(1);
+    /// Longer than any test.
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    fn database(index: usize) -> DatabaseName {
+        format!("db{index}").parse().unwrap()
+    }
+
+    fn access() -> Access {
+        Access::anonymous(vec!["127.0.0.1:1".parse().unwrap()])
+    }
+
+    #[test]
+    fn keeps_64_clients_for_5_seconds() {
+        let access = access();
+        let mut spares = Spares::new();
+        assert!(spares.take_client(&access).is_none());
+        let client = access.client().unwrap();
+        (0..65).for_each(|_| spares.put_client(access.clone(), client.clone()));
+        assert_eq!(spares.clients.len(), 64);
+        assert_eq!(IDLE_MAX.as_secs(), 5);
+        for (returned, is_kept) in [(Instant::now() + HOUR, true), (Instant::now() - IDLE_MAX - TICK, false)] {
+            spares.clients.iter_mut().for_each(|(_, since, _)| *since = returned);
+            assert_eq!(spares.take_client(&access).is_some(), is_kept);
+        }
+    }
+
+    #[test]
+    fn keeps_16_schemas_and_assumes_them_for_5_seconds() {
+        let access = access();
+        let mut spares = Spares::new();
+        // Confirming a schema again saves it from eviction.
+        (0..16)
+            .chain([0, 16])
+            .for_each(|index| spares.put_image(&access, &database(index), SchemaImage::empty().into()));
+        let evicted: Vec<_> =
+            (0..=16).filter(|index| spares.image_index(&access, &database(*index)).is_none()).collect();
+        assert_eq!(evicted, [1]);
+        assert_eq!(ASSUMED_MAX.as_secs(), 5);
+        for (confirmed, is_assumed) in [(Instant::now() + HOUR, true), (Instant::now() - ASSUMED_MAX - TICK, false)] {
+            spares.images.iter_mut().for_each(|it| it.confirmed = Some(confirmed));
+            assert_eq!(spares.recent_image(&access, &database(16)).is_some(), is_assumed);
+        }
+        assert!(spares.likely_image(&access, &database(16)).is_some());
     }
 }

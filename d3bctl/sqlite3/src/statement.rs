@@ -14,7 +14,7 @@ use libsqlite3_sys as ffi;
 use crate::connection::Connection;
 use crate::dispatch;
 use crate::error::{Error, Result};
-use crate::literals::{self, invalid_sql};
+use crate::literals::{Source, invalid_sql};
 use crate::local::library::{find, real};
 use crate::local::prepared::{Prepared, string};
 use crate::local::values::OwnedValue;
@@ -62,16 +62,12 @@ struct Run {
 pub(crate) struct Statement {
     /// A statement on the schema copy, which is never stepped.
     pub handle: *mut ffi::sqlite3_stmt,
-    pub sql: CString,
+    pub source: Source,
     pub flags: PrepareFlags,
-    /// The same text, as it is sent to the cluster.
-    text: Sql,
     /// Set if only the cluster could prepare the SQL. The handle is then a placeholder with the same parameters.
     pub description: Option<Description>,
     arguments: RefCell<Vec<CallValue>>,
-    /// The values of the parameters that only `text` has. See [`literals`].
-    literals: Vec<CallValue>,
-    /// The columns of `text`, if that differs from the handle's. SQLite names an expression after its text.
+    /// The columns of the cluster's text, if that differs from the handle's. SQLite names an expression after its text.
     lifted_columns: Option<Vec<Column>>,
     /// The parameters whose values the cluster cannot take, by index.
     unbound: RefCell<BTreeMap<c_int, Error>>,
@@ -115,41 +111,15 @@ impl Statement {
         flags: PrepareFlags,
     ) -> Result<(Option<Statement>, usize)> {
         let schema = &connection.schema;
-        schema.has_ignored.set(false);
-        // Some PRAGMAs fail or have no effect if they are prepared in a transaction.
-        let is_in_transaction = !connection.stream.is_autocommit() && schema.execute("BEGIN").is_ok();
-        // SAFETY: the connection is not freed while it has statements.
-        let prepared = unsafe { Prepared::new(schema.handle(), text, flags.unwrap_or(0)) };
-        if is_in_transaction {
-            schema.execute("COMMIT")?;
-        }
-        let (prepared, used) = prepared?;
+        let (prepared, used) =
+            schema.prepare_for_program(text, flags.unwrap_or(0), connection.stream.is_autocommit())?;
         if prepared.handle().is_null() {
             return Ok((None, used));
         }
         // SAFETY: the handle is valid.
-        let (count, width) = unsafe {
-            (real!(sqlite3_bind_parameter_count(prepared.handle())), real!(sqlite3_column_count(prepared.handle())))
-        };
-        let (sql, literals) = literals::lift(&text[..used], count as usize)?;
-        if schema.has_ignored.get() {
-            return Err(Error::unsupported("SQLITE_IGNORE from an authorizer"));
-        }
-        if sql.info().involves_pragma() {
-            // Most PRAGMAs take effect when they are prepared, and this one would freeze the copy.
-            let _ = schema.execute("PRAGMA query_only=0");
-        }
-        let is_assumed = connection.is_schema_assumed() && width > 0 && sql.info().is_data();
-        let mut statement = Statement::new(prepared.into_handle(), sql, flags, None);
-        statement.sql = CString::new(&text[..used]).unwrap_or_default();
-        statement.literals = literals.into_iter().map(CallValue).collect();
-        if width > 0 && statement.text.as_bytes() != &text[..used] {
-            // SAFETY: the new handle is valid.
-            statement.lifted_columns =
-                schema.prepare(&statement.text).ok().map(|it| unsafe { local_columns(it.handle()) });
-        }
-        statement.is_unconfirmed.update(|has_star| has_star || is_assumed);
-        Ok((Some(statement), used))
+        let count = unsafe { real!(sqlite3_bind_parameter_count(prepared.handle())) };
+        let source = Source::new(&text[..used], count as usize)?;
+        Ok((Some(Statement::new(connection, prepared, source, flags, None)?), used))
     }
 
     fn prepare_remotely(
@@ -164,54 +134,60 @@ impl Statement {
         // Without a semicolon, the statement continues after the invalid bytes.
         let terminator = sql::first_complete(&text[end..]).or(invalid.is_empty().then_some(0));
         let length = end + terminator.ok_or_else(invalid_sql)?;
-        let sql = Sql::from(&text[..length]);
+        let source = Source::new(&text.as_bytes()[..length], 0)?;
+        let sql = &source.sql;
         // The cluster describes such a statement without checking it.
         if sql.info().creates_temporary() && local.reason() == Some(Reason::ObjectExists) {
             return Err(local);
         }
-        let description = match connection.stream.describe(&sql) {
+        let description = match connection.stream.describe(sql) {
             Ok(description) => description,
             // A description cannot include the program's functions. Errors are reported when it runs.
             Err(Failure::Server(error))
-                if error.reason == Some(Reason::NoSuchFunction) && !connection.functions_for(&sql).is_empty() =>
+                if error.reason == Some(Reason::NoSuchFunction) && !connection.functions_for(sql).is_empty() =>
             {
                 Description { is_readonly: !sql.info().may_write(), ..Description::default() }
             }
             Err(failure) => return Err(failure.into()),
         };
-        let parameters = sql::tokens(&sql).filter(|token| token.kind == TokenKind::Parameter);
+        let parameters = sql::tokens(sql).filter(|token| token.kind == TokenKind::Parameter);
         let list: String = parameters.map(|token| format!(",{SEPARATOR}{}{SEPARATOR}", token.text)).collect();
         let placeholder = connection.schema.prepare(&format!("SELECT 0 IN (0{list})"))?;
-        let columns = ColumnOverride::new(connection, description.cols.clone(), None)?;
-        let statement = Statement::new(placeholder.into_handle(), sql, flags, Some(description));
-        statement.columns.replace(Some(columns));
-        Ok((Some(statement), length))
+        Ok((Some(Statement::new(connection, placeholder, source, flags, Some(description))?), length))
     }
 
     fn new(
-        handle: *mut ffi::sqlite3_stmt,
-        sql: Sql,
+        connection: &Connection,
+        prepared: Prepared,
+        source: Source,
         flags: PrepareFlags,
         description: Option<Description>,
-    ) -> Statement {
+    ) -> Result<Statement> {
         // SAFETY: the handle is valid.
-        let count = unsafe { real!(sqlite3_bind_parameter_count(handle)) };
-        Statement {
-            handle,
-            sql: CString::new(sql.as_str()).unwrap_or_default(),
-            is_unconfirmed: Cell::new(description.is_none() && expands_star(&sql)),
-            text: sql,
+        let (count, width) = unsafe {
+            (real!(sqlite3_bind_parameter_count(prepared.handle())), real!(sqlite3_column_count(prepared.handle())))
+        };
+        let columns = description
+            .as_ref()
+            .map(|it| ColumnOverride::new(connection, it.cols.clone(), None, |_, _| None))
+            .transpose()?;
+        let lifted = (width > 0 && source.is_lifted()).then(|| connection.schema.prepare(&source.sql).ok()).flatten();
+        let is_assumed = connection.is_schema_assumed() && width > 0 && source.sql.info().is_data();
+        Ok(Statement {
+            handle: prepared.into_handle(),
+            is_unconfirmed: Cell::new(description.is_none() && (is_assumed || expands_star(&source.sql))),
+            source,
             flags,
             description,
             arguments: RefCell::new((0..count).map(|_| CallValue(Value::Null)).collect()),
-            literals: Vec::new(),
-            lifted_columns: None,
+            // SAFETY: the handle is valid.
+            lifted_columns: lifted.map(|it| unsafe { local_columns(it.handle()) }),
             unbound: RefCell::default(),
-            columns: RefCell::new(None),
+            columns: RefCell::new(columns),
             run: RefCell::new(None),
             started: Cell::new(None),
             outcome: RefCell::new(None),
-        }
+        })
     }
 
     /// Returns the SQL with the bound values in place of its parameters.
@@ -233,7 +209,7 @@ impl Statement {
             TokenKind::Parameter => literals.next(),
             _ => Some(token.text.to_owned()),
         };
-        CString::new(sql::tokens(&self.text).map(replace).collect::<Option<String>>()?).ok()
+        CString::new(sql::tokens(&self.source.sql).map(replace).collect::<Option<String>>()?).ok()
     }
 
     /// Records the value of a parameter. Indexes start at 1. An error is recorded and returned.
@@ -262,7 +238,7 @@ impl Statement {
     fn advance(&self, connection: &Connection) -> Result<bool> {
         let run = self.run.take();
         // A write has already committed when its first row arrives, so it can only be stopped before it starts.
-        if (run.is_none() || self.text.info().is_query()) && connection.should_stop() {
+        if (run.is_none() || self.source.sql.info().is_query()) && connection.should_stop() {
             return Err(Error::interrupted());
         }
         let mut rows = match run {
@@ -272,8 +248,8 @@ impl Statement {
                     return Err(error.clone());
                 }
                 let arguments = self.arguments.take();
-                let all = (!self.literals.is_empty()).then(|| [&arguments[..], &self.literals].concat());
-                let rows = dispatch::execute(connection, &self.text, all.as_ref().unwrap_or(&arguments));
+                let all = (!self.source.literals.is_empty()).then(|| [&arguments[..], &self.source.literals].concat());
+                let rows = dispatch::execute(connection, &self.source.sql, all.as_ref().unwrap_or(&arguments));
                 self.arguments.replace(arguments);
                 let rows = rows?;
                 self.confirm_columns(connection, &rows.columns)?;
@@ -294,7 +270,7 @@ impl Statement {
 
     /// Returns the `SQLITE_TXN_*` state that the statement needs while it runs.
     pub fn transaction_state(&self) -> c_int {
-        let info = self.text.info();
+        let info = self.source.sql.info();
         match info.control() {
             Some(TransactionControl::Begin(TransactionMode::Immediate)) => ffi::SQLITE_TXN_WRITE,
             None if info.may_write() => ffi::SQLITE_TXN_WRITE,
@@ -326,13 +302,28 @@ impl Statement {
         };
         if !is_equal {
             // The copy may have changed since the handle was prepared.
-            let current = self.text.info().is_data().then(|| connection.schema.prepare(&self.text).ok()).flatten();
-            self.columns.replace(Some(ColumnOverride::new(connection, columns.to_vec(), current)?));
-            if self.description.is_none() && expands_star(&self.text) {
+            let current =
+                self.source.sql.info().is_data().then(|| connection.schema.prepare(&self.source.sql).ok()).flatten();
+            let columns = ColumnOverride::new(connection, columns.to_vec(), current, |index, name| {
+                self.original_name(index, name)
+            })?;
+            self.columns.replace(Some(columns));
+            if self.description.is_none() && expands_star(&self.source.sql) {
                 connection.invalidate_schema();
             }
         }
         Ok(())
+    }
+
+    /// Returns the handle's name for one of the cluster's columns, if the texts differ. A `*` may have shifted its index.
+    fn original_name(&self, index: c_int, name: &str) -> Option<Value> {
+        let candidates = (0..).zip(self.lifted_columns.as_ref()?).filter(|(_, column)| column.name == name);
+        let index = candidates.map(|(at, _)| at).min_by_key(|at| index.abs_diff(*at))?;
+        // SAFETY: the handle is valid. The result is NULL or terminated.
+        unsafe {
+            let name = Some(real!(sqlite3_column_name(self.handle, index))).filter(|it| !it.is_null())?;
+            Some(Value::text(CStr::from_ptr(name).to_bytes().to_vec()))
+        }
     }
 
     /// Passes the columns' metadata to `read`, unless the handle reports it correctly.
@@ -340,7 +331,7 @@ impl Statement {
         // Some drivers label all rows with the names that they read before the first step. Another client may have altered
         // the table since the schema was copied.
         if self.is_unconfirmed.replace(false)
-            && let Ok(description) = connection.stream.describe(&self.text)
+            && let Ok(description) = connection.stream.describe(&self.source.sql)
         {
             let _ = self.confirm_columns(connection, &description.cols);
             connection.stop_assuming();
@@ -351,7 +342,12 @@ impl Statement {
 
 impl ColumnOverride {
     /// The cluster does not report the columns' origins. They are taken from `local` if that has the same columns.
-    fn new(connection: &Connection, columns: Vec<Column>, local: Option<Prepared>) -> Result<ColumnOverride> {
+    fn new(
+        connection: &Connection,
+        columns: Vec<Column>,
+        local: Option<Prepared>,
+        rename: impl Fn(c_int, &str) -> Option<Value>,
+    ) -> Result<ColumnOverride> {
         // SAFETY: the handle is valid.
         let is_equal = |local: &Prepared| unsafe { local_columns(local.handle()) } == columns;
         let local = local.filter(|local| is_equal(local) && find("sqlite3_column_origin_name\0").is_some());
@@ -366,7 +362,9 @@ impl ColumnOverride {
                 ]
             });
             Ok(ColumnMetadata {
-                name: create(Some(column.name.clone()))?,
+                name: connection
+                    .values
+                    .create(&rename(index, &column.name).unwrap_or_else(|| Value::Text(column.name.clone())))?,
                 decltype: create(column.decltype.clone())?,
                 database: create(database)?,
                 table: create(table)?,

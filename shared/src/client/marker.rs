@@ -196,6 +196,11 @@ pub struct Access {
 }
 
 impl Access {
+    /// Returns the access to a cluster without credentials or a private CA.
+    pub fn anonymous(endpoints: Vec<Endpoint>) -> Access {
+        Access { endpoints, authorization: None, ca: None, certificate: None, key: None, versions: Default::default() }
+    }
+
     /// Creates a client.
     ///
     /// # Errors

@@ -56,7 +56,7 @@ export! {
         code
     };
 
-    fn sqlite3_sql(handle: Stmt) -> Text = |it, _| it.sql.as_ptr();
+    fn sqlite3_sql(handle: Stmt) -> Text = |it, _| it.source.original.as_ptr();
     fn sqlite3_expanded_sql(handle: Stmt) -> *mut c_char = |it, _| {
         it.expanded_sql().map_or(null_mut(), |sql| allocate(sql.as_bytes_with_nul()))
     };
@@ -302,10 +302,14 @@ fn step(it: &LockedStatement) -> Result<bool> {
             it.db.is_interrupted.store(false, Ordering::Relaxed);
         }
         it.started.set(Some(Instant::now()));
-        linked.tracing.get().emit(ffi::SQLITE_TRACE_STMT, it.handle.cast(), it.sql.as_ptr().cast_mut().cast());
+        linked.tracing.get().emit(
+            ffi::SQLITE_TRACE_STMT,
+            it.handle.cast(),
+            it.source.original.as_ptr().cast_mut().cast(),
+        );
         if let Some((callback, context)) = linked.tracing.get().legacy {
             // SAFETY: the program registered this callback with this context, and the C string outlives the call.
-            unsafe { callback(context, it.expanded_sql().as_ref().unwrap_or(&it.sql).as_ptr()) };
+            unsafe { callback(context, it.expanded_sql().as_ref().unwrap_or(&it.source.original).as_ptr()) };
         }
     }
     let was_autocommit = it.db.stream.is_autocommit();
@@ -347,7 +351,7 @@ fn finish(it: &LockedStatement) {
     let mut nanoseconds = started.elapsed().as_nanos() as u64;
     if let Some((callback, context)) = it.db.linked().tracing.get().profile {
         // SAFETY: the program registered this callback with this context, and `it` keeps the C string alive.
-        unsafe { callback(context, it.sql.as_ptr(), nanoseconds) };
+        unsafe { callback(context, it.source.original.as_ptr(), nanoseconds) };
     }
     it.db.linked().tracing.get().emit(ffi::SQLITE_TRACE_PROFILE, it.handle.cast(), (&raw mut nanoseconds).cast());
 }

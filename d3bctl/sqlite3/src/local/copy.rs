@@ -37,20 +37,13 @@ impl LocalCopy {
     /// Rebuilds the indexes that depend on the build of SQLite, because this build will read the copy. One that it cannot evaluate
     /// stays suspended, unless that would lose a constraint.
     fn resume_indexes(&self) -> Result<()> {
-        let indexes = self.db.prepare("SELECT name, sql FROM sqlite_master WHERE type = 'index'")?;
-        let mut suspended = Vec::new();
-        while indexes.step()? {
-            if let (Value::Text(name), Value::Text(sql)) = (indexes.value(0), indexes.value(1))
-                && let Some(create) = resumed_index(&sql)
-            {
-                suspended.push((name, create));
-            }
-        }
         let run = |sql: &str| self.db.prepare(sql)?.step().map(drop);
-        for (name, create) in suspended {
+        for index in self.db.prepare("SELECT name, sql FROM sqlite_master WHERE type = 'index'")?.rows()? {
+            let [Value::Text(name), Value::Text(sql)] = &index[..] else { continue };
+            let Some(create) = resumed_index(sql) else { continue };
             let is_unique = significant_tokens(&create).nth(1).is_some_and(|token| token.is("UNIQUE"));
             run("BEGIN")?;
-            run(&format!("DROP INDEX {}", quoted_name(&name)))?;
+            run(&format!("DROP INDEX {}", quoted_name(name)))?;
             match run(&create) {
                 Ok(()) => run("COMMIT")?,
                 Err(error)

@@ -144,6 +144,17 @@ impl Prepared {
         }
     }
 
+    /// Returns all remaining rows.
+    pub fn rows(&self) -> Result<Vec<Vec<Value>>> {
+        // SAFETY: the handle is valid.
+        let width = unsafe { real!(sqlite3_column_count(self.0)) };
+        let mut rows = Vec::new();
+        while self.step()? {
+            rows.push((0..width).map(|column| self.value(column)).collect());
+        }
+        Ok(rows)
+    }
+
     /// Returns a column of the current row.
     pub fn value(&self, column: c_int) -> Value {
         // SAFETY: the value stays valid until the next step.

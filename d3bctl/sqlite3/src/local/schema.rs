@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
-use std::ffi::{c_char, c_int, c_void};
+use std::ffi::{c_char, c_int, c_uint, c_void};
 use std::ptr::null_mut;
 
 use d3b::sql::{self, Sql, StatementInfo, TokenKind, TransactionControl, quoted_name, quoted_text};
@@ -59,6 +59,12 @@ pub(crate) struct SchemaImage {
 }
 
 impl SchemaImage {
+    #[cfg(test)]
+    pub fn empty() -> SchemaImage {
+        let digest = Digest::of(b"");
+        SchemaImage { bytes: Vec::new(), objects: Vec::new(), digest, is_complete: true, called: HashSet::new() }
+    }
+
     /// Whether it has the schema for which [`SchemaCopy::digest_query`] has returned these rows.
     pub fn is_current(&self, rows: &[Vec<Value>]) -> bool {
         rows == [[Value::Blob(self.digest.0.to_vec())]]
@@ -85,7 +91,7 @@ pub(crate) struct SchemaCopy {
     /// Whether the library is preparing its own SQL, which the program's authorizer must not see.
     is_internal: Cell<bool>,
     /// Whether the authorizer has returned `SQLITE_IGNORE`.
-    pub has_ignored: Cell<bool>,
+    has_ignored: Cell<bool>,
 }
 
 impl SchemaCopy {
@@ -126,6 +132,20 @@ impl SchemaCopy {
         result
     }
 
+    /// Prepares one of the program's statements, and returns its length in bytes too.
+    pub fn prepare_for_program(&self, text: &[u8], flags: c_uint, is_autocommit: bool) -> Result<(Prepared, usize)> {
+        self.has_ignored.set(false);
+        // Some PRAGMAs fail or have no effect if they are prepared in a transaction. Only SQLite knows yet what the statement is.
+        let is_in_transaction = !is_autocommit && self.execute("BEGIN").is_ok();
+        // SAFETY: the connection is not freed while it has statements.
+        let prepared = unsafe { Prepared::new(self.db, text, flags) };
+        if is_in_transaction {
+            self.execute("COMMIT")?;
+        }
+        let prepared = prepared?;
+        if self.has_ignored.get() { Err(Error::unsupported("SQLITE_IGNORE from an authorizer")) } else { Ok(prepared) }
+    }
+
     /// Prepares one of the library's own statements.
     pub fn prepare(&self, sql: &str) -> Result<Prepared> {
         // SAFETY: the connection is open.
@@ -135,6 +155,13 @@ impl SchemaCopy {
     /// Runs one of the library's own statements.
     pub fn execute(&self, sql: &str) -> Result<()> {
         self.internally(|| self.prepare(sql)?.step().map(drop))
+    }
+
+    /// Runs a statement that changes the copy.
+    fn write(&self, sql: &str) -> Result<()> {
+        // Most PRAGMAs take effect when the program prepares them, and this one would freeze the copy.
+        self.execute("PRAGMA query_only=0")?;
+        self.execute(sql)
     }
 
     /// Stores a result where `sqlite3_errmsg` and similar functions find it, and returns its result code.
@@ -216,14 +243,7 @@ impl SchemaCopy {
 
     /// Runs one of the library's own queries on the copy.
     pub fn rows(&self, sql: &str) -> Result<Vec<Vec<Value>>> {
-        let query = self.prepare(sql)?;
-        // SAFETY: the statement is valid.
-        let width = unsafe { real!(sqlite3_column_count(query.handle())) };
-        let mut rows = Vec::new();
-        while query.step()? {
-            rows.push((0..width).map(|column| query.value(column)).collect());
-        }
-        Ok(rows)
+        self.prepare(sql)?.rows()
     }
 
     pub fn is_blank(&self) -> bool {
@@ -280,8 +300,7 @@ impl SchemaCopy {
         let wanted: HashSet<_> = current.iter().collect();
         let before = self.objects()?;
         for outdated in before.iter().filter(|object| !wanted.contains(object)) {
-            let _ =
-                self.execute(&format!("DROP {} {}.{}", outdated.kind, outdated.schema, quoted_name(&outdated.name)));
+            let _ = self.write(&format!("DROP {} {}.{}", outdated.kind, outdated.schema, quoted_name(&outdated.name)));
         }
         // Dropping a table has also dropped its indexes and triggers.
         let present: HashSet<_> = self.objects()?.into_iter().collect();
@@ -292,7 +311,7 @@ impl SchemaCopy {
             (&it.schema, !it.sql.starts_with("CREATE VIRTUAL "), it.kind != "table", it.kind != "view")
         });
         for object in missing {
-            let _ = self.execute(&object.definition());
+            let _ = self.write(&object.definition());
             self.called.borrow_mut().extend(called_functions(&object.sql));
         }
         self.is_stale.set(false);
@@ -308,7 +327,7 @@ impl SchemaCopy {
         let is_edit = *info == StatementInfo::Update && names_schema();
         if info.is_ddl() {
             self.has_temporary.set(self.has_temporary.get() || info.creates_temporary());
-            if matches!(info, StatementInfo::Create { has_query: true, .. }) || self.execute(sql).is_err() {
+            if matches!(info, StatementInfo::Create { has_query: true, .. }) || self.write(sql).is_err() {
                 self.is_stale.set(true);
             }
             self.called.borrow_mut().extend(called_functions(sql));

@@ -97,6 +97,21 @@ def text(db):
     yield run(db, "DROP TABLE words")
 
 
+def odd_text(db):
+    """SQL that is not UTF-8 keeps its column names after a change by another connection, and does not freeze the schema."""
+    other = out(api.open, api.db_filename(db, b"main"))
+    run(db, "CREATE TABLE r(a INT)")
+    for change in "SELECT 1", "DROP TABLE r; CREATE TABLE r(a TEXT)", "ALTER TABLE r ADD b":
+        run(other, change)
+        for sql in b"SELECT a, '\xe9', :x, ?1 FROM r", b"SELECT *, '\xe9', :x FROM r":
+            stmt = out(api.prepare_v2, db, sql, -1, after=[None])
+            yield api.step(stmt), [api.column_name(stmt, index) for index in range(api.column_count(stmt))], api.finalize(stmt)
+    # With an authorizer, every statement must be prepared locally.
+    api.set_authorizer(other, allow := CFUNCTYPE(c_int)(lambda: 0), None)
+    api.exec(other, b"EXPLAIN PRAGMA query_only = 1 /* \xff */", None, None, None)
+    yield run(db, "ALTER TABLE r ADD c"), run(other, "SELECT c FROM r"), api.close(other), run(db, "DROP TABLE r")
+
+
 def state(db):
     yield api.db_name(db, 0), api.db_readonly(db, b"main")
     yield run(db, "BEGIN; UPDATE t SET id = id + 10"), api.get_autocommit(db), api.txn_state(db, None), run(db, "ROLLBACK")
@@ -213,7 +228,7 @@ def locks(db):
 
 def observe(path):
     db = out(api.open_v2, path, after=[6, None])
-    results = [repr(result) for part in [statements, text, state, callbacks, copies, vacuum, locks] for result in part(db)]
+    results = [repr(result) for part in [statements, text, odd_text, state, callbacks, copies, vacuum, locks] for result in part(db)]
     return [*results, api.db_filename(db, b"main").endswith(path), api.close_v2(db)]
 
 
@@ -295,10 +310,14 @@ def check_differences():
     assert run(db, "CREATE TEMP TABLE scratch(a)")[0] == 0 and table(db, "SELECT last_insert_rowid()")[1] == b"21"
     # Only the server has this function, and a download suspends the index.
     assert run(db, "CREATE TABLE p(a REAL); INSERT INTO p VALUES(1.0 / 3); CREATE INDEX hashed ON p(sha256('' || a))")[0] == 0
+    assert run(db, "CREATE INDEX portable ON p(a); CREATE INDEX rebuilt ON p('' || a); ANALYZE p")[0] == 0
+    analyzed = "SELECT group_concat(idx) FROM (SELECT idx FROM sqlite_stat1 WHERE idx IN ('portable', 'rebuilt') ORDER BY 1)"
+    assert table(db, analyzed)[1] == b"portable,rebuilt"
     memory = out(api.open, b":memory:")
     for source, destination in [(db, memory), (memory, db)]:
         backup = api.backup_init(destination, b"main", source, b"main")
         assert api.backup_step(backup, -1) == DONE and api.backup_finish(backup) == 0
+    assert table(memory, analyzed)[1] == b"portable"
     assert run(db, "CREATE UNIQUE INDEX unique_hash ON p(sha256('' || a))")[0] == 0
     assert api.serialize(db, b"main", None, 0) is None and b"d3bctl download" in api.errmsg(db)
     assert table(db, "SELECT last_insert_rowid()")[1] == b"0" and b"no such table" in run(db, "SELECT a FROM scratch")[1]
