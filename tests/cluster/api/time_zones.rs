@@ -63,6 +63,28 @@ fn changing_the_zone_waits_for_the_write_lock() {
     assert_eq!(set_zone(&cluster, "UTC")["time_zone"], "UTC");
 }
 
+/// Otherwise a new zone would change the rows of a shape without a write.
+#[test]
+fn shapes_cannot_convert_times() {
+    let cluster = one_replica();
+    ctl(&cluster, 0, &["create", "shop"], "");
+    set_zone(&cluster, "Asia/Tokyo");
+    ctl(
+        &cluster,
+        0,
+        &["shell", "shop"],
+        "CREATE TABLE t(id INTEGER PRIMARY KEY, at); INSERT INTO t VALUES(1, '2020-07-01');",
+    );
+    let get = |modifier| {
+        cluster.replica(1).get(&format!("/v1/db/shop/shape?table=t&offset=-1&where=date(at,'{modifier}')+IS+NOT+NULL"))
+    };
+    get("subsec").expect(200);
+    for modifier in ["localtime", "utc"] {
+        let error = get(modifier).expect(400).text();
+        assert!(error.contains("except for a shape"), "{error}");
+    }
+}
+
 /// With statistics, SQLite evaluates constant expressions while it compiles a statement.
 #[test]
 fn planner_converts_times_too() {

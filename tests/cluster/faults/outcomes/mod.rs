@@ -320,6 +320,27 @@ fn program_keeps_its_transaction_when_a_response_is_lost() {
 }
 
 #[test]
+fn program_waits_for_the_lock_of_its_own_lost_transaction() {
+    if !are_met(&[linked::NEEDS]) {
+        return;
+    }
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n)");
+    let replica = cluster.replica(1).address();
+    let proxy = Proxy::start(replica);
+    let mut program = linked::LinkedProgram::start(std::slice::from_ref(&proxy.url), "shop");
+    program.run_all("PRAGMA busy_timeout = 0; SELECT * FROM t; BEGIN");
+    let (sender, intercepted) = mpsc::channel();
+    proxy.intercept(sender, replica);
+    std::thread::scope(|scope| {
+        scope.spawn(|| program.run_all(INSERTS[0]));
+        assert!(intercepted.recv_timeout(TIMEOUT).unwrap().deliver().unwrap().read(&mut [0]).unwrap() > 0);
+    });
+    program.run_all("COMMIT");
+    assert_eq!(read_rows(replica, "shop"), [0]);
+}
+
+#[test]
 fn lost_round_of_function_calls_leaves_no_doubt() {
     if !are_met(&[linked::NEEDS]) {
         return;

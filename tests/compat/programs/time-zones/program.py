@@ -44,3 +44,7 @@ for zone in original, original, "Europe/Paris", "Europe/Berlin", original:
     show("SELECT datetime('1979-07-01', 'localtime')")
 db.execute("COMMIT")
 show("SELECT * FROM t")
+
+# Without `tzset`, the zone stays.
+os.environ["TZ"] = "Pacific/Chatham"
+show("SELECT datetime('2020-07-01', 'localtime')")
