@@ -100,6 +100,18 @@ fn statements_that_cannot_be_replicated_are_denied() {
     );
 }
 
+/// The function opens a savepoint, whose denial would not tell the user what to do.
+#[test]
+fn optimize_function_is_denied_with_its_alternative() {
+    let directory = tempfile::TempDir::new().unwrap();
+    let (connection, guard) = writer(&directory);
+    connection.execute_batch("CREATE VIRTUAL TABLE f USING fts4(x); INSERT INTO f VALUES('a')").unwrap();
+    for mode in [Mode::Read, Mode::Write] {
+        let rejection = run(&connection, &guard, mode, "SELECT optimize(f) FROM f").unwrap_err();
+        assert!(format!("{rejection:?}").contains("VALUES('optimize')"), "{rejection:?}");
+    }
+}
+
 #[test]
 fn ordinary_sql_is_allowed() {
     check(

@@ -568,7 +568,7 @@ fn read_module(mode: Mode, module: &str) -> Ruling {
 fn function(mode: Mode, name: &str) -> Ruling {
     match name.to_ascii_lowercase().as_str() {
         "load_extension" => Ruling::Deny("extensions cannot be loaded", None),
-        "optimize" if mode != Mode::Read => Ruling::Deny(
+        "optimize" => Ruling::Deny(
             "this function modifies the database from within a query",
             Some("INSERT INTO t(t) VALUES('optimize') has the same effect for a table t"),
         ),
