@@ -1,8 +1,12 @@
 """Runs each line of input on the database in the first argument, and prints the result as one line of JSON.
 
-A line is SQL, `.dbconfig OPTION VALUE` with the arguments of `sqlite3_db_config`, or `.busy`, which installs a busy handler that
-gives up and returns its number of calls so far. The SQL function `nested()` prints an empty result, and runs the following lines
-until `.return`.
+A line is SQL, or one of these commands:
+
+* `.dbconfig OPTION VALUE` calls `sqlite3_db_config`.
+* `.busy` installs a busy handler that gives up, and returns its number of calls so far.
+* `.latin1 SQL` runs SQL in that encoding, and returns no rows.
+
+The SQL function `nested()` prints an empty result, and runs the following lines until `.return`.
 """
 
 import ctypes
@@ -11,7 +15,9 @@ import sqlite3
 import sys
 
 db = sqlite3.connect(sys.argv[1], isolation_level=None)
+db.text_factory = lambda text: text.decode(errors="replace")
 library = ctypes.CDLL(None)
+library.sqlite3_errmsg.restype = ctypes.c_char_p
 # `Connection.setconfig` needs Python 3.12. The handle is the object's first field.
 handle = ctypes.c_void_p.from_address(id(db) + object.__basicsize__)
 busy_calls = []
@@ -29,11 +35,17 @@ def run(line):
     if line == ".busy\n":
         library.sqlite3_busy_handler(handle, give_up, None)
         return [[len(busy_calls)]]
+    if line.startswith(".latin1 "):
+        if library.sqlite3_exec(handle, line.removeprefix(".latin1 ").encode("latin-1"), None, None, None):
+            error = sqlite3.Error(db.text_factory(library.sqlite3_errmsg(handle)))
+            error.sqlite_errorcode = error.sqlite_errorname = library.sqlite3_extended_errcode(handle)
+            raise error
+        return []
     return db.execute(line)
 
 
-def report(result):
-    print(json.dumps([result, db.in_transaction]), flush=True)
+def report(result, code=0):
+    print(json.dumps([result, code, db.in_transaction]), flush=True)
 
 
 def serve():
@@ -41,7 +53,7 @@ def serve():
         try:
             report({"Ok": [value if value is None else str(value) for row in run(line) for value in row]})
         except sqlite3.Error as error:
-            report({"Err": f"{error.sqlite_errorname}: {error}"})
+            report({"Err": f"{error.sqlite_errorname}: {error}"}, error.sqlite_errorcode)
 
 
 def nested():

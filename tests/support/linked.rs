@@ -15,6 +15,8 @@ pub const NEEDS: &[Prerequisite] = &[Prerequisite::Program("python3", "python3")
 pub struct LinkedProgram {
     process: Child,
     output: BufReader<ChildStdout>,
+    /// The extended result code of the last statement, or 0 if it has succeeded.
+    pub code: i32,
     /// Whether the library has reported an open transaction after the last statement.
     pub in_transaction: bool,
     _directory: TempDir,
@@ -40,7 +42,7 @@ impl LinkedProgram {
         let spawned = command().args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut process = spawned.expect("cannot run d3bctl");
         let output = BufReader::new(process.stdout.take().expect("stdout is piped"));
-        LinkedProgram { process, output, in_transaction: false, _directory: directory }
+        LinkedProgram { process, output, code: 0, in_transaction: false, _directory: directory }
     }
 
     /// Runs a statement, and returns the values of all rows as strings.
@@ -53,7 +55,7 @@ impl LinkedProgram {
         let mut line = String::new();
         self.output.read_line(&mut line).expect("the program has exited");
         let result;
-        (result, self.in_transaction) = serde_json::from_str(&line).expect("the program has exited");
+        (result, self.code, self.in_transaction) = serde_json::from_str(&line).expect("the program has exited");
         result
     }
 

@@ -68,7 +68,7 @@ struct FuzzCli {
     /// Timeout for responses, rejoins and other conditions, in seconds
     #[arg(long, value_name = "N", default_value_t = 60)]
     patience: u64,
-    /// Directory that contains optimized builds of d3bd and d3bctl [default: build them]
+    /// Directory that contains optimized builds of d3bd, d3bctl and the drop-in library [default: build them]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
 }
@@ -145,6 +145,7 @@ impl FuzzCli {
             is_light: self.light || (self.programs.is_none() && cfg!(debug_assertions)),
             may_mount: !self.light && are_met(&[MOUNTS]),
             may_partition: !self.light && are_met(&[NETWORK]),
+            may_link: are_met(&[d3b_tests::linked::NEEDS]),
             included: self.include.clone(),
             skipped: self.skip.clone(),
         };

@@ -3,7 +3,9 @@
 //! It links the same SQLite as the server, without d3b's VFS, authorizer, limits or bookkeeping.
 
 use std::collections::BTreeMap;
+use std::ffi::CString;
 use std::path::Path;
+use std::ptr::null_mut;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -185,6 +187,14 @@ impl Session {
             self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
         }
         result
+    }
+
+    /// Runs SQL in Latin-1, and discards its rows.
+    pub fn run_latin1(&self, sql: &str) -> Result<(), SqlError> {
+        let bytes = CString::new(sql.chars().map(|it| it as u8).collect::<Vec<_>>()).expect("SQL contains no NUL");
+        // SAFETY: the connection is open, and the SQL is terminated.
+        let code = unsafe { ffi::sqlite3_exec(self.connection.handle(), bytes.as_ptr(), None, null_mut(), null_mut()) };
+        if code == ffi::SQLITE_OK { Ok(()) } else { Err(SqlError { code, message: ffi::Error::new(code).to_string() }) }
     }
 
     fn query(&self, sql: &str) -> Result<Rows, SqlError> {

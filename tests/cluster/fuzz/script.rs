@@ -278,7 +278,17 @@ pub enum Route {
     Stream {
         functions: Vec<String>,
     },
+    /// A program that uses the drop-in library, in a time zone that is `hours` ahead of UTC. Its statements may contain
+    /// [`LOCAL_TIME`], or start with [`LATIN_1`].
+    Linked {
+        hours: u8,
+    },
 }
+
+pub const LOCAL_TIME: &str = "time('2020-07-01', 'localtime')";
+
+/// The rest of the statement is sent in this encoding, so its literals are not valid UTF-8.
+pub const LATIN_1: &str = ".latin1 ";
 
 /// Each with its local time at midnight UTC on 1 July 2020.
 pub const TIME_ZONES: [(&str, &str); 2] = [("Europe/Berlin", "02:00:00"), ("Asia/Kathmandu", "05:45:00")];

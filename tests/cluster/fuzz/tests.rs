@@ -26,6 +26,7 @@ fn options() -> Options {
         is_light: true,
         may_mount: false,
         may_partition: false,
+        may_link: false,
         included: Vec::new(),
         skipped: Vec::new(),
     }
@@ -41,11 +42,12 @@ fn query(sql: &str) -> Step {
 
 #[test]
 fn random_scripts_pass() {
+    let may_link = are_met(&[d3b_tests::linked::NEEDS]);
     let mut counts = Counts::new();
     for seed in FIRST_SEED..FIRST_SEED + d3b::effort::level() {
         // The next test covers these slow steps.
         let skipped = if seed == FIRST_SEED { vec!["stuck".to_owned(), "wipe".to_owned()] } else { Vec::new() };
-        if let Some(finding) = explore(seed, &Options { skipped, ..options() }, WAIT_TIMEOUT, &mut counts) {
+        if let Some(finding) = explore(seed, &Options { skipped, may_link, ..options() }, WAIT_TIMEOUT, &mut counts) {
             println!("seed {seed}: {}; shrinking", finding.failure);
             panic!("seed {seed}; save this for `fuzz --replay`:\n{}", finding.shrink(REPLAYS, WAIT_TIMEOUT));
         }
@@ -62,6 +64,7 @@ fn random_scripts_pass() {
     ] {
         assert!(counts.contains_key(what), "no {what}");
     }
+    assert_eq!(counts.contains_key("checks: linked statement"), may_link);
 }
 
 #[test]

@@ -63,6 +63,7 @@ const ACTIONS: &[(u64, Action)] = &[
     (20, |it, target| it.session(target, |sql, _| vec![sql.whole_table(&target.bulk)])),
     (15, |it, target| it.session(target, |sql, schema| vec![sql.pragma(), sql.data(schema)])),
     (40, |it, target| it.with_functions(target)),
+    (25, |it, target| if it.options.may_link { it.linked(target) } else { it.relational(target) }),
     (25, |it, target| it.bulk_load(target)),
     (5, |it, target| if it.has_large_tables { it.create_measured() } else { it.bulk_load(target) }),
     (15, |it, target| it.read_while_locked(target)),
@@ -122,6 +123,8 @@ pub struct Options {
     pub is_light: bool,
     pub may_mount: bool,
     pub may_partition: bool,
+    /// Whether a linked program can run.
+    pub may_link: bool,
     /// The exclusions to ignore.
     pub included: Vec<String>,
     /// The kinds of steps to leave out.
@@ -313,6 +316,12 @@ impl<'a> Planner<'a> {
 
     fn relational(&mut self, target: &Target) -> Step {
         let (route, statements) = self.workload.request();
+        Step::Sql(Request { expect: Expect::Same, ..self.request(target, route, statements) })
+    }
+
+    fn linked(&mut self, target: &Target) -> Step {
+        let route = Route::Linked { hours: self.random.below(12) as u8 };
+        let statements = self.workload.program();
         Step::Sql(Request { expect: Expect::Same, ..self.request(target, route, statements) })
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use d3b_tests::rng::Random;
 
-use crate::script::{Mode, Route};
+use crate::script::{LATIN_1, LOCAL_TIME, Mode, Route};
 
 /// The tables with foreign keys and triggers. Each has the columns `id`, `r` and `v`.
 pub const TABLES: [&str; 4] = ["a", "b", "c", "d"];
@@ -181,6 +181,23 @@ impl Workload {
             statements.push("BEGIN".to_owned());
             statements.extend(self.statements(true));
             statements.push(self.pick(&["COMMIT", "COMMIT", "COMMIT", "ROLLBACK"]).to_owned());
+        }
+        statements
+    }
+
+    /// A script for a linked program, with what only that can send: its own time zone, text that is not UTF-8, and inserts that
+    /// the library queues.
+    pub fn program(&mut self) -> Vec<String> {
+        let mut statements = vec![format!("PRAGMA foreign_keys = {}", self.pick(&["ON", "ON", "OFF"]))];
+        statements.extend(self.script());
+        let raw =
+            format!("{LATIN_1}INSERT OR REPLACE INTO {} VALUES({}, NULL, 'caf\u{e9}')", self.pick(&TABLES), self.key());
+        let local = format!("INSERT INTO found VALUES({LOCAL_TIME})");
+        let mut repeated = vec!["INSERT INTO found VALUES('again')".to_owned(); self.random.between(5, 12) as usize];
+        repeated.push("SELECT changes(), count(*) FROM found".to_owned());
+        for extra in [vec![raw], vec![local], repeated] {
+            let at = self.random.between(1, statements.len() as u64) as usize;
+            statements.splice(at..at, extra);
         }
         statements
     }

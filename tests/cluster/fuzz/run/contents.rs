@@ -13,7 +13,7 @@ use super::sql::statement;
 use crate::failure::{Checked, Oracle, body, elements, successful};
 use crate::generate::{DATABASES, MEASURED};
 use crate::model::{Database, Rows};
-use crate::script::TIME_ZONES;
+use crate::script::{LOCAL_TIME, TIME_ZONES};
 use crate::system::bystander::BYSTANDER;
 
 /// Returns a query for each table, which digests its rowids and stored columns and shows the first rows. Of virtual
@@ -77,7 +77,7 @@ impl Run<'_> {
             rows.push(media_row(id, &successful(self.system.get(&format!("{url}{}", media_path(id)))?)?.body));
         }
         if let Some(zone) = body(&successful(self.system.get(&format!("{url}/settings"))?)?)["time_zone"].as_str() {
-            rows.push(json!([zone, self.query(url, "SELECT time('2020-07-01', 'localtime')")?.rows()[0][0]]));
+            rows.push(json!([zone, self.query(url, &format!("SELECT {LOCAL_TIME}"))?.rows()[0][0]]));
         }
         Ok(rows)
     }

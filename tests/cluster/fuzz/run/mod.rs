@@ -4,6 +4,7 @@ mod contents;
 mod cost;
 mod databases;
 mod hrana;
+mod linked;
 mod race;
 mod sql;
 mod subscribers;

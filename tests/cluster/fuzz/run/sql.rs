@@ -103,6 +103,7 @@ impl Run<'_> {
             }
             Route::Transaction { .. } => self.transaction(request),
             Route::Stream { functions } => self.stream(request, functions),
+            Route::Linked { hours } => self.linked(request, *hours),
         }
     }
 
