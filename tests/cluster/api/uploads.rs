@@ -28,6 +28,7 @@ fn changes_and_surprises_are_reported() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let notices = |file: &[u8]| cluster.replica(1).put("/v1/db/x/file", file).json::<DatabaseChange>().notices;
     let harmless = "CREATE INDEX i ON t(length(x)) WHERE x > 'a'; \
+                    CREATE TABLE z(at, \"utc\" CHECK(date(at) IN ('local', 'utc'))); \
                     CREATE TABLE g(a CHECK(a > 0), v AS (CAST(a AS TEXT)), s TEXT AS (a + (1)) STORED); INSERT INTO g VALUES(1)";
     for file in [database_bytes(SHOP), application_file(harmless)] {
         assert_eq!(notices(&file), [""; 0]);
@@ -41,6 +42,7 @@ fn changes_and_surprises_are_reported() {
         ("CREATE TABLE p(id PRIMARY KEY); CREATE TABLE c(p REFERENCES p); INSERT INTO c VALUES(1)", "no parent in p"),
         ("CREATE TABLE c(p REFERENCES t(x))", "foreign key mismatch"),
         ("CREATE TABLE d(at DEFAULT (datetime('now', 'localtime')))", "table d uses the 'localtime'"),
+        ("CREATE VIEW v AS SELECT DATE(trim(x), \"UTC\") FROM t", "view v uses the 'localtime'"),
         ("CREATE VIEW v AS SELECT * FROM pragma_table_info('t')", "view v cannot be used"),
     ] {
         let found = notices(&application_file(sql));

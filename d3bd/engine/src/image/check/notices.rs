@@ -1,7 +1,7 @@
 //! Notices for the client that uploads a file: what will not work in d3b as it did in the file's application.
 
 use d3b::Reason;
-use d3b::sql::{quoted_name, tokens};
+use d3b::sql::{TokenKind, quoted_name, significant_tokens, tokens};
 use d3b_sqlite::error::{has_code, message, reason};
 use d3b_sqlite::metered::Metered;
 use d3b_sqlite::missing;
@@ -12,6 +12,22 @@ use crate::database::storage::integrity::{self, Cause, shorten};
 
 /// Maximum number of notices per upload.
 const NOTICES_MAX: usize = 100;
+
+/// Whether SQL passes the `localtime` or `utc` modifier to a date and time function. SQLite also accepts one in double quotes.
+fn converts_times(sql: &str) -> bool {
+    const FUNCTIONS: [&str; 6] = ["date", "time", "datetime", "julianday", "unixepoch", "strftime"];
+    // For each open parenthesis, whether it starts the arguments of such a function.
+    let mut calls = Vec::new();
+    significant_tokens(sql).zip(significant_tokens(sql).skip(1)).any(|(before, token)| {
+        match token.text {
+            "(" => calls.push(FUNCTIONS.iter().any(|function| before.names(function))),
+            ")" => drop(calls.pop()),
+            _ => {}
+        }
+        let is_modifier = token.kind == TokenKind::Quoted && (token.names("localtime") || token.names("utc"));
+        is_modifier && before.text == "," && calls.last() == Some(&true)
+    })
+}
 
 /// Inspects a writable copy of an upload, and registers stubs on its connection. `contents` is a finding of the integrity
 /// check about the rows. Stops early when `should_continue` returns false.
@@ -28,9 +44,7 @@ pub(super) fn find(
     let objects: Vec<(String, String, String)> = copy.list(sql, [], |row| row.try_into())?;
     let mut notices = Vec::new();
     for (kind, name, sql) in objects.iter().take_while(|_| should_continue()) {
-        let is_modifier = |text: &str| ["'localtime'", "'utc'"].iter().any(|known| text.eq_ignore_ascii_case(known));
-        let words: Vec<&str> = d3b::sql::significant_tokens(sql).map(|token| token.text).collect();
-        if words.windows(2).any(|pair| pair[0] == "," && is_modifier(pair[1])) {
+        if converts_times(sql) {
             let hint = "except in linked programs, that needs d3bctl settings DB --time-zone ZONE";
             notices.push(format!("{kind} {name} uses the 'localtime' or 'utc' modifier; {hint}"));
         }
