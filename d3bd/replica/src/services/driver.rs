@@ -129,7 +129,7 @@ impl DriverClient {
     }
 
     /// Estimates the current log time, in milliseconds since the Unix epoch, from the leader's last timestamp and the
-    /// time elapsed since. It is never before an entry that this replica has applied from its log.
+    /// time elapsed since.
     ///
     /// # Errors
     ///
