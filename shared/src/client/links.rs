@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use directories::ProjectDirs;
 use serde::{Deserialize, Serialize};
 
-use super::marker::{Marker, MarkerError, file_version, path_variable, variable};
+use super::marker::{Marker, MarkerError, file_version, path_variable};
 use super::shell_quoted;
 use crate::util::fs::{Existing, if_exists, parent_directory, publish, sync_directory};
 use crate::{DatabaseName, Digest};
@@ -38,7 +38,7 @@ pub enum LinkError {
         fixes: Vec<String>,
     },
     /// [`DECLARED`] cannot be parsed.
-    #[error("invalid {DECLARED}: expected DB=/ABSOLUTE/PATH, but found {0:?}")]
+    #[error("invalid {DECLARED}: expected DB=/ABSOLUTE/PATH in UTF-8, with at most one * in the path, but found {0:?}")]
     Declaration(String),
     /// The marker is unreadable or malformed.
     #[error(transparent)]
@@ -79,7 +79,8 @@ impl Link {
     /// Returns the first declaration that covers one of the path's [`names`], or else their records.
     fn all_of(path: &Path) -> Result<Vec<Link>, LinkError> {
         let names = names(path);
-        let declared = variable(DECLARED).unwrap_or_default();
+        let declared = std::env::var_os(DECLARED).unwrap_or_default().into_string();
+        let declared = declared.map_err(|invalid| LinkError::Declaration(invalid.display().to_string()))?;
         if let Some(link) = parse(&declared)?.iter().find_map(|it| it.link_of(&names)) {
             return Ok(vec![link]);
         }
@@ -187,7 +188,8 @@ fn parse(mut list: &str) -> Result<Vec<Declaration<'_>>, LinkError> {
     while !list.is_empty() {
         let start = list.find('/').unwrap_or(list.len());
         let (path, rest) = list[start..].split_once(':').unwrap_or((&list[start..], ""));
-        let database = list[..start].strip_suffix('=').filter(|database| !database.is_empty() && !path.is_empty());
+        let is_valid = !path.is_empty() && path.matches('*').count() <= 1;
+        let database = list[..start].strip_suffix('=').filter(|database| !database.is_empty() && is_valid);
         let database = database.ok_or_else(|| LinkError::Declaration(list[..start + path.len()].to_owned()))?;
         declarations.push(Declaration { database, path });
         list = rest;
@@ -306,7 +308,7 @@ mod tests {
     fn names_may_contain_the_separators() {
         let expected = [Declaration { database: "a:b=", path: "/x=y" }, Declaration { database: "c", path: "/z" }];
         assert_eq!(parse("a:b==/x=y:c=/z").unwrap(), expected);
-        for invalid in ["/x", "=/x", "shop", "shop=", "shop=app.db", "shop=data/app.db", "a=/x:/y"] {
+        for invalid in ["/x", "=/x", "shop", "shop=", "shop=app.db", "shop=data/app.db", "a=/x:/y", "a=/*/*"] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
     }

@@ -242,6 +242,23 @@ fn linked_path_without_its_marker_is_refused() {
 }
 
 #[test]
+fn paths_and_declarations_that_are_not_utf8_are_checked_too() {
+    use std::os::unix::ffi::OsStrExt as _;
+    let Some(cluster) = start_linked() else { return };
+    let path = std::ffi::OsStr::from_bytes(b"caf\xe9");
+    let open = |links| {
+        let mut command = cluster.d3bctl();
+        command.env("D3B_LINKS", std::ffi::OsStr::from_bytes(links));
+        run(command.args(["run", "python3", "-c", "import sqlite3; sqlite3.connect(b'caf\\xe9')"]), "").errors
+    };
+    assert!(cluster.d3bctl().args(["link", "shop"]).arg(path).output().unwrap().status.success());
+    assert_eq!(open(b""), "");
+    assert!(open(b"shop=/caf\xe9").contains("invalid D3B_LINKS"));
+    shell(&cluster, ": >other; ln -sf other caf*");
+    assert!(open(b"").contains("deleted or replaced"));
+}
+
+#[test]
 fn restoring_a_copy_of_the_marker_is_refused() {
     let Some(cluster) = start_linked() else { return };
     for (count, script) in (1..).zip(["cp saved app/db", "cp -p saved new; mv new app/db", "cp -p saved app/db"]) {

@@ -22,7 +22,7 @@ use super::handles::{Db, Filename, Linked, Locked, Shared, Text, export, registe
 use crate::connection::{Connection, OpenOptions};
 use crate::error::{Error, Result};
 use crate::local::library::real;
-use crate::local::prepared::string;
+use crate::local::prepared::bytes;
 use crate::local::schema::SchemaCopy;
 use crate::remote::cluster::{Cluster, unique_id};
 
@@ -33,10 +33,10 @@ const LINK_ALL: &str = "D3B_LINK_ALL";
 static HAS_AUTO_EXTENSION: AtomicBool = AtomicBool::new(false);
 
 export! {
-    fn sqlite3_open(name: Text, db: *mut Db) -> c_int = |real| link(real(), db, &string(name), 0);
-    fn sqlite3_open16(name: *const c_void, db: *mut Db) -> c_int = |real| link(real(), db, &utf16(name, -1), 0);
+    fn sqlite3_open(name: Text, db: *mut Db) -> c_int = |real| link(real(), db, bytes(name), 0);
+    fn sqlite3_open16(name: *const c_void, db: *mut Db) -> c_int = |real| link(real(), db, utf16(name, -1).as_bytes(), 0);
     fn sqlite3_open_v2(name: Text, db: *mut Db, flags: c_int, vfs: Text) -> c_int = |real| {
-        link(real(), db, &string(name), flags)
+        link(real(), db, bytes(name), flags)
     };
 
     fn sqlite3_close(handle: Db) -> c_int = |db, real| {
@@ -82,7 +82,7 @@ pub(super) fn release_if_closed(db: Locked) -> impl Sized {
 /// # Safety
 ///
 /// If `opened` is `SQLITE_OK` or `SQLITE_CANTOPEN`, `db` must point to a new connection that no other thread knows yet.
-unsafe fn link(opened: c_int, db: *mut Db, name: &str, flags: c_int) -> c_int {
+unsafe fn link(opened: c_int, db: *mut Db, name: &[u8], flags: c_int) -> c_int {
     pass_temp_directory();
     // SAFETY: `*db` is open or NULL, as the caller guarantees. `filename` is not used after that connection is closed, and `*db`
     // is then only used if it was reopened.
@@ -164,7 +164,7 @@ struct Target {
 }
 
 /// `path` is empty for an in-memory or temporary database, and `name` is what the program passed.
-fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Target>> {
+fn find_target(path: &Path, name: &[u8], is_readonly: bool) -> Result<Option<Target>> {
     let target = |marker| Target { marker, lease: None };
     let Ok(prefix) = std::env::var(LINK_ALL) else {
         // SQLite has resolved the symbolic links in `path`, but they may be linked too.
@@ -177,7 +177,7 @@ fn find_target(path: &Path, name: &str, is_readonly: bool) -> Result<Option<Targ
         return Ok(marker.map(target));
     }
     if path.as_os_str().is_empty() {
-        let temporary = TemporaryDatabase::open(&prefix, name)?;
+        let temporary = TemporaryDatabase::open(&prefix, &String::from_utf8_lossy(name))?;
         return Ok(Some(Target { marker: temporary.marker.clone(), lease: Some(temporary) }));
     }
     if !path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0) {
@@ -206,11 +206,11 @@ pub(super) fn has_original_stderr() -> bool {
 }
 
 /// Returns the path in a file name or [URI](https://www.sqlite.org/uri.html).
-fn written_path(name: &str) -> PathBuf {
-    let Some(uri) = name.strip_prefix("file:") else { return name.into() };
-    let path = uri.split(['?', '#']).next().unwrap_or(uri);
-    let path = path.strip_prefix("//localhost").or(path.strip_prefix("//")).unwrap_or(path);
-    OsStr::from_bytes(&Vec::from_iter(percent_encoding::percent_decode_str(path))).into()
+fn written_path(name: &[u8]) -> PathBuf {
+    let Some(uri) = name.strip_prefix(b"file:") else { return OsStr::from_bytes(name).into() };
+    let path = uri.split(|byte| b"?#".contains(byte)).next().unwrap_or(uri);
+    let path = path.strip_prefix(b"//localhost").or(path.strip_prefix(b"//")).unwrap_or(path);
+    OsStr::from_bytes(&Vec::from_iter(percent_encoding::percent_decode(path))).into()
 }
 
 fn cannot_open(cause: impl std::fmt::Display) -> Error {

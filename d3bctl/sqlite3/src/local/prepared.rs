@@ -16,7 +16,17 @@ use crate::error::{Error, Result};
 /// `text` must be NULL or terminated.
 pub(crate) unsafe fn string(text: *const c_char) -> String {
     // SAFETY: guaranteed by the caller.
-    if text.is_null() { String::new() } else { unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned() }
+    String::from_utf8_lossy(unsafe { bytes(text) }).into_owned()
+}
+
+/// Borrows a C string, without its terminator. NULL is empty.
+///
+/// # Safety
+///
+/// `text` must be NULL, or terminated and valid for `'a`.
+pub(crate) unsafe fn bytes<'a>(text: *const c_char) -> &'a [u8] {
+    // SAFETY: guaranteed by the caller.
+    if text.is_null() { &[] } else { unsafe { CStr::from_ptr(text) }.to_bytes() }
 }
 
 /// Returns a connection's last error.
