@@ -10,6 +10,7 @@ use d3b::functions::{CallValue, Declaration, Functions};
 use d3b::marker::Marker;
 use d3b::sql::{self, Sql, StatementInfo};
 use d3b::{ApiError, Code, Reason, Value};
+use libsqlite3_sys as ffi;
 
 use crate::error::{Error, Result};
 use crate::local::functions;
@@ -123,13 +124,11 @@ impl Connection {
             self.assumed.replace(Some(image));
         }
         // The cluster corrects everything else when the statement runs.
-        let needs_exact = |image: &SchemaImage| {
-            self.schema.has_authorizer() || image.has_views() && !self.overrides.borrow().is_empty()
-        };
-        if !self.schema.is_stale.get() && !self.assumed.borrow().as_deref().is_some_and(needs_exact) {
-            return Ok(false);
+        let needs_exact = self.schema.has_authorizer() || !self.overrides.borrow().is_empty();
+        if self.schema.is_stale.get() || needs_exact && self.is_schema_assumed() {
+            return self.refresh_schema().map(|()| true);
         }
-        self.refresh_schema().map(|()| true)
+        Ok(false)
     }
 
     /// Whether the schema copy has never been compared with the cluster's.
@@ -180,6 +179,22 @@ impl Connection {
     pub fn query(&self, sql: &str) -> Result<Vec<Vec<Value>>> {
         let mut rows = self.stream.execute(&Stmt::new(&sql.into()), &|| false)?;
         Ok(std::iter::from_fn(|| rows.next(&|| false).transpose()).collect::<Result<_, _>>()?)
+    }
+
+    /// Fails if the database has changed since the open transaction took its snapshot.
+    pub fn check_snapshot_is_current(&self) -> Result<()> {
+        if !self.stream.has_snapshot() {
+            return Ok(());
+        }
+        let Cluster { access, database, .. } = &self.stream.cluster;
+        let outside = Stream::new(Cluster::with_access(database.clone(), access.clone())?);
+        let version =
+            |stream: &Stream| stream.execute(&Stmt::new(&"PRAGMA data_version".into()), &|| false)?.next(&|| false);
+        if version(&self.stream)? == version(&outside)? {
+            return Ok(());
+        }
+        let error = Error::d3b(ffi::SQLITE_BUSY_SNAPSHOT, "the database has changed since this transaction started");
+        Err(error.with_hint("end the transaction first, or start it with BEGIN IMMEDIATE"))
     }
 
     /// Fails if this connection must not change the database.

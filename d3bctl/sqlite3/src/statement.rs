@@ -14,7 +14,7 @@ use libsqlite3_sys as ffi;
 use crate::connection::Connection;
 use crate::dispatch;
 use crate::error::{Error, Result};
-use crate::literals::{Source, invalid_sql};
+use crate::literals::{self, Source};
 use crate::local::library::{find, real};
 use crate::local::prepared::{Prepared, string};
 use crate::local::values::OwnedValue;
@@ -116,9 +116,7 @@ impl Statement {
         if prepared.handle().is_null() {
             return Ok((None, used));
         }
-        // SAFETY: the handle is valid.
-        let count = unsafe { real!(sqlite3_bind_parameter_count(prepared.handle())) };
-        let source = Source::new(&text[..used], count as usize)?;
+        let source = Source::new(&text[..used])?;
         Ok((Some(Statement::new(connection, prepared, source, flags, None)?), used))
     }
 
@@ -128,13 +126,11 @@ impl Statement {
         flags: PrepareFlags,
         local: Error,
     ) -> Result<(Option<Statement>, usize)> {
-        let (text, invalid) = text.utf8_chunks().next().map_or(("", &[][..]), |chunk| (chunk.valid(), chunk.invalid()));
-        let first = sql::statements(text).next().ok_or_else(|| local.clone())?;
-        let end = first.as_ptr().addr() - text.as_ptr().addr() + first.len();
-        // Without a semicolon, the statement continues after the invalid bytes.
-        let terminator = sql::first_complete(&text[end..]).or(invalid.is_empty().then_some(0));
-        let length = end + terminator.ok_or_else(invalid_sql)?;
-        let source = Source::new(&text.as_bytes()[..length], 0)?;
+        let masked = literals::masked(text);
+        let first = sql::statements(&masked).next().ok_or_else(|| local.clone())?;
+        let end = first.as_ptr().addr() - masked.as_ptr().addr() + first.len();
+        let length = end + sql::first_complete(&masked[end..]).unwrap_or(0);
+        let source = Source::new(&text[..length])?;
         let sql = &source.sql;
         // The cluster describes such a statement without checking it.
         if sql.info().creates_temporary() && local.reason() == Some(Reason::ObjectExists) {
@@ -148,9 +144,10 @@ impl Statement {
             {
                 Description { is_readonly: !sql.info().may_write(), ..Description::default() }
             }
+            Err(failure) if source.is_lifted() => return Err(Error { offset: None, ..failure.into() }),
             Err(failure) => return Err(failure.into()),
         };
-        let parameters = sql::tokens(sql).filter(|token| token.kind == TokenKind::Parameter);
+        let parameters = sql::tokens(&masked[..length]).filter(|token| token.kind == TokenKind::Parameter);
         let list: String = parameters.map(|token| format!(",{SEPARATOR}{}{SEPARATOR}", token.text)).collect();
         let placeholder = connection.schema.prepare(&format!("SELECT 0 IN (0{list})"))?;
         Ok((Some(Statement::new(connection, placeholder, source, flags, Some(description))?), length))
@@ -169,7 +166,7 @@ impl Statement {
         };
         let columns = description
             .as_ref()
-            .map(|it| ColumnOverride::new(connection, it.cols.clone(), None, |_, _| None))
+            .map(|it| ColumnOverride::new(connection, it.cols.clone(), None, |_| None))
             .transpose()?;
         let lifted = (width > 0 && source.is_lifted()).then(|| connection.schema.prepare(&source.sql).ok()).flatten();
         let is_assumed = connection.is_schema_assumed() && width > 0 && source.sql.info().is_data();
@@ -209,7 +206,8 @@ impl Statement {
             TokenKind::Parameter => literals.next(),
             _ => Some(token.text.to_owned()),
         };
-        CString::new(sql::tokens(&self.source.sql).map(replace).collect::<Option<String>>()?).ok()
+        let original = self.source.original.to_string_lossy();
+        CString::new(sql::tokens(&original).map(replace).collect::<Option<String>>()?).ok()
     }
 
     /// Records the value of a parameter. Indexes start at 1. An error is recorded and returned.
@@ -304,9 +302,8 @@ impl Statement {
             // The copy may have changed since the handle was prepared.
             let current =
                 self.source.sql.info().is_data().then(|| connection.schema.prepare(&self.source.sql).ok()).flatten();
-            let columns = ColumnOverride::new(connection, columns.to_vec(), current, |index, name| {
-                self.original_name(index, name)
-            })?;
+            let rename = |index| self.original_name(columns, index);
+            let columns = ColumnOverride::new(connection, columns.to_vec(), current, rename)?;
             self.columns.replace(Some(columns));
             if self.description.is_none() && expands_star(&self.source.sql) {
                 connection.invalidate_schema();
@@ -316,9 +313,11 @@ impl Statement {
     }
 
     /// Returns the handle's name for one of the cluster's columns, if the texts differ. A `*` may have shifted its index.
-    fn original_name(&self, index: c_int, name: &str) -> Option<Value> {
-        let candidates = (0..).zip(self.lifted_columns.as_ref()?).filter(|(_, column)| column.name == name);
-        let index = candidates.map(|(at, _)| at).min_by_key(|at| index.abs_diff(*at))?;
+    fn original_name(&self, columns: &[Column], index: usize) -> Option<Value> {
+        let has_name = |column: &Column| column.name == columns[index].name;
+        let earlier = columns[..index].iter().filter(|column| has_name(column)).count();
+        let (index, _) =
+            (0..).zip(self.lifted_columns.as_ref()?).filter(|(_, column)| has_name(column)).nth(earlier)?;
         // SAFETY: the handle is valid. The result is NULL or terminated.
         unsafe {
             let name = Some(real!(sqlite3_column_name(self.handle, index))).filter(|it| !it.is_null())?;
@@ -346,7 +345,7 @@ impl ColumnOverride {
         connection: &Connection,
         columns: Vec<Column>,
         local: Option<Prepared>,
-        rename: impl Fn(c_int, &str) -> Option<Value>,
+        rename: impl Fn(usize) -> Option<Value>,
     ) -> Result<ColumnOverride> {
         // SAFETY: the handle is valid.
         let is_equal = |local: &Prepared| unsafe { local_columns(local.handle()) } == columns;
@@ -361,10 +360,9 @@ impl ColumnOverride {
                     optional(real!(sqlite3_column_origin_name(local.handle(), index))),
                 ]
             });
+            let name = rename(index as usize).unwrap_or_else(|| Value::Text(column.name.clone()));
             Ok(ColumnMetadata {
-                name: connection
-                    .values
-                    .create(&rename(index, &column.name).unwrap_or_else(|| Value::Text(column.name.clone())))?,
+                name: connection.values.create(&name)?,
                 decltype: create(column.decltype.clone())?,
                 database: create(database)?,
                 table: create(table)?,

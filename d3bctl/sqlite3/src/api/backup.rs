@@ -34,7 +34,9 @@ impl LocalCopy {
             return Err(Error::d3b(ffi::SQLITE_ERROR, "cannot copy a database during a transaction; commit it first"));
         }
         if is_source {
-            LocalCopy::download(&db.stream.cluster, false)
+            // A download has the latest state.
+            let copy = LocalCopy::download(&db.stream.cluster, false)?;
+            db.check_snapshot_is_current().map(|()| copy)
         } else {
             db.check_writable().and_then(|()| LocalCopy::empty())
         }

@@ -69,10 +69,6 @@ impl SchemaImage {
     pub fn is_current(&self, rows: &[Vec<Value>]) -> bool {
         rows == [[Value::Blob(self.digest.0.to_vec())]]
     }
-
-    pub fn has_views(&self) -> bool {
-        self.objects.iter().any(|object| object.kind == "view")
-    }
 }
 
 pub(crate) struct SchemaCopy {
@@ -159,9 +155,14 @@ impl SchemaCopy {
 
     /// Runs a statement that changes the copy.
     fn write(&self, sql: &str) -> Result<()> {
-        // Most PRAGMAs take effect when the program prepares them, and this one would freeze the copy.
-        self.execute("PRAGMA query_only=0")?;
-        self.execute(sql)
+        match self.execute(sql) {
+            // Most PRAGMAs take effect when the program prepares them. Undoing one expires all of its statements.
+            Err(error) if error.code == ffi::SQLITE_READONLY => {
+                self.execute("PRAGMA query_only=0")?;
+                self.execute(sql)
+            }
+            outcome => outcome,
+        }
     }
 
     /// Stores a result where `sqlite3_errmsg` and similar functions find it, and returns its result code.

@@ -67,10 +67,14 @@ impl Drop for Loan<'_> {
 impl Cluster {
     /// Reads the credentials. Does not connect yet.
     pub fn new(marker: &Marker) -> Result<Cluster> {
-        let access = marker.access()?;
+        Cluster::with_access(marker.database.clone(), marker.access()?)
+    }
+
+    /// Like [`Cluster::new`], with credentials that have been read.
+    pub fn with_access(database: DatabaseName, access: Access) -> Result<Cluster> {
         let spare = spares::lock().new_client(&access);
         let client = RefCell::new(spare.map_or_else(|| access.client(), Ok)?);
-        Ok(Cluster { database: marker.database.clone(), access, client, heartbeat: RefCell::new(Heartbeat::new()) })
+        Ok(Cluster { database, access, client, heartbeat: RefCell::new(Heartbeat::new()) })
     }
 
     /// Keeps `transaction` from timing out, in place of the previous one.

@@ -294,6 +294,11 @@ impl Stream {
         self.transaction.borrow().is_none()
     }
 
+    /// Whether the cluster has started a transaction, which a deferred `BEGIN` alone does not make it do.
+    pub fn has_snapshot(&self) -> bool {
+        self.state.borrow().transaction.is_some()
+    }
+
     /// Whether a transaction is open and may have changed the database.
     pub fn has_written(&self) -> bool {
         self.transaction.borrow().as_ref().is_some_and(|transaction| transaction.has_written)

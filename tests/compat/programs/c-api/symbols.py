@@ -103,9 +103,13 @@ def odd_text(db):
     run(db, "CREATE TABLE r(a INT)")
     for change in "SELECT 1", "DROP TABLE r; CREATE TABLE r(a TEXT)", "ALTER TABLE r ADD b":
         run(other, change)
-        for sql in b"SELECT a, '\xe9', :x, ?1 FROM r", b"SELECT *, '\xe9', :x FROM r":
+        for sql in b"SELECT a, '\xe9', :x, ?1 FROM r", b"SELECT *, :x, ?1, '\xe9' FROM r":
             stmt = out(api.prepare_v2, db, sql, -1, after=[None])
             yield api.step(stmt), [api.column_name(stmt, index) for index in range(api.column_count(stmt))], api.finalize(stmt)
+    for sql in b"INSERT INTO absent VALUES('\xe9')", b"SELECT absent('\xe9')", b"SELECT '\xe9' FROM FROM":
+        yield api.exec(db, sql, None, None, None), api.errmsg(db)
+    stmt = prepare(db, "SELECT a FROM r")
+    yield run(db, "CREATE TABLE unrelated(a)"), api.expired(stmt), api.finalize(stmt), run(db, "DROP TABLE unrelated")
     # With an authorizer, every statement must be prepared locally.
     api.set_authorizer(other, allow := CFUNCTYPE(c_int)(lambda: 0), None)
     api.exec(other, b"EXPLAIN PRAGMA query_only = 1 /* \xff */", None, None, None)
@@ -284,9 +288,13 @@ def check_differences():
     assert api.db_readonly(db, b"main") == 0 and run(db, "INSERT INTO t VALUES(20, CAST(x'ff' AS TEXT))")[0] == 0
     api.set_last_insert_rowid(db, 3)
     assert table(db, "SELECT last_insert_rowid()")[1] == b"20"
-    # Only the server can prepare the second statement.
-    for sql in b"SELECT 1 AS \xe9", b"DELETE FROM t WHERE sha256(id) NOT NULL /* \xe9 */ AND id = 0":
-        assert api.exec(db, sql, None, None, None) != 0 and b"invalid UTF-8" in api.errmsg(db)
+    # Only the server has `sha256`.
+    for sql in b"SELECT 1 AS \xe9", b"SELECT sha256(1) AS \xe9", b"SELECT :\xe9", b"EXPLAIN SELECT '\xe9'":
+        assert api.exec(db, sql, None, None, None) != 0 and b"invalid UTF-8" in api.errmsg(db), sql
+    sql = b"SELECT hex('\xe9') || :x || count(*) FROM t WHERE sha256(id) NOT NULL /* \xe9 */ AND id = 20; rest"
+    stmt = out(api.prepare_v2, db, sql, -1, after=[None])
+    assert api.bind_parameter_count(stmt) == 1 and api.bind_int(stmt, 1, 7) == 0 and api.step(stmt) == ROW
+    assert api.column_text(stmt, 0) == b"E971" and b"|| 7 ||" in api.expanded_sql(stmt) and api.finalize(stmt) == 0
     assert (timeout := table(db, "PRAGMA busy_timeout")[1]) == b"10000", timeout
     # Only the server gets as far as the second function.
     assert run(db, "SELECT sha256(1), missing(1)")[0] != 0 and api.error_offset(db) == 18
@@ -306,6 +314,16 @@ def check_differences():
     assert api.blob_open(db, b"main", b"t", b"v", 21, 1, byref(c_void_p())) != 0 and b"with triggers" in api.errmsg(db)
     assert api.serialize(db, b"main", None, 0) is None and b"commit it first" in api.errmsg(db)
     run(db, "ROLLBACK")
+
+    # A copy never differs from the snapshot of the open transaction.
+    other = out(api.open, b"linked.db")
+    for begin in "BEGIN IMMEDIATE", "BEGIN; SELECT * FROM t":
+        assert run(db, begin)[0] == 0 and api.serialize(db, b"main", None, 0) is not None, api.errmsg(db)
+        run(db, "ROLLBACK")
+    run(db, "BEGIN; SELECT * FROM t")
+    assert run(other, "UPDATE t SET v = x'01' WHERE id = 21")[0] == 0 and api.close(other) == 0
+    assert api.serialize(db, b"main", None, 0) is None and b"has changed since" in api.errmsg(db)
+    assert run(db, "COMMIT")[0] == 0
 
     assert run(db, "CREATE TEMP TABLE scratch(a)")[0] == 0 and table(db, "SELECT last_insert_rowid()")[1] == b"21"
     # Only the server has this function, and a download suspends the index.

@@ -134,12 +134,13 @@ def inherited_schema_can_be_changed():
 
 
 def inherited_schema_still_calls_functions():
-    once("CREATE VIEW v AS SELECT 1")
-    once("SELECT * FROM v")
-    elsewhere("query", "app", "DROP VIEW v")
-    elsewhere("query", "app", "CREATE VIEW v AS SELECT upper('a')")
-    for _ in range(2):
-        check_own_function()
+    for kind in "TABLE", "VIEW":
+        once("DROP VIEW IF EXISTS v", f"CREATE {kind} v AS SELECT 1")
+        once("SELECT * FROM v")
+        elsewhere("query", "app", f"DROP {kind} v")
+        elsewhere("query", "app", "CREATE VIEW v AS SELECT upper('a')")
+        for _ in range(2):
+            check_own_function()
 
 
 def check_own_function():
