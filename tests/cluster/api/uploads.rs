@@ -43,6 +43,7 @@ fn changes_and_surprises_are_reported() {
         ("CREATE TABLE c(p REFERENCES t(x))", "foreign key mismatch"),
         ("CREATE TABLE d(at DEFAULT (datetime('now', 'localtime')))", "table d uses the 'localtime'"),
         ("CREATE VIEW v AS SELECT DATE(trim(x), \"UTC\") FROM t", "view v uses the 'localtime'"),
+        ("CREATE VIEW v AS SELECT time(x, coalesce(x, 'localtime')) FROM t", "view v uses the 'localtime'"),
         ("CREATE VIEW v AS SELECT * FROM pragma_table_info('t')", "view v cannot be used"),
     ] {
         let found = notices(&application_file(sql));

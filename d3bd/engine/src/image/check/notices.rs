@@ -25,7 +25,7 @@ fn converts_times(sql: &str) -> bool {
             _ => {}
         }
         let is_modifier = token.kind == TokenKind::Quoted && (token.names("localtime") || token.names("utc"));
-        is_modifier && before.text == "," && calls.last() == Some(&true)
+        is_modifier && before.text == "," && calls.contains(&true)
     })
 }
 
