@@ -181,7 +181,8 @@ impl Connection {
         Ok(std::iter::from_fn(|| rows.next(&|| false).transpose()).collect::<Result<_, _>>()?)
     }
 
-    /// Fails if the database has changed since the open transaction took its snapshot.
+    /// Fails if the database has changed since the open transaction took its snapshot. A replay of the transaction repeats
+    /// this check.
     pub fn check_snapshot_is_current(&self) -> Result<()> {
         if !self.stream.has_snapshot() {
             return Ok(());
@@ -194,7 +195,7 @@ impl Connection {
             return Ok(());
         }
         let error = Error::d3b(ffi::SQLITE_BUSY_SNAPSHOT, "the database has changed since this transaction started");
-        Err(error.with_hint("end the transaction first, or start it with BEGIN IMMEDIATE"))
+        Err(error.with_hint("end the transaction, and copy the database again"))
     }
 
     /// Fails if this connection must not change the database.

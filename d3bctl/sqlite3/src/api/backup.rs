@@ -34,7 +34,7 @@ impl LocalCopy {
             return Err(Error::d3b(ffi::SQLITE_ERROR, "cannot copy a database during a transaction; commit it first"));
         }
         if is_source {
-            // A download has the latest state.
+            // A download has the latest state. Even `BEGIN IMMEDIATE` may have an older one, if it has lost its lock.
             let copy = LocalCopy::download(&db.stream.cluster, false)?;
             db.check_snapshot_is_current().map(|()| copy)
         } else {

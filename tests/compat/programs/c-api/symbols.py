@@ -294,7 +294,8 @@ def check_differences():
     sql = b"SELECT hex('\xe9') || :x || count(*) FROM t WHERE sha256(id) NOT NULL /* \xe9 */ AND id = 20; rest"
     stmt = out(api.prepare_v2, db, sql, -1, after=[None])
     assert api.bind_parameter_count(stmt) == 1 and api.bind_int(stmt, 1, 7) == 0 and api.step(stmt) == ROW
-    assert api.column_text(stmt, 0) == b"E971" and b"|| 7 ||" in api.expanded_sql(stmt) and api.finalize(stmt) == 0
+    assert api.column_text(stmt, 0) == b"E971" and "'\ufffd') || 7 ||" in api.expanded_sql(stmt).decode()
+    assert api.column_name(stmt, 0).startswith(b"hex(?2") and api.finalize(stmt) == 0
     assert (timeout := table(db, "PRAGMA busy_timeout")[1]) == b"10000", timeout
     # Only the server gets as far as the second function.
     assert run(db, "SELECT sha256(1), missing(1)")[0] != 0 and api.error_offset(db) == 18
@@ -317,10 +318,8 @@ def check_differences():
 
     # A copy never differs from the snapshot of the open transaction.
     other = out(api.open, b"linked.db")
-    for begin in "BEGIN IMMEDIATE", "BEGIN; SELECT * FROM t":
-        assert run(db, begin)[0] == 0 and api.serialize(db, b"main", None, 0) is not None, api.errmsg(db)
-        run(db, "ROLLBACK")
-    run(db, "BEGIN; SELECT * FROM t")
+    assert run(db, "BEGIN IMMEDIATE")[0] == 0 and api.serialize(db, b"main", None, 0) is not None, api.errmsg(db)
+    assert run(db, "ROLLBACK; BEGIN; SELECT * FROM t")[0] == 0 and api.serialize(db, b"main", None, 0) is not None
     assert run(other, "UPDATE t SET v = x'01' WHERE id = 21")[0] == 0 and api.close(other) == 0
     assert api.serialize(db, b"main", None, 0) is None and b"has changed since" in api.errmsg(db)
     assert run(db, "COMMIT")[0] == 0
