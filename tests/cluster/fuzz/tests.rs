@@ -7,7 +7,9 @@ use super::*;
 use crate::failure::{Checked, Stop};
 use crate::model::{Database, Model};
 use crate::run::Run;
-use crate::script::{Cause, Expect, Mishap, Race, Request, Rival, Route, Setup, Stall, Step};
+use crate::script::{
+    Cause, Expect, LATIN_1, LOCAL_TIME, Mishap, Race, Request, Rival, Route, Setup, Stall, Step, TIME_ZONES,
+};
 use crate::system::bystander::{BYSTANDER, Bystander};
 use crate::system::client::Client;
 
@@ -64,7 +66,6 @@ fn random_scripts_pass() {
     ] {
         assert!(counts.contains_key(what), "no {what}");
     }
-    assert_eq!(counts.contains_key("checks: linked statement"), may_link);
 }
 
 #[test]
@@ -133,6 +134,35 @@ fn voided_entry_stays_void_in_restores_and_rollbacks() {
     }
     assert_eq!(counts.get("poison entries: voided"), Some(&1), "{counts:#?}");
     assert_eq!(counts.get("checks: replacement"), Some(&1));
+    assert_eq!(counts.get("checks: rollback"), Some(&1));
+}
+
+#[test]
+fn writes_of_a_linked_program_survive_a_restore_and_a_rollback() {
+    if !are_met(&[d3b_tests::linked::NEEDS]) {
+        return;
+    }
+    let db = || DB.to_owned();
+    let mut statements = vec![format!("{LATIN_1}INSERT INTO t VALUES('caf\u{e9}')"), "BEGIN".to_owned()];
+    statements.extend(vec!["INSERT INTO t VALUES(1)".to_owned(); 8]);
+    statements.extend([format!("INSERT INTO t VALUES({LOCAL_TIME})"), "COMMIT".to_owned()]);
+    let length = statements.len() as u64;
+    let mut steps = [
+        Step::Upload { db: db(), like: None, statements: vec!["CREATE TABLE t(x)".to_owned()] },
+        Step::TimeZone { db: db(), zone: Some(TIME_ZONES[0].0.to_owned()) },
+        Step::Sql(Request { statements, ..request(Route::Linked { hours: 9 }, "") }),
+        Step::Mark { db: db() },
+        Step::Rollback { db: db(), mark: 0 },
+        Step::Upload { db: db(), like: Some(db()), statements: Vec::new() },
+        Step::Restore { continuous: true },
+    ]
+    .into_iter();
+    let mut counts = Counts::new();
+    let setup = Setup { continuous_backup: true, accounts: true, ..Setup::default() };
+    if let Some(failure) = play(&setup, WAIT_TIMEOUT, &mut counts, |_| steps.next()) {
+        panic!("{failure}");
+    }
+    assert_eq!(counts.get("results: same rows"), Some(&length), "{counts:#?}");
     assert_eq!(counts.get("checks: rollback"), Some(&1));
 }
 

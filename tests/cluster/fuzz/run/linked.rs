@@ -34,7 +34,7 @@ impl Run<'_> {
             if verdict == Verdict::Skipped {
                 break;
             }
-            self.count("checks: linked statement");
+            self.count("steps: linked statement");
         }
         // This fails if no transaction is open. Otherwise the next step would wait for its lock to expire.
         let _ = program.run("ROLLBACK");
