@@ -123,7 +123,8 @@ impl Connection {
             self.schema.load(&image)?;
             self.assumed.replace(Some(image));
         }
-        // The cluster corrects everything else when the statement runs.
+        // The authorizer sees only the copy, and a view missing from it would call the built-in function. The cluster corrects
+        // everything else when the statement runs.
         let needs_exact = self.schema.has_authorizer() || !self.overrides.borrow().is_empty();
         if self.schema.is_stale.get() || needs_exact && self.is_schema_assumed() {
             return self.refresh_schema().map(|()| true);

@@ -100,7 +100,7 @@ fn statements_that_cannot_be_replicated_are_denied() {
     );
 }
 
-/// The function opens a savepoint, whose denial would not tell the user what to do.
+/// The function opens a savepoint, whose denial would report an unrelated cause.
 #[test]
 fn optimize_function_is_denied_with_its_alternative() {
     let directory = tempfile::TempDir::new().unwrap();
