@@ -52,7 +52,8 @@ pub(crate) enum TaskStage {
 }
 
 /// State that the next database with the same name inherits: idempotency keys and, after a replacement, media and the
-/// change feed setting.
+/// change feed setting. The time zone is not inherited: it changes the results of SQL, and a drop may abandon a predecessor
+/// before that has applied a change to it.
 #[derive(Debug, Clone)]
 pub(crate) struct Inheritance {
     pub source: InheritanceSource,
