@@ -2,6 +2,7 @@
 
 use std::ffi::{c_char, c_int};
 
+pub use d3b_sqlite_sys::SOURCE_DIGEST;
 use rusqlite::ffi;
 
 /// The linked SQLite is not the one that `d3b-sqlite-sys` builds.

@@ -52,7 +52,11 @@ fn main() -> Result<()> {
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
     let original = fs::read_to_string(find_package(&out_dir)?.join("sqlite3/sqlite3.c"))?;
     let source_path = out_dir.join("sqlite3.c");
-    fs::write(&source_path, apply_patches(original)?)?;
+    let source = apply_patches(original)?;
+    let inputs = [source.as_str(), &fs::read_to_string("d3b_hooks.h")?, &OPTIONS.join(" ")].concat();
+    let digest = xxhash_rust::xxh3::xxh3_64(inputs.as_bytes()) >> 32;
+    fs::write(out_dir.join("digest.txt"), digest.to_string())?;
+    fs::write(&source_path, source)?;
 
     let mut build = cc::Build::new();
     build.file(source_path).include(".").warnings(false).flags(OPTIONS.iter().map(|option| format!("-D{option}")));

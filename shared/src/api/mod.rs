@@ -677,7 +677,7 @@ pub struct LogCorruption {
 pub struct Version {
     /// The version of d3bd.
     pub version: String,
-    /// The version of SQLite in d3bd.
+    /// The version of SQLite in d3bd: its release and a digest of its patched source, as in `3.55.0+1a2b3c4d`.
     pub sqlite: String,
     /// As in [`ClusterInfo::execution`].
     pub execution: u32,

@@ -304,14 +304,28 @@ fn check_account_name(text: &str) -> Result<(), String> {
     check_name(text, &[':', '/'])
 }
 
-/// An SQLite version, encoded like `SQLITE_VERSION_NUMBER`.
-#[derive(Debug, Display, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[display("{}.{}.{}", _0 / 1_000_000, _0 / 1_000 % 1_000, _0 % 1_000)]
-pub struct SqliteVersion(pub u32);
+/// A build of SQLite, such as `3.55.0+1a2b3c4d`. Builds with different patches are different versions, and have no order.
+///
+/// The low 32 bits are the release's `SQLITE_VERSION_NUMBER`, and the high 32 bits are a digest of the patched source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SqliteVersion(pub u64);
 
 impl SqliteVersion {
-    /// The version shipped with d3b 0.1.0, assumed for files that do not record one.
+    /// Older than any build of d3b, and assumed for files that do not record a version.
     pub const FIRST: SqliteVersion = SqliteVersion(3_054_001);
+
+    /// Combines an `SQLITE_VERSION_NUMBER` with the digest of a patched source.
+    #[must_use]
+    pub fn new(number: u32, digest: u32) -> SqliteVersion {
+        SqliteVersion(u64::from(digest) << 32 | u64::from(number))
+    }
+}
+
+impl std::fmt::Display for SqliteVersion {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let number = self.0 & u64::from(u32::MAX);
+        write!(formatter, "{}.{}.{}+{:08x}", number / 1_000_000, number / 1_000 % 1_000, number % 1_000, self.0 >> 32)
+    }
 }
 
 #[cfg(test)]

@@ -69,16 +69,13 @@ fn looking_up_column_names_is_charged() {
     play(&mut shop(), &script);
 }
 
-/// SQLite 3.55.0 fails to compile the insert, with `SQLITE_INTERNAL`.
+/// No statement is known to cause this error in our build.
 #[test]
 fn planner_error_is_an_outcome() {
-    play(
-        &mut shop(),
-        "CREATE TABLE orders(doc, deleted_at, cents AS (CAST(doc ->> 'cents' AS INTEGER)))
-         CREATE INDEX live ON orders(cents) WHERE deleted_at IS NULL
-         SELECT 1 && INSERT INTO t(x) SELECT sum(cents) FROM orders WHERE deleted_at IS NULL !> query planner
-         INSERT INTO t(x) SELECT sum(cents) FROM orders NOT INDEXED WHERE deleted_at IS NULL",
-    );
+    let (_connection, guard) = d3b_sqlite::connection::open_scratch_table("CREATE TABLE t(x)", "UTF-8").unwrap();
+    let cause = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_INTERNAL);
+    let error = rusqlite::Error::SqliteFailure(cause, Some("internal query planner error".to_owned()));
+    assert_eq!(d3b_sqlite::rejection::rejection(error, &guard).unwrap().code, Code::SqlError);
 }
 
 #[test]

@@ -44,7 +44,7 @@ extern "C" fn d3b_cosh(x: f64) -> f64 {
 }
 
 /// Test hook for upgrade tests, which have no second SQLite version. With debug assertions, an environment variable
-/// simulates a later version in which `cosh()` returns different values.
+/// simulates a later build of the same release, in which `cosh()` returns different values.
 #[must_use]
 pub fn releases_ahead() -> u32 {
     d3b::test_override("D3B_TEST_RELEASES_AHEAD").unwrap_or(0)

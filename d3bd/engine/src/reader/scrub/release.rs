@@ -16,10 +16,11 @@ use crate::database::storage::files;
 use crate::image::install::warn_of_stale_indexes;
 use crate::reader::Demand;
 
-/// The version of the bundled SQLite.
+/// The version of the bundled SQLite, including our patches.
 #[must_use]
 pub fn own() -> SqliteVersion {
-    SqliteVersion(rusqlite::version_number().unsigned_abs() + d3b_sqlite::functions::math::releases_ahead())
+    let digest = d3b_sqlite::patches::SOURCE_DIGEST.wrapping_add(d3b_sqlite::functions::math::releases_ahead());
+    SqliteVersion::new(rusqlite::version_number().unsigned_abs(), digest)
 }
 
 /// Durably rebuilds a database's computed indexes. The database must not be open. A corrupt file is skipped and left

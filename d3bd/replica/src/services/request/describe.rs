@@ -209,7 +209,7 @@ fn split_record(record: &Record) -> (LogEntryInfo, Option<Operation>) {
     (entry, operation)
 }
 
-/// For example "epoch 3: replicas 1, 2, 4; learning 5; SQLite 3.54.1; execution version 1".
+/// For example "epoch 3: replicas 1, 2, 4; learning 5; SQLite 3.55.0+1a2b3c4d; execution version 1".
 fn describe_configuration(configuration: &Configuration) -> String {
     let join = |votes: bool, reads: bool| {
         let members = configuration.members.iter().filter(|(_, it)| (it.votes, it.is_reader()) == (votes, reads));
