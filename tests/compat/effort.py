@@ -2,4 +2,5 @@
 
 import os
 
-IS_FULL = int(os.environ.get("D3B_EFFORT") or 1) >= 10
+LEVEL = int(os.environ.get("D3B_EFFORT") or 1)
+IS_FULL = LEVEL >= 10
