@@ -15,7 +15,9 @@ const SCHEMA: &[&str] = &[
     "CREATE VIEW constant AS SELECT 0 AS n",
     "CREATE VIRTUAL TABLE f5 USING fts5(x, y)",
     "INSERT INTO f5 VALUES('tea tea', 'milk'), ('milk', 'tea tea'), ('a', 'b'), ('c', 'd'), ('e', 'f')",
+    "CREATE VIRTUAL TABLE words USING fts5vocab(f5, row)",
     "CREATE VIRTUAL TABLE f4 USING fts4(x)",
+    "CREATE VIRTUAL TABLE terms USING fts4aux(f4)",
     "CREATE VIRTUAL TABLE r USING rtree(id, low, high)",
 ];
 
@@ -24,6 +26,10 @@ const WRITES: &[&[&str]] = &[
     &["UPDATE t SET a = b, b = a", "ANALYZE"],
     &["UPDATE t SET a = b, b = a"],
     &["ANALYZE t"],
+    &[
+        "INSERT INTO t(a, b) SELECT b, a FROM t, (VALUES(1), (2), (3), (4), (5), (6), (7), (8), (9), (10)) WHERE id <= 200",
+    ],
+    &["PRAGMA optimize"],
     &["DROP INDEX IF EXISTS by_a"],
     &["CREATE INDEX IF NOT EXISTS by_a ON t(a)"],
     &["ALTER TABLE t ADD COLUMN c# DEFAULT #"],
@@ -31,6 +37,11 @@ const WRITES: &[&[&str]] = &[
     &["DROP VIEW constant", "CREATE VIEW constant AS SELECT -1", "ANALYZE", "SELECT rolled_back"],
     &["INSERT INTO f5(f5, rank) VALUES('rank', 'bm25(#.0, 500.0)')"],
     &["INSERT INTO f5 VALUES('tea #', 'milk')", "INSERT INTO f4 VALUES('tea #')"],
+    &[
+        "INSERT INTO f5(f5, rank) VALUES('secure-delete', # % 2)",
+        "DELETE FROM f5 WHERE rowid = (SELECT max(rowid) FROM f5)",
+    ],
+    &["INSERT INTO f5(f5) VALUES('rebuild')", "INSERT INTO f4(f4) VALUES('merge=#,2')"],
     &["INSERT INTO f5(f5) VALUES('optimize')", "INSERT INTO f4(f4) VALUES('optimize')"],
     &["DROP TABLE f4", "CREATE VIRTUAL TABLE f4 USING fts4(x, tokenize=porter)", "INSERT INTO f4 VALUES('teas')"],
     &["INSERT INTO r SELECT NULL, id, id + # FROM t LIMIT 60"],
@@ -49,7 +60,14 @@ const DISTURBANCES: &[&str] = &[
     "SELECT count(*) FROM json_tree('[1]'), pragma_index_list('t')",
 ];
 
+/// These precede the other reads, and take turns, because any search refreshes the state of its module.
+const CHECKS: [&str; 3] = ["PRAGMA integrity_check", "PRAGMA quick_check(f5)", "SELECT * FROM pragma_integrity_check"];
+
 const READS: &[&str] = &[
+    "SELECT * FROM words",
+    "SELECT * FROM terms",
+    "SELECT rtreecheck('r')",
+    "SELECT * FROM pragma_optimize(-1) ORDER BY 1",
     "SELECT * FROM constant",
     "EXPLAIN QUERY PLAN SELECT * FROM t WHERE a = 1 AND b = 1",
     "SELECT * FROM t WHERE id = 7",
@@ -91,6 +109,10 @@ fn long_lived_reader_matches_fresh_one() {
         let statements: Vec<Value> = write.iter().map(|sql| json!({"sql": sql.replace('#', &number)})).collect();
         let status = replica.post("/v1/db/old/batch", &json!({"statements": statements})).status;
         assert_eq!(status != 200, write.contains(&"SELECT rolled_back"), "{write:?}");
+        assert_eq!(replica.value("old", CHECKS[round % CHECKS.len()]), "ok", "round {round}, after {write:?}");
+        let indexes =
+            "SELECT (SELECT count(*) FROM pragma_index_list('words')) + count(*) FROM pragma_index_info('words')";
+        assert_eq!(replica.value("old", indexes), 0, "round {round}, after {write:?}");
         // This comes first, because the download reloads the connection's schema.
         let described = describe(replica, "old");
         let file = replica.get("/v1/db/old/file").expect(200).body;
