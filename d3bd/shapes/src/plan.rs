@@ -331,11 +331,11 @@ impl ShapePlan {
         row: StoredRow<'_>,
         memory: &mut Reservation,
     ) -> Result<Option<ShapeRow>, Rejection> {
-        if !self.is_plain {
-            return Ok(None);
-        }
         let rowid = Value::Integer(row.rowid);
         let stored = || self.columns.iter().map(|column| (column, row.value(column.source, &rowid)));
+        if !self.is_plain || stored().any(|(column, value)| matches!(value, Value::Blob(_)) && column.is_json()) {
+            return Ok(None);
+        }
         memory.grow(self.row_overhead + stored().map(|(_, value)| value.as_ref().size()).sum::<usize>())?;
         let row =
             self.row(std::slice::from_ref(&rowid), stored().map(|(column, value)| column.as_read(value)).collect());
@@ -376,10 +376,22 @@ impl ShapeColumn {
         Type::declared(&self.declared_type) == Type::Boolean
     }
 
+    /// Whether the declared type is `JSON`, `JSONB` or a variant such as `JSON TEXT`. Except in a primary key, BLOBs that hold JSON
+    /// are then read as text.
+    #[must_use]
+    pub fn is_json(&self) -> bool {
+        self.declared_type.contains("json")
+    }
+
     /// The expression that selects the column. Invalid UTF-16 would be converted to other, valid text, so such a key is
     /// replaced by one that [`ShapePlan::check_key`] rejects. `replace` converts its argument to UTF-8 and back.
     fn selected(&self, table: &TableIdentity) -> String {
         let name = quoted_name(&self.name);
+        // Different keys may hold the same JSON.
+        if self.key_index.is_none() && self.is_json() {
+            // 10 accepts text and strictly valid JSONB: https://sqlite.org/json1.html#jvalid
+            return format!("iif(typeof({name}) = 'blob' AND json_valid({name}, 10), json({name}), {name})");
+        }
         if self.key_index.is_none() || table.encoding == "UTF-8" {
             return name;
         }

@@ -2,8 +2,8 @@
 //!
 //! With Postgres, every value is sent as a string and the client parses it according to the column type. A SQLite
 //! column can hold a value of any type, and a parse failure would terminate the client's stream. Values are therefore
-//! sent as native JSON types, and columns are given type names that the client does not parse, except for `bool` and
-//! `json`.
+//! sent as native JSON types, and columns are given type names that the client does not parse, except for `bool`,
+//! `json` and `bytea`. All values of those are converted to that type.
 
 use std::fmt::Write as _;
 
@@ -119,6 +119,10 @@ fn write_row(out: &mut Vec<u8>, plan: &ShapePlan, row: &ShapeRow, is_sent: impl 
             ("json", Value::Text(text)) if serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok() => {
                 write_string(out, text);
             }
+            ("bytea", Value::Text(text)) => write_bytea(out, text.as_bytes()),
+            ("bytea", Value::RawText(bytes)) => write_bytea(out, bytes),
+            ("bytea", Value::Integer(integer)) => write_bytea(out, integer.to_string().as_bytes()),
+            ("bytea", Value::Real(real)) => write_bytea(out, format!("{real:?}").as_bytes()),
             ("json", value) => {
                 let mut json = Vec::new();
                 write_value(&mut json, value);
@@ -139,20 +143,26 @@ fn write_value(out: &mut Vec<u8>, value: &Value) {
         Value::Real(real) => write_string(out, if *real > 0.0 { "Infinity" } else { "-Infinity" }),
         Value::Text(text) => write_string(out, text),
         Value::RawText(bytes) => write_string(out, &String::from_utf8_lossy(bytes)),
-        // Postgres's hex format for bytea.
-        Value::Blob(bytes) => write_string(out, &format!("\\x{}", data_encoding::HEXLOWER.encode(bytes))),
+        Value::Blob(bytes) => write_bytea(out, bytes),
     }
 }
 
-/// Returns the declared type without its size. Types that the client would try to parse are renamed.
+/// Uses Postgres's [hex format](https://www.postgresql.org/docs/current/datatype-binary.html).
+fn write_bytea(out: &mut Vec<u8>, bytes: &[u8]) {
+    write_string(out, &format!("\\x{}", data_encoding::HEXLOWER.encode(bytes)));
+}
+
+/// Returns the declared type without its size. Types whose parser could fail, or has another name, are renamed.
 fn type_of(column: &ShapeColumn) -> &str {
+    let is_text = |declared: &str| ["char", "clob", "text"].iter().any(|word| declared.contains(word));
     match column.declared_type.split('(').next().unwrap_or_default().trim() {
         _ if column.is_boolean() => "bool",
+        _ if column.is_json() => "json",
+        declared if (declared.contains("blob") || declared.ends_with("binary")) && !is_text(declared) => "bytea",
         "bool" => "integer",
         declared @ ("interval" | "point") => declared,
         declared if declared.contains("int") => "integer",
         "float4" | "float8" => "real",
-        "jsonb" => "json",
         // The client looks up parsers in a JavaScript object, which inherits these names.
         "" | "constructor" => "any",
         declared if declared.starts_with("__") => "any",

@@ -114,6 +114,21 @@ fn each_request_can_use_a_different_replica() {
 }
 
 #[test]
+fn converts_jsonb_and_bytea_in_snapshots_and_changes() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", "t(id JSONB PRIMARY KEY, data JSONB, bytes BLOB, name TEXT BINARY)");
+    replica.run("shop", "INSERT INTO t VALUES(jsonb('[]'), jsonb('{a: 1}'), 'a', 'a')");
+    let mut client = ShapeClient::new("table=t");
+    let schema = client.poll(replica, "").header("electric-schema").expect("expected a schema").to_owned();
+    assert!(schema.contains(r#""bytes":{"type":"bytea"}"#), "{schema}");
+    let expected = |data, bytes| json!([{ "id": r#""\\x0b""#, "data": data, "bytes": bytes, "name": "a" }]);
+    assert_eq!(client.catch_up(replica), expected(r#"{"a":1}"#, "\\x61"));
+    replica.run("shop", "UPDATE t SET data = jsonb_set(data, '$.a', 2), bytes = x'00'");
+    assert_eq!(client.catch_up(replica), expected(r#"{"a":2}"#, "\\x00"));
+}
+
+#[test]
 fn preserves_types_and_refetches_after_schema_change() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);

@@ -16,6 +16,10 @@ const integers = [...numbers, ["9007199254740991", 2 ** 53 - 1], ["9007199254740
 const texts = [...anything, ["7", "7"], ["'007'", "007"], ["'true'", "true"], [`'{"é":1}'`, '{"é":1}'], ["''", ""]];
 const booleans = [["NULL", null], ["1", true], ["0", false], ["-1", true], ["0.5", true], ["'TRUE'", true], ["'off'", false]];
 const json = [...numbers, [`'{"a":[1,null]}'`, { a: [1, null] }], [`'"7"'`, "7"], ["'true'", true]];
+// SQLite's binary format, and text that a driver has bound as bytes. The last one only starts like JSONB.
+json.push([`jsonb('{"é":[1.5,null]}')`, { é: [1.5, null] }], ["jsonb('{a:0x10}')", { a: 16 }], [`jsonb('"7"')`, "7"], ["jsonb('null')", null]);
+json.push([`CAST('{"a":1}' AS BLOB)`, { a: 1 }], ["x''", "\\x"], ["x'2bffff'", "\\x2bffff"]);
+const bytes = [["NULL", null], ["x'00ff'", "\\x00ff"], ["x''", "\\x"], ["'é'", "\\xc3a9"], ["-7", "\\x2d37"], ["1.5", "\\x312e35"]];
 const same = (text) => [...numbers, [`'${text}'`, text]];
 
 // The type name in `electric-schema`, the declared types that get it, and their values. null means the declared name.
@@ -25,9 +29,10 @@ const groups = [
   [null, ["FLOAT", "DOUBLE", "DOUBLE PRECISION", "NUMERIC", "DECIMAL(10, 2)", "MONEY", "SERIAL", "OID"], numbers],
   [null, ["TEXT", "VARCHAR(9)", "CHARACTER VARYING", "CHAR(3)", "BPCHAR", "CLOB", "CITEXT", "TEXT[]"], texts],
   ["bool", ["BOOL", "BOOLEAN"], booleans],
-  ["json", ["JSON", "JSONB"], json],
+  ["json", ["JSON", "JSONB", "JSON BLOB", "JSONB_BLOB"], json],
+  ["bytea", ["BLOB", "BYTEA", "LONGBLOB", "BINARY(16)", "VARBINARY(9)"], bytes],
   [null, ["DATE", "DATETIME", "TIMESTAMP", "TIMESTAMPTZ", "TIMESTAMP(3)", "TIME", "TIMETZ"], same("2026-01-02 10:00:00+01")],
-  [null, ["INTERVAL", "POINT", "UUID", "BLOB", "BYTEA", "BIT(3)", "INET", "XML", "mood"], same("(1 day)")],
+  [null, ["INTERVAL", "POINT", "UUID", "BIT(3)", "INET", "XML", "mood"], same("(1 day)")],
   ["any", ["", "constructor", "__proto__"], same("{1,2}")],
 ];
 const columns = groups
@@ -73,5 +78,11 @@ for (const { Shape, ShapeStream } of [newest, oldest]) {
   const parser = Object.fromEntries(columns.map(({ type }) => [type, () => type]));
   const [parsed] = await new Shape(open({ parser, params: { table: "t", where: "id = 0" } })).rows;
   columns.forEach(({ name, declared, type }) => assert.equal(parsed[name], type, declared));
+
+  // The client has no parser for bytea. Applications written for Postgres add one under that name.
+  const bytea = (hex) => Buffer.from(hex.slice(2), "hex").toString();
+  const blobs = await new Shape(open({ parser: { bytea } })).rows;
+  const { name } = columns.find(({ declared }) => declared === "BLOB");
+  assert.deepEqual(blobs.slice(1, 5).map((row) => row[name]), ["", "é", "-7", "1.5"]);
 }
 process.exit();
