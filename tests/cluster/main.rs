@@ -18,6 +18,7 @@ mod api {
     mod interleavings;
     pub mod locks;
     pub mod media;
+    mod optimize;
     pub mod positions;
     pub mod readers;
     mod retries;

@@ -256,8 +256,11 @@ async fn run_as_one_operation(
     let empty = |stream: &mut Stream, at: usize| HranaOutcome::Done(stream.encode_empty(form(at)));
     let results: Result<Vec<Vec<u8>>> = match statements.len() {
         0 => Ok(Vec::new()),
-        // A read needs no log entry.
-        1 if !statements[0].sql.info().may_write() && Setting::of(statements[0].sql.info()).is_none() => {
+        // A read needs no log entry, and `PRAGMA optimize` rarely does.
+        1 if let info = statements[0].sql.info()
+            && (!info.may_write() || info.optimizes())
+            && Setting::of(info).is_none() =>
+        {
             let result = stream.run(statements.remove(0), None, form(first)).await.and_then(Round::complete);
             result.map(|result| vec![result]).map_err(|error| ApiError { statement: Some(0), ..error })
         }

@@ -380,7 +380,8 @@ impl Stream {
         let has_functions = has_functions || self.is_like_case_sensitive() && !info.involves_pragma();
         let settings = &self.state.session.settings;
         let needs_flags = !settings.has_default_flags() && (info.may_write() || settings.are_read_by(sql));
-        (needs_flags || (has_functions || self.uses_temporary(sql)) && !info.is_local()) && !info.is_vacuum()
+        let needs_state = needs_flags || (has_functions || self.uses_temporary(sql)) && !info.is_local();
+        needs_state && !info.is_vacuum() && !info.optimizes()
     }
 
     /// Whether the stream has no state that a write would depend on.

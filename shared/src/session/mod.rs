@@ -110,6 +110,10 @@ impl Session {
         let takes_lock = statement.control() == Some(&TransactionControl::Begin(TransactionMode::Immediate));
         if (takes_lock || statement.may_write()) && self.settings.is_on(Flag::QueryOnly) {
             const SQLITE_READONLY: i32 = 8;
+            if statement.optimizes() {
+                let (columns, types) = (vec!["optimize".to_owned()], vec![String::new()]);
+                return Ok(Action::Reply(StatementResult { columns, types, ..StatementResult::default() }));
+            }
             let rejection = sqlite_error(SQLITE_READONLY, "attempt to write a readonly database");
             return Err(rejection.with_hint("PRAGMA query_only is on"));
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::alter::{Alteration, ColumnChange};
 use super::lexer::{SqlToken, TokenKind, significant_tokens};
-use super::pragma::Pragma;
+use super::pragma::{OptimizeMask, Pragma};
 use super::split::rest_of_statement;
 use super::{RESTORE_TEMPORARY, SAVE_TEMPORARY};
 
@@ -40,10 +40,12 @@ impl Sql {
         &self.info
     }
 
-    /// Whether this is `CREATE ... IF NOT EXISTS` or `DROP ... IF EXISTS`. Only SQLite can tell whether such a statement writes.
+    /// Whether this is `CREATE ... IF NOT EXISTS`, `DROP ... IF EXISTS` or `PRAGMA optimize`. Only SQLite can tell whether such a
+    /// statement writes.
     pub fn is_conditional(&self) -> bool {
-        matches!(self.info(), StatementInfo::Create { .. } | StatementInfo::Drop { .. })
-            && significant_tokens(self).take(4).any(|token| token.is("if"))
+        self.info().optimizes()
+            || matches!(self.info(), StatementInfo::Create { .. } | StatementInfo::Drop { .. })
+                && significant_tokens(self).take(4).any(|token| token.is("if"))
     }
 
     /// Whether this is one of d3b's own statements for temporary objects.
@@ -218,6 +220,7 @@ impl StatementInfo {
             S::Insert | S::Update | S::Delete => Scope::Rows,
             S::Create { .. } | S::Alter(_) | S::Drop { .. } => Scope::Definitions,
             S::Analyze | S::Reindex | S::Vacuum(_) => Scope::Storage,
+            S::Pragma(_) if self.optimizes() => Scope::Storage,
             S::Pragma(Some(pragma)) if pragma.writes() => Scope::Header,
             S::Query | S::Pragma(_) | S::Transaction(_) | S::Explain { .. } | S::Invalid => Scope::Nothing,
         }
@@ -272,6 +275,11 @@ impl StatementInfo {
     /// Whether the statement is a form of `VACUUM` that d3b supports.
     pub fn is_vacuum(&self) -> bool {
         matches!(self, StatementInfo::Vacuum(Vacuum::Compact | Vacuum::Erase))
+    }
+
+    /// Whether the statement is `PRAGMA optimize`, with a mask that may run `ANALYZE`.
+    pub fn optimizes(&self) -> bool {
+        self.pragma().and_then(Pragma::optimize_mask).is_some_and(OptimizeMask::writes)
     }
 
     /// Whether the statement is `SAVEPOINT`, `RELEASE` or `ROLLBACK TO`.

@@ -24,6 +24,8 @@ pub enum PragmaRule {
     Pinned(&'static str, &'static str),
     /// A command that has no effect. This statement supplies its result.
     Command(&'static str),
+    /// `optimize`, whose mask decides whether it writes.
+    Optimize,
     /// A flag that must keep the given value, with the reason.
     Only(bool, &'static str),
     /// Not allowed, with the reason.
@@ -43,7 +45,7 @@ pub enum TuningValues {
     Keyword(&'static [&'static str]),
 }
 
-use PragmaRule::{Command, Denied, Deterministic, Fixed, Local, Only, Pinned, Setting, Stored, Switch};
+use PragmaRule::{Command, Denied, Deterministic, Fixed, Local, Only, Optimize, Pinned, Setting, Stored, Switch};
 use TuningValues::{Boolean, Integer, Keyword, Level};
 
 /// A statement that does nothing, and has no columns.
@@ -93,7 +95,7 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("max_page_count", Pinned("4294967294", "page counts differ between replicas; limit the size with d3bctl quota")),
     ("mmap_size", Setting("0", Some(Integer))),
     ("module_list", Local),
-    ("optimize", Command("SELECT NULL AS optimize WHERE 0")),
+    ("optimize", Optimize),
     ("page_count", Local),
     ("page_size", Fixed),
     ("pragma_list", Local),
@@ -130,12 +132,47 @@ pub fn rule(name: &str) -> Option<PragmaRule> {
     PRAGMAS.iter().find(|(known, _)| *known == name).map(|(_, rule)| *rule)
 }
 
-/// Parses a boolean PRAGMA value the way SQLite does. Of a number, only an integer part that fits in 32 bits counts.
+/// Parses a boolean PRAGMA value the way SQLite does.
 pub fn is_true(value: &str) -> bool {
+    ["on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word)) || integer(value) > 0
+}
+
+/// Parses a number the way SQLite does. Only an integer part that fits in 32 bits counts; anything else is 0.
+fn integer(value: &str) -> i32 {
     let number = value.strip_prefix('+').unwrap_or(value).to_ascii_lowercase();
     let (digits, radix) = number.strip_prefix("0x").map_or((number.as_str(), 10), |hex| (hex, 16));
-    let digits = digits.split(|c: char| !c.is_digit(radix)).next().unwrap_or_default();
-    ["on", "yes", "true"].contains(&number.as_str()) || i32::from_str_radix(digits, radix).is_ok_and(|it| it != 0)
+    let sign = usize::from(number.starts_with('-'));
+    let length = digits[sign..].find(|c: char| !c.is_digit(radix)).map_or(digits.len(), |end| sign + end);
+    i32::from_str_radix(&digits[..length], radix).unwrap_or(0)
+}
+
+/// The argument of [`PRAGMA optimize`](https://sqlite.org/pragma.html#pragma_optimize). It is displayed as that statement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("PRAGMA optimize({_0})")]
+pub struct OptimizeMask(i32);
+
+impl OptimizeMask {
+    /// Does nothing. It replaces the mask of a client that cannot write, because the PRAGMA only asks for an attempt.
+    pub const NOTHING: OptimizeMask = OptimizeMask(0);
+    const DEFAULT: i32 = 0xfffe;
+    const DEBUG: i32 = 1;
+    const ANALYZE: i32 = 2;
+
+    /// Parses the PRAGMA's value, if it has one.
+    pub fn of(value: Option<&str>) -> OptimizeMask {
+        OptimizeMask(value.map_or(Self::DEFAULT, integer))
+    }
+
+    /// Whether it may run `ANALYZE`.
+    pub fn writes(self) -> bool {
+        self.0 & (Self::DEBUG | Self::ANALYZE) == Self::ANALYZE
+    }
+
+    /// The mask that only lists what this one would do.
+    #[must_use]
+    pub fn debug(self) -> OptimizeMask {
+        OptimizeMask(self.0 | Self::DEBUG)
+    }
 }
 
 /// Whether setting a [`PragmaRule::Pinned`] PRAGMA to `value` asks for the behavior that it already has.
@@ -162,9 +199,9 @@ impl Pragma {
     /// Parses the tokens after `PRAGMA`. Returns `None` if they are malformed, or name a schema other than `main` and `temp`.
     pub(super) fn parse(words: &[SqlToken<'_>]) -> Option<Pragma> {
         let is_schema = |token: &SqlToken<'_>| token.names("main") || token.names("temp");
-        let words = match words {
-            [schema, dot, rest @ ..] if is_schema(schema) && dot.text == "." => rest,
-            all => all,
+        let (is_temporary, words) = match words {
+            [schema, dot, rest @ ..] if is_schema(schema) && dot.text == "." => (schema.names("temp"), rest),
+            all => (false, all),
         };
         let (name, value) = match words {
             [name] => (name, None),
@@ -173,6 +210,8 @@ impl Pragma {
             _ => return None,
         };
         let value = match value {
+            // SQLite never analyzes temporary tables.
+            None | Some([_] | [_, _]) if is_temporary && name.names("optimize") => Some("0".to_owned()),
             None => None,
             Some([value]) => Some(value.name().unwrap_or_else(|| value.text.to_owned())),
             Some([sign, number]) if matches!(sign.text, "+" | "-") && number.kind == TokenKind::Number => {
@@ -183,7 +222,12 @@ impl Pragma {
         Some(Pragma { name: name.name()?.to_ascii_lowercase(), value })
     }
 
-    /// Returns true if the PRAGMA modifies the database.
+    /// The mask, if this is `PRAGMA optimize`.
+    pub fn optimize_mask(&self) -> Option<OptimizeMask> {
+        (self.name == "optimize").then(|| OptimizeMask::of(self.value.as_deref()))
+    }
+
+    /// Returns true if the PRAGMA sets a number in the database file.
     pub fn writes(&self) -> bool {
         self.value.is_some() && rule(&self.name) == Some(Stored)
     }
@@ -193,11 +237,13 @@ impl Pragma {
         rule(&self.name) == Some(Local)
     }
 
-    /// For a PRAGMA that has no effect, returns a deterministic statement that produces its result.
+    /// For a PRAGMA that has no effect, returns a deterministic statement that produces its result. For `optimize`, returns the
+    /// statement as it was routed.
     pub fn substitute(&self) -> Option<String> {
         let name = self.name.as_str();
         Some(match (rule(name)?, &self.value) {
             (Command(sql), _) => sql.to_owned(),
+            (Optimize, value) => OptimizeMask::of(value.as_deref()).to_string(),
             (Setting(..), value) if name == "busy_timeout" => {
                 format!("SELECT {} AS timeout", value.as_ref().and_then(|it| it.parse::<u32>().ok()).unwrap_or(0))
             }

@@ -58,7 +58,12 @@ const STATEMENTS: &[(&str, &str)] = &[
         "INSERT OR IGNORE INTO t(b) VALUES('z'), ('x');; REPLACE INTO t(b) VALUES('y');; SELECT * FROM t",
     ),
     ("9223372036854775807", "INSERT INTO t VALUES(9223372036854775807, 0)"),
-    ("PRAGMA optimize", "PRAGMA optimize(0x10002);; SELECT count(*) FROM sqlite_schema WHERE name = 'sqlite_stat1'"),
+    (
+        "PRAGMA optimize",
+        "PRAGMA optimize;; CREATE INDEX i ON t(b, a);; CREATE TABLE v AS SELECT * FROM pragma_schema_version;; \
+         PRAGMA optimize;; SELECT n.schema_version - v.schema_version FROM pragma_schema_version n, v",
+    ),
+    ("pragma_optimize", "SELECT * FROM pragma_optimize"),
     ("REFERENCES", "CREATE TABLE c(a REFERENCES t);; INSERT INTO c VALUES(9)"),
     ("SAVEPOINT", "SAVEPOINT s;; ROLLBACK TO s;; RELEASE s"),
     (

@@ -577,7 +577,7 @@ impl Overlay {
         repeated?
     }
 
-    /// Inspects a statement against the transaction's current schema. It must not be a PRAGMA, which may take effect
+    /// Inspects a statement against the transaction's current schema. It must not be a PRAGMA that may take effect
     /// when prepared.
     ///
     /// # Errors

@@ -65,7 +65,7 @@ impl Queries {
     ) -> Result<Executed<S>, ApiError> {
         self.driver.check_quarantine()?;
         let mut listed = None;
-        let write = match self.classify(&db, &statement, read.deadline, &mut listed).await {
+        let mut write = match self.classify(&db, &statement, read.deadline, &mut listed).await {
             Ok(Kind::Read) => None,
             Ok(Kind::Write) => Some(write()),
             Err(rejection) => {
@@ -74,6 +74,14 @@ impl Queries {
                 (kind == Kind::Write).then_some(write)
             }
         };
+        // Programs run this whenever they close a connection, so it must not need the log. As a read, it does nothing.
+        if let Some(options) = write.as_ref().filter(|_| statement.sql.info().optimizes())
+            && (options.author.is_err()
+                || db.is_catalogue()
+                || Box::pin(self.writes.are_no_ops(&db, vec![statement.sql.clone()], options.deadline)).await)
+        {
+            write = None;
+        }
         match write {
             None => {
                 let (sink, slot) = self.query(db, statement, read, sink, listed).await?;
@@ -159,13 +167,13 @@ impl Queries {
         self.driver.check_quarantine()?;
         let mut listed = None;
         match self.classify(&db, &statement, options.deadline, &mut listed).await {
-            Ok(Kind::Write) => {
+            Ok(Kind::Write) if !statement.sql.info().optimizes() => {
                 Err(ApiError::new(Code::MethodNotAllowed, "cannot execute a write on a read-only route")
                     .with_hint(format!("send it with POST /v1/db/{}/query", db.in_path())))
             }
             Err(rejection) if !may_be_due_to_lag(&rejection) => Err(about(&db, rejection)),
             // Let the query report the error, since this replica may just have been lagging.
-            Ok(Kind::Read) | Err(_) => self.query(db, statement, options, sink, listed).await,
+            Ok(_) | Err(_) => self.query(db, statement, options, sink, listed).await,
         }
     }
 

@@ -430,7 +430,7 @@ impl Writes {
 
     /// Asks SQLite whether conditional statements have nothing to do. If that changes before their slot, the lock holder's commit
     /// is validated as usual.
-    async fn are_no_ops(&self, db: &DatabaseName, statements: Vec<Sql>, deadline: Instant) -> bool {
+    pub(crate) async fn are_no_ops(&self, db: &DatabaseName, statements: Vec<Sql>, deadline: Instant) -> bool {
         // Most of the time is left for the write.
         let options =
             ReadOptions::linearizable(Instant::now() + deadline.saturating_duration_since(Instant::now()) / 4);

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use d3b::sql::StatementInfo;
-use d3b::sql::pragma::{self, PragmaRule};
+use d3b::sql::pragma::{self, OptimizeMask, PragmaRule};
 use d3b::{Code, Rejection, lock};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -121,8 +121,12 @@ pub struct HookState {
     /// Whether all statement preparation is denied, so that only already prepared statements run. SQLite re-prepares a
     /// statement after a schema change, which takes longer the larger the schema is.
     pub frozen: Flag,
-    /// Whether the statement being prepared is itself a PRAGMA.
+    /// Whether the statement being prepared is itself a PRAGMA, other than `optimize`, which makes modules run theirs.
     pragma: Flag,
+    /// Whether the statement is `PRAGMA optimize`, or explains a PRAGMA.
+    may_optimize: Flag,
+    /// Whether the last statement has started to analyze a table.
+    pub has_analyzed: Flag,
     /// Whether the statement being prepared or run is ALTER TABLE.
     alters: Flag,
     /// Whether a statement is running, as opposed to being prepared. Only then do its steps count toward the operation.
@@ -277,6 +281,7 @@ impl Guard {
         *lock(&self.denial) = None;
         lock(&self.created).clear();
         self.masked_rootpage.set(false);
+        self.has_analyzed.set(false);
     }
 
     /// Checks the names in a statement that was just prepared.
@@ -328,8 +333,10 @@ impl HookState {
     fn expect(&self, statement: &StatementInfo) {
         let alters = matches!(statement, StatementInfo::Alter(_));
         let may_write_statistics = alters || matches!(statement, StatementInfo::Analyze | StatementInfo::Drop { .. });
-        self.may_write_statistics.set(may_write_statistics);
-        self.pragma.set(matches!(statement, StatementInfo::Pragma(_)));
+        let optimizes = statement.optimizes();
+        self.may_write_statistics.set(may_write_statistics || optimizes);
+        self.pragma.set(matches!(statement, StatementInfo::Pragma(_)) && !optimizes);
+        self.may_optimize.set(optimizes || *statement == StatementInfo::Explain { is_pragma: true });
         self.alters.set(alters);
     }
 
@@ -444,7 +451,10 @@ impl HookState {
             | A::AlterTable { table_name, .. } => ddl(mode, &[table_name]),
             // A plain REINDEX visits every table; skip d3b's internal ones.
             A::Reindex { index_name } if is_hidden(index_name) && mode == Mode::Write => Ruling::Ignore,
-            A::Analyze { table_name } => ddl(mode, &[table_name]),
+            A::Analyze { table_name } => {
+                self.has_analyzed.set(true);
+                ddl(mode, &[table_name])
+            }
             A::Reindex { index_name } => ddl(mode, &[index_name]),
             A::Savepoint { savepoint_name, .. } if self.interactive.get() && is_hidden(savepoint_name) => RESERVED,
             A::Savepoint { .. } if self.interactive.get() => Ruling::Allow,
@@ -523,6 +533,13 @@ impl HookState {
                 Ruling::Allow
             }
             (_, PragmaRule::Stored, Some(_)) => ddl(mode, &[]),
+            (_, PragmaRule::Optimize, _) if self.may_optimize.get() || !OptimizeMask::of(value).writes() => {
+                Ruling::Allow
+            }
+            (_, PragmaRule::Optimize, _) => Ruling::Deny(
+                "pragma_optimize would modify the database from within a query",
+                Some("run PRAGMA optimize, or pass the mask 3 to list what it would do"),
+            ),
             (_, PragmaRule::Switch, Some(_)) if mode == Mode::Write && !self.read_only.get() => {
                 self.switched.set(true);
                 Ruling::Allow

@@ -1,5 +1,7 @@
 //! Examines the [bytecode](https://www.sqlite.org/opcode.html) of a statement.
 
+use d3b::sql::Sql;
+use d3b::sql::pragma::Pragma;
 use rusqlite::{Connection, Row};
 
 use crate::counters;
@@ -21,13 +23,16 @@ pub(super) fn all(
     Ok(true)
 }
 
-/// Looks for the [opcode](https://www.sqlite.org/opcode.html#Transaction) that takes SQLite's write lock. `sqlite3_stmt_readonly`
-/// is false for conditional statements even without it.
+/// Whether a [conditional](Sql::is_conditional) statement has nothing to do. `PRAGMA optimize` can list its work. Any other then lacks
+/// the [opcode](https://www.sqlite.org/opcode.html#Transaction) that takes SQLite's write lock, although `sqlite3_stmt_readonly` is
+/// false.
 ///
 /// # Errors
 ///
 /// Fails if SQLite cannot explain the statement.
-pub fn opens_write_transaction(connection: &Connection, sql: &str) -> rusqlite::Result<bool> {
-    let only_reads = all(connection, sql, |opcode, row| Ok(opcode != "Transaction" || row.get::<_, i64>("p2")? == 0))?;
-    Ok(!only_reads)
+pub fn is_no_op(connection: &Connection, sql: &Sql) -> rusqlite::Result<bool> {
+    if let Some(mask) = sql.info().pragma().and_then(Pragma::optimize_mask) {
+        return Ok(!connection.prepare(&mask.debug().to_string())?.exists([])?);
+    }
+    all(connection, sql, |opcode, row| Ok(opcode != "Transaction" || row.get::<_, i64>("p2")? == 0))
 }

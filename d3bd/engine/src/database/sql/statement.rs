@@ -118,7 +118,7 @@ pub(crate) fn run(
             // The preupdate hook does not report the rows of CREATE TABLE AS.
             created.iter().try_for_each(|table| database.record_rows(table))?;
             check_definitions(database)?;
-        } else if *info == StatementInfo::Analyze {
+        } else if *info == StatementInfo::Analyze || database.guard.has_analyzed.get() {
             publish_statistics(database)?;
         }
     }
@@ -146,6 +146,8 @@ fn may_overdraw(info: &StatementInfo, report: &Report) -> bool {
     use StatementInfo as S;
     match info {
         S::Delete => true,
+        // Programs run this whenever they close a connection, also those that are trying to free space.
+        S::Pragma(_) if info.optimizes() => true,
         // FTS5 deletes from a contentless or external content table with `INSERT INTO f(f, ...) VALUES('delete', ...)`.
         S::Insert => report.has_full_text_delete && !report.has_other_full_text_write,
         S::Query | S::Transaction(_) | S::Pragma(_) | S::Explain { .. } | S::Invalid => !info.may_write(),

@@ -3,7 +3,7 @@
 use d3b::sql::Sql;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::program::opens_write_transaction;
+use d3b_sqlite::program::is_no_op;
 use rusqlite::{Connection, Statement};
 
 use super::cache::Kind;
@@ -35,7 +35,7 @@ impl Inspection {
                 .collect(),
             is_explain: statement.is_explain() != 0,
             is_readonly,
-            is_no_op: sql.is_conditional() && matches!(opens_write_transaction(connection, sql), Ok(false)),
+            is_no_op: sql.is_conditional() && is_no_op(connection, sql).unwrap_or(false),
         }
     }
 }

@@ -83,7 +83,7 @@ impl Generator {
                 2 => format!("PRAGMA user_version = {number}"),
                 _ => "REINDEX".to_owned(),
             },
-            _ => "ANALYZE".to_owned(),
+            _ => self.rng.one_of(&["ANALYZE", "PRAGMA optimize", "PRAGMA optimize = 0x10002"]).to_owned(),
         }
     }
 

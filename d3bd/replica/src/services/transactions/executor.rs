@@ -586,6 +586,9 @@ impl Request {
         self.pace().await?;
         let StatementRequest { mut statement, functions, context, shown, extension, .. } = request;
         self.workspace.listed.set_text(&statement.sql);
+        if !request.may_write && statement.sql.info().optimizes() {
+            statement.sql = d3b::sql::pragma::OptimizeMask::NOTHING.to_string().into();
+        }
         let mut intent = Intent {
             predicate: self.turn.predicate_of(&statement),
             needs_lock: statement.sql.info().may_write(),
@@ -678,7 +681,9 @@ impl Request {
         sql: Sql,
         time_max: Duration,
     ) -> Result<(Request, Result<Option<Inspection>, Rejection>), Rejection> {
-        if !matches!(self.workspace.contents, Contents::Overlay(_)) || sql.info().involves_pragma() {
+        if !matches!(self.workspace.contents, Contents::Overlay(_))
+            || sql.info().involves_pragma() && !sql.is_conditional()
+        {
             return Ok((self, Ok(None)));
         }
         let inspect = move || match self.workspace.overlay()?.inspect(&sql, time_max) {
