@@ -44,6 +44,7 @@ mod cli {
     pub mod demo;
     pub mod examples;
     pub mod import;
+    pub mod journals;
     pub mod link;
     pub mod login;
     pub mod migrate;

@@ -1,5 +1,6 @@
 //! The `upload`, `download`, `delete`, `list`, `info` and `schema` commands.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,13 +13,17 @@ use d3b::api::{
 };
 use d3b::client::{Body, ClientError, Method, Request, Response};
 use d3b::marker::Marker;
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::io::Errno;
 
 use super::{ask, can_ask, confirm};
 use crate::cli::{self, Download, Format, Upload};
 use crate::error::{CliError, Exit, Result, at};
 use crate::output::{Column, Listing, Output, cell, columns, escaped, fields, json, progress, text};
 use crate::session::Session;
-use crate::transfer::{Expected, InputFile, OutputFile, default_target, with_suffix};
+use crate::transfer::{
+    Expected, InputFile, OutputFile, default_target, find_user, is_standard_stream, journals, resolve, with_suffix,
+};
 
 /// The magic bytes at the start of every SQLite 3 database.
 pub(super) const HEADER: &[u8] = b"SQLite format 3\0";
@@ -41,18 +46,12 @@ pub(super) fn prepare_upload(source: &InputFile, file: &Path, session: &Session)
 
 pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output) -> Result<()> {
     let Upload { db, file, replace, owner } = arguments;
-    if let Some(journal) = find_journal(file) {
-        let cause = format!("{} contains changes that are not yet in the database file", journal.display());
-        let command = format!("sqlite3 '{}' 'PRAGMA wal_checkpoint(TRUNCATE)'", file.display());
-        return Err(
-            Exit::Rejected.with_hint(cause, &format!("close all programs that use the database, then run: {command}"))
-        );
-    }
     if let Ok(Some(marker)) = Marker::read(file) {
         let cause = format!("{} is a marker for database {}, not an SQLite file", file.display(), marker.database);
         return Err(Exit::Rejected.with_hint(cause, "to get the data, run d3bctl download or d3bctl unlink"));
     }
     let source = InputFile::open(file)?;
+    check_complete(file, &source)?;
     let magic = source.prefix(HEADER.len()).map_err(at(file))?;
     if !magic.is_empty() && magic != HEADER {
         let cause = format!("{} is not an SQLite 3 database", file.display());
@@ -75,6 +74,23 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
     let curl = ["-T", &file.to_string_lossy()];
     let sent = session.upload(request, &format!("uploading {}", file.display()), wait, &curl);
     report(sent.map_err(suggest_replace)?, "replaced", output)
+}
+
+/// Fails unless the file holds all committed changes and no others. If it changes later, it no longer matches its digest.
+fn check_complete(path: &Path, source: &InputFile) -> Result<()> {
+    let path = &resolve(if is_standard_stream(path) { Path::new("/dev/stdin") } else { path })?;
+    // A writer may have spilled changes without a journal on disk. This lock conflicts with its own, and ends with the handle.
+    let is_locked =
+        |file| matches!(fcntl_lock(file, FlockOperation::NonBlockingLockShared), Err(Errno::AGAIN | Errno::ACCESS));
+    let cause = if path.is_file() && File::open(path).is_ok_and(is_locked) {
+        format!("another program is writing to {}", path.display())
+    } else if let Some(journal) = journals::pending(path, Some(&source.file))?.first() {
+        format!("{} is incomplete without {}", path.display(), journal.display())
+    } else {
+        return Ok(());
+    };
+    let hint = format!("make a complete copy with sqlite3 '{}' '.backup COPY', and upload that", path.display());
+    Err(Exit::Rejected.with_hint(cause, &hint))
 }
 
 pub(super) fn create(db: &str, session: &Session, output: &mut Output) -> Result<()> {
@@ -105,12 +121,6 @@ pub(super) fn confirm_replacement(session: &Session, what: &str, media: &str) ->
         return Ok(());
     }
     ask(&format!("Really replace {what}? Its media files are {media}."))
-}
-
-/// Returns the database's WAL or rollback journal, if a non-empty one exists.
-pub(super) fn find_journal(file: &Path) -> Option<PathBuf> {
-    let has_changes = |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
-    ["-wal", "-journal"].into_iter().map(|suffix| with_suffix(file, suffix)).find(has_changes)
 }
 
 /// Describes a database for a confirmation prompt, or returns `None` if it does not exist.
@@ -159,12 +169,23 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<()> {
         Some(path) => path.clone(),
         None => default_target(PathBuf::from(format!("{}.sqlite3", crate::transfer::names::file_name(db))))?,
     };
-    if let Some(journal) = find_journal(&path) {
+    check_replaceable(&path)?;
+    download_into(db, OutputFile::create(&path)?, session, || check_replaceable(&path))
+}
+
+/// Fails if SQLite would apply changes of the old database at `path` to a new one.
+fn check_replaceable(path: &Path) -> Result<()> {
+    if let Some(journal) = journals::pending(path, None)?.first() {
         let cause = format!("{} exists, and SQLite would apply it to the new file", journal.display());
         let hint = "download to a different file, or remove the old database and its journal";
         return Err(Exit::Rejected.with_hint(cause, hint));
     }
-    download_into(db, OutputFile::create(&path)?, session, || Ok(()))
+    let wal = with_suffix(&resolve(path)?, journals::WAL);
+    if let Some(user) = wal.metadata().ok().and_then(|wal| find_user(&wal)) {
+        let cause = format!("{user} has {} open, and SQLite would apply its next write to the new file", wal.display());
+        return Err(Exit::Rejected.with_hint(cause, "stop that program, or download to a different file"));
+    }
+    Ok(())
 }
 
 /// Downloads a database. `confirm` runs after the transfer, and prevents the target from being replaced if it fails.

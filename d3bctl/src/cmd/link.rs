@@ -18,14 +18,15 @@ use d3b::{Code, DatabaseName, Value, first_fingerprint, time};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 
-use super::database::{EXPORT_WAIT, HEADER, download_into, find_journal};
+use super::database::{EXPORT_WAIT, HEADER, download_into};
 use crate::cli::{Globals, Link, Unlink};
 use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, Result, at, rejected, usage};
 use crate::output::{Output, progress};
 use crate::session::{Session, print_error};
 use crate::sql::results::select;
-use crate::transfer::{Expected, InputFile, OutputFile, digest_rest, with_suffix};
+use crate::transfer::journals::{self, JOURNAL, WAL, WAL_INDEX};
+use crate::transfer::{Expected, InputFile, OutputFile, digest_rest, find_user, identity, resolve, with_suffix};
 
 /// Appended to the name of the file that a marker replaces.
 const KEPT_SUFFIX: &str = ".before-d3b";
@@ -183,11 +184,6 @@ fn session_for(marker: &Marker, session: &Session) -> Result<Session> {
     Err(usage(MarkerError::UntrustedEndpoints(marker.endpoints.join(","))))
 }
 
-/// Follows a symbolic link, as SQLite does to locate a database's journal.
-fn resolve(path: &Path) -> Result<PathBuf> {
-    if path.is_symlink() { fs::canonicalize(path).map_err(at(path)) } else { Ok(path.to_owned()) }
-}
-
 /// The database file that a marker will replace. SQLite programs cannot read or write it while this value exists.
 struct Original<'a> {
     path: &'a Path,
@@ -233,7 +229,7 @@ impl Original<'_> {
         if self.file.length == 0 {
             return Ok(());
         }
-        if let Some(journal) = find_journal(self.path) {
+        if let Some(journal) = journals::pending(self.path, Some(&self.file.file))?.first() {
             return Err(outdated(format!("{} contains changes that are not in database {db}", journal.display())));
         }
         let progress = progress::bytes(&session.settings, format!("reading {path}"), Some(self.file.length));
@@ -269,14 +265,14 @@ impl Original<'_> {
         let first = with_suffix(self.path, KEPT_SUFFIX);
         let others = (2..=KEPT_MAX).map(|number| with_suffix(&first, &format!(".{number}")));
         let is_usable = |kept: &PathBuf| {
-            ["", "-wal", "-journal"].into_iter().all(|suffix| {
+            ["", WAL, JOURNAL].into_iter().all(|suffix| {
                 let kept = with_suffix(kept, suffix);
                 kept.symlink_metadata().is_err() || is_same_file(&with_suffix(self.path, suffix), &kept)
             })
         };
         let kept = std::iter::once(first.clone()).chain(others).find(is_usable);
         let kept = kept.ok_or_else(|| at(&first)(io::ErrorKind::AlreadyExists.into()))?;
-        for suffix in ["", "-wal", "-journal"] {
+        for suffix in ["", WAL, JOURNAL] {
             let from = with_suffix(self.path, suffix);
             let to = with_suffix(&kept, suffix);
             // An interrupted run may have linked it already.
@@ -289,10 +285,6 @@ impl Original<'_> {
     }
 }
 
-fn identity(metadata: &Metadata) -> (u64, u64) {
-    (metadata.dev(), metadata.ino())
-}
-
 fn is_same_file(a: &Path, b: &Path) -> bool {
     matches!((a.symlink_metadata(), b.symlink_metadata()), (Ok(a), Ok(b)) if identity(&a) == identity(&b))
 }
@@ -300,25 +292,15 @@ fn is_same_file(a: &Path, b: &Path) -> bool {
 /// Removes the journal files next to a marker, which SQLite would apply to whatever file has the marker's name. Fails
 /// instead of removing the only copy of any changes.
 fn remove_journals(marker: &Path) -> Result<()> {
-    for suffix in ["-wal", "-journal", "-shm"] {
+    let pending = journals::pending(marker, None)?;
+    for suffix in [WAL, JOURNAL, WAL_INDEX] {
         let path = with_suffix(marker, suffix);
         let Some(metadata) = if_exists(fs::metadata(&path)).map_err(at(&path))? else { continue };
-        if suffix != "-shm" && metadata.len() > 0 && metadata.nlink() == 1 {
+        if pending.contains(&path) && metadata.nlink() == 1 {
             let cause = format!("{} belongs to an earlier database at this path", path.display());
             return Err(Exit::Conflict.with_hint(cause, "move it away, and run this command again"));
         }
         fs::remove_file(&path).map_err(at(&path))?;
     }
     sync_directory(parent_directory(marker)).map_err(at(marker))
-}
-
-/// Names another process that has the file open. Sees only the processes that `/proc` shows to this user.
-fn find_user(file: &Metadata) -> Option<String> {
-    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
-        let pid: u32 = process.file_name().to_str()?.parse().ok().filter(|pid| *pid != std::process::id())?;
-        let mut descriptors = fs::read_dir(process.path().join("fd")).ok()?.flatten();
-        descriptors.find(|fd| fs::metadata(fd.path()).is_ok_and(|open| identity(&open) == identity(file)))?;
-        let name = fs::read_to_string(process.path().join("comm")).ok()?;
-        Some(format!("process {pid} ({})", name.trim().escape_debug()))
-    })
 }

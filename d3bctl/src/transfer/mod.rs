@@ -3,13 +3,14 @@
 //! A download is written to a temporary file in the target's directory, then verified, synced and renamed. The target
 //! is therefore always either the old file or the complete new one.
 
+pub(crate) mod journals;
 pub(crate) mod names;
 
 use std::ffi::OsString;
-use std::fs::{File, Metadata, OpenOptions, Permissions};
+use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read, Seek as _, Write};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use d3b::client::{Body, Response};
@@ -23,6 +24,41 @@ use crate::signals::Unfinished;
 
 /// Buffer size for file I/O.
 pub const BUFFER_BYTES: usize = 256 << 10;
+
+/// Maximum length of a chain of symbolic links, as in Linux.
+const LINKS_MAX: usize = 40;
+
+/// Follows symbolic links to the name of a file, which need not exist. SQLite keeps a database's journals beside that name.
+///
+/// # Errors
+///
+/// Fails if a link cannot be read, or the links form a loop.
+pub fn resolve(path: &Path) -> Result<PathBuf> {
+    let mut target = path.to_owned();
+    for _ in 0..=LINKS_MAX {
+        if !target.is_symlink() {
+            return Ok(target);
+        }
+        target = parent_directory(&target).join(target.read_link().map_err(at(&target))?);
+    }
+    Err(at(path)(rustix::io::Errno::LOOP.into()))
+}
+
+/// Returns the device and inode, which identify a file under all of its names.
+pub fn identity(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
+}
+
+/// Names another process that has the file open. Sees only the processes that `/proc` shows to this user.
+pub fn find_user(file: &Metadata) -> Option<String> {
+    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
+        let pid: u32 = process.file_name().to_str()?.parse().ok().filter(|pid| *pid != std::process::id())?;
+        let mut descriptors = fs::read_dir(process.path().join("fd")).ok()?.flatten();
+        descriptors.find(|fd| fs::metadata(fd.path()).is_ok_and(|open| identity(&open) == identity(file)))?;
+        let name = fs::read_to_string(process.path().join("comm")).ok()?;
+        Some(format!("process {pid} ({})", name.trim().escape_debug()))
+    })
+}
 
 /// Returns true if the path is `-`, meaning standard input or output.
 pub fn is_standard_stream(path: &Path) -> bool {
@@ -202,13 +238,13 @@ impl OutputFile {
     ///
     /// Fails if the destination cannot be opened or created.
     pub fn create(path: &Path) -> Result<OutputFile> {
-        // Follow symbolic links, so that the target is replaced and not the link.
-        let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let (file, kind) = if is_standard_stream(path) {
             (io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?.into(), OutputKind::Stream)
-        } else if target.exists() && !target.is_file() {
-            (OpenOptions::new().write(true).open(&target).map_err(at(path))?, OutputKind::Stream)
+        } else if path.exists() && !path.is_file() {
+            (OpenOptions::new().write(true).open(path).map_err(at(path))?, OutputKind::Stream)
         } else {
+            // Replace the target of a symbolic link, and not the link.
+            let target = resolve(path)?;
             let mut builder = tempfile::Builder::new();
             builder.prefix(".d3bctl-").permissions(Permissions::from_mode(0o666));
             let (file, part) = builder.tempfile_in(parent_directory(&target)).map_err(at(path))?.into_parts();
