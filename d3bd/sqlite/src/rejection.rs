@@ -131,7 +131,10 @@ fn too_large(detail: String) -> Rejection {
 
 fn sql_error(message: &str) -> Rejection {
     let Some((reason, name)) = translate(message) else { return Rejection::new(Code::SqlError, message) };
-    let rejection = |detail: &str| Rejection::new(Code::SqlError, detail).with_reason(reason);
+    let rejection = |detail: &str| Rejection {
+        name: name.map(str::to_owned),
+        ..Rejection::new(Code::SqlError, detail).with_reason(reason)
+    };
     match reason {
         Reason::LocalTime => rejection(LOCAL_TIME).with_hint(
             "use an offset such as '+02:00' or, except for a shape, run d3bctl settings DB --time-zone ZONE",
@@ -139,7 +142,10 @@ fn sql_error(message: &str) -> Rejection {
         Reason::NoQueryPlan => rejection(message).with_hint(
             "INDEXED BY names an unusable index, or the table needs a collation that d3bctl info lists as missing",
         ),
-        _ => Rejection { name: name.map(str::to_owned), ..rejection(message) },
+        Reason::ReservedName => rejection(message).with_hint(
+            "the name belongs to SQLite or to a virtual table; if this is an rqlite dump, upload a binary backup instead",
+        ),
+        _ => rejection(message),
     }
 }
 

@@ -39,6 +39,8 @@ pub enum Reason {
     FunctionArity,
     /// The named table, view, index or trigger already exists.
     ObjectExists,
+    /// The name belongs to SQLite or to a virtual table.
+    ReservedName,
     /// A schema object uses a function or virtual table that requires `trusted_schema`.
     UntrustedSchema,
     /// SQLite cannot parse the stored schema.

@@ -19,6 +19,7 @@ const NAMED: &[(&str, Reason)] = &[
     ("no such module: ", Reason::NoSuchModule),
     ("no such tokenizer: ", Reason::NoSuchTokenizer),
     ("unknown tokenizer: ", Reason::NoSuchTokenizer),
+    ("object name reserved for internal use: ", Reason::ReservedName),
     ("wrong number of arguments to function ", Reason::FunctionArity),
 ];
 
@@ -66,6 +67,11 @@ pub fn names_vacuum_copy(message: &str) -> bool {
     message.contains("vacuum_")
 }
 
+/// Whether a schema fails to load because of a trigger on a virtual table's shadow table.
+pub fn is_about_shadow_trigger(message: &str) -> bool {
+    message.ends_with(" - cannot create triggers on shadow tables")
+}
+
 /// Rewords a message about a partial index for a shape filter, which is validated as one.
 pub fn about_filter(message: &str) -> String {
     message.replace("partial index WHERE clauses", "filters")
@@ -84,9 +90,13 @@ pub enum Finding<'a> {
     KeyOrder(&'a str),
     /// A `NOT NULL` column is NULL.
     NullValue,
+    /// A row violates a `CHECK` constraint.
+    Check,
+    /// This `table.column` has a value that its declared type would have converted or refused.
+    Type(&'a str),
     /// The full-text index with this name does not match its content.
     FullText(&'a str),
-    /// Any other problem with the contents.
+    /// Anything else, such as a corrupt R-tree.
     Other,
 }
 
@@ -108,12 +118,23 @@ fn mismatched_index(row: &str) -> Option<&str> {
     })
 }
 
+fn mistyped_column(row: &str) -> Option<&str> {
+    let (kind, column) = row.split_once(" value in ")?;
+    matches!(kind, "TEXT" | "NUMERIC" | "non-INT" | "non-INTEGER" | "non-REAL" | "non-TEXT" | "non-BLOB")
+        .then_some(column)
+}
+
+fn full_text_table(row: &str) -> Option<&str> {
+    if let Some(problem) = row.strip_prefix("fts5: ") {
+        return problem.split_once(" table \"")?.1.strip_suffix('"');
+    }
+    let rest = ["malformed", "unable to validate the"].iter().find_map(|start| row.strip_prefix(start))?;
+    rest.strip_prefix(" inverted index for FTS")?.split_once(" main.")?.1.split(':').next()
+}
+
 impl Finding<'_> {
     /// Translates a row. Users choose the names in it, so its kind follows only from the text before the first name.
     pub fn of(row: &str) -> Finding<'_> {
-        let full_text = ["malformed", "unable to validate the"]
-            .iter()
-            .find_map(|start| row.strip_prefix(start)?.strip_prefix(" inverted index for FTS")?.split_once(" main."));
         match row {
             "ok" => Finding::Ok,
             // The check ends with this row if it cannot decode a record.
@@ -122,8 +143,9 @@ impl Finding<'_> {
             _ if let Some(index) = mismatched_index(row) => Finding::Index(index),
             _ if let Some(table) = row.strip_prefix("row not in PRIMARY KEY order for ") => Finding::KeyOrder(table),
             _ if row.starts_with("NULL value in") => Finding::NullValue,
-            _ => full_text
-                .map_or(Finding::Other, |(_, table)| Finding::FullText(table.split(':').next().unwrap_or(table))),
+            _ if row.starts_with("CHECK constraint failed in ") => Finding::Check,
+            _ if let Some(column) = mistyped_column(row) => Finding::Type(column),
+            _ => full_text_table(row).map_or(Finding::Other, Finding::FullText),
         }
     }
 }

@@ -70,6 +70,32 @@ def make_sqlite_utils(_):
     db.enable_counts()
     db.analyze()
     db.close()
+    for name, version in ("counted", "FTS5"), ("lagging", "FTS4"):
+        db = Database(f"{name}.db")
+        db["notes"].insert({"body": "wren"}).enable_fts(["body"], fts_version=version).insert({"body": "late"})
+        if name == "counted":
+            db.enable_counts()
+        db.close()
+
+
+def run_statements(source, connect):
+    for file in source["files"]:
+        db = connect(file["path"])
+        for sql in file["sql"]:
+            db.execute(sql).fetchall()
+        db.close()
+
+
+def make_libsql(source):
+    import libsql
+
+    run_statements(source, lambda path: libsql.connect(path, isolation_level=None))
+
+
+def make_turso(source):
+    import turso
+
+    run_statements(source, lambda path: turso.connect(path, isolation_level=None, experimental_features="views,without_rowid"))
 
 
 def make_old_sqlite(source):

@@ -73,6 +73,31 @@ fn rejects_index_that_does_not_match_its_table() {
     check_rejected(&file, "index by_x");
 }
 
+/// libsql's `ALTER COLUMN` edits the definition and leaves the rows. `tests/compat/corpus` has files that it wrote.
+#[test]
+fn rejects_values_of_another_type_only_where_lookups_miss_them() {
+    let retyped = |schema: &str| {
+        let edit = "PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = replace(sql, 'TEXT', 'INT')";
+        database_file(&format!("{schema}; INSERT INTO t VALUES('10', 1), ('9', 2); {edit}"))
+    };
+    for schema in [
+        "CREATE TABLE t(k TEXT PRIMARY KEY, v) WITHOUT ROWID",
+        "CREATE TABLE t(k TEXT UNIQUE, v INT) STRICT",
+        "CREATE TABLE t(k TEXT, v); CREATE INDEX i ON t(v + 1, K) WHERE v",
+    ] {
+        check_rejected(&retyped(schema), "indexed column t.k");
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, retyped("CREATE TABLE t(k TEXT, v UNIQUE)")).unwrap();
+    check_upload(file.path(), &soon()).unwrap();
+}
+
+#[test]
+fn rejects_finding_that_is_not_known_to_be_harmless() {
+    let sql = "CREATE VIRTUAL TABLE r USING rtree(a, b, c); INSERT INTO r VALUES(1, 2, 3); DELETE FROM r_rowid";
+    check_rejected(&database_file(sql), "fails the integrity check: In RTree main.r");
+}
+
 #[test]
 fn upload_check_can_be_cancelled() {
     let rows = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) SELECT i FROM n";

@@ -29,6 +29,7 @@ fn translates_the_messages_of_the_bundled_sqlite() {
         ("CREATE VIRTUAL TABLE v USING fts4(x, tokenize=k)", Reason::NoSuchTokenizer, Some("k")),
         ("CREATE TABLE \"a b\"(x)", Reason::ObjectExists, Some("a b")),
         ("CREATE TABLE [a b](x)", Reason::ObjectExists, Some("a b")),
+        ("CREATE TABLE sqlite_x(x)", Reason::ReservedName, Some("sqlite_x")),
         ("CREATE INDEX i ON t(x)", Reason::ObjectExists, Some("i")),
         ("SELECT * FROM t INDEXED BY i", Reason::NoQueryPlan, None),
         (

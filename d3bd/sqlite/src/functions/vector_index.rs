@@ -49,11 +49,18 @@ struct VectorIndex {
     column_type: String,
 }
 
+impl IndexDefinition {
+    /// Whether it uses `libsql_vector_idx`.
+    pub fn is_vector(&self) -> bool {
+        tokens(&self.sql).skip_while(|token| token.text != "(").any(|token| token.is(MARKER))
+    }
+}
+
 impl VectorIndex {
     /// Returns the indexes that use `libsql_vector_idx`.
     fn definitions(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition>> {
         let mut all = IndexDefinition::all(connection, &format!("instr(lower(sql), '{MARKER}')"))?;
-        all.retain(|index| tokens(&index.sql).skip_while(|token| token.text != "(").any(|token| token.is(MARKER)));
+        all.retain(IndexDefinition::is_vector);
         Ok(all)
     }
 

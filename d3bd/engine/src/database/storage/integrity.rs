@@ -24,6 +24,8 @@ pub(crate) enum Cause {
     Contents,
     /// A schema expression fails for some row or costs too much, so the check stopped early.
     Unchecked,
+    /// Nothing shows that the finding is harmless.
+    Unknown,
     /// An index does not match its table. An indexed expression may evaluate differently in another SQLite version, or
     /// after a change of the table's column names.
     Index,
@@ -39,7 +41,10 @@ impl Cause {
             Finding::Structure => Cause::Structure,
             Finding::KeyOrder(_) => Cause::KeyOrder,
             Finding::Index(_) => Cause::Index,
-            _ => Cause::Contents,
+            Finding::Ok | Finding::NullValue | Finding::Check | Finding::Type(_) | Finding::FullText(_) => {
+                Cause::Contents
+            }
+            Finding::Other => Cause::Unknown,
         }
     }
 }
@@ -125,8 +130,15 @@ pub(crate) fn describe(cause: Cause, finding: &str) -> IntegrityWarning {
         (Cause::Index, _) => "run REINDEX to rebuild the indexes".to_owned(),
         (Cause::Contents | Cause::Unchecked, Finding::FullText(table)) => {
             let table = quoted_name(table);
-            format!("INSERT INTO {table}({table}) VALUES('rebuild') rebuilds the full-text index")
+            format!(
+                "INSERT INTO {table}({table}) VALUES('rebuild') rebuilds the full-text index; recreate it if its \
+                 content table was dropped or altered"
+            )
         }
+        (Cause::Contents, Finding::Type(_)) => {
+            "joins and new indexes can miss these rows; if the column's type was changed, UPDATE t SET c = c converts them".to_owned()
+        }
+        (Cause::Unknown, _) => "recreate the table that this names".to_owned(),
         (Cause::Contents | Cause::Unchecked, _) => "the database is still served; correct the affected rows".to_owned(),
     };
     IntegrityWarning { problem: shorten(finding), hint }
@@ -166,7 +178,7 @@ mod tests {
     fn names_do_not_change_a_finding() {
         let name = "w missing from index p";
         assert_eq!(Finding::of(&format!("row not in PRIMARY KEY order for {name}")), Finding::KeyOrder(name));
-        assert_eq!(Finding::of("CHECK constraint failed in inverted index for FTS5 table main.f"), Finding::Other);
+        assert_eq!(Finding::of("CHECK constraint failed in inverted index for FTS5 table main.f"), Finding::Check);
         for row in [
             format!("row 7 missing from index {name}"),
             format!("row 7 values differ from index {name}"),
@@ -183,16 +195,20 @@ mod tests {
         let contents = [
             "CHECK constraint failed in t",
             "NULL value in t.x",
+            "non-INT value in t.x",
+            "fts5: checksum mismatch for table \"f\"",
             "malformed inverted index for FTS4 table main.f",
             "unable to validate the inverted index for FTS5 table main.f: SQL logic error",
         ];
         assert!(contents.iter().all(|finding| Cause::of(finding) == Cause::Contents));
+        assert_eq!(Cause::of("a finding of a later version"), Cause::Unknown);
         assert_eq!(Cause::of("row 7 missing from index i"), Cause::Index);
         assert_eq!(
             Cause::of("*** in database main ***\nTree 2 page 2: btreeInitPage() returns error code 11"),
             Cause::Structure
         );
-        assert!(describe(Cause::Contents, contents[2]).hint.starts_with("INSERT INTO \"f\"(\"f\") VALUES('rebuild')"));
-        assert_eq!(describe(Cause::Contents, contents[3]).hint, describe(Cause::Contents, contents[2]).hint);
+        assert!(describe(Cause::Contents, contents[4]).hint.starts_with("INSERT INTO \"f\"(\"f\") VALUES('rebuild')"));
+        assert_eq!(describe(Cause::Contents, contents[5]).hint, describe(Cause::Contents, contents[4]).hint);
+        assert_eq!(describe(Cause::Contents, contents[3]).hint, describe(Cause::Contents, contents[4]).hint);
     }
 }

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use d3b::sql::message::Finding;
+use d3b::sql::message::{Finding, is_about_shadow_trigger};
 use d3b::sql::quoted_name;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::checksum;
@@ -36,6 +36,11 @@ const FINDINGS_MAX: i32 = i32::MAX;
 
 /// Size of the SQLite database header.
 const HEADER_BYTES: usize = 100;
+
+/// The file format version of Turso's MVCC mode, which keeps commits in a log of its own.
+const TURSO_MVCC: u8 = 0xff;
+
+const RELOAD: &str = "dump the file with sqlite3, and load the dump";
 
 /// Offsets of the schema format number in the header.
 const SCHEMA_FORMAT: std::ops::Range<usize> = 44..48;
@@ -132,6 +137,10 @@ fn fit_index(copy: &Metered<'_>, index: &IndexDefinition, differs: bool) -> rusq
         return Ok(Some(format!("index {name} was suspended by a download, and has been restored")));
     }
     let has_changed = index.rebuild(copy)? && (differs || entries()? != before);
+    if has_changed && index.is_vector() {
+        let change = "its searches are exact and scan the table; libsql's *_shadow tables are unused";
+        return Ok(Some(format!("vector index {name} was converted: {change}")));
+    }
     Ok(has_changed.then(|| {
         format!(
             "index {name} was rebuilt and its entries changed, so lookups and UNIQUE checks may now give other \
@@ -202,9 +211,7 @@ fn check_definitions(copy: &Path, kind: FileKind<'_>, header: &[u8; HEADER_BYTES
         Ok(schema_table::find_irregular(connection)?)
     })?;
     if let Some(problem) = irregular {
-        return Err(not_a_database(problem)
-            .with_hint("SQLite does not write such a schema; dump and reload the file")
-            .into());
+        return Err(not_a_database(problem).with_hint(format!("SQLite does not write such a schema; {RELOAD}")).into());
     }
     Ok(())
 }
@@ -304,10 +311,14 @@ impl From<rusqlite::Error> for CheckError {
         // Only these codes are determined by the file's contents.
         match cause.code {
             ErrorCode::DatabaseCorrupt if d3b_sqlite::error::reason(&error) == Some(d3b::Reason::MalformedSchema) => {
+                let hint = if message(&error).is_some_and(is_about_shadow_trigger) {
+                    "drop the triggers on the virtual table's own tables; sqlite-utils enable-counts adds them, for example"
+                } else {
+                    "the object uses syntax from a fork or a newer version of SQLite, such as Turso's materialized views, \
+                     types and full-text indexes or libsql's RANDOM ROWID: replace it there. Otherwise the file is corrupt"
+                };
                 not_a_database(format!("SQLite {} cannot parse the schema: {error}", rusqlite::version()))
-                    .with_hint(
-                        "the object uses syntax from a fork or a newer version of SQLite, or the file is corrupt",
-                    )
+                    .with_hint(hint)
                     .into()
             }
             ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase => {
@@ -402,6 +413,10 @@ fn check_header(path: &Path) -> Result<[u8; HEADER_BYTES], CheckError> {
         let error = not_a_database("the file is a d3b marker, which holds no data");
         return Err(error.with_hint("download the database that it is linked to, and upload that").into());
     }
+    if header[19] == TURSO_MVCC {
+        let error = not_a_database("the file is in Turso's MVCC mode, which SQLite cannot read");
+        return Err(error.with_hint("run PRAGMA journal_mode=WAL in Turso, then upload the file again").into());
+    }
     if header[18] > 2 || header[19] > 2 {
         return Err(not_a_database("unsupported file format version: the file requires a newer SQLite").into());
     }
@@ -460,14 +475,22 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
             // here.
             let mut ignored: Vec<String> = indexes::computed(connection)?.into_iter().map(|index| index.name).collect();
             ignored.extend(missing::unordered_indexes(connection)?.into_iter().map(|index| index.name));
+            let mut mistyped = BTreeSet::new();
             let is_expected = |finding: &str| {
+                if let Finding::Type(column) = Finding::of(finding) {
+                    mistyped.insert(column.to_owned());
+                }
                 let Finding::Index(name) = Finding::of(finding) else { return false };
                 let index = ignored.iter().find(|index| *index == name);
                 findings.differing_indexes.extend(index.cloned());
                 index.is_some()
             };
             let check = format!("PRAGMA integrity_check({FINDINGS_MAX})");
-            metered::run(connection, token.probe(), |it| integrity::find(it, &check, is_expected))?
+            let found = metered::run(connection, token.probe(), |it| integrity::find(it, &check, is_expected))?;
+            if matches!(found, Some((Cause::Contents, _))) {
+                check_keys(connection, &mistyped)?;
+            }
+            found
         }
     };
     // A full-text index may lag behind its table, and rows may violate a constraint that was added later.
@@ -480,17 +503,40 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
             not_a_database(format!("the expression of an index or generated column fails for a stored row: {message}"))
                 .with_hint("correct the row, or drop the index or column")
         }
+        Some((Cause::Unknown, message)) => {
+            let warning = integrity::describe(Cause::Unknown, &message);
+            not_a_database(format!("the file fails the integrity check: {}", warning.problem)).with_hint(warning.hint)
+        }
         Some((Cause::Index, message)) => not_a_database(format!(
             "an index is corrupt, or its application redefines a built-in collation such as NOCASE: {message}"
         ))
         .with_hint("run REINDEX in sqlite3 to rebuild the indexes, then upload the file again"),
         Some((Cause::KeyOrder, message)) => not_a_database(format!(
-            "a table is corrupt, or its application redefines a built-in collation such as NOCASE: {message}"
+            "a table is corrupt, or its application sorts keys differently, as Turso may or one that redefines a \
+             built-in collation such as NOCASE: {message}"
         ))
-        .with_hint("dump the file with sqlite3, and load the dump"),
+        .with_hint(RELOAD),
         Some((Cause::Structure, message)) => not_a_database(format!("the database is corrupt: {message}")),
     };
     Err(rejection.into())
+}
+
+/// Refuses values of the wrong type in a key or index: they are not where a lookup searches. `mistyped` has each `table.column`
+/// with such values. libsql's `ALTER COLUMN` leaves them, and Turso can write them.
+fn check_keys(connection: &Connection, mistyped: &BTreeSet<String>) -> Result<(), CheckError> {
+    if mistyped.is_empty() {
+        return Ok(());
+    }
+    let sql = "SELECT s.name || '.' || c.name FROM sqlite_schema AS s, temp.pragma_index_list(s.name, 'main') AS i, \
+               temp.pragma_index_info(i.name, 'main') AS c WHERE s.type = 'table' AND s.rootpage AND c.name NOT NULL";
+    for column in connection.prepare(sql)?.query_map([], |row| row.get::<_, String>(0))? {
+        let column = column?;
+        if mistyped.contains(&column) {
+            let detail = format!("indexed column {column} has values of another type, so lookups would miss rows");
+            return Err(not_a_database(detail).with_hint(RELOAD).into());
+        }
+    }
+    Ok(())
 }
 
 /// Checks the untrusted schema. It must be valid UTF-8 and must not reference d3b's internal tables, which are added to

@@ -1,6 +1,7 @@
 //! Notices for the client that uploads a file: what will not work in d3b as it did in the file's application.
 
 use d3b::Reason;
+use d3b::sql::message::Finding;
 use d3b::sql::{TokenKind, quoted_name, significant_tokens, tokens};
 use d3b_sqlite::error::{has_code, message, reason};
 use d3b_sqlite::metered::Metered;
@@ -67,7 +68,11 @@ pub(super) fn find(
     notices.extend(missing.iter().map(|what| format!("{what} is not available, so statements that need it fail")));
     notices.extend(contents.map(|finding| {
         let warning = integrity::describe(Cause::Contents, &finding);
-        format!("the file fails the integrity check: {}; {}", warning.problem, warning.hint)
+        match Finding::of(&finding) {
+            // SQLite calls an index malformed that merely lags behind.
+            Finding::FullText(table) => format!("full-text index {table} does not match its table; {}", warning.hint),
+            _ => format!("the file fails the integrity check: {}; {}", warning.problem, warning.hint),
+        }
     }));
     Ok(notices)
 }

@@ -41,6 +41,7 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "index" => tables.contains(row.get_ref(2)?.as_bytes()?) && row.get(6)?,
             _ => true,
         };
+        let defined = defined_name(&sql);
         let problem = if !["table", "index", "view", "trigger"].contains(&&*kind) {
             "has an unknown type"
         } else if name.contains('\0') || table.contains('\0') {
@@ -57,7 +58,9 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
             "is defined twice"
         } else if !matches!(row.get_ref(4)?, ValueRef::Integer(root) if (root != 0) == has_pages) {
             "has an invalid root page"
-        } else if !names_its_table || kind != "index" && !defines(&sql, &name) {
+        } else if defined.as_ref().is_some_and(|defined| *defined != name && defined.eq_ignore_ascii_case(&name)) {
+            "has its name in another case than in its definition, as Turso stores it"
+        } else if !names_its_table || kind != "index" && defined.as_deref() != Some(&name) {
             "has another name or table than its definition"
         } else if !sql.is_empty() && !survives_vacuum(&sql) {
             "is temporary, or does not start with CREATE in upper case"
@@ -75,11 +78,12 @@ pub(super) fn find_irregular(connection: &Connection) -> rusqlite::Result<Option
     Ok(None)
 }
 
-/// Whether the CREATE statement of a table, view or trigger has exactly this name.
-fn defines(sql: &str, name: &str) -> bool {
-    let after_type = significant_tokens(sql).skip_while(|token| !token.is_any(&["TABLE", "VIEW", "TRIGGER"])).skip(1);
+/// The name in a CREATE statement.
+fn defined_name(sql: &str) -> Option<String> {
+    let after_type =
+        significant_tokens(sql).skip_while(|token| !token.is_any(&["TABLE", "INDEX", "VIEW", "TRIGGER"])).skip(1);
     let defined = after_type.take(4).find(|token| !token.is_any(&["IF", "NOT", "EXISTS"]));
-    defined.and_then(|token| token.name()).is_some_and(|defined| defined == name)
+    defined.and_then(|token| token.name())
 }
 
 /// Whether VACUUM, which executes the definitions of tables and indexes, would create the object in its copy.
