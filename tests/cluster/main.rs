@@ -42,6 +42,7 @@ mod cli {
     pub mod bench;
     pub mod clients;
     pub mod demo;
+    pub mod dumps;
     pub mod examples;
     pub mod import;
     pub mod journals;

@@ -1,5 +1,6 @@
 //! SQL scripts of any length, such as dumps and migrations. The engine and `d3bctl` parse them with the same code.
 
+mod export;
 mod reader;
 mod reserved;
 mod tokens;
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sql::{self, StatementInfo};
 use crate::{BlobReference, Code, Rejection};
+pub use export::{ExportPart, has_conflict_clause};
 pub use reader::{ScriptReader, ScriptStatement};
 pub use reserved::ReservedWrite;
 pub use tokens::{ScriptError, ScriptToken, ScriptTokens};

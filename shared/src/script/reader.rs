@@ -86,9 +86,12 @@ impl<R: BufRead> Iterator for ScriptReader<R> {
 }
 
 /// Rewrites a token as equivalent valid UTF-8, if there is such a form. SQLite strings may contain arbitrary bytes, which
-/// sqlite3 dumps verbatim.
+/// sqlite3 dumps verbatim. D1 and Turso do so even with NUL, at which SQLite would stop reading.
 fn as_utf8(token: ScriptToken<'_>) -> Option<Cow<'_, str>> {
     match (std::str::from_utf8(token.bytes), token.bytes) {
+        (Ok(valid), [b'\'', .., b'\'']) if valid.contains('\0') => {
+            Some(format!("(unistr({}))", valid.replace('\\', r"\\").replace('\0', r"\0000")).into())
+        }
         (Ok(valid), _) => Some(valid.into()),
         (Err(_), comment @ [b'-' | b'/', ..]) => {
             Some(comment.iter().map(|byte| if byte.is_ascii() { char::from(*byte) } else { '_' }).collect())

@@ -13,7 +13,9 @@ pub enum ReservedWrite {
     ClearSequence,
     /// Modifies the statistics tables.
     Statistics,
-    /// A no-op: creates a table that ANALYZE creates, or writes statistics that SQLite no longer reads.
+    /// Creates a statistics table. Turso's dumps do this without running ANALYZE.
+    CreateStatistics,
+    /// A no-op: creates or writes statistics that SQLite no longer reads.
     NoOp,
 }
 
@@ -30,9 +32,8 @@ impl ReservedWrite {
             ("create", "sequence") => Some(ReservedWrite::CreateSequence),
             ("delete", "sequence") => Some(ReservedWrite::ClearSequence),
             ("insert" | "delete", "stat1" | "stat4") => Some(ReservedWrite::Statistics),
-            ("create", "stat1" | "stat4") | ("create" | "insert" | "delete", "stat2" | "stat3") => {
-                Some(ReservedWrite::NoOp)
-            }
+            ("create", "stat1" | "stat4") => Some(ReservedWrite::CreateStatistics),
+            ("create" | "insert" | "delete", "stat2" | "stat3") => Some(ReservedWrite::NoOp),
             _ => None,
         }
     }

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use d3b::api::TransactionMode;
 use d3b::client::Body;
-use d3b::script::{ReservedWrite, ScriptError, ScriptReader};
+use d3b::script::{ExportPart, ReservedWrite, ScriptError, ScriptReader};
 use d3b::session::{Action, Flag, Setting};
 use d3b::sql::pragma::{Pragma, is_true};
 use d3b::sql::{Sql, StatementInfo, TransactionControl};
@@ -74,6 +74,7 @@ impl Shell {
         for statement in ScriptReader::new(input) {
             match statement {
                 Ok(command) if is_command(command.sql.trim()) => {
+                    self.end_export()?;
                     if names::split(&command.sql).0 == ".read" { self.send_committed() } else { self.catch_up() }?;
                     let done = self.command(&command.sql);
                     done.map_err(|error| script::locate(error, &command, source.as_deref()))?;
@@ -91,11 +92,27 @@ impl Shell {
                 break;
             }
         }
-        Ok(())
+        self.end_export()
+    }
+
+    /// Completes the pending export, if there is one.
+    fn end_export(&mut self) -> Result<()> {
+        if self.pending.export.take().is_none() {
+            return Ok(());
+        }
+        if let Some(last) = self.pending.statements.last_mut() {
+            last.is_committed = true;
+        }
+        self.pending.spool.take().map_or(Ok(()), |spool| self.send_spool(spool))
     }
 
     /// Runs a statement or adds it to the pending batch.
     fn take(&mut self, mut input: InputStatement) -> Result<()> {
+        // The program that writes the input may wait for a statement's rows.
+        let export = self.pending.export.and_then(|part| part.next(&input.statement.sql)).filter(|_| !input.has_rows());
+        if export.is_none() {
+            self.end_export()?;
+        }
         let was_open = self.pending.nesting.is_open();
         let takes_scripts = self.transaction.is_none() && self.db.as_ref().is_some_and(|db| db != CATALOGUE);
         // The server rejects a temporary object on its own. In a script, its lifetime would depend on the batching.
@@ -111,7 +128,8 @@ impl Shell {
             self.pending.nesting.route(control).map_err(|rejection| locate(refused(rejection), &input))?;
             self.pending.nesting.follow(control);
         }
-        input.is_committed = !self.pending.nesting.is_open();
+        self.pending.export = export.or_else(|| ExportPart::first(input.info()).filter(|_| !was_open));
+        input.is_committed = !self.pending.nesting.is_open() && self.pending.export.is_none();
         let ends_transaction = was_open && input.is_committed;
         if let Some(spool) = &mut self.pending.spool {
             spool.push(&input).map_err(temporary)?;

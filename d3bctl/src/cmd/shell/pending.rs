@@ -5,7 +5,7 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Seek as _, Write as _};
 use std::rc::Rc;
 
 use d3b::client::Body;
-use d3b::script::{INLINE_BYTES_MAX, ScriptReader, ScriptStatement};
+use d3b::script::{ExportPart, INLINE_BYTES_MAX, ScriptReader, ScriptStatement};
 use d3b::session::{Nesting, Session};
 use d3b::sql::{self, StatementInfo};
 
@@ -49,6 +49,8 @@ impl InputStatement {
 #[derive(Default)]
 pub(super) struct PendingStatements {
     pub nesting: Nesting,
+    /// Set within a D1 export, which is sent whole, like a transaction.
+    pub export: Option<ExportPart>,
     /// Complete transactions and standalone statements, followed by the start of any open transaction.
     pub statements: Vec<InputStatement>,
     /// Total SQL length of `statements`.

@@ -1,7 +1,9 @@
-//! Converts the large literals of an oversized statement into bound parameters. SQLite's parser needs many times the
-//! size of its input in memory, so SQL text is limited to [`SQL_BYTES_MAX`].
+//! Adapts the literals that dumps contain and SQLite cannot parse.
+//!
+//! The large literals of an oversized statement become bound parameters. SQLite's parser needs many times the size of its input in
+//! memory, so SQL text is limited to [`SQL_BYTES_MAX`].
 
-use d3b::sql::{self, Sql, SqlToken};
+use d3b::sql::{self, Sql, SqlToken, StatementInfo};
 use d3b::{Arguments, Code, Rejection, Statement, Value};
 use d3b_sqlite::limits::SQL_BYTES_MAX;
 
@@ -9,7 +11,8 @@ use d3b_sqlite::limits::SQL_BYTES_MAX;
 const ARGUMENTS_MAX: usize = 32_000;
 
 /// Builds a statement from SQL text, extracting large literals if it is too long.
-pub(super) fn statement(mut sql: Sql) -> Result<Statement, Rejection> {
+pub(super) fn statement(sql: Sql) -> Result<Statement, Rejection> {
+    let mut sql = spell_infinity(sql);
     let bytes_max = SQL_BYTES_MAX.unsigned_abs() as usize;
     let mut values = Vec::new();
     if sql.len() > bytes_max && sql.info().is_data() {
@@ -35,4 +38,19 @@ pub(super) fn statement(mut sql: Sql) -> Result<Statement, Rejection> {
         return Err(Rejection::new(Code::TooLarge, detail).with_hint("insert fewer rows per INSERT statement"));
     }
     Ok(Statement { arguments: Arguments::Positional(values), ..Statement::new(sql) })
+}
+
+/// The dumps of tursodb 0.6.0 and sqlite3 3.53.4 have the bare word `Inf` for infinity. In a list of values it cannot be a column.
+fn spell_infinity(sql: Sql) -> Sql {
+    if *sql.info() != StatementInfo::Insert || !(sql.contains("inf") || sql.contains("Inf")) {
+        return sql;
+    }
+    let mut in_values = false;
+    let mut has_columns = false;
+    let spelled = sql::tokens(&sql).map(|token| {
+        in_values |= token.is("VALUES");
+        has_columns |= token.is_any(&["WITH", "SELECT", "IN", "ON", "RETURNING"]);
+        if in_values && !has_columns && token.is("inf") { "9e999" } else { token.text }
+    });
+    spelled.collect::<String>().into()
 }

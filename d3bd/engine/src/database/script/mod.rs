@@ -4,6 +4,7 @@
 //! Transactions in the script become savepoints. Deferred foreign keys are checked wherever SQLite would commit, so no violations are pending when
 //! `PRAGMA foreign_keys` takes effect.
 
+mod export;
 mod file;
 mod literals;
 mod reserved;
@@ -27,6 +28,7 @@ use crate::Blobs;
 use crate::database::sql::statement;
 use crate::database::{Database, SchemaWork};
 use crate::error::InstallError;
+use export::Export;
 use reserved::VirtualTables;
 
 /// Steps charged per statement in addition to its own: the base cost, and the cost of a possible schema reload.
@@ -72,8 +74,9 @@ pub(crate) fn run(
             outermost = (index, line);
         }
         vanishing = statement.sql.info().creates_temporary().then_some((index, line));
-        run.step(database, statement.sql).map_err(|error| with_location(error, index, line))?;
+        run.take(database, index, statement)?;
     }
+    run.end_export(database)?;
     if let Some((index, line)) = vanishing {
         return Err(with_location(Rejection::vanishing_temporary().into(), index, line));
     }
@@ -95,6 +98,9 @@ pub(crate) fn run(
         ..StatementResult::default()
     };
     run.results.push(summary);
+    if run.has_loaded_sequences {
+        reserved::match_sequences(database)?;
+    }
     Ok(run.results)
 }
 
@@ -110,6 +116,8 @@ fn with_location(mut error: OperationError, index: usize, line: usize) -> Operat
 struct ScriptRun {
     session: Session,
     virtual_tables: VirtualTables,
+    export: Option<Export>,
+    has_loaded_sequences: bool,
     results: Vec<StatementResult>,
     /// Remaining result size budget, in bytes.
     budget: u64,
@@ -170,11 +178,7 @@ impl ScriptRun {
 
     fn set(&mut self, database: &mut Database, flag: Flag, on: bool, sql: Sql) -> Result<(), OperationError> {
         match flag {
-            Flag::ForeignKeys => {
-                database.charge_schema(SchemaWork::Scan)?;
-                database.schema_changed();
-                database.set_foreign_keys(on)?;
-            }
+            Flag::ForeignKeys => set_foreign_keys(database, on)?,
             Flag::DeferForeignKeys => database.defer_foreign_keys(on)?,
             // User SQL never writes to the schema table itself, see `reserved` and `alter_column`.
             Flag::WritableSchema => {
@@ -207,6 +211,7 @@ impl ScriptRun {
         }
         if let Some(reserved) = reserved {
             database.charge_schema(SchemaWork::Scan)?;
+            self.has_loaded_sequences |= matches!(reserved, ReservedWrite::ClearSequence);
             return reserved::run(reserved, database, &statement, &mut self.virtual_tables);
         }
         let before = database.counters().total_changes;
@@ -258,6 +263,12 @@ impl ScriptRun {
         }
         Ok(())
     }
+}
+
+fn set_foreign_keys(database: &mut Database, on: bool) -> Result<(), OperationError> {
+    database.charge_schema(SchemaWork::Scan)?;
+    database.schema_changed();
+    Ok(database.set_foreign_keys(on)?)
 }
 
 /// Checks a savepoint name from the script. It must not reach d3b's own savepoints.

@@ -43,6 +43,7 @@ pub(super) fn run(
         ReservedWrite::Schema => tables.declare(database, &statement.sql),
         ReservedWrite::CreateSequence => write_schema(database, SEQUENCE),
         ReservedWrite::ClearSequence => write_schema(database, SEQUENCE).and_then(|()| run(database)),
+        ReservedWrite::CreateStatistics => query(database, "ANALYZE main.sqlite_schema".to_owned()).map(drop),
         ReservedWrite::Statistics => {
             // Force a schema reload, so this process plans queries with the same statistics as a new process.
             database.touched_schema = true;
@@ -53,6 +54,18 @@ pub(super) fn run(
         }
         ReservedWrite::NoOp => Ok(()),
     }
+}
+
+/// Gives each loaded AUTOINCREMENT counter the spelling of its table. Turso stores the names in lowercase, and SQLite would then
+/// ignore the counter and reuse rowids.
+pub(super) fn match_sequences(database: &mut Database) -> Result<(), OperationError> {
+    // A rollback may have removed the table again.
+    if query(database, "SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_sequence'".to_owned())?.is_empty() {
+        return Ok(());
+    }
+    let update = "UPDATE main.sqlite_sequence AS counter SET name = s.name FROM main.sqlite_schema AS s \
+        WHERE s.type = 'table' AND s.name = counter.name COLLATE NOCASE AND s.name NOT IN (SELECT name FROM main.sqlite_sequence)";
+    query(database, update.to_owned()).map(drop)
 }
 
 /// Names and definitions of virtual tables that have been declared but are not in the schema yet.
@@ -161,7 +174,7 @@ fn write_schema(database: &mut Database, statements: &str) -> Result<(), Operati
 }
 
 /// Runs a query with user permissions.
-fn query(database: &mut Database, sql: String) -> Result<Vec<Vec<Value>>, OperationError> {
+pub(super) fn query(database: &mut Database, sql: String) -> Result<Vec<Vec<Value>>, OperationError> {
     let run = || statement::run(database, &Statement::new(sql), Mode::Write, &mut { ROW_BYTES_MAX });
     Ok(d3b_sqlite::runs::uncounted(run)?.rows)
 }
