@@ -29,6 +29,8 @@ pub enum Exit {
     Integrity = 9,
     /// A replica is unavailable or has diverged.
     Unhealthy = 10,
+    /// `migrate --status` found pending migrations.
+    Pending = 11,
     /// Ctrl-C: 128 plus SIGINT.
     Interrupted = 130,
 }

@@ -181,6 +181,6 @@ fn every_error_code_is_described_with_its_exit_code() {
         let words: Vec<&str> = text.split([' ', '\n', ',', '.', ';']).collect();
         assert!(words.contains(&roff(code.name()).as_str()), "{code} is missing at exit code {exit_code}");
     }
-    let expected = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 130, 141];
+    let expected = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 130, 141];
     assert_eq!(described.into_keys().collect::<Vec<_>>(), expected);
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, ValueHint};
 
 #[derive(Debug, Args)]
@@ -35,20 +36,27 @@ pub struct ShellArguments {
     pub db: Option<String>,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct Migrate {
     /// Database name, or a quoted pattern with *, ? or [...], such as 'tenant-*'
     pub db: String,
-    /// Directory of numbered .sql files, or one created by Diesel, sqlx, golang-migrate, Drizzle, Prisma or D1
+    /// Directory of numbered .sql files, or one created by D1, dbmate, Diesel, Drizzle, Flyway, golang-migrate, goose,
+    /// Prisma or sqlx
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub directory: PathBuf,
-    /// Show the state of each migration without changing anything
+    /// Show the state of each migration without applying or recording any; exit with 11 if one is pending
     #[arg(long)]
     pub status: bool,
-    /// Record all migrations up to and including NAME as applied, and run none; if NAME was edited after it was
-    /// applied, only accept that edit
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["status", "ignore_missing"])]
+    /// Check that the database has the schema of all migrations up to and including NAME, and record them as applied
+    /// without running them; if NAME was edited after it was applied, only accept that edit
+    #[arg(long, value_name = "NAME", conflicts_with = "ignore_missing")]
     pub baseline: Option<String>,
+    /// Record the baseline without checking the database
+    #[arg(long, requires = "baseline")]
+    pub force: bool,
+    /// Start each file with foreign keys on or off; by default, as the tool for which it was written does
+    #[arg(long, value_name = "SETTING", value_parser = PossibleValuesParser::new(["on", "off"]).map(|it| it == "on"))]
+    pub foreign_keys: Option<bool>,
     /// Continue even if an applied migration has no file
     #[arg(long)]
     pub ignore_missing: bool,

@@ -1,6 +1,6 @@
 //! Sends scripts: SQL of any length, applied atomically.
 
-use std::io::BufReader;
+use std::io::{BufRead, BufReader};
 
 use d3b::client::{Body, Request, Response};
 use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
@@ -30,7 +30,15 @@ pub(super) fn locate(error: CliError, statement: &ScriptStatement, name: Option<
 
 /// Like [`locate`], for the statement at `index` in a file.
 pub(super) fn locate_in_file(error: CliError, file: &InputFile, index: usize, name: &str) -> CliError {
-    match file.rewound().ok().and_then(|file| ScriptReader::new(BufReader::new(file)).nth(index)) {
+    match file.rewound() {
+        Ok(file) => locate_in(error, BufReader::new(file), index, name),
+        Err(_) => error,
+    }
+}
+
+/// Like [`locate`], for the statement at `index` in a script.
+pub(super) fn locate_in(error: CliError, script: impl BufRead, index: usize, name: &str) -> CliError {
+    match ScriptReader::new(script).nth(index) {
         Some(Ok(statement)) => locate(error, &statement, Some(name)),
         Some(Err(ScriptError::Malformed { line, .. })) => ErrorLocation::named(&format!("{name} {line}")).of(error),
         Some(Err(_)) | None => error,

@@ -130,7 +130,8 @@ fn migrations_skip_down_sections() {
     ctl(&cluster, 0, &["migrate", "shop", "m"], "");
     assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), markers.len() + 2);
     write("12.sql", &format!("-- +migrate Down\nDELETE FROM t;\n-- +migrate Up\n{insert}"));
-    ctl(&cluster, 1, &["migrate", "shop", "m"], "");
+    ctl(&cluster, 0, &["migrate", "shop", "m"], "");
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), markers.len() + 3);
 }
 
 #[test]

@@ -3,11 +3,10 @@
 use d3b::{Reason, Value};
 use itertools::Itertools as _;
 
-use super::directory::Migration;
+use super::directory::{Layout, Migration, version};
 use crate::error::{Exit, Result};
-
-/// Runs a query on the database.
-type Select<'a> = &'a dyn Fn(&str) -> Result<Vec<Vec<Value>>>;
+use crate::session::Session;
+use crate::sql::results::select;
 
 /// What the history says about a file.
 #[derive(Clone, PartialEq, Eq)]
@@ -18,150 +17,259 @@ pub(super) enum State {
     Renamed(String),
     /// Applied by the tool that owns this table, and not yet in `d3b_migrations`.
     Foreign(&'static str),
-    /// Edited since it was applied. Holds the number of its row.
-    Changed(i64),
+    /// Edited since it was applied.
+    Changed(Record),
+    /// Not needed, because of Flyway's baseline migrations.
+    Superseded,
+}
+
+impl State {
+    pub fn is_applied(&self) -> bool {
+        !matches!(self, State::Pending | State::Superseded)
+    }
 }
 
 /// The result of the comparison.
 pub(super) struct Plan {
     /// One per migration.
     pub states: Vec<State>,
-    /// Applied migrations that have no file.
-    pub missing: Vec<String>,
+    /// Applied migrations that have no file. Those of other tools have only a name.
+    pub missing: Vec<Record>,
+    /// All rows of `d3b_migrations`.
+    pub records: Vec<Record>,
     /// The number of the next row in `d3b_migrations`.
     pub next: i64,
+    /// The version that golang-migrate has recorded, as a record with that name. It implies all lower ones.
+    pub level: Option<Record>,
+    /// Why the history of another tool cannot be relied on.
+    pub flaw: Option<String>,
+    /// Whether that tool has recorded a failed migration.
+    pub has_failure: bool,
+    /// The other tools whose history tables the database has.
+    tools: Vec<&'static Tool>,
 }
 
 /// A row of `d3b_migrations`.
-struct Record {
-    number: i64,
-    name: String,
-    sha256: String,
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub(super) struct Record {
+    pub number: i64,
+    pub name: String,
+    pub sha256: String,
+    /// The number of the baseline that has taken this migration's place.
+    pub replaced_by: Option<i64>,
+}
+
+impl Record {
+    /// Returns the version, if another tool has recorded nothing else.
+    pub fn version(&self) -> Option<u128> {
+        self.name.parse().ok()
+    }
 }
 
 /// How another tool identifies an applied migration.
 #[derive(Clone, Copy)]
 enum Key {
+    /// A path, of which one part is the name.
     Name,
     Version,
-    /// A version that implies all lower ones.
+    /// The version of a file, which implies all earlier files.
     LastVersion,
+    /// A version that implies all lower ones, and needs no file.
+    Baseline,
     /// The journal's timestamp and the file's SHA-256, separated by a space.
     Drizzle,
+    /// Flyway's checksum and a path, separated by a space. A file with another checksum is pending.
+    Repeatable,
 }
 
 /// Another tool's history table.
-struct ForeignHistory {
+struct Tool {
     table: &'static str,
     /// The columns that distinguish it from other tables with the same name.
     columns: &'static [&'static str],
-    key: Key,
-    /// SQL expressions for a row's key, whether it counts, and whether its migration failed halfway.
-    identity: &'static str,
-    filter: &'static str,
-    failed: &'static str,
+    /// Each query is `SELECT key, has_failed`, followed by the table, and then by the filter.
+    queries: &'static [(Key, &'static str, &'static str)],
+    /// Whether the tool turns foreign keys on. See [`Migration::foreign_keys`].
+    foreign_keys: Option<bool>,
 }
 
-impl ForeignHistory {
-    const fn new(table: &'static str, columns: &'static [&'static str], key: Key, identity: &'static str) -> Self {
-        ForeignHistory { table, columns, key, identity, filter: "1", failed: "0" }
-    }
-}
+const D1: &str = "d1_migrations";
 
-const FOREIGN: &[ForeignHistory] = &[
-    ForeignHistory::new("d1_migrations", &["name"], Key::Name, "name"),
-    ForeignHistory::new("__diesel_schema_migrations", &["version"], Key::Version, "version"),
-    ForeignHistory::new("__drizzle_migrations", &["created_at", "hash"], Key::Drizzle, "created_at || ' ' || hash"),
-    ForeignHistory {
-        filter: "rolled_back_at IS NULL",
-        failed: "finished_at IS NULL",
-        ..ForeignHistory::new("_prisma_migrations", &["migration_name"], Key::Name, "migration_name")
+const TOOLS: &[Tool] = &[
+    Tool { table: D1, columns: &["name"], queries: &[(Key::Name, "name, 0", "")], foreign_keys: Some(true) },
+    Tool {
+        table: "__diesel_schema_migrations",
+        columns: &["version"],
+        queries: &[(Key::Version, "version, 0", "")],
+        foreign_keys: None,
     },
-    ForeignHistory {
-        failed: "NOT success",
-        ..ForeignHistory::new("_sqlx_migrations", &["success"], Key::Version, "version")
+    Tool {
+        table: "__drizzle_migrations",
+        columns: &["created_at", "hash"],
+        queries: &[(Key::Drizzle, "created_at || ' ' || hash, 0", "")],
+        foreign_keys: None,
+    },
+    Tool {
+        table: "_prisma_migrations",
+        columns: &["migration_name"],
+        queries: &[(Key::Name, "migration_name, finished_at IS NULL", "WHERE rolled_back_at IS NULL")],
+        foreign_keys: Some(true),
+    },
+    Tool {
+        table: "_sqlx_migrations",
+        columns: &["success"],
+        queries: &[(Key::Version, "version, NOT success", "")],
+        foreign_keys: Some(true),
+    },
+    // In these two tables, the last row about a migration counts. SQLite takes the other columns from the row of `max`.
+    Tool {
+        table: "goose_db_version",
+        columns: &["version_id", "is_applied"],
+        queries: &[(Key::Version, "version_id, 0", "GROUP BY 1 HAVING max(id) AND is_applied AND version_id > 0")],
+        foreign_keys: Some(false),
+    },
+    Tool {
+        table: "flyway_schema_history",
+        columns: &["installed_rank", "script"],
+        queries: &[
+            (Key::Baseline, "version, NOT success", "WHERE type LIKE '%BASELINE'"),
+            (
+                Key::Name,
+                "script, NOT success",
+                "WHERE version NOT NULL GROUP BY version \
+                 HAVING max(installed_rank) AND type NOT IN ('BASELINE', 'DELETE', 'SCHEMA') AND type NOT LIKE 'UNDO%'",
+            ),
+            (
+                Key::Repeatable,
+                "checksum || ' ' || script, NOT success",
+                "WHERE version ISNULL GROUP BY description HAVING max(installed_rank) AND type = 'SQL'",
+            ),
+        ],
+        foreign_keys: Some(false),
     },
     // golang-migrate.
-    ForeignHistory {
-        failed: "dirty",
-        ..ForeignHistory::new("schema_migrations", &["dirty", "version"], Key::LastVersion, "version")
+    Tool {
+        table: "schema_migrations",
+        columns: &["dirty", "version"],
+        queries: &[(Key::LastVersion, "version, dirty", "")],
+        foreign_keys: Some(false),
     },
     // dbmate. Only the first match for a table is used.
-    ForeignHistory::new("schema_migrations", &["version"], Key::Version, "version"),
+    Tool {
+        table: "schema_migrations",
+        columns: &["version"],
+        queries: &[(Key::Version, "version, 0", "")],
+        foreign_keys: Some(false),
+    },
 ];
 
 impl Plan {
-    /// Reads the history. If it is empty and `adopts` is set, reads the history of other tools instead.
-    pub fn read(select: Select<'_>, migrations: &[Migration], adopts: bool) -> Result<Plan> {
-        let rows = match select("SELECT number, name, sha256 FROM d3b_migrations ORDER BY number") {
-            Err(error) if error.reason() == Some(Reason::NoSuchTable) => Vec::new(),
-            rows => rows?,
-        };
-        let records = rows.into_iter().map(|row| match <[Value; 3]>::try_from(row) {
-            Ok([Value::Integer(number @ ..0x7fff_ffff_ffff), Value::Text(name), Value::Text(sha256)]) => {
-                Ok(Record { number, name, sha256 })
-            }
-            _ => Err(Exit::Rejected.with_hint("d3b_migrations has an invalid row", "correct or delete that row")),
-        });
-        let records: Vec<Record> = records.collect::<Result<_>>()?;
-        let is_new = records.is_empty();
-        let mut plan = Plan::compare(migrations, records);
-        if is_new && adopts {
-            for tool in FOREIGN.chunk_by(|a, b| a.table == b.table) {
-                plan.adopt(select, migrations, tool)?;
+    /// Reads the history. If it is empty, reads the history of other tools instead.
+    pub fn read(session: &Session, db: &str, migrations: &[&Migration]) -> Result<Plan> {
+        let mut plan = Plan::compare(migrations, read_records(session, db)?, read_tools(session, db)?);
+        if plan.records.is_empty() {
+            for Tool { table, queries, .. } in plan.tools.clone() {
+                for (key, columns, filter) in *queries {
+                    let query = format!(
+                        "WITH history(key, has_failed) AS (SELECT {columns} FROM {table} {filter}) \
+                         SELECT coalesce(key, '') || '', has_failed IS TRUE FROM history"
+                    );
+                    for row in select(session, db, &query)? {
+                        let flaw = plan.adopt(migrations, table, *key, &row).err();
+                        plan.flaw = plan.flaw.or(flaw);
+                    }
+                }
             }
         }
+        plan.supersede(migrations);
         Ok(plan)
     }
 
     /// Pairs each record with at most one file, so that files with equal contents each run once.
-    fn compare(migrations: &[Migration], mut records: Vec<Record>) -> Plan {
+    fn compare(migrations: &[&Migration], records: Vec<Record>, tools: Vec<&'static Tool>) -> Plan {
         let next = records.last().map_or(1, |record| record.number + 1);
         let mut states = vec![State::Pending; migrations.len()];
-        let mut pair = |rule: fn(&Migration, &Record) -> Option<State>| {
-            for (migration, state) in migrations.iter().zip(&mut states).filter(|(_, state)| **state == State::Pending)
-            {
-                let found = records.iter().enumerate().find_map(|(at, record)| Some((at, rule(migration, record)?)));
-                if let Some((at, found)) = found {
-                    records.remove(at);
+        let mut unpaired = records.clone();
+        let is_repeatable = |migration: &Migration| migration.layout == Layout::FlywayRepeatable;
+        for (file, state) in migrations.iter().zip(&mut states).filter(|(file, _)| is_repeatable(file)) {
+            let last = unpaired.extract_if(.., |record| record.name == file.name).last();
+            if last.is_some_and(|record| record.sha256 == file.checksums.sha256) {
+                *state = State::Present;
+            }
+        }
+        let mut pair = |unpaired: &mut Vec<Record>, rule: fn(&Record, bool, bool) -> Option<State>| {
+            let pending = |(file, state): &(&&Migration, &mut State)| **state == State::Pending && !is_repeatable(file);
+            for (file, state) in migrations.iter().zip(&mut states).filter(pending) {
+                let apply = |it: &Record| rule(it, it.name == file.name, it.sha256 == file.checksums.sha256);
+                if let Some((at, found)) = unpaired.iter().enumerate().find_map(|(at, it)| Some((at, apply(it)?))) {
+                    unpaired.remove(at);
                     *state = found;
                 }
             }
         };
-        pair(|file, record| (file.name == record.name && file.sha256 == record.sha256).then_some(State::Present));
-        pair(|file, record| (file.sha256 == record.sha256).then(|| State::Renamed(record.name.clone())));
-        pair(|file, record| (file.name == record.name).then_some(State::Changed(record.number)));
-        Plan { states, missing: records.into_iter().map(|record| record.name).collect(), next }
+        pair(&mut unpaired, |_, same_name, same_text| (same_name && same_text).then_some(State::Present));
+        // A new file may resemble one that a baseline has replaced.
+        unpaired.retain(|record| record.replaced_by.is_none());
+        pair(&mut unpaired, |record, _, same_text| same_text.then(|| State::Renamed(record.name.clone())));
+        pair(&mut unpaired, |record, same_name, _| same_name.then(|| State::Changed(record.clone())));
+        Plan { states, missing: unpaired, records, next, level: None, flaw: None, has_failure: false, tools }
     }
 
-    /// Marks the migrations that another tool has applied. `candidates` share one table name.
-    fn adopt(&mut self, select: Select<'_>, migrations: &[Migration], candidates: &[ForeignHistory]) -> Result<()> {
-        const HINT: &str = "check the schema, then pass the last applied migration to --baseline";
-        let columns = select(&format!("SELECT name FROM temp.pragma_table_info('{}')", candidates[0].table))?;
-        let has =
-            |column: &&str| columns.iter().flatten().any(|name| matches!(name, Value::Text(name) if name == column));
-        let Some(history) = candidates.iter().find(|history| history.columns.iter().all(has)) else { return Ok(()) };
-        let ForeignHistory { table, key, identity, filter, failed, .. } = history;
-        let query = format!("SELECT coalesce({identity}, '') || '', ({failed}) IS TRUE FROM {table} WHERE {filter}");
-        for row in select(&query)? {
-            let [Value::Text(identity), Value::Integer(failed)] = &row[..] else { continue };
-            if *failed != 0 {
-                return Err(Exit::Rejected.with_hint(format!("{table} says that migration {identity} failed"), HINT));
+    /// Marks the migrations that one row of another tool's history stands for. The error is a [flaw](Plan::flaw).
+    fn adopt(&mut self, migrations: &[&Migration], table: &'static str, key: Key, row: &[Value]) -> Result<(), String> {
+        let [Value::Text(identity), Value::Integer(has_failed)] = row else { return Ok(()) };
+        if *has_failed != 0 {
+            self.has_failure = true;
+            return Err(format!("{table} says that migration {identity} failed"));
+        }
+        let record = Record { name: identity.clone(), ..Record::default() };
+        let mut found = key.find(identity, migrations);
+        match (key, &found[..]) {
+            (Key::Baseline | Key::Repeatable, _) => {}
+            (Key::LastVersion, _) => {
+                self.level = Some(record);
+                if Key::Version.find(identity, migrations).is_empty() {
+                    return Err(format!("version {identity} in {table} has no file"));
+                }
             }
-            match key.find(identity, migrations)[..] {
-                [] if matches!(key, Key::LastVersion) => {
-                    return Err(Exit::Rejected.with_hint(format!("version {identity} in {table} has no file"), HINT));
-                }
-                [] => self.missing.push(identity.clone()),
-                [index] if matches!(key, Key::LastVersion) => self.states[..=index].fill(State::Foreign(table)),
-                [index] => self.states[index] = State::Foreign(table),
-                _ => {
-                    let cause = format!("migration {identity} in {table} matches several files");
-                    return Err(Exit::Rejected.with_hint(cause, HINT));
-                }
+            (_, []) => self.missing.push(record),
+            (_, [_]) => {}
+            // Identical files have one row each.
+            (Key::Drizzle, _) => {
+                found = Vec::from_iter(found.into_iter().find(|at| self.states[*at] == State::Pending));
+            }
+            _ => return Err(format!("migration {identity} in {table} matches several files")),
+        }
+        found.into_iter().for_each(|index| self.states[index] = State::Foreign(table));
+        Ok(())
+    }
+
+    /// A new database starts with Flyway's latest baseline migration, and never runs the files that it replaces.
+    fn supersede(&mut self, migrations: &[&Migration]) {
+        let is_new = self.missing.is_empty() && self.states.iter().all(|state| *state == State::Pending);
+        let start = (migrations.iter().zip(&self.states))
+            .rposition(|(file, state)| file.layout == Layout::FlywayBaseline && (is_new || *state != State::Pending));
+        for index in self.indexes(|state| *state == State::Pending) {
+            let Migration { layout, version, .. } = migrations[index];
+            let is_replaced = start.is_some_and(|start| !version.is_empty() && *version <= migrations[start].version);
+            if Some(index) != start && (*layout == Layout::FlywayBaseline || is_replaced) {
+                self.states[index] = State::Superseded;
             }
         }
-        Ok(())
+    }
+
+    /// Whether another tool has applied a version that has no file, and is at least that of a migration.
+    pub fn lacks_version_from(&self, migration: &Migration) -> bool {
+        self.missing
+            .iter()
+            .filter_map(Record::version)
+            .any(|it| migration.version.first().is_some_and(|own| it >= *own))
+    }
+
+    /// Whether any tool has recorded a migration.
+    pub fn has_history(&self) -> bool {
+        let has_files = self.states.iter().any(State::is_applied);
+        has_files || !self.records.is_empty() || !self.missing.is_empty() || self.level.is_some()
     }
 
     /// Returns the indexes of the migrations in certain states.
@@ -169,8 +277,18 @@ impl Plan {
         self.states.iter().positions(is_wanted).collect()
     }
 
+    /// Returns whether the tool that used to migrate this database turns foreign keys on, if that is known.
+    pub fn foreign_keys(&self) -> Option<bool> {
+        self.tools.iter().filter_map(|tool| tool.foreign_keys).all_equal_value().ok()
+    }
+
     /// Fails if continuing could skip a change or run a migration twice.
-    pub fn check(&self, migrations: &[Migration], ignores_missing: bool) -> Result<()> {
+    pub fn check(&self, migrations: &[&Migration], ignores_missing: bool) -> Result<()> {
+        if let Some(flaw) = &self.flaw {
+            return Err(
+                Exit::Rejected.with_hint(flaw, "check the schema, then pass the last applied migration to --baseline")
+            );
+        }
         if let Some(index) = self.indexes(|state| matches!(state, State::Changed(_))).first() {
             let name = &migrations[*index].name;
             let hint = format!("put the change in a new migration, or accept it without running it: --baseline {name}");
@@ -178,28 +296,74 @@ impl Plan {
         }
         // An older checkout is also missing files, but has nothing to write.
         let writes = self.states.iter().any(|state| matches!(state, State::Pending | State::Foreign(_)));
-        if let Some(name) = self.missing.first().filter(|_| writes && !ignores_missing) {
-            let hint = "restore it; if no pending file is an edited copy of it, pass --ignore-missing";
+        if let Some(Record { name, .. }) = self.missing.first().filter(|_| writes && !ignores_missing) {
+            let hint = "restore it; if it was squashed, pass the new file to --baseline; if no pending file repeats it, \
+                pass --ignore-missing";
             return Err(Exit::Rejected.with_hint(format!("migration {name} was applied, but has no file"), hint));
+        }
+        let is_d1 = self.tools.iter().any(|tool| tool.table == D1);
+        let has_pairs = migrations.iter().any(|migration| migration.layout == Layout::Paired);
+        for index in self.indexes(|state| *state == State::Pending) {
+            let Migration { name, layout, obstacle, doubt, .. } = migrations[index];
+            // sqlx has the same layout, and does run such a file.
+            if *layout == Layout::Plain
+                && obstacle.is_none()
+                && has_pairs
+                && self.tools.iter().any(|tool| tool.columns.contains(&"dirty"))
+            {
+                let hint = "end its name with .up.sql, or move it out of the directory";
+                return Err(Exit::Rejected.with_hint(format!("golang-migrate would not run {name}"), hint));
+            }
+            if let Some(obstacle) = obstacle.as_ref().or(doubt.as_ref().filter(|_| !is_d1)) {
+                return Err(Exit::Rejected.with_hint(&obstacle.cause, obstacle.hint));
+            }
         }
         Ok(())
     }
 }
 
+fn read_records(session: &Session, db: &str) -> Result<Vec<Record>> {
+    let rows = match select(session, db, "SELECT number, name, sha256, replaced_by FROM d3b_migrations ORDER BY 1") {
+        Err(error) if error.reason() == Some(Reason::NoSuchTable) => Vec::new(),
+        rows => rows?,
+    };
+    let records = rows.into_iter().map(|row| match <[Value; 4]>::try_from(row) {
+        Ok([Value::Integer(number @ 1..0x7fff_ffff_ffff), Value::Text(name), Value::Text(sha256), replaced_by]) => {
+            let replaced_by = if let Value::Integer(number) = replaced_by { Some(number) } else { None };
+            Ok(Record { number, name, sha256, replaced_by })
+        }
+        _ => Err(Exit::Rejected.with_hint("d3b_migrations has an invalid row", "correct or delete that row")),
+    });
+    records.collect()
+}
+
+fn read_tools(session: &Session, db: &str) -> Result<Vec<&'static Tool>> {
+    let query = format!(
+        "SELECT s.name || '.' || c.name FROM sqlite_schema s, temp.pragma_table_info(s.name, 'main') c WHERE s.name IN ({})",
+        TOOLS.iter().map(|tool| format!("'{}'", tool.table)).join(", ")
+    );
+    let found = select(session, db, &query)?.concat();
+    let exists =
+        |tool: &&Tool| tool.columns.iter().all(|it| found.contains(&Value::Text(format!("{}.{it}", tool.table))));
+    Ok(TOOLS.iter().filter(exists).dedup_by(|a, b| a.table == b.table).collect())
+}
+
 impl Key {
     /// Returns the indexes of the migrations that an entry could refer to.
-    fn find(self, identity: &str, migrations: &[Migration]) -> Vec<usize> {
-        let find = |is_match: &dyn Fn(&Migration) -> bool| migrations.iter().positions(is_match).collect_vec();
+    fn find(self, identity: &str, migrations: &[&Migration]) -> Vec<usize> {
+        let find = |is_match: &dyn Fn(&Migration) -> bool| migrations.iter().positions(|it| is_match(it)).collect_vec();
+        let is_named = |path: &str, migration: &Migration| path.split(['/', '\\']).any(|part| part == migration.name);
+        let (number, rest) = identity.split_once(' ').unwrap_or_default();
+        let wanted = version(identity);
         match self {
-            // D1 includes the file name for a migration in a subdirectory.
-            Key::Name => find(&|migration| identity.split('/').next() == Some(&migration.name)),
-            Key::Version | Key::LastVersion => {
-                find(&|migration| migration.digits().parse::<u128>().is_ok_and(|number| identity.parse() == Ok(number)))
-            }
+            Key::Name => find(&|migration| is_named(identity, migration)),
+            Key::Version => find(&|migration| !wanted.is_empty() && migration.version.first() == wanted.first()),
+            Key::LastVersion => find(&|it| !it.version.is_empty() && it.version.first() <= wanted.first()),
+            Key::Baseline => find(&|it| it.layout == Layout::Flyway && it.version <= wanted),
+            Key::Repeatable => find(&|it| is_named(rest, it) && number.parse() == Ok(it.checksums.crc32)),
             Key::Drizzle => {
-                let (when, sha256) = identity.split_once(' ').unwrap_or_default();
-                let found = find(&|migration| migration.when.is_some_and(|own| when.parse() == Ok(own)));
-                if found.is_empty() { find(&|migration| migration.sha256 == sha256) } else { found }
+                let found = find(&|migration| migration.when.is_some_and(|own| number.parse() == Ok(own)));
+                if found.is_empty() { find(&|migration| migration.checksums.sha256 == rest) } else { found }
             }
         }
     }

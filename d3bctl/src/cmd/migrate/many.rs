@@ -8,9 +8,8 @@ use d3b::Code;
 use d3b::sync::parallel_map;
 use serde::Serialize;
 
-use super::MigrationRun;
-use super::directory::Migration;
-use crate::cli::Migrate;
+use super::baseline::Reference;
+use super::{Job, MigrationRun, affects_all};
 use crate::cmd::{NAMES_MAX, database, some_names};
 use crate::error::{CliError, ErrorLocation, Exit, Result, usage};
 use crate::output::report::report;
@@ -36,16 +35,21 @@ struct DatabaseStatus {
 
 const COLUMNS: &[Column<DatabaseStatus>] = columns![database, state, applied, pending, error,];
 
-pub(super) fn run(arguments: &Migrate, migrations: &[Migration], session: &Session, output: &mut Output) -> Result<()> {
+pub(super) fn run(job: Job<'_>, output: &mut Output) -> Result<()> {
+    let Job { arguments, session, .. } = job;
     let names = matching(&arguments.db, session)?;
-    let progress = progress::items(&session.settings, "migrating", names.len() as u64);
-    let failures = AtomicUsize::new(0);
-    let is_hopeless = AtomicBool::new(false);
     // Hides the progress bars of single files.
     let mut quiet = session.clone();
     quiet.settings.interactive = false;
+    let mut job = Job { session: &quiet, ..job };
+    if let Some(last) = job.baseline.filter(|_| !arguments.force) {
+        job.reference = compare_histories(&job, &names, last)?;
+    }
+    let progress = progress::items(&session.settings, "migrating", names.len() as u64);
+    let failures = AtomicUsize::new(0);
+    let is_hopeless = AtomicBool::new(false);
     let results = parallel_map(arguments.jobs.into(), &names, |db| {
-        let mut run = MigrationRun { db, arguments, session: &quiet, migrations, lines: Vec::new() };
+        let mut run = MigrationRun::new(&job, db);
         let result = (!is_hopeless.load(Relaxed)).then(|| run.finish());
         let status = summarize(&run, result.as_ref());
         let error = result.and_then(Result::err).filter(|_| status.error.is_some());
@@ -61,7 +65,23 @@ pub(super) fn run(arguments: &Migrate, migrations: &[Migration], session: &Sessi
     if arguments.status || !session.settings.flags.dry_run {
         output.list(&json(&lines), COLUMNS, &lines)?;
     }
-    conclude(&lines, errors, session)
+    conclude(&lines, errors, session)?;
+    job.report_pending(lines.iter().filter(|line| line.state == "pending").count(), lines.len(), "databases")
+}
+
+/// Reads every history before a baseline. Any of them could show that the other databases are behind.
+fn compare_histories(job: &Job<'_>, names: &[String], last: usize) -> Result<Reference> {
+    let mut reference = Reference::default();
+    // A failure ends the command after one chunk, not after a timeout for each database.
+    for names in names.chunks(job.arguments.jobs.into()) {
+        for (db, plan) in names.iter().zip(parallel_map(names.len(), names, |db| job.plan(db))) {
+            match plan {
+                Err(error) if error.is(Code::DatabaseNotFound) => {}
+                plan => reference.add(db, &plan.map_err(|it| ErrorLocation::named(db).of(it))?, &job.migrations, last),
+            }
+        }
+    }
+    Ok(reference)
 }
 
 /// Returns the names of the databases that match a pattern.
@@ -82,23 +102,18 @@ fn matching(text: &str, session: &Session) -> Result<Vec<String>> {
 /// `result` is `None` if the database was skipped.
 fn summarize(run: &MigrationRun<'_>, result: Option<&Result<()>>) -> DatabaseStatus {
     let applied = run.lines.iter().filter(|line| line.slot.is_some()).count();
-    let pending = run.lines.iter().filter(|line| line.state == "pending").count();
+    let pending = run.pending();
     let (state, error) = match result {
         None => ("skipped", None),
         Some(Err(error)) if error.is(Code::DatabaseNotFound) => ("dropped", None),
         Some(Err(error)) => ("failed", Some(error.to_string())),
-        Some(Ok(())) if applied > 0 && run.arguments.baseline.is_some() => ("recorded", None),
+        Some(Ok(())) if applied > 0 && run.job.baseline.is_some() => ("recorded", None),
         Some(Ok(())) if applied > 0 => ("migrated", None),
         Some(Ok(())) if pending > 0 => ("pending", None),
         Some(Ok(())) => ("current", None),
     };
     let pending = (!run.lines.is_empty()).then_some(pending);
     DatabaseStatus { database: run.db.to_owned(), state, applied, pending, error }
-}
-
-/// Whether every other database would fail too, possibly after a timeout each.
-fn affects_all(error: &CliError) -> bool {
-    error.exit_code() == Exit::Unreachable as u8 || error.is(Code::NoQuorum) || error.is(Code::Unauthorized)
 }
 
 /// Prints the first errors in full, and fails if there are any. `errors` has one element per line.

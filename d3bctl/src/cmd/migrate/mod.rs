@@ -4,29 +4,32 @@
 //! history that the run has read, and the number is the primary key. A run with an outdated history therefore changes
 //! nothing, and plans again.
 
+mod baseline;
 mod directory;
 mod file;
 mod history;
 mod many;
+mod statements;
 
 use d3b::api::SlotResponse;
 use d3b::client::Body;
-use d3b::{Code, Reason, sql};
+use d3b::{Code, Reason, Value, sql};
+use itertools::Itertools as _;
 use serde::Serialize;
 
 use super::script;
 use crate::cli::Migrate;
-use crate::error::{CliError, ErrorLocation, Exit, Result, at, rejected};
+use crate::error::{CliError, Exit, Result, rejected};
 use crate::output::{Column, Output, columns, json};
-use crate::session::Session;
+use crate::session::{Session, print_error};
 use crate::sql::results::select;
-use directory::Migration;
-use file::MigrationFile;
-use history::{Plan, State};
+use baseline::Reference;
+use directory::{Directory, Migration};
+use history::{Plan, Record, State};
+use statements::{Enforcement, Script};
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS d3b_migrations(number INTEGER PRIMARY KEY, name TEXT NOT NULL, \
-    sha256 TEXT NOT NULL, applied TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP);\n";
-const INSERT: &str = "INSERT INTO d3b_migrations(number, name, sha256) VALUES";
+    sha256 TEXT NOT NULL, applied TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP, replaced_by INTEGER)";
 
 /// One line of output.
 #[derive(Serialize)]
@@ -44,37 +47,73 @@ const COLUMNS: &[Column<MigrationStatus>] = columns![file, state, slot, note,];
 
 pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -> Result<()> {
     session.reject_key()?;
-    let migrations = directory::read(&arguments.directory)?;
-    if let Some(last) = &arguments.baseline {
-        position(last, &migrations, arguments)?;
+    let Directory { migrations, skipped } = Directory::read(&arguments.directory)?;
+    for (path, reason) in skipped {
+        print_error(&format!("warning: skipped {}, because {reason}", path.display()));
     }
+    if migrations.is_empty() {
+        return Err(rejected(format!("{} contains no migrations", arguments.directory.display())));
+    }
+    let baseline = arguments.baseline.as_ref().map(|name| position(name, &migrations, arguments)).transpose()?;
+    let job =
+        Job { arguments, session, migrations: migrations.iter().collect(), baseline, reference: Reference::default() };
     if arguments.db.contains(many::WILDCARDS) {
-        return many::run(arguments, &migrations, session, output);
+        return many::run(job, output);
     }
-    let mut run = MigrationRun { db: &arguments.db, arguments, session, migrations: &migrations, lines: Vec::new() };
+    let mut run = MigrationRun::new(&job, &arguments.db);
     let result = run.finish();
     // List the files even after an error.
     if !run.lines.is_empty() && (arguments.status || !session.settings.flags.dry_run) {
         output.list(&json(&run.lines), COLUMNS, &run.lines)?;
     }
-    result
+    result?;
+    job.report_pending(run.pending(), run.lines.len(), "migrations")
+}
+
+/// What one command does to each of its databases.
+struct Job<'a> {
+    arguments: &'a Migrate,
+    session: &'a Session,
+    migrations: Vec<&'a Migration>,
+    /// The index of the migration that `--baseline` names.
+    baseline: Option<usize>,
+    reference: Reference,
+}
+
+impl Job<'_> {
+    fn plan(&self, db: &str) -> Result<Plan> {
+        Plan::read(self.session, db, &self.migrations)
+    }
+
+    /// Gives `--status` its exit code.
+    fn report_pending(&self, pending: usize, total: usize, what: &str) -> Result<()> {
+        if !self.arguments.status || pending == 0 {
+            return Ok(());
+        }
+        Err(Exit::Pending.with_hint(format!("{pending} of {total} {what} pending"), "run the command without --status"))
+    }
 }
 
 struct MigrationRun<'a> {
+    job: &'a Job<'a>,
     db: &'a str,
-    arguments: &'a Migrate,
-    session: &'a Session,
-    migrations: &'a [Migration],
     /// One line per migration, followed by the applied migrations that have no file.
     lines: Vec<MigrationStatus>,
 }
 
-impl MigrationRun<'_> {
+impl<'a> MigrationRun<'a> {
+    fn new(job: &'a Job<'a>, db: &'a str) -> MigrationRun<'a> {
+        MigrationRun { job, db, lines: Vec::new() }
+    }
+
+    fn pending(&self) -> usize {
+        self.lines.iter().filter(|line| line.state == "pending").count()
+    }
+
     fn finish(&mut self) -> Result<()> {
-        let Migrate { baseline, status, ignore_missing, .. } = self.arguments;
         let mut conflict = None;
         loop {
-            let mut plan = Plan::read(&|sql| select(self.session, self.db, sql), self.migrations, baseline.is_none())?;
+            let mut plan = self.job.plan(self.db)?;
             self.show(&plan);
             // Retry only if another run has made progress.
             if let Some((number, error)) = conflict
@@ -82,12 +121,9 @@ impl MigrationRun<'_> {
             {
                 return Err(error);
             }
-            let result = match baseline {
+            let result = match self.job.baseline {
                 Some(last) => self.baseline(&mut plan, last),
-                None => {
-                    plan.check(self.migrations, *ignore_missing)?;
-                    if *status { Ok(()) } else { self.migrate(&mut plan) }
-                }
+                None => self.migrate(&mut plan),
             };
             match result {
                 Err(error) if is_conflict(&error) => conflict = Some((plan.next, error)),
@@ -99,55 +135,80 @@ impl MigrationRun<'_> {
     /// Rebuilds the output from a plan, keeping the lines of the files that this run has applied.
     fn show(&mut self, plan: &Plan) {
         let mut earlier = std::mem::take(&mut self.lines).into_iter();
-        for (migration, state) in self.migrations.iter().zip(&plan.states) {
+        for (migration, state) in self.job.migrations.iter().zip(&plan.states) {
             let (state, note) = match state {
                 State::Pending => ("pending", None),
                 State::Present => ("present", None),
                 State::Renamed(name) => ("present", Some(format!("applied as {name}"))),
                 State::Foreign(table) => ("present", Some(format!("found in {table}"))),
                 State::Changed(_) => ("changed", None),
+                State::Superseded => ("superseded", None),
             };
             let line = MigrationStatus { file: migration.name.clone(), state, slot: None, note };
             self.lines.push(earlier.next().filter(|line| line.slot.is_some()).unwrap_or(line));
         }
-        let missing = |name: &String| MigrationStatus { file: name.clone(), state: "missing", slot: None, note: None };
+        let missing = |it: &Record| MigrationStatus { file: it.name.clone(), state: "missing", slot: None, note: None };
         self.lines.extend(plan.missing.iter().map(missing));
     }
 
     fn migrate(&mut self, plan: &mut Plan) -> Result<()> {
-        let foreign = plan.indexes(|state| matches!(state, State::Foreign(_)));
-        self.record(plan, &foreign)?;
-        let pending = plan.indexes(|state| *state == State::Pending);
-        // Reject malformed files before applying any.
-        for index in &pending {
-            self.open(*index)?;
-        }
-        pending.into_iter().try_for_each(|index| self.apply(plan, index))
-    }
-
-    fn baseline(&mut self, plan: &mut Plan, last: &str) -> Result<()> {
-        let last = position(last, self.migrations, self.arguments)?;
-        if let State::Changed(number) = plan.states[last] {
-            let sha256 = &self.migrations[last].sha256;
-            let update = format!("UPDATE d3b_migrations SET sha256 = '{sha256}' WHERE number = {number}");
-            self.lines[last].slot = self.send(Body::bytes(update))?;
-            self.lines[last].state = "recorded";
+        plan.check(&self.job.migrations, self.job.arguments.ignore_missing)?;
+        if self.job.arguments.status {
             return Ok(());
         }
-        let mut indexes = plan.indexes(|state| *state == State::Pending);
-        indexes.retain(|index| *index <= last);
-        self.record(plan, &indexes)
+        let foreign = plan.indexes(|state| matches!(state, State::Foreign(_)));
+        self.record(plan, &foreign, &[])?;
+        plan.indexes(|state| *state == State::Pending).into_iter().try_for_each(|index| self.apply(plan, index))
     }
 
-    /// Records migrations as applied, in one write and without running them.
-    fn record(&mut self, plan: &mut Plan, indexes: &[usize]) -> Result<()> {
+    fn baseline(&mut self, plan: &mut Plan, last: usize) -> Result<()> {
+        let mut claimed = plan.indexes(|state| !state.is_applied());
+        claimed.retain(|index| *index <= last);
+        if matches!(plan.states[last], State::Changed(_)) {
+            // An earlier file that is pending was added later, and still has to run.
+            claimed = vec![last];
+        }
+        // Another tool's history is read only until this one has a row.
+        let mut foreign = plan.indexes(|state| matches!(state, State::Foreign(_)));
+        // A tool that records only versions cannot distinguish a new file from a squashed one with the same number.
+        let reused =
+            foreign.extract_if(.., |index| *index > last && plan.lacks_version_from(self.job.migrations[*index]));
+        if let Some(index) = reused.min().filter(|_| !self.job.arguments.force) {
+            let cause = format!("{} has the number of a migration that was squashed", self.job.migrations[index].name);
+            return Err(
+                Exit::Rejected.with_hint(cause, "if it is new, renumber it, or pass --force to leave it pending")
+            );
+        }
+        let indexes = claimed.into_iter().chain(foreign).sorted_by_key(|index| (*index == last, *index)).collect_vec();
+        if !indexes.is_empty() && !self.job.arguments.force {
+            baseline::check(self.job, self.db, plan, last)?;
+        }
+        if self.job.arguments.status || indexes.is_empty() {
+            return Ok(());
+        }
+        self.record(plan, &indexes, &baseline::replaceable(plan, &self.job.migrations, last))?;
+        self.lines[plan.states.len()..].iter_mut().for_each(|line| line.state = "replaced");
+        Ok(())
+    }
+
+    /// Records migrations as applied without running them. The last one takes the place of `replaced`.
+    fn record(&mut self, plan: &mut Plan, indexes: &[usize], replaced: &[Record]) -> Result<()> {
         if indexes.is_empty() {
             return Ok(());
         }
-        let rows: Vec<String> =
-            (plan.next..).zip(indexes).map(|(number, index)| row(number, &self.migrations[*index])).collect();
-        let slot = self.send(Body::bytes(format!("{CREATE}{INSERT} {}", rows.join(","))))?;
-        plan.next += rows.len() as i64;
+        let mut statements = self.bookkeeping(plan, indexes).to_vec();
+        let last = plan.next + indexes.len() as i64 - 1;
+        statements.extend(replaced.iter().map(|Record { number, name, sha256, .. }| {
+            // The records of other tools have no number yet.
+            format!(
+                "INSERT INTO d3b_migrations(number, name, sha256, replaced_by) VALUES(nullif({number}, 0), {}, {}, {last}) \
+                 ON CONFLICT DO UPDATE SET replaced_by = {last}",
+                sql::quoted_text(name),
+                sql::quoted_text(sha256)
+            )
+        }));
+        let slot = self.send(Body::bytes(statements.join(";\n")))?;
+        plan.next = last + 1;
         for index in indexes {
             self.lines[*index].state = "recorded";
             self.lines[*index].slot = slot;
@@ -155,49 +216,110 @@ impl MigrationRun<'_> {
         Ok(())
     }
 
-    fn open(&self, index: usize) -> Result<MigrationFile> {
-        let Migration { name, path, sha256, .. } = &self.migrations[index];
-        let file = MigrationFile::open(path)?;
-        if file.sha256 == *sha256 { Ok(file) } else { Err(rejected(format!("{name} changed during this run"))) }
+    /// Returns the statements that add migrations to the history.
+    fn bookkeeping(&self, plan: &Plan, indexes: &[usize]) -> [String; 2] {
+        let mut rows = (plan.next..).zip(indexes).map(|(number, index)| {
+            let Migration { name, checksums, .. } = self.job.migrations[*index];
+            format!("({number}, {}, '{}')", sql::quoted_text(name), checksums.sha256)
+        });
+        [CREATE.to_owned(), format!("INSERT INTO d3b_migrations(number, name, sha256) VALUES {}", rows.join(","))]
+    }
+
+    /// Returns a table whose rows the file seems to restore, because its author expects a `DROP TABLE` to delete them.
+    fn find_restored_child(&self, script: &Script<'_>) -> Result<Option<String>> {
+        if script.restored.is_empty() {
+            return Ok(None);
+        }
+        let dropped = script.dropped.iter().map(|table| format!("({}, false)", sql::quoted_text(table))).join(", ");
+        let query = format!(
+            "WITH RECURSIVE affected(name, is_child) AS (VALUES {dropped} UNION \
+             SELECT lower(s.name), true FROM affected a, sqlite_schema s, temp.pragma_foreign_key_list(s.name, 'main') k \
+             WHERE s.type = 'table' AND lower(k.\"table\") = a.name AND k.on_delete = 'CASCADE') \
+             SELECT name FROM affected WHERE is_child"
+        );
+        let rows = |query: &str| select(self.job.session, self.db, query);
+        for child in rows(&query)?.concat() {
+            if let Value::Text(child) = child
+                && script.restored.contains(&child)
+                && !rows(&format!("SELECT 1 FROM {} LIMIT 1", sql::quoted_name(&child)))?.is_empty()
+            {
+                return Ok(Some(child));
+            }
+        }
+        Ok(None)
     }
 
     fn apply(&mut self, plan: &mut Plan, index: usize) -> Result<()> {
-        let migration = &self.migrations[index];
-        let file = self.open(index)?;
-        let (begin, commit, preamble_statements) = if file.needs_transaction().map_err(at(&migration.path))? {
-            ("BEGIN;\n", "\n;COMMIT;", 3)
-        } else {
-            ("", "", 2)
+        let migration = self.job.migrations[index];
+        let enforcement = match self.job.arguments.foreign_keys.or(migration.foreign_keys()).or(plan.foreign_keys()) {
+            Some(true) => Enforcement::On,
+            Some(false) => Enforcement::Off,
+            None => Enforcement::Checked,
         };
-        let preamble = format!("{CREATE}{INSERT} {};\n{begin}", row(plan.next, migration));
-        let text = Body::bytes(preamble).then(file.up.body().map_err(at(&migration.path))?).then(Body::bytes(commit));
-        let slot = self.send(text).map_err(|error| {
-            let Some(statement) = error.statement().and_then(|index| index.checked_sub(preamble_statements)) else {
-                return error;
-            };
-            let suggests_baseline = plan.next == 1 && error.reason() == Some(Reason::ObjectExists);
-            let name = format!("{} line", migration.name);
-            match script::locate_in_file(error, &file.up, statement, &name) {
-                error if suggests_baseline => Exit::Rejected.with_hint(
-                    error,
-                    "if the database already has this schema, pass its last applied migration to --baseline",
-                ),
-                error @ CliError::At { .. } => error,
-                error => ErrorLocation::named(&migration.name).of(error),
+        let bookkeeping = self.bookkeeping(plan, &[index]);
+        let mut script = Script::new(migration, enforcement, &bookkeeping)?;
+        if enforcement != Enforcement::Off
+            && let Some(child) = self.find_restored_child(&script)?
+        {
+            // One guess would duplicate rows, and the other could delete those of other tables.
+            if self.job.arguments.foreign_keys.is_none() {
+                let cause =
+                    format!("{} reads {child}, drops a table that it refers to, and fills it again", migration.name);
+                let hint = "pass --foreign-keys on if the DROP must delete all rows that refer to the table, or --foreign-keys off to keep them";
+                return Err(Exit::Rejected.with_hint(cause, hint));
             }
-        })?;
+            script = Script::new(migration, Enforcement::Cascading, &bookkeeping)?;
+        }
+        let slot = match self.send(script.body()?) {
+            Err(error) if is_conflict(&error) => return Err(error),
+            // The file may rebuild a table that others refer to.
+            Err(error)
+                if error.is(Code::Constraint)
+                    && script.enforcement == Enforcement::On
+                    && !script.dropped.is_empty() =>
+            {
+                let checked = Script::new(migration, Enforcement::Checked, &bookkeeping)?;
+                self.send(checked.body()?).map_err(|second| match second {
+                    _ if is_conflict(&second) => second,
+                    _ if checked.has_failed_check(&second) => script.locate(error),
+                    _ => checked.locate(second),
+                })?
+            }
+            Err(error) if script.has_failed_check(&error) => return Err(failed_check(migration, enforcement, &error)),
+            Err(error) if plan.next == 1 && error.reason() == Some(Reason::ObjectExists) => {
+                let hint = "if the database already has this schema, pass its last applied migration to --baseline";
+                return Err(Exit::Rejected.with_hint(script.locate(error), hint));
+            }
+            result => result.map_err(|error| script.locate(error))?,
+        };
         plan.next += 1;
-        let note = file.down_line.map(|line| format!("skipped the down migration at line {line}"));
+        let note = migration.annotations.down_line.map(|line| format!("skipped the down migration at line {line}"));
         self.lines[index] = MigrationStatus { file: migration.name.clone(), state: "applied", slot, note };
         Ok(())
     }
 
     /// Runs a script. Returns its slot, or `None` in a dry run.
     fn send(&self, text: Body) -> Result<Option<u64>> {
-        let request = script::request(self.db, text, self.session).parameter("overdraft", true);
-        let response = script::send(request, self.session)?;
+        let request = script::request(self.db, text, self.job.session).parameter("overdraft", true);
+        let response = script::send(request, self.job.session)?;
         response.map(|response| Ok(response.json::<SlotResponse>()?.slot)).transpose()
     }
+}
+
+/// Explains why a file has failed with [`Enforcement::Checked`]. `intended` is what its tool would use.
+fn failed_check(migration: &Migration, intended: Enforcement, error: &CliError) -> CliError {
+    if !error.is(Code::Constraint) {
+        let cause = format!("{}: cannot check the foreign keys: {error}", migration.name);
+        return Exit::Rejected.with_hint(cause, "correct that key, or pass --foreign-keys off");
+    }
+    let cause = format!("{} would leave rows whose foreign key has no parent", migration.name);
+    let hint = match intended {
+        Enforcement::Checked => {
+            "tools differ in this; pass --foreign-keys on to run ON DELETE actions, or --foreign-keys off to keep the rows"
+        }
+        _ => "the file drops a table, so it ran with foreign keys off; move its other changes to a file of their own",
+    };
+    Exit::Rejected.with_hint(cause, hint)
 }
 
 /// Finds the migration that `--baseline` names.
@@ -208,11 +330,12 @@ fn position(name: &str, migrations: &[Migration], arguments: &Migrate) -> Result
     })
 }
 
-fn row(number: i64, migration: &Migration) -> String {
-    format!("({number}, {}, '{}')", sql::quoted_text(&migration.name), migration.sha256)
-}
-
 /// Returns true if the INSERT that follows [`CREATE`] found its number taken.
 fn is_conflict(error: &CliError) -> bool {
     error.is(Code::Constraint) && error.statement() == Some(1)
+}
+
+/// Whether every other database would fail too, possibly after a timeout each.
+fn affects_all(error: &CliError) -> bool {
+    error.exit_code() == Exit::Unreachable as u8 || error.is(Code::NoQuorum) || error.is(Code::Unauthorized)
 }
