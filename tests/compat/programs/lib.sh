@@ -54,8 +54,8 @@ compare() {
 }
 
 contents() { # contents FILE SQL
-  # Alembic writes a table's constraints in a random order.
-  sqlite3 "$1" 'SELECT sql FROM sqlite_schema' | sed 's/, *$//' | sort
+  # Alembic writes a table's constraints in a random order. Whether PRAGMA optimize creates statistics depends on SQLite's version.
+  sqlite3 "$1" "SELECT sql FROM sqlite_schema WHERE name NOT GLOB 'sqlite_stat*'" | sed 's/, *$//' | sort
   sqlite3 "$1" "$2"
 }
 
