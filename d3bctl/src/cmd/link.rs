@@ -13,7 +13,7 @@ use d3b::api::DatabaseInfo;
 use d3b::client::Request;
 use d3b::fs::{if_exists, parent_directory, sync_directory};
 use d3b::links::{self, Records};
-use d3b::marker::{self, Header, Marker, MarkerError};
+use d3b::marker::{Header, Marker, MarkerError};
 use d3b::{Code, DatabaseName, Value, first_fingerprint, time};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
@@ -131,12 +131,12 @@ fn forget(path: &Path, records: &Records, session: &Session, output: &mut Output
     output.summary(&message, &[("path", path.as_str()), ("database", db.as_str())])
 }
 
-/// Gives a marker its [`marker::ALLOCATED_BYTES`]. That may change its modification time, which other users have recorded.
+/// Gives a marker its [`d3b::marker::ALLOCATED_BYTES`]. That may change its modification time, which other users have recorded.
 #[cfg(target_os = "linux")]
 fn allocate(path: &Path) -> io::Result<()> {
-    if !marker::is_allocated(&path.metadata()?) {
+    if !d3b::marker::is_allocated(&path.metadata()?) {
         let file = File::options().write(true).open(path)?;
-        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, marker::ALLOCATED_BYTES)?;
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, d3b::marker::ALLOCATED_BYTES)?;
         file.sync_all()?;
     }
     Ok(())
