@@ -1,4 +1,4 @@
-//! The files that SQLite keeps beside a database: the [WAL](https://www.sqlite.org/fileformat2.html#the_write_ahead_log) and
+//! The files that SQLite keeps next to a database: the [WAL](https://www.sqlite.org/fileformat2.html#the_write_ahead_log) and
 //! the [rollback journal](https://www.sqlite.org/fileformat2.html#the_rollback_journal).
 
 use std::collections::HashSet;

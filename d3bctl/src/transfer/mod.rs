@@ -28,7 +28,7 @@ pub const BUFFER_BYTES: usize = 256 << 10;
 /// Maximum length of a chain of symbolic links, as in Linux.
 const LINKS_MAX: usize = 40;
 
-/// Follows symbolic links to the name of a file, which need not exist. SQLite keeps a database's journals beside that name.
+/// Follows symbolic links to the name of a file, which need not exist. SQLite keeps a database's journals next to that name.
 ///
 /// # Errors
 ///

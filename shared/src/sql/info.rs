@@ -40,7 +40,7 @@ impl Sql {
         &self.info
     }
 
-    /// Whether this is `CREATE ... IF NOT EXISTS`, `DROP ... IF EXISTS` or `PRAGMA optimize`. Only SQLite can tell whether such a
+    /// Whether this is `CREATE ... IF NOT EXISTS`, `DROP ... IF EXISTS` or `PRAGMA optimize`. Only SQLite can determine whether such a
     /// statement writes.
     pub fn is_conditional(&self) -> bool {
         self.info().optimizes()

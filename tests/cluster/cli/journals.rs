@@ -1,4 +1,4 @@
-//! How `upload`, `download` and `link` treat the journals beside a database. SQLite writes all of them, and is the reference.
+//! How `upload`, `download` and `link` treat the journals next to a database. SQLite writes all of them, and is the reference.
 
 use std::fs;
 use std::os::unix::fs::symlink;

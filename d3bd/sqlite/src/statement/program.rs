@@ -23,7 +23,7 @@ pub(super) fn all(
     Ok(true)
 }
 
-/// Whether a [conditional](Sql::is_conditional) statement has nothing to do. `PRAGMA optimize` can list its work. Any other then lacks
+/// Whether a [conditional](Sql::is_conditional) statement has nothing to do. `PRAGMA optimize` can list its work. Any other is then missing
 /// the [opcode](https://www.sqlite.org/opcode.html#Transaction) that takes SQLite's write lock, although `sqlite3_stmt_readonly` is
 /// false.
 ///
