@@ -23,8 +23,9 @@ pub(crate) fn execute(connection: &Connection, sql: &Sql, args: &[CallValue]) ->
             let advice = "open the other database on its own connection, or attach it to a copy made by VACUUM INTO";
             Err(Error::unsupported("ATTACH").with_hint(advice))
         }
-        // This only asks for an attempt.
-        info if info.optimizes() && connection.check_writable().is_err() => Ok(Rows::default()),
+        _ if let Some(form) = sql.read_only_form().filter(|_| connection.check_writable().is_err()) => {
+            connection.execute(&form, args)
+        }
         info if info.may_write() => write(connection, sql, args),
         // As in SQLite, this takes no write lock on a read-only connection.
         info if connection.options.is_readonly

@@ -944,7 +944,7 @@ impl Stream {
         let writes = statement.sql.info().may_write();
         self.state.transaction = self.state.suspended.take_if(|_| functions.is_some_and(|it| it.context.is_some()));
         if self.is_autocommit() {
-            let needs_lock = writes && !statement.sql.is_conditional();
+            let needs_lock = statement.sql.needs_lock();
             self.begin(if needs_lock { TransactionMode::Immediate } else { TransactionMode::Deferred }).await?;
         }
         let result = match self.run_round(statement, functions, shown).await {

@@ -110,6 +110,7 @@ impl Session {
         let takes_lock = statement.control() == Some(&TransactionControl::Begin(TransactionMode::Immediate));
         if (takes_lock || statement.may_write()) && self.settings.is_on(Flag::QueryOnly) {
             const SQLITE_READONLY: i32 = 8;
+            // This is the result of `Sql::read_only_form`.
             if statement.optimizes() {
                 let (columns, types) = (vec!["optimize".to_owned()], vec![String::new()]);
                 return Ok(Action::Reply(StatementResult { columns, types, ..StatementResult::default() }));

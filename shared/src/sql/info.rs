@@ -48,6 +48,17 @@ impl Sql {
                 && significant_tokens(self).take(4).any(|token| token.is("if"))
     }
 
+    /// Whether the statement needs the write lock, whatever the state of the database.
+    pub fn needs_lock(&self) -> bool {
+        self.info().may_write() && !self.is_conditional()
+    }
+
+    /// The statement that replaces this one where nothing may be written. Only `PRAGMA optimize` has one: it merely asks for an
+    /// attempt, so it does nothing where other writes fail.
+    pub fn read_only_form(&self) -> Option<Sql> {
+        self.info().optimizes().then(|| OptimizeMask::NOTHING.to_string().into())
+    }
+
     /// Whether this is one of d3b's own statements for temporary objects.
     pub fn temporary_command(&self) -> Option<TemporaryCommand> {
         match self.as_str() {

@@ -152,8 +152,7 @@ fn integer(value: &str) -> i32 {
 pub struct OptimizeMask(i32);
 
 impl OptimizeMask {
-    /// Does nothing. It replaces the mask of a client that cannot write, because the PRAGMA only asks for an attempt.
-    pub const NOTHING: OptimizeMask = OptimizeMask(0);
+    pub(super) const NOTHING: OptimizeMask = OptimizeMask(0);
     const DEFAULT: i32 = 0xfffe;
     const DEBUG: i32 = 1;
     const ANALYZE: i32 = 2;

@@ -95,8 +95,7 @@ impl Shell {
 
     /// Runs a statement in its own transaction, because only a transaction carries the connection's counters and flags.
     fn query_with_state(&mut self, sql: &Sql) -> Result<()> {
-        let needs_lock = sql.info().may_write() && !sql.info().optimizes();
-        self.begin(if needs_lock { TransactionMode::Immediate } else { TransactionMode::Deferred })?;
+        self.begin(if sql.needs_lock() { TransactionMode::Immediate } else { TransactionMode::Deferred })?;
         let result = self.query(sql);
         let result = result.and_then(|()| if self.transaction.is_some() { self.commit() } else { Ok(()) });
         self.abandon();

@@ -65,35 +65,40 @@ impl Queries {
     ) -> Result<Executed<S>, ApiError> {
         self.driver.check_quarantine()?;
         let mut listed = None;
-        let mut write = match self.classify(&db, &statement, read.deadline, &mut listed).await {
-            Ok(Kind::Read) => None,
-            Ok(Kind::Write) => Some(write()),
-            Err(rejection) => {
-                let write = write();
-                let kind = Box::pin(self.classify_again(&db, &statement, rejection, read, &write, &mut listed)).await?;
-                (kind == Kind::Write).then_some(write)
-            }
-        };
-        // Programs run this whenever they close a connection, so it must not need the log. As a read, it does nothing.
-        if let Some(options) = write.as_ref().filter(|_| statement.sql.info().optimizes())
-            && (options.author.is_err()
-                || db.is_catalogue()
-                || Box::pin(self.writes.are_no_ops(&db, vec![statement.sql.clone()], options.deadline)).await)
-        {
-            write = None;
-        }
-        match write {
-            None => {
-                let (sink, slot) = self.query(db, statement, read, sink, listed).await?;
-                Ok(Executed::Read { sink, slot })
-            }
-            Some(write) => {
+        let kind = self.classify(&db, &statement, read.deadline, &mut listed).await;
+        if !matches!(kind, Ok(Kind::Read)) {
+            let write = write();
+            if Box::pin(self.needs_log(&db, &statement, kind, read, &write, &mut listed)).await? {
                 drop(listed);
                 let batch =
                     Batch { statements: vec![statement], autocommit: true, named: write.named, ..Batch::default() };
-                Ok(Executed::Write(Box::pin(self.writes.write(batch.on(db), write)).await?))
+                return Ok(Executed::Write(Box::pin(self.writes.write(batch.on(db), write)).await?));
             }
         }
+        let (sink, slot) = self.query(db, statement, read, sink, listed).await?;
+        Ok(Executed::Read { sink, slot })
+    }
+
+    /// Decides about a statement that was classified as a write, or could not be classified.
+    async fn needs_log(
+        &self,
+        db: &DatabaseName,
+        statement: &Statement,
+        kind: Result<Kind, Rejection>,
+        read: ReadOptions,
+        write: &WriteOptions,
+        listed: &mut Option<Listed>,
+    ) -> Result<bool, ApiError> {
+        let kind = match kind {
+            Ok(kind) => kind,
+            Err(rejection) => Box::pin(self.classify_again(db, statement, rejection, read, write, listed)).await?,
+        };
+        if kind == Kind::Read || statement.sql.read_only_form().is_none() {
+            return Ok(kind == Kind::Write);
+        }
+        // Programs run `PRAGMA optimize` whenever they close a connection, and it rarely has work.
+        let may_write = write.author.is_ok() && !db.is_catalogue();
+        Ok(may_write && !Box::pin(self.writes.are_no_ops(db, vec![statement.sql.clone()], write.deadline)).await)
     }
 
     /// Retries classification after SQLite failed to prepare a statement, in case this replica was lagging and did not
@@ -167,7 +172,7 @@ impl Queries {
         self.driver.check_quarantine()?;
         let mut listed = None;
         match self.classify(&db, &statement, options.deadline, &mut listed).await {
-            Ok(Kind::Write) if !statement.sql.info().optimizes() => {
+            Ok(Kind::Write) if statement.sql.read_only_form().is_none() => {
                 Err(ApiError::new(Code::MethodNotAllowed, "cannot execute a write on a read-only route")
                     .with_hint(format!("send it with POST /v1/db/{}/query", db.in_path())))
             }

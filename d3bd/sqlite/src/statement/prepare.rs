@@ -3,7 +3,7 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use d3b::sql::pragma::{NO_OPERATION, OptimizeMask, Pragma};
+use d3b::sql::pragma::{NO_OPERATION, Pragma};
 use d3b::sql::{Sql, StatementInfo, Vacuum};
 use d3b::{Code, Reason, Rejection, TimeZone};
 use foldhash::HashMap;
@@ -334,8 +334,8 @@ pub fn prepare_single<'c>(
     if let Some(unmet) = unmet.map_err(|error| guard.failure(error))? {
         return Err(unmet.into());
     }
-    let skipped = (guard.read_only.get() && sql.info().optimizes()).then(|| OptimizeMask::NOTHING.to_string());
-    let substitute = skipped.or_else(|| pragma?.substitute()).map(Sql::from);
+    let read_only_form = sql.read_only_form().filter(|_| guard.read_only.get());
+    let substitute = read_only_form.or_else(|| pragma?.substitute().map(Sql::from));
     let sql = substitute.as_ref().unwrap_or(sql);
     if let StatementInfo::Vacuum(vacuum) = sql.info() {
         let (detail, hint) = if *vacuum == Vacuum::Unsupported {

@@ -586,8 +586,8 @@ impl Request {
         self.pace().await?;
         let StatementRequest { mut statement, functions, context, shown, extension, .. } = request;
         self.workspace.listed.set_text(&statement.sql);
-        if !request.may_write && statement.sql.info().optimizes() {
-            statement.sql = d3b::sql::pragma::OptimizeMask::NOTHING.to_string().into();
+        if let Some(form) = statement.sql.read_only_form().filter(|_| !request.may_write) {
+            statement.sql = form;
         }
         let mut intent = Intent {
             predicate: self.turn.predicate_of(&statement),
