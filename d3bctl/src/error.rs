@@ -102,7 +102,7 @@ impl CliError {
         Exit::Integrity.with_hint(format!("download is corrupt: {cause}"), "no file was written; try again")
     }
 
-    /// Returns the server's error response, also if the error has a location.
+    /// Like [`CliError::api_error`], to reword the response.
     pub fn api_error_mut(&mut self) -> Option<&mut ApiError> {
         match self {
             CliError::At { error, .. } => error.api_error_mut(),
@@ -121,9 +121,13 @@ impl CliError {
         Exit::NotFound.with_hint(format!("database {db} has no table or view {table}"), hint)
     }
 
-    /// Returns the server's error response, if this is one.
+    /// Returns the server's error response, if this is one, with or without a location.
     pub fn api_error(&self) -> Option<&ApiError> {
-        if let CliError::Client(ClientError::ApiError { error, .. }) = self { Some(error) } else { None }
+        match self {
+            CliError::At { error, .. } => error.api_error(),
+            CliError::Client(ClientError::ApiError { error, .. }) => Some(error),
+            _ => None,
+        }
     }
 
     /// Returns true if the server responded with `code`.

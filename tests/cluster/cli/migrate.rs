@@ -1,9 +1,10 @@
 //! `d3bctl migrate`: each migration runs exactly once, whichever tool created the directory.
 
-use d3b_tests::Cluster;
 use d3b_tests::sample::database_bytes;
+use d3b_tests::{Cluster, ClusterOptions};
 
 use crate::cli::shell::{CommandOutput, ctl, one_replica};
+use crate::security::access::AuthCluster;
 
 /// A database with a table `t` that logs the migrations that ran, and a migrations directory.
 struct Project(Cluster);
@@ -127,7 +128,7 @@ fn comments_never_truncate_a_file_silently() {
         "-- Up\nDELETE FROM t\n-- down\nWHERE 0;".to_owned(),
     ] {
         project.files(&[("1.sql", A), ("2.sql", &text)]);
-        project.fails("cannot tell whether this comment starts a down migration");
+        project.fails("this comment may or may not start a down migration");
     }
     project.assert_ran("");
     project.files(&[
@@ -467,6 +468,20 @@ fn baseline_compares_the_schema() {
     project.files(&[("1.sql", "CREATE TABLE d3b_migrations(x);")]);
     assert!(project.migrate(1, &["--baseline", "1.sql"]).errors.contains("cannot check the schema"));
     assert!(!ctl(&project.0, 0, &["list"], "").out.contains("baseline"));
+}
+
+#[test]
+fn baseline_needs_the_right_to_create_a_database_or_force() {
+    let auth = AuthCluster::with(ClusterOptions::replicas(1));
+    std::fs::write(auth.cluster.directory().join("token"), auth.account("writer", "writer", &["shop"])).unwrap();
+    let project = Project(auth.cluster);
+    project.files(&[("1.sql", "SELECT 1;")]);
+    let baseline = ["--token-file", "token", "--baseline", "1.sql"];
+    let refused = project.migrate(1, &baseline).errors;
+    assert!(refused.contains("scratch database") && refused.contains("--force"), "{refused}");
+    project.migrate(11, &["--token-file", "token", "--status"]);
+    project.migrate(0, &[&baseline[..], &["--force"]].concat());
+    project.migrate(0, &["--token-file", "token", "--status"]);
 }
 
 #[test]

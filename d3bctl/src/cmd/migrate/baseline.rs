@@ -13,7 +13,7 @@ use d3b::{Reason, Value, sql};
 use itertools::Itertools as _;
 
 use super::directory::{Migration, version};
-use super::history::{Plan, Record, State};
+use super::history::{Flaw, Plan, Record, State};
 use super::{Job, MigrationRun, affects_all};
 use crate::cli::Migrate;
 use crate::cmd::database::put_file;
@@ -38,7 +38,7 @@ UNION ALL SELECT format('unique constraint on %s(%s)', t.name,
   (SELECT group_concat(name, ', ') FROM temp.pragma_index_info(i.name, 'main'))), '', t.name
   FROM tables t, temp.pragma_index_list(t.name, 'main') i WHERE i.origin = 'u'";
 
-const FORCE: &str = "first apply the migrations that it lacks, from an older checkout if they were squashed; \
+const FORCE: &str = "first apply the migrations that are missing, from an older checkout if they were squashed; \
     --force records the baseline without checks";
 
 /// A part of a schema, such as a table or a column.
@@ -120,8 +120,8 @@ pub(super) fn check(job: &Job<'_>, db: &str, plan: &Plan, last: usize) -> Result
     let name = &job.migrations[last].name;
     let refuse = |cause| Err(Exit::Rejected.with_hint(format!("cannot record {name}: {cause}"), FORCE));
     // Only whoever names one database can say that it has been repaired.
-    if let Some(flaw) = plan.flaw.clone().filter(|_| plan.has_failure && db != job.arguments.db) {
-        return refuse(flaw);
+    if let Some(flaw @ Flaw::Failed { .. }) = plan.flaw.as_ref().filter(|_| db != job.arguments.db) {
+        return refuse(flaw.to_string());
     }
     if plan.has_history() {
         if let Some((record, other)) = job.reference.find_lag(plan, &job.migrations) {
@@ -144,12 +144,8 @@ pub(super) fn check(job: &Job<'_>, db: &str, plan: &Plan, last: usize) -> Result
     if !schemas.contains_key(&applied) {
         let built = match build_schema(job, &applied) {
             Err(error) if affects_all(&error) => return Err(error),
-            built => built.map_err(|mut error| {
-                (
-                    error.api_error_mut().and_then(|it| it.reason),
-                    format!("the migrations do not run on a scratch database: {error}"),
-                )
-            }),
+            built => built
+                .map_err(|error| (error.reason(), format!("the migrations do not run on a scratch database: {error}"))),
         };
         schemas.insert(applied.clone(), built);
     }

@@ -172,7 +172,7 @@ impl Scanner {
             }
             Marker::PlainUp if self.down.is_some() => {
                 let hint = "to run what follows, write \"-- migrate:up\"; to skip it, reword the comment";
-                self.doubt = Some((line, "cannot tell whether this comment ends the down migration", hint));
+                self.doubt = Some((line, "this comment may or may not end the down migration", hint));
             }
             Marker::PlainUp => self.has_up |= !self.has_sql,
             Marker::NoTransaction => self.found.avoids_transaction = true,
@@ -180,7 +180,7 @@ impl Scanner {
             Marker::PlainDown if self.in_statement && !self.has_up => {}
             Marker::PlainDown if self.in_statement || !self.has_up => {
                 let hint = "to skip the rest of the file, write \"-- migrate:down\"; to run it, reword the comment";
-                self.doubt = Some((line, "cannot tell whether this comment starts a down migration", hint));
+                self.doubt = Some((line, "this comment may or may not start a down migration", hint));
             }
             Marker::Down | Marker::PlainDown => {
                 self.down = Some(comment.start);

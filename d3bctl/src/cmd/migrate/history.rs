@@ -41,12 +41,21 @@ pub(super) struct Plan {
     pub next: i64,
     /// The version that golang-migrate has recorded, as a record with that name. It implies all lower ones.
     pub level: Option<Record>,
-    /// Why the history of another tool cannot be relied on.
-    pub flaw: Option<String>,
-    /// Whether that tool has recorded a failed migration.
-    pub has_failure: bool,
+    /// The most serious one, if there are several.
+    pub flaw: Option<Flaw>,
     /// The other tools whose history tables the database has.
     tools: Vec<&'static Tool>,
+}
+
+/// Why the history of another tool cannot be relied on. The more serious kind sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+pub(super) enum Flaw {
+    #[display("{table} says that migration {identity} failed")]
+    Failed { table: &'static str, identity: String },
+    #[display("version {identity} in {table} has no file")]
+    NoFile { table: &'static str, identity: String },
+    #[display("migration {identity} in {table} matches several files")]
+    Ambiguous { table: &'static str, identity: String },
 }
 
 /// A row of `d3b_migrations`.
@@ -67,7 +76,7 @@ impl Record {
 }
 
 /// How another tool identifies an applied migration.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 enum Key {
     /// A path, of which one part is the name.
     Name,
@@ -83,6 +92,7 @@ enum Key {
 }
 
 /// Another tool's history table.
+#[derive(PartialEq)]
 struct Tool {
     table: &'static str,
     /// The columns that distinguish it from other tables with the same name.
@@ -93,10 +103,22 @@ struct Tool {
     foreign_keys: Option<bool>,
 }
 
-const D1: &str = "d1_migrations";
+const WRANGLER: Tool = Tool {
+    table: "d1_migrations",
+    columns: &["name"],
+    queries: &[(Key::Name, "name, 0", "")],
+    foreign_keys: Some(true),
+};
+
+const GOLANG_MIGRATE: Tool = Tool {
+    table: "schema_migrations",
+    columns: &["dirty", "version"],
+    queries: &[(Key::LastVersion, "version, dirty", "")],
+    foreign_keys: Some(false),
+};
 
 const TOOLS: &[Tool] = &[
-    Tool { table: D1, columns: &["name"], queries: &[(Key::Name, "name, 0", "")], foreign_keys: Some(true) },
+    WRANGLER,
     Tool {
         table: "__diesel_schema_migrations",
         columns: &["version"],
@@ -147,13 +169,7 @@ const TOOLS: &[Tool] = &[
         ],
         foreign_keys: Some(false),
     },
-    // golang-migrate.
-    Tool {
-        table: "schema_migrations",
-        columns: &["dirty", "version"],
-        queries: &[(Key::LastVersion, "version, dirty", "")],
-        foreign_keys: Some(false),
-    },
+    GOLANG_MIGRATE,
     // dbmate. Only the first match for a table is used.
     Tool {
         table: "schema_migrations",
@@ -176,7 +192,7 @@ impl Plan {
                     );
                     for row in select(session, db, &query)? {
                         let flaw = plan.adopt(migrations, table, *key, &row).err();
-                        plan.flaw = plan.flaw.or(flaw);
+                        plan.flaw = plan.flaw.into_iter().chain(flaw).min();
                     }
                 }
             }
@@ -212,15 +228,14 @@ impl Plan {
         unpaired.retain(|record| record.replaced_by.is_none());
         pair(&mut unpaired, |record, _, same_text| same_text.then(|| State::Renamed(record.name.clone())));
         pair(&mut unpaired, |record, same_name, _| same_name.then(|| State::Changed(record.clone())));
-        Plan { states, missing: unpaired, records, next, level: None, flaw: None, has_failure: false, tools }
+        Plan { states, missing: unpaired, records, next, level: None, flaw: None, tools }
     }
 
-    /// Marks the migrations that one row of another tool's history stands for. The error is a [flaw](Plan::flaw).
-    fn adopt(&mut self, migrations: &[&Migration], table: &'static str, key: Key, row: &[Value]) -> Result<(), String> {
+    /// Marks the migrations that one row of another tool's history stands for.
+    fn adopt(&mut self, migrations: &[&Migration], table: &'static str, key: Key, row: &[Value]) -> Result<(), Flaw> {
         let [Value::Text(identity), Value::Integer(has_failed)] = row else { return Ok(()) };
         if *has_failed != 0 {
-            self.has_failure = true;
-            return Err(format!("{table} says that migration {identity} failed"));
+            return Err(Flaw::Failed { table, identity: identity.clone() });
         }
         let record = Record { name: identity.clone(), ..Record::default() };
         let mut found = key.find(identity, migrations);
@@ -229,7 +244,7 @@ impl Plan {
             (Key::LastVersion, _) => {
                 self.level = Some(record);
                 if Key::Version.find(identity, migrations).is_empty() {
-                    return Err(format!("version {identity} in {table} has no file"));
+                    return Err(Flaw::NoFile { table, identity: identity.clone() });
                 }
             }
             (_, []) => self.missing.push(record),
@@ -238,7 +253,7 @@ impl Plan {
             (Key::Drizzle, _) => {
                 found = Vec::from_iter(found.into_iter().find(|at| self.states[*at] == State::Pending));
             }
-            _ => return Err(format!("migration {identity} in {table} matches several files")),
+            _ => return Err(Flaw::Ambiguous { table, identity: identity.clone() }),
         }
         found.into_iter().for_each(|index| self.states[index] = State::Foreign(table));
         Ok(())
@@ -301,16 +316,12 @@ impl Plan {
                 pass --ignore-missing";
             return Err(Exit::Rejected.with_hint(format!("migration {name} was applied, but has no file"), hint));
         }
-        let is_d1 = self.tools.iter().any(|tool| tool.table == D1);
+        let is_d1 = self.tools.contains(&&WRANGLER);
         let has_pairs = migrations.iter().any(|migration| migration.layout == Layout::Paired);
         for index in self.indexes(|state| *state == State::Pending) {
             let Migration { name, layout, obstacle, doubt, .. } = migrations[index];
             // sqlx has the same layout, and does run such a file.
-            if *layout == Layout::Plain
-                && obstacle.is_none()
-                && has_pairs
-                && self.tools.iter().any(|tool| tool.columns.contains(&"dirty"))
-            {
+            if *layout == Layout::Plain && obstacle.is_none() && has_pairs && self.tools.contains(&&GOLANG_MIGRATE) {
                 let hint = "end its name with .up.sql, or move it out of the directory";
                 return Err(Exit::Rejected.with_hint(format!("golang-migrate would not run {name}"), hint));
             }
