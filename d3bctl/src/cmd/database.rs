@@ -11,10 +11,9 @@ use d3b::api::{
     DatabaseChange, DatabaseInfo, DatabaseList, DatabaseSettings, IntegrityWarning, Schema, SchemaObject,
     SettingsRequest,
 };
-use d3b::client::{Body, ClientError, Method, Request, Response};
+use d3b::client::{Body, ClientError, Method, Request, Response, shell_quoted};
 use d3b::marker::Marker;
-use rustix::fs::{FlockOperation, fcntl_lock};
-use rustix::io::Errno;
+use rustix::fs::FlockOperation;
 
 use super::{ask, can_ask, confirm};
 use crate::cli::{self, Download, Format, Upload};
@@ -22,7 +21,8 @@ use crate::error::{CliError, Exit, Result, at};
 use crate::output::{Column, Listing, Output, cell, columns, escaped, fields, json, progress, text};
 use crate::session::Session;
 use crate::transfer::{
-    Expected, InputFile, OutputFile, default_target, find_user, is_standard_stream, journals, resolve, with_suffix,
+    Expected, InputFile, OutputFile, default_target, find_user, is_standard_stream, journals, resolve, try_lock,
+    with_suffix,
 };
 
 /// The magic bytes at the start of every SQLite 3 database.
@@ -79,9 +79,8 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
 /// Fails unless the file holds all committed changes and no others. If it changes later, it no longer matches its digest.
 fn check_complete(path: &Path, source: &InputFile) -> Result<()> {
     let path = &resolve(if is_standard_stream(path) { Path::new("/dev/stdin") } else { path })?;
-    // A writer may have spilled changes without a journal on disk. This lock conflicts with its own, and ends with the handle.
-    let is_locked =
-        |file| matches!(fcntl_lock(file, FlockOperation::NonBlockingLockShared), Err(Errno::AGAIN | Errno::ACCESS));
+    // A writer may have spilled changes without a journal on disk.
+    let is_locked = |file| matches!(try_lock(&file, FlockOperation::NonBlockingLockShared), Ok(false));
     let cause = if path.is_file() && File::open(path).is_ok_and(is_locked) {
         format!("another program is writing to {}", path.display())
     } else if let Some(journal) = journals::pending(path, Some(&source.file))?.first() {
@@ -89,7 +88,8 @@ fn check_complete(path: &Path, source: &InputFile) -> Result<()> {
     } else {
         return Ok(());
     };
-    let hint = format!("make a complete copy with sqlite3 '{}' '.backup COPY', and upload that", path.display());
+    let quoted = shell_quoted(&path.to_string_lossy());
+    let hint = format!("make a complete copy with sqlite3 {quoted} '.backup COPY', and upload that");
     Err(Exit::Rejected.with_hint(cause, &hint))
 }
 

@@ -15,8 +15,7 @@ use d3b::fs::{if_exists, parent_directory, sync_directory};
 use d3b::links::{self, Records};
 use d3b::marker::{Header, Marker, MarkerError};
 use d3b::{Code, DatabaseName, Value, first_fingerprint, time};
-use rustix::fs::{FlockOperation, fcntl_lock};
-use rustix::io::Errno;
+use rustix::fs::FlockOperation;
 
 use super::database::{EXPORT_WAIT, HEADER, download_into};
 use crate::cli::{Globals, Link, Unlink};
@@ -26,7 +25,9 @@ use crate::output::{Output, progress};
 use crate::session::{Session, print_error};
 use crate::sql::results::select;
 use crate::transfer::journals::{self, JOURNAL, WAL, WAL_INDEX};
-use crate::transfer::{Expected, InputFile, OutputFile, digest_rest, find_user, identity, resolve, with_suffix};
+use crate::transfer::{
+    Expected, InputFile, OutputFile, digest_rest, find_user, identity, resolve, try_lock, with_suffix,
+};
 
 /// Appended to the name of the file that a marker replaces.
 const KEPT_SUFFIX: &str = ".before-d3b";
@@ -197,11 +198,7 @@ impl Original<'_> {
     fn lock(path: &Path) -> Result<Option<Original<'_>>> {
         let opened = if_exists(File::options().read(true).write(true).open(path));
         let Some(file) = opened.map_err(at(path))? else { return Ok(None) };
-        let is_locked = match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => false,
-            Err(Errno::AGAIN | Errno::ACCESS) => true,
-            Err(error) => return Err(at(path)(error.into())),
-        };
+        let is_locked = !try_lock(&file, FlockOperation::NonBlockingLockExclusive).map_err(at(path))?;
         let metadata = file.metadata().map_err(at(path))?;
         // An idle connection holds a lock only in WAL mode.
         if let Some(user) = find_user(&metadata).or_else(|| is_locked.then(|| "another program".to_owned())) {

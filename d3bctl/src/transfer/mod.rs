@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use d3b::client::{Body, Response};
 use d3b::fs::parent_directory;
 use d3b::{Digest, Hasher};
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::io::Errno;
 use tempfile::TempPath;
 
 use crate::error::{CliError, Exit, Result, at};
@@ -41,7 +43,7 @@ pub fn resolve(path: &Path) -> Result<PathBuf> {
         }
         target = parent_directory(&target).join(target.read_link().map_err(at(&target))?);
     }
-    Err(at(path)(rustix::io::Errno::LOOP.into()))
+    Err(at(path)(Errno::LOOP.into()))
 }
 
 /// Returns the device and inode, which identify a file under all of its names.
@@ -58,6 +60,20 @@ pub fn find_user(file: &Metadata) -> Option<String> {
         let name = fs::read_to_string(process.path().join("comm")).ok()?;
         Some(format!("process {pid} ({})", name.trim().escape_debug()))
     })
+}
+
+/// Takes a POSIX lock on the whole file, which conflicts with SQLite's. Returns false if another process is in the way. Closing any
+/// descriptor of the file releases the lock.
+///
+/// # Errors
+///
+/// Fails if the file system has no such locks.
+pub fn try_lock(file: &File, operation: FlockOperation) -> io::Result<bool> {
+    match fcntl_lock(file, operation) {
+        Ok(()) => Ok(true),
+        Err(Errno::AGAIN | Errno::ACCESS) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Returns true if the path is `-`, meaning standard input or output.

@@ -75,6 +75,22 @@ fn journals_count_only_if_sqlite_would_apply_them() {
     }
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn upload_finds_the_wal_of_a_redirected_file() {
+    let cluster = one_replica();
+    let path = cluster.directory().join("it's.db");
+    crash(&path, "PRAGMA journal_mode=WAL; UPDATE t SET x = 2");
+    let upload =
+        || cluster.d3bctl().args(["upload", "shop", "-"]).stdin(fs::File::open(&path).unwrap()).output().unwrap();
+    let errors = String::from_utf8(upload().stderr).unwrap();
+    assert!(errors.contains("it's.db-wal") && errors.contains(r"it'\''s.db' '.backup COPY'"), "{errors}");
+    // Closing the last connection applies the WAL.
+    assert_eq!(sum(&path), 2);
+    assert!(upload().status.success());
+    assert_eq!(cluster.replica(1).value("shop", "SELECT x FROM t"), 2);
+}
+
 #[test]
 fn download_follows_a_dangling_link() {
     let cluster = one_replica();
