@@ -168,6 +168,18 @@ fn counters_of_tables_with_capitals_are_kept() {
     }
 }
 
+/// tursodb 0.6.0 writes 2.0 as `2`. The guide warns of this.
+#[test]
+fn whole_reals_from_turso_depend_on_their_column() {
+    let cluster = one_replica();
+    reset(&cluster, "VACUUM");
+    ctl(&cluster, 0, COMMANDS[0], &fixture("written/whole-real.turso"));
+    assert_eq!(
+        cluster.replica(1).value("shop", "SELECT typeof(untyped) || ' ' || typeof(typed) FROM t"),
+        "integer real"
+    );
+}
+
 /// The shell would otherwise split it into several scripts.
 #[test]
 fn long_export_is_loaded_whole() {

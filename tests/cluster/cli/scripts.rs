@@ -252,6 +252,14 @@ fn shell_can_be_driven_through_pipes() {
     writeln!(input, "BEGIN; INSERT INTO t VALUES(2); SELECT sum(x) FROM t;").unwrap();
     assert!(output.next().unwrap().unwrap().contains("42"));
     writeln!(input, "COMMIT;").unwrap();
+
+    // This may be a D1 export, which waits for its end. The shell sends what precedes it when the input pauses.
+    let count = |x| cluster.replica(1).value("shop", &format!("SELECT count(*) FROM t WHERE x = {x}"));
+    writeln!(input, "INSERT INTO t VALUES(3); PRAGMA defer_foreign_keys = ON; INSERT INTO t VALUES(4);").unwrap();
+    wait_until("the row before the export is inserted", || count(3) == 1);
+    assert_eq!(count(4), 0);
+    writeln!(input, "SELECT sum(x) FROM t;").unwrap();
+    assert!(output.next().unwrap().unwrap().contains("49"));
     drop(input);
     assert!(shell.wait().unwrap().success());
 }

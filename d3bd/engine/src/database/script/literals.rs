@@ -42,7 +42,9 @@ pub(super) fn statement(sql: Sql) -> Result<Statement, Rejection> {
 
 /// The dumps of tursodb 0.6.0 and sqlite3 3.53.4 have the bare word `Inf` for infinity. In a list of values it cannot be a column.
 fn spell_infinity(sql: Sql) -> Sql {
-    if *sql.info() != StatementInfo::Insert || !(sql.contains("inf") || sql.contains("Inf")) {
+    const SPELLINGS: [&str; 2] = ["inf", "Inf"];
+    // Searching is much faster than tokenizing.
+    if *sql.info() != StatementInfo::Insert || !SPELLINGS.iter().any(|word| sql.contains(word)) {
         return sql;
     }
     let mut in_values = false;
@@ -50,7 +52,7 @@ fn spell_infinity(sql: Sql) -> Sql {
     let spelled = sql::tokens(&sql).map(|token| {
         in_values |= token.is("VALUES");
         has_columns |= token.is_any(&["WITH", "SELECT", "IN", "ON", "RETURNING"]);
-        if in_values && !has_columns && token.is("inf") { "9e999" } else { token.text }
+        if in_values && !has_columns && SPELLINGS.contains(&token.text) { "9e999" } else { token.text }
     });
     spelled.collect::<String>().into()
 }
