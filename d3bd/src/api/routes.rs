@@ -31,6 +31,8 @@ pub(crate) static API: LazyLock<Api> = LazyLock::new(|| {
 /// Warp tries routes in order, so the most frequent ones come first.
 fn declare(root: &mut Router) {
     root.nest(path!("v1" / "db" / { db: DatabaseName }), |api| {
+        query::first_route(api);
+        libsql::first_route(api);
         query::routes(api);
         libsql::routes(api);
         transactions::routes(api);

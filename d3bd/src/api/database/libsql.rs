@@ -7,8 +7,12 @@ use crate::hrana::{cursor, legacy, pipeline, version};
 
 const PROTOBUF: &str = "application/x-protobuf";
 
-pub(crate) fn routes(api: &mut DatabaseRouter) {
+/// Declares the route that carries every statement of a linked program.
+pub(crate) fn first_route(api: &mut DatabaseRouter) {
     json(api.post(path!("v3" / "pipeline"), READ, pipeline, "Execute a Hrana 3 pipeline"));
+}
+
+pub(crate) fn routes(api: &mut DatabaseRouter) {
     json(api.post(path!("v2" / "pipeline"), READ, pipeline, "Execute a Hrana 2 pipeline"));
     protobuf(api.post(path!("v3-protobuf" / "pipeline"), READ, pipeline, "Execute a pipeline"));
     protobuf(api.post(path!("v3-protobuf" / "cursor"), READ, cursor::post, "Stream a batch's rows"));

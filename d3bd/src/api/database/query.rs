@@ -18,7 +18,8 @@ use crate::server::body::{check_length, utf8};
 use crate::server::error::bad_request;
 use crate::{Result, encode};
 
-pub(crate) fn routes(api: &mut DatabaseRouter) {
+/// Declares the most frequent route of this module.
+pub(crate) fn first_route(api: &mut DatabaseRouter) {
     // Readers may use POST too. A statement that turns out to write is rejected when its write options are built.
     api.post(path!("query"), READ, post, "Execute a statement")
         .continues_transactions()
@@ -28,6 +29,9 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
         .returns::<QueryResult>()
         .returns_as::<String>("text/csv")
         .returns_as::<String>(NDJSON);
+}
+
+pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.get(path!("query"), READ, get, "Execute a read-only statement")
         .read_options()
         .format()
