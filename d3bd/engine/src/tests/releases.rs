@@ -169,6 +169,11 @@ fn order_by_does_not_decide_what_is_a_duplicate() {
          UPDATE t SET x = 3 WHERE x = 1
          SELECT count(*) FROM tags => 5
          SELECT count(*) OVER w FROM t WINDOW w AS (PARTITION BY x * (SELECT count(*) - 2 FROM ({both}))) => 2 2
+         WITH RECURSIVE r(n) AS (SELECT count(*) OVER w FROM t WINDOW w AS (PARTITION BY x * (SELECT count(*) - 2 FROM ({both}))) \
+           UNION SELECT n FROM r) SELECT * FROM r => 2
+         SELECT DISTINCT tag FROM t JOIN tags ON tag IN ({both}) ORDER BY 1 => US us
+         CREATE VIEW tagged AS SELECT DISTINCT tag FROM t LEFT JOIN tags ON tag IN ({both})
+         SELECT * FROM tagged ORDER BY 1 => US us
          DELETE FROM t
          SELECT count(*) FROM tags => 0"
     );
