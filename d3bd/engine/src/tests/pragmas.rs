@@ -96,7 +96,7 @@ fn optimize_follows_its_mask() {
            PRAGMA optimize(-1) => ANALYZE "main"."plain"
            CREATE INDEX by_both ON t(b, a) && PRAGMA optimize = 0x10002 && DROP INDEX by_both
            SELECT stat FROM sqlite_stat1 ORDER BY 1 => 1 5000 1 5000 5000
-           SELECT count(*) > 0 FROM sqlite_stat4 => 1
+           SELECT count(*) FROM sqlite_stat4 => 0
            SELECT count(*) FROM pragma_optimize(-1) => 0"#,
     );
     uses(&mut lab, "by_a");
