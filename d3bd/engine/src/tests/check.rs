@@ -88,8 +88,11 @@ fn rejects_values_of_another_type_only_where_lookups_miss_them() {
         check_rejected(&retyped(schema), "indexed column t.k");
     }
     let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, retyped("CREATE TABLE t(k TEXT, v UNIQUE)")).unwrap();
-    check_upload(file.path(), &soon()).unwrap();
+    let schema = "PRAGMA ignore_check_constraints=ON; CREATE TABLE t(k TEXT, v TEXT, CHECK(v + 0 < 2))";
+    fs::write(&file, retyped(schema)).unwrap();
+    let scratch = tempfile::NamedTempFile::new().unwrap();
+    let notices = crate::check_upload(file.path(), scratch.path(), &soon()).unwrap().notices.join("\n");
+    assert!(["column t.k has", "column t.v has", "CHECK"].iter().all(|it| notices.contains(it)), "{notices}");
 }
 
 #[test]

@@ -135,14 +135,16 @@ pub(crate) fn describe(cause: Cause, finding: &str) -> IntegrityWarning {
                  content table was dropped or altered"
             )
         }
-        (Cause::Contents, Finding::Type(_)) => {
-            "joins and new indexes can miss these rows; if the column's type was changed, UPDATE t SET c = c converts them".to_owned()
-        }
+        (Cause::Contents, Finding::Type(_)) => CONVERT.to_owned(),
         (Cause::Unknown, _) => "recreate the table that this names".to_owned(),
         (Cause::Contents | Cause::Unchecked, _) => "the database is still served; correct the affected rows".to_owned(),
     };
     IntegrityWarning { problem: shorten(finding), hint }
 }
+
+/// The hint for values that do not have the type of their column.
+pub(crate) const CONVERT: &str =
+    "joins and new indexes can miss these rows; if the column's type was changed, UPDATE t SET c = c converts them";
 
 /// Truncates a finding to one line. SQLite may list a hundred errors in one message.
 pub(crate) fn shorten(finding: &str) -> String {

@@ -79,7 +79,8 @@ pub fn check_upload(path: &Path, scratch: &Path, token: &CancelToken) -> Result<
     database::create_tables(&copy, DatabaseId::catalogue(), Slot::ZERO, Fingerprint::default())?;
     // This reads every record, and can find corruption that the integrity check does not.
     let size = database::size::measure(&copy)?.total().unsigned_abs();
-    let find = |copy: &Metered<'_>| notices::find(copy, findings.contents, || !token.is_cancelled());
+    let find =
+        |copy: &Metered<'_>| notices::find(copy, findings.contents, &findings.mistyped, || !token.is_cancelled());
     notices.extend(metered::run(&mut copy, token.probe(), find)?);
     Ok(CheckedUpload { notices: notices::limit(notices), size })
 }
@@ -100,6 +101,8 @@ struct Findings {
     differing_indexes: BTreeSet<String>,
     /// The first finding with [`Cause::Contents`].
     contents: Option<String>,
+    /// Each `table.column` that has values of another type.
+    mistyped: BTreeSet<String>,
     notices: Vec<String>,
 }
 
@@ -475,20 +478,22 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
             // here.
             let mut ignored: Vec<String> = indexes::computed(connection)?.into_iter().map(|index| index.name).collect();
             ignored.extend(missing::unordered_indexes(connection)?.into_iter().map(|index| index.name));
-            let mut mistyped = BTreeSet::new();
-            let is_expected = |finding: &str| {
-                if let Finding::Type(column) = Finding::of(finding) {
-                    mistyped.insert(column.to_owned());
+            let is_expected = |finding: &str| match Finding::of(finding) {
+                Finding::Type(column) => {
+                    findings.mistyped.insert(column.to_owned());
+                    true
                 }
-                let Finding::Index(name) = Finding::of(finding) else { return false };
-                let index = ignored.iter().find(|index| *index == name);
-                findings.differing_indexes.extend(index.cloned());
-                index.is_some()
+                Finding::Index(name) => {
+                    let index = ignored.iter().find(|index| *index == name);
+                    findings.differing_indexes.extend(index.cloned());
+                    index.is_some()
+                }
+                _ => false,
             };
             let check = format!("PRAGMA integrity_check({FINDINGS_MAX})");
             let found = metered::run(connection, token.probe(), |it| integrity::find(it, &check, is_expected))?;
-            if matches!(found, Some((Cause::Contents, _))) {
-                check_keys(connection, &mistyped)?;
+            if matches!(found, None | Some((Cause::Contents, _))) {
+                check_keys(connection, &findings.mistyped)?;
             }
             found
         }
@@ -510,7 +515,7 @@ fn check_content(connection: &mut Connection, kind: FileKind<'_>) -> Result<Find
         Some((Cause::Index, message)) => not_a_database(format!(
             "an index is corrupt, or its application redefines a built-in collation such as NOCASE: {message}"
         ))
-        .with_hint("run REINDEX in sqlite3 to rebuild the indexes, then upload the file again"),
+        .with_hint("run REINDEX in a current sqlite3 to rebuild the indexes, then upload the file again"),
         Some((Cause::KeyOrder, message)) => not_a_database(format!(
             "a table is corrupt, or its application sorts keys differently, as Turso may or one that redefines a \
              built-in collation such as NOCASE: {message}"

@@ -1,5 +1,7 @@
 //! Notices for the client that uploads a file: what will not work in d3b as it did in the file's application.
 
+use std::collections::BTreeSet;
+
 use d3b::Reason;
 use d3b::sql::message::Finding;
 use d3b::sql::{TokenKind, quoted_name, significant_tokens, tokens};
@@ -31,7 +33,7 @@ fn converts_times(sql: &str) -> bool {
 }
 
 /// Inspects a writable copy of an upload, and registers stubs on its connection. `contents` is a finding of the integrity
-/// check about the rows. Stops early when `should_continue` returns false.
+/// check about the rows, other than the `mistyped` columns. Stops early when `should_continue` returns false.
 ///
 /// # Errors
 ///
@@ -39,6 +41,7 @@ fn converts_times(sql: &str) -> bool {
 pub(super) fn find(
     copy: &Metered<'_>,
     mut contents: Option<String>,
+    mistyped: &BTreeSet<String>,
     should_continue: impl Fn() -> bool,
 ) -> rusqlite::Result<Vec<String>> {
     let sql = "/*d3b*/SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL AND name NOT GLOB 'sqlite_*'";
@@ -63,8 +66,13 @@ pub(super) fn find(
     // A read-only connection skips CHECK constraints. A stub's result says nothing about them.
     let has_checks = objects.iter().any(|(_, _, sql)| tokens(sql).any(|token| token.is("CHECK")));
     if contents.is_none() && has_checks && missing.is_empty() {
-        contents = integrity::find(copy, "PRAGMA quick_check(1)", |_| false)?.map(|(_, finding)| finding);
+        let check = format!("PRAGMA quick_check({})", super::FINDINGS_MAX);
+        let is_known = |finding: &str| matches!(Finding::of(finding), Finding::Type(_));
+        contents = integrity::find(copy, &check, is_known)?.map(|(_, finding)| finding);
     }
+    notices.extend(
+        mistyped.iter().map(|column| format!("column {column} has values of another type; {}", integrity::CONVERT)),
+    );
     notices.extend(missing.iter().map(|what| format!("{what} is not available, so statements that need it fail")));
     notices.extend(contents.map(|finding| {
         let warning = integrity::describe(Cause::Contents, &finding);
