@@ -163,8 +163,9 @@ fn counters_of_tables_with_capitals_are_kept() {
     assert!(dump.contains("CREATE TABLE users"));
     for command in COMMANDS {
         reset(&cluster, "VACUUM");
-        ctl(&cluster, 0, command, &dump.replace("CREATE TABLE users", "CREATE TABLE Users"));
-        assert_eq!(cluster.replica(1).value("shop", "SELECT seq FROM sqlite_sequence WHERE name = 'Users'"), 9);
+        let dump = dump.replace("CREATE TABLE users", "CREATE TABLE Users");
+        ctl(&cluster, 0, command, &format!("{dump}INSERT INTO Users(name) VALUES('new');"));
+        assert_eq!(cluster.replica(1).value("shop", "SELECT id FROM Users WHERE name = 'new'"), 10);
     }
 }
 

@@ -91,6 +91,7 @@ pub(crate) fn run(
         ));
     }
     run.virtual_tables.create(database)?;
+    run.match_sequences(database)?;
     let summary = StatementResult {
         rows_affected: run.rows_affected,
         usage: run.usage,
@@ -98,9 +99,6 @@ pub(crate) fn run(
         ..StatementResult::default()
     };
     run.results.push(summary);
-    if run.has_loaded_sequences {
-        reserved::match_sequences(database)?;
-    }
     Ok(run.results)
 }
 
@@ -152,7 +150,10 @@ impl ScriptRun {
                 self.savepoint(database, Begin, TRANSACTION)?;
                 self.perform(database, Action::Execute, sql)
             }
-            Action::Commit => self.savepoint(database, Release, TRANSACTION),
+            Action::Commit => {
+                self.match_sequences(database)?;
+                self.savepoint(database, Release, TRANSACTION)
+            }
             Action::Rollback => {
                 self.savepoint(database, Rollback, TRANSACTION)?;
                 self.savepoint(database, Release, TRANSACTION)
@@ -174,6 +175,16 @@ impl ScriptRun {
                 _ => self.execute(database, sql),
             },
         }
+    }
+
+    /// Runs at the end of a dump, before later statements insert rows.
+    fn match_sequences(&mut self, database: &mut Database) -> Result<(), OperationError> {
+        if std::mem::take(&mut self.has_loaded_sequences) {
+            let counters = database.counters();
+            reserved::match_sequences(database)?;
+            database.set_counters(counters);
+        }
+        Ok(())
     }
 
     fn set(&mut self, database: &mut Database, flag: Flag, on: bool, sql: Sql) -> Result<(), OperationError> {
