@@ -51,7 +51,6 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
         return Err(Exit::Rejected.with_hint(cause, "to get the data, run d3bctl download or d3bctl unlink"));
     }
     let source = InputFile::open(file)?;
-    check_complete(file, &source)?;
     let magic = source.prefix(HEADER.len()).map_err(at(file))?;
     if !magic.is_empty() && magic != HEADER {
         let cause = format!("{} is not an SQLite 3 database", file.display());
@@ -69,6 +68,7 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
         }
     }
     let (digest, wait) = prepare_upload(&source, file, session)?;
+    check_complete(file, &source)?;
     let request = put_file(db, source.into_body(), *replace).header("repr-digest", digest);
     let request = session.change(request.optional("owner", owner.as_ref()), db);
     let curl = ["-T", &file.to_string_lossy()];
@@ -76,12 +76,11 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
     report(sent.map_err(suggest_replace)?, "replaced", output)
 }
 
-/// Fails unless the file holds all committed changes and no others. If it changes later, it no longer matches its digest.
+/// Fails unless the file holds all committed changes and no others. Call this after computing the digest, which then
+/// reveals any later change.
 fn check_complete(path: &Path, source: &InputFile) -> Result<()> {
     let path = &resolve(if is_standard_stream(path) { Path::new("/dev/stdin") } else { path })?;
-    // A writer may have spilled changes without a journal on disk.
-    let is_locked = |file| matches!(try_lock(&file, FlockOperation::NonBlockingLockShared), Ok(false));
-    let cause = if path.is_file() && File::open(path).is_ok_and(is_locked) {
+    let cause = if has_writer(path) {
         format!("another program is writing to {}", path.display())
     } else if let Some(journal) = journals::pending(path, Some(&source.file))?.first() {
         format!("{} is incomplete without {}", path.display(), journal.display())
@@ -91,6 +90,12 @@ fn check_complete(path: &Path, source: &InputFile) -> Result<()> {
     let quoted = shell_quoted(&path.to_string_lossy());
     let hint = format!("make a complete copy with sqlite3 {quoted} '.backup COPY', and upload that");
     Err(Exit::Rejected.with_hint(cause, &hint))
+}
+
+/// Whether a write transaction is open, other than in WAL mode. Its journal may not be valid yet, or may be in memory.
+fn has_writer(path: &Path) -> bool {
+    let is_locked = |file| matches!(try_lock(&file, FlockOperation::NonBlockingLockShared), Ok(false));
+    path.is_file() && File::open(path).is_ok_and(is_locked)
 }
 
 pub(super) fn create(db: &str, session: &Session, output: &mut Output) -> Result<()> {
@@ -181,11 +186,14 @@ fn check_replaceable(path: &Path) -> Result<()> {
         return Err(Exit::Rejected.with_hint(cause, hint));
     }
     let wal = with_suffix(&resolve(path)?, journals::WAL);
-    if let Some(user) = wal.metadata().ok().and_then(|wal| find_user(&wal)) {
-        let cause = format!("{user} has {} open, and SQLite would apply its next write to the new file", wal.display());
-        return Err(Exit::Rejected.with_hint(cause, "stop that program, or download to a different file"));
-    }
-    Ok(())
+    let cause = if let Some(user) = wal.metadata().ok().and_then(|wal| find_user(&wal)) {
+        format!("{user} has {} open, and SQLite would apply its next write to the new file", wal.display())
+    } else if !is_standard_stream(path) && has_writer(path) {
+        format!("another program is writing to {}, and SQLite would apply its journal to the new file", path.display())
+    } else {
+        return Ok(());
+    };
+    Err(Exit::Rejected.with_hint(cause, "stop that program, or download to a different file"))
 }
 
 /// Downloads a database. `confirm` runs after the transfer, and prevents the target from being replaced if it fails.

@@ -118,6 +118,19 @@ fn download_refuses_a_database_whose_empty_wal_is_in_use() {
     assert!(ctl(&cluster, 1, &["download", "shop", "db"], "").errors.contains("db-wal open"));
 }
 
+/// SQLite marks a journal as valid only just before it first writes to the database.
+#[test]
+fn download_refuses_a_database_whose_journal_is_not_valid_yet() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(x)");
+    make_database(&cluster.directory().join("db"), "CREATE TABLE t(x)");
+    let program = Connection::open(cluster.directory().join("db")).unwrap();
+    program.execute_batch("BEGIN; INSERT INTO t VALUES(1)").unwrap();
+    assert!(ctl(&cluster, 1, &["download", "shop", "db"], "").errors.contains("another program is writing to db"));
+    program.execute_batch("COMMIT").unwrap();
+    ctl(&cluster, 0, &["download", "shop", "db"], "");
+}
+
 #[test]
 fn upload_refuses_changes_that_have_no_journal_on_disk() {
     let cluster = one_replica();
