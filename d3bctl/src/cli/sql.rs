@@ -54,7 +54,7 @@ pub struct Migrate {
     /// Record the baseline without checking the database
     #[arg(long, requires = "baseline")]
     pub force: bool,
-    /// Start each file with foreign keys on or off; by default, as the tool for which it was written does
+    /// Run each file as a tool with foreign keys on or off would; by default, as the tool for which it was written does
     #[arg(long, value_name = "SETTING", value_parser = PossibleValuesParser::new(["on", "off"]).map(|it| it == "on"))]
     pub foreign_keys: Option<bool>,
     /// Continue even if an applied migration has no file

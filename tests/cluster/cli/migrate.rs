@@ -88,6 +88,7 @@ fn renamed_and_edited_files_do_not_run_again() {
     project.files(&[("0.sql", B), ("1.sql", &edited), ("2.sql", C), ("3.sql", B)]);
     assert!(project.migrate(1, &["--status"]).out.contains("1.sql,changed"));
     project.fails("1.sql has changed");
+    project.migrate(11, &["--baseline", "1.sql", "--status"]);
     project.migrate(0, &["--baseline", "1.sql"]);
     project.assert_ran("abc");
     // A second file with the same contents is a new migration.
@@ -252,6 +253,8 @@ fn rejects_ambiguous_directories() {
         (&[("1.sql", A), ("2_fill.py", "")], "2_fill.py is not an SQL file"),
         (&[("1.sql", A), ("2.sql", "-- +goose Up\n-- +goose ENVSUB ON\n")], "2.sql line 2: environment variables"),
         (&[("V1__a.sql", A), ("V2__b.sql", "SELECT '${b}'")], "V2__b.sql line 1: Flyway's placeholders"),
+        (&[("V1__a.sql", A), ("V2__b.sql", "CREATE TABLE ${b}_u(x)")], "V2__b.sql line 1: Flyway's placeholders"),
+        (&[("V1__a.sql", A), ("V1__a.sql.conf", "shouldExecute=false")], "V1__a.sql.conf is not an SQL file"),
         (&[("V1__a.sql", A), ("hooks/afterMigrate.sql", B)], "afterMigrate.sql is a Flyway callback"),
         (&[("V1__a.sql", A), ("2024_cleanup.sql", B)], "would not run m/2024_cleanup.sql"),
         (&[("1_a/migration.sql", A), ("2.sql", B), ("migration_lock.toml", "")], "would not run m/2.sql"),
@@ -328,12 +331,24 @@ fn flyway_baselines_and_repeatable_files() {
         project.migrate(0, &[]);
     }
     project.assert_ran("caba");
+
+    // `flyway baseline` marks a database that is not new, even if no file has that version.
+    project.reset(
+        "CREATE TABLE flyway_schema_history(installed_rank, version, description, type, script, checksum, success);
+         INSERT INTO flyway_schema_history VALUES(1, '5', '', 'BASELINE', '', NULL, 1);",
+    );
+    project.files(&[("B5__all.sql", A), ("V6__b.sql", B)]);
+    project.migrate(0, &[]);
+    project.migrate(0, &[]);
+    project.assert_ran("b");
 }
 
 /// `tests/compat/migrations/run` compares these results with those of the tools.
 #[test]
 fn foreign_keys_are_set_as_by_the_tool_of_the_file() {
     let project = Project::new();
+    const ON: &str = "PRAGMA foreign_keys=ON;";
+    const OFF: &str = "PRAGMA foreign_keys=OFF;";
     let delete = "DELETE FROM parent WHERE id = 1;";
     let goose = format!("-- +goose Up\n{delete}");
     let golang_migrate = "CREATE TABLE schema_migrations(version, dirty);";
@@ -346,7 +361,10 @@ fn foreign_keys_are_set_as_by_the_tool_of_the_file() {
         (("1_a.up.sql", delete), golang_migrate, &[], 2),
         (("1_a.up.sql", delete), sqlx, &[], 1),
         (("1_a.up.sql", delete), "", &["--foreign-keys", "on"], 1),
-        // The setting makes no difference to these.
+        // The PRAGMA has no effect in a transaction, so the second one is not redundant.
+        (("1.sql", &format!("BEGIN; {OFF} COMMIT; {OFF} {delete}")), "", &[], 2),
+        (("1.sql", &format!("{OFF} BEGIN; {ON} COMMIT; {ON} {delete}")), "", &[], 1),
+        // These leave no orphans with foreign keys off.
         (("1_a.up.sql", "INSERT OR REPLACE INTO parent VALUES(1, 'Ann')"), "", &[], 2),
         (("1_a.up.sql", "DELETE FROM child WHERE parent = 1; DELETE FROM parent WHERE id = 1"), "", &[], 1),
     ] {
@@ -384,9 +402,15 @@ fn rebuilds_keep_referencing_rows() {
         format!("CREATE TABLE copy AS SELECT * FROM child; {REBUILD} INSERT INTO child SELECT * FROM copy;");
     for name in ["1.sql", "1_a.up.sql", "1_a/up.sql"] {
         project.reset(FAMILY);
-        for text in [&restoring, &format!("PRAGMA foreign_keys=OFF; {restoring}")] {
+        for text in [
+            &restoring.replace("INSERT INTO child", "CREATE TABLE IF NOT EXISTS child(x); INSERT INTO child"),
+            "DROP TABLE parent; CREATE TABLE parent(id INTEGER PRIMARY KEY); INSERT INTO parent VALUES(1), (2);
+             INSERT INTO child VALUES(1), (2);",
+            &restoring,
+            &format!("PRAGMA foreign_keys=OFF; {restoring}"),
+        ] {
             project.files(&[(name, text)]);
-            project.fails("reads child, drops a table that it refers to, and fills it again");
+            project.fails("drops a table that child refers to, and fills child again");
         }
         project.migrate(0, &["--foreign-keys", "on"]);
         project.assert_children(2);
@@ -405,6 +429,8 @@ fn rebuilds_keep_referencing_rows() {
         project.migrate(1, &[]);
         project.assert_children(2);
     }
+    project.files(&[("1.sql", REBUILD)]);
+    assert!(project.migrate(0, &[]).out.contains("ran with foreign keys off"));
 }
 
 #[test]
@@ -532,6 +558,7 @@ fn baseline_respects_histories() {
     assert!(errors.contains("migration 2 failed") && errors.contains("1 of 3 databases failed: u-3"), "{errors}");
     for (baseline, current, behind) in [
         ("2_all.up.sql", level(2), level(1)),
+        ("2_all.up.sql", level(3), level(1)),
         ("2_all.up.sql", d1("('1_a.sql'), ('2_b.sql')"), d1("('1_a.sql')")),
         ("3_c.up.sql", d1("('1_a.sql'), ('3_c.up.sql')"), d1("('1_a.sql')")),
         ("2_all.up.sql", own("('1.sql', 'same'), ('2.sql', 'same')"), own("('1.sql', 'same')")),
@@ -585,6 +612,22 @@ fn squash_leaves_out_tenants_that_are_behind() {
     project.files(&[new[0], new[1], ("5.sql", "SELECT 2;")]);
     migrate(1, "t-*", &[]);
     migrate(0, "t-*", &["--baseline", "5.sql"]);
+}
+
+#[test]
+fn squashed_file_may_equal_an_old_one() {
+    let project = Project::new();
+    let migrate = |code, db, options: &[&str]| ctl(&project.0, code, &[&["migrate", db, "m"], options].concat(), "");
+    let old = [("1.sql", "CREATE TABLE t(x);"), ("2.sql", A)];
+    for (db, count) in [("t-current", 2), ("t-behind", 1)] {
+        ctl(&project.0, 0, &["create", db], "");
+        project.files(&old[..count]);
+        migrate(0, db, &[]);
+    }
+    project.files(&[("2_all.sql", old[0].1), ("3.sql", B)]);
+    let errors = migrate(1, "t-*", &["--baseline", "2_all.sql"]).errors;
+    assert!(errors.contains("1 of 2 databases failed: t-behind"), "{errors}");
+    migrate(0, "t-current", &[]);
 }
 
 #[test]

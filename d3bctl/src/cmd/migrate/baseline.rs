@@ -109,10 +109,14 @@ fn files(plan: &Plan, migrations: &[&Migration]) -> impl Iterator<Item = Record>
 
 /// Returns the history that a baseline takes the place of. It includes the files that a squash has left.
 pub(super) fn replaceable(plan: &Plan, migrations: &[&Migration], last: usize) -> Vec<Record> {
-    let changed = if let State::Changed(record) = &plan.states[last] { Some(record) } else { None };
-    let level = plan.level.as_ref().filter(|_| !plan.states[last + 1..].iter().any(State::is_applied));
+    let own =
+        if let State::Changed(record) | State::Renamed(record) = &plan.states[last] { Some(record) } else { None };
+    // A database that is past the baseline only vouches for the baseline's version.
+    let is_past = plan.states[last + 1..].iter().any(State::is_applied);
+    let at_baseline = || Some(Record { name: migrations[last].version.first()?.to_string(), ..Record::default() });
+    let level = plan.level.clone().and_then(|level| if is_past { at_baseline() } else { Some(level) });
     let remaining = files(plan, &migrations[..=last]).filter(|_| !plan.missing.is_empty());
-    plan.missing.iter().chain(changed).chain(level).cloned().chain(remaining).unique_by(|it| it.name.clone()).collect()
+    plan.missing.iter().chain(own).cloned().chain(level).chain(remaining).unique_by(|it| it.name.clone()).collect()
 }
 
 /// Fails unless the database looks as if it had applied the migrations up to `last`.
@@ -123,7 +127,7 @@ pub(super) fn check(job: &Job<'_>, db: &str, plan: &Plan, last: usize) -> Result
     if let Some(flaw @ Flaw::Failed { .. }) = plan.flaw.as_ref().filter(|_| db != job.arguments.db) {
         return refuse(flaw.to_string());
     }
-    if plan.has_history() {
+    if plan.has_history {
         if let Some((record, other)) = job.reference.find_lag(plan, &job.migrations) {
             return refuse(format!("the database has not applied {}, but {other} has", record.name));
         }

@@ -211,7 +211,11 @@ impl Directory {
         let is_numbered = prefix.is_some() || !version(&name).is_empty();
         let own_stem = name.strip_suffix("_test.go").unwrap_or(stem(&name));
         let accompanies = |other: &Migration| stem(&other.name) == own_stem || name.starts_with(&other.name);
-        if !is_sql(&path) && is_numbered && self.migrations.iter().any(accompanies) {
+        // Flyway's script configuration can make a file conditional.
+        let has_condition = prefix.is_some()
+            && name.ends_with(".conf")
+            && std::fs::read_to_string(&path).is_ok_and(|text| text.contains("shouldExecute"));
+        if !is_sql(&path) && is_numbered && !has_condition && self.migrations.iter().any(accompanies) {
             self.skipped.push((path, "it only accompanies another migration"));
         } else if is_numbered && path.extension().is_some_and(|extension| extension == "md" || extension == "txt") {
             self.skipped.push((path, "it is a text document"));

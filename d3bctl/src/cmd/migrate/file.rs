@@ -135,6 +135,7 @@ impl Scanner {
         let mut scanner = Scanner::default();
         let mut offset = 0;
         let mut starts_line = true;
+        let mut is_after_dollar = false;
         while scanner.found.error.is_none() {
             let token = match tokens.next(if starts_line || !scanner.in_statement { b"#" } else { b"" }) {
                 Ok(Some(token)) => token,
@@ -147,7 +148,8 @@ impl Scanner {
                 scanner.has_sql = true;
                 scanner.found.error = scanner.doubt;
                 scanner.in_statement = token.kind != TokenKind::Semicolon;
-                if token.bytes.windows(2).any(|pair| pair == b"${") {
+                if token.bytes.windows(2).any(|pair| pair == b"${") || is_after_dollar && token.bytes.starts_with(b"{")
+                {
                     scanner.found.placeholder_line.get_or_insert(token.line);
                 }
             } else if let Some((marker, annotator)) = Marker::of(token.bytes, starts_line) {
@@ -156,6 +158,7 @@ impl Scanner {
             }
             let is_blank = token.kind == TokenKind::Space && !token.bytes.starts_with(b"/*");
             starts_line = is_blank && (starts_line || token.bytes.contains(&b'\n'));
+            is_after_dollar = token.bytes.ends_with(b"$");
             offset = end;
         }
         scanner.found.skipped.extend(scanner.down.map(|start| start..file.length));

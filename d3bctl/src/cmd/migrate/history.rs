@@ -13,8 +13,8 @@ use crate::sql::results::select;
 pub(super) enum State {
     Pending,
     Present,
-    /// Applied under this name.
-    Renamed(String),
+    /// Applied under another name.
+    Renamed(Record),
     /// Applied by the tool that owns this table, and not yet in `d3b_migrations`.
     Foreign(&'static str),
     /// Edited since it was applied.
@@ -43,6 +43,8 @@ pub(super) struct Plan {
     pub level: Option<Record>,
     /// The most serious one, if there are several.
     pub flaw: Option<Flaw>,
+    /// Whether any tool has recorded a migration or a baseline.
+    pub has_history: bool,
     /// The other tools whose history tables the database has.
     tools: Vec<&'static Tool>,
 }
@@ -191,6 +193,7 @@ impl Plan {
                          SELECT coalesce(key, '') || '', has_failed IS TRUE FROM history"
                     );
                     for row in select(session, db, &query)? {
+                        plan.has_history = true;
                         let flaw = plan.adopt(migrations, table, *key, &row).err();
                         plan.flaw = plan.flaw.into_iter().chain(flaw).min();
                     }
@@ -226,9 +229,18 @@ impl Plan {
         pair(&mut unpaired, |_, same_name, same_text| (same_name && same_text).then_some(State::Present));
         // A new file may resemble one that a baseline has replaced.
         unpaired.retain(|record| record.replaced_by.is_none());
-        pair(&mut unpaired, |record, _, same_text| same_text.then(|| State::Renamed(record.name.clone())));
+        pair(&mut unpaired, |record, _, same_text| same_text.then(|| State::Renamed(record.clone())));
         pair(&mut unpaired, |record, same_name, _| same_name.then(|| State::Changed(record.clone())));
-        Plan { states, missing: unpaired, records, next, level: None, flaw: None, tools }
+        Plan {
+            states,
+            missing: unpaired,
+            has_history: !records.is_empty(),
+            records,
+            next,
+            level: None,
+            flaw: None,
+            tools,
+        }
     }
 
     /// Marks the migrations that one row of another tool's history stands for.
@@ -261,7 +273,7 @@ impl Plan {
 
     /// A new database starts with Flyway's latest baseline migration, and never runs the files that it replaces.
     fn supersede(&mut self, migrations: &[&Migration]) {
-        let is_new = self.missing.is_empty() && self.states.iter().all(|state| *state == State::Pending);
+        let is_new = !self.has_history;
         let start = (migrations.iter().zip(&self.states))
             .rposition(|(file, state)| file.layout == Layout::FlywayBaseline && (is_new || *state != State::Pending));
         for index in self.indexes(|state| *state == State::Pending) {
@@ -279,12 +291,6 @@ impl Plan {
             .iter()
             .filter_map(Record::version)
             .any(|it| migration.version.first().is_some_and(|own| it >= *own))
-    }
-
-    /// Whether any tool has recorded a migration.
-    pub fn has_history(&self) -> bool {
-        let has_files = self.states.iter().any(State::is_applied);
-        has_files || !self.records.is_empty() || !self.missing.is_empty() || self.level.is_some()
     }
 
     /// Returns the indexes of the migrations in certain states.

@@ -139,7 +139,7 @@ impl<'a> MigrationRun<'a> {
             let (state, note) = match state {
                 State::Pending => ("pending", None),
                 State::Present => ("present", None),
-                State::Renamed(name) => ("present", Some(format!("applied as {name}"))),
+                State::Renamed(record) => ("present", Some(format!("applied as {}", record.name))),
                 State::Foreign(table) => ("present", Some(format!("found in {table}"))),
                 State::Changed(_) => ("changed", None),
                 State::Superseded => ("superseded", None),
@@ -164,9 +164,15 @@ impl<'a> MigrationRun<'a> {
     fn baseline(&mut self, plan: &mut Plan, last: usize) -> Result<()> {
         let mut claimed = plan.indexes(|state| !state.is_applied());
         claimed.retain(|index| *index <= last);
-        if matches!(plan.states[last], State::Changed(_)) {
+        match plan.states[last] {
             // An earlier file that is pending was added later, and still has to run.
-            claimed = vec![last];
+            State::Changed(_) => claimed = vec![last],
+            // A squashed file equals an old one if the others only changed rows.
+            State::Renamed(_) => claimed.push(last),
+            _ => {}
+        }
+        if self.job.arguments.status {
+            claimed.iter().for_each(|index| self.lines[*index].state = "pending");
         }
         // Another tool's history is read only until this one has a row.
         let mut foreign = plan.indexes(|state| matches!(state, State::Foreign(_)));
@@ -263,13 +269,13 @@ impl<'a> MigrationRun<'a> {
         {
             // One guess would duplicate rows, and the other could delete those of other tables.
             if self.job.arguments.foreign_keys.is_none() {
-                let cause =
-                    format!("{} reads {child}, drops a table that it refers to, and fills it again", migration.name);
+                let cause = format!("{} drops a table that {child} refers to, and fills {child} again", migration.name);
                 let hint = "pass --foreign-keys on if the DROP must delete all rows that refer to the table, or --foreign-keys off to keep them";
                 return Err(Exit::Rejected.with_hint(cause, hint));
             }
             script = Script::new(migration, Enforcement::Cascading, &bookkeeping)?;
         }
+        let mut used = script.enforcement;
         let slot = match self.send(script.body()?) {
             Err(error) if is_conflict(&error) => return Err(error),
             // The file may rebuild a table that others refer to.
@@ -279,6 +285,7 @@ impl<'a> MigrationRun<'a> {
                     && !script.dropped.is_empty() =>
             {
                 let checked = Script::new(migration, Enforcement::Checked, &bookkeeping)?;
+                used = Enforcement::Checked;
                 self.send(checked.body()?).map_err(|second| match second {
                     _ if is_conflict(&second) => second,
                     _ if checked.has_failed_check(&second) => script.locate(error),
@@ -293,7 +300,10 @@ impl<'a> MigrationRun<'a> {
             result => result.map_err(|error| script.locate(error))?,
         };
         plan.next += 1;
-        let note = migration.annotations.down_line.map(|line| format!("skipped the down migration at line {line}"));
+        let skipped = migration.annotations.down_line.map(|line| format!("skipped the down migration at line {line}"));
+        let kept = (used == Enforcement::Checked && enforcement != used)
+            .then(|| "ran with foreign keys off, so that DROP TABLE deletes no other rows".to_owned());
+        let note = skipped.into_iter().chain(kept).reduce(|first, second| format!("{first}; {second}"));
         self.lines[index] = MigrationStatus { file: migration.name.clone(), state: "applied", slot, note };
         Ok(())
     }

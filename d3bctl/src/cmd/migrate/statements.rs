@@ -57,7 +57,7 @@ pub(super) struct Script<'a> {
     pub enforcement: Enforcement,
     /// The tables that the file drops. All names are in lowercase.
     pub dropped: HashSet<String>,
-    /// The tables that a query reads before a drop, and that another one fills after it.
+    /// The tables that it fills as if a drop had emptied them: from an earlier copy, or after it has discarded another table's rows.
     pub restored: HashSet<String>,
 }
 
@@ -171,6 +171,10 @@ struct FileState {
     /// The names in its queries since the last drop, and before it.
     read: HashSet<String>,
     saved: HashSet<String>,
+    /// Whether it has dropped a table without reading it first, which is no rebuild.
+    has_discarded: bool,
+    /// The tables in `created` that cannot have existed before.
+    fresh: HashSet<String>,
     dropped: HashSet<String>,
     restored: HashSet<String>,
 }
@@ -195,7 +199,8 @@ impl FileState {
             StatementInfo::Vacuum(Vacuum::Compact) => self.needs_autocommit = true,
             StatementInfo::Pragma(Some(pragma)) if pragma.name == Flag::ForeignKeys.name() => {
                 let Some(on) = pragma.value.as_deref().map(is_true) else { return true };
-                if !self.follows_pragmas || on == self.has_keys {
+                // After a switch, `has_keys` may be wrong, because the PRAGMA has no effect in a transaction.
+                if !self.follows_pragmas || on == self.has_keys && !self.has_switched {
                     return false;
                 }
                 self.has_keys = on;
@@ -206,17 +211,22 @@ impl FileState {
                 self.changes_rows = true;
                 self.dropped.insert(table.to_ascii_lowercase());
                 self.saved.extend(self.read.drain());
+                self.has_discarded |= !self.saved.contains(&table.to_ascii_lowercase());
                 self.may_cascade |= self.has_keys && self.has_switched;
             }
             StatementInfo::Create { .. } if sql::significant_tokens(statement).take(3).any(|it| it.is("TABLE")) => {
-                self.created.extend(table_after("TABLE", statement).map(|table| (table, first_list(statement))));
+                let table = table_after("TABLE", statement);
+                self.fresh.extend(table.clone().filter(|it| !statement.is_conditional() || self.dropped.contains(it)));
+                self.created.extend(table.map(|table| (table, first_list(statement))));
                 self.read.extend(names_in_query(statement));
             }
             StatementInfo::Insert => {
                 self.changes_rows = true;
-                let is_restored = |table: &String| self.saved.contains(table) && !self.created.contains_key(table);
                 let has_query = names_in_query(statement).next().is_some();
-                self.restored.extend(table_after("INTO", statement).filter(|table| has_query && is_restored(table)));
+                let is_restored = |table: &String| {
+                    !self.fresh.contains(table) && (self.has_discarded || has_query && self.saved.contains(table))
+                };
+                self.restored.extend(table_after("INTO", statement).filter(is_restored));
                 self.read.extend(names_in_query(statement));
             }
             StatementInfo::Update | StatementInfo::Delete | StatementInfo::Alter(_) => self.changes_rows = true,
