@@ -51,6 +51,7 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
         return Err(Exit::Rejected.with_hint(cause, "to get the data, run d3bctl download or d3bctl unlink"));
     }
     let source = InputFile::open(file)?;
+    check_complete(file, &source)?;
     let magic = source.prefix(HEADER.len()).map_err(at(file))?;
     if !magic.is_empty() && magic != HEADER {
         let cause = format!("{} is not an SQLite 3 database", file.display());
@@ -68,6 +69,7 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
         }
     }
     let (digest, wait) = prepare_upload(&source, file, session)?;
+    // A writer may have started meanwhile. From here on, the digest reveals any change.
     check_complete(file, &source)?;
     let request = put_file(db, source.into_body(), *replace).header("repr-digest", digest);
     let request = session.change(request.optional("owner", owner.as_ref()), db);
@@ -76,8 +78,7 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
     report(sent.map_err(suggest_replace)?, "replaced", output)
 }
 
-/// Fails unless the file holds all committed changes and no others. Call this after computing the digest, which then
-/// reveals any later change.
+/// Fails unless the file holds all committed changes and no others.
 fn check_complete(path: &Path, source: &InputFile) -> Result<()> {
     let path = &resolve(if is_standard_stream(path) { Path::new("/dev/stdin") } else { path })?;
     let cause = if has_writer(path) {
