@@ -254,7 +254,7 @@ fn rejects_ambiguous_directories() {
         (&[("1.sql", A), ("2.sql", "-- +goose Up\n-- +goose ENVSUB ON\n")], "2.sql line 2: environment variables"),
         (&[("V1__a.sql", A), ("V2__b.sql", "SELECT '${b}'")], "V2__b.sql line 1: Flyway's placeholders"),
         (&[("V1__a.sql", A), ("V2__b.sql", "CREATE TABLE ${b}_u(x)")], "V2__b.sql line 1: Flyway's placeholders"),
-        (&[("V1__a.sql", A), ("V1__a.sql.conf", "shouldExecute=false")], "V1__a.sql.conf is not an SQL file"),
+        (&[("V1__a.sql", A), ("V1__a.sql.conf", "shouldExecute=false")], "shouldExecute is not evaluated"),
         (&[("V1__a.sql", A), ("hooks/afterMigrate.sql", B)], "afterMigrate.sql is a Flyway callback"),
         (&[("V1__a.sql", A), ("2024_cleanup.sql", B)], "would not run m/2024_cleanup.sql"),
         (&[("1_a/migration.sql", A), ("2.sql", B), ("migration_lock.toml", "")], "would not run m/2.sql"),
@@ -339,8 +339,9 @@ fn flyway_baselines_and_repeatable_files() {
     );
     project.files(&[("B5__all.sql", A), ("V6__b.sql", B)]);
     project.migrate(0, &[]);
+    project.files(&[("B5__all.sql", A), ("V6__b.sql", B), ("V6__b.sql.conf", "shouldExecute=true"), ("V7__c.sql", C)]);
     project.migrate(0, &[]);
-    project.assert_ran("b");
+    project.assert_ran("bc");
 }
 
 /// `tests/compat/migrations/run` compares these results with those of the tools.
@@ -429,8 +430,10 @@ fn rebuilds_keep_referencing_rows() {
         project.migrate(1, &[]);
         project.assert_children(2);
     }
-    project.files(&[("1.sql", REBUILD)]);
-    assert!(project.migrate(0, &[]).out.contains("ran with foreign keys off"));
+    // Neither the other drop nor the new row asks for a cascade.
+    project.files(&[("1.sql", &format!("DROP TABLE IF EXISTS new; {REBUILD} INSERT INTO child VALUES(1);"))]);
+    assert!(project.migrate(0, &["--foreign-keys", "on"]).out.contains("ran with foreign keys off"));
+    project.assert_children(3);
 }
 
 #[test]
@@ -615,7 +618,7 @@ fn squash_leaves_out_tenants_that_are_behind() {
 }
 
 #[test]
-fn squashed_file_may_equal_an_old_one() {
+fn squashed_file_must_differ_from_the_old_ones() {
     let project = Project::new();
     let migrate = |code, db, options: &[&str]| ctl(&project.0, code, &[&["migrate", db, "m"], options].concat(), "");
     let old = [("1.sql", "CREATE TABLE t(x);"), ("2.sql", A)];
@@ -624,10 +627,15 @@ fn squashed_file_may_equal_an_old_one() {
         project.files(&old[..count]);
         migrate(0, db, &[]);
     }
-    project.files(&[("2_all.sql", old[0].1), ("3.sql", B)]);
+    for name in ["1.sql", "2_all.sql"] {
+        project.files(&[(name, old[0].1), ("3.sql", B)]);
+        assert!(migrate(1, "t-*", &["--baseline", name]).errors.contains("add a comment"));
+    }
+    project.files(&[("2_all.sql", &format!("-- Squashed\n{}", old[0].1)), ("3.sql", B)]);
     let errors = migrate(1, "t-*", &["--baseline", "2_all.sql"]).errors;
     assert!(errors.contains("1 of 2 databases failed: t-behind"), "{errors}");
     migrate(0, "t-current", &[]);
+    migrate(1, "t-behind", &[]);
 }
 
 #[test]

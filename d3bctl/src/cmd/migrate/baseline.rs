@@ -109,14 +109,13 @@ fn files(plan: &Plan, migrations: &[&Migration]) -> impl Iterator<Item = Record>
 
 /// Returns the history that a baseline takes the place of. It includes the files that a squash has left.
 pub(super) fn replaceable(plan: &Plan, migrations: &[&Migration], last: usize) -> Vec<Record> {
-    let own =
-        if let State::Changed(record) | State::Renamed(record) = &plan.states[last] { Some(record) } else { None };
+    let changed = if let State::Changed(record) = &plan.states[last] { Some(record) } else { None };
     // A database that is past the baseline only vouches for the baseline's version.
     let is_past = plan.states[last + 1..].iter().any(State::is_applied);
     let at_baseline = || Some(Record { name: migrations[last].version.first()?.to_string(), ..Record::default() });
     let level = plan.level.clone().and_then(|level| if is_past { at_baseline() } else { Some(level) });
     let remaining = files(plan, &migrations[..=last]).filter(|_| !plan.missing.is_empty());
-    plan.missing.iter().chain(own).cloned().chain(level).chain(remaining).unique_by(|it| it.name.clone()).collect()
+    plan.missing.iter().chain(changed).cloned().chain(level).chain(remaining).unique_by(|it| it.name.clone()).collect()
 }
 
 /// Fails unless the database looks as if it had applied the migrations up to `last`.

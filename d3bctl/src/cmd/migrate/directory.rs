@@ -211,11 +211,14 @@ impl Directory {
         let is_numbered = prefix.is_some() || !version(&name).is_empty();
         let own_stem = name.strip_suffix("_test.go").unwrap_or(stem(&name));
         let accompanies = |other: &Migration| stem(&other.name) == own_stem || name.starts_with(&other.name);
-        // Flyway's script configuration can make a file conditional.
-        let has_condition = prefix.is_some()
-            && name.ends_with(".conf")
-            && std::fs::read_to_string(&path).is_ok_and(|text| text.contains("shouldExecute"));
-        if !is_sql(&path) && is_numbered && !has_condition && self.migrations.iter().any(accompanies) {
+        if let Some(other) =
+            self.migrations.iter_mut().find(|other| !is_sql(&path) && is_numbered && accompanies(other))
+        {
+            if other.layout.is_flyway() && name.ends_with(".conf") && has_condition(&path)? {
+                let cause = format!("{}: Flyway's shouldExecute is not evaluated", path.display());
+                let hint = "remove that line to run the migration, or move both files out of the directory";
+                other.obstacle.get_or_insert(Obstacle { cause, hint });
+            }
             self.skipped.push((path, "it only accompanies another migration"));
         } else if is_numbered && path.extension().is_some_and(|extension| extension == "md" || extension == "txt") {
             self.skipped.push((path, "it is a text document"));
@@ -310,6 +313,12 @@ impl Directory {
         let cause = format!("{} shares its number with another file and looks like a down migration", down.name);
         Err(Exit::Rejected.with_hint(cause, "to skip it, end its name with .down.sql; to run it, renumber it"))
     }
+}
+
+/// Whether one of Flyway's script configuration files makes its migration conditional.
+fn has_condition(path: &Path) -> Result<bool> {
+    let text = std::fs::read_to_string(path).map_err(at(path))?;
+    Ok(text.lines().any(|line| line.trim_start().starts_with("shouldExecute")))
 }
 
 /// Returns the first letter of a name that follows Flyway's convention, such as `V1.2__users.sql`.

@@ -13,8 +13,8 @@ use crate::sql::results::select;
 pub(super) enum State {
     Pending,
     Present,
-    /// Applied under another name.
-    Renamed(Record),
+    /// Applied under this name.
+    Renamed(String),
     /// Applied by the tool that owns this table, and not yet in `d3b_migrations`.
     Foreign(&'static str),
     /// Edited since it was applied.
@@ -229,7 +229,7 @@ impl Plan {
         pair(&mut unpaired, |_, same_name, same_text| (same_name && same_text).then_some(State::Present));
         // A new file may resemble one that a baseline has replaced.
         unpaired.retain(|record| record.replaced_by.is_none());
-        pair(&mut unpaired, |record, _, same_text| same_text.then(|| State::Renamed(record.clone())));
+        pair(&mut unpaired, |record, _, same_text| same_text.then(|| State::Renamed(record.name.clone())));
         pair(&mut unpaired, |record, same_name, _| same_name.then(|| State::Changed(record.clone())));
         Plan {
             states,

@@ -139,7 +139,7 @@ impl<'a> MigrationRun<'a> {
             let (state, note) = match state {
                 State::Pending => ("pending", None),
                 State::Present => ("present", None),
-                State::Renamed(record) => ("present", Some(format!("applied as {}", record.name))),
+                State::Renamed(name) => ("present", Some(format!("applied as {name}"))),
                 State::Foreign(table) => ("present", Some(format!("found in {table}"))),
                 State::Changed(_) => ("changed", None),
                 State::Superseded => ("superseded", None),
@@ -167,8 +167,13 @@ impl<'a> MigrationRun<'a> {
         match plan.states[last] {
             // An earlier file that is pending was added later, and still has to run.
             State::Changed(_) => claimed = vec![last],
-            // A squashed file equals an old one if the others only changed rows.
-            State::Renamed(_) => claimed.push(last),
+            // A squashed file equals an old one if the others only changed rows. A database that is behind would seem to have it.
+            State::Present | State::Renamed(_) if claimed.is_empty() && !plan.missing.is_empty() => {
+                let name = &self.job.migrations[last].name;
+                let cause =
+                    format!("{name} equals an applied migration, so it cannot also replace {}", plan.missing[0].name);
+                return Err(Exit::Rejected.with_hint(cause, "if it is a squashed file, add a comment to it"));
+            }
             _ => {}
         }
         if self.job.arguments.status {
@@ -236,17 +241,17 @@ impl<'a> MigrationRun<'a> {
         if script.restored.is_empty() {
             return Ok(None);
         }
-        let dropped = script.dropped.iter().map(|table| format!("({}, false)", sql::quoted_text(table))).join(", ");
+        let dropped = script.dropped.iter().map(|table| format!("({})", sql::quoted_text(table))).join(", ");
         let query = format!(
-            "WITH RECURSIVE affected(name, is_child) AS (VALUES {dropped} UNION \
-             SELECT lower(s.name), true FROM affected a, sqlite_schema s, temp.pragma_foreign_key_list(s.name, 'main') k \
+            "WITH RECURSIVE affected(root, name, is_child) AS (SELECT column1, column1, false FROM (VALUES {dropped}) UNION \
+             SELECT a.root, lower(s.name), true FROM affected a, sqlite_schema s, temp.pragma_foreign_key_list(s.name, 'main') k \
              WHERE s.type = 'table' AND lower(k.\"table\") = a.name AND k.on_delete = 'CASCADE') \
-             SELECT name FROM affected WHERE is_child"
+             SELECT root, name FROM affected WHERE is_child"
         );
         let rows = |query: &str| select(self.job.session, self.db, query);
-        for child in rows(&query)?.concat() {
-            if let Value::Text(child) = child
-                && script.restored.contains(&child)
+        for row in rows(&query)? {
+            if let Ok([Value::Text(root), Value::Text(child)]) = <[Value; 2]>::try_from(row)
+                && script.restored.get(&child).is_some_and(|roots| roots.contains(&root))
                 && !rows(&format!("SELECT 1 FROM {} LIMIT 1", sql::quoted_name(&child)))?.is_empty()
             {
                 return Ok(Some(child));

@@ -57,8 +57,9 @@ pub(super) struct Script<'a> {
     pub enforcement: Enforcement,
     /// The tables that the file drops. All names are in lowercase.
     pub dropped: HashSet<String>,
-    /// The tables that it fills as if a drop had emptied them: from an earlier copy, or after it has discarded another table's rows.
-    pub restored: HashSet<String>,
+    /// The tables that it fills as if a drop had emptied them, each with the dropped tables in question. Their rows come from an earlier
+    /// copy, or the drop was no rebuild.
+    pub restored: HashMap<String, HashSet<String>>,
 }
 
 impl<'a> Script<'a> {
@@ -171,12 +172,12 @@ struct FileState {
     /// The names in its queries since the last drop, and before it.
     read: HashSet<String>,
     saved: HashSet<String>,
-    /// Whether it has dropped a table without reading it first, which is no rebuild.
-    has_discarded: bool,
+    /// The tables that it has dropped without reading them first.
+    discarded: HashSet<String>,
     /// The tables in `created` that cannot have existed before.
     fresh: HashSet<String>,
     dropped: HashSet<String>,
-    restored: HashSet<String>,
+    restored: HashMap<String, HashSet<String>>,
 }
 
 impl FileState {
@@ -211,7 +212,7 @@ impl FileState {
                 self.changes_rows = true;
                 self.dropped.insert(table.to_ascii_lowercase());
                 self.saved.extend(self.read.drain());
-                self.has_discarded |= !self.saved.contains(&table.to_ascii_lowercase());
+                self.discarded.extend(Some(table.to_ascii_lowercase()).filter(|it| !self.saved.contains(it)));
                 self.may_cascade |= self.has_keys && self.has_switched;
             }
             StatementInfo::Create { .. } if sql::significant_tokens(statement).take(3).any(|it| it.is("TABLE")) => {
@@ -222,11 +223,12 @@ impl FileState {
             }
             StatementInfo::Insert => {
                 self.changes_rows = true;
-                let has_query = names_in_query(statement).next().is_some();
-                let is_restored = |table: &String| {
-                    !self.fresh.contains(table) && (self.has_discarded || has_query && self.saved.contains(table))
-                };
-                self.restored.extend(table_after("INTO", statement).filter(is_restored));
+                if let Some(table) = table_after("INTO", statement).filter(|table| !self.fresh.contains(table)) {
+                    let is_copy = self.saved.contains(&table) && names_in_query(statement).next().is_some();
+                    for parent in if is_copy { &self.dropped } else { &self.discarded } {
+                        self.restored.entry(table.clone()).or_default().insert(parent.clone());
+                    }
+                }
                 self.read.extend(names_in_query(statement));
             }
             StatementInfo::Update | StatementInfo::Delete | StatementInfo::Alter(_) => self.changes_rows = true,
