@@ -317,8 +317,9 @@ impl Directory {
 
 /// Whether one of Flyway's script configuration files makes its migration conditional.
 fn has_condition(path: &Path) -> Result<bool> {
-    let text = std::fs::read_to_string(path).map_err(at(path))?;
-    Ok(text.lines().any(|line| line.trim_start().starts_with("shouldExecute")))
+    let bytes = std::fs::read(path).map_err(at(path))?;
+    let is_condition = |line: &str| line.split('#').next().is_some_and(|setting| setting.contains("shouldExecute"));
+    Ok(String::from_utf8_lossy(&bytes).lines().any(is_condition))
 }
 
 /// Returns the first letter of a name that follows Flyway's convention, such as `V1.2__users.sql`.
