@@ -265,6 +265,13 @@ fn operator_must_void_entry_while_replica_is_down() {
         !done && printed.contains("replica 3 may already have applied"),
         "expected a confirmation prompt: {printed}"
     );
+    // A restarted replica counts an entry as applied only once it has learned again that the entry is chosen.
+    wait_until("both replicas have applied the previous entry", || {
+        [1, 2].into_iter().all(|id| {
+            let replicas = cluster.replica(id).try_cluster_info().map(|info| info.replicas).unwrap_or_default();
+            replicas.iter().any(|replica| replica.id == id && replica.applied == Some(slot - 1))
+        })
+    });
     let (done, printed) = void(slot - 1, &["--yes"]);
     assert!(!done && printed.contains("has applied slot"), "an applied slot cannot be voided: {printed}");
     let (done, printed) = void(slot, &["--yes"]);
