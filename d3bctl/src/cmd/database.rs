@@ -69,7 +69,7 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
         }
     }
     let (digest, wait) = prepare_upload(&source, file, session)?;
-    // A writer may have started meanwhile. From here on, the digest reveals any change.
+    // A writer may have started in the meantime. From here on, the digest reveals any change.
     check_complete(file, &source)?;
     let request = put_file(db, source.into_body(), *replace).header("repr-digest", digest);
     let request = session.change(request.optional("owner", owner.as_ref()), db);
