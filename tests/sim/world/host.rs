@@ -323,7 +323,7 @@ impl<M: Machine> Executor<'_, M> {
     /// Does what `d3bctl kill` would do to each transaction and each write that waits for a lock.
     fn kill_everything(&mut self) {
         for id in self.process().transactions.workspaces.keys().copied().collect::<Vec<_>>() {
-            self.decide(|host, now| host.cancel(now, id, "it was killed"));
+            self.decide(|host, now| host.cancel(now, id, &Rejection::new(Code::Cancelled, "it was killed")));
         }
         for ticket in self.process().driver.status().lock_waits {
             self.send(Event::CancelLockWait(ticket));

@@ -101,8 +101,6 @@ pub enum HostEffect {
 #[derive(Debug)]
 pub struct Turn {
     id: TransactionId,
-    /// Whether the client has yet to learn the transaction's ID, because its `BEGIN` has not succeeded.
-    is_unannounced: bool,
     preparation: Option<Preparation>,
     /// Set from a lock request until the transaction has moved to the granted state.
     requested_lock: Option<LockOwner>,
@@ -118,7 +116,6 @@ impl Turn {
     fn new(id: TransactionId, hosted: &Hosted) -> Turn {
         Turn {
             id,
-            is_unannounced: false,
             preparation: None,
             requested_lock: None,
             may_contend: hosted.may_write && hosted.isolation != Isolation::Locking,
@@ -159,6 +156,8 @@ struct Hosted {
     may_write: bool,
     isolation: Isolation,
     stage: Stage,
+    /// Whether the client has yet to learn the transaction's ID, because its `BEGIN` has not succeeded.
+    is_unannounced: bool,
     /// While it holds the write lock, when the lease was granted or last renewed.
     renewed_at: Option<Ticks>,
     /// Whether it has moved to the state on which the write lock was granted. It may have lost the lock since.
@@ -219,6 +218,7 @@ impl Host {
     pub fn begin(&mut self, now: Ticks, begin: Begin) -> (Turn, Step) {
         let Begin { id, db, mode, client, may_write, recently_locked, timeouts } = begin;
         debug_assert!(!self.open.contains_key(&id), "transaction IDs are unique");
+        let locks_now = mode == TransactionMode::Immediate && may_write;
         let mut hosted = Hosted {
             owner: LockOwner { db, key: id.key(), client, predicate: None },
             may_write,
@@ -228,6 +228,7 @@ impl Host {
                 TransactionMode::Concurrent => Isolation::Concurrent,
             },
             stage: Stage::New,
+            is_unannounced: locks_now,
             renewed_at: None,
             has_locked: false,
             contender: Contender::default(),
@@ -237,8 +238,7 @@ impl Host {
             started_at: now,
             used_at: now,
         };
-        let locks_now = mode == TransactionMode::Immediate && may_write;
-        let mut turn = Turn { is_unannounced: locks_now, ..Turn::new(id, &hosted) };
+        let mut turn = Turn::new(id, &hosted);
         let step =
             if locks_now { hosted.first_step(&mut turn, Preparation::new(now, true, timeouts)) } else { Step::Ready };
         self.open.insert(id, hosted);
@@ -284,7 +284,7 @@ impl Host {
             hosted.check_invariants();
         }
         self.effects.extend(unused_lock.map(|owner| HostEffect::UpdateLock(owner, LockUpdate::Release)));
-        if turn.is_unannounced {
+        if self.open.get(&turn.id).is_some_and(|hosted| hosted.is_unannounced) {
             self.end(turn.id);
         }
     }
@@ -302,10 +302,16 @@ impl Host {
     }
 
     /// Ends a transaction against its client's will. Its later requests fail with `transaction-not-found`, which names `cause`.
+    /// A `BEGIN` that is still waiting fails with the code of `cause` instead, because its client knows of no transaction.
+    ///
     /// Returns false, and does nothing, if it has ended or if a commit request may take effect.
-    pub fn cancel(&mut self, now: Ticks, id: TransactionId, cause: &str) -> bool {
+    pub fn cancel(&mut self, now: Ticks, id: TransactionId, cause: &Rejection) -> bool {
         let Some(hosted) = self.open.get(&id).filter(|hosted| hosted.commits == 0) else { return false };
-        let rejection = Rejection::new(Code::TransactionNotFound, format!("the transaction was rolled back: {cause}"));
+        let rejection = if hosted.is_unannounced {
+            Rejection { detail: format!("the transaction was not started: {}", cause.detail), ..cause.clone() }
+        } else {
+            Rejection::new(Code::TransactionNotFound, format!("the transaction was rolled back: {}", cause.detail))
+        };
         push_bounded(&mut self.failed, Failed { id, db: hosted.owner.db.clone(), at: now, rejection }, FAILED_MAX);
         self.end(id);
         true

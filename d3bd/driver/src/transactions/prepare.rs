@@ -195,7 +195,7 @@ impl Host {
             Err(rejection) => return Err(rejection),
         };
         if step == Step::Ready {
-            turn.is_unannounced = false;
+            hosted.is_unannounced = false;
             // The snapshot may have shown that the lock was not needed.
             if hosted.is_optimistic() && hosted.renewed_at.is_some() {
                 hosted.has_locked = false;

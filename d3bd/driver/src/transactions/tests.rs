@@ -127,6 +127,22 @@ fn heartbeat_without_the_right_to_write_releases_the_lock() {
 }
 
 #[test]
+fn cancelled_begin_reports_the_cause_and_a_later_request_the_rollback() {
+    let mut host = Host::new(SETTINGS);
+    let cause = Rejection::new(Code::Unauthorized, "revoked");
+    let (mut waiting, _) = begin(&mut host, 1, TransactionMode::Immediate);
+    let started = write(&mut host, 2, TransactionMode::Immediate);
+    assert!(host.cancel(NOW, waiting.id(), &cause) && host.cancel(NOW, started.id(), &cause));
+
+    // The step may finish before the request notices the cancellation, or after.
+    let failed = host.advance(NOW, &mut waiting, Ok(Done::Granted(GRANT))).unwrap_err();
+    assert_eq!((failed.code, &*failed.detail), (Code::Unauthorized, "the transaction was not started: revoked"));
+    assert_eq!(host.check(waiting.id(), &db()), Err(failed));
+    let failed = host.check(started.id(), &db()).unwrap_err();
+    assert_eq!((failed.code, &*failed.detail), (Code::TransactionNotFound, "the transaction was rolled back: revoked"));
+}
+
+#[test]
 fn commit_excludes_a_statement_whose_response_was_lost() {
     let mut host = Host::new(SETTINGS);
     let turn = write(&mut host, 1, TransactionMode::Immediate);

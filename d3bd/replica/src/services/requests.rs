@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use d3b::api::{RunningRequest, WaitState};
-use d3b::{ApiError, Author, Code, Command, DatabaseId, DatabaseName, Identity, Role, Slot};
+use d3b::{ApiError, Author, Code, Command, DatabaseId, DatabaseName, Identity, Rejection, Role, Slot};
 use d3b_driver::Event;
 use d3b_engine::reader::UnappliedWrite;
 use d3b_paxos::types::HELD_MAX;
@@ -142,9 +142,10 @@ impl Requests {
             let detail = format!("request {id} is not running");
             return Err(ApiError::new(Code::NotFound, detail).with_hint("d3bctl top lists the requests in progress"));
         }
+        let cause = Rejection::new(Code::Cancelled, "it was killed");
         let mut proposed = Vec::new();
         for mut work in found {
-            if !self.end(&work.statement, "it was killed") && !self.withdraw(&mut work).await {
+            if !self.end(&work.statement, &cause) && !self.withdraw(&mut work).await {
                 proposed.push(work);
             }
         }
@@ -186,8 +187,8 @@ impl Requests {
     }
 
     /// Starts to end a statement or transaction. Returns false if it may still take effect.
-    fn end(&self, statement: &RunningStatement, cause: &str) -> bool {
-        let cancel = || statement.request.iter().for_each(|request| request.cancel(cause));
+    fn end(&self, statement: &RunningStatement, cause: &Rejection) -> bool {
+        let cancel = || statement.request.iter().for_each(|request| request.cancel(&cause.detail));
         match statement.kind {
             StatementKind::Transaction(id) => self.executor.decide(|host, now| host.cancel(now, id, cause)),
             StatementKind::Write(ticket) => {
@@ -276,9 +277,9 @@ impl Requests {
     }
 
     /// Returns why an author may no longer read a database.
-    async fn revocation(&self, author: &Author, db: &DatabaseName) -> Option<String> {
+    async fn revocation(&self, author: &Author, db: &DatabaseName) -> Option<Rejection> {
         let error = self.check_access(author, db).await.err()?;
-        matches!(error.code, Code::Unauthorized | Code::Forbidden).then_some(error.detail)
+        matches!(error.code, Code::Unauthorized | Code::Forbidden).then(|| error.into())
     }
 
     async fn check_access(&self, author: &Author, db: &DatabaseName) -> Result<(), ApiError> {

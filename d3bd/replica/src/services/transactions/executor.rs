@@ -228,10 +228,9 @@ impl Executor {
         };
         let ended = workspace.ended.clone();
         let mut request = Request { executor: Arc::clone(self), turn, workspace };
-        match ended.run_until_cancelled(request.prepare(step, extension)).await {
-            Some(prepared) => prepared.map(|()| id),
-            None => Err(Rejection::new(Code::Cancelled, "the transaction was cancelled before it had started")),
-        }
+        let prepared = ended.run_until_cancelled(request.prepare(step, extension)).await;
+        // The host knows why it has ended.
+        prepared.unwrap_or_else(|| self.decide(|host, _| host.check(id, &request.workspace.db))).map(|()| id)
     }
 
     /// Executes an action on a local transaction. `cancelled` interrupts a running statement.

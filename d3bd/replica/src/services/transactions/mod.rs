@@ -144,14 +144,7 @@ impl Transactions {
     pub async fn begin(&self, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
         self.driver.check_quarantine()?;
         self.check_transactions_supported(&db, options.deadline).await?;
-        let begun = self.executor.begin(db.clone(), options).await;
-        // The loss of its client's rights may have ended the transaction before its own check noticed that.
-        if begun.as_ref().is_err_and(|it| matches!(it.code, Code::TransactionNotFound | Code::Cancelled)) {
-            let request = client::current();
-            client::check_rights(request.as_deref(), &*self.reads.local_accounts().await?)?;
-            self.reads.recheck(request.as_deref(), Some(&db)).await?;
-        }
-        begun.map_err(|rejection| about(&db, rejection))
+        self.executor.begin(db.clone(), options).await.map_err(|rejection| about(&db, rejection))
     }
 
     /// Checks that a database supports transactions. If it is not found, catches up and checks again.
