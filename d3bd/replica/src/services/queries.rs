@@ -68,7 +68,14 @@ impl Queries {
         let kind = self.classify(&db, &statement, read.deadline, &mut listed).await;
         if !matches!(kind, Ok(Kind::Read)) {
             let write = write();
-            if Box::pin(self.needs_log(&db, &statement, kind, read, &write, &mut listed)).await? {
+            let kind = match kind {
+                Ok(kind) => kind,
+                Err(rejection) => {
+                    Box::pin(self.classify_again(&db, &statement, rejection, read, &write, &mut listed)).await?
+                }
+            };
+            let is_optional = statement.sql.read_only_form().is_some();
+            if kind == Kind::Write && (!is_optional || Box::pin(self.has_work(&db, &statement, &write)).await) {
                 drop(listed);
                 let batch =
                     Batch { statements: vec![statement], autocommit: true, named: write.named, ..Batch::default() };
@@ -79,26 +86,10 @@ impl Queries {
         Ok(Executed::Read { sink, slot })
     }
 
-    /// Decides about a statement that was classified as a write, or could not be classified.
-    async fn needs_log(
-        &self,
-        db: &DatabaseName,
-        statement: &Statement,
-        kind: Result<Kind, Rejection>,
-        read: ReadOptions,
-        write: &WriteOptions,
-        listed: &mut Option<Listed>,
-    ) -> Result<bool, ApiError> {
-        let kind = match kind {
-            Ok(kind) => kind,
-            Err(rejection) => Box::pin(self.classify_again(db, statement, rejection, read, write, listed)).await?,
-        };
-        if kind == Kind::Read || statement.sql.read_only_form().is_none() {
-            return Ok(kind == Kind::Write);
-        }
-        // Programs run `PRAGMA optimize` whenever they close a connection, and it rarely has work.
+    /// Whether an optional write would change anything. Programs run `PRAGMA optimize` whenever they close a connection.
+    async fn has_work(&self, db: &DatabaseName, statement: &Statement, write: &WriteOptions) -> bool {
         let may_write = write.author.is_ok() && !db.is_catalogue();
-        Ok(may_write && !Box::pin(self.writes.are_no_ops(db, vec![statement.sql.clone()], write.deadline)).await)
+        may_write && !self.writes.are_no_ops(db, vec![statement.sql.clone()], write.deadline).await
     }
 
     /// Retries classification after SQLite failed to prepare a statement, in case this replica was lagging and did not
