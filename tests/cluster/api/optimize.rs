@@ -85,6 +85,19 @@ fn only_a_writer_with_work_uses_the_log_or_the_lock() {
 }
 
 #[test]
+fn waits_for_the_lock_if_it_has_work() {
+    let auth = start();
+    let holder = post(&auth, &auth.root, "transactions", &json!({"mode": "immediate"}));
+    let optimize =
+        |timeout| auth.send(1, &auth.root, "POST", &format!("/v1/db/shop/query{timeout}"), &json!({ "sql": OPTIMIZE }));
+    optimize("?timeout=1s").expect_error(Code::Busy);
+    assert!(has_work(&auth));
+    post(&auth, &auth.root, &format!("transactions/{}/commit", holder["transaction"].as_str().unwrap()), &json!({}));
+    optimize("").expect(200);
+    assert!(!has_work(&auth));
+}
+
+#[test]
 fn works_over_quota_and_is_skipped_where_nothing_may_write() {
     let auth = start();
     let writer = auth.account("writer", "writer", &["shop"]);

@@ -109,6 +109,13 @@ fn optimize_follows_its_mask() {
     uses(&mut lab, "by_a");
     play(&mut lab, "PRAGMA optimize");
     uses(&mut lab, "by_b");
+
+    // It also removes the samples that ANALYZE has stored.
+    play(
+        &mut lab,
+        "ANALYZE && SELECT count(*) > 0 FROM sqlite_stat4 => 1
+         DELETE FROM t WHERE id > 10 && PRAGMA optimize && SELECT count(*) FROM sqlite_stat4 => 0",
+    );
 }
 
 #[test]
