@@ -276,7 +276,10 @@ fn baseline_records_files_without_running_them() {
     project.files(&[("1.sql", "CREATE TABLE t(x);"), ("2_a.sql", A), ("2_b.sql", B)]);
     for (history, cause) in [
         ("", "--baseline"),
-        ("CREATE TABLE schema_migrations(version, dirty); INSERT INTO schema_migrations VALUES(3, 0);", "version 3"),
+        (
+            "CREATE TABLE schema_migrations(version, dirty); INSERT INTO schema_migrations VALUES(3, 0);",
+            "3 was applied, but it has no file",
+        ),
         ("CREATE TABLE schema_migrations(version, dirty); INSERT INTO schema_migrations VALUES(1, 1);", "1 failed"),
         ("CREATE TABLE schema_migrations(version); INSERT INTO schema_migrations VALUES(2);", "several files"),
         ("CREATE TABLE d1_migrations(name); INSERT INTO d1_migrations VALUES('1.sql'), ('3_a.sql');", "has no file"),
@@ -358,6 +361,9 @@ fn foreign_keys_are_set_as_by_the_tool_of_the_file() {
         (("1.sql", delete), "", &[][..], 1),
         (("1.sql", delete), "", &["--foreign-keys", "off"], 2),
         (("1.sql", &goose), "", &[], 2),
+        // goose runs a file in a transaction unless it is marked, and the PRAGMA has no effect there.
+        (("1.sql", &format!("-- +goose Up\n{ON} {delete}")), "", &[], 2),
+        (("1.sql", &format!("-- +goose NO TRANSACTION\n-- +goose Up\n{ON} {delete}")), "", &[], 1),
         (("V1__a.sql", delete), "", &[], 2),
         (("1_a.up.sql", delete), golang_migrate, &[], 2),
         (("1_a.up.sql", delete), sqlx, &[], 1),
@@ -524,6 +530,19 @@ fn baseline_respects_histories() {
     project.migrate(0, &["--baseline", "2_all.sql"]);
     project.migrate(0, &[]);
     project.assert_ran("");
+
+    // A later file that is missing counts as squashed. Only d3b's own history has the checksum that identifies it.
+    project.reset(&d1("('1_a.sql'), ('2_b.sql'), ('3_c.sql')"));
+    project.files(&[("2_all.sql", create)]);
+    project.migrate(0, &["--baseline", "2_all.sql"]);
+    project.files(&[("2_all.sql", create), ("3_c.sql", C)]);
+    project.migrate(0, &[]);
+    project.assert_ran("c");
+    project.files(&[("3_all.sql", &format!("-- Squashed again\n{create}"))]);
+    project.migrate(0, &["--baseline", "3_all.sql"]);
+    project.files(&[("3_all.sql", &format!("-- Squashed again\n{create}")), ("3_c.sql", C)]);
+    project.migrate(0, &[]);
+    project.assert_ran("c");
 
     project.reset(&d1("('1.sql')"));
     project.files(&[("1.sql", create), ("2.sql", A)]);

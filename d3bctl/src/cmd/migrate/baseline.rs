@@ -13,7 +13,7 @@ use d3b::{Reason, Value, sql};
 use itertools::Itertools as _;
 
 use super::directory::{Migration, version};
-use super::history::{Flaw, Plan, Record, State};
+use super::history::{FlawKind, Plan, Record, State};
 use super::{Job, MigrationRun, affects_all};
 use crate::cli::Migrate;
 use crate::cmd::database::put_file;
@@ -123,7 +123,7 @@ pub(super) fn check(job: &Job<'_>, db: &str, plan: &Plan, last: usize) -> Result
     let name = &job.migrations[last].name;
     let refuse = |cause| Err(Exit::Rejected.with_hint(format!("cannot record {name}: {cause}"), FORCE));
     // Only whoever names one database can say that it has been repaired.
-    if let Some(flaw @ Flaw::Failed { .. }) = plan.flaw.as_ref().filter(|_| db != job.arguments.db) {
+    if let Some(flaw) = plan.flaw.as_ref().filter(|it| it.kind == FlawKind::Failed && db != job.arguments.db) {
         return refuse(flaw.to_string());
     }
     if plan.has_history {

@@ -49,15 +49,23 @@ pub(super) struct Plan {
     tools: Vec<&'static Tool>,
 }
 
-/// Why the history of another tool cannot be relied on. The more serious kind sorts first.
+/// A row that makes the history of another tool unreliable. The more serious kind sorts first.
 #[derive(PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
-pub(super) enum Flaw {
-    #[display("{table} says that migration {identity} failed")]
-    Failed { table: &'static str, identity: String },
-    #[display("version {identity} in {table} has no file")]
-    NoFile { table: &'static str, identity: String },
-    #[display("migration {identity} in {table} matches several files")]
-    Ambiguous { table: &'static str, identity: String },
+#[display("{table} says that migration {identity} {kind}")]
+pub(super) struct Flaw {
+    pub kind: FlawKind,
+    table: &'static str,
+    identity: String,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+pub(super) enum FlawKind {
+    #[display("failed")]
+    Failed,
+    #[display("was applied, but it has no file")]
+    NoFile,
+    #[display("was applied, but it matches several files")]
+    Ambiguous,
 }
 
 /// A row of `d3b_migrations`.
@@ -246,8 +254,9 @@ impl Plan {
     /// Marks the migrations that one row of another tool's history stands for.
     fn adopt(&mut self, migrations: &[&Migration], table: &'static str, key: Key, row: &[Value]) -> Result<(), Flaw> {
         let [Value::Text(identity), Value::Integer(has_failed)] = row else { return Ok(()) };
+        let flaw = |kind| Err(Flaw { kind, table, identity: identity.clone() });
         if *has_failed != 0 {
-            return Err(Flaw::Failed { table, identity: identity.clone() });
+            return flaw(FlawKind::Failed);
         }
         let record = Record { name: identity.clone(), ..Record::default() };
         let mut found = key.find(identity, migrations);
@@ -256,7 +265,7 @@ impl Plan {
             (Key::LastVersion, _) => {
                 self.level = Some(record);
                 if Key::Version.find(identity, migrations).is_empty() {
-                    return Err(Flaw::NoFile { table, identity: identity.clone() });
+                    return flaw(FlawKind::NoFile);
                 }
             }
             (_, []) => self.missing.push(record),
@@ -265,7 +274,7 @@ impl Plan {
             (Key::Drizzle, _) => {
                 found = Vec::from_iter(found.into_iter().find(|at| self.states[*at] == State::Pending));
             }
-            _ => return Err(Flaw::Ambiguous { table, identity: identity.clone() }),
+            _ => return flaw(FlawKind::Ambiguous),
         }
         found.into_iter().for_each(|index| self.states[index] = State::Foreign(table));
         Ok(())

@@ -167,17 +167,22 @@ struct FileState {
     changes_rows: bool,
     /// Whether it drops a table after turning foreign keys on, as drizzle-kit does when it rebuilds a second table.
     may_cascade: bool,
-    /// The columns of the tables that it has created.
-    created: HashMap<String, HashSet<String>>,
+    created: HashMap<String, CreatedTable>,
     /// The names in its queries since the last drop, and before it.
     read: HashSet<String>,
     saved: HashSet<String>,
     /// The tables that it has dropped without reading them first.
     discarded: HashSet<String>,
-    /// The tables in `created` that cannot have existed before.
-    fresh: HashSet<String>,
     dropped: HashSet<String>,
     restored: HashMap<String, HashSet<String>>,
+}
+
+/// A table for which a file has a `CREATE TABLE` statement.
+#[derive(Default)]
+struct CreatedTable {
+    columns: HashSet<String>,
+    /// Whether it cannot have existed before. With `IF NOT EXISTS`, it may have.
+    is_new: bool,
 }
 
 impl FileState {
@@ -216,14 +221,18 @@ impl FileState {
                 self.may_cascade |= self.has_keys && self.has_switched;
             }
             StatementInfo::Create { .. } if sql::significant_tokens(statement).take(3).any(|it| it.is("TABLE")) => {
-                let table = table_after("TABLE", statement);
-                self.fresh.extend(table.clone().filter(|it| !statement.is_conditional() || self.dropped.contains(it)));
-                self.created.extend(table.map(|table| (table, first_list(statement))));
+                if let Some(name) = table_after("TABLE", statement) {
+                    let is_new = !statement.is_conditional() || self.dropped.contains(&name);
+                    let table = self.created.entry(name).or_default();
+                    table.columns = first_list(statement);
+                    table.is_new |= is_new;
+                }
                 self.read.extend(names_in_query(statement));
             }
             StatementInfo::Insert => {
                 self.changes_rows = true;
-                if let Some(table) = table_after("INTO", statement).filter(|table| !self.fresh.contains(table)) {
+                let is_new = |table: &String| self.created.get(table).is_some_and(|it| it.is_new);
+                if let Some(table) = table_after("INTO", statement).filter(|table| !is_new(table)) {
                     let is_copy = self.saved.contains(&table) && names_in_query(statement).next().is_some();
                     for parent in if is_copy { &self.dropped } else { &self.discarded } {
                         self.restored.entry(table.clone()).or_default().insert(parent.clone());
@@ -280,13 +289,13 @@ fn first_list(statement: &str) -> HashSet<String> {
 ///
 /// Handwritten files do use them as strings. So this changes only the names of the target's columns, unless the statement has such
 /// a name and fills a table that the file has created.
-fn strict_names<'a>(statement: &'a Sql, created: &HashMap<String, HashSet<String>>) -> Cow<'a, str> {
+fn strict_names<'a>(statement: &'a Sql, created: &HashMap<String, CreatedTable>) -> Cow<'a, str> {
     let mut words = sql::significant_tokens(statement).take_while(|token| !token.is("VALUES"));
     if *statement.info() != StatementInfo::Insert || !words.any(|token| token.is("FROM")) {
         return Cow::Borrowed(statement);
     }
     let listed = first_list(statement);
-    let defined = table_after("INTO", statement).and_then(|table| created.get(&table));
+    let defined = table_after("INTO", statement).and_then(|table| Some(&created.get(&table)?.columns));
     let quoted = |token: &sql::SqlToken<'_>| token.name().filter(|_| token.text.starts_with('"'));
     let is_column = |name: &String| defined.unwrap_or(&listed).contains(&name.to_ascii_lowercase());
     if !sql::tokens(statement).filter_map(|token| quoted(&token)).any(|name| is_column(&name)) {
