@@ -137,9 +137,9 @@ class Flyway(Tool):
         (FOLDER / name).parent.mkdir(exist_ok=True)
         (FOLDER / name).touch()
 
-    def apply(self, goal="migrate", *options):
+    def apply(self, goal="migrate", *options, code=0):
         places = [f"-Dflyway.url=jdbc:sqlite:{self.database.resolve()}", f"-Dflyway.locations=filesystem:{FOLDER.resolve()}"]
-        call("mvn", "-q", "-B", "-f", HERE / "pom.xml", f"flyway:{goal}", *places, *options)
+        return call("mvn", "-q", "-B", "-f", HERE / "pom.xml", f"flyway:{goal}", *places, *options, code=code)
 
 
 class Drizzle(Tool):
