@@ -8,6 +8,7 @@
 #   9007199254740993 becomes 9007199254740992
 #   2.0 becomes 2
 #   'C:\\new\n' becomes 'C:\new\n'
+#   'C:\\run\r' becomes 'C:\run\r'
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -18,7 +19,7 @@ npm install --silent --prefix . wrangler@4.177.0
 echo '{"name": "app", "d1_databases": [{"binding": "DB", "database_name": "db", "database_id": "db"}]}' >wrangler.json
 cat >source.sql <<'SQL'
 CREATE TABLE t(x);
-INSERT INTO t VALUES(9007199254740993), (2.0), ('C:\new' || char(10));
+INSERT INTO t VALUES(9007199254740993), (2.0), ('C:\new' || char(10)), ('C:\run' || char(13));
 SQL
 npx wrangler d1 execute db --local --file source.sql >/dev/null
 npx wrangler d1 export db --local --output export.sql >/dev/null
@@ -31,6 +32,6 @@ copy.executescript(open("export.sql").read())
 stored, exported = ([repr(x) for (x,) in db.execute("SELECT x FROM t")] for db in (sqlite3.connect(path), copy))
 for before, after in zip(stored, exported):
     print(before, "becomes", after)
-assert stored == ["9007199254740993", "2.0", r"'C:\\new\n'"]
-assert exported == ["9007199254740992", "2", r"'C:\new\n'"], "the behaviour has changed"
+assert stored == ["9007199254740993", "2.0", r"'C:\\new\n'", r"'C:\\run\r'"]
+assert exported == ["9007199254740992", "2", r"'C:\new\n'", r"'C:\run\r'"], "the behaviour has changed"
 PYTHON

@@ -181,6 +181,17 @@ fn whole_reals_from_turso_depend_on_their_column() {
     );
 }
 
+/// sqlite3 3.53.4 and rqlite 8.36.0 omit the rest. The guide warns of this.
+#[test]
+fn text_from_sqlite3_and_rqlite_ends_at_its_first_nul() {
+    let cluster = one_replica();
+    for tool in ["sqlite3", "rqlite"] {
+        reset(&cluster, "VACUUM");
+        ctl(&cluster, 0, COMMANDS[0], &fixture(&format!("written/nul.{tool}")));
+        assert_eq!(cluster.replica(1).value("shop", "SELECT hex(x) FROM t"), "61", "{tool}");
+    }
+}
+
 /// The shell would otherwise split it into several scripts.
 #[test]
 fn long_export_is_loaded_whole() {
