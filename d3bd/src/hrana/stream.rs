@@ -80,7 +80,7 @@ pub(super) struct Stream {
     state: Baton,
     /// Whether the stream is closed right after the steps that it is running.
     pub is_ending: bool,
-    /// The error for this request's remaining statements, once it has lost its database or its client.
+    /// The error for this request's remaining statements, once it has lost its database, its access or its client.
     failure: Option<Box<ApiError>>,
     /// The idempotency key and digest of a request that the client may retry. It has a single statement.
     pub request: Option<(IdempotencyKey, Digest)>,
@@ -749,7 +749,12 @@ impl Stream {
             deadline: self.deadline(),
             extension: self.extension(),
         };
-        let id = self.admit()?.transactions.begin(self.db.clone(), options).await?;
+        let id = self.admit()?.transactions.begin(self.db.clone(), options).await.inspect_err(|error| {
+            // If access returned, the rest of the transaction would commit without its BEGIN.
+            if matches!(error.code, Code::Unauthorized | Code::Forbidden) {
+                self.failure = Some(Box::new(error.clone()));
+            }
+        })?;
         self.state.transaction =
             Some(BatonTransaction { id, statements: 0, committing: false, is_concurrent: false, temporary: None });
         let mut setup: Vec<_> =

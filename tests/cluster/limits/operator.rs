@@ -90,6 +90,25 @@ fn top_shows_lock_holders_and_waiters_and_kill_ends_each() {
 }
 
 #[test]
+fn begin_that_loses_its_access_fails_with_the_rest_of_its_pipeline() {
+    for (command, cause) in [("limits shop --access suspended", "suspended"), ("token revoke --db shop", "revoked")] {
+        let (auth, tenant) = &start(1);
+        hold_lock(auth, &auth.root);
+        let requests = ["BEGIN IMMEDIATE", INSERT].map(|sql| json!({"type": "execute", "stmt": {"sql": sql}}));
+        let body = json!({ "requests": requests });
+        let reply: Value = std::thread::scope(|scope| {
+            let request = scope.spawn(|| auth.send(1, tenant, "POST", "/v1/db/shop/v3/pipeline", &body));
+            wait_listed(auth, RequestKind::Transaction, WaitState::LockWait);
+            ctl(auth, command);
+            request.join().unwrap().expect(200).json()
+        });
+        let [begin, insert] = [0, 1].map(|index| reply["results"][index]["error"]["message"].to_string());
+        assert!(begin.contains("the transaction was not started") && begin.contains(cause), "{reply}");
+        assert_eq!(insert, begin, "the INSERT must not start");
+    }
+}
+
+#[test]
 fn kill_and_suspension_end_a_cursor_that_is_not_being_fetched() {
     let (auth, tenant) = &start(1);
     // The rows fill a chunk, so the cursor responds while the statement continues.
