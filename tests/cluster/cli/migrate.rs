@@ -242,6 +242,7 @@ fn files_run_in_the_order_of_their_tool() {
 fn rejects_ambiguous_directories() {
     let project = Project::new();
     let journal = ("meta/_journal.json", r#"{"entries":[{"tag":"1","when":5}]}"#);
+    let utf16: String = "shouldExecute=false".chars().flat_map(|letter| [letter, '\0']).collect();
     for (files, cause) in [
         (&[("README", "")][..], "contains no migrations"),
         (&[("1.sql", A), ("seed.sql", B)], "seed.sql does not start with a number"),
@@ -255,6 +256,8 @@ fn rejects_ambiguous_directories() {
         (&[("V1__a.sql", A), ("V2__b.sql", "SELECT '${b}'")], "V2__b.sql line 1: Flyway's placeholders"),
         (&[("V1__a.sql", A), ("V2__b.sql", "CREATE TABLE ${b}_u(x)")], "V2__b.sql line 1: Flyway's placeholders"),
         (&[("V1__a.sql", A), ("V1__a.sql.conf", "\u{feff}shouldExecute=false")], "shouldExecute is not evaluated"),
+        (&[("V1__a.sql", A), ("V1__a.sql.conf", "# Never\rshouldExecute=false")], "shouldExecute is not evaluated"),
+        (&[("V1__a.sql", A), ("V1__a.sql.conf", &utf16)], "shouldExecute is not evaluated"),
         (&[("V1__a.sql", A), ("hooks/afterMigrate.sql", B)], "afterMigrate.sql is a Flyway callback"),
         (&[("V1__a.sql", A), ("2024_cleanup.sql", B)], "would not run m/2024_cleanup.sql"),
         (&[("1_a/migration.sql", A), ("2.sql", B), ("migration_lock.toml", "")], "would not run m/2.sql"),
@@ -649,7 +652,7 @@ fn squashed_file_must_differ_from_the_old_ones() {
     for name in ["1.sql", "2_all.sql"] {
         project.files(&[(name, old[0].1), ("3.sql", B)]);
         assert!(migrate(1, "t-*", &["--baseline", name]).errors.contains("add a comment"));
-        migrate(0, "t-*", &["--baseline", name, "--force"]);
+        assert!(migrate(1, "t-*", &["--baseline", name, "--force"]).errors.contains("add a comment"));
     }
     project.files(&[("2_all.sql", &format!("-- Squashed\n{}", old[0].1)), ("3.sql", B)]);
     let errors = migrate(1, "t-*", &["--baseline", "2_all.sql"]).errors;

@@ -319,7 +319,8 @@ impl Directory {
 fn has_condition(path: &Path) -> Result<bool> {
     let bytes = std::fs::read(path).map_err(at(path))?;
     let is_condition = |line: &str| line.split('#').next().is_some_and(|setting| setting.contains("shouldExecute"));
-    Ok(String::from_utf8_lossy(&bytes).lines().any(is_condition))
+    // Without its NULs, UTF-16 is readable too.
+    Ok(String::from_utf8_lossy(&bytes).replace('\0', "").split(['\r', '\n']).any(is_condition))
 }
 
 /// Returns the first letter of a name that follows Flyway's convention, such as `V1.2__users.sql`.

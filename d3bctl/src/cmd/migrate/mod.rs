@@ -168,9 +168,8 @@ impl<'a> MigrationRun<'a> {
             // An earlier file that is pending was added later, and still has to run.
             State::Changed(_) => claimed = vec![last],
             // A squashed file equals an old one if the others only changed rows. A database that is behind would seem to have it.
-            State::Present | State::Renamed(_)
-                if claimed.is_empty() && !plan.missing.is_empty() && !self.job.arguments.force =>
-            {
+            // Not even `--force` helps, because there is nothing to record.
+            State::Present | State::Renamed(_) if claimed.is_empty() && !plan.missing.is_empty() => {
                 let name = &self.job.migrations[last].name;
                 let cause =
                     format!("{name} equals an applied migration, so it cannot also replace {}", plan.missing[0].name);
