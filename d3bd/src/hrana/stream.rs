@@ -749,12 +749,8 @@ impl Stream {
             deadline: self.deadline(),
             extension: self.extension(),
         };
-        let id = self.admit()?.transactions.begin(self.db.clone(), options).await.inspect_err(|error| {
-            // If access returned, the rest of the transaction would commit without its BEGIN.
-            if matches!(error.code, Code::Unauthorized | Code::Forbidden) {
-                self.failure = Some(Box::new(error.clone()));
-            }
-        })?;
+        let begun = self.admit()?.transactions.begin(self.db.clone(), options).await;
+        let id = begun.inspect_err(|error| self.follow_failed_start(error))?;
         self.state.transaction =
             Some(BatonTransaction { id, statements: 0, committing: false, is_concurrent: false, temporary: None });
         let mut setup: Vec<_> =
@@ -773,10 +769,19 @@ impl Stream {
             let statement = Statement { time_zone: self.time_zone.clone(), ..statement };
             if let Err(error) = self.run_in_transaction(statement, ResultParts::NOTHING).await {
                 self.close().await;
+                self.follow_failed_start(&error);
                 return Err(error);
             }
         }
         Ok(())
+    }
+
+    /// Ends the request if the server has stopped its transaction from starting. If access returned, the remaining statements would
+    /// otherwise commit without their `BEGIN`.
+    fn follow_failed_start(&mut self, error: &ApiError) {
+        if matches!(error.code, Code::Unauthorized | Code::Forbidden | Code::TransactionNotFound) {
+            self.failure = Some(Box::new(error.clone()));
+        }
     }
 
     /// Reads the temporary objects if the transaction may have changed them. The commit verifies them like any other read.
