@@ -227,13 +227,16 @@ impl Cluster {
         id
     }
 
-    /// Waits until replica `seen_by` reports `id` as a voter.
+    /// Waits until every running replica reports `id` as a voter. One that has no leader restarts to adopt the new configuration, and
+    /// refuses connections for that moment.
     #[track_caller]
-    pub fn wait_until_votes(&self, id: u32, seen_by: u32) {
-        wait_until(&format!("replica {id} is a voter"), || {
-            let seen = self.replica(seen_by).cluster_info();
-            seen.replicas.iter().any(|replica| replica.id == id && replica.role == "voter")
-        });
+    pub fn wait_until_votes(&self, id: u32) {
+        for seen_by in self.live() {
+            wait_until(&format!("replica {seen_by} knows that replica {id} is a voter"), || {
+                let seen = self.replica(seen_by).try_cluster_info();
+                seen.is_some_and(|seen| seen.replicas.iter().any(|replica| replica.id == id && replica.role == "voter"))
+            });
+        }
     }
 
     /// Kills a removed member and drops it from this cluster handle.

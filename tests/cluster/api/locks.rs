@@ -343,7 +343,7 @@ fn lock_survives_leadership_transfers_and_membership_changes() {
     wait_until("the replica that is starting takes over", || transfer.output().unwrap().status.success());
     writer.fails("BEGIN IMMEDIATE", LOCKED);
     let joined = cluster.join();
-    cluster.wait_until_votes(joined, 1);
+    cluster.wait_until_votes(joined);
     writer.fails("BEGIN IMMEDIATE", LOCKED);
     holder.run("COMMIT");
     assert_eq!(writer.run("BEGIN IMMEDIATE; SELECT n FROM t"), Some(1));

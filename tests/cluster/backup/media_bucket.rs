@@ -82,7 +82,7 @@ fn old_and_new_replicas_serve_evicted_file() {
     assert_eq!(bucket.objects(""), objects);
 
     let new = cluster.join();
-    cluster.wait_until_votes(new, 1);
+    cluster.wait_until_votes(new);
     cluster.replica_mut(new).wait_ready();
     wait_until("no file is missing", || {
         cluster.replica(new).cluster_info().replicas.iter().any(|it| it.id == new && it.files_missing == Some(0))

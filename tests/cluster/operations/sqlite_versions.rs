@@ -185,7 +185,7 @@ fn simultaneous_upgrade_keeps_results_of_last_serving_replica() {
     let new = cluster.join();
     cluster.replica_mut(new).kill();
     start(&mut cluster, new, NEW);
-    cluster.wait_until_votes(new, 1);
+    cluster.wait_until_votes(new);
     cluster.wait_ready();
     check(&cluster, &mut acknowledged, NEW);
     cluster.assert_same_everywhere();

@@ -85,7 +85,7 @@ fn raises_execution_version_once_all_replicas_support_it() {
     cluster.replica_mut(new).kill();
     cluster.replica_mut(new).set_environment(EXECUTION, "3");
     cluster.replica_mut(new).start();
-    cluster.wait_until_votes(new, other);
+    cluster.wait_until_votes(new);
     cluster.assert_same_everywhere();
 }
 

@@ -380,7 +380,7 @@ fn new_voter_waits_for_its_backlog_up_to_a_limit() {
     cluster.create_with("shop", "t(x)");
     let id = cluster.prepare_join();
     start_with_backlog(&mut cluster, id, WRITES, 60);
-    cluster.wait_until_votes(id, 1);
+    cluster.wait_until_votes(id);
     let as_learner = applied_writes(&cluster, id);
     cluster.replica_mut(id).wait_ready();
     // About 160 more fit in the 30 seconds of d3b-http(7), and about 11 in one round.

@@ -18,7 +18,7 @@ fn grow(mut cluster: Cluster) -> Cluster {
     cluster.create_with("shop", "t AS SELECT 1 AS n");
     for _ in 0..2 {
         let id = cluster.join();
-        cluster.wait_until_votes(id, 1);
+        cluster.wait_until_votes(id);
     }
     cluster
 }

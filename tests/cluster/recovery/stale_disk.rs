@@ -111,7 +111,7 @@ fn copy_from_before_cluster_grew_is_evicted() {
     cluster.replica_mut(1).start_ready();
     for _ in 0..2 {
         let id = cluster.join();
-        cluster.wait_until_votes(id, 1);
+        cluster.wait_until_votes(id);
     }
     cluster.replica_mut(1).kill();
     cluster.leader_among(&[2, 3]);

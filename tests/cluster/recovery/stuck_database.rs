@@ -380,7 +380,7 @@ fn frequent_voids_do_not_keep_a_replica_from_joining() {
     }
     wait_until("entries are voided", || cluster.replica(1).output().matches("change=Void").count() > 3);
     let id = cluster.join();
-    cluster.wait_until_votes(id, 1);
+    cluster.wait_until_votes(id);
 }
 
 /// The job holds entries whose idempotency keys the drop must save.

@@ -10,7 +10,7 @@ use d3b_tests::load::WriteLoad;
 use d3b_tests::process::ChildProcess;
 use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::wait::WAIT_TIMEOUT;
-use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::json;
 
 fn remove(cluster: &Cluster, via: u32, id: u32) {
@@ -60,7 +60,7 @@ fn joins_after_upload_image_was_collected() {
         cluster.ids().into_iter().all(|id| !cluster.replica(id).blob(&file).exists())
     });
     let id = cluster.join();
-    cluster.wait_until_votes(id, 1);
+    cluster.wait_until_votes(id);
     cluster.assert_same_everywhere();
 }
 
@@ -84,8 +84,9 @@ fn new_replica_votes_only_after_catching_up() {
         replicas.iter().any(|replica| replica.id == id && replica.role == "voter")
     });
     // The leader's figure for a member can be a gossip round old, so ask the member itself.
-    let applied = cluster.replica(id).cluster_info().applied;
+    let applied = wait_for("the new replica responds", || cluster.replica(id).try_cluster_info()).applied;
     assert!(applied >= before, "promoted to voter with applied slot {applied}");
+    cluster.wait_until_votes(id);
     cluster.assert_same_everywhere();
 }
 
@@ -96,7 +97,7 @@ fn grows_to_five_and_shrinks_to_one_under_load() {
     let load = WriteLoad::start(&cluster, 4);
     for _ in 0..4 {
         let id = cluster.join();
-        cluster.wait_until_votes(id, 1);
+        cluster.wait_until_votes(id);
         load.wait_for_more(50);
     }
     cluster.wait_ready();
