@@ -555,6 +555,22 @@ mod tests {
     }
 
     #[test]
+    fn unverified_snapshot_may_strand_a_voter_only_if_an_authoritative_member_is_past_it() {
+        let (voter, reader) = (ReplicaId(2), ReplicaId(3));
+        let add = Change::Add { id: reader, disk: DiskId([3; 16]).for_reader(), peer: String::new(), replaces: None };
+        let configuration = start(2, Repair::default()).configuration.unwrap().changed(&add, Slot::ZERO).unwrap();
+        let at = |id, slot| SqliteUpgrade::new(id, SqliteVersion::FIRST, UpgradeMarker::FIRST, Slot(slot));
+        let mut here = at(ReplicaId(1), 70);
+        let mut allows_after = |id, slot| {
+            here.observe(id, at(id, slot).standing(), Ticks(0));
+            here.may_start_log_at(Slot(70), &configuration)
+        };
+        assert!(allows_after(reader, 25), "a lagging read replica holds nothing back");
+        assert!(!allows_after(voter, 25));
+        assert!(allows_after(reader, 70), "the voter can catch up from the read replica");
+    }
+
+    #[test]
     fn upgrade_waits_only_for_up_to_date_read_replica() {
         let configuration = with_reader().configuration.unwrap();
         let new = SqliteVersion(SqliteVersion::FIRST.0 + 1);

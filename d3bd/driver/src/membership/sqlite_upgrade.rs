@@ -378,12 +378,13 @@ impl SqliteUpgrade {
         }
     }
 
-    /// Returns whether an unverified snapshot may replace the log up to `base`. If other voters are authoritative, one of
-    /// them must be able to catch up from what remains. Unlike in [`Self::limit_compaction`], a read replica does not count,
-    /// and neither does this replica.
+    /// Returns whether an unverified snapshot may replace the log up to `base`. If other voters are authoritative, they
+    /// must still have a way to catch up: from what remains of the log, or from the snapshot of an authoritative member that
+    /// is past `base`, which may be a read replica. Unlike in [`Self::limit_compaction`], this replica does not count.
     pub(crate) fn may_start_log_at(&self, base: Slot, configuration: &Configuration) -> bool {
-        let others = configuration.voters().filter_map(|id| Some(self.peer_states.get(&id)?.0));
-        others.filter(|it| it.is_authoritative).map(|it| it.durable).max().is_none_or(|durable| durable >= base)
+        let authoritative = || self.peer_states.iter().filter(|(_, (it, _))| it.is_authoritative);
+        authoritative().all(|(id, _)| !configuration.votes(*id))
+            || authoritative().any(|(_, (it, _))| it.durable >= base)
     }
 
     /// Returns the snapshot source to use: `first`, or if it is unverified, the replica that is verified up to the
