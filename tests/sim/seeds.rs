@@ -248,6 +248,12 @@ const REGRESSIONS: &[(u64, Scale, &str)] = &[
         Scale::Readers,
         "the only voter could not apply an entry, and the operator never started a read replica that had applied it",
     ),
+    (
+        1_799_170_274_478_349_210,
+        Scale::Readers,
+        "quarantined voters refused the snapshot of the only up-to-date member",
+    ),
+    (1_799_123_089_747_379_076, Scale::Long, "the checker did not expect a void to quarantine a starting replica"),
 ];
 
 #[test]

@@ -9,6 +9,7 @@ use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_driver::{ApplyReport, Event, Phase, RepairFailure};
 use d3b_driver::{ForwardResult, PeerMessage};
 use d3b_paxos::starts::StartMessage;
+use d3b_paxos::types::Voided;
 
 use super::SimMutant;
 use super::machine::Machine;
@@ -122,11 +123,20 @@ impl<M: Machine> World<M> {
         Ok(())
     }
 
+    /// Whether an operator voided an entry after a starting replica had dispatched it. The driver cannot take it back.
+    fn is_about_to_apply_voided_entry(&self, id: ReplicaId) -> bool {
+        let Some(process) = &self.nodes[&id].process else { return false };
+        let is_dispatched = |slot| process.machine.applied() < slot && Some(slot) <= process.to_apply;
+        let none = Voided::default();
+        let mut voids = self.oracle.core.last_configuration().voided.since(&none);
+        voids.any(|it| it.unpromised.contains(&id) && is_dispatched(it.slot) && !process.voided.contains(&it.slot))
+    }
+
     /// Handles a driver quarantining its replica. From now on, the simulator checks which messages the replica sends.
     pub(super) fn quarantine(&mut self, id: ReplicaId, reason: String) -> Result<(), Violation> {
-        let is_unverified = self.is_unverified(id);
+        let is_in_doubt = self.is_unverified(id) || self.is_about_to_apply_voided_entry(id);
         let node = self.node(id);
-        ensure!(node.needs_rebuild() || is_unverified, "{id} was quarantined although its data is correct: {reason}");
+        ensure!(node.needs_rebuild() || is_in_doubt, "{id} was quarantined although its data is correct: {reason}");
         let diverged = node.diverged;
         let auto = self.scenario.auto_rebuild;
         let careless = self.mutant == Some(SimMutant::CarelessQuarantine);
