@@ -295,10 +295,9 @@ impl<S: Storage> Acceptor<S> {
     /// remaining entries are dropped as if they were lost. A correct leader never has that much in flight; the limit
     /// stops a faulty one from exhausting memory.
     ///
-    /// # Errors
-    ///
-    /// Returns the next required slot if there is a gap between the last contiguously accepted slot and the entries.
-    pub(crate) fn accept(&mut self, request: AcceptRequest, unwritten_bytes_max: usize) -> Result<(), Slot> {
+    /// Returns false if there is a gap between the last contiguously accepted slot and the entries.
+    #[must_use]
+    pub(crate) fn accept(&mut self, request: AcceptRequest, unwritten_bytes_max: usize) -> bool {
         self.begin_run(request.ballot);
         let new_round = request.round > self.round;
         self.round = self.round.max(request.round);
@@ -321,7 +320,7 @@ impl<S: Storage> Acceptor<S> {
             }
         }
         self.learn_commit(request.commit);
-        if has_gap { Err(self.upto.next()) } else { Ok(()) }
+        !has_gap
     }
 
     /// Accepts `entry` in the first slot after the run.

@@ -7,7 +7,7 @@ use d3b::{ReplicaId, Slot, mutant};
 use crate::acceptor::{Acceptor, ReplyHeader};
 use crate::interface::{ConfirmedRead, CoreSettings, Ready, Reply, Storage};
 use crate::message::{Envelope, Message, MessageKind};
-use crate::types::{Ballot, Configuration, Epoch, LogTime, Now, Ticks, Uncompared, mix};
+use crate::types::{Ballot, Configuration, Epoch, LogTime, Now, ReadId, Ticks, Uncompared, mix};
 
 /// When this replica last heard from a leader or a viable candidate. It rejects pre-votes for one election timeout
 /// afterwards. Safety does not depend on this.
@@ -133,6 +133,10 @@ impl<S> Common<S> {
 
     pub(crate) fn reply(&mut self, reply: Reply) {
         self.outbox.replies.push(reply);
+    }
+
+    pub(crate) fn fail_reads(&mut self, ids: impl IntoIterator<Item = ReadId>) {
+        self.outbox.replies.extend(ids.into_iter().map(|id| Reply::ReadFailed { id }));
     }
 
     pub(crate) fn reply_header(&self) -> ReplyHeader {

@@ -30,9 +30,7 @@ impl Follower {
 
     /// Fails the reads that are waiting for the former leader.
     pub(crate) fn leave<S>(self, common: &mut Common<S>) {
-        for id in self.reads.into_ids() {
-            common.reply(Reply::ReadFailed { id });
-        }
+        common.fail_reads(self.reads.into_ids());
     }
 
     pub(crate) fn read<S>(&mut self, common: &mut Common<S>, id: ReadId) {
@@ -84,9 +82,7 @@ impl Follower {
             None => {
                 // The peer is not the leader. Reads fail until a new leader is known.
                 self.leader = None;
-                for id in ids {
-                    common.reply(Reply::ReadFailed { id });
-                }
+                common.fail_reads(ids);
             }
         }
     }
@@ -98,12 +94,6 @@ impl Follower {
         }
     }
 
-    fn expire_reads<S>(&mut self, common: &mut Common<S>) {
-        for id in self.reads.expire(common.now.ticks, common.settings.election_timeout_max) {
-            common.reply(Reply::ReadFailed { id });
-        }
-    }
-
     pub(crate) fn next_deadline<S>(&self, common: &Common<S>) -> Ticks {
         let reads = self.reads.deadline(common.settings.election_timeout_max);
         reads.map_or(self.deadline, |reads| reads.min(self.deadline))
@@ -111,7 +101,7 @@ impl Follower {
 
     /// Handles timeouts. Returns whether the election timeout has expired.
     pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
-        self.expire_reads(common);
+        common.fail_reads(self.reads.expire(common.now.ticks, common.settings.election_timeout_max));
         if common.now.ticks < self.deadline {
             return false;
         }
@@ -133,12 +123,9 @@ impl<S: Storage> Replica<S> {
 
     /// Handles an Accept, rejecting it if a higher ballot was promised.
     pub(crate) fn on_accept(&mut self, from: ReplicaId, request: AcceptRequest, time: LogTime) {
-        let promised = self.common.acceptor.promised();
         let ballot = request.ballot;
         if self.common.acceptor.rejects(ballot) {
-            let want = self.common.acceptor.upto().next();
-            let round = request.round;
-            self.common.send(from, Message::Nack { ballot, promised, want, round });
+            self.send_nack(from, ballot, request.round);
             return;
         }
         self.common.expect_leader(Some(from));
@@ -155,20 +142,23 @@ impl<S: Storage> Replica<S> {
         }
         self.common.log_time.0 = Some((time, self.common.now.ticks));
         let CoreSettings { inflight_bytes_max, message_bytes_max, .. } = self.common.settings;
-        if let Err(want) = self.common.acceptor.accept(request, inflight_bytes_max.saturating_add(message_bytes_max)) {
-            let promised = self.common.acceptor.promised();
-            let round = self.common.acceptor.round();
-            self.common.send(from, Message::Nack { ballot, promised, want, round });
+        if !self.common.acceptor.accept(request, inflight_bytes_max.saturating_add(message_bytes_max)) {
+            self.send_nack(from, ballot, self.common.acceptor.round());
         }
+    }
+
+    /// Rejects a message with `ballot`, and reports the promise and the next slot that this replica needs.
+    fn send_nack(&mut self, to: ReplicaId, ballot: Ballot, round: u64) {
+        let promised = self.common.acceptor.promised();
+        let want = self.common.acceptor.upto().next();
+        self.common.send(to, Message::Nack { ballot, promised, want, round });
     }
 
     /// Handles a Prepare, rejecting it if a higher ballot was promised.
     pub(crate) fn on_prepare(&mut self, from: ReplicaId, ballot: Ballot, start: Slot) {
         let promised = self.common.acceptor.promised();
         if ballot < promised {
-            let want = self.common.acceptor.upto().next();
-            let round = 0;
-            self.common.send(from, Message::Nack { ballot, promised, want, round });
+            self.send_nack(from, ballot, 0);
             return;
         }
         if ballot > promised {
