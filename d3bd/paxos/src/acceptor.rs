@@ -411,10 +411,7 @@ impl<S: Storage> Acceptor<S> {
 
     /// Marks a batch as durable.
     pub(crate) fn persisted(&mut self, id: PersistId) -> Persisted {
-        if self.outstanding() != Some(id) {
-            return Persisted::Nothing;
-        }
-        let Some(writing) = self.writing.take() else { return Persisted::Nothing };
+        let Some(writing) = self.writing.take_if(|writing| writing.id.0 == id) else { return Persisted::Nothing };
         self.promised_durable = self.promised_durable.max(writing.promised);
         if let Some((slot, _)) = writing.records.last_key_value() {
             self.last_durable = self.last_durable.max(*slot);
@@ -478,8 +475,7 @@ impl<S: Storage> Acceptor<S> {
     }
 
     fn accepted(&self, upto: Slot, header: &ReplyHeader) -> Message {
-        let clock_ms = header.clock_ms;
-        let applied = header.applied;
+        let ReplyHeader { clock_ms, applied, .. } = *header;
         Message::Accepted { ballot: self.run_ballot, upto, round: self.round, clock_ms, applied }
     }
 

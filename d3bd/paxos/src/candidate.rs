@@ -69,7 +69,7 @@ pub(crate) struct PhaseOneResult {
 }
 
 /// Merges a member's records into `merged`, keeping the record with the highest ballot in each slot.
-fn merge(merged: &mut Vec<Record>, from: Slot, records: Vec<Record>, lowest: bool) {
+fn merge(merged: &mut Vec<Record>, from: Slot, records: Vec<Record>) {
     for record in records {
         let Some(index) = record.slot.0.checked_sub(from.0).and_then(|index| usize::try_from(index).ok()) else {
             continue;
@@ -78,7 +78,7 @@ fn merge(merged: &mut Vec<Record>, from: Slot, records: Vec<Record>, lowest: boo
         if index == merged.len() {
             merged.push(record);
         } else if let Some(held) = merged.get_mut(index)
-            && (record.ballot > held.ballot) != lowest
+            && (record.ballot > held.ballot) != mutant!(AnyValueInPhaseOne)
         {
             *held = record;
         }
@@ -147,10 +147,6 @@ impl Candidate {
             envelopes.push(common.envelope(id, message));
         }
         envelopes
-    }
-
-    pub(crate) fn has_requests(&self) -> bool {
-        self.requests_due
     }
 
     /// Extends the campaign while a promise is in transit. Each repeated request would queue another copy behind it.
@@ -299,8 +295,7 @@ impl<S: Storage> Replica<S> {
         if expected != Some(start) || !is_valid {
             return Ok(());
         }
-        let lowest = mutant!(AnyValueInPhaseOne);
-        merge(&mut candidate.merged, candidate.from, records, lowest);
+        merge(&mut candidate.merged, candidate.from, records);
         candidate.promises.insert(from, MemberPromise { next, commit, clock_ms, last: Slot(end) });
         candidate.deadline = candidate.deadline.max(deadline);
         self.common.expect_leader(None);
@@ -318,14 +313,12 @@ impl<S: Storage> Replica<S> {
             self.follow(None);
             return Ok(());
         }
-        let own = usize::from(self.common.acceptor.promised_durable() >= candidate.ballot);
-        let complete = |promised: &&MemberPromise| promised.next.is_none();
-        if own == 0 || candidate.promises.values().filter(complete).count() + own < self.common.majority() {
+        let complete = candidate.promises.values().filter(|promised| promised.next.is_none()).count();
+        if self.common.acceptor.promised_durable() < candidate.ballot || complete + 1 < self.common.majority() {
             return Ok(());
         }
         let Candidate { ballot, from, promises, mut merged, .. } = candidate.clone();
-        let lowest = mutant!(AnyValueInPhaseOne);
-        merge(&mut merged, from, local_records(&self.common, from)?, lowest);
+        merge(&mut merged, from, local_records(&self.common, from)?);
         let promises = promises.into_iter().filter(|(_, promised)| promised.next.is_none()).collect();
         let leader = Leader::new(&mut self.common, PhaseOneResult { ballot, found: merged, promises })?;
         self.change_role(RoleState::Leader(leader));

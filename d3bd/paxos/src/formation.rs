@@ -181,13 +181,11 @@ impl Formation {
         match &self.result {
             Some(Ok(configuration)) => FormationState::Formed(configuration.clone()),
             Some(Err(reason)) => FormationState::Evicted { reason: reason.clone() },
-            None => match &self.excluded_from {
-                Some(met) => FormationState::Spare { met: met.clone() },
-                None => {
-                    let missing = self.replicas.keys().filter(|id| !self.met.contains_key(id)).copied().collect();
-                    FormationState::Waiting { missing }
-                }
-            },
+            None if let Some(met) = &self.excluded_from => FormationState::Spare { met: met.clone() },
+            None => {
+                let missing = self.replicas.keys().filter(|id| !self.met.contains_key(id)).copied().collect();
+                FormationState::Waiting { missing }
+            }
         }
     }
 

@@ -354,12 +354,10 @@ impl Leader {
             && let Some(peer) = self.peers.get(&transfer.target)
             && barrier_chosen
             && peer.upto == common.acceptor.upto()
+            && std::mem::take(&mut transfer.send_due)
         {
-            let ballot = self.ballot;
-            if std::mem::take(&mut transfer.send_due) {
-                transfer.sent = true;
-                common.send(transfer.target, Message::TimeoutNow { ballot });
-            }
+            transfer.sent = true;
+            common.send(transfer.target, Message::TimeoutNow { ballot: self.ballot });
         }
     }
 
@@ -542,52 +540,46 @@ impl<S: Storage> Replica<S> {
         want: Slot,
         round: u64,
     ) -> Result<(), StorageError> {
-        match &mut self.state {
-            RoleState::Follower(_) | RoleState::PreCandidate(_) => Ok(()),
-            RoleState::Candidate(candidate) => {
-                if candidate.ballot() == ballot && promised > ballot {
-                    self.start_pre_vote()
-                } else {
-                    Ok(())
-                }
+        let leader = match &mut self.state {
+            RoleState::Candidate(candidate) if candidate.ballot() == ballot && promised > ballot => {
+                return self.start_pre_vote();
             }
-            RoleState::Leader(leader) => {
-                if leader.ballot != ballot {
-                    return Ok(());
-                }
-                let is_target = |transfer: &Transfer| transfer.sent && transfer.target == promised.replica;
-                if promised > ballot && leader.transfer.as_ref().is_some_and(is_target) {
-                    // The transfer target is campaigning. Its Prepare must wait for its disk, so its Nack can arrive
-                    // first.
-                    self.common.expect_leader(None);
-                    self.follow(None);
-                    return Ok(());
-                }
-                if promised > ballot {
-                    // If a failed candidate left this promise behind, this replica must campaign with a higher ballot.
-                    // If another replica is the leader, the pre-vote will fail.
-                    return self.start_pre_vote();
-                }
-                let base = self.common.acceptor.base();
-                let last = self.common.acceptor.upto();
-                let now = self.common.now.ticks;
-                let own_round = leader.round;
-                let Some(peer) = leader.peer_of(from, ballot) else { return Ok(()) };
-                if want > last.next() || round > own_round {
-                    self.common.dropped.0 += 1;
-                    return Ok(());
-                }
-                peer.heard_at = now;
-                peer.round = peer.round.max(round);
-                if want < base {
-                    peer.wait_for_snapshot(last);
-                    self.common.send(from, Message::Behind { ballot, base });
-                } else {
-                    peer.resend_from(want, round);
-                }
-                leader.advance(&mut self.common);
-                Ok(())
+            RoleState::Leader(leader) if leader.ballot == ballot => leader,
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) | RoleState::Leader(_) => {
+                return Ok(());
             }
+        };
+        let is_target = |transfer: &Transfer| transfer.sent && transfer.target == promised.replica;
+        if promised > ballot && leader.transfer.as_ref().is_some_and(is_target) {
+            // The transfer target is campaigning. Its Prepare must wait for its disk, so its Nack can arrive
+            // first.
+            self.common.expect_leader(None);
+            self.follow(None);
+            return Ok(());
         }
+        if promised > ballot {
+            // If a failed candidate left this promise behind, this replica must campaign with a higher ballot.
+            // If another replica is the leader, the pre-vote will fail.
+            return self.start_pre_vote();
+        }
+        let base = self.common.acceptor.base();
+        let last = self.common.acceptor.upto();
+        let now = self.common.now.ticks;
+        let own_round = leader.round;
+        let Some(peer) = leader.peer_of(from, ballot) else { return Ok(()) };
+        if want > last.next() || round > own_round {
+            self.common.dropped.0 += 1;
+            return Ok(());
+        }
+        peer.heard_at = now;
+        peer.round = peer.round.max(round);
+        if want < base {
+            peer.wait_for_snapshot(last);
+            self.common.send(from, Message::Behind { ballot, base });
+        } else {
+            peer.resend_from(want, round);
+        }
+        leader.advance(&mut self.common);
+        Ok(())
     }
 }

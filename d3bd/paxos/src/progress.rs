@@ -118,9 +118,8 @@ impl PeerProgress {
     /// Pauses replication because the peer needs compacted slots. Heartbeats at the end of the log reveal when the peer
     /// has caught up from a snapshot.
     pub(crate) fn wait_for_snapshot(&mut self, last: Slot) {
-        self.in_flight.clear();
+        self.reset();
         self.next = last.next();
-        self.flow = Flow::HeartbeatsOnly;
     }
 
     /// Rewinds to `want`, the first slot that the peer is missing. `round` is the last heartbeat round that it has

@@ -163,8 +163,7 @@ impl<S: Storage> Replica<S> {
         self.check()?;
         if self.common.is_participant() {
             // A sole voter does not need to wait for an election timeout.
-            if self.common.is_sole_voter() && self.common.may_campaign() && matches!(self.state, RoleState::Follower(_))
-            {
+            if self.common.is_sole_voter() && self.common.may_campaign() && self.role() == Role::Follower {
                 self.start_campaign()?;
             }
             match &mut self.state {
@@ -200,14 +199,11 @@ impl<S: Storage> Replica<S> {
         // Responses are deferred until voting is enabled.
         if !common.voting_disabled {
             let responses = common.acceptor.responses(started, &common.reply_header())?;
-            ready.send_now.extend(responses.now.into_iter().map(|(to, message)| common.envelope(to, message)));
-            ready
-                .send_after_persist
-                .extend(responses.after.into_iter().map(|(to, message)| common.envelope(to, message)));
+            let envelope = |(to, message)| common.envelope(to, message);
+            ready.send_now.extend(responses.now.into_iter().map(envelope));
+            ready.send_after_persist.extend(responses.after.into_iter().map(envelope));
         }
-        if let RoleState::Candidate(candidate) = &mut self.state
-            && candidate.has_requests()
-        {
+        if let RoleState::Candidate(candidate) = &mut self.state {
             if common.acceptor.promised_durable() >= candidate.ballot() {
                 ready.send_now.extend(candidate.requests(common));
             } else if started {
