@@ -66,7 +66,7 @@ use log::catch_up::{CatchUp, Snapshots};
 use membership::formation::missing;
 use membership::sqlite_upgrade::SqliteUpgrade;
 use membership::starts::{StartExchange, StartState};
-use membership::{MEMBERS_INTERVAL, Members, Membership};
+use membership::{MEMBERS_INTERVAL, Members, Membership, removal_reason};
 use peers::Peers;
 use peers::connectivity::PeerLinks;
 use requests::locks::PendingCommand;
@@ -245,7 +245,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         if is_evicted {
             let reason = match own_disk {
                 Some(_) => format!("replica {me} is registered with a different disk, so it cannot vote"),
-                None => format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0),
+                None => removal_reason(me, &configuration),
             };
             self.local.stage = Stage::Evicted(reason);
             return Ok(());

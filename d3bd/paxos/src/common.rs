@@ -206,8 +206,7 @@ impl<S: Storage> Common<S> {
     /// Returns whether the configuration lists this replica with its current disk ID. A replica that lost its disk has
     /// lost its promises and must not vote.
     pub(crate) fn is_participant(&self) -> bool {
-        let named = self.configuration.members.get(&self.settings.id).map(|member| member.disk);
-        named == Some(self.settings.disk) || mutant!(WipedDiskVotes)
+        self.configuration.has_member(self.settings.id, self.settings.disk) || mutant!(WipedDiskVotes)
     }
 
     /// Returns whether this replica counts toward quorums.

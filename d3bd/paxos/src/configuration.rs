@@ -193,6 +193,12 @@ impl Configuration {
         self.members.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id)
     }
 
+    /// Returns whether a replica is a member with this disk. On any other disk, it is not that member.
+    #[must_use]
+    pub fn has_member(&self, id: ReplicaId, disk: DiskId) -> bool {
+        self.members.get(&id).is_some_and(|member| member.disk == disk)
+    }
+
     #[must_use]
     pub fn votes(&self, id: ReplicaId) -> bool {
         self.members.get(&id).is_some_and(|member| member.votes)

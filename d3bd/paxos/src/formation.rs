@@ -147,8 +147,7 @@ impl Formation {
     /// Handles a configuration from another replica. Ignored unless it is well-formed and lists the sender with its
     /// disk ID.
     fn on_configuration(&mut self, from: ReplicaId, disk: DiskId, configuration: Configuration) {
-        let is_member = configuration.members.get(&from).is_some_and(|member| member.disk == disk);
-        if !is_member || !configuration.is_valid() {
+        if !configuration.has_member(from, disk) || !configuration.is_valid() {
             return;
         }
         match configuration.members.get(&self.id) {

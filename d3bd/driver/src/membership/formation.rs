@@ -5,6 +5,7 @@ use d3b_paxos::Storage;
 use d3b_paxos::formation::{Formation, FormationState, Hello};
 use d3b_paxos::types::Configuration;
 
+use super::removal_reason;
 use crate::message::PeerMessage;
 use crate::{Driver, DurabilityProof, Effect, Stage};
 
@@ -35,8 +36,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         let Some(replica) = self.local.core() else { return };
         let known = replica.configuration();
         // All previously known members may have been replaced, so members of the new configuration are trusted too.
-        let is_member = |of: &Configuration| of.members.get(&from).is_some_and(|member| member.disk == disk);
-        let is_peer = is_member(known) || is_member(configuration);
+        let is_peer = known.has_member(from, disk) || configuration.has_member(from, disk);
         if is_peer && configuration.cluster == known.cluster && configuration.epoch > known.epoch {
             self.handle_superseded(configuration);
         }
@@ -46,8 +46,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// configuration excludes this replica, no leader will send it the log, so it evicts itself.
     pub(crate) fn handle_superseded(&mut self, configuration: &Configuration) {
         let me = self.local.me();
-        let named = configuration.members.get(&me).map(|member| member.disk);
-        if named == Some(self.local.start.settings.disk) {
+        if configuration.has_member(me, self.local.start.settings.disk) {
             self.starts.learn(configuration);
             self.local.effects.push(Effect::Connect(configuration.clone()));
             // A leader would replicate the configuration through the log. Without one, the others may need this
@@ -60,7 +59,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.local.with_active(|_, ctx| ctx.effects.push(Effect::RestartWith(configuration.clone())));
             }
         } else {
-            self.local.leave(format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0));
+            self.local.leave(removal_reason(me, configuration));
         }
     }
 

@@ -70,6 +70,11 @@ impl Members {
     }
 }
 
+/// Explains why a replica is evicted by a configuration that does not list it.
+pub(crate) fn removal_reason(me: ReplicaId, configuration: &Configuration) -> String {
+    format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0)
+}
+
 /// Proposes configuration changes and reacts to new configurations.
 pub(crate) struct Membership<'a, S, D> {
     pub(crate) local: &'a mut Local<S, D>,
@@ -362,7 +367,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         if !configuration.members.contains_key(&me) {
             // This replica may be the only one that has the new configuration, so its core keeps running to inform the
             // others.
-            let reason = format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0);
+            let reason = removal_reason(me, &configuration);
             tracing::error!(reason, "this replica has been evicted");
             self.local.with_active(|active, _| active.removed = Some(reason));
         }

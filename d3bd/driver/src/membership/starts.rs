@@ -244,8 +244,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         held: Slot,
     ) -> Result<(), StorageError> {
         let Some(core) = self.local.core() else { return Ok(()) };
-        let configuration = self.starts.target_configuration(core.configuration());
-        let is_member = configuration.members.get(&from).is_some_and(|member| member.disk == disk);
+        let is_member = self.starts.target_configuration(core.configuration()).has_member(from, disk);
         // Entries that have arrived since would hide what the disk has lost.
         let last = if self.starts.is_unchecked() { self.local.start.last } else { core.last() };
         let is_new_ack = |current: &&mut CurrentStart| {
@@ -263,10 +262,8 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
 
     /// Handles a member's report that the local history is missing a start ID that it has recorded.
     fn handle_rollback_report(&mut self, from: ReplicaId, start: StartId) -> Result<(), StorageError> {
-        let is_member = self
-            .local
-            .core()
-            .is_some_and(|it| self.starts.target_configuration(it.configuration()).members.contains_key(&from));
+        let Some(core) = self.local.core() else { return Ok(()) };
+        let is_member = self.starts.target_configuration(core.configuration()).members.contains_key(&from);
         if is_member && self.starts.current.as_ref().is_some_and(|current| current.id == start) {
             return self.evict_stale_disk(&format!("replica {from} has recorded a later start of this replica"));
         }
@@ -313,7 +310,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
             Stage::Active(_) | Stage::Evicted(_) => return,
         };
         let is_member = match configuration {
-            Some(configuration) => configuration.members.get(&from).is_some_and(|member| member.disk == disk),
+            Some(configuration) => configuration.has_member(from, disk),
             None => self.local.start.replicas.contains_key(&from),
         };
         if !is_member {
