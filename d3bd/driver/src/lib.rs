@@ -455,12 +455,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             self.compact(wanted)?;
         }
         if now.ticks >= self.members.next_check_at {
-            self.members.next_check_at = Ticks(now.ticks.0 + MEMBERS_INTERVAL.0);
+            self.members.next_check_at = now.ticks.after(MEMBERS_INTERVAL);
             self.membership().notify_unresponsive_members();
             self.membership().propose_automatic_change()?;
         }
         if now.ticks >= self.timers.retry_at {
-            self.timers.retry_at = Ticks(now.ticks.0 + RETRY_INTERVAL.0);
+            self.timers.retry_at = now.ticks.after(RETRY_INTERVAL);
             self.local.with_active(Active::retry_writes);
             if self.starts.is_waiting() {
                 self.start_exchange().announce_start();
@@ -468,11 +468,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             }
         }
         if now.ticks >= self.timers.hello_at {
-            self.timers.hello_at = Ticks(now.ticks.0 + HELLO_INTERVAL.0);
+            self.timers.hello_at = now.ticks.after(HELLO_INTERVAL);
             self.send_hellos();
         }
         if now.ticks >= self.timers.gossip_at {
-            self.timers.gossip_at = Ticks(now.ticks.0 + GOSSIP_INTERVAL.0);
+            self.timers.gossip_at = now.ticks.after(GOSSIP_INTERVAL);
             self.local.upgrade.expire_peers(now.ticks);
             // Peers remember how far a replica has come, and would hold that against the disk that is put back.
             let applied_max = if self.starts.is_unchecked() { self.local.start.last } else { Slot(u64::MAX) };

@@ -19,13 +19,13 @@ pub(crate) struct Batching {
 impl Batching {
     /// Disables batching for a while. Called when this replica has a request in flight or is the leader.
     pub(crate) fn suspend(&mut self, now: Ticks) {
-        *self = Batching { until: now, eager_until: Ticks(now.0 + CLIENT_ACTIVITY_WINDOW.0) };
+        *self = Batching { until: now, eager_until: now.after(CLIENT_ACTIVITY_WINDOW) };
     }
 
     /// Opens a batching window. Called after entries are dispatched to the engine.
     pub(crate) fn begin(&mut self, now: Ticks) {
         if now >= self.eager_until {
-            self.until = Ticks(now.0 + BATCH_WINDOW.0);
+            self.until = now.after(BATCH_WINDOW);
         }
     }
 }

@@ -51,7 +51,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     pub(crate) fn begin_catch_up(&mut self, from: ReplicaId, rebuild: bool) {
         let from = self.local.upgrade.snapshot_source(from);
         let now = self.local.now.ticks;
-        let request_at = Ticks(now.0 + REQUEST_INTERVAL.0);
+        let request_at = now.after(REQUEST_INTERVAL);
         // An ordinary catch-up cannot stand in for a rebuild, because it may discard its snapshot as too old.
         if let Some(current) = self.catch_up.as_mut().filter(|it| now < it.deadline && (it.rebuild || !rebuild)) {
             let should_resend = current.from == from && current.manifest.is_none() && now >= current.request_at;
@@ -62,7 +62,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             return;
         }
         tracing::info!(peer = %from, "requesting a snapshot");
-        let deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
+        let deadline = now.after(SNAPSHOT_TIMEOUT);
         let progress = CatchingUp { from: from.0, bytes: 0, of: 0 };
         *self.catch_up = Some(CatchUp {
             from,
@@ -153,7 +153,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
         catch_up.manifest = Some(manifest.digest);
         catch_up.vouched = vouched;
-        catch_up.deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
+        catch_up.deadline = now.after(SNAPSHOT_TIMEOUT);
         self.local.effects.push(Effect::FetchSnapshot { from, manifest, rebuild: catch_up.rebuild });
     }
 
@@ -185,7 +185,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Backs off after a failed download. If the disk is too small for the snapshot, an immediate retry would also
     /// fail.
     fn pause_catch_up(&mut self) {
-        let until = Ticks(self.local.now.ticks.0 + RETRY_INTERVAL.0);
+        let until = self.local.now.ticks.after(RETRY_INTERVAL);
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.deadline = until;
             catch_up.request_at = until;
@@ -198,7 +198,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         if let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.manifest == Some(manifest)) {
             self.local.snapshot_failure.take_if(|_| bytes > catch_up.progress.bytes);
             catch_up.progress = CatchingUp { bytes, of, ..catch_up.progress };
-            catch_up.deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
+            catch_up.deadline = now.after(SNAPSHOT_TIMEOUT);
         }
     }
 

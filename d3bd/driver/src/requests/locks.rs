@@ -258,7 +258,7 @@ impl Locks {
         }
         self.held += 1;
         self.held_bytes += write.command.len();
-        held.push((Ticks(now.0 + hold.min(HOLD_MAX).0), write));
+        held.push((now.after(hold.min(HOLD_MAX)), write));
         Admission::Held
     }
 

@@ -235,7 +235,7 @@ impl<S: Storage> Active<S> {
         owner: LockOwner,
         timeout_ms: u64,
     ) {
-        let until = Ticks(ctx.now.ticks.0.saturating_add(timeout_ms));
+        let until = ctx.now.ticks.after(Ticks(timeout_ms));
         if self.leadership.leader == Some(ctx.me())
             && let Some(result) = self.locks.request(requester, owner, until, ctx.now.ticks)
         {

@@ -176,7 +176,7 @@ impl Writes {
     /// timeout.
     pub(crate) fn extend_blob_deadline(&mut self, digest: &Digest, now: Ticks) {
         for ticket in self.offering.get(digest).into_iter().flatten() {
-            self.pending.postpone(*ticket, Ticks(now.0 + FETCH_TIMEOUT.0));
+            self.pending.postpone(*ticket, now.after(FETCH_TIMEOUT));
         }
     }
 
@@ -276,7 +276,7 @@ impl Writes {
         if pending.busy_until.is_some_and(|until| now < until) {
             pending.stage = WriteStage::Routing;
             self.routing.insert(ticket);
-            self.pending.postpone(ticket, Ticks(now.0 + LOCK_GRACE.0));
+            self.pending.postpone(ticket, now.after(LOCK_GRACE));
         } else if pending.in_doubt && !mutant!(BusyWhileInDoubt) {
             pending.stage = WriteStage::Routing;
             self.rejected.insert(ticket);
@@ -347,9 +347,9 @@ impl Writes {
             pending.is_chosen |=
                 matches!(pending.stage, WriteStage::Sent { proposed: Some(slot), .. } if slot <= chosen);
             if pending.is_chosen {
-                let step = pending.extension.0.min(EXTENSION_STEP.0);
-                pending.extension.0 -= step;
-                self.pending.postpone(ticket, Ticks(now.0 + step));
+                let step = pending.extension.min(EXTENSION_STEP);
+                pending.extension.0 -= step.0;
+                self.pending.postpone(ticket, now.after(step));
             }
         }
     }
