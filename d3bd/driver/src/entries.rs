@@ -44,12 +44,6 @@ pub fn operation_on_files(record: &Record) -> Option<Operation> {
     }
 }
 
-/// Returns the blob that a record references. See [`blob_named_by`].
-#[must_use]
-pub fn blob_of(record: &Record) -> Option<(Needed, BlobReference)> {
-    blob_named_by(&operation_on_files(record)?)
-}
-
 /// Returns the blob that an operation references. Replicas retain it for as long as they may still apply the operation.
 #[must_use]
 pub fn blob_named_by(operation: &Operation) -> Option<(Needed, BlobReference)> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use d3b::{BlobReference, Digest, ReplicaId, Slot};
 use d3b_driver::Event;
-use d3b_driver::entries::{Needed, blob_of};
+use d3b_driver::entries::{Needed, blob_named_by, operation_on_files};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Record;
 
@@ -12,6 +12,11 @@ use super::SimMutant;
 use super::machine::Machine;
 use super::oracle::{Violation, ensure};
 use super::world::{SimEvent, World};
+
+/// Returns the blob that a record references.
+pub(super) fn blob_of(record: &Record) -> Option<(Needed, BlobReference)> {
+    blob_named_by(&operation_on_files(record)?)
+}
 
 impl<M: Machine> World<M> {
     pub(super) fn maintain(&mut self, id: ReplicaId) -> Result<(), Violation> {

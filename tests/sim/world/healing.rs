@@ -9,10 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::{DiskId, ReplicaId, Slot};
-use d3b_driver::entries::blob_of;
 use d3b_paxos::PersistBatch;
 use d3b_paxos::types::{Ballot, Configuration, Entry, Member, Payload, Record};
 
+use super::blobs::blob_of;
 use super::machine::Machine;
 use super::oracle::{Violation, ensure};
 use super::world::World;

@@ -1,10 +1,11 @@
 //! Simulates a replica's log writer and state machine: persists batches and applies chosen entries.
 
 use d3b::{ReplicaId, Slot};
-use d3b_driver::entries::{Needed, blob_of, chosen_entry};
+use d3b_driver::entries::{Needed, chosen_entry};
 use d3b_driver::{ApplyReport, Event};
 use d3b_paxos::Storage;
 
+use super::blobs::blob_of;
 use super::machine::Machine;
 use super::node::Node;
 use super::oracle::{Violation, ensure};
