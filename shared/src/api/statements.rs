@@ -29,7 +29,7 @@ pub struct StatementStatistics {
 }
 
 /// The sums over all runs of a statement, including those that failed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, derive_more::AddAssign)]
 pub struct StatementTotals {
     /// How often it has run.
     pub calls: u64,
@@ -39,15 +39,6 @@ pub struct StatementTotals {
     pub rows_read: u64,
     /// Rows that it has inserted, updated or deleted, including those of triggers.
     pub rows_written: u64,
-}
-
-impl std::ops::AddAssign for StatementTotals {
-    fn add_assign(&mut self, other: StatementTotals) {
-        self.calls += other.calls;
-        self.time_us += other.time_us;
-        self.rows_read += other.rows_read;
-        self.rows_written += other.rows_written;
-    }
 }
 
 /// The total by which statements are ranked.

@@ -279,19 +279,12 @@ impl Body {
     }
 
     pub(super) fn reader<'a>(&'a self, progress: Option<&'a SendProgress>) -> BodyReader<'a> {
-        BodyReader {
-            pieces: &self.pieces,
-            offset: 0,
-            sent: 0,
-            started: None,
-            duration: Duration::ZERO,
-            error: None,
-            progress,
-        }
+        BodyReader { pieces: &self.pieces, progress, ..BodyReader::default() }
     }
 }
 
 /// Reads a body from the start, for one attempt.
+#[derive(Default)]
 pub(super) struct BodyReader<'a> {
     /// The remaining pieces, and the offset within the first.
     pieces: &'a [Piece],

@@ -46,7 +46,8 @@ impl std::str::FromStr for Role {
 }
 
 /// An account's rights.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Display)]
+#[display("{role} of {}", describe_databases(databases))]
 pub struct Rights {
     /// The granted role.
     pub role: Role,
@@ -83,13 +84,7 @@ impl Rights {
     }
 }
 
-/// Formats as, for example, "writer of shop, blog".
-impl fmt::Display for Rights {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {}", self.role, describe_databases(&self.databases))
-    }
-}
-
+/// Formats as, for example, "shop, blog".
 fn describe_databases(databases: &[DatabaseName]) -> String {
     let names: Vec<&str> = databases.iter().map(DatabaseName::as_str).collect();
     if names.is_empty() { "all databases".to_owned() } else { names.join(", ") }

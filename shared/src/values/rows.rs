@@ -89,19 +89,12 @@ impl ValueRef<'_> {
 
 /// The rows that a statement has read and written, as libsql reports them. They depend on the query plan, so they are never part of
 /// an outcome that is stored or compared.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::AddAssign)]
 pub struct RowUsage {
     /// Rows of tables and virtual tables, and index entries, that its cursors have visited.
     pub read: u64,
     /// Rows that it has inserted, updated or deleted, including those of triggers and foreign key actions.
     pub written: u64,
-}
-
-impl std::ops::AddAssign for RowUsage {
-    fn add_assign(&mut self, other: RowUsage) {
-        self.read += other.read;
-        self.written += other.written;
-    }
 }
 
 /// The sink accepts no more rows, because the client disconnected or the result reached its size limit.
