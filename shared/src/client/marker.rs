@@ -7,7 +7,7 @@
 //! A marker is untrusted input: it can arrive in an archive or an upload, like any database file. It therefore neither
 //! holds credentials nor decides where they are sent; see [`Marker::access`].
 
-use std::fs::{self};
+use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

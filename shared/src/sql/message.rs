@@ -25,13 +25,6 @@ const NAMED: &[(&str, Reason)] = &[
 
 /// Returns the reason for one of SQLite's error messages, and the name of the object that it is about.
 pub fn translate(message: &str) -> Option<(Reason, Option<&str>)> {
-    let named = NAMED.iter().find_map(|(prefix, reason)| Some((*reason, message.strip_prefix(prefix)?)));
-    let missing_column =
-        || Some((Reason::NoSuchColumn, message.strip_prefix("table ")?.split_once(" has no column named ")?.1));
-    let existing = || Some((Reason::ObjectExists, message.strip_suffix(" already exists")?.split_once(' ')?.1));
-    // `ALTER TABLE` starts with the view or trigger that it could not resolve.
-    let missing_function =
-        || Some((Reason::NoSuchFunction, message.strip_prefix("error in ")?.rsplit_once(": no such function: ")?.1));
     let reason = match message {
         "incomplete input" => Reason::IncompleteInput,
         "local time unavailable" => Reason::LocalTime,
@@ -40,15 +33,21 @@ pub fn translate(message: &str) -> Option<(Reason, Option<&str>)> {
         _ if message.starts_with("unrecognized token: ") => Reason::Syntax,
         _ if message.starts_with("unsafe use of ") => Reason::UntrustedSchema,
         _ if message.starts_with("malformed database schema") => Reason::MalformedSchema,
-        _ => {
-            return named
-                .or_else(missing_column)
-                .or_else(missing_function)
-                .or_else(existing)
-                .map(|(reason, name)| (reason, Some(bare(name))));
-        }
+        _ => return about_object(message).map(|(reason, name)| (reason, Some(bare(name)))),
     };
     Some((reason, None))
+}
+
+/// Translates a message that names an object.
+fn about_object(message: &str) -> Option<(Reason, &str)> {
+    let named = NAMED.iter().find_map(|(prefix, reason)| Some((*reason, message.strip_prefix(prefix)?)));
+    let missing_column =
+        || Some((Reason::NoSuchColumn, message.strip_prefix("table ")?.split_once(" has no column named ")?.1));
+    let existing = || Some((Reason::ObjectExists, message.strip_suffix(" already exists")?.split_once(' ')?.1));
+    // `ALTER TABLE` starts with the view or trigger that it could not resolve.
+    let missing_function =
+        || Some((Reason::NoSuchFunction, message.strip_prefix("error in ")?.rsplit_once(": no such function: ")?.1));
+    named.or_else(missing_column).or_else(missing_function).or_else(existing)
 }
 
 /// Like [`translate`], without the name.

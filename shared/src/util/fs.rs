@@ -91,14 +91,11 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 pub fn hash_file(mut file: impl Read, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
     let mut hasher = Hasher::new();
     let mut chunk = vec![0; 1 << 20];
-    loop {
-        let read = file.read(&mut chunk)?;
-        if read == 0 {
-            return Ok(hasher);
-        }
+    while let read @ 1.. = file.read(&mut chunk)? {
         hasher.update(&chunk[..read]);
         pace(read as u64)?;
     }
+    Ok(hasher)
 }
 
 /// A reader that passes its bytes to a function.
