@@ -31,9 +31,9 @@ impl Cipher {
         let invalid = |cause: &str| ApiError::new(Code::BadRequest, format!("key file {} {cause}", path.display()));
         let text = std::fs::read_to_string(path).map_err(|error| invalid(&format!("cannot be read: {error}")))?;
         let key = text.trim().to_ascii_lowercase().parse::<Digest>();
-        Ok(Cipher::new(
-            &key.map_err(|_| invalid("must contain 64 hexadecimal digits; generate one with openssl rand -hex 32"))?.0,
-        ))
+        let key =
+            key.map_err(|_| invalid("must contain 64 hexadecimal digits; generate one with openssl rand -hex 32"))?;
+        Ok(Cipher::new(&key.0))
     }
 
     pub fn new(key: &[u8; 32]) -> Cipher {
@@ -50,7 +50,7 @@ impl Cipher {
 
     /// Key ID, used to distinguish a wrong key from a corrupt object.
     fn id(&self) -> [u8; 4] {
-        self.name(&Digest([0; 32])).0.as_chunks().0[0]
+        self.name(&Digest([0; 32])).truncated()
     }
 
     /// Each derived key encrypts a single message, so a fixed nonce is safe.
