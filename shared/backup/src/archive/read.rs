@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
 
+use serde::de::DeserializeOwned;
+use tar::Entry;
+
 use super::{
     BUFFER_BYTES, Checksum, FORMAT, File, HEADER, HEADER_BYTES_MAX, Header, LOG_BYTES_MAX, LogRange, PREFACE, Preface,
     TRAILER, Trailer, blob_name, database_name,
@@ -223,37 +226,32 @@ impl ArchiveReader<'_> {
         }
     }
 
-    fn read_preface<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<Preface, ArchiveError> {
+    fn read_preface(&mut self, entry: Entry<'_, impl Read>) -> Result<Preface, ArchiveError> {
         let name = name_of(&entry)?;
         if name != PREFACE || entry.size() > TRAILER_BYTES_MAX {
             return Err(ArchiveError::NotAnArchive(format!("unexpected first entry {name}")));
         }
-        let preface: Preface = self.read_json(&name, &mut entry)?;
+        let preface: Preface = self.read_json(&name, entry)?;
         if preface.format == FORMAT { Ok(preface) } else { Err(ArchiveError::Format(preface.format)) }
     }
 
-    fn read_json<R: Read, T: serde::de::DeserializeOwned>(
-        &mut self,
-        name: &str,
-        entry: &mut tar::Entry<'_, R>,
-    ) -> Result<T, ArchiveError> {
-        let length = entry.size();
-        self.checksum.begin(name, length);
-        let bytes = read_all(entry, length)?;
+    fn read_json<T: DeserializeOwned>(&mut self, name: &str, entry: Entry<'_, impl Read>) -> Result<T, ArchiveError> {
+        self.checksum.begin(name, entry.size());
+        let bytes = read_all(entry)?;
         self.checksum.hasher.update(&bytes);
         serde_json::from_slice(&bytes).map_err(|error| ArchiveError::Corrupt(format!("malformed {name}: {error}")))
     }
 
-    fn read_header<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<Header, ArchiveError> {
+    fn read_header(&mut self, entry: Entry<'_, impl Read>) -> Result<Header, ArchiveError> {
         if entry.size() > HEADER_BYTES_MAX {
             return Err(ArchiveError::Corrupt(format!("the header is too large ({} bytes)", entry.size())));
         }
-        let header: Header = self.read_json(HEADER, &mut entry)?;
+        let header: Header = self.read_json(HEADER, entry)?;
         check(&header).map_err(|reason| ArchiveError::Corrupt(format!("inconsistent header: {reason}")))?;
         Ok(header)
     }
 
-    fn read_part<R: Read>(&mut self, mut entry: tar::Entry<'_, R>, part: Part<'_>) -> Result<Found, ArchiveError> {
+    fn read_part(&mut self, mut entry: Entry<'_, impl Read>, part: Part<'_>) -> Result<Found, ArchiveError> {
         let name = name_of(&entry)?;
         let size = entry.size();
         self.checksum.begin(&name, size);
@@ -276,14 +274,12 @@ impl ArchiveReader<'_> {
         Ok(found)
     }
 
-    fn read_trailer<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<(), ArchiveError> {
+    fn read_trailer(&mut self, entry: Entry<'_, impl Read>) -> Result<(), ArchiveError> {
         let name = name_of(&entry)?;
-        let length = entry.size();
-        if name != TRAILER || length > TRAILER_BYTES_MAX {
+        if name != TRAILER || entry.size() > TRAILER_BYTES_MAX {
             return Err(ArchiveError::Corrupt(format!("expected the trailer, found {name}")));
         }
-        let bytes = read_all(&mut entry, length)?;
-        let end: Trailer = serde_json::from_slice(&bytes)
+        let end: Trailer = serde_json::from_slice(&read_all(entry)?)
             .map_err(|error| ArchiveError::Corrupt(format!("malformed trailer: {error}")))?;
         let found = std::mem::take(&mut self.checksum).end();
         if (end.sha256, end.entries) != (found.sha256, found.entries) {
@@ -313,12 +309,13 @@ impl Found {
     }
 }
 
-fn name_of<R: Read>(entry: &tar::Entry<'_, R>) -> Result<String, ArchiveError> {
+fn name_of(entry: &Entry<'_, impl Read>) -> Result<String, ArchiveError> {
     String::from_utf8(entry.path_bytes().into_owned())
         .map_err(|_| ArchiveError::Corrupt("an entry name is not valid UTF-8".to_owned()))
 }
 
-fn read_all(entry: &mut dyn Read, length: u64) -> Result<Vec<u8>, ArchiveError> {
+fn read_all(entry: Entry<'_, impl Read>) -> Result<Vec<u8>, ArchiveError> {
+    let length = entry.size();
     let mut bytes = Vec::new();
     entry.take(length).read_to_end(&mut bytes).map_err(decoding_error)?;
     if bytes.len() as u64 != length {

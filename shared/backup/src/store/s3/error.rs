@@ -66,10 +66,7 @@ pub(super) fn from_response(request: &request::Parts, response: &Response<Bytes>
         _ => ("the store rejected the request", ENDPOINT_HINT),
     };
     let reported = if code.is_empty() { status.to_string() } else { format!("{} {code}: {message}", status.as_u16()) };
-    Some((
-        ApiError::new(Code::NotReady, format!("{cause} ({} returned {reported})", server(request))).with_hint(hint),
-        retryable,
-    ))
+    Some((unavailable(format!("{cause} ({} returned {reported})", server(request)), hint), retryable))
 }
 
 pub(super) fn from_transport(request: &request::Parts, error: &ureq::Error) -> (ApiError, bool) {
@@ -82,17 +79,15 @@ pub(super) fn from_transport(request: &request::Parts, error: &ureq::Error) -> (
     let is_untrusted = cause.contains("certificate");
     let hint =
         if is_untrusted { "set AWS_CA_BUNDLE to a file containing the store's CA certificate" } else { ENDPOINT_HINT };
-    (
-        ApiError::new(Code::NotReady, format!("no response from {}: {cause}", server(request))).with_hint(hint),
-        !is_untrusted,
-    )
+    (unavailable(format!("no response from {}: {cause}", server(request)), hint), !is_untrusted)
 }
 
 /// The error for a failed request for role credentials.
 pub(super) fn without_role(cause: &ApiError) -> ApiError {
-    ApiError::new(
-        Code::NotReady,
-        format!("no credentials are configured, and fetching role credentials failed: {cause}"),
-    )
-    .with_hint("configure a credentials file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+    let detail = format!("no credentials are configured, and fetching role credentials failed: {cause}");
+    unavailable(detail, "configure a credentials file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+}
+
+fn unavailable(detail: String, hint: &str) -> ApiError {
+    ApiError::new(Code::NotReady, detail).with_hint(hint)
 }
