@@ -26,6 +26,19 @@ impl OperationError {
     }
 }
 
+/// Separates a rejection, which is an outcome, from a local failure.
+///
+/// # Errors
+///
+/// The outer error is the local failure.
+pub fn split_error<T>(result: Result<T, OperationError>) -> rusqlite::Result<Result<T, Rejection>> {
+    match result {
+        Ok(value) => Ok(Ok(value)),
+        Err(OperationError::Rejected(rejection)) => Ok(Err(rejection)),
+        Err(OperationError::Failed(error)) => Err(error),
+    }
+}
+
 /// Whether an error indicates a corrupt database file.
 pub fn is_corruption(error: &rusqlite::Error) -> bool {
     is_checksum_mismatch(error)

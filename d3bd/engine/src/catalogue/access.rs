@@ -18,7 +18,7 @@ use d3b::{
     AccessChange, AccountName, Author, CatalogueOperation, Code, DatabaseName, Digest, Identity, Operation, Reason,
     Rejection, Rights, Role, Slot, StatementResult,
 };
-use d3b_sqlite::error::{OperationError, sqlite_error};
+use d3b_sqlite::error::{OperationError, split_error, sqlite_error};
 use rusqlite::{Connection, Row, params};
 use serde::{Deserialize, Serialize};
 
@@ -449,11 +449,7 @@ pub(crate) fn check_admin(catalogue: &Database, author: Option<&Author>) -> Resu
 
 /// Whether the author passes [`check_admin`].
 pub(crate) fn is_admin(catalogue: &Database, author: Option<&Author>) -> rusqlite::Result<bool> {
-    match check_admin(catalogue, author) {
-        Ok(()) => Ok(true),
-        Err(OperationError::Rejected(_)) => Ok(false),
-        Err(OperationError::Failed(error)) => Err(error),
-    }
+    Ok(split_error(check_admin(catalogue, author))?.is_ok())
 }
 
 /// Checks that the author may replace or drop an existing database, which requires being its owner or an admin of it.

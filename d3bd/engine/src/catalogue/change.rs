@@ -128,13 +128,9 @@ fn execute_as_database(
     };
     super::check_length(&batch.statements)?;
     let mode = if access::has_accounts(catalogue)? { Mode::ReplicatedRead } else { Mode::OneTable };
-    apply::execute_batch(catalogue, entry, batch, mode).map_err(|error| match error {
-        OperationError::Rejected(rejection) if rejection.code == Code::StatementDenied => {
-            let hint = "create and drop databases with d3bctl, or PUT /v1/db/NAME/file and DELETE /v1/db/NAME";
-            rejection.with_hint(hint).into()
-        }
-        other => other,
-    })
+    let hint = "create and drop databases with d3bctl, or PUT /v1/db/NAME/file and DELETE /v1/db/NAME";
+    let explain = |it: Rejection| if it.code == Code::StatementDenied { it.with_hint(hint) } else { it };
+    apply::execute_batch(catalogue, entry, batch, mode).map_err(|error| error.map_rejection(explain))
 }
 
 /// Updates the catalogue rows to create, replace, rename or drop a database.

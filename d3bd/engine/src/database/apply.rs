@@ -17,7 +17,7 @@ use d3b::{
     Slot, StatementResult, Transaction, mutant,
 };
 use d3b_sqlite::context::{self, OperationContext};
-use d3b_sqlite::error::{OperationError, has_code, is_full, sqlite_failure};
+use d3b_sqlite::error::{OperationError, has_code, is_full, split_error, sqlite_failure};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::heap::SqliteBaseline;
 use d3b_sqlite::limits::{self, FileGroup, result_bytes_max, schema_load_max};
@@ -181,11 +181,10 @@ pub(crate) fn conclude_attempt(
     result: Result<OperationResult, OperationError>,
     change: &str,
 ) -> rusqlite::Result<Execution> {
-    match result {
+    match split_error(result)? {
         Ok(result) => conclude(database, entry, Ok(result), change).map(Execution::Done),
-        Err(OperationError::Rejected(rejection)) if database.has_ended() => Ok(Execution::Ended(rejection)),
-        Err(OperationError::Rejected(rejection)) => conclude(database, entry, Err(rejection), "").map(Execution::Done),
-        Err(OperationError::Failed(error)) => Err(error),
+        Err(rejection) if database.has_ended() => Ok(Execution::Ended(rejection)),
+        Err(rejection) => conclude(database, entry, Err(rejection), "").map(Execution::Done),
     }
 }
 
@@ -287,10 +286,8 @@ fn run(database: &mut Database, batch: &Batch, mode: Mode, slot: Slot) -> Result
         let locate = |rejection| Rejection { statement: u32::try_from(index).ok(), ..rejection };
         results.push(result.map_err(|error| error.map_rejection(locate))?);
     }
-    if let Some(change) = media
-        && let Some(rejection) = media::apply(database, change, slot)?
-    {
-        return Err(rejection.into());
+    if let Some(change) = media {
+        media::apply(database, change, slot)?;
     }
     Ok(results)
 }
@@ -381,7 +378,7 @@ pub(crate) fn atomically<T>(
     }
     database.has_long_tail |= result.is_err() && meter.has_written_much();
     database.end_operation()?;
-    let rejected = match result {
+    let rejected = match split_error(result)? {
         Ok((value, size)) => {
             if deferred_foreign_keys {
                 database.defer_foreign_keys(false)?;
@@ -390,8 +387,7 @@ pub(crate) fn atomically<T>(
             database.size = size;
             return Ok(value);
         }
-        Err(OperationError::Failed(error)) => return Err(OperationError::Failed(error)),
-        Err(OperationError::Rejected(rejection)) => rejection,
+        Err(rejection) => rejection,
     };
     database.recorder.discard();
     if !database.has_ended() {
@@ -509,8 +505,7 @@ fn flush_and_validate(database: &mut Database) -> Result<(), OperationError> {
     }
     check_written()?;
     if database.recorder.has_failed() {
-        let error = rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_NOMEM), None);
-        return Err(database.guard.failure(error));
+        return Err(database.guard.failure(sqlite_failure(rusqlite::ffi::SQLITE_NOMEM, None)));
     }
     if database.has_deferred_violations()? {
         return Err(deferred_violation().into());

@@ -1,6 +1,7 @@
 //! Metadata rows for a database's media files. The contents are blobs, which are stored outside the engine.
 
 use d3b::{Batch, BlobReference, Code, Digest, FileId, MediaChange, Rejection, Slot};
+use d3b_sqlite::error::OperationError;
 use rusqlite::{Connection, params};
 
 use crate::database::Database;
@@ -9,8 +10,8 @@ use crate::database::rows::{InternalSql as _, copy_rows};
 const INSERT: &str =
     "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_media(file_id, sha256, size, type, slot) VALUES(?, ?, ?, ?, ?)";
 
-/// Applies a media change to its database. Returns the rejection, if any.
-pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> rusqlite::Result<Option<Rejection>> {
+/// Applies a media change to its database.
+pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> Result<(), OperationError> {
     database.media_count.set(None);
     let (file_id, new) = match change {
         MediaChange::Upload { file_id, blob, .. } => (file_id, Some(blob.size.cast_signed())),
@@ -19,20 +20,19 @@ pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> ru
     let sql = "/*d3b*/SELECT size FROM sqlite_d3b_media WHERE file_id = ?";
     let old = database.find(sql, [file_id.as_str()], |row| row.get(0))?;
     database.growth.note_media(old, new);
-    let connection = database.connection();
     match change {
         MediaChange::Upload { file_id, blob, media_type } => {
             // SQLite cannot store a larger size. No real file is that large, and a forged size must not crash the
             // replica.
             let Ok(size) = i64::try_from(blob.size) else {
-                return Ok(Some(Rejection::new(Code::TooLarge, format!("invalid file size: {} bytes", blob.size))));
+                return Err(Rejection::new(Code::TooLarge, format!("invalid file size: {} bytes", blob.size)).into());
             };
-            connection.own(INSERT)?.execute(params![file_id.as_str(), blob.digest.0, size, media_type, slot.0])?;
-            Ok(None)
+            database.own(INSERT)?.execute(params![file_id.as_str(), blob.digest.0, size, media_type, slot.0])?;
+            Ok(())
         }
         MediaChange::Delete { file_id } => {
-            let mut delete = connection.own("/*d3b*/DELETE FROM sqlite_d3b_media WHERE file_id = ?")?;
-            Ok((delete.execute([file_id.as_str()])? == 0).then(|| not_found(file_id)))
+            let mut delete = database.own("/*d3b*/DELETE FROM sqlite_d3b_media WHERE file_id = ?")?;
+            if delete.execute([file_id.as_str()])? == 0 { Err(not_found(file_id).into()) } else { Ok(()) }
         }
     }
 }

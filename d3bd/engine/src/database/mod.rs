@@ -26,7 +26,7 @@ use std::time::Duration;
 use d3b::entry::{WriteBudget, WriteLimits};
 use d3b::sql::pragma::{PRAGMAS, PragmaRule};
 use d3b::{Counters, DatabaseId, Slot, mutant};
-use d3b_sqlite::error::{OperationError, is_full, sqlite_failure};
+use d3b_sqlite::error::{OperationError, is_full, split_error, sqlite_failure};
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::heap::Retained;
 use d3b_sqlite::limits::{self, Meter, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
@@ -850,15 +850,12 @@ impl Database {
         self.guard.set(Mode::Internal);
         let rebuilt = metered::run(&mut self.connection, || false, size::rebuild_all_indexes);
         self.guard.limit_steps(&mut self.connection)?;
-        match rebuilt {
-            Ok(()) => self.reload_state(),
-            Err(OperationError::Failed(error)) => Err(error),
-            Err(OperationError::Rejected(_)) => {
-                self.abort()?;
-                self.forget_transaction()?;
-                self.begin()
-            }
+        if split_error(rebuilt)?.is_ok() {
+            return self.reload_state();
         }
+        self.abort()?;
+        self.forget_transaction()?;
+        self.begin()
     }
 
     /// Checks all b-trees and records, without evaluating the schema.

@@ -5,7 +5,7 @@ use std::io;
 
 use d3b::fs::Observed;
 use d3b::sql::quoted_name;
-use d3b_sqlite::error::OperationError;
+use d3b_sqlite::error::split_error;
 use d3b_sqlite::{indexes, metered};
 use rusqlite::Connection;
 
@@ -45,11 +45,10 @@ impl DatabaseImage {
         }
         strip(&copy)?;
         copy.execute_batch("BEGIN")?;
-        let suspended_indexes = match metered::run(&mut copy, token.probe(), indexes::suspend) {
+        let suspended_indexes = match split_error(metered::run(&mut copy, token.probe(), indexes::suspend))? {
             Ok(suspended) => copy.execute_batch("COMMIT").map(|()| suspended)?,
             // Indexes that cost too much to check are exported as they are.
-            Err(OperationError::Rejected(_)) => Vec::new(),
-            Err(OperationError::Failed(error)) => return Err(error.into()),
+            Err(_) => Vec::new(),
         };
         if copy.is_autocommit() {
             copy.execute_batch("BEGIN")?;

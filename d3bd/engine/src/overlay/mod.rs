@@ -23,7 +23,7 @@ use d3b::{
 };
 use d3b_sqlite::client_functions::Calls;
 use d3b_sqlite::context::OperationContext;
-use d3b_sqlite::error::OperationError;
+use d3b_sqlite::error::{OperationError, split_error};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::heap::{Retained, SqliteBaseline};
 use d3b_sqlite::limits::{ClientBucket, Failure, apply_quota, as_footprint, result_bytes_max};
@@ -318,7 +318,7 @@ impl Overlay {
     fn run_unreplicated(&mut self, pragma: &Statement, time_max: Duration) -> StepResult {
         self.database.guard.unreplicated.set(true);
         let result = self.run_limited(OperationContext::default(), time_max, |database| {
-            transaction::split_error(statement::run(database, pragma, Mode::Write, &mut result_bytes_max()))
+            split_error(statement::run(database, pragma, Mode::Write, &mut result_bytes_max()))
         });
         self.database.guard.unreplicated.set(false);
         match result {
@@ -595,7 +595,7 @@ impl Overlay {
                 let is_readonly = !sql.info().changes_schema() && (it.readonly() || it.is_explain() != 0);
                 Inspection::of(connection, sql, &it, is_readonly)
             };
-            let inspection = transaction::split_error(prepare::describe(connection, guard, sql).map(describe));
+            let inspection = split_error(prepare::describe(connection, guard, sql).map(describe));
             guard.set(Mode::Internal);
             inspection
         })?;

@@ -22,8 +22,7 @@ fn run(connection: &Connection, guard: &Guard, mode: Mode, sql: &str) -> Result<
     }
     guard.set(mode);
     guard.begin_operation();
-    let mut statement =
-        crate::database::sql::transaction::split_error(prepare_single(connection, guard, &sql.into())).unwrap()?;
+    let mut statement = d3b_sqlite::error::split_error(prepare_single(connection, guard, &sql.into())).unwrap()?;
     let mut rows = statement.raw_query();
     loop {
         match rows.next() {

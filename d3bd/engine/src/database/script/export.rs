@@ -104,12 +104,11 @@ impl ScriptRun {
         if !suspends_keys {
             return Ok(());
         }
-        super::set_foreign_keys(database, true).and_then(|()| check_keys(database)).map_err(|error| match error {
-            OperationError::Rejected(rejection) if rejection.hint.is_none() => {
-                with_location(Rejection { offset: None, ..rejection }.with_hint(WITHOUT_KEYS).into(), index, line)
-            }
-            error => with_location(error, index, line),
-        })
+        let explain = |it: Rejection| {
+            if it.hint.is_none() { Rejection { offset: None, ..it }.with_hint(WITHOUT_KEYS) } else { it }
+        };
+        let checked = super::set_foreign_keys(database, true).and_then(|()| check_keys(database));
+        checked.map_err(|error| with_location(error.map_rejection(explain), index, line))
     }
 }
 

@@ -102,12 +102,9 @@ pub(crate) fn run(
     Ok(run.results)
 }
 
-fn with_location(mut error: OperationError, index: usize, line: usize) -> OperationError {
-    if let OperationError::Rejected(rejection) = &mut error {
-        rejection.statement = u32::try_from(index).ok();
-        rejection.line = u32::try_from(line).ok();
-    }
-    error
+fn with_location(error: OperationError, index: usize, line: usize) -> OperationError {
+    let statement = u32::try_from(index).ok();
+    error.map_rejection(|rejection| Rejection { statement, line: u32::try_from(line).ok(), ..rejection })
 }
 
 #[derive(Default)]

@@ -112,12 +112,10 @@ impl VirtualTables {
     ///
     /// Fails if a table cannot be added to the schema or opened.
     pub fn create(&mut self, database: &mut Database) -> Result<(), OperationError> {
-        let for_table = |name: &str, mut error| {
-            if let OperationError::Rejected(rejection) = &mut error {
-                rejection.detail = format!("cannot load virtual table {name}: {}", rejection.detail);
-                rejection.offset = None;
-            }
-            error
+        let for_table = |name: &str, error: OperationError| {
+            let explain =
+                |it: Rejection| Rejection { detail: format!("cannot load virtual table {name}: {}", it.detail), ..it };
+            error.map_rejection(explain).without_offset()
         };
         for (name, create) in &self.0 {
             insert(database, name, create).map_err(|error| for_table(name, error))?;

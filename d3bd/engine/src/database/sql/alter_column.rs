@@ -200,12 +200,9 @@ fn redefine(
     database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true)?;
     database.set_foreign_keys(has_keys)?;
     database.set_counters(counters);
-    match altered {
-        Err(OperationError::Rejected(rejected)) if rejected.code == Code::Constraint => {
-            Err(rejected.with_hint("existing rows must satisfy the new definition; update them first").into())
-        }
-        altered => altered,
-    }
+    let hint = "existing rows must satisfy the new definition; update them first";
+    let explain = |it: Rejection| if it.code == Code::Constraint { it.with_hint(hint) } else { it };
+    altered.map_err(|error| error.map_rejection(explain))
 }
 
 /// Creates the old and the new definition of a table in scratch databases, the new one with user permissions. Returns `None`

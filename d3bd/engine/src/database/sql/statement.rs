@@ -316,8 +316,7 @@ fn check_vectors(database: &Database) -> Result<(), OperationError> {
     database.guard.running.set(true);
     let checked = vector_index::check(&database.connection);
     database.guard.running.set(false);
-    let Err(error) = checked else { return Ok(()) };
-    Err(Rejection { sqlite_code: None, offset: None, ..rejection(error, &database.guard)? }.into())
+    checked.map_err(|error| alter_column::undoing(database.guard.failure(error)))
 }
 
 /// Rejects a schema that is too long, that refers to d3b's tables, or that changes or depends on a full-text index table.

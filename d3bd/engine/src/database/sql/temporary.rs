@@ -87,21 +87,17 @@ pub(crate) fn save(database: &Database) -> Result<Vec<String>, OperationError> {
     database.charge(0)?;
     let added = saved.add_objects(database);
     limits::spend(WORK_PER_BYTE * saved.bytes as u64);
-    match added {
-        Ok(()) if saved.bytes <= SAVED_BYTES_MAX && saved.statements.len() <= SAVED_STATEMENTS_MAX => {
-            Ok(saved.statements)
-        }
-        Ok(()) => {
-            let detail = format!(
-                "temporary objects are too large to keep between transactions: the limits are {} KiB of SQL and \
-                 {SAVED_STATEMENTS_MAX} statements",
-                SAVED_BYTES_MAX >> 10
-            );
-            let hint = "create, use and drop them within one transaction";
-            Err(Rejection::new(Code::TooLarge, detail).with_hint(hint).into())
-        }
-        Err(error) => Err(database.guard.failure(error)),
+    added.map_err(|error| database.guard.failure(error))?;
+    if saved.bytes > SAVED_BYTES_MAX || saved.statements.len() > SAVED_STATEMENTS_MAX {
+        let detail = format!(
+            "temporary objects are too large to keep between transactions: the limits are {} KiB of SQL and \
+             {SAVED_STATEMENTS_MAX} statements",
+            SAVED_BYTES_MAX >> 10
+        );
+        let hint = "create, use and drop them within one transaction";
+        return Err(Rejection::new(Code::TooLarge, detail).with_hint(hint).into());
     }
+    Ok(saved.statements)
 }
 
 #[derive(Default)]

@@ -16,7 +16,7 @@ use d3b::{
 };
 use d3b_sqlite::client_functions::{self, Calls};
 use d3b_sqlite::context::{self, OperationContext, Report};
-use d3b_sqlite::error::OperationError;
+use d3b_sqlite::error::{OperationError, split_error};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::prepare_single;
@@ -184,15 +184,6 @@ fn run_unprotected(database: &mut Database, step: &TransactionStep) -> rusqlite:
     let outcome =
         outcome.map_err(|it| if statement::keeps_changes(database, &it, &report) { it.keeping_changes() } else { it });
     Ok((outcome, report))
-}
-
-/// Separates a rejection, which is an outcome, from a local failure.
-pub(crate) fn split_error<T>(result: Result<T, OperationError>) -> rusqlite::Result<Result<T, Rejection>> {
-    match result {
-        Ok(value) => Ok(Ok(value)),
-        Err(OperationError::Rejected(rejection)) => Ok(Err(rejection)),
-        Err(OperationError::Failed(error)) => Err(error),
-    }
 }
 
 fn save_temporary(database: &mut Database) -> rusqlite::Result<StepOutcome> {

@@ -13,9 +13,8 @@ use d3b::api::ByteSize;
 use d3b::fs::if_exists;
 use d3b::sql::message::names_vacuum_copy;
 use d3b::{Batch, Code, DatabaseId, Operation, OperationResult, Rejection, StatementResult};
-use d3b_sqlite::error::{OperationError, is_full};
+use d3b_sqlite::error::{OperationError, is_full, split_error, sqlite_failure};
 use d3b_sqlite::guard::Mode;
-use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::runs::RunTimer;
 use d3b_sqlite::{checksum, connection, limits};
 use rusqlite::backup::{Backup, StepResult};
@@ -53,13 +52,9 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     database.run_own("/*d3b*/ROLLBACK")?;
     database.in_transaction = false;
     let mut file = compact_file(path.with_extension("vacuum.tmp"))?;
-    match check_size(database, entry).and_then(|()| write_copy(database, &file)) {
-        Ok(()) => {}
-        Err(OperationError::Failed(error)) => return Err(error.into()),
-        Err(OperationError::Rejected(rejected)) => {
-            database.begin()?;
-            return Ok(apply::conclude(database, entry, Err(rejected), "")?);
-        }
+    if let Err(rejected) = split_error(check_size(database, entry).and_then(|()| write_copy(database, &file)))? {
+        database.begin()?;
+        return Ok(apply::conclude(database, entry, Err(rejected), "")?);
     }
     // The copy has its objects in another order, which can take longer to load.
     limits::apart(|| connection::check_schema_loads(&file, database.is_reapplying))?;
@@ -78,7 +73,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     copy.commit()?;
     checksum::check(&database.connection)?;
     if Backup::new(&copy.connection, &mut database.connection)?.step(-1)? != StepResult::Done {
-        return Err(rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY), None).into());
+        return Err(sqlite_failure(rusqlite::ffi::SQLITE_BUSY, None).into());
     }
     database.committed = copy.state;
     drop((copy, file));
@@ -162,13 +157,10 @@ fn classify_error(error: rusqlite::Error, database: &Database) -> OperationError
     if is_full(&error) {
         return error.into();
     }
-    match rejection(error, &database.guard) {
-        Err(error) => error.into(),
-        Ok(rejected) if names_vacuum_copy(&rejected.detail) => {
-            Rejection::new(Code::SqlError, "SQLite cannot copy the schema of this database").into()
-        }
-        Ok(rejected) => Rejection { offset: None, ..rejected }.into(),
-    }
+    database.guard.failure(error).without_offset().map_rejection(|rejected| {
+        let detail = "SQLite cannot copy the schema of this database";
+        if names_vacuum_copy(&rejected.detail) { Rejection::new(Code::SqlError, detail) } else { rejected }
+    })
 }
 
 /// Deletes the compact copy on drop. After a crash, it is deleted at the next startup.

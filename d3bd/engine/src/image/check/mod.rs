@@ -16,7 +16,7 @@ use d3b::sql::quoted_name;
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::checksum;
 use d3b_sqlite::connection::{check_schema_loads, open_immutable, open_unfinished};
-use d3b_sqlite::error::{OperationError, has_code, is_full, message, sqlite_error};
+use d3b_sqlite::error::{OperationError, has_code, is_full, message, split_error, sqlite_error};
 use d3b_sqlite::indexes::{self, IndexDefinition};
 use d3b_sqlite::limits::Failure;
 use d3b_sqlite::metered::{self, Metered};
@@ -121,12 +121,9 @@ fn fit_indexes(
         }
         Ok(notices)
     });
-    fitted.map_err(|error| match error {
-        OperationError::Rejected(Rejection { detail: cause, .. }) => {
-            let detail = format!("index {name} cannot be rebuilt with d3b's SQL functions: {cause}");
-            not_a_database(detail).with_hint("drop the index, or correct the rows that it rejects").into()
-        }
-        OperationError::Failed(error) => error.into(),
+    split_error(fitted)?.map_err(|Rejection { detail: cause, .. }| {
+        let detail = format!("index {name} cannot be rebuilt with d3b's SQL functions: {cause}");
+        not_a_database(detail).with_hint("drop the index, or correct the rows that it rejects").into()
     })
 }
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Reason, Rejection, lock};
-use d3b_sqlite::error::{OperationError, describe, is_checksum_mismatch, is_corruption, sqlite_error};
+use d3b_sqlite::error::{OperationError, describe, is_checksum_mismatch, is_corruption, split_error, sqlite_error};
 use d3b_sqlite::heap::{Retained, SqliteBaseline};
 use foldhash::HashMap;
 use rusqlite::ErrorCode;
@@ -390,10 +390,7 @@ impl Lease<'_> {
         let result = read(connection);
         let result = connection.check().map_err(OperationError::Failed).and(result);
         let is_reusable = connection.is_loaded && !matches!(result, Err(OperationError::Failed(_)));
-        let result = result.map_err(|error| match error {
-            OperationError::Rejected(rejection) => rejection,
-            OperationError::Failed(error) => failed(&error),
-        });
+        let result = split_error(result).unwrap_or_else(|error| Err(failed(&error)));
         if is_reusable {
             self.release();
         } else if let Err(rejection) = &result {
