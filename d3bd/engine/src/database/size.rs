@@ -18,9 +18,10 @@ use std::path::Path;
 use d3b::{Code, Rejection};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::sqlite_failure;
+use d3b_sqlite::indexes::{self, IndexDefinition};
 use d3b_sqlite::limits::{READ_VALUE_BYTES_MAX, schema_bytes_max};
 use d3b_sqlite::metered::Metered;
-use d3b_sqlite::{indexes, records, text};
+use d3b_sqlite::{records, text};
 use rusqlite::{Connection, ffi, params};
 
 use crate::database::InternalSql as _;
@@ -148,12 +149,12 @@ pub(crate) fn initialize(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Rebuilds the computed indexes of a database that has d3b's tables, and adjusts its stored size. A transaction must be open.
 pub(crate) fn rebuild_indexes(connection: &Metered<'_>) -> rusqlite::Result<()> {
-    count_rebuild(connection, indexes::rebuild)
+    count_rebuild(connection, &indexes::computed(connection)?)
 }
 
 /// Like [`rebuild_indexes`], for all indexes.
 pub(crate) fn rebuild_all_indexes(connection: &Metered<'_>) -> rusqlite::Result<()> {
-    count_rebuild(connection, indexes::rebuild_all)
+    count_rebuild(connection, &IndexDefinition::all(connection, "1")?)
 }
 
 /// Like [`rebuild_indexes`], with one transaction per index, so that a limit does not undo the earlier ones. No transaction may be
@@ -161,19 +162,16 @@ pub(crate) fn rebuild_all_indexes(connection: &Metered<'_>) -> rusqlite::Result<
 pub(crate) fn rebuild_indexes_separately(connection: &Metered<'_>) -> rusqlite::Result<()> {
     for index in indexes::computed(connection)? {
         connection.execute_batch("BEGIN IMMEDIATE")?;
-        count_rebuild(connection, |connection| indexes::rebuild_each(connection, std::slice::from_ref(&index)))?;
+        count_rebuild(connection, &[index])?;
         connection.execute_batch("COMMIT")?;
     }
     Ok(())
 }
 
-fn count_rebuild(
-    connection: &Metered<'_>,
-    rebuild: impl FnOnce(&Metered<'_>) -> rusqlite::Result<()>,
-) -> rusqlite::Result<()> {
+fn count_rebuild(connection: &Metered<'_>, definitions: &[IndexDefinition]) -> rusqlite::Result<()> {
     debug_assert!(!connection.is_autocommit(), "the indexes and their size must commit together");
     let before = records::running_total(connection);
-    rebuild(connection)?;
+    indexes::rebuild(connection, definitions)?;
     // If `admitted` is the current total, a replica that was upgraded earlier has stored the new total. Otherwise it describes
     // older rows, and the difference would depend on the slot of the upgrade.
     let sql = "UPDATE sqlite_d3b_state SET row_bytes = row_bytes + ?1, \

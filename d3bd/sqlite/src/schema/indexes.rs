@@ -31,7 +31,11 @@ pub struct IndexDefinition {
 
 impl IndexDefinition {
     /// Returns the indexes whose `sqlite_schema` row `s` satisfies the SQL `condition`.
-    pub(crate) fn all(connection: &Connection, condition: &str) -> rusqlite::Result<Vec<IndexDefinition>> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema cannot be read.
+    pub fn all(connection: &Connection, condition: &str) -> rusqlite::Result<Vec<IndexDefinition>> {
         let sql = format!(
             "SELECT s.name, tbl_name, coalesce(sql, '') FROM sqlite_schema AS s WHERE type = 'index' AND ({condition})"
         );
@@ -91,31 +95,13 @@ pub fn computed(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition
     Ok(computed)
 }
 
-/// Rebuilds the computed indexes. An index that needs a missing function or collation is left alone, because nothing
-/// here can modify it. One that the rows do not allow keeps its entries, with a warning.
+/// Rebuilds indexes. An index that needs a missing function or collation is left alone, because nothing here can modify
+/// it. One that the rows do not allow keeps its entries, with a warning.
 ///
 /// # Errors
 ///
 /// Fails on an I/O error, or at a limit.
-pub fn rebuild(connection: &Metered<'_>) -> rusqlite::Result<()> {
-    rebuild_each(connection, &computed(connection)?)
-}
-
-/// Like [`rebuild`], for all indexes.
-///
-/// # Errors
-///
-/// Same as [`rebuild`].
-pub fn rebuild_all(connection: &Metered<'_>) -> rusqlite::Result<()> {
-    rebuild_each(connection, &IndexDefinition::all(connection, "1")?)
-}
-
-/// Like [`rebuild`], for the given indexes.
-///
-/// # Errors
-///
-/// Same as [`rebuild`].
-pub fn rebuild_each(connection: &Metered<'_>, indexes: &[IndexDefinition]) -> rusqlite::Result<()> {
+pub fn rebuild(connection: &Metered<'_>, indexes: &[IndexDefinition]) -> rusqlite::Result<()> {
     for index in indexes {
         let Err(error) = index.rebuild(connection) else { continue };
         if !has_code(&error, ErrorCode::ConstraintViolation) && !has_code(&error, ErrorCode::Unknown) {
@@ -126,7 +112,7 @@ pub fn rebuild_each(connection: &Metered<'_>, indexes: &[IndexDefinition]) -> ru
     Ok(())
 }
 
-/// Like [`rebuild`], but also restores the suspended indexes.
+/// Rebuilds the computed indexes, and restores the suspended ones.
 ///
 /// # Errors
 ///
