@@ -32,7 +32,7 @@ use d3b::{
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, params};
 
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
@@ -600,7 +600,7 @@ fn raw_delete(
 
 /// The durable mark: every database is durable up to this slot.
 pub(crate) fn mark(catalogue: &Database) -> rusqlite::Result<Slot> {
-    catalogue.own("/*d3b*/SELECT slot FROM sqlite_d3b_mark")?.query_row([], |row| row.get(0).map(Slot))
+    catalogue.value("/*d3b*/SELECT slot FROM sqlite_d3b_mark", []).map(Slot)
 }
 
 /// The serials that were stored with the durable mark.
@@ -610,9 +610,8 @@ pub(crate) fn serials(catalogue: &Database) -> rusqlite::Result<Serials> {
 
 /// Loads the state stored by [`set_revoked`].
 pub(crate) fn revoked(catalogue: &Database) -> rusqlite::Result<Revoked> {
-    let mut statement = catalogue.own("/*d3b*/SELECT changed, refused FROM sqlite_d3b_revoked")?;
-    let stored = statement.query_row([], |row| Ok(Revoked { changed: Slot(row.get(0)?), denied: decode(row, 1)? }));
-    Ok(stored.optional()?.unwrap_or_default())
+    let read = |row: &rusqlite::Row<'_>| Ok(Revoked { changed: Slot(row.get(0)?), denied: decode(row, 1)? });
+    Ok(catalogue.find("/*d3b*/SELECT changed, refused FROM sqlite_d3b_revoked", [], read)?.unwrap_or_default())
 }
 
 /// Stores the slot of the last account change and the rejected entries, in the open transaction.

@@ -242,11 +242,16 @@ pub(crate) fn create_tables(
 
 /// Creates tables with names that SQLite reserves for itself.
 pub(crate) fn create_reserved(connection: &Connection, tables: &str) -> rusqlite::Result<()> {
+    with_writable_schema(connection, || connection.execute_batch(tables))
+}
+
+/// Lets `write` edit `sqlite_schema` and set the schema version. It must not run user SQL.
+fn with_writable_schema(connection: &Connection, write: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
-    let created = connection.execute_batch(tables);
+    let written = write();
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, false)?;
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true).and(created)
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true).and(written)
 }
 
 /// Whether a schema object exactly matches one of [`TABLES`], or is an automatic index on one.
@@ -436,8 +441,7 @@ impl Database {
         }
         let keys_late = mutant!(KeysOutsideTransaction);
         if keys_late {
-            self.guard.set(Mode::Internal);
-            mutants::stash_keys(&self.connection, self.committed.slot)?;
+            mutants::stash_keys(self.connection(), self.committed.slot)?;
         }
         let slot_late = mutant!(AppliedSlotOutsideTransaction);
         if slot_late {
@@ -864,8 +868,7 @@ impl Database {
     ///
     /// Fails if a page cannot be read.
     pub fn is_well_formed(&self) -> rusqlite::Result<bool> {
-        self.guard.set(Mode::Internal);
-        Ok(storage::integrity::find_corruption(&self.connection)?.is_none())
+        Ok(storage::integrity::find_corruption(self.connection())?.is_none())
     }
 
     /// Runs a passive WAL checkpoint.

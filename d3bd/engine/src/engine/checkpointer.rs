@@ -24,6 +24,7 @@ const REMOVED_PER_CHECKPOINT: usize = 100;
 /// One call parks or removes about this many bytes at most, because that blocks new entries, and takes as much space in the WAL.
 const PARKED_BYTES_PER_CALL: usize = 8 << 20;
 
+#[derive(Default)]
 pub(crate) struct Checkpointer {
     /// Every database is durable up to this slot.
     pub(super) durable: Slot,
@@ -44,16 +45,8 @@ pub(crate) struct Checkpointer {
 
 impl Checkpointer {
     pub(super) fn new(durable: Slot, parked: Parked) -> Checkpointer {
-        Checkpointer {
-            durable,
-            has_parked_in_wal: parked.upto > Slot::ZERO,
-            parked,
-            parkable: Parked::default(),
-            dirty: BTreeMap::new(),
-            checkpoints: 0,
-            has_pending_cleanup: true,
-            pin: Arc::default(),
-        }
+        let has_parked_in_wal = parked.upto > Slot::ZERO;
+        Checkpointer { durable, parked, has_parked_in_wal, has_pending_cleanup: true, ..Checkpointer::default() }
     }
 
     pub(super) fn is_needed(&self, scheduler: &Scheduler) -> bool {

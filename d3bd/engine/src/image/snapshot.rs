@@ -267,7 +267,7 @@ impl Images {
     #[must_use]
     pub fn has_durable_copy(&self, id: DatabaseId, slot: Slot, fingerprint: Fingerprint) -> bool {
         let check = || -> Result<bool, DatabaseError> {
-            let (connection, _guard, state) = self.pool.watermarks.open_reader(id)?;
+            let (connection, state) = self.pool.watermarks.open_reader(id)?;
             let durable = self.pool.watermarks.load(id)?.map_or(state.created, |watermark| watermark.slot);
             if (state.slot, state.fingerprint, durable) != (slot, fingerprint, slot) {
                 return Ok(false);

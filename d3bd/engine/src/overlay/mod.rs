@@ -46,6 +46,7 @@ use crate::reader::catalogue::{CatalogueReader, Origin};
 use crate::reader::pool::cancel_token::CancelToken;
 use crate::reader::pool::{Pool, failed, timed_out};
 use crate::reader::query::inspect::Inspection;
+use crate::reader::query::run::only_reads;
 pub use pages::set_page_memory;
 use pool::{OverlayPool, Pooled};
 
@@ -591,10 +592,7 @@ impl Overlay {
         let inspection = self.run_limited(OperationContext::default(), time_max, |database| {
             let (connection, guard, _) = database.parts();
             guard.set(Mode::Write);
-            let describe = |it: rusqlite::Statement<'_>| {
-                let is_readonly = !sql.info().changes_schema() && (it.readonly() || it.is_explain() != 0);
-                Inspection::of(connection, sql, &it, is_readonly)
-            };
+            let describe = |it: rusqlite::Statement<'_>| Inspection::of(connection, sql, &it, only_reads(sql, &it));
             let inspection = split_error(prepare::describe(connection, guard, sql).map(describe));
             guard.set(Mode::Internal);
             inspection

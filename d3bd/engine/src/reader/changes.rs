@@ -146,8 +146,7 @@ impl ChangeFeeds {
 ///
 /// Returns `precondition` if the change feed is disabled, or `slot-compacted`.
 pub fn check(connection: &ReadConnection, db: &DatabaseName, from: Slot, applied: Slot) -> Result<(), OperationError> {
-    let mut first = connection.own("/*d3b*/SELECT min(slot) FROM sqlite_d3b_changes")?;
-    let sentinel: Option<u64> = first.query_row([], |row| row.get(0))?;
+    let sentinel: Option<u64> = connection.value("/*d3b*/SELECT min(slot) FROM sqlite_d3b_changes", [])?;
     match sentinel {
         None => Err(Rejection::new(Code::Precondition, format!("the change feed is not enabled for database {db}"))
             .with_hint(format!(
@@ -201,13 +200,13 @@ pub fn read(
 /// Fails if the change feed cannot be read.
 pub fn milestone(connection: &ReadConnection, after: Slot, last: Slot) -> rusqlite::Result<Option<Slot>> {
     let sql = "/*d3b*/SELECT total FROM sqlite_d3b_changes WHERE slot <= ? ORDER BY slot DESC LIMIT 1";
-    let total_at = |slot: Slot| connection.own(sql)?.query_row([slot.0], |row| row.get::<_, u64>(0));
+    let total_at = |slot: Slot| connection.value::<u64>(sql, [slot.0]);
     let boundary = total_at(last)? / MILESTONE_BYTES * MILESTONE_BYTES;
     if total_at(after)? >= boundary {
         return Ok(None);
     }
     let sql = "/*d3b*/SELECT slot FROM sqlite_d3b_changes WHERE slot > ? AND total >= ? ORDER BY slot LIMIT 1";
-    connection.own(sql)?.query_row([after.0, boundary], |row| row.get(0).map(Slot).map(Some))
+    Ok(Some(Slot(connection.value(sql, [after.0, boundary])?)))
 }
 
 /// Returns the slot before the changes made since `from_ms`. Stops early after about `bytes_max` bytes, or at an entry

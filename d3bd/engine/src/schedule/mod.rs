@@ -656,9 +656,8 @@ impl Scheduler {
     /// The queued bytes of databases that are out of service because of this machine. Their writes come through other replicas,
     /// so holding back the writes of this one would not help. [`Scheduler::has_capacity`] bounds them.
     fn locally_failing_bytes(&self) -> usize {
-        let is_local = |id: &DatabaseId| self.failures.by_database[id].kind != FailureKind::Unexpected;
-        let failing = self.failures.out_of_service().filter(is_local).chain(self.fenced.keys().copied());
-        failing.filter_map(|id| self.record(id)).map(|record| record.bytes).sum()
+        let failing = self.failures.out_of_service().filter(|id| self.has_local_fault(*id));
+        failing.chain(self.fenced.keys().copied()).filter_map(|id| self.record(id)).map(|record| record.bytes).sum()
     }
 
     /// The slot up to which the records selected by `counts` are committed, capped at `last`.

@@ -15,7 +15,7 @@ use rusqlite::types::{FromSql, Null};
 use rusqlite::{Connection, ErrorCode};
 
 use crate::context;
-use crate::error::{has_code, message, sql_error, sqlite_error, sqlite_failure};
+use crate::error::{has_code, message, sql_error, sqlite_failure};
 use crate::limits::Failure;
 use crate::prepare::prepare_first;
 
@@ -134,7 +134,7 @@ fn is_built_in(collation: &str) -> bool {
 pub fn deactivate(connection: &Connection, indexes: &[UnorderedIndex]) -> rusqlite::Result<()> {
     for index in indexes {
         if let Err(error) = connection.prepare(&format!("REINDEX main.{}", quoted_name(&index.name)))
-            && sqlite_error(&error).is_none_or(|error| error.code != ErrorCode::Unknown)
+            && !has_code(&error, ErrorCode::Unknown)
         {
             return Err(error);
         }

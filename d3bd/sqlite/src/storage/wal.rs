@@ -20,7 +20,8 @@ const DATABASES_MAX: usize = 64 << 10;
 /// The device and the inode of a database file.
 pub type FileIdentity = (u64, u64);
 
-pub(super) fn identity(path: &Path) -> Option<FileIdentity> {
+/// Returns `None` if the file cannot be found.
+pub fn identity(path: &Path) -> Option<FileIdentity> {
     path.metadata().ok().map(|file| (file.dev(), file.ino()))
 }
 

@@ -151,7 +151,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
         format!("SELECT name, sql FROM sqlite_schema WHERE tbl_name COLLATE NOCASE IN ({})", shadows.join(", "));
     for row in query(database, objects)? {
         if let [Value::Text(object), Value::Text(definition)] = &row[..]
-            && sql::tokens(definition).any(|token| NOT_IN_SHADOWS.iter().any(|word| token.is(word)))
+            && sql::tokens(definition).any(|token| token.is_any(&NOT_IN_SHADOWS))
         {
             return Err(Rejection::new(
                 Code::StatementDenied,
@@ -167,8 +167,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
 fn write_schema(database: &mut Database, statements: &str) -> Result<(), OperationError> {
     database.touched_schema = true;
     database.schema_changed();
-    database.guard.set(Mode::Internal);
-    create_reserved(database.parts().0, statements).map_err(|error| database.guard.failure(error))
+    create_reserved(database.connection(), statements).map_err(|error| database.guard.failure(error))
 }
 
 /// Runs a query with user permissions.

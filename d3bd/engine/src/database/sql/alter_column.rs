@@ -15,7 +15,7 @@ use rusqlite::OptionalExtension as _;
 use rusqlite::config::DbConfig;
 
 use crate::database::sql::temporary;
-use crate::database::{Database, InternalSql as _, SchemaWork};
+use crate::database::{Database, InternalSql as _, SchemaWork, with_writable_schema};
 
 /// Executes a statement with the user's permissions and the operation's limits.
 pub(crate) type AsUser<'a> = dyn FnMut(&mut Database, &Statement) -> Result<StatementResult, OperationError> + 'a;
@@ -235,14 +235,11 @@ fn define(database: &mut Database, row: i64, sql: &str) -> Result<(), OperationE
     let mut write = || {
         database.flush_virtual_tables()?;
         let version = database.schema_version()?.wrapping_add(1);
-        let connection = &database.connection;
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
-        connection.execute("UPDATE sqlite_schema SET sql = ? WHERE rowid = ?", (sql, row))?;
-        connection.execute_batch(&format!("PRAGMA schema_version={version}"))
+        with_writable_schema(&database.connection, || {
+            database.connection.execute("UPDATE sqlite_schema SET sql = ? WHERE rowid = ?", (sql, row))?;
+            database.connection.execute_batch(&format!("PRAGMA schema_version={version}"))
+        })?;
+        database.reload_schema()
     };
-    let written = write();
-    database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, false)?;
-    database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
-    written.and_then(|()| database.reload_schema()).map_err(|error| database.guard.failure(error))
+    write().map_err(|error| database.guard.failure(error))
 }

@@ -15,6 +15,7 @@ use d3b::{Code, Rejection, RowidRule, StatementResult, Value, mutant};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::rowids::NewRowid;
 
+use crate::database::rows::encode;
 use crate::database::{Database, InternalSql};
 
 /// Maximum memory size of one statement's rules, in bytes.
@@ -57,9 +58,7 @@ fn highest_rowid(database: &Database, table: &str) -> rusqlite::Result<Option<i6
     if !exists(database, table)? {
         return Ok(None);
     }
-    let Some(alias) = alias(database, "main", table)? else {
-        return Ok(None);
-    };
+    let Some(alias) = alias(database, "main", table)? else { return Ok(None) };
     let sql = format!("SELECT coalesce(max({alias}), 0) FROM main.{} NOT INDEXED", quoted_name(table));
     let highest: i64 = database.connection.query_row(&sql, [], |row| row.get(0))?;
     if !exists(database, "sqlite_sequence")? {
@@ -97,7 +96,7 @@ pub(crate) fn prune(database: &mut Database) -> rusqlite::Result<()> {
 }
 
 fn store(database: &Database) -> rusqlite::Result<()> {
-    let bytes = postcard::to_allocvec(&*database.reservations).expect("serializing to a Vec cannot fail");
+    let bytes = encode(&*database.reservations);
     database.own("/*d3b*/REPLACE INTO sqlite_d3b_reservations VALUES(1, ?)")?.execute([bytes]).map(drop)
 }
 

@@ -7,7 +7,6 @@
 use d3b::sql::{quoted_name, tokens};
 use d3b::{Code, Rejection};
 use d3b_sqlite::error::OperationError;
-use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits;
 use d3b_sqlite::text::starts_with;
 
@@ -76,9 +75,8 @@ pub(crate) fn discard(database: &mut Database) -> rusqlite::Result<()> {
         return Ok(());
     }
     database.schema_changed();
-    database.guard.set(Mode::Internal);
     // SQLite closes the temp database whenever this setting changes.
-    database.connection.execute_batch("PRAGMA temp_store=FILE; PRAGMA temp_store=DEFAULT")
+    database.connection().execute_batch("PRAGMA temp_store=FILE; PRAGMA temp_store=DEFAULT")
 }
 
 /// Returns statements that recreate the temporary objects, with their rows and rowids.

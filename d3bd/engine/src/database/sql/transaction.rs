@@ -25,6 +25,7 @@ use d3b_sqlite::rowids::NewRowid;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::TransactionOperation;
 
+use crate::database::rows::encode;
 use crate::database::script;
 use crate::database::sql::rowids::RowidReplay;
 use crate::database::sql::{statement, temporary};
@@ -275,8 +276,5 @@ pub(crate) fn digest(outcome: &StepOutcome, shown: ResultParts) -> ResultDigest 
         let name = name.as_deref().map(str::to_ascii_lowercase);
         (code, reason, name, effect, detail.to_ascii_lowercase(), sqlite_code, offset)
     });
-    let bytes = postcard::to_allocvec(&seen).expect("serializing to a Vec cannot fail");
-    let mut digest = [0; 16];
-    digest.copy_from_slice(&Digest::of(&bytes).0[..16]);
-    ResultDigest(digest)
+    ResultDigest(Digest::of(&encode(&seen)).truncated())
 }

@@ -14,7 +14,6 @@ use d3b::fs::if_exists;
 use d3b::sql::message::names_vacuum_copy;
 use d3b::{Batch, Code, DatabaseId, Operation, OperationResult, Rejection, StatementResult};
 use d3b_sqlite::error::{OperationError, is_full, split_error, sqlite_failure};
-use d3b_sqlite::guard::Mode;
 use d3b_sqlite::runs::RunTimer;
 use d3b_sqlite::{checksum, connection, limits};
 use rusqlite::backup::{Backup, StepResult};
@@ -66,8 +65,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     copy.begin()?;
     // VACUUM reorders the schema objects, and drops `sqlite_sequence` if no table needs it.
     copy.touched_schema = true;
-    copy.guard.set(Mode::Internal);
-    copy.size = size::Size { admitted: copy.size.admitted, ..size::measure(&copy.connection)? };
+    copy.size = size::Size { admitted: copy.size.admitted, ..size::measure(copy.connection())? };
     let result = StatementResult { counters: entry.counters, ..StatementResult::default() };
     let conclusion = apply::conclude(&mut copy, entry, Ok(OperationResult::Results(vec![result])), "")?;
     copy.commit()?;

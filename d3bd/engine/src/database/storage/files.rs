@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use d3b::fs::{if_exists, sync_directory};
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::{describe, is_checksum_mismatch, is_corruption, is_full, sqlite_error};
-use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal::{self, log_path};
 use d3b_sqlite::{checksum, connection, vfs};
 use rusqlite::ErrorCode;
@@ -72,10 +71,7 @@ fn sync_database(path: &Path, is_open: bool) -> io::Result<()> {
 /// Verifies the checksum of every page in a database and describes the first mismatch. Other errors surface when the
 /// database is next used.
 pub fn find_corruption(path: &Path) -> Option<String> {
-    let read = connection::open_reader(path).and_then(|(connection, guard)| {
-        guard.set(Mode::Internal);
-        checksum::read_all_pages(&connection)
-    });
+    let read = connection::open_reader(path).and_then(|(connection, _)| checksum::read_all_pages(&connection));
     // The reports have the details. Reports for other databases can be dropped, because their next read repeats them.
     let reports = checksum::take_corrupt(path.parent()?);
     let report = reports.into_iter().find(|report| report.path.file_name() == path.file_name());

@@ -4,6 +4,8 @@
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
+use crate::database::InternalSql as _;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Summary {
     /// The size of the file once its WAL is checkpointed, in bytes.
@@ -21,10 +23,9 @@ impl Summary {
     ///
     /// Fails if the database cannot be read.
     pub fn read(connection: &Connection) -> rusqlite::Result<Summary> {
-        let number = |sql: &str| connection.prepare_cached(sql)?.query_row([], |row| row.get::<_, u64>(0));
-        let size = number("/*d3b*/PRAGMA page_count")? * number("/*d3b*/PRAGMA page_size")?;
+        let number = |sql| connection.value::<u64>(sql, []);
         Ok(Summary {
-            size,
+            size: number("/*d3b*/PRAGMA page_count")? * number("/*d3b*/PRAGMA page_size")?,
             media: number("/*d3b*/SELECT count(*) FROM sqlite_d3b_media")?,
             bytes: number("/*d3b*/SELECT max(row_bytes + schema_bytes, 0) FROM sqlite_d3b_state")?,
             media_bytes: number("/*d3b*/SELECT max(media_bytes, 0) FROM sqlite_d3b_state")?,

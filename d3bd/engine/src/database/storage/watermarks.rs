@@ -16,15 +16,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use d3b::{DatabaseId, Slot, lock};
-use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::{checksum, connection, wal};
 use foldhash::{HashMap, HashSet};
-use rusqlite::{Connection, OptionalExtension, Row, params};
+use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
 use crate::database::storage::summary::Summary;
@@ -75,7 +73,7 @@ impl From<State> for Watermark {
 pub(crate) struct Watermarks {
     pub directory: PathBuf,
     /// Loads stored watermarks. It is not from the read pool, whose connections are checked while they hold a permit.
-    catalogue: Mutex<Option<(Connection, Guard)>>,
+    catalogue: Mutex<Option<Connection>>,
     table: Mutex<Table>,
 }
 
@@ -129,7 +127,7 @@ impl Watermarks {
         let summary = watermark.filter(|watermark| watermark.is_at(database.state)).and_then(|it| it.summary);
         self.raise(id, database.state, summary);
         database.media_count.set(summary.map(|summary| summary.media));
-        database.file = self.path(id).metadata().ok().map(|file| (file.dev(), file.ino()));
+        database.file = wal::identity(&self.path(id));
         database.watermarks = Some(Arc::clone(self));
         Ok(database)
     }
@@ -139,11 +137,10 @@ impl Watermarks {
     /// # Errors
     ///
     /// Fails if the database or its watermark cannot be read, or if the database has regressed.
-    pub fn open_reader(&self, id: DatabaseId) -> Result<(Connection, Guard, State), DatabaseError> {
-        let (connection, guard) = connection::open_reader(&self.path(id))?;
-        guard.set(Mode::Internal);
+    pub fn open_reader(&self, id: DatabaseId) -> Result<(Connection, State), DatabaseError> {
+        let (connection, _) = connection::open_reader(&self.path(id))?;
         let state = self.check(id, &connection)?;
-        Ok((connection, guard, state))
+        Ok((connection, state))
     }
 
     /// Like [`Watermarks::open_reader`], for a thread that other databases wait for. The connection has only d3b's own tables,
@@ -258,13 +255,12 @@ impl Watermarks {
         read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
     ) -> rusqlite::Result<Option<T>> {
         let mut catalogue = lock(&self.catalogue);
-        let (connection, guard) = match catalogue.take() {
+        let connection = match catalogue.take() {
             Some(open) => open,
-            None => connection::open_reader(&self.path(DatabaseId::catalogue()))?,
+            None => connection::open_reader(&self.path(DatabaseId::catalogue()))?.0,
         };
-        guard.set(Mode::Internal);
-        let found = connection.prepare_cached(sql)?.query_row([id.to_string()], read).optional()?;
-        *catalogue = Some((connection, guard));
+        let found = connection.find(sql, [id.to_string()], read)?;
+        *catalogue = Some(connection);
         Ok(found)
     }
 

@@ -80,17 +80,14 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn accounts(&self) -> Result<Arc<Accounts>, Rejection> {
-        let generation = match self.accounts.get(&()) {
-            Ok(accounts) => return Ok(accounts),
-            Err(generation) => generation,
-        };
-        let earlier = lock(&self.last_accounts).clone();
-        let loaded = self.pool.read_catalogue(|catalogue| {
-            catalogue.snapshot(|catalogue| Ok(LoadedAccounts::read(catalogue, earlier.as_ref())?))
-        })?;
-        *lock(&self.last_accounts) = Some(loaded.clone());
-        self.accounts.set(&(), Arc::clone(&loaded.accounts), generation);
-        Ok(loaded.accounts)
+        self.accounts.get_or_read(&(), || {
+            let earlier = lock(&self.last_accounts).clone();
+            let loaded = self.pool.read_catalogue(|catalogue| {
+                catalogue.snapshot(|catalogue| Ok(LoadedAccounts::read(catalogue, earlier.as_ref())?))
+            })?;
+            *lock(&self.last_accounts) = Some(loaded.clone());
+            Ok(loaded.accounts)
+        })
     }
 
     /// Waits until an existing database has committed its entries up to `slot`. Returns its name, or `None` on timeout.

@@ -131,11 +131,9 @@ impl Pool {
 
     /// Like [`Pool::fenced`], unless the database is only [behind](Fence::Behind).
     pub(crate) fn distrusted(&self, id: DatabaseId) -> Option<String> {
-        self.lock()
-            .fenced
-            .get(&id)
-            .filter(|(fence, _)| !matches!(fence, Fence::Behind { .. }))
-            .map(|(_, reason)| reason.clone())
+        let state = self.lock();
+        let (fence, reason) = state.fenced.get(&id)?;
+        (!matches!(fence, Fence::Behind { .. })).then(|| reason.clone())
     }
 
     /// Returns the reason if this replica has fenced the database.
@@ -219,8 +217,7 @@ impl Pool {
 
     /// Returns whether a database is corrupt, and only a copy from elsewhere can repair it.
     pub fn needs_copy(&self, id: DatabaseId) -> bool {
-        let is_corrupt = self.lock().fenced.get(&id).is_some_and(|(fence, _)| !matches!(fence, Fence::Behind { .. }));
-        is_corrupt && !d3b::lock(&self.replayable).contains(&id)
+        self.distrusted(id).is_some() && !lock(&self.replayable).contains(&id)
     }
 
     /// Returns whether a database is [behind](Fence::Behind) because of this machine.

@@ -2,7 +2,7 @@
 
 pub(super) mod cache;
 pub(crate) mod inspect;
-pub(super) mod run;
+pub(crate) mod run;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -36,17 +36,19 @@ pub(crate) fn classify(connection: &mut ReadConnection, sql: &Sql) -> Result<Kin
 }
 
 fn classify_by_cached_schema(connection: &mut ReadConnection, sql: &Sql) -> Result<Kind, OperationError> {
-    // SQLite reports DROP TRIGGER IF EXISTS as read-only if the trigger does not exist.
-    let changes_schema = sql.info().changes_schema();
-    let reads =
-        |statement: &rusqlite::Statement<'_>| !changes_schema && (statement.readonly() || statement.is_explain() != 0);
     match connection.prepare(sql, mode(sql)) {
         // A statement that is denied as a read may be allowed as a write. If not, this rejection is the more accurate one.
         Err(OperationError::Rejected(rejection)) if rejection.code == Code::StatementDenied => {
             connection.prepare(sql, Mode::Write).map(|_| Kind::Write)
         }
-        prepared => Ok(if reads(&prepared?) { Kind::Read } else { Kind::Write }),
+        prepared => Ok(if only_reads(sql, &prepared?) { Kind::Read } else { Kind::Write }),
     }
+}
+
+/// Whether a statement that was prepared from `sql` leaves the database unchanged.
+pub(crate) fn only_reads(sql: &Sql, statement: &rusqlite::Statement<'_>) -> bool {
+    // SQLite reports DROP TRIGGER IF EXISTS as read-only if the trigger does not exist.
+    !sql.info().changes_schema() && (statement.readonly() || statement.is_explain() != 0)
 }
 
 /// Runs a read in a snapshot whose last applied slot is `slot`.
