@@ -43,7 +43,10 @@ impl CatalogueWork {
         entry: Entry<'_>,
         blobs: &dyn Blobs,
     ) -> Result<Execution, ApplyError> {
-        let execution = self.execute_once(catalogue, entry, blobs)?;
+        let execution = match apply::conclude_by_key(catalogue, entry)? {
+            Some(conclusion) => Execution::Done(conclusion),
+            None => self.execute_fresh(catalogue, entry, blobs)?,
+        };
         if let Operation::Database(db, _) = &entry.keyed.operation
             && !db.is_catalogue()
             && let Execution::Done(Conclusion { outcome: Err(rejection), .. }) = &execution
@@ -54,19 +57,39 @@ impl CatalogueWork {
         Ok(execution)
     }
 
-    /// Executes an entry, unless its idempotency key decides the outcome.
-    fn execute_once(
+    /// Executes an entry that is not a duplicate.
+    fn execute_fresh(
         &mut self,
         catalogue: &mut Database,
         entry: Entry<'_>,
         blobs: &dyn Blobs,
     ) -> Result<Execution, ApplyError> {
         let operation = &entry.keyed.operation;
-        if let Some(conclusion) = apply::conclude_by_key(catalogue, entry)? {
-            return Ok(Execution::Done(conclusion));
-        }
+        // `change` describes the operation for the fingerprint.
         let (result, change) = match operation {
-            Operation::Catalogue(operation) => self.execute_fresh(catalogue, entry, operation, blobs)?,
+            Operation::Catalogue(CatalogueOperation::Databases(change)) => {
+                (change_rows(catalogue, entry, change), String::new())
+            }
+            Operation::Catalogue(CatalogueOperation::Restore { manifest }) => {
+                let restored = match restore::execute(catalogue, entry, *manifest, &self.directory, blobs) {
+                    Err(ApplyError::Install(InstallError::Rejected(rejection))) => Err(rejection.into()),
+                    restored => restored?,
+                };
+                let result =
+                    OperationResult::Catalogue { id: catalogue.id, name: DatabaseName::catalogue(), replaced: false };
+                (restored.map(|()| result), format!("restore {}", manifest.digest))
+            }
+            Operation::Catalogue(CatalogueOperation::Access(change)) => {
+                let results = atomically(catalogue, entry, false, |it| access::change(it, entry, change));
+                (results.map(OperationResult::Results), access::describe(change))
+            }
+            Operation::Catalogue(CatalogueOperation::Sink(change)) => {
+                let results = atomically(catalogue, entry, false, |it| sinks::change(it, entry, change));
+                (results.map(OperationResult::Results), sinks::describe(change))
+            }
+            Operation::Catalogue(CatalogueOperation::Refusal { rejection, .. }) => {
+                (Err((**rejection).clone().into()), String::new())
+            }
             Operation::Database(db, operation) => {
                 let change = entry.keyed.operation.batch().map(media::describe).unwrap_or_default();
                 (execute_as_database(catalogue, entry, db, operation).map(OperationResult::Results), change)
@@ -78,36 +101,6 @@ impl CatalogueWork {
             super::set_revoked(catalogue, &self.revoked)?;
         }
         Ok(execution)
-    }
-
-    /// Executes an operation that is not a duplicate. Also describes it for the fingerprint.
-    fn execute_fresh(
-        &self,
-        catalogue: &mut Database,
-        entry: Entry<'_>,
-        operation: &CatalogueOperation,
-        blobs: &dyn Blobs,
-    ) -> Result<(Result<OperationResult, OperationError>, String), ApplyError> {
-        let (results, change) = match operation {
-            CatalogueOperation::Databases(change) => return Ok((change_rows(catalogue, entry, change), String::new())),
-            CatalogueOperation::Restore { manifest } => {
-                let restored = match restore::execute(catalogue, entry, *manifest, &self.directory, blobs) {
-                    Err(ApplyError::Install(InstallError::Rejected(rejection))) => Err(rejection.into()),
-                    restored => restored?,
-                };
-                let result =
-                    OperationResult::Catalogue { id: catalogue.id, name: DatabaseName::catalogue(), replaced: false };
-                return Ok((restored.map(|()| result), format!("restore {}", manifest.digest)));
-            }
-            CatalogueOperation::Access(change) => {
-                (atomically(catalogue, entry, false, |it| access::change(it, entry, change)), access::describe(change))
-            }
-            CatalogueOperation::Sink(change) => {
-                (atomically(catalogue, entry, false, |it| sinks::change(it, entry, change)), sinks::describe(change))
-            }
-            CatalogueOperation::Refusal { rejection, .. } => (Err((**rejection).clone().into()), String::new()),
-        };
-        Ok((results.map(OperationResult::Results), change))
     }
 }
 
