@@ -94,6 +94,13 @@ pub struct StepResult {
     pub open: bool,
 }
 
+impl StepResult {
+    /// The result of a statement that has rolled back its transaction.
+    fn ended(rejection: Rejection) -> StepResult {
+        StepResult { result: Err(rejection), open: false }
+    }
+}
+
 /// Serializes a result together with its usage, for the replica that has forwarded the statement.
 mod with_usage {
     use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
@@ -286,32 +293,29 @@ impl Overlay {
     /// It must not run on an async thread: compiling, or a single step, can overrun `time_max` by any amount.
     pub fn run(
         &mut self,
-        statement: Statement,
+        mut statement: Statement,
         shown: ResultParts,
         stamp: StepStamp,
         time_max: Duration,
     ) -> StepResult {
         if let Err(rejection) = self.resume(time_max) {
-            return StepResult { result: Err(rejection), open: false };
+            return StepResult::ended(rejection);
         }
-        match statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
-            None => {
-                let step = self.execute(statement, shown, stamp, time_max);
-                if step.result.is_ok() && self.may_be_quick() {
-                    let (connection, guard, admission) = self.database.parts();
-                    self.transaction.steps.last().inspect(|it| admission.analyse(connection, guard, &it.statement.sql));
-                    // SQLite rolls back if it runs out of memory while it explains a write.
-                    self.is_interrupted = self.database.has_ended();
-                }
-                step
-            }
+        if let Some(pragma) = statement.sql.info().pragma().filter(|pragma| pragma.is_local()) {
             // As in a read outside a transaction.
-            Some(pragma) if pragma.name == "data_version" => {
-                let sql = format!("SELECT {} AS data_version", self.began().0);
-                self.run_unreplicated(&Statement { sql: sql.into(), ..statement }, time_max)
+            if pragma.name == "data_version" {
+                statement.sql = format!("SELECT {} AS data_version", self.began().0).into();
             }
-            Some(_) => self.run_unreplicated(&statement, time_max),
+            return self.run_unreplicated(&statement, time_max);
         }
+        let step = self.execute(statement, shown, stamp, time_max).unwrap_or_else(StepResult::ended);
+        if step.result.is_ok() && self.may_be_quick() {
+            let (connection, guard, admission) = self.database.parts();
+            self.transaction.steps.last().inspect(|it| admission.analyse(connection, guard, &it.statement.sql));
+            // SQLite rolls back if it runs out of memory while it explains a write.
+            self.is_interrupted = self.database.has_ended();
+        }
+        step
     }
 
     /// Runs a PRAGMA whose result is specific to this replica, such as `integrity_check`. It sees the transaction's writes,
@@ -322,10 +326,7 @@ impl Overlay {
             split_error(statement::run(database, pragma, Mode::Write, &mut result_bytes_max()))
         });
         self.database.guard.unreplicated.set(false);
-        match result {
-            Ok(result) => StepResult { result, open: !self.database.has_ended() },
-            Err(rejection) => StepResult { result: Err(rejection), open: false },
-        }
+        result.map_or_else(StepResult::ended, |result| StepResult { result, open: !self.database.has_ended() })
     }
 
     /// Runs `work` in `context`, under the transaction's limits and for at most `time_max`.
@@ -382,9 +383,8 @@ impl Overlay {
         stamp: StepStamp,
         time_max: Duration,
     ) -> Result<StepResult, Vec<Call>> {
-        let ended = |rejection| Ok(StepResult { result: Err(rejection), open: false });
         if let Err(rejection) = self.resume(time_max) {
-            return ended(rejection);
+            return Ok(StepResult::ended(rejection));
         }
         let counters = self.database.counters();
         let steps = self.database.guard.calls();
@@ -392,6 +392,7 @@ impl Overlay {
         loop {
             let context = OperationContext { calls: Some(&calls), ..OperationContext::default() };
             let (step, _) = context.run(|| self.execute(statement.clone(), shown, stamp, time_max));
+            let step = step.unwrap_or_else(StepResult::ended);
             if calls.borrow().is_complete() {
                 if let Some(last) = self.transaction.steps.last_mut().filter(|_| step.open) {
                     last.functions = Some(Box::new(calls.into_inner().into_used()));
@@ -407,13 +408,13 @@ impl Overlay {
             // A placeholder may have rolled back the whole transaction, as with OR ROLLBACK.
             self.is_interrupted = !step.open || !is_discarded;
             if let Err(rejection) = self.resume(time_max) {
-                return ended(rejection);
+                return Ok(StepResult::ended(rejection));
             }
             if self.database.touched_schema {
                 self.database.schema_changed();
             }
             if let Err(rejection) = self.run_limited(OperationContext::default(), time_max, |it| it.parse_schema()) {
-                return ended(rejection);
+                return Ok(StepResult::ended(rejection));
             }
             self.database.set_counters(counters);
             self.database.guard.set_calls(steps);
@@ -454,19 +455,17 @@ impl Overlay {
         self.replay(steps, time_max)
     }
 
+    /// Runs a statement and records its step. An error ends the transaction.
     fn execute(
         &mut self,
         statement: Statement,
         shown: ResultParts,
         stamp: StepStamp,
         time_max: Duration,
-    ) -> StepResult {
+    ) -> Result<StepResult, Rejection> {
         debug_assert!(!self.is_interrupted, "an interrupted transaction must be restarted first");
-        let is_no_op = match statement.sql.is_conditional().then(|| self.inspect(&statement.sql, time_max)) {
-            Some(Err(rejection)) => return StepResult { result: Err(rejection), open: false },
-            Some(Ok(inspection)) => inspection.is_ok_and(|it| it.is_no_op),
-            None => false,
-        };
+        let is_no_op =
+            statement.sql.is_conditional() && self.inspect(&statement.sql, time_max)?.is_ok_and(|it| it.is_no_op);
         let step = self.new_step(statement, shown, stamp, is_no_op);
         let deadline = Instant::now() + time_max;
         self.activity.add(self.database.id, step.reads.into(), 0, Duration::ZERO, &[]);
@@ -479,12 +478,9 @@ impl Overlay {
                 })
             },
         );
-        let outcome = outcome.map(|result| result.map_err(|it| it.with_counters(self.database.counters())));
-        match outcome.and_then(|result| Ok((result, rowids?))) {
-            Ok((result, _)) if self.database.has_ended() => StepResult { result, open: false },
-            Ok((result, rowids)) => self.push(step, rowids, result),
-            Err(rejection) => StepResult { result: Err(rejection), open: false },
-        }
+        let result = outcome?.map_err(|it| it.with_counters(self.database.counters()));
+        let rowids = rowids?;
+        Ok(if self.database.has_ended() { StepResult { result, open: false } } else { self.push(step, rowids, result) })
     }
 
     /// Returns the step for a statement that is about to run.
@@ -613,8 +609,8 @@ impl Overlay {
     }
 
     /// The name that the database had when the transaction started.
-    #[must_use]
-    pub fn db(&self) -> &DatabaseName {
+    #[cfg(test)]
+    pub(crate) fn db(&self) -> &DatabaseName {
         &self.db
     }
 

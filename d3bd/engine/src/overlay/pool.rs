@@ -40,8 +40,7 @@ impl OverlayPool {
         let generation = lock(&self.0).generation;
         let pages = Pages::new(watermarks.open_reader(id)?.0)?;
         let (connection, guard) = vfs::with_pages(pages, || connection::open_overlay(vfs::VFS))?;
-        let database = Box::new(Database::with(connection, guard, id)?);
-        Ok(Pooled { database: Some(database), pool: Arc::clone(self), generation, is_reusable: true })
+        Ok(self.lend(Box::new(Database::with(connection, guard, id)?), generation))
     }
 
     /// Like [`OverlayPool::open`], if there is an idle connection that has the current schema.
@@ -52,22 +51,18 @@ impl OverlayPool {
         let generation = state.generation;
         drop(state);
         let has_same_schema = vfs::pages_of(&mut database).begin().unwrap_or(false);
-        has_same_schema.then(|| Pooled {
-            database: Some(database),
-            pool: Arc::clone(self),
-            generation,
-            is_reusable: true,
-        })
+        has_same_schema.then(|| self.lend(database, generation))
+    }
+
+    fn lend(self: &Arc<Self>, database: Box<Database>, generation: u64) -> Pooled {
+        Pooled { database: Some(database), pool: Arc::clone(self), generation, is_reusable: true }
     }
 
     /// Returns a database's default transaction mode as its last transaction saw it, if a connection is idle.
     pub(super) fn was_concurrent(&self, id: DatabaseId) -> Option<bool> {
         let state = lock(&self.0);
-        state
-            .idle
-            .iter()
-            .rfind(|(_, database)| database.id == id)
-            .map(|(_, database)| database.settings.begin_concurrent)
+        let (_, database) = state.idle.iter().rfind(|(_, database)| database.id == id)?;
+        Some(database.settings.begin_concurrent)
     }
 
     /// Closes the connections to a database whose file is about to be replaced or removed.
