@@ -121,7 +121,6 @@ mod with_usage {
 pub struct Overlays {
     pub(crate) pool: Arc<Pool>,
     pub(crate) catalogue: Arc<CatalogueReader>,
-    pub(crate) activity: Arc<Activity>,
     pub(crate) idle: Arc<OverlayPool>,
 }
 
@@ -164,7 +163,8 @@ impl Overlays {
         let idle = pool.take(id);
         let start = SqliteBaseline::now();
         let load = || Ok(as_footprint(|| pool.open(&self.pool.watermarks, id))?);
-        let open = || self.activity.run(id, &token.account, false, || token.run_metered(Retained::default(), load));
+        let open =
+            || self.pool.activity.run(id, &token.account, false, || token.run_metered(Retained::default(), load));
         let mut database = idle.map_or_else(open, Ok)?;
         database.charge(start).map_err(|_| too_large())?;
         Overlay::new(self, database, db, foreign_keys, counters, execution).map_err(|error| failed(&error))
@@ -229,7 +229,7 @@ impl Overlay {
             execution,
             slice,
             catalogue: Arc::clone(&overlays.catalogue),
-            activity: Arc::clone(&overlays.activity),
+            activity: Arc::clone(&overlays.pool.activity),
             account: CpuAccount::default(),
             db: db.clone(),
             transaction: Transaction { began: Slot::ZERO, foreign_keys, counters, steps: Vec::new() },

@@ -12,7 +12,6 @@ use d3b_sqlite::error::OperationError;
 use d3b_sqlite::{checksum, connection, missing};
 use rusqlite::{Row, params};
 
-use super::activity::Activity;
 use super::pool::connection::ReadConnection;
 use super::{CancelToken, CatalogueReader, END, LastOutcomes, Pool, timed_out};
 use crate::catalogue::{not_found, quotas, released};
@@ -45,7 +44,6 @@ pub struct DatabasePage {
 pub struct Describer {
     pub(crate) pool: Arc<Pool>,
     pub(crate) catalogue: Arc<CatalogueReader>,
-    pub(crate) activity: Arc<Activity>,
     pub(crate) warnings: Arc<IntegrityWarnings>,
     pub(crate) outcomes: Arc<LastOutcomes>,
     /// The databases that had [`space::keys_max`] after a write, and have not passed [`Describer::check_key_space`] since.
@@ -73,13 +71,7 @@ impl Describer {
         );
         let read = |row: &Row<'_>| Ok((info_of(row)?, Watermark::from_row(row, 4)?));
         let mut rows = self.catalogue.read(|it| it.list(&sql, params![page.after, page.find, limit, only], read))?;
-        let mut next = None;
-        if let Some(limit) = page.limit.map(|limit| limit as usize)
-            && rows.len() > limit
-        {
-            rows.truncate(limit);
-            next = rows.last().map(|(last, _)| last.name.clone());
-        }
+        let next = page.limit.and_then(|limit| end_page(&mut rows, limit)).map(|(last, _)| last.name.clone());
         let mut databases = Vec::with_capacity(rows.len());
         for (info, stored) in rows {
             let Ok(id) = info.id.parse() else { continue };
@@ -213,9 +205,7 @@ impl Describer {
                        ORDER BY file_id LIMIT ?";
             let read = |row: &Row<'_>| Ok(media_of(row, connection.id)?.0);
             let mut media = connection.list(sql, params![after.unwrap_or_default(), limit + 1], read)?;
-            let more = media.len() > limit as usize;
-            media.truncate(limit as usize);
-            let next = if more { media.last().map(|last| last.file_id.clone()) } else { None };
+            let next = end_page(&mut media, limit).map(|last| last.file_id.clone());
             Ok(MediaList { media, next })
         })
     }
@@ -325,7 +315,7 @@ impl Describer {
     #[must_use]
     pub fn busiest(&self) -> Vec<(DatabaseName, Usage)> {
         let describe = |id| Some((self.catalogue.name_of(id)?, self.with_activity(id, Usage::default())));
-        self.activity.busiest(Instant::now()).into_iter().filter_map(describe).collect()
+        self.pool.activity.busiest(Instant::now()).into_iter().filter_map(describe).collect()
     }
 
     /// Returns the `limit` statements that rank highest on this replica, in the databases named `only`, or else in all.
@@ -344,7 +334,7 @@ impl Describer {
             names.extend(self.catalogue.resolve(name)?.map(|id| (id, Some(name.clone()))));
         }
         let ids: Vec<DatabaseId> = names.keys().copied().collect();
-        let mut listed = self.activity.statements(only.map(|_| &ids[..]));
+        let mut listed = self.pool.activity.statements(only.map(|_| &ids[..]));
         order.rank(&mut listed, limit, |it| it.totals);
         let described = listed.into_iter().filter_map(|it| {
             let db = names.entry(it.database).or_insert_with(|| self.catalogue.name_of(it.database)).as_ref()?;
@@ -358,7 +348,7 @@ impl Describer {
     }
 
     fn with_activity(&self, id: DatabaseId, usage: Usage) -> Usage {
-        let counts = self.activity.of(id);
+        let counts = self.pool.activity.of(id);
         Usage { reads: counts.reads, writes: counts.writes, cpu_us: counts.cpu_ns / 1_000, ..usage }
     }
 
@@ -440,6 +430,13 @@ impl Describer {
         }
         Ok(None)
     }
+}
+
+/// Shortens a listing to `limit` items. Returns the last one if more follow.
+fn end_page<T>(items: &mut Vec<T>, limit: u32) -> Option<&T> {
+    let has_more = items.len() > limit as usize;
+    items.truncate(limit as usize);
+    items.last().filter(|_| has_more)
 }
 
 fn read_summary(connection: &mut ReadConnection) -> Result<Watermark, OperationError> {

@@ -78,7 +78,6 @@ impl ReadServices {
         let pool = Arc::new(Pool::new(directory, connections_max));
         let progress = Arc::<CommitProgress>::default();
         let catalogue = Arc::new(CatalogueReader::new(pool.clone(), progress.clone()));
-        let activity = pool.activity.clone();
         let outcomes = Arc::<LastOutcomes>::default();
         let warnings = Arc::<IntegrityWarnings>::default();
         Arc::new(ReadServices {
@@ -86,20 +85,13 @@ impl ReadServices {
                 pool: pool.clone(),
                 catalogue: catalogue.clone(),
                 progress: progress.clone(),
-                activity: activity.clone(),
                 cache: Default::default(),
             },
-            overlays: Overlays {
-                pool: pool.clone(),
-                catalogue: catalogue.clone(),
-                activity: activity.clone(),
-                idle: Default::default(),
-            },
+            overlays: Overlays { pool: pool.clone(), catalogue: catalogue.clone(), idle: Default::default() },
             feeds: ChangeFeeds { catalogue: catalogue.clone(), progress: progress.clone() },
             metadata: Describer {
                 pool: pool.clone(),
                 catalogue: catalogue.clone(),
-                activity: activity.clone(),
                 warnings: warnings.clone(),
                 outcomes: outcomes.clone(),
                 with_many_keys: Default::default(),
@@ -114,12 +106,12 @@ impl ReadServices {
             },
             comparisons: Comparisons::default(),
             watermarks: pool.watermarks.clone(),
+            activity: pool.activity.clone(),
             catalogue,
             pool,
             progress,
             outcomes,
             warnings,
-            activity,
         })
     }
 

@@ -12,7 +12,6 @@ use d3b::{DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::runs::StatementRun;
 
-use super::activity::Activity;
 use super::{CancelToken, CatalogueReader, CommitProgress, Inspection, Pool, ReadConnection};
 use crate::database::InternalSql as _;
 use cache::{Kind, StatementCache};
@@ -22,7 +21,6 @@ pub struct Queries {
     pub(crate) pool: Arc<Pool>,
     pub(crate) catalogue: Arc<CatalogueReader>,
     pub(crate) progress: Arc<CommitProgress>,
-    pub(crate) activity: Arc<Activity>,
     pub(crate) cache: StatementCache,
 }
 
@@ -101,7 +99,7 @@ impl Queries {
         let (id, named) = self.catalogue.existing_origin(db)?;
         let (quota, _) = self.catalogue.quota(db)?;
         let read = |connection: &mut ReadConnection| {
-            self.activity.add(id, statements.len() as u64, 0, Duration::ZERO, &[]);
+            self.pool.activity.add(id, statements.len() as u64, 0, Duration::ZERO, &[]);
             connection.named_snapshot(named, |connection, slot| {
                 self.apply_quota(connection, quota)?;
                 run(connection, slot)
@@ -139,7 +137,7 @@ impl Queries {
         lease.release();
         let ((slot, rows), statement) = result?;
         let time = started_at.elapsed();
-        self.activity.add(id, 1, 0, time, &[StatementRun { statement, time, rows }]);
+        self.pool.activity.add(id, 1, 0, time, &[StatementRun { statement, time, rows }]);
         Some(slot.max(applied))
     }
 
@@ -167,7 +165,7 @@ impl Queries {
         let Some(quota) = quota else { return Ok(()) };
         let size =
             connection.value("/*d3b*/SELECT row_bytes + schema_bytes + media_bytes FROM sqlite_d3b_state", [])?;
-        d3b_sqlite::limits::apply_quota(quota, size, self.activity.files(connection.id));
+        d3b_sqlite::limits::apply_quota(quota, size, self.pool.activity.files(connection.id));
         Ok(())
     }
 
