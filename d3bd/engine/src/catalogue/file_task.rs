@@ -23,7 +23,8 @@ use crate::database::storage::watermarks::Watermarks;
 use crate::database::{Database, apply, changes, media};
 use crate::entry::Entry;
 use crate::error::{ApplyError, FailureKind, InstallError};
-use crate::image::{DatabaseImage, install};
+use crate::image::DatabaseImage;
+use crate::image::install::{self, NewDatabase};
 
 pub(crate) struct FileTask {
     pub name: DatabaseName,
@@ -129,14 +130,14 @@ impl FileTask {
         entry: Entry<'_>,
         blobs: &dyn Blobs,
     ) -> Result<(), InstallError> {
-        let directory = &watermarks.directory;
+        let new = NewDatabase { directory: &watermarks.directory, id, created: entry.slot };
         let operation = &entry.keyed.operation;
-        if install::is_installed(directory, id)? {
+        if install::is_installed(new.directory, id)? {
             return Ok(());
         }
         let from = self.open_source(watermarks)?;
         if self.is_voided && self.inheritance.source != InheritanceSource::DroppedKeys {
-            return install::install_unchanged(directory, id, entry.slot, from);
+            return new.install_unchanged(from);
         }
         let from = from.into_connection()?;
         let origin = operation.restore_origin();
@@ -146,23 +147,19 @@ impl FileTask {
             return Err(InstallError::Unusable(reason.to_owned()));
         }
         let inherit = |to: &Connection| self.inherit(&from, entry, to);
-        let install = |upload| install::install_upload(directory, id, entry.slot, upload, &inherit);
         // A zero-length upload is an empty database. It may replace a large one, so it must fit on a full disk.
         let Some(blob) = operation.blob().filter(|blob| blob.size > 0 && !self.is_voided) else {
             let context = OperationContext { uses_reserve: true, ..OperationContext::default() };
-            return context.run(|| install(None)).0;
+            return context.run(|| new.install_upload(None, &inherit)).0;
         };
         let path = blobs.path(&blob.digest).ok_or(InstallError::Missing(blob))?;
         if origin.is_none() {
-            return install(Some((blob, &path)));
+            return new.install_upload(Some((blob, &path)), &inherit);
         }
-        install::install_copy(directory, id, entry.slot, blob, &path, &|to| {
-            if has_own_keys {
-                Ok(())
-            } else {
-                to.execute("DELETE FROM sqlite_d3b_requests", []).and_then(|_| inherit(to))
-            }
-        })
+        if has_own_keys {
+            return new.install_copy(blob, &path, &|_| Ok(()));
+        }
+        new.install_copy(blob, &path, &|to| to.execute("DELETE FROM sqlite_d3b_requests", []).and_then(|_| inherit(to)))
     }
 
     /// Gives a renamed database what its new name inherits, in the open transaction. The replay of a backup has no peer that could

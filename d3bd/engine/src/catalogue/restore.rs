@@ -21,7 +21,7 @@ use crate::database::{self, Database};
 use crate::entry::Entry;
 use crate::error::{ApplyError, InstallError};
 use crate::image::check::check_copy;
-use crate::image::install;
+use crate::image::install::{self, NewDatabase};
 
 /// Copies the backup's rows into the catalogue, and creates the files of all its databases, or of none. Nothing is fetched unless the
 /// catalogue is empty.
@@ -52,7 +52,8 @@ pub(super) fn execute(
         Err(error) => return Ok(Err(error)),
     };
     let install = |file: &BackupFile| {
-        install::install_copy(directory, new_ids[&file.id], entry.slot, file.blob, &file.path, &|_| Ok(()))
+        let new = NewDatabase { directory, id: new_ids[&file.id], created: entry.slot };
+        new.install_copy(file.blob, &file.path, &|_| Ok(()))
     };
     let Err(error) = files.iter().try_for_each(install) else { return Ok(Ok(())) };
     catalogue.recorder.discard();

@@ -75,68 +75,64 @@ impl InstallError {
     }
 }
 
-/// Creates a database from an uploaded file, or else an empty one, unless it already exists. `created` is the slot of the entry.
-/// `inherit` copies the state of earlier databases with the same name into the new file.
-pub(crate) fn install_upload(
-    directory: &Path,
-    id: DatabaseId,
-    created: Slot,
-    upload: Option<(BlobReference, &Path)>,
-    inherit: &dyn Fn(&Connection) -> rusqlite::Result<()>,
-) -> Result<(), InstallError> {
-    let create = |connection: &Connection| {
-        database::create_tables(connection, id, created, first_fingerprint(upload.map(|(blob, _)| blob)))?;
-        inherit(connection)?;
-        space::initialize(connection)?;
-        size::initialize(connection)
-    };
-    install(directory, id, |building| {
-        let Some((blob, source)) = upload else { return Ok(edit_file(building, create)?) };
-        copy(blob, source, building)?;
-        check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
-        rebuild_indexes(building, indexes::resume, "COMMIT")
-            .map_err(|error| InstallError::of_check(error, building))?;
-        write_image(building, create)
-    })
+/// A database whose file is about to be created. The methods do nothing if the file already exists.
+#[derive(Clone, Copy)]
+pub(crate) struct NewDatabase<'d> {
+    pub directory: &'d Path,
+    pub id: DatabaseId,
+    /// The slot of the entry that creates it.
+    pub created: Slot,
 }
 
-/// Creates a database from its backup file, unless it already exists. `created` is the slot of the restore entry.
-/// `finish` makes further changes to the new file.
-pub(crate) fn install_copy(
-    directory: &Path,
-    id: DatabaseId,
-    created: Slot,
-    blob: BlobReference,
-    source: &Path,
-    finish: &dyn Fn(&Connection) -> rusqlite::Result<()>,
-) -> Result<(), InstallError> {
-    install(directory, id, |building| {
-        copy(blob, source, building)?;
-        rebuild_indexes(building, size::rebuild_indexes, "COMMIT")
-            .map_err(|error| InstallError::of_check(error, building))?;
-        write_image(building, |connection| {
-            adopt(connection, id, created, first_fingerprint(Some(blob)))?;
-            finish(connection)?;
-            space::initialize(connection)
+/// Changes a new file, in its open transaction.
+type Edit<'a> = &'a dyn Fn(&Connection) -> rusqlite::Result<()>;
+
+impl NewDatabase<'_> {
+    /// Creates it from an uploaded file, or else empty. `inherit` copies the state of earlier databases with the same name
+    /// into the new file.
+    pub fn install_upload(self, upload: Option<(BlobReference, &Path)>, inherit: Edit<'_>) -> Result<(), InstallError> {
+        let NewDatabase { directory, id, created } = self;
+        let create = |connection: &Connection| {
+            database::create_tables(connection, id, created, first_fingerprint(upload.map(|(blob, _)| blob)))?;
+            inherit(connection)?;
+            space::initialize(connection)?;
+            size::initialize(connection)
+        };
+        install(directory, id, |building| {
+            let Some((blob, source)) = upload else { return Ok(edit_file(building, create)?) };
+            copy(blob, source, building)?;
+            check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
+            rebuild_indexes(building, indexes::resume, "COMMIT")
+                .map_err(|error| InstallError::of_check(error, building))?;
+            write_image(building, create)
         })
-    })
-}
+    }
 
-/// Creates a database with the same contents as the one it replaces, unless it already exists.
-pub(crate) fn install_unchanged(
-    directory: &Path,
-    id: DatabaseId,
-    created: Slot,
-    image: DatabaseImage,
-) -> Result<(), InstallError> {
-    install(directory, id, |building| {
-        image.copy(building, &mut |_| Ok(())).map_err(|error| InstallError::of_predecessor(error, building))?;
-        Ok(edit_file(building, |connection| {
-            let sql = "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2";
-            connection.execute(sql, params![id.to_string(), created.0])?;
-            changes::restart(connection, created)
-        })?)
-    })
+    /// Creates it from its backup file. `finish` makes further changes to the new file.
+    pub fn install_copy(self, blob: BlobReference, source: &Path, finish: Edit<'_>) -> Result<(), InstallError> {
+        install(self.directory, self.id, |building| {
+            copy(blob, source, building)?;
+            rebuild_indexes(building, size::rebuild_indexes, "COMMIT")
+                .map_err(|error| InstallError::of_check(error, building))?;
+            write_image(building, |connection| {
+                adopt(connection, self.id, self.created, first_fingerprint(Some(blob)))?;
+                finish(connection)?;
+                space::initialize(connection)
+            })
+        })
+    }
+
+    /// Creates it with the same contents as the database that it replaces.
+    pub fn install_unchanged(self, image: DatabaseImage) -> Result<(), InstallError> {
+        install(self.directory, self.id, |building| {
+            image.copy(building, &mut |_| Ok(())).map_err(|error| InstallError::of_predecessor(error, building))?;
+            Ok(edit_file(building, |connection| {
+                let sql = "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2";
+                connection.execute(sql, params![self.id.to_string(), self.created.0])?;
+                changes::restart(connection, self.created)
+            })?)
+        })
+    }
 }
 
 /// Checks that a database file from a backup can be restored: every replica will accept it and be able to write to it.
@@ -231,11 +227,7 @@ fn install(
         return Ok(());
     }
     let building = directory.join(format!("{id}.tmp"));
-    let io = |path: &Path| {
-        let path = path.to_owned();
-        |error| InstallError::Io(path, error)
-    };
-    remove(&building).map_err(io(&building))?;
+    remove(&building).map_err(|error| InstallError::Io(building.clone(), error))?;
     if let Err(error) = build(&building) {
         // If this fails too, the file is removed at the next startup.
         let _ = remove(&building);
@@ -244,8 +236,8 @@ fn install(
     finish_file(&building)
         .and_then(|()| File::open(&building)?.sync_all())
         .and_then(|()| checksum::rename(&building, &path))
-        .map_err(io(&path))?;
-    sync_directory(directory).map_err(io(directory))
+        .map_err(|error| InstallError::Io(path, error))?;
+    sync_directory(directory).map_err(|error| InstallError::Io(directory.to_owned(), error))
 }
 
 /// Durably replaces a database's files with a finished copy on the same file system.
