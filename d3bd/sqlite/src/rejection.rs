@@ -159,11 +159,8 @@ pub fn check_written() -> Result<(), Rejection> {
         None => return Ok(()),
         Some(Excess::Limit) => {
             let bound = limits::written_bytes_max() >> 20;
-            (
-                Code::TooLarge,
-                format!("the operation changes more than {bound} MiB of rows or index entries"),
-                "raise limits.write_max",
-            )
+            let detail = format!("the operation changes more than {bound} MiB of rows or index entries");
+            (Code::TooLarge, detail, "raise limits.write_max")
         }
         Some(Excess::Budget(WriteBudget { bytes, .. })) => {
             let detail = format!(

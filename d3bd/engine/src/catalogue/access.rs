@@ -53,16 +53,13 @@ pub(crate) fn change(
             }
             let count: i64 = catalogue.value("/*d3b*/SELECT count FROM sqlite_d3b_account_count", [])?;
             if count == 0 && !rights.include_everywhere(Role::Admin) {
-                let rejection = Rejection::new(Code::BadRequest, "the first account must be an admin of all databases");
-                return Err(rejection
-                    .with_hint("creating it enables access control, and only an admin can create further accounts")
-                    .into());
+                let detail = "the first account must be an admin of all databases";
+                let hint = "creating it enables access control, and only an admin can create further accounts";
+                return Err(Rejection::new(Code::BadRequest, detail).with_hint(hint).into());
             }
             if count >= ACCOUNTS_MAX {
-                return reject(
-                    Code::TooLarge,
-                    format!("account limit reached: a cluster can have at most {ACCOUNTS_MAX} accounts"),
-                );
+                let detail = format!("account limit reached: a cluster can have at most {ACCOUNTS_MAX} accounts");
+                return reject(Code::TooLarge, detail);
             }
             let account = Account {
                 password: password.clone(),
@@ -97,9 +94,8 @@ pub(crate) fn change(
             }
             if let Some(id) = keep_tokens.iter().find(|id| revoked.contains(*id)) {
                 let detail = format!("cannot keep token {id}: this change revokes the token that created it");
-                return Err(Rejection::new(Code::Precondition, detail)
-                    .with_hint("keep its parent too; d3bctl token list shows it")
-                    .into());
+                let hint = "keep its parent too; d3bctl token list shows it";
+                return Err(Rejection::new(Code::Precondition, detail).with_hint(hint).into());
             }
         }
         AccessChange::DeleteAccount { name } => {
@@ -147,11 +143,8 @@ fn create_token(catalogue: &Database, token: &NewToken, entry: Entry<'_>) -> Res
             "/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ? AND is_session ORDER BY created_ms, id LIMIT 1";
         revoke(catalogue, token_ids(catalogue, sql, token.account.as_str())?)?;
     } else if !token.is_session && count >= TOKENS_MAX {
-        let rejection = Rejection::new(
-            Code::TooLarge,
-            format!("token limit reached: an account can have at most {TOKENS_MAX} tokens"),
-        );
-        return Err(rejection.with_hint("delete unused tokens").into());
+        let detail = format!("token limit reached: an account can have at most {TOKENS_MAX} tokens");
+        return Err(Rejection::new(Code::TooLarge, detail).with_hint("delete unused tokens").into());
     }
     let creator = proof_of(entry);
     let new = NewToken { expires_ms: creator.cap_expiry(token.expires_ms), ..token.clone() };
@@ -481,12 +474,9 @@ pub(crate) fn check_may_create(
 /// Returns the owner of an uploaded database. If the upload names no owner, a replaced database keeps its owner and a
 /// new database belongs to the uploading account.
 pub(crate) fn owner_after(author: Option<&Author>, named: &str, before: Option<&str>) -> String {
-    match account_of(author).or(tenant_of(author).map(|tenant| &tenant.account)) {
-        Some(account) if named.is_empty() => {
-            before.filter(|before| !before.is_empty()).unwrap_or(account.as_str()).to_owned()
-        }
-        _ => named.to_owned(),
-    }
+    let account = account_of(author).or(tenant_of(author).map(|tenant| &tenant.account));
+    let Some(account) = account.filter(|_| named.is_empty()) else { return named.to_owned() };
+    before.filter(|before| !before.is_empty()).unwrap_or(account.as_str()).to_owned()
 }
 
 fn account_of(author: Option<&Author>) -> Option<&AccountName> {
@@ -525,10 +515,8 @@ fn rights_of(catalogue: &Database, name: &AccountName) -> rusqlite::Result<Optio
 }
 
 fn existing(catalogue: &Database, name: &AccountName) -> Result<Rights, OperationError> {
-    match rights_of(catalogue, name)? {
-        Some(rights) => Ok(rights),
-        None => reject(Code::NotFound, format!("account {name} does not exist")),
-    }
+    let not_found = || Rejection::new(Code::NotFound, format!("account {name} does not exist"));
+    Ok(rights_of(catalogue, name)?.ok_or_else(not_found)?)
 }
 
 /// Rejects a change that would remove the last admin, because only admins can manage accounts and membership.

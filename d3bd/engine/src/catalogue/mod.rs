@@ -321,9 +321,8 @@ pub(crate) fn change(
             let current = lineage::find(catalogue, name)?;
             let replaced = current.as_ref().map(|current| current.id);
             if !matches!(change, CatalogueChange::Upload { mode: InsertMode::Replace, .. }) && replaced.is_some() {
-                return Err(Rejection::new(Code::Exists, format!("database {name} already exists"))
-                    .with_hint("replace it explicitly, or choose another name")
-                    .into());
+                let rejection = Rejection::new(Code::Exists, format!("database {name} already exists"));
+                return Err(rejection.with_hint("replace it explicitly, or choose another name").into());
             }
             let offset = match origin {
                 Some(RestoreOrigin::Backup) => PositionOffset::restored_at(entry.time_ms),
@@ -347,9 +346,8 @@ pub(crate) fn change(
                 access::check_may_replace(catalogue, entry.author, name, before.as_deref())?;
                 catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
             }
-            catalogue
-                .own("/*d3b*/INSERT INTO tables(id, owner, name, fileid) VALUES(?, ?, ?, ?)")?
-                .execute(params![id.to_string(), owner, name.as_str(), file_id.as_str()])?;
+            let sql = "/*d3b*/INSERT INTO tables(id, owner, name, fileid) VALUES(?, ?, ?, ?)";
+            catalogue.own(sql)?.execute(params![id.to_string(), owner, name.as_str(), file_id.as_str()])?;
             record_created(catalogue, name, id, replaced, slot)?;
             lineage.map_or(Ok(()), |lineage| lineage::store(catalogue, id, &lineage))?;
             Ok(Changed { id, name: name.clone(), replaced, result: None })
@@ -400,10 +398,8 @@ fn record_created(
         record_ended(catalogue, replaced, slot)?;
     }
     catalogue.own(ADD_WITH_MEDIA)?.execute([id.to_string()])?;
-    catalogue
-        .own("/*d3b*/INSERT INTO sqlite_d3b_history(id, name, from_slot, named_slot) VALUES(?1, ?2, ?3, ?3)")?
-        .execute(params![id.to_string(), name.as_str(), slot.0])
-        .map(|_| ())
+    let sql = "/*d3b*/INSERT INTO sqlite_d3b_history(id, name, from_slot, named_slot) VALUES(?1, ?2, ?3, ?3)";
+    catalogue.own(sql)?.execute(params![id.to_string(), name.as_str(), slot.0]).map(|_| ())
 }
 
 fn record_ended(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite::Result<()> {
@@ -497,12 +493,9 @@ pub(crate) fn restore(
 
 /// Builds the rejection for a raw client's statement that does not change exactly one row.
 fn raw_rule(what: &str, file_id: &FileId, reason: &str) -> OperationError {
-    Rejection::new(
-        Code::BadRequest,
-        format!("the statement must {what} exactly one row of tables, with fileid {:?}: {reason}", file_id.as_str()),
-    )
-    .with_hint("nothing was changed")
-    .into()
+    let detail =
+        format!("the statement must {what} exactly one row of tables, with fileid {:?}: {reason}", file_id.as_str());
+    Rejection::new(Code::BadRequest, detail).with_hint("nothing was changed").into()
 }
 
 /// Maximum length of the SQL of one operation on the catalogue, in bytes, without its arguments.

@@ -124,13 +124,9 @@ fn create_table(catalogue: &Database) -> rusqlite::Result<()> {
 fn check_new(catalogue: &Database, db: &DatabaseName, target: &SinkTarget) -> Result<(), OperationError> {
     let sql = "/*d3b*/SELECT id, target FROM sqlite_d3b_sinks WHERE db = ? AND dropped IS NULL";
     let sinks: Vec<(u64, SinkTarget)> = catalogue.list(sql, [db.as_str()], |row| Ok((row.get(0)?, decode(row, 1)?)))?;
-    for (id, other) in sinks {
-        if other == *target {
-            let detail = format!("sink {id} already sends these changes of {db} to that URL");
-            return Err(Rejection::new(Code::Exists, detail).with_hint("run d3bctl sink list to see it").into());
-        }
-    }
-    Ok(())
+    let Some((id, _)) = sinks.iter().find(|(_, other)| other == target) else { return Ok(()) };
+    let detail = format!("sink {id} already sends these changes of {db} to that URL");
+    Err(Rejection::new(Code::Exists, detail).with_hint("run d3bctl sink list to see it").into())
 }
 
 /// Inserts a sink and returns its ID. The ID is the slot where possible, so IDs of removed sinks are not reused.
@@ -145,20 +141,13 @@ fn insert(
     let sql = "/*d3b*/SELECT count(*), coalesce(max(id), 0) FROM sqlite_d3b_sinks";
     let (count, last): (u64, u64) = catalogue.own(sql)?.query_row([], |row| Ok((row.get(0)?, row.get(1)?)))?;
     if count >= SINKS_MAX {
-        let rejection =
-            Rejection::new(Code::TooLarge, format!("sink limit reached: a cluster can have at most {SINKS_MAX} sinks"));
-        return Err(rejection.with_hint("remove unused sinks").into());
+        let detail = format!("sink limit reached: a cluster can have at most {SINKS_MAX} sinks");
+        return Err(Rejection::new(Code::TooLarge, detail).with_hint("remove unused sinks").into());
     }
     let id = slot.0.max(last + 1);
     let sql = "/*d3b*/INSERT INTO sqlite_d3b_sinks(id, db, target, is_paused, next, progress) VALUES(?, ?, ?, ?, ?, ?)";
-    catalogue.own(sql)?.execute(params![
-        id,
-        db.as_str(),
-        encode(target),
-        is_paused,
-        progress.next.0,
-        encode(progress)
-    ])?;
+    let values = params![id, db.as_str(), encode(target), is_paused, progress.next.0, encode(progress)];
+    catalogue.own(sql)?.execute(values)?;
     Ok(id)
 }
 

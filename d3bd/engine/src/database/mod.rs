@@ -231,13 +231,9 @@ pub(crate) fn create_tables(
 ) -> rusqlite::Result<()> {
     let version: i32 = connection.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
     create_reserved(connection, &format!("{TABLES} PRAGMA schema_version={version}"))?;
-    connection
-        .execute(
-            "INSERT INTO sqlite_d3b_state(id, format, database, created, named, slot, fingerprint) \
-             VALUES(1, ?1, ?2, ?3, ?3, ?3, ?4)",
-            params![FORMAT, id.to_string(), created.0, fingerprint],
-        )
-        .map(|_| ())
+    let sql = "INSERT INTO sqlite_d3b_state(id, format, database, created, named, slot, fingerprint) \
+               VALUES(1, ?1, ?2, ?3, ?3, ?3, ?4)";
+    connection.execute(sql, params![FORMAT, id.to_string(), created.0, fingerprint]).map(drop)
 }
 
 /// Creates tables with names that SQLite reserves for itself.
@@ -904,16 +900,13 @@ impl Database {
     pub fn flush(&self) -> rusqlite::Result<()> {
         debug_assert!(!self.in_transaction, "an open transaction would keep the WAL from being truncated");
         let is_busy: bool = self.value("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)", [])?;
-        let failure = |code, text: String| sqlite_failure(code, Some(text));
         if is_busy {
-            return Err(failure(
-                ffi::SQLITE_BUSY,
-                "a long-running read is blocking recovery from a failed fsync".to_owned(),
-            ));
+            let message = "a long-running read is blocking recovery from a failed fsync";
+            return Err(sqlite_failure(ffi::SQLITE_BUSY, Some(message.to_owned())));
         }
         self.check_syncs()?;
         let path = Path::new(self.connection.path().unwrap_or_default());
-        files::sync_log(path).map_err(|error| failure(ffi::SQLITE_IOERR_FSYNC, error.to_string()))
+        files::sync_log(path).map_err(|error| sqlite_failure(ffi::SQLITE_IOERR_FSYNC, Some(error.to_string())))
     }
 
     /// Makes every commit run a WAL checkpoint.
@@ -948,10 +941,7 @@ impl Database {
     pub fn defer_foreign_keys(&mut self, defer: bool) -> rusqlite::Result<()> {
         // Otherwise SQLite would re-prepare every cached statement on its first step.
         self.connection.flush_prepared_statement_cache();
-        self.connection().execute_batch(if defer {
-            "PRAGMA defer_foreign_keys=ON"
-        } else {
-            "PRAGMA defer_foreign_keys=OFF"
-        })
+        let sql = if defer { "PRAGMA defer_foreign_keys=ON" } else { "PRAGMA defer_foreign_keys=OFF" };
+        self.connection().execute_batch(sql)
     }
 }

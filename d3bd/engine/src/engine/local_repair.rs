@@ -183,12 +183,8 @@ impl LocalRepair {
         self.is_verified |=
             reached.is_some_and(|it| (it.slot, it.fingerprint) == (expected.slot, expected.fingerprint));
         replay.apply(later, |_| None, blobs)?;
-        replay
-            .engine
-            .scheduler
-            .corrupt()
-            .get(&self.id)
-            .map_or(Ok(()), |it| Err(DatabaseError::Corrupt(it.clone()).into()))
+        let corruption = replay.engine.scheduler.corrupt().get(&self.id);
+        corruption.map_or(Ok(()), |it| Err(DatabaseError::Corrupt(it.clone()).into()))
     }
 
     /// Makes the copy durable and returns its path, which is valid until the repair is dropped.

@@ -128,16 +128,10 @@ impl MediaScan {
 impl Pass {
     /// The next databases to consider, in ID order.
     fn candidates(&self, engine: &Engine) -> rusqlite::Result<Vec<DatabaseId>> {
-        let after = self.after;
-        let catalogue = &engine.router.catalogue;
-        let unstored = engine
-            .readers
-            .watermarks
-            .unsaved_with_media()
-            .into_iter()
-            .chain(engine.scheduler.corrupt().keys().copied());
-        let mut ids: BTreeSet<_> = unstored.filter(|id| Some(*id) > after).collect();
-        ids.extend(catalogue::with_media_after(catalogue, after, MEDIA_DATABASES)?);
+        let unsaved = engine.readers.watermarks.unsaved_with_media();
+        let unstored = unsaved.into_iter().chain(engine.scheduler.corrupt().keys().copied());
+        let mut ids: BTreeSet<_> = unstored.filter(|id| Some(*id) > self.after).collect();
+        ids.extend(catalogue::with_media_after(&engine.router.catalogue, self.after, MEDIA_DATABASES)?);
         Ok(ids.into_iter().take(MEDIA_DATABASES as usize).collect())
     }
 

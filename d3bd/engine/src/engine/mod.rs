@@ -427,13 +427,8 @@ impl Engine {
     #[must_use]
     pub fn snapshot_at_mark(&self) -> SnapshotSource {
         let serials = database::rows::encode(&self.router.serials);
-        SnapshotSource::new(
-            self.durable(),
-            self.resume_after(),
-            serials,
-            Arc::clone(&self.readers.pool),
-            Arc::clone(&self.checkpointer.pin),
-        )
+        let pin = Arc::clone(&self.checkpointer.pin);
+        SnapshotSource::new(self.durable(), self.resume_after(), serials, Arc::clone(&self.readers.pool), pin)
     }
 
     /// Like [`Engine::snapshot_at_mark`], but first runs checkpoints on the calling thread.
@@ -511,13 +506,8 @@ impl Engine {
                 self.set_corrupt(id, reason)?;
             }
         }
-        Ok(self
-            .scheduler
-            .fenced
-            .iter()
-            .filter(|(_, it)| matches!(it.kind, CorruptionKind::Regressed | CorruptionKind::Checksum))
-            .map(|(id, _)| *id)
-            .collect())
+        let is_replayable = |kind| matches!(kind, CorruptionKind::Regressed | CorruptionKind::Checksum);
+        Ok(self.scheduler.fenced.iter().filter(|(_, it)| is_replayable(it.kind)).map(|(id, _)| *id).collect())
     }
 
     /// Records which of the databases from [`Engine::fence_regressed`] a replay may still repair.

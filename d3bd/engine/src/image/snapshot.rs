@@ -192,10 +192,8 @@ impl SnapshotSource {
     /// Returns [`DatabaseError::Corrupt`].
     pub fn check_trusted(&self, listed: &Listed) -> Result<(), DatabaseError> {
         let dispute = (self.disputed.contains(&listed.id) && !self.accepts_corrupt).then(|| DISPUTED.to_owned());
-        self.pool
-            .distrusted(listed.id)
-            .or(dispute)
-            .map_or(Ok(()), |reason| Err(listed.blame(DatabaseError::corrupt(reason))))
+        let reason = self.pool.distrusted(listed.id).or(dispute);
+        reason.map_or(Ok(()), |reason| Err(listed.blame(DatabaseError::corrupt(reason))))
     }
 }
 

@@ -108,13 +108,10 @@ impl Handovers {
         // A rename reads no user data, so there is nothing to void.
         let is_voided = entry.voided && !is_rename;
         if is_voided && kind == TaskKind::Create {
-            let rejection =
-                Rejection::new(Code::Voided, "installing the file crashed every replica, so the cluster voided it")
-                    .with_hint(
-                        "the database keeps its previous contents, or is empty if it is new; do not upload this file \
-                 again",
-                    );
-            let outcome = result.outcome.insert(Err(rejection));
+            let detail = "installing the file crashed every replica, so the cluster voided it";
+            let hint =
+                "the database keeps its previous contents, or is empty if it is new; do not upload this file again";
+            let outcome = result.outcome.insert(Err(Rejection::new(Code::Voided, detail).with_hint(hint)));
             catalogue.write_locally(|| requests::overwrite(catalogue, entry.entry(), outcome))?;
         }
         entry.task = Some(Box::new(FileTask {
@@ -197,10 +194,9 @@ impl Handovers {
 
     /// Records that a peer's copy of a database was installed.
     pub fn set_repaired(&mut self, id: DatabaseId) {
-        self.0
-            .values_mut()
-            .filter(|it| it.kind == TaskKind::Create && it.queue == id)
-            .for_each(|it| it.is_repaired = true);
+        for handover in self.0.values_mut().filter(|it| it.kind == TaskKind::Create && it.queue == id) {
+            handover.is_repaired = true;
+        }
     }
 
     /// Whether an unfinished task affects `name`.
@@ -215,10 +211,8 @@ impl Handovers {
 
     /// The databases whose media an unfinished task may still copy to a successor.
     pub fn predecessors(&self) -> impl Iterator<Item = DatabaseId> {
-        self.0
-            .values()
-            .filter(|handover| handover.kind == TaskKind::Create && handover.ends_predecessor)
-            .filter_map(|handover| handover.predecessor)
+        let replacements = self.0.values().filter(|it| it.kind == TaskKind::Create && it.ends_predecessor);
+        replacements.filter_map(|handover| handover.predecessor)
     }
 }
 

@@ -26,7 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use d3b::entry::{Applied, HoldReport};
+use d3b::entry::{Applied, FailedEntry, HoldReport};
 use d3b::fair_share::may_take;
 use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot, mutant};
 use d3b_sqlite::checksum;
@@ -540,13 +540,9 @@ impl Scheduler {
 
     /// Describes the entry in `slot` as failed, if it waits for a file and has not been voided.
     #[must_use]
-    pub fn without_file(&self, slot: Slot) -> Option<d3b::entry::FailedEntry> {
+    pub fn without_file(&self, slot: Slot) -> Option<FailedEntry> {
         let (&database, _) = self.without_file.iter().find(|(_, (waiting, _))| *waiting == slot)?;
-        (!self.failures.voided.contains(&slot)).then_some(d3b::entry::FailedEntry {
-            database,
-            slot,
-            is_promised: false,
-        })
+        (!self.failures.voided.contains(&slot)).then_some(FailedEntry { database, slot, is_promised: false })
     }
 
     /// Treats the entries that wait for a file as failing, except the catalogue's. Returns them.

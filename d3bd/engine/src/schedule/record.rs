@@ -312,14 +312,8 @@ impl QueuedEntry {
     /// Whether voiding it affects at most its file task. The catalogue has committed such a change on the replicas that the task
     /// crashed, so all others must commit it too.
     pub fn is_voided_by_task(&self) -> bool {
-        matches!(
-            self.operation().change(),
-            Some(
-                CatalogueChange::Upload { .. }
-                    | CatalogueChange::RestoreDatabase { .. }
-                    | CatalogueChange::Rename { .. }
-            )
-        )
+        use CatalogueChange::{Rename, RestoreDatabase, Upload};
+        matches!(self.operation().change(), Some(Upload { .. } | RestoreDatabase { .. } | Rename { .. }))
     }
 
     /// A copy of a catalogue change, to carry its file task.

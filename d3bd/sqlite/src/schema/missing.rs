@@ -53,10 +53,8 @@ pub(crate) fn ask<T: FromSql>(
     of: &str,
     column: usize,
 ) -> rusqlite::Result<Vec<T>> {
-    connection
-        .prepare(&format!("PRAGMA main.{pragma}({})", quoted_name(of)))?
-        .query_map([], |row| row.get(column))?
-        .collect()
+    let sql = format!("PRAGMA main.{pragma}({})", quoted_name(of));
+    connection.prepare(&sql)?.query_map([], |row| row.get(column))?.collect()
 }
 
 // Defined by a patch.

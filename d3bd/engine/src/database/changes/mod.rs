@@ -132,9 +132,8 @@ pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) ->
     let before: u64 = database.value(sql, [])?;
     let total = before + ENTRY_OVERHEAD + bytes.len() as u64;
     let account = entry.author.and_then(|author| author.identity.name());
-    database
-        .own("/*d3b*/INSERT INTO sqlite_d3b_changes(slot, time_ms, account, total, changes) VALUES(?, ?, ?, ?, ?)")?
-        .execute(params![entry.slot.0, entry.time_ms, account, total, bytes])?;
+    let sql = "/*d3b*/INSERT INTO sqlite_d3b_changes(slot, time_ms, account, total, changes) VALUES(?, ?, ?, ?, ?)";
+    database.own(sql)?.execute(params![entry.slot.0, entry.time_ms, account, total, bytes])?;
     let sql = "/*d3b*/DELETE FROM sqlite_d3b_changes WHERE slot < \
                (SELECT slot FROM sqlite_d3b_changes WHERE total >= ? ORDER BY slot LIMIT 1)";
     database.own(sql)?.execute([total.saturating_sub(RETAINED_BYTES_MAX)]).map(|_| ())

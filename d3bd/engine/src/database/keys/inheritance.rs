@@ -87,12 +87,10 @@ impl KeyRow {
         KeyRow { key: MARKER.to_owned(), code: status.to_owned(), ..KeyRow::of(entry) }
     }
 
-    /// Copies the row into a database at slot `imported`. Returns whether it was inserted.
-    fn insert(&self, statement: &mut rusqlite::Statement<'_>, result: &[u8], imported: Slot) -> rusqlite::Result<bool> {
+    /// Copies the row into a database at slot `imported`.
+    fn insert(&self, statement: &mut rusqlite::Statement<'_>, result: &[u8], imported: Slot) -> rusqlite::Result<()> {
         let KeyRow { slot, key, request, time_ms, code, fingerprint } = self;
-        statement
-            .execute(params![slot, key, request, time_ms, code, result, fingerprint, imported.0])
-            .map(|rows| rows > 0)
+        statement.execute(params![slot, key, request, time_ms, code, result, fingerprint, imported.0]).map(drop)
     }
 }
 

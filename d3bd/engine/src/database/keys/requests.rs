@@ -217,13 +217,9 @@ pub(super) fn check_key(
     let has_expired = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
     if let Some(found) = found.filter(|_| !has_expired) {
         if found.request != request {
-            return Ok(Verdict::Rejected(
-                Rejection::new(
-                    Code::KeyReused,
-                    format!("the idempotency key was already used at slot {} for a different request", found.slot),
-                )
-                .with_hint("use a new key for a new request"),
-            ));
+            let detail = format!("the idempotency key was already used at slot {} for a different request", found.slot);
+            let reused = Rejection::new(Code::KeyReused, detail);
+            return Ok(Verdict::Rejected(reused.with_hint("use a new key for a new request")));
         }
         return Ok(Verdict::Repeat { slot: found.slot, outcome: found.outcome });
     }

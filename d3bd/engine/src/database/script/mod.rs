@@ -81,14 +81,10 @@ pub(crate) fn run(
         return Err(with_location(Rejection::vanishing_temporary().into(), index, line));
     }
     if run.session.in_transaction() {
-        let rejection =
-            Rejection::new(Code::SqlError, "unexpected end of input inside this transaction; it was rolled back");
+        let detail = "unexpected end of input inside this transaction; it was rolled back";
+        let hint = "the file may be truncated or missing its COMMIT";
         let (index, line) = outermost;
-        return Err(with_location(
-            rejection.with_hint("the file may be truncated or missing its COMMIT").into(),
-            index,
-            line,
-        ));
+        return Err(with_location(Rejection::new(Code::SqlError, detail).with_hint(hint).into(), index, line));
     }
     run.virtual_tables.create(database)?;
     run.match_sequences(database)?;
@@ -257,10 +253,9 @@ impl ScriptRun {
             TransactionOperation::Rollback => "ROLLBACK TO",
             _ => "RELEASE",
         };
+        let sql = format!("/*d3b*/{verb} {}", quoted_name(name));
         // Virtual tables flush their buffers here.
-        database
-            .run_own(&format!("/*d3b*/{verb} {}", quoted_name(name)))
-            .map_err(|error| database.guard.failure(error))?;
+        database.run_own(&sql).map_err(|error| database.guard.failure(error))?;
         database.recorder.note_savepoint(operation, name);
         // Whether SQLite reloads the schema and statistics automatically depends on the other entries in the
         // transaction.

@@ -153,11 +153,8 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
         if let [Value::Text(object), Value::Text(definition)] = &row[..]
             && sql::tokens(definition).any(|token| token.is_any(&NOT_IN_SHADOWS))
         {
-            return Err(Rejection::new(
-                Code::StatementDenied,
-                format!("shadow table object {object} does not match the definition that its module creates"),
-            )
-            .into());
+            let detail = format!("shadow table object {object} does not match the definition that its module creates");
+            return Err(Rejection::new(Code::StatementDenied, detail).into());
         }
     }
     statement::check_definitions(database)

@@ -47,11 +47,8 @@ pub(crate) fn run(
     let timer = RunTimer::start();
     database.load_schema()?;
     if !is_data {
-        database.charge_schema(if matches!(info, StatementInfo::Alter(_)) {
-            SchemaWork::Parse
-        } else {
-            SchemaWork::Scan
-        })?;
+        let work = if matches!(info, StatementInfo::Alter(_)) { SchemaWork::Parse } else { SchemaWork::Scan };
+        database.charge_schema(work)?;
         database.touched_schema = true;
         database.has_temporary |= info.creates_temporary();
         before = Some((database.schema_version()?, changes::Definitions::read(database)?));
@@ -357,11 +354,9 @@ fn check_reserved_names(database: &Database) -> Result<(), OperationError> {
 /// Rejects statements whose result would differ between replicas.
 fn check_deterministic_result(prepared: &Prepared<'_>) -> Result<(), Rejection> {
     if prepared.is_explain() == 1 {
-        return Err(Rejection::new(
-            Code::StatementDenied,
-            "EXPLAIN is not allowed in a write: its output differs between replicas",
-        )
-        .with_hint("send EXPLAIN as a separate query, or use EXPLAIN QUERY PLAN"));
+        let detail = "EXPLAIN is not allowed in a write: its output differs between replicas";
+        let hint = "send EXPLAIN as a separate query, or use EXPLAIN QUERY PLAN";
+        return Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint));
     }
     Ok(())
 }
@@ -383,8 +378,6 @@ fn check_expectation(statement: &Statement, result: &StatementResult) -> Result<
     if expected == found {
         return Ok(());
     }
-    Err(Rejection::new(
-        Code::ExpectationFailed,
-        format!("expected the statement to {what} {expected} rows, but got {found}"),
-    ))
+    let detail = format!("expected the statement to {what} {expected} rows, but got {found}");
+    Err(Rejection::new(Code::ExpectationFailed, detail))
 }

@@ -96,9 +96,8 @@ pub(crate) fn repeat(
     let version = was_no_op.then(|| database.schema_version()).transpose()?;
     let outcome = context.run(|| run(database, step)).0?;
     if rowids.borrow().has_collided && !mutant!(PinnedRowidOverwrites) {
-        return Ok(Err(conflict(
-            "serialization failure: a concurrent write took a rowid that this statement generated",
-        )));
+        let detail = "serialization failure: a concurrent write took a rowid that this statement generated";
+        return Ok(Err(conflict(detail)));
     }
     let differs = digest(&outcome, step.shown) != step.result_digest && !mutant!(ResultsNotCompared);
     // An error with the same message may roll back the transaction here even though it did not for the client.

@@ -129,14 +129,10 @@ fn check_size(database: &Database, entry: Entry<'_>) -> Result<(), OperationErro
     // Pages may be half empty, and each is written to both the copy and the WAL.
     let needed = 2 * budget.database.min(2 * bytes);
     if needed > budget.bytes {
-        let detail = format!(
-            "VACUUM needs {} of free space, but only {} is available",
-            ByteSize(needed),
-            ByteSize(budget.bytes)
-        );
-        return Err(Rejection::new(Code::DiskFull, detail)
-            .with_hint("delete more rows first, or free some disk space")
-            .into());
+        let available = ByteSize(budget.bytes);
+        let detail = format!("VACUUM needs {} of free space, but only {available} is available", ByteSize(needed));
+        let hint = "delete more rows first, or free some disk space";
+        return Err(Rejection::new(Code::DiskFull, detail).with_hint(hint).into());
     }
     Ok(())
 }

@@ -183,11 +183,8 @@ fn admit(copy: &Path, kind: FileKind<'_>) -> Result<Findings, CheckError> {
         check_definitions(copy, kind, &header)?;
     }
     let mut findings = check(copy, kind)?;
-    findings.notices.extend(
-        converted
-            .iter()
-            .map(|name| format!("the definition of {name} was not valid UTF-8, and has been converted from Latin-1")),
-    );
+    let notice = |name| format!("the definition of {name} was not valid UTF-8, and has been converted from Latin-1");
+    findings.notices.extend(converted.iter().map(notice));
     Ok(findings)
 }
 
@@ -309,7 +306,7 @@ impl From<rusqlite::Error> for CheckError {
     fn from(error: rusqlite::Error) -> CheckError {
         let Some(cause) = sqlite_error(&error) else { return CheckError::Sqlite(error) };
         // Only these codes are determined by the file's contents.
-        match cause.code {
+        CheckError::Rejected(match cause.code {
             ErrorCode::DatabaseCorrupt if d3b_sqlite::error::reason(&error) == Some(d3b::Reason::MalformedSchema) => {
                 let hint = if message(&error).is_some_and(is_about_shadow_trigger) {
                     "drop the triggers on the virtual table's own tables; sqlite-utils enable-counts adds them, for example"
@@ -319,21 +316,20 @@ impl From<rusqlite::Error> for CheckError {
                 };
                 not_a_database(format!("SQLite {} cannot parse the schema: {error}", rusqlite::version()))
                     .with_hint(hint)
-                    .into()
             }
             ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase => {
-                not_a_database(format!("the database is corrupt: {error}")).into()
+                not_a_database(format!("the database is corrupt: {error}"))
             }
             ErrorCode::TooBig => {
                 let limit = d3b_sqlite::limits::READ_VALUE_BYTES_MAX >> 20;
-                not_a_database(format!("the database contains a value or row of more than {limit} MiB")).into()
+                not_a_database(format!("the database contains a value or row of more than {limit} MiB"))
             }
             ErrorCode::Unknown | ErrorCode::TypeMismatch | ErrorCode::ConstraintViolation => {
-                not_a_database(format!("the database cannot be served: {error}")).into()
+                not_a_database(format!("the database cannot be served: {error}"))
             }
-            ErrorCode::OperationInterrupted => CheckError::TimedOut,
-            _ => CheckError::Sqlite(error),
-        }
+            ErrorCode::OperationInterrupted => return CheckError::TimedOut,
+            _ => return CheckError::Sqlite(error),
+        })
     }
 }
 
@@ -392,12 +388,11 @@ fn check_header(path: &Path) -> Result<[u8; HEADER_BYTES], CheckError> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     let mut header = [0_u8; HEADER_BYTES];
-    if let Err(error) = file.read_exact(&mut header) {
-        return Err(if error.kind() == io::ErrorKind::UnexpectedEof {
-            not_a_database(format!("the file is too short to be a SQLite database: {length} bytes")).into()
-        } else {
-            error.into()
-        });
+    match file.read_exact(&mut header) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            return Err(not_a_database(format!("the file is too short to be a SQLite database: {length} bytes")).into());
+        }
+        read => read?,
     }
     if !header.starts_with(MAGIC) {
         let (cause, hint) = match header {
@@ -432,9 +427,8 @@ fn check_header(path: &Path) -> Result<[u8; HEADER_BYTES], CheckError> {
     if pages * page_size > length {
         let detail =
             format!("the file is truncated: it has {length} bytes, expected {pages} pages of {page_size} bytes");
-        return Err(not_a_database(detail)
-            .with_hint("to copy a database that is in use, use the .backup command of sqlite3")
-            .into());
+        let hint = "to copy a database that is in use, use the .backup command of sqlite3";
+        return Err(not_a_database(detail).with_hint(hint).into());
     }
     Ok(header)
 }
