@@ -142,11 +142,9 @@ impl From<FrameError> for HandshakeError {
     }
 }
 
+/// What each side states about itself.
 #[derive(Debug, Serialize, Deserialize)]
-struct HandshakeHello {
-    magic: [u8; 3],
-    version: u8,
-    purpose: ConnectionPurpose,
+struct Introduction {
     replica: ReplicaId,
     process: ProcessId,
     cluster: Option<ClusterId>,
@@ -154,14 +152,29 @@ struct HandshakeHello {
     nonce: [u8; 32],
 }
 
+impl Introduction {
+    fn of(myself: &LocalIdentity) -> Introduction {
+        let LocalIdentity { replica, process, cluster, .. } = *myself;
+        Introduction { replica, process, cluster, http: myself.http.clone(), nonce: d3b::random_bytes() }
+    }
+
+    fn verified(self, dialer_removed: bool) -> VerifiedPeer {
+        VerifiedPeer { replica: self.replica, process: self.process, http: self.http, dialer_removed }
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct HandshakeHello {
+    magic: [u8; 3],
+    version: u8,
+    purpose: ConnectionPurpose,
+    dialer: Introduction,
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 enum HandshakeResponse {
     Hello {
-        replica: ReplicaId,
-        process: ProcessId,
-        cluster: Option<ClusterId>,
-        http: String,
-        nonce: [u8; 32],
+        listener: Introduction,
         proof: [u8; 32],
     },
     Refused {
@@ -185,23 +198,18 @@ enum HandshakeVerdict {
     Duplicate(String),
 }
 
-/// The handshake data that both proofs cover.
-struct Transcript<'a> {
-    hello: &'a HandshakeHello,
-    replica: ReplicaId,
-    process: ProcessId,
-    cluster: Option<ClusterId>,
-    nonce: &'a [u8; 32],
-}
+/// The encoded handshake data that both proofs cover.
+struct Transcript(Vec<u8>);
 
-impl Transcript<'_> {
+impl Transcript {
+    fn new(hello: &HandshakeHello, listener: &Introduction) -> Transcript {
+        let fields = (hello, listener.replica, listener.process, listener.cluster, listener.nonce);
+        Transcript(postcard::to_allocvec(&fields).expect("serialization cannot fail"))
+    }
+
     fn mac(&self, key: &ClusterKey, side: &[u8]) -> Hmac<Sha256> {
-        let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).expect("HMAC accepts keys of any length");
-        mac.update(b"d3b peer handshake v1\0");
-        mac.update(side);
-        let fields = (self.hello, self.replica, self.process, self.cluster, self.nonce);
-        mac.update(&postcard::to_allocvec(&fields).expect("serialization cannot fail"));
-        mac
+        let mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).expect("HMAC accepts keys of any length");
+        mac.chain_update(b"d3b peer handshake v1\0").chain_update(side).chain_update(&self.0)
     }
 
     fn proof(&self, key: &ClusterKey, side: &[u8]) -> [u8; 32] {
@@ -239,39 +247,26 @@ pub(super) async fn connect(
 ) -> Result<VerifiedPeer, HandshakeError> {
     debug_assert!(version <= myself.version, "negotiation never raises the version");
     within(limit, async {
-        let LocalIdentity { replica, process, cluster, http, key, .. } = myself.clone();
-        let hello = HandshakeHello {
-            magic: MAGIC,
-            version,
-            purpose,
-            replica,
-            process,
-            cluster,
-            http,
-            nonce: d3b::random_bytes(),
-        };
+        let hello = HandshakeHello { magic: MAGIC, version, purpose, dialer: Introduction::of(myself) };
         stream.write_all(&frame::encode(&hello)).await?;
         let mut body = Vec::new();
-        let (replica, process, cluster, http, nonce, proof) =
-            match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
-                HandshakeResponse::Hello { replica, process, cluster, http, nonce, proof } => {
-                    (replica, process, cluster, http, nonce, proof)
-                }
-                HandshakeResponse::Refused { reason } => return Err(HandshakeError::Refused(reason)),
-                HandshakeResponse::Unassigned => return Err(HandshakeError::Unassigned),
-                HandshakeResponse::Newest(theirs) => return Err(HandshakeError::Version { theirs, ours: version }),
-            };
-        let transcript = Transcript { hello: &hello, replica, process, cluster, nonce: &nonce };
-        transcript.check(&key, b"accepts", &proof)?;
-        if expected.is_some_and(|expected| replica != expected) {
-            return Err(HandshakeError::Unexpected(replica));
+        let (listener, proof) = match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
+            HandshakeResponse::Hello { listener, proof } => (listener, proof),
+            HandshakeResponse::Refused { reason } => return Err(HandshakeError::Refused(reason)),
+            HandshakeResponse::Unassigned => return Err(HandshakeError::Unassigned),
+            HandshakeResponse::Newest(theirs) => return Err(HandshakeError::Version { theirs, ours: version }),
+        };
+        let transcript = Transcript::new(&hello, &listener);
+        transcript.check(&myself.key, b"accepts", &proof)?;
+        if expected.is_some_and(|expected| listener.replica != expected) {
+            return Err(HandshakeError::Unexpected(listener.replica));
         }
-        same_cluster(myself.cluster, cluster)?;
-        let proof = transcript.proof(&key, b"connects");
+        same_cluster(myself.cluster, listener.cluster)?;
+        let proof = transcript.proof(&myself.key, b"connects");
         stream.write_all(&frame::encode(&proof)).await?;
         match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
-            HandshakeVerdict::Welcome => Ok(VerifiedPeer { replica, process, http, dialer_removed: false }),
-            HandshakeVerdict::WelcomeRemoved => Ok(VerifiedPeer { replica, process, http, dialer_removed: true }),
+            HandshakeVerdict::Welcome => Ok(listener.verified(false)),
+            HandshakeVerdict::WelcomeRemoved => Ok(listener.verified(true)),
             HandshakeVerdict::Refused { reason } => Err(HandshakeError::Refused(reason)),
             HandshakeVerdict::Duplicate(address) => Err(HandshakeError::Duplicate(address)),
         }
@@ -299,10 +294,10 @@ pub(super) async fn accept(
             Ok(())
         } else if myself.replica == ReplicaId::UNASSIGNED {
             Err(HandshakeError::Unassigned)
-        } else if !expected(hello.replica, hello.cluster) {
-            Err(HandshakeError::Unexpected(hello.replica))
+        } else if !expected(hello.dialer.replica, hello.dialer.cluster) {
+            Err(HandshakeError::Unexpected(hello.dialer.replica))
         } else {
-            same_cluster(myself.cluster, hello.cluster)
+            same_cluster(myself.cluster, hello.dialer.cluster)
         };
         if let Err(error) = validation {
             let response = match error {
@@ -313,29 +308,23 @@ pub(super) async fn accept(
             stream.write_all(&frame::encode(&response)).await?;
             return Err(error);
         }
-        let nonce = d3b::random_bytes();
-        let LocalIdentity { replica, process, cluster, http, key, .. } = myself.clone();
-        let transcript = Transcript { hello: &hello, replica, process, cluster, nonce: &nonce };
-        let proof = transcript.proof(&key, b"accepts");
-        stream
-            .write_all(&frame::encode(&HandshakeResponse::Hello { replica, process, cluster, http, nonce, proof }))
-            .await?;
+        let listener = Introduction::of(myself);
+        let transcript = Transcript::new(&hello, &listener);
+        let proof = transcript.proof(&myself.key, b"accepts");
+        stream.write_all(&frame::encode(&HandshakeResponse::Hello { listener, proof })).await?;
         let proof = frame::read(stream, HANDSHAKE_MAX, &mut body).await?;
-        if let Err(error) = transcript.check(&key, b"connects", &proof) {
+        if let Err(error) = transcript.check(&myself.key, b"connects", &proof) {
             stream.write_all(&frame::encode(&HandshakeVerdict::Refused { reason: error.to_string() })).await?;
             return Err(error);
         }
-        if let Some(address) = original(hello.replica, hello.process) {
+        if let Some(address) = original(hello.dialer.replica, hello.dialer.process) {
             stream.write_all(&frame::encode(&HandshakeVerdict::Duplicate(address.clone()))).await?;
             return Err(HandshakeError::Duplicate(address));
         }
-        let dialer_removed = is_removed(hello.replica);
+        let dialer_removed = is_removed(hello.dialer.replica);
         let verdict = if dialer_removed { HandshakeVerdict::WelcomeRemoved } else { HandshakeVerdict::Welcome };
         stream.write_all(&frame::encode(&verdict)).await?;
-        Ok((
-            VerifiedPeer { replica: hello.replica, process: hello.process, http: hello.http, dialer_removed },
-            hello.purpose,
-        ))
+        Ok((hello.dialer.verified(dialer_removed), hello.purpose))
     })
     .await
 }
