@@ -388,7 +388,7 @@ impl OpenReplica {
             reads,
             blobs: blobs.clone(),
             backup: Arc::clone(&backup),
-            peers: peers.clone(),
+            peers: Arc::clone(&peers),
             given_addresses: settings.given_addresses.clone(),
             certificates: host.tls.iter().chain(&settings.peer_tls).cloned().collect(),
             address: peer_address.clone(),
@@ -410,7 +410,7 @@ impl OpenReplica {
             log,
             reader: reader.clone(),
             steps: Arc::default(),
-            peers: peers.clone(),
+            peers: Arc::clone(&peers),
             given_addresses: settings.given_addresses.clone(),
             applier,
             replies,
@@ -713,8 +713,8 @@ fn peer_events(events: &Events, removal: Arc<Removal>) -> peer::OnEvent {
     Arc::new(move |event| {
         let event = match event {
             PeerEvent::Message { from, message } => Event::Peer { from, message },
-            PeerEvent::Receiving { from } => Event::Receiving(from),
-            PeerEvent::Reset { replica } => Event::ConnectionReset(replica),
+            PeerEvent::Receiving(from) => Event::Receiving(from),
+            PeerEvent::Reset(replica) => Event::ConnectionReset(replica),
             PeerEvent::Removed => {
                 let removal = Arc::clone(&removal);
                 return drop(tokio::task::spawn_blocking(move || removal.record()));

@@ -33,7 +33,7 @@ pub(crate) struct EffectRunner {
     pub(crate) reader: LogReader,
     /// When recent slots were written, chosen and applied.
     pub(crate) steps: Arc<Mutex<Timeline>>,
-    pub(crate) peers: PeerNetwork,
+    pub(crate) peers: Arc<PeerNetwork>,
     /// Peer addresses set by the operator.
     pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
     pub(crate) applier: Arc<Sender<Work>>,

@@ -1,20 +1,20 @@
 //! The outgoing message connection to one peer.
 
 use std::os::fd::AsFd as _;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use d3b::ReplicaId;
 use d3b::backoff::Backoff;
 use d3b_driver::DialFailure;
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::mpsc;
 use tokio_util::either::Either;
 
 use super::handshake::{ConnectionPurpose, HandshakeError};
 use super::rejections::{Subject, warn};
-use super::{FrameSink, NetworkState, PeerEvent, PeerStream, Reached};
+use super::{LinkState, PeerEvent, PeerNetwork, PeerStream};
 
 /// Maximum number of messages, and approximate number of bytes, per write. The backlog for a peer that was unreachable
 /// can be much larger and must not be copied all at once.
@@ -30,16 +30,13 @@ const RECONNECT_MAX: Duration = Duration::from_millis(250);
 /// The receiving end of a peer's send queue.
 pub(super) struct QueueReceiver {
     pub(super) waiting: mpsc::UnboundedReceiver<Vec<u8>>,
-    pub(super) bytes: Arc<AtomicUsize>,
-    pub(super) line: Arc<Mutex<FrameSink>>,
-    pub(super) reached: watch::Sender<Option<Reached>>,
-    pub(super) doubted: Arc<Notify>,
+    pub(super) state: Arc<LinkState>,
 }
 
 impl QueueReceiver {
     /// Publishes the new connection to senders, or `None` when disconnected.
     fn open(&self, connection: Option<&PeerStream>) {
-        let mut line = self.line.lock().expect("mutex poisoned");
+        let mut line = self.state.line.lock().expect("mutex poisoned");
         debug_assert_ne!(line.is_connected, connection.is_some(), "a link has one connection at a time");
         line.is_connected = connection.is_some();
         line.direct = match connection {
@@ -50,17 +47,17 @@ impl QueueReceiver {
 
     fn drain(&mut self) {
         while let Ok(frames) = self.waiting.try_recv() {
-            let queued = self.bytes.fetch_sub(frames.len(), Ordering::AcqRel);
+            let queued = self.state.bytes.fetch_sub(frames.len(), Ordering::AcqRel);
             debug_assert!(queued >= frames.len(), "frames are counted before they are queued");
         }
     }
 }
 
 /// Maintains a connection to one peer and writes queued frames to it.
-pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, address: String, mut end: QueueReceiver) {
+pub(super) async fn keep_connected(network: Arc<PeerNetwork>, to: ReplicaId, address: String, mut end: QueueReceiver) {
     let mut backoff = Backoff::new(RECONNECT_MIN, RECONNECT_MAX);
     loop {
-        let connected = shared.connect(to, ConnectionPurpose::Messages).await;
+        let connected = network.connect(to, ConnectionPurpose::Messages).await;
         // Do not report if this link has been replaced, or after a version mismatch, where the next attempt is more
         // informative.
         if !end.waiting.is_closed() && !matches!(connected, Err(HandshakeError::Version { .. })) {
@@ -69,7 +66,7 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
                 reason: error.to_string().replace(char::is_control, " "),
                 is_duplicate: matches!(error, HandshakeError::Duplicate(_)),
             });
-            (shared.events)(PeerEvent::Dialed { peer: to, address: address.clone(), failure });
+            (network.events)(PeerEvent::Dialed { peer: to, address: address.clone(), failure });
         }
         match connected {
             Ok((stream, reached)) => {
@@ -78,17 +75,17 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
                 // Messages queued while disconnected are stale. The driver resends what is still needed.
                 end.drain();
                 end.open(Some(&stream));
-                end.reached.send_replace(Some(reached));
+                end.state.reached.send_replace(Some(reached));
                 let is_open = write_queued(stream, &mut end).await;
-                end.reached.send_replace(None);
+                end.state.reached.send_replace(None);
                 end.open(None);
                 if !is_open {
                     return;
                 }
                 tracing::debug!(peer = %to, "disconnected");
                 // The peer may restart with a different version.
-                shared.forget_version(to);
-                (shared.events)(PeerEvent::Reset { replica: to });
+                network.forget_version(to);
+                (network.events)(PeerEvent::Reset(to));
             }
             Err(error) => {
                 match &error {
@@ -98,13 +95,13 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, add
                     error => warn(Subject::Replica(to), error),
                 }
                 if !error.is_silence() {
-                    (shared.events)(PeerEvent::Reset { replica: to });
+                    (network.events)(PeerEvent::Reset(to));
                 }
             }
         }
         tokio::select! {
             () = tokio::time::sleep(backoff.next_delay()) => {}
-            () = shared.came(to) => {}
+            () = network.came(to) => {}
         }
         end.drain();
         if end.waiting.is_closed() {
@@ -127,7 +124,7 @@ async fn write_queued(mut stream: PeerStream, end: &mut QueueReceiver) -> bool {
             }
             // The peer never writes on this connection, so the read completes only when it disconnects.
             _ = stream.read(&mut nothing) => return true,
-            () = end.doubted.notified() => return true,
+            () = end.state.doubted.notified() => return true,
         }
         let mut taken = frames.drain(..).peekable();
         while let Some(frame) = taken.next() {
@@ -137,13 +134,13 @@ async fn write_queued(mut stream: PeerStream, end: &mut QueueReceiver) -> bool {
                 continue;
             }
             let written = write_steadily(&mut stream, &buffer).await;
-            let queued = end.bytes.fetch_sub(buffer.len(), Ordering::AcqRel);
+            let queued = end.state.bytes.fetch_sub(buffer.len(), Ordering::AcqRel);
             debug_assert!(
                 queued >= buffer.len(),
                 "frames are counted until written, or a direct write could pass them"
             );
             if !written {
-                end.bytes.fetch_sub(taken.map(|frame| frame.len()).sum(), Ordering::AcqRel);
+                end.state.bytes.fetch_sub(taken.map(|frame| frame.len()).sum(), Ordering::AcqRel);
                 return true;
             }
             buffer.clear();

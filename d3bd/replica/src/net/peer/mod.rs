@@ -25,8 +25,8 @@ use d3b::backoff::Backoff;
 use d3b::{ClusterId, ReplicaId};
 use d3b_driver::{DialFailure, DurabilityProof, PeerMessage};
 use d3b_paxos::types::Configuration;
-use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use rustix::net::sockopt;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead};
 use tokio::net::TcpStream;
@@ -114,14 +114,10 @@ pub enum PeerEvent {
         message: PeerMessage,
     },
     /// Data has been arriving for a while, without a pause between two messages.
-    Receiving {
-        from: ReplicaId,
-    },
+    Receiving(ReplicaId),
     /// A connection to or from the peer was closed or refused, so its process may be down. Silence alone does not
     /// trigger this event; the driver has its own timeouts.
-    Reset {
-        replica: ReplicaId,
-    },
+    Reset(ReplicaId),
     /// An attempt to open the message connection to the peer has finished.
     Dialed {
         peer: ReplicaId,
@@ -146,13 +142,8 @@ pub type Connect = Arc<dyn Fn(ReplicaId) -> BoxFuture<'static, std::io::Result<P
 /// An event callback. Must not block.
 pub type OnEvent = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
-/// A cloneable handle to the transport.
-#[derive(Clone)]
+/// The transport.
 pub struct PeerNetwork {
-    shared: Arc<NetworkState>,
-}
-
-struct NetworkState {
     config: PeerConfig,
     process: ProcessId,
     /// Links to all other members, and to the replicas configured at startup.
@@ -166,6 +157,8 @@ struct NetworkState {
     incoming_counts: Mutex<BTreeMap<ReplicaId, u64>>,
     /// The latest known chosen configuration.
     configuration: watch::Sender<Option<Configuration>>,
+    /// Limits the incoming connections to [`ACCEPTED_MAX`].
+    accepted: Arc<Semaphore>,
     events: OnEvent,
 }
 
@@ -177,17 +170,23 @@ struct Outgoing {
     /// The protocol version in use with this peer. Features of newer versions must not be sent.
     version: AtomicU8,
     queue: mpsc::UnboundedSender<Vec<u8>>,
-    /// Number of bytes queued, or dequeued but not yet written.
-    bytes: Arc<AtomicUsize>,
-    line: Arc<Mutex<FrameSink>>,
+    state: Arc<LinkState>,
     /// Notified when the peer connects to this replica, which proves it reachable and cuts the reconnect backoff short.
     came: Notify,
+    /// The last process that was refused as a duplicate. It must not take over while the original restarts.
+    duplicate: Mutex<Option<ProcessId>>,
+}
+
+/// The part of a link that its task shares.
+#[derive(Default)]
+struct LinkState {
+    /// Number of bytes queued, or dequeued but not yet written.
+    bytes: AtomicUsize,
+    line: Mutex<FrameSink>,
     /// The process at the other end of the message connection, while there is one.
     reached: watch::Sender<Option<Reached>>,
     /// Notified when another process with the peer's ID connects, although `reached` is only a guess.
-    doubted: Arc<Notify>,
-    /// The last process that was refused as a duplicate. It must not take over while the original restarts.
-    duplicate: Mutex<Option<ProcessId>>,
+    doubted: Notify,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -217,7 +216,7 @@ struct FrameSink {
 
 impl Outgoing {
     fn line(&self) -> MutexGuard<'_, FrameSink> {
-        self.line.lock().expect("mutex poisoned")
+        self.state.line.lock().expect("mutex poisoned")
     }
 
     /// Writes as much of the buffered frames as possible without blocking, and queues the rest.
@@ -228,7 +227,7 @@ impl Outgoing {
         }
         let mut frames = std::mem::take(&mut line.frames);
         // Frames in the queue were sent earlier, so they go first.
-        let direct = line.direct.as_ref().filter(|_| self.bytes.load(Ordering::Acquire) == 0);
+        let direct = line.direct.as_ref().filter(|_| self.state.bytes.load(Ordering::Acquire) == 0);
         // Treat an error as a zero-length write. The link's task will also see it and reconnect.
         let written = direct.and_then(|mut connection| connection.write(&frames).ok()).unwrap_or(0);
         if written == frames.len() {
@@ -240,16 +239,16 @@ impl Outgoing {
         }
         frames.drain(..written);
         let length = frames.len();
-        self.bytes.fetch_add(length, Ordering::AcqRel);
+        self.state.bytes.fetch_add(length, Ordering::AcqRel);
         if self.queue.send(frames).is_err() {
-            self.bytes.fetch_sub(length, Ordering::AcqRel);
+            self.state.bytes.fetch_sub(length, Ordering::AcqRel);
         }
     }
 }
 
 /// Creates the transport. See [`PeerNetwork::connect_with`] and [`PeerNetwork::listen`].
-pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Handle) -> PeerNetwork {
-    let shared = Arc::new(NetworkState {
+pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Handle) -> Arc<PeerNetwork> {
+    Arc::new(PeerNetwork {
         config,
         process: ProcessId::from_le_bytes(d3b::random_bytes()),
         outgoing: Mutex::default(),
@@ -258,36 +257,36 @@ pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Hand
         observed: Mutex::default(),
         incoming_counts: Mutex::default(),
         configuration: watch::Sender::new(None),
+        accepted: Arc::new(Semaphore::new(ACCEPTED_MAX)),
         events,
-    });
-    PeerNetwork { shared }
+    })
 }
 
 impl PeerNetwork {
     pub(crate) fn replica(&self) -> ReplicaId {
-        self.shared.config.replica
+        self.config.replica
     }
 
     /// Returns the IP address from which each peer last connected.
     pub(crate) fn observed(&self) -> BTreeMap<ReplicaId, IpAddr> {
-        self.shared.observed.lock().expect("mutex poisoned").clone()
+        self.observed.lock().expect("mutex poisoned").clone()
     }
 
     /// Adopts the addresses that another replica has observed, for the peers that this one is not connected to.
     pub(crate) fn suggest_addresses(&self, addresses: &BTreeMap<ReplicaId, IpAddr>) {
         for (id, address) in addresses {
-            if self.shared.link(*id).is_some_and(|link| !link.line().is_connected) {
-                self.shared.observed.lock().expect("mutex poisoned").insert(*id, *address);
+            if self.link(*id).is_some_and(|link| !link.line().is_connected) {
+                self.observed.lock().expect("mutex poisoned").insert(*id, *address);
             }
         }
     }
 
     /// Sets the list of peers, opening links to new ones and closing links to any not listed.
-    pub fn connect_with(&self, peers: &BTreeMap<ReplicaId, String>) {
-        let mut outgoing = self.shared.outgoing.lock().expect("mutex poisoned");
+    pub fn connect_with(self: &Arc<Self>, peers: &BTreeMap<ReplicaId, String>) {
+        let mut outgoing = self.outgoing.lock().expect("mutex poisoned");
         // Dropping the queue ends the link's task.
         outgoing.retain(|id, link| peers.get(id) == Some(&link.address));
-        for (id, address) in peers.iter().filter(|(id, _)| **id != self.shared.config.replica) {
+        for (id, address) in peers.iter().filter(|(id, _)| **id != self.config.replica) {
             if outgoing.contains_key(id) {
                 continue;
             }
@@ -296,42 +295,33 @@ impl PeerNetwork {
                 address: address.clone(),
                 prefers_observed: AtomicBool::new(false),
                 duplicate: Mutex::default(),
-                version: AtomicU8::new(self.shared.config.version),
+                version: AtomicU8::new(self.config.version),
                 queue,
-                bytes: Arc::default(),
-                line: Arc::default(),
+                state: Arc::default(),
                 came: Notify::new(),
-                reached: watch::Sender::new(None),
-                doubted: Arc::default(),
             };
-            let link_end = link::QueueReceiver {
-                waiting,
-                bytes: Arc::clone(&link.bytes),
-                line: Arc::clone(&link.line),
-                reached: link.reached.clone(),
-                doubted: Arc::clone(&link.doubted),
-            };
+            let link_end = link::QueueReceiver { waiting, state: Arc::clone(&link.state) };
             outgoing.insert(*id, Arc::new(link));
-            self.shared.runtime.spawn(link::keep_connected(Arc::clone(&self.shared), *id, address.clone(), link_end));
+            self.runtime.spawn(link::keep_connected(Arc::clone(self), *id, address.clone(), link_end));
         }
     }
 
     /// Sets the chosen configuration. Members send nothing to a removed replica, so the handshake notifies it of its removal.
     pub fn set_configuration(&self, configuration: Configuration) {
-        self.shared.configuration.send_replace(Some(configuration));
+        self.configuration.send_replace(Some(configuration));
     }
 
     /// Buffers a message until the next [`PeerNetwork::flush`]. The message is dropped if the peer is disconnected or
     /// its queue is full.
     pub fn send(&self, to: ReplicaId, message: &PeerMessage) {
-        let Some(outgoing) = self.shared.link(to) else { return };
+        let Some(outgoing) = self.link(to) else { return };
         let mut line = outgoing.line();
         let before = line.frames.len();
         let has_checksums = outgoing.version.load(Ordering::Relaxed) >= 2;
         let version = if has_checksums { FrameVersion::Checked } else { FrameVersion::Plain };
         frame::encode_to(&mut line.frames, message, version);
         let length = line.frames.len() - before;
-        let waiting = outgoing.bytes.load(Ordering::Relaxed) + before;
+        let waiting = outgoing.state.bytes.load(Ordering::Relaxed) + before;
         if length > frame::BODY_MAX || waiting + length > QUEUE_BYTES_MAX {
             line.frames.truncate(before);
         }
@@ -346,7 +336,7 @@ impl PeerNetwork {
 
     /// Writes all messages that were sent since the last flush.
     pub fn flush(&self) {
-        for link in self.shared.outgoing.lock().expect("mutex poisoned").values() {
+        for link in self.outgoing.lock().expect("mutex poisoned").values() {
             link.flush();
         }
     }
@@ -355,28 +345,26 @@ impl PeerNetwork {
     #[must_use]
     pub fn http_of(&self, replica: ReplicaId) -> Option<String> {
         if replica == self.replica() {
-            return Some(self.shared.config.http_address.clone());
+            return Some(self.config.http_address.clone());
         }
-        self.shared.https.lock().expect("mutex poisoned").get(&replica).cloned()
+        self.https.lock().expect("mutex poisoned").get(&replica).cloned()
     }
 
     /// Starts accepting connections on a non-blocking listener.
-    pub(crate) fn listen(&self, listener: TcpListener, on_stream: OnStream) {
-        self.shared.runtime.spawn(accept_all(Arc::clone(&self.shared), listener, on_stream));
+    pub(crate) fn listen(self: &Arc<Self>, listener: TcpListener, on_stream: OnStream) {
+        self.runtime.spawn(accept_all(Arc::clone(self), listener, on_stream));
     }
 
     /// Returns a function that opens streams for `purpose`.
-    pub(crate) fn connector(&self, purpose: ConnectionPurpose) -> Connect {
+    pub(crate) fn connector(self: &Arc<Self>, purpose: ConnectionPurpose) -> Connect {
         debug_assert!(purpose != ConnectionPurpose::Messages, "a peer only uses the latest message connection");
-        let shared = Arc::clone(&self.shared);
+        let network = Arc::clone(self);
         Arc::new(move |to| {
-            let shared = Arc::clone(&shared);
-            Box::pin(async move { Ok(shared.connect(to, purpose).await.map_err(std::io::Error::other)?.0) })
+            let network = Arc::clone(&network);
+            Box::pin(async move { Ok(network.connect(to, purpose).await.map_err(std::io::Error::other)?.0) })
         })
     }
-}
 
-impl NetworkState {
     fn myself(&self) -> LocalIdentity {
         LocalIdentity {
             replica: self.config.replica,
@@ -475,11 +463,11 @@ impl NetworkState {
     /// Returns the address of a replica if another process than `process` responds there.
     fn original(&self, replica: ReplicaId, process: ProcessId) -> Option<String> {
         let link = self.link(replica)?;
-        let reached = (*link.reached.borrow())?;
+        let reached = (*link.state.reached.borrow())?;
         if reached.process != process && !reached.is_at_address {
             // The original may be back at its address.
             link.prefers_observed.store(false, Ordering::Relaxed);
-            link.doubted.notify_waiters();
+            link.state.doubted.notify_waiters();
         }
         reached.excludes(process).then(|| {
             *d3b::lock(&link.duplicate) = Some(process);
@@ -539,12 +527,11 @@ fn prepare(stream: &TcpStream, unacknowledged_max: Duration) -> std::io::Result<
     Ok(())
 }
 
-async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, on_stream: OnStream) {
+async fn accept_all(network: Arc<PeerNetwork>, listener: TcpListener, on_stream: OnStream) {
     let listener = match tokio::net::TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => return tracing::error!(%error, "cannot listen for peer connections"),
     };
-    let permits = Arc::new(Semaphore::new(ACCEPTED_MAX));
     let mut handshakes = Handshakes::new(HANDSHAKES_MAX);
     let mut backoff = Backoff::new(ACCEPT_PAUSE, ACCEPT_PAUSE);
     loop {
@@ -553,9 +540,7 @@ async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, on_stream:
                 if let Some(gone) = handshakes.evict_if_full() {
                     warn(Subject::Unauthenticated(gone.ip()), &HandshakeError::Evicted);
                 }
-                let shared = Arc::clone(&shared);
-                let on_stream = Arc::clone(&on_stream);
-                let accepting = tokio::spawn(accept_one(shared, stream, address, Arc::clone(&permits), on_stream));
+                let accepting = tokio::spawn(accept_one(Arc::clone(&network), stream, address, Arc::clone(&on_stream)));
                 handshakes.add(address, accepting.abort_handle());
             }
             Err(error) => {
@@ -568,23 +553,17 @@ async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, on_stream:
 }
 
 /// Performs the handshake and, if it succeeds, spawns a task for the connection.
-async fn accept_one(
-    shared: Arc<NetworkState>,
-    stream: TcpStream,
-    address: SocketAddr,
-    permits: Arc<Semaphore>,
-    on_stream: OnStream,
-) {
+async fn accept_one(network: Arc<PeerNetwork>, stream: TcpStream, address: SocketAddr, on_stream: OnStream) {
     let remote = Subject::Unauthenticated(address.ip());
     if let Err(error) = prepare(&stream, UNACKNOWLEDGED_MAX) {
         return warn(remote, &error.into());
     }
     // A caller that came through a load balancer learns this replica's own IP address from the response.
     if let Ok(local) = stream.local_addr() {
-        shared.observed.lock().expect("mutex poisoned").insert(shared.config.replica, local.ip().to_canonical());
+        network.observed.lock().expect("mutex poisoned").insert(network.config.replica, local.ip().to_canonical());
     }
     let secured = async {
-        Ok(match &shared.config.tls {
+        Ok(match &network.config.tls {
             None => Either::Left(stream),
             Some(tls) => Either::Right(Box::new(tls.accept_peer(stream).await?)),
         })
@@ -595,14 +574,15 @@ async fn accept_one(
     };
     // Admit members that this replica has not learned about yet, and joining replicas that have no cluster. The driver
     // decides which of their messages to honor.
-    let ours = *shared.config.cluster.borrow();
+    let ours = *network.config.cluster.borrow();
     let expected = |id: ReplicaId, theirs: Option<ClusterId>| {
-        id != shared.config.replica
-            && (shared.link(id).is_some() || (ours.is_some() && theirs.is_none_or(|it| ours == Some(it))))
+        id != network.config.replica
+            && (network.link(id).is_some() || (ours.is_some() && theirs.is_none_or(|it| ours == Some(it))))
     };
-    let is_removed = |id| was_removed(shared.configuration.borrow().as_ref(), id);
-    let original = |id, process| shared.original(id, process);
-    let (peer, purpose) = match handshake::accept(&mut stream, &shared.myself(), expected, is_removed, original).await {
+    let is_removed = |id| was_removed(network.configuration.borrow().as_ref(), id);
+    let original = |id, process| network.original(id, process);
+    let (peer, purpose) = match handshake::accept(&mut stream, &network.myself(), expected, is_removed, original).await
+    {
         Ok(known) => known,
         // Members keep dialing the replica that had this address.
         Err(HandshakeError::Unassigned) => return,
@@ -614,18 +594,17 @@ async fn accept_one(
     match purpose {
         // Message connections are exempt from the limit, so that client load cannot block consensus.
         ConnectionPurpose::Messages => {
-            shared.observed.lock().expect("mutex poisoned").insert(peer.replica, address.ip().to_canonical());
-            tokio::spawn(
-                async move { serve_messages(&shared, stream, peer).await.map_err(|error| warn(subject, &error)) },
-            );
+            network.observed.lock().expect("mutex poisoned").insert(peer.replica, address.ip().to_canonical());
+            let serve = async move { serve_messages(&network, stream, peer).await };
+            tokio::spawn(serve.map_err(move |error| warn(subject, &error)));
         }
         // These have their own limit.
         ConnectionPurpose::Membership => drop(tokio::spawn(on_stream(purpose, peer.replica, stream))),
         ConnectionPurpose::Http | ConnectionPurpose::Relay | ConnectionPurpose::Database => {
-            let Ok(permit) = permits.try_acquire_owned() else {
+            let Ok(permit) = Arc::clone(&network.accepted).try_acquire_owned() else {
                 return warn(subject, &HandshakeError::TooManyConnections);
             };
-            shared.note_claimed_address(peer.replica, peer.http);
+            network.note_claimed_address(peer.replica, peer.http);
             tokio::spawn(on_stream(purpose, peer.replica, stream).map(|()| drop(permit)));
         }
     }
@@ -637,15 +616,15 @@ fn was_removed(configuration: Option<&Configuration>, id: ReplicaId) -> bool {
 }
 
 /// Serves an authenticated message connection until it closes.
-async fn serve_messages(shared: &NetworkState, stream: PeerStream, peer: VerifiedPeer) -> Result<(), HandshakeError> {
-    shared.note_claimed_address(peer.replica, peer.http);
-    let number = shared.count_connection(peer.replica);
-    if let Some(outgoing) = shared.link(peer.replica) {
+async fn serve_messages(network: &PeerNetwork, stream: PeerStream, peer: VerifiedPeer) -> Result<(), HandshakeError> {
+    network.note_claimed_address(peer.replica, peer.http);
+    let number = network.count_connection(peer.replica);
+    if let Some(outgoing) = network.link(peer.replica) {
         outgoing.came.notify_waiters();
     }
-    let mut configuration = shared.configuration.subscribe();
+    let mut configuration = network.configuration.subscribe();
     let removed = async { configuration.wait_for(|it| was_removed(it.as_ref(), peer.replica)).await.is_ok() };
-    let reached = shared.link(peer.replica).map(|link| link.reached.subscribe());
+    let reached = network.link(peer.replica).map(|link| link.state.reached.subscribe());
     let is_duplicate = async {
         let Some(mut reached) = reached else { return false };
         reached.wait_for(|it| it.is_some_and(|it| it.excludes(peer.process))).await.is_ok()
@@ -654,20 +633,20 @@ async fn serve_messages(shared: &NetworkState, stream: PeerStream, peer: Verifie
         biased;
         // This says nothing about the process that has the address.
         true = is_duplicate => return Ok(()),
-        result = receive_messages(shared, peer.replica, stream) => result,
+        result = receive_messages(network, peer.replica, stream) => result,
         // Close the connection, so that the peer reconnects and learns of its removal in the handshake.
         _ = removed, if !peer.dialer_removed => Ok(()),
     };
     // If the peer has already opened a newer connection, the end of this one does not indicate a failure.
-    if shared.incoming_counts.lock().expect("mutex poisoned").get(&peer.replica) == Some(&number) {
-        (shared.events)(PeerEvent::Reset { replica: peer.replica });
+    if network.incoming_counts.lock().expect("mutex poisoned").get(&peer.replica) == Some(&number) {
+        (network.events)(PeerEvent::Reset(peer.replica));
     }
     result
 }
 
 /// Receives a peer's messages. A closed connection is not an error, but a malformed frame is.
 async fn receive_messages(
-    shared: &NetworkState,
+    network: &PeerNetwork,
     from: ReplicaId,
     stream: impl AsyncRead + Unpin,
 ) -> Result<(), HandshakeError> {
@@ -677,14 +656,14 @@ async fn receive_messages(
     while stream.fill_buf().await.is_ok_and(|bytes| !bytes.is_empty()) {
         let mut reported_at = Instant::now();
         let mut on_chunk = || {
-            if reported_at.elapsed() >= shared.config.timeouts.progress {
+            if reported_at.elapsed() >= network.config.timeouts.progress {
                 reported_at = Instant::now();
-                (shared.events)(PeerEvent::Receiving { from });
+                (network.events)(PeerEvent::Receiving(from));
             }
         };
         while !stream.buffer().is_empty() {
             match frame::read_with_progress(&mut stream, frame::BODY_MAX, &mut body, &mut on_chunk).await {
-                Ok(message) => (shared.events)(PeerEvent::Message { from, message }),
+                Ok(message) => (network.events)(PeerEvent::Message { from, message }),
                 Err(frame::FrameError::Io(_)) => return Ok(()),
                 Err(error) => return Err(error.into()),
             }

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 
 struct Side {
-    peers: PeerNetwork,
+    peers: Arc<PeerNetwork>,
     received: mpsc::UnboundedReceiver<PeerEvent>,
 }
 
@@ -53,8 +53,8 @@ fn side_with(
         timeouts,
     };
     let on_event = move |event| match event {
-        PeerEvent::Dialed { .. } | PeerEvent::Receiving { .. } | PeerEvent::Removed => {}
-        PeerEvent::Message { .. } | PeerEvent::Reset { .. } => drop(sender.send(event)),
+        PeerEvent::Dialed { .. } | PeerEvent::Receiving(_) | PeerEvent::Removed => {}
+        PeerEvent::Message { .. } | PeerEvent::Reset(_) => drop(sender.send(event)),
     };
     let network = start(config, Arc::new(on_event), on);
     network.listen(listener, Arc::new(|_, _, _| Box::pin(std::future::ready(()))));
@@ -97,7 +97,7 @@ fn negotiates_highest_common_version() {
         assert_eq!(send_until_received(&newer, &mut older).await, ReplicaId(1));
         assert_eq!(send_until_received(&older, &mut newer).await, ReplicaId(2));
     });
-    let negotiated = |side: &Side, to| side.peers.shared.link(ReplicaId(to)).unwrap().version.load(Ordering::Relaxed);
+    let negotiated = |side: &Side, to| side.peers.link(ReplicaId(to)).unwrap().version.load(Ordering::Relaxed);
     assert_eq!((negotiated(&newer, 2), negotiated(&older, 1)), (VERSION, VERSION));
 }
 
@@ -117,7 +117,7 @@ fn tries_observed_address_only_if_the_named_host_does_not_refuse() {
         // It cannot connect, so the observed address stays as it is set here.
         let _copy = side(2, elsewhere, &BTreeMap::from([(ReplicaId(1), "127.0.0.1:1".to_owned())]), runtime.handle());
         first.peers.suggest_addresses(&BTreeMap::from([(ReplicaId(2), [127, 0, 0, 2].into())]));
-        let connected = runtime.block_on(first.peers.shared.connect(ReplicaId(2), ConnectionPurpose::Membership));
+        let connected = runtime.block_on(first.peers.connect(ReplicaId(2), ConnectionPurpose::Membership));
         assert_eq!(connected.is_ok(), is_reached, "{host}");
     }
 }
@@ -137,9 +137,8 @@ fn delivers_messages_and_detects_peer_exit() {
     });
     drop(second);
     drop(other);
-    runtime.block_on(async {
-        while !matches!(first.received.recv().await.unwrap(), PeerEvent::Reset { replica: ReplicaId(2) }) {}
-    });
+    runtime
+        .block_on(async { while !matches!(first.received.recv().await.unwrap(), PeerEvent::Reset(ReplicaId(2))) {} });
     // The peer restarts at the same address and receives messages again.
     let listener = loop {
         match TcpListener::bind(address) {
@@ -205,7 +204,7 @@ fn closing_superseded_connection_is_not_a_reset() {
         assert!(matches!(next, PeerEvent::Message { .. }), "{next:?}");
         drop(newer);
         let next = first.received.recv().await.unwrap();
-        assert!(matches!(next, PeerEvent::Reset { .. }), "{next:?}");
+        assert!(matches!(next, PeerEvent::Reset(_)), "{next:?}");
     });
     drop(two);
 }
@@ -246,6 +245,6 @@ fn queue_for_unreachable_peer_is_bounded() {
         );
         first.peers.flush();
     }
-    let waiting = first.peers.shared.link(ReplicaId(2)).expect("replica 2 is a member").bytes.load(Ordering::Relaxed);
+    let waiting = first.peers.link(ReplicaId(2)).expect("replica 2 is a member").state.bytes.load(Ordering::Relaxed);
     assert!(waiting <= QUEUE_BYTES_MAX, "{waiting} bytes are queued");
 }

@@ -70,7 +70,7 @@ pub struct ClusterView {
     pub(crate) reads: Arc<Reads>,
     pub(crate) blobs: BlobStore,
     pub(crate) backup: Arc<BackupState>,
-    pub(crate) peers: PeerNetwork,
+    pub(crate) peers: Arc<PeerNetwork>,
     /// Peer addresses set by the operator. They override those in the cluster configuration.
     pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
     pub(crate) certificates: Vec<Arc<Certificates>>,
