@@ -1,6 +1,6 @@
 //! Locks the data directory for the life of the process, and checks that it belongs to d3b.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ const STAYING: [&str; 5] = ["lock", "lost+found", "rejoin", "seeds", "spare"];
 pub(super) struct Directory {
     /// The kernel releases the lock when this file is closed, even if the process is killed.
     _lock: File,
-    fresh: bool,
+    pub(super) is_fresh: bool,
     /// Where an interrupted move has just been completed.
     moved: Option<PathBuf>,
 }
@@ -36,13 +36,8 @@ impl Directory {
         if !holds_log() && !is_moving(path) {
             refuse_foreign(path)?;
         }
-        let mut lock = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(path.join("lock"))
-            .map_err(failed("opening the lock file"))?;
+        let lock = File::options().read(true).write(true).create(true).truncate(false).open(path.join("lock"));
+        let mut lock = lock.map_err(failed("opening the lock file"))?;
         if rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             let mut pid = String::new();
             let known = lock.read_to_string(&mut pid).is_ok() && !pid.trim().is_empty();
@@ -51,16 +46,10 @@ impl Directory {
         }
         // The PID is informational, for operators and for the error above. On a full disk the file stays empty.
         let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
-        let moved = is_moving(path)
-            .then(|| finish_move(path))
-            .transpose()
-            .map_err(failed("moving a removed replica's data aside"))?;
+        let moved = is_moving(path).then(|| finish_move(path)).transpose();
+        let moved = moved.map_err(failed("moving a removed replica's data aside"))?;
         // Check after locking, because another process may have formatted a log here in the meantime.
-        Ok(Directory { _lock: lock, fresh: !holds_log(), moved })
-    }
-
-    pub(super) fn is_fresh(&self) -> bool {
-        self.fresh
+        Ok(Directory { _lock: lock, is_fresh: !holds_log(), moved })
     }
 }
 
@@ -153,12 +142,12 @@ mod tests {
             std::fs::rename(path.join(moved_first), path.join(MOVING).join(moved_first)).unwrap();
 
             assert_eq!(super::super::membership_of(path).unwrap(), None);
-            assert!(Directory::open(path).unwrap().is_fresh());
+            assert!(Directory::open(path).unwrap().is_fresh);
             let mut entries = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
             let kept = entries.find(|entry| entry.is_dir()).unwrap();
             assert!(!is_moving(path));
             files.iter().for_each(|name| assert_eq!(std::fs::read_to_string(kept.join(name)).unwrap(), *name));
-            assert!(Directory::open(path).unwrap().is_fresh());
+            assert!(Directory::open(path).unwrap().is_fresh);
         }
     }
 }

@@ -165,7 +165,10 @@ pub fn open(
 /// is corrupt or unreadable. It is left unchanged in all these cases.
 pub fn lock(directory: &Path, replica: ReplicaId, fresh_disk: DiskId) -> Result<Locked, LogError> {
     let lock = Directory::open(directory)?;
-    let store = Store::open(directory, replica, fresh_disk, lock.is_fresh())?;
+    if lock.is_fresh {
+        store::format(directory, replica, fresh_disk)?;
+    }
+    let store = Store::open(directory, replica)?;
     Ok(Locked { path: directory.to_owned(), lock, store })
 }
 
@@ -224,8 +227,8 @@ pub fn membership_of(directory: &Path) -> Result<Option<(ReplicaId, Configuratio
         return Ok(None);
     }
     // The log may be locked, so this read is not verified. If it fails, corruption is the more useful diagnosis.
-    let opened = store::open_reader(directory, Access::Unverified);
-    let (_, meta) = opened.map_err(|error| match store::open_reader(directory, Access::Verified) {
+    let opened = Store::open_reader(directory, Access::Unverified);
+    let (_, meta) = opened.map_err(|error| match Store::open_reader(directory, Access::Verified) {
         Err(corrupt @ LogError::Corrupt { .. }) => corrupt,
         _ => error,
     })?;
@@ -238,9 +241,8 @@ pub fn membership_of(directory: &Path) -> Result<Option<(ReplicaId, Configuratio
 ///
 /// Fails if the log is missing, has an unsupported version or cannot be read.
 pub fn open_offline(directory: &Path) -> Result<LogReader, LogError> {
-    let (connection, LogMeta { base, .. }) = store::open_reader(directory, Access::Unverified)?;
-    let last = store::last(&connection)?;
-    LogReader::new(directory, Access::Unverified, Arc::new(RecordCache::new(base, last)))
+    let (store, LogMeta { base, .. }) = Store::open_reader(directory, Access::Unverified)?;
+    LogReader::new(directory, Access::Unverified, Arc::new(RecordCache::new(base, store.last()?)))
 }
 
 /// Converts a SQLite error to a [`LogError`]. `doing` names the operation, such as "opening the log".

@@ -4,15 +4,14 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use d3b::Slot;
 use d3b::api::LogCorruption;
-use d3b::{DiskId, Slot};
 use d3b_paxos::types::Record;
 use d3b_paxos::{Storage, StorageError};
-use rusqlite::Connection;
 
 use super::extent::{Extent, RecordSize};
-use super::store::Access;
-use super::{LogError, LogMeta, check, store};
+use super::store::{Access, Store};
+use super::{LogError, check, store};
 
 /// Size of the in-memory cache of recent records, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
@@ -147,12 +146,12 @@ pub struct LogReader {
     directory: PathBuf,
     access: Access,
     cache: Arc<RecordCache>,
-    file: Mutex<Option<(Connection, LogMeta)>>,
+    file: Mutex<Option<Store>>,
 }
 
 impl LogReader {
     pub(super) fn new(directory: &Path, access: Access, cache: Arc<RecordCache>) -> Result<LogReader, LogError> {
-        let file = store::open_reader(directory, access)?;
+        let (file, _) = Store::open_reader(directory, access)?;
         Ok(LogReader { directory: directory.to_owned(), access, cache, file: Mutex::new(Some(file)) })
     }
 
@@ -231,8 +230,7 @@ impl LogReader {
     ) -> Result<Option<LogCorruption>, LogError> {
         from = from.max(self.base());
         while from <= upto {
-            let (bytes, problem) =
-                self.with_file(|connection, disk| check::check(connection, disk, &mut from, upto))??;
+            let (bytes, problem) = self.with_file(|store| check::check(store, &mut from, upto))?;
             match problem {
                 // The record was compacted concurrently; it is not corrupt.
                 Some(_) if from < self.base() => from = self.base(),
@@ -244,17 +242,15 @@ impl LogReader {
         Ok(None)
     }
 
-    fn with_file<T>(&self, work: impl FnOnce(&Connection, DiskId) -> T) -> Result<T, LogError> {
-        let mut file = self.file.lock().expect("mutex poisoned");
-        let (connection, meta) = match &mut *file {
-            Some(open) => open,
-            closed => closed.insert(store::open_reader(&self.directory, self.access)?),
-        };
-        Ok(work(connection, meta.disk))
+    fn with_file<T>(&self, work: impl FnOnce(&Store) -> Result<T, LogError>) -> Result<T, LogError> {
+        match &mut *self.file.lock().expect("mutex poisoned") {
+            Some(store) => work(store),
+            closed => work(closed.insert(Store::open_reader(&self.directory, self.access)?.0)),
+        }
     }
 
     fn read_file(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, LogError> {
-        let records = self.with_file(|connection, disk| store::read(connection, disk, from, upto, bytes_max))??;
+        let records = self.with_file(|store| store.read(from, upto, bytes_max))?;
         debug_assert!(records.iter().zip(from.0..).all(|(record, slot)| record.slot.0 == slot), "a gap is an error");
         if records.is_empty() && from <= self.last() { Err(store::missing(from)) } else { Ok(records) }
     }

@@ -34,7 +34,7 @@ impl Survivor {
             return Err(missing());
         }
         let locked = Directory::open(directory)?;
-        let (_, meta) = store::open_reader(directory, Access::Unverified)?;
+        let (_, meta) = Store::open_reader(directory, Access::Unverified)?;
         let configuration = meta.configuration.clone().ok_or_else(missing)?;
         let reader = open_offline(directory)?;
         let last = reader.last();
@@ -105,7 +105,7 @@ impl Survivor {
         assert_ne!(configuration.cluster, self.configuration.cluster, "a salvaged log must never vote in its cluster");
         // The old identity is abandoned, so a truncated log is safe to use again.
         store::salvage(&self.path)?;
-        let mut store = Store::open(&self.path, self.meta.replica, self.meta.disk, false)?;
+        let store = Store::open(&self.path, self.meta.replica)?;
         let mut starts = store.meta()?.starts;
         starts.outdated = None;
         // It could be past the end of a salvaged log.

@@ -69,7 +69,7 @@ struct Adopted {
     covered_by_log: bool,
 }
 
-/// The log thread's write connection.
+/// A connection to the log, with the disk ID that its checksums cover.
 #[derive(Debug)]
 pub(super) struct Store {
     /// The path of `log.sqlite3`.
@@ -79,16 +79,8 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Opens the log. A new log is formatted under a temporary name and then renamed, so that creation is atomic.
-    pub(super) fn open(
-        directory: &Path,
-        replica: ReplicaId,
-        fresh_disk: DiskId,
-        fresh: bool,
-    ) -> Result<Store, LogError> {
-        if fresh {
-            format(directory, replica, fresh_disk)?;
-        }
+    /// Opens the log for writing.
+    pub(super) fn open(directory: &Path, replica: ReplicaId) -> Result<Store, LogError> {
         let path = directory.join(FILE);
         let connection = connect(&path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(sqlite("opening the log"))?;
         check_version(directory, &connection)?;
@@ -103,6 +95,23 @@ impl Store {
         Ok(Store { path, connection, disk })
     }
 
+    /// Opens a read-only connection and reads the metadata.
+    pub(super) fn open_reader(directory: &Path, access: Access) -> Result<(Store, LogMeta), LogError> {
+        let path = directory.join(FILE);
+        if !path.exists() {
+            return Err(LogError::Missing { path: directory.to_owned() });
+        }
+        let connection = match access {
+            Access::Verified => connect(&path, OpenFlags::SQLITE_OPEN_READ_ONLY),
+            Access::Unverified => connect_unverified(&path),
+        };
+        let connection = connection.map_err(sqlite("opening the log for reading"))?;
+        connection.busy_timeout(std::time::Duration::from_secs(10)).map_err(sqlite("opening the log for reading"))?;
+        check_version(directory, &connection)?;
+        let meta = read_meta(&connection)?;
+        Ok((Store { path, connection, disk: meta.disk }, meta))
+    }
+
     pub(super) fn meta(&self) -> Result<LogMeta, LogError> {
         read_meta(&self.connection)
     }
@@ -115,17 +124,18 @@ impl Store {
 
     /// Returns the last slot in the log, or 0 if it is empty.
     pub(super) fn last(&self) -> Result<Slot, LogError> {
-        last(&self.connection)
+        let last = self.connection.query_row("SELECT max(slot) FROM records", [], |row| row.get::<_, Option<i64>>(0));
+        Ok(last.map_err(sqlite("reading the log"))?.map_or(Slot::ZERO, slot_from_sql))
     }
 
     /// Durably sets the log base. The rows below it are deleted later.
-    pub(super) fn set_base(&mut self, base: Slot) -> Result<(), LogError> {
-        put_sealed(&self.connection, self.disk, "base", &base).map_err(sqlite("compacting the log"))
+    pub(super) fn set_base(&self, base: Slot) -> Result<(), LogError> {
+        self.put_sealed("base", &base).map_err(sqlite("compacting the log"))
     }
 
     /// Deletes the oldest rows below `base`, stopping at `rows_max` rows or `bytes_max` bytes. Returns their
     /// approximate size, or `None` if there was nothing to delete or the disk is too full to do so.
-    pub(super) fn remove_below(&mut self, base: Slot, rows_max: u32, bytes_max: u64) -> Result<Option<u64>, LogError> {
+    pub(super) fn remove_below(&self, base: Slot, rows_max: u32, bytes_max: u64) -> Result<Option<u64>, LogError> {
         let cutting = || sqlite("compacting the log");
         let mut bytes = 0;
         let mut upto = None;
@@ -180,42 +190,37 @@ impl Store {
     }
 
     /// See [`super::Locked::begin_at`].
-    pub(super) fn begin_at(&mut self, beginning: &LogStart) -> Result<bool, LogError> {
+    pub(super) fn begin_at(&self, beginning: &LogStart) -> Result<bool, LogError> {
         let LogStart { record, configuration, snapshot_applied_max } = beginning;
         let meta = self.meta()?;
         if meta.base > record.slot {
             return Ok(false);
         }
         let newer = meta.configuration.is_none_or(|adopted| configuration.epoch > adopted.epoch);
-        let disk = self.disk;
-        let transaction = self.connection.transaction().map_err(sqlite("moving the log base to a snapshot"))?;
         let write = || -> rusqlite::Result<()> {
+            let transaction = self.connection.unchecked_transaction()?;
             let slot = slot_to_sql(record.slot);
             transaction.execute("DELETE FROM records WHERE slot < ?", [slot])?;
             // An existing record with a higher ballot has the same value, and must keep its ballot.
-            let found = transaction
-                .query_row("SELECT round, replica FROM records WHERE slot = ?", [slot], ballot_of)
-                .optional()?;
-            if found.is_none_or(|found| found < record.ballot) {
-                insert(&transaction, disk, std::slice::from_ref(record))?;
+            let found = transaction.query_row("SELECT round, replica FROM records WHERE slot = ?", [slot], ballot_of);
+            if found.optional()?.is_none_or(|found| found < record.ballot) {
+                self.insert(std::slice::from_ref(record))?;
             }
-            put_sealed(&transaction, disk, "base", &record.slot)?;
-            put_sealed(&transaction, disk, "ahead", snapshot_applied_max)?;
+            self.put_sealed("base", &record.slot)?;
+            self.put_sealed("ahead", snapshot_applied_max)?;
             if newer {
                 // The log does not cover a configuration that is newer than the snapshot's slot.
                 let covered_by_log = configuration.slot <= record.slot;
                 let adopted = Adopted { configuration: configuration.clone(), covered_by_log };
-                put_sealed(&transaction, disk, "configuration", &adopted)?;
+                self.put_sealed("configuration", &adopted)?;
             }
-            Ok(())
+            transaction.commit()
         };
-        write().map_err(sqlite("moving the log base to a snapshot"))?;
-        transaction.commit().map_err(sqlite("moving the log base to a snapshot"))?;
-        Ok(true)
+        write().map(|()| true).map_err(sqlite("moving the log base to a snapshot"))
     }
 
     /// Durably writes a batch in one transaction.
-    pub(super) fn persist(&mut self, batch: &PersistBatch) -> Result<(), LogError> {
+    pub(super) fn persist(&self, batch: &PersistBatch) -> Result<(), LogError> {
         // `Connection::transaction` would reparse these statements for every batch.
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]).map(drop);
         run("BEGIN").map_err(sqlite("starting a log batch"))?;
@@ -229,26 +234,25 @@ impl Store {
     }
 
     fn write(&self, batch: &PersistBatch) -> Result<(), LogError> {
-        let Store { connection, disk, .. } = self;
         if let Some(promised) = batch.promised {
-            put_sealed(connection, *disk, "promised", &promised).map_err(sqlite("writing a promise"))?;
+            self.put_sealed("promised", &promised).map_err(sqlite("writing a promise"))?;
         }
         if let Some(configuration) = &batch.configuration {
             let adopted = Adopted { configuration: configuration.clone(), covered_by_log: true };
-            put_sealed(connection, *disk, "configuration", &adopted).map_err(sqlite("writing the configuration"))?;
+            self.put_sealed("configuration", &adopted).map_err(sqlite("writing the configuration"))?;
         }
         batch.commit.into_iter().try_for_each(|commit| self.set_commit(commit))?;
-        insert(connection, *disk, &batch.records).map_err(sqlite("writing log records"))
+        self.insert(&batch.records).map_err(sqlite("writing log records"))
     }
 
     /// Records that the log holds the chosen value of every slot up to `commit`.
     pub(super) fn set_commit(&self, commit: Slot) -> Result<(), LogError> {
-        put_sealed(&self.connection, self.disk, "commit", &commit).map_err(sqlite("writing the commit index"))
+        self.put_sealed("commit", &commit).map_err(sqlite("writing the commit index"))
     }
 
     /// Durably writes the known replica starts.
-    pub(super) fn persist_starts(&mut self, starts: &Starts) -> Result<(), LogError> {
-        put_sealed(&self.connection, self.disk, "starts", starts).map_err(sqlite("writing the start IDs"))
+    pub(super) fn persist_starts(&self, starts: &Starts) -> Result<(), LogError> {
+        self.put_sealed("starts", starts).map_err(sqlite("writing the start IDs"))
     }
 
     /// Checkpoints the rest of the WAL, so that the next batch resets it. Returns `false` if a reader or the
@@ -259,7 +263,7 @@ impl Store {
 
     /// Atomically becomes the log of another cluster. See [`Survivor::adopt`](super::Survivor::adopt).
     pub(super) fn adopt(
-        &mut self,
+        &self,
         configuration: &Configuration,
         starts: &Starts,
         records: &[Record],
@@ -267,12 +271,12 @@ impl Store {
         self.connection.execute_batch("BEGIN").map_err(sqlite("starting a recovery"))?;
         self.persist_configuration(configuration)?;
         self.persist_starts(starts)?;
-        insert(&self.connection, self.disk, records).map_err(sqlite("writing log records"))?;
+        self.insert(records).map_err(sqlite("writing log records"))?;
         self.connection.execute_batch("COMMIT").map_err(sqlite("committing a recovery"))
     }
 
     /// Durably writes a configuration learned from a peer, if it is newer.
-    pub(super) fn persist_configuration(&mut self, configuration: &Configuration) -> Result<(), LogError> {
+    pub(super) fn persist_configuration(&self, configuration: &Configuration) -> Result<(), LogError> {
         let known = read_meta(&self.connection)?.configuration;
         let same_cluster = known.filter(|known| known.cluster == configuration.cluster);
         if same_cluster.is_some_and(|known| known.epoch >= configuration.epoch) {
@@ -280,7 +284,82 @@ impl Store {
             return Ok(());
         }
         let adopted = Adopted { configuration: configuration.clone(), covered_by_log: false };
-        put_sealed(&self.connection, self.disk, "configuration", &adopted).map_err(sqlite("writing the configuration"))
+        self.put_sealed("configuration", &adopted).map_err(sqlite("writing the configuration"))
+    }
+
+    fn put_sealed(&self, key: &str, value: &impl Serialize) -> rusqlite::Result<()> {
+        put(&self.connection, key, &seal(self.disk, key, value))
+    }
+
+    fn insert(&self, records: &[Record]) -> rusqlite::Result<()> {
+        let sql = "INSERT OR REPLACE INTO records(slot, round, replica, entry, checksum) VALUES(?, ?, ?, ?, ?)";
+        let mut insert = self.connection.prepare_cached(sql)?;
+        let mut bytes = Vec::new();
+        for Record { slot, ballot, entry } in records {
+            bytes.clear();
+            bytes.reserve(entry.size());
+            encode_to(&mut bytes, entry);
+            let checksum = checksum(self.disk, *slot, *ballot, &bytes).cast_signed();
+            insert.execute(params![
+                slot_to_sql(*slot),
+                ballot.round.cast_signed(),
+                ballot.replica.0,
+                bytes,
+                checksum
+            ])?;
+        }
+        Ok(())
+    }
+
+    /// Reads and verifies records in slot order. A gap is an error. Returns as many as fit in `bytes_max`, but at least one
+    /// if any exist.
+    pub(super) fn read(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, LogError> {
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let mut unparsed = None;
+        let invalid = self.walk(from..=upto, |slot, ballot, entry| {
+            bytes += entry.len();
+            if bytes > bytes_max && !records.is_empty() {
+                return false;
+            }
+            match decode::<Entry>(entry) {
+                Some(entry) => records.push(Record { slot, ballot, entry }),
+                None => unparsed = Some((slot, "malformed entry")),
+            }
+            unparsed.is_none() && bytes <= bytes_max
+        });
+        match invalid.map_err(sqlite("reading log records"))?.or(unparsed) {
+            Some((slot, reason)) => Err(invalid_record(slot, reason)),
+            None => Ok(records),
+        }
+    }
+
+    /// Passes intact records to `visit` in order, until it returns `false`. Returns the first slot that is a gap or fails
+    /// its checksum, with the reason.
+    pub(super) fn walk(
+        &self,
+        slots: RangeInclusive<Slot>,
+        mut visit: impl FnMut(Slot, Ballot, &[u8]) -> bool,
+    ) -> rusqlite::Result<Option<(Slot, &'static str)>> {
+        let sql = "SELECT round, replica, slot, entry, checksum FROM records WHERE slot BETWEEN ? AND ? ORDER BY slot";
+        let mut select = self.connection.prepare_cached(sql)?;
+        let (mut slot, upto) = slots.into_inner();
+        let mut rows = select.query([slot_to_sql(slot), slot_to_sql(upto)])?;
+        while let Some(row) = rows.next()? {
+            if slot_from_sql(row.get(2)?) != slot {
+                return Ok(Some((slot, MISSING)));
+            }
+            let ballot = ballot_of(row)?;
+            let entry = row.get_ref(3)?.as_bytes().unwrap_or_default();
+            if checksum(self.disk, slot, ballot, entry) != row.get::<_, i64>(4)?.cast_unsigned() {
+                return Ok(Some((slot, "checksum mismatch")));
+            }
+            if !visit(slot, ballot, entry) {
+                break;
+            }
+            slot = slot.next();
+        }
+        Ok(None)
     }
 }
 
@@ -293,20 +372,6 @@ pub struct LogStart {
     pub configuration: Configuration,
     /// The highest slot applied by any database in the snapshot.
     pub snapshot_applied_max: Slot,
-}
-
-fn insert(connection: &Connection, disk: DiskId, records: &[Record]) -> rusqlite::Result<()> {
-    let sql = "INSERT OR REPLACE INTO records(slot, round, replica, entry, checksum) VALUES(?, ?, ?, ?, ?)";
-    let mut insert = connection.prepare_cached(sql)?;
-    let mut bytes = Vec::new();
-    for Record { slot, ballot, entry } in records {
-        bytes.clear();
-        bytes.reserve(entry.size());
-        encode_to(&mut bytes, entry);
-        let checksum = checksum(disk, *slot, *ballot, &bytes).cast_signed();
-        insert.execute(params![slot_to_sql(*slot), ballot.round.cast_signed(), ballot.replica.0, bytes, checksum])?;
-    }
-    Ok(())
 }
 
 /// Returns whether maintenance has failed without harm, because of a full disk or another connection.
@@ -331,8 +396,9 @@ pub(super) fn checkpoint(connection: &Connection) -> Result<bool, LogError> {
     }
 }
 
-/// Durably creates an empty log for a replica.
-fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogError> {
+/// Durably creates an empty log for a replica. It is formatted under a temporary name and then renamed, so that creation is
+/// atomic.
+pub(super) fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogError> {
     let failed = |doing| io(directory, doing);
     let temporary = directory.join(TEMPORARY);
     // The WAL of a deleted log must not be applied to the new one.
@@ -369,14 +435,11 @@ fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogE
 
 /// Enables WAL mode with an fsync per commit. Automatic checkpoints are off, because the checkpointer thread runs them.
 fn set_up(connection: &Connection) -> Result<(), LogError> {
-    let mode: String = connection
-        .query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))
-        .map_err(sqlite("switching the log to WAL mode"))?;
+    let doing = "switching the log to WAL mode";
+    let mode: String =
+        connection.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0)).map_err(sqlite(doing))?;
     if mode != "wal" {
-        return Err(LogError::Sqlite {
-            doing: "switching the log to WAL mode",
-            message: format!("the journal mode is {mode}"),
-        });
+        return Err(LogError::Sqlite { doing, message: format!("the journal mode is {mode}") });
     }
     connection
         .execute_batch("PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 0; PRAGMA cache_size = -4096;")
@@ -440,38 +503,18 @@ fn connect_unverified(path: &Path) -> rusqlite::Result<Connection> {
 /// Accepts whatever SQLite can still read from a closed log, provided that its structure is intact, and recomputes the
 /// page checksums.
 pub(super) fn salvage(directory: &Path) -> Result<(), LogError> {
+    let doing = "salvaging the log";
     let path = directory.join(FILE);
-    let connection = Connection::open(&path).map_err(sqlite("salvaging the log"))?;
-    let reason: String =
-        connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0)).map_err(sqlite("salvaging the log"))?;
+    let connection = Connection::open(&path).map_err(sqlite(doing))?;
+    let reason: String = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0)).map_err(sqlite(doing))?;
     if reason != "ok" {
         return Err(LogError::Corrupt { reason });
     }
     if !checkpoint(&connection)? {
-        return Err(LogError::Sqlite {
-            doing: "salvaging the log",
-            message: "the WAL checkpoint is incomplete".to_owned(),
-        });
+        return Err(LogError::Sqlite { doing, message: "the WAL checkpoint is incomplete".to_owned() });
     }
     drop(connection);
-    checksum::seal_unverified(&path).and_then(|()| checksum::sync(&path)).map_err(io(&path, "salvaging the log"))
-}
-
-/// Opens a read-only connection and reads the metadata.
-pub(super) fn open_reader(directory: &Path, access: Access) -> Result<(Connection, LogMeta), LogError> {
-    let path = directory.join(FILE);
-    if !path.exists() {
-        return Err(LogError::Missing { path: directory.to_owned() });
-    }
-    let connection = match access {
-        Access::Verified => connect(&path, OpenFlags::SQLITE_OPEN_READ_ONLY),
-        Access::Unverified => connect_unverified(&path),
-    };
-    let connection = connection.map_err(sqlite("opening the log for reading"))?;
-    connection.busy_timeout(std::time::Duration::from_secs(10)).map_err(sqlite("opening the log for reading"))?;
-    check_version(directory, &connection)?;
-    let meta = read_meta(&connection)?;
-    Ok((connection, meta))
+    checksum::seal_unverified(&path).and_then(|()| checksum::sync(&path)).map_err(io(&path, doing))
 }
 
 /// Returns the sizes and log times of up to `rows_max` of the records `from..=upto`, in slot order.
@@ -498,76 +541,13 @@ pub(super) fn sizes(
     rows.map_err(reading())?.collect::<rusqlite::Result<_>>().map_err(reading())
 }
 
-pub(super) fn last(connection: &Connection) -> Result<Slot, LogError> {
-    let last: Option<i64> = connection
-        .query_row("SELECT max(slot) FROM records", [], |row| row.get(0))
-        .map_err(sqlite("reading the log"))?;
-    Ok(last.map_or(Slot::ZERO, slot_from_sql))
-}
-
-/// Reads and verifies records in slot order. A gap is an error. Returns as many as fit in `bytes_max`, but at least one
-/// if any exist.
-pub(super) fn read(
-    connection: &Connection,
-    disk: DiskId,
-    from: Slot,
-    upto: Slot,
-    bytes_max: usize,
-) -> Result<Vec<Record>, LogError> {
-    let mut records = Vec::new();
-    let mut bytes = 0;
-    let mut unparsed = None;
-    let invalid = walk(connection, disk, from..=upto, |slot, ballot, entry| {
-        bytes += entry.len();
-        if bytes > bytes_max && !records.is_empty() {
-            return false;
-        }
-        match decode::<Entry>(entry) {
-            Some(entry) => records.push(Record { slot, ballot, entry }),
-            None => unparsed = Some((slot, "malformed entry")),
-        }
-        unparsed.is_none() && bytes <= bytes_max
-    });
-    match invalid.map_err(sqlite("reading log records"))?.or(unparsed) {
-        Some((slot, reason)) => {
-            Err(LogError::InvalidRecord { location: format!("at slot {slot}"), reason: reason.to_owned() })
-        }
-        None => Ok(records),
-    }
-}
-
-/// Passes intact records to `visit` in order, until it returns `false`. Returns the first slot that is a gap or fails
-/// its checksum, with the reason.
-pub(super) fn walk(
-    connection: &Connection,
-    disk: DiskId,
-    slots: RangeInclusive<Slot>,
-    mut visit: impl FnMut(Slot, Ballot, &[u8]) -> bool,
-) -> rusqlite::Result<Option<(Slot, &'static str)>> {
-    let sql = "SELECT round, replica, slot, entry, checksum FROM records WHERE slot BETWEEN ? AND ? ORDER BY slot";
-    let mut select = connection.prepare_cached(sql)?;
-    let (mut slot, upto) = slots.into_inner();
-    let mut rows = select.query([slot_to_sql(slot), slot_to_sql(upto)])?;
-    while let Some(row) = rows.next()? {
-        if slot_from_sql(row.get(2)?) != slot {
-            return Ok(Some((slot, MISSING)));
-        }
-        let ballot = ballot_of(row)?;
-        let entry = row.get_ref(3)?.as_bytes().unwrap_or_default();
-        if checksum(disk, slot, ballot, entry) != row.get::<_, i64>(4)?.cast_unsigned() {
-            return Ok(Some((slot, "checksum mismatch")));
-        }
-        if !visit(slot, ballot, entry) {
-            break;
-        }
-        slot = slot.next();
-    }
-    Ok(None)
-}
-
 /// Returns the error for a missing row. A valid log has no gaps.
 pub(super) fn missing(slot: Slot) -> LogError {
-    LogError::InvalidRecord { location: format!("at slot {slot}"), reason: MISSING.to_owned() }
+    invalid_record(slot, MISSING)
+}
+
+fn invalid_record(slot: Slot, reason: &str) -> LogError {
+    LogError::InvalidRecord { location: format!("at slot {slot}"), reason: reason.to_owned() }
 }
 
 /// Encodes a value, followed by a checksum of the disk ID, the key and that encoding.
@@ -621,10 +601,6 @@ fn put(connection: &Connection, key: &str, value: &[u8]) -> rusqlite::Result<()>
     Ok(())
 }
 
-fn put_sealed(connection: &Connection, disk: DiskId, key: &str, value: &impl Serialize) -> rusqlite::Result<()> {
-    put(connection, key, &seal(disk, key, value))
-}
-
 fn get(connection: &Connection, key: &str) -> rusqlite::Result<Option<Vec<u8>>> {
     let select = "SELECT CAST(value AS BLOB) FROM meta WHERE key = ?";
     connection.query_row(select, [key], |row| row.get(0)).optional()
@@ -638,10 +614,8 @@ fn get_sealed<T: DeserializeOwned>(connection: &Connection, disk: DiskId, key: &
 
 fn corrupt_value(key: &str) -> LogError {
     let name = if key == "promised" { "promise" } else { key };
-    LogError::InvalidRecord {
-        location: format!("in its {name}"),
-        reason: "malformed value or checksum mismatch".to_owned(),
-    }
+    let reason = "malformed value or checksum mismatch".to_owned();
+    LogError::InvalidRecord { location: format!("in its {name}"), reason }
 }
 
 fn get_text(connection: &Connection, key: &str) -> rusqlite::Result<Option<String>> {
