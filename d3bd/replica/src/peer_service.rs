@@ -1,9 +1,8 @@
 //! Serves the streams that peers open: membership requests, relayed requests, databases, and HTTP for blobs, locally
 //! hosted transactions, the backup status and log, and metrics history.
 
-use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -22,7 +21,7 @@ use crate::services::cluster::metrics::Monitor;
 use crate::services::reads::Reads;
 use crate::services::transactions::executor::Executor;
 use crate::services::transactions::remote;
-use crate::storage::blobs::{self, BlobStore, OnServed};
+use crate::storage::blobs::{self, BlobBody, BlobStore};
 use crate::storage::snapshot::transfer::DatabaseSender;
 use crate::tasks::blocking::blocking;
 
@@ -31,7 +30,6 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct PeerService {
     pub blobs: BlobStore,
-    pub on_served: OnServed,
     pub transactions: Arc<Executor>,
     pub databases: DatabaseSender,
     pub reads: Arc<Reads>,
@@ -55,10 +53,7 @@ impl PeerService {
         }
     }
 
-    async fn handle_request(
-        self: Arc<Self>,
-        request: Request<Incoming>,
-    ) -> Result<Response<blobs::BlobBody>, StatusCode> {
+    async fn handle_request(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<BlobBody>, StatusCode> {
         let body = match request.uri().path() {
             remote::PATH => remote::handle_request(request, &self.transactions).await,
             comparison::PATH => {
@@ -78,14 +73,17 @@ impl PeerService {
                     path[HISTORY_PATH.len()..].parse().ok().map(|time_ms| self.monitor.history.since(time_ms));
                 history.and_then(|it| serde_json::to_vec(&it).ok()).map(Into::into).ok_or(StatusCode::NOT_FOUND)
             }
-            _ => return blobs::handle_request(request, self.blobs.clone(), Arc::clone(&self.on_served)).await,
+            _ => {
+                let on_served = |digest: &_| self.databases.published.fetched(digest, Instant::now());
+                return blobs::handle_request(request, self.blobs.clone(), on_served).await;
+            }
         };
         Ok(Response::new(Full::new(body?).map_err(|never| match never {}).boxed_unsync()))
     }
 }
 
 /// Serves HTTP requests on a stream until the peer closes it.
-pub(crate) async fn serve_http<F: Future<Output = Result<Response<blobs::BlobBody>, StatusCode>>>(
+pub(crate) async fn serve_http<F: Future<Output = Result<Response<BlobBody>, StatusCode>>>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     handle: impl Fn(Request<Incoming>) -> F,
 ) {

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use d3b::backoff::Backoff;
 use d3b::fs::{is_disk_full, sync_directory};
 use d3b::thread::JoinHandle;
-use d3b::{DiskId, ReplicaId, Slot};
+use d3b::{DiskId, Slot};
 use d3b_driver::entries::chosen_entry;
 use d3b_driver::{Driver, DriverStatus, Event, Phase, Process, Repair, Stall, Start, UpgradeMarker};
 use d3b_engine::Engine;
@@ -47,7 +47,7 @@ use crate::services::reads::Reads;
 use crate::services::reads::watchers::EntryWatchers;
 use crate::services::request::statements::StatementList;
 use crate::settings::{Enrollment, ReplicaSettings};
-use crate::storage::blobs::{self, BlobStore, Fetcher, MediaBucket, Prefetcher};
+use crate::storage::blobs::{BlobStore, Fetcher, MediaBucket, Prefetcher};
 use crate::storage::copies::OneAtATime;
 use crate::storage::disk::{DiskPressure, DiskSpace};
 use crate::storage::events::Events;
@@ -310,7 +310,6 @@ impl OpenReplica {
         let incarnation = u64::from_le_bytes(d3b::random_bytes());
         let replies = Arc::new(Replies::default());
         let readers = engine.readers();
-        let sources = list_peers(settings.id, &status_watch, DriverStatus::others);
         let (ask_applier, requests) = sync_channel(APPLIER_REQUESTS_MAX);
         let (orders, engine_orders) = channel();
         let heartbeats = Arc::default();
@@ -327,15 +326,9 @@ impl OpenReplica {
             log: reader.clone(),
             blobs: blobs.clone(),
             fetcher: fetcher.clone(),
-            prefetcher: Prefetcher::new(
-                fetcher.clone(),
-                Arc::clone(&sources),
-                list_peers(settings.id, &status_watch, DriverStatus::other_voters),
-                host.runtime.clone(),
-            ),
+            prefetcher: Prefetcher::new(fetcher.clone(), settings.id, status_watch.clone(), host.runtime.clone()),
             runtime: host.runtime.clone(),
             process: Process { replica: settings.id, incarnation },
-            sources,
             requests,
             snapshotter,
             grace: settings.blob_grace,
@@ -457,12 +450,11 @@ impl OpenReplica {
             transactions: Arc::clone(&services.transactions.executor),
             databases: DatabaseSender {
                 readers: readers.clone(),
-                published: published.clone(),
+                published,
                 status: status_watch,
                 rate: RateLimiter::new(settings.snapshot_bytes_per_second),
                 permits: Arc::new(Semaphore::new(SENDING_MAX)),
             },
-            on_served: Arc::new(move |digest| published.fetched(digest, Instant::now())),
             reads: Arc::clone(&services.reads),
             backup: Arc::clone(&backup),
             monitor: Arc::clone(&services.monitor),
@@ -679,16 +671,6 @@ pub fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, Re
     let listener = TcpListener::bind(address).map_err(failed)?;
     listener.set_nonblocking(true).map_err(failed)?;
     Ok(listener)
-}
-
-/// Returns a function that applies `list` to the current status.
-fn list_peers(
-    me: ReplicaId,
-    status: &watch::Receiver<Arc<DriverStatus>>,
-    list: fn(&DriverStatus, ReplicaId) -> Vec<ReplicaId>,
-) -> blobs::Sources {
-    let status = status.clone();
-    Arc::new(move || list(&status.borrow(), me))
 }
 
 fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::CoreSettings, ReplicaError> {

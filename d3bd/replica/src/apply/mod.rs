@@ -30,7 +30,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{Failure, stopping};
 use crate::metrics;
-use crate::storage::blobs::{BlobStore, Fetcher, Prefetcher, Sources};
+use crate::storage::blobs::{BlobStore, Fetcher, Prefetcher};
 use crate::storage::disk::{self, DiskPressure, DiskSpace};
 use crate::storage::entry_blobs::blobs_needed_by;
 use crate::storage::events::Events;
@@ -159,8 +159,6 @@ pub(crate) struct ApplierParts {
     pub(crate) prefetcher: Prefetcher,
     pub(crate) runtime: tokio::runtime::Handle,
     pub(crate) process: Process,
-    /// The other members, reachable ones first.
-    pub(crate) sources: Sources,
     /// Polled after each unit of work.
     pub(crate) requests: Receiver<ApplierRequest>,
     pub(crate) snapshotter: Snapshotter,
@@ -514,16 +512,16 @@ impl Applier {
 
     /// Fetches a database file that an entry needs before it can be applied. Retries until the handle is dropped.
     fn fetch(&self, slot: Slot, reference: BlobReference) -> AbortOnDropHandle<()> {
-        let ApplierParts { fetcher, sources, events, runtime, status, process, .. } = &self.parts;
+        let ApplierParts { fetcher, events, runtime, status, process, .. } = &self.parts;
         let status = status.clone();
         let me = process.replica;
         let lost_file = Arc::clone(&self.lost_file);
         let fetcher = fetcher.clone();
-        let sources = sources.clone();
         let events = events.clone();
         let waker = self.waker.clone();
         let step = async move || {
-            if let Err(error) = fetcher.fetch(reference, &sources()).await {
+            let sources = status.borrow().others(me);
+            if let Err(error) = fetcher.fetch(reference, &sources).await {
                 events.send(Event::FileUnavailable(slot));
                 let voters = status.borrow().other_voters(me);
                 let is_lost = error.may_be_lost() && fetcher.is_missing_on_majority(reference.digest, &voters).await;

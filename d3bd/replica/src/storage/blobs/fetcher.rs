@@ -304,12 +304,14 @@ mod tests {
     use crate::net::peer::PeerStream;
     use crate::peer_service::serve_http;
 
+    type OnServed = Arc<dyn Fn(&Digest) + Send + Sync>;
+
     /// Starts a peer that serves `store`. Also returns its connection count.
     async fn peer(store: BlobStore) -> (Connect, Arc<AtomicUsize>) {
         peer_that(store, Arc::new(|_| ())).await
     }
 
-    async fn peer_that(store: BlobStore, on_served: super::super::OnServed) -> (Connect, Arc<AtomicUsize>) {
+    async fn peer_that(store: BlobStore, on_served: OnServed) -> (Connect, Arc<AtomicUsize>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -317,7 +319,8 @@ mod tests {
                 let store = store.clone();
                 let on_served = Arc::clone(&on_served);
                 tokio::spawn(serve_http(stream, move |request| {
-                    super::super::handle_request(request, store.clone(), Arc::clone(&on_served))
+                    let on_served = Arc::clone(&on_served);
+                    super::super::handle_request(request, store.clone(), move |digest| on_served(digest))
                 }));
             }
         });

@@ -1,10 +1,6 @@
 //! The blob store, for data that is too large for the log, such as uploaded databases and media files. Blobs are
 //! immutable and content-addressed by SHA-256, so identical content is stored once.
 
-use std::sync::Arc;
-
-use d3b::ReplicaId;
-
 mod bucket;
 mod buffers;
 mod checksums;
@@ -20,10 +16,7 @@ pub(crate) use bucket::{Census, MediaBucket};
 pub(crate) use checksums::ChunkHasher;
 pub use fetcher::{FetchError, Fetcher};
 pub use prefetch::Prefetcher;
-pub use server::{BlobBody, OnServed, handle_request, status};
+pub use server::{BlobBody, handle_request, status};
 pub use store::{BlobPin, BlobStore};
 pub use stream::blob_stream;
 pub use writer::{AsyncBlobWriter, BlobWriter};
-
-/// Returns the replicas to fetch from, in order of preference.
-pub type Sources = Arc<dyn Fn() -> Vec<ReplicaId> + Send + Sync>;

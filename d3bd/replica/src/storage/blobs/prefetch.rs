@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use d3b::{BlobReference, Digest, lock};
-use tokio::sync::Semaphore;
+use d3b::{BlobReference, Digest, ReplicaId, lock};
+use d3b_driver::DriverStatus;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
 
-use super::{FetchError, Fetcher, Sources};
+use super::{FetchError, Fetcher};
 use crate::tasks::worker::{Next, Step, Worker};
 
 /// Maximum number of concurrent prefetches. Below the [`Fetcher`]'s limit, to leave permits for fetches that requests
@@ -34,18 +36,24 @@ const COOLDOWN: Duration = Duration::from_secs(600);
 /// Runs one [`Worker`] per wanted file. Dropping it stops them.
 pub struct Prefetcher {
     fetcher: Fetcher,
-    sources: Sources,
-    voters: Sources,
-    runtime: tokio::runtime::Handle,
+    /// This replica.
+    me: ReplicaId,
+    status: watch::Receiver<Arc<DriverStatus>>,
+    runtime: Handle,
     permits: Arc<Semaphore>,
     queue: Arc<Mutex<PrefetchQueue>>,
 }
 
 impl Prefetcher {
     #[must_use]
-    pub fn new(fetcher: Fetcher, sources: Sources, voters: Sources, runtime: tokio::runtime::Handle) -> Prefetcher {
+    pub fn new(
+        fetcher: Fetcher,
+        me: ReplicaId,
+        status: watch::Receiver<Arc<DriverStatus>>,
+        runtime: Handle,
+    ) -> Prefetcher {
         let permits = Arc::new(Semaphore::new(CONCURRENT_MAX));
-        Prefetcher { fetcher, sources, voters, runtime, permits, queue: Arc::default() }
+        Prefetcher { fetcher, me, status, runtime, permits, queue: Arc::default() }
     }
 
     /// Returns the number of files queued or being fetched.
@@ -84,17 +92,19 @@ impl Prefetcher {
             return;
         }
         let fetcher = self.fetcher.clone();
-        let sources = Arc::clone(&self.sources);
-        let voters = Arc::clone(&self.voters);
+        let me = self.me;
+        let status = self.status.clone();
         let permits = Arc::clone(&self.permits);
         let queue = Arc::clone(&self.queue);
         let step = async move || {
             let Ok(_permit) = permits.acquire().await else { return Ok(Next::Done) };
+            let sources = status.borrow().others(me);
             // Boxed, so that a waiting file needs little memory.
-            let result = Box::pin(fetcher.secure(file, &sources())).await;
+            let result = Box::pin(fetcher.secure(file, &sources)).await;
             let may_be_lost = result.as_ref().is_err_and(FetchError::may_be_lost)
                 && lock(&queue).failures[&file.digest] + 1 >= ATTEMPTS_IF_LOST;
-            let is_lost = may_be_lost && Box::pin(fetcher.is_missing_on_majority(file.digest, &voters())).await;
+            let voters = status.borrow().other_voters(me);
+            let is_lost = may_be_lost && Box::pin(fetcher.is_missing_on_majority(file.digest, &voters)).await;
             lock(&queue).finish(file.digest, result, is_lost)
         };
         self.runtime.spawn(Worker::new("prefetch").backoff(BACKOFF_MIN, BACKOFF_MAX).quiet().run(step));

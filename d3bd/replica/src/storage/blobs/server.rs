@@ -1,7 +1,6 @@
 //! The peer endpoint for blobs: `GET /blobs/SHA256`, optionally with `Range: bytes=FROM-` or `bytes=FROM-LAST`.
 
 use std::io;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use d3b::{BlobReference, Digest};
@@ -17,9 +16,6 @@ use crate::tasks::blocking::blocking;
 
 pub type BlobBody = UnsyncBoxBody<Bytes, io::Error>;
 
-/// Called when a peer requests a blob.
-pub type OnServed = Arc<dyn Fn(&Digest) + Send + Sync>;
-
 pub fn status(status: StatusCode) -> Response<BlobBody> {
     let body = Empty::new().map_err(|never| match never {}).boxed_unsync();
     let mut response = Response::new(body);
@@ -27,11 +23,11 @@ pub fn status(status: StatusCode) -> Response<BlobBody> {
     response
 }
 
-/// Handles a blob request.
+/// Handles a blob request, and passes its digest to `on_served`.
 pub async fn handle_request(
     request: Request<hyper::body::Incoming>,
     store: BlobStore,
-    on_served: OnServed,
+    on_served: impl FnOnce(&Digest),
 ) -> Result<Response<BlobBody>, StatusCode> {
     if request.method() != Method::GET {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
