@@ -155,7 +155,7 @@ pub fn log_to_container() {
 pub fn pre_stop(settings: &DaemonSettings) -> Result<(), KubernetesError> {
     let address = settings.replica.advertise.clone().unwrap_or_default();
     let pod = Pod::parse(&address).ok_or_else(|| KubernetesError::NotAPod(address.clone()))?;
-    let client = MembershipClient::new(&settings.replica).map_err(DaemonError::from)?;
+    let client = MembershipClient::new(&settings.replica);
     let runtime = single_threaded_runtime()?;
     let seeds = [&settings.replica.join[..], std::slice::from_ref(&address)].concat();
     let mut drain_delay = settings.shutdown_delay;

@@ -68,7 +68,7 @@ fn with_hint(error: &ApiError) -> String {
 /// Fails if the cluster needs this disk, or if the old data is to be kept and does not fit.
 pub fn rejoin(arguments: &RejoinArguments, mut settings: ReplicaSettings) -> Result<String, MembershipError> {
     use_default_key(&mut settings)?;
-    let client = MembershipClient::new(&settings).map_err(DaemonError::from)?;
+    let client = MembershipClient::new(&settings);
     let runtime = single_threaded_runtime()?;
     let requested = runtime.block_on(request_rejoin(&client, &settings, &arguments.addresses, arguments.discard));
     shut_down(runtime);
@@ -162,7 +162,7 @@ fn retry(
     mut attempt: impl AsyncFnMut(&MembershipClient) -> Result<String, ApiError>,
 ) -> Result<String, MembershipError> {
     use_default_key(&mut settings)?;
-    let client = MembershipClient::new(&settings).map_err(DaemonError::from)?;
+    let client = MembershipClient::new(&settings);
     let runtime = single_threaded_runtime()?;
     let backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY);
     let result = backoff.retry_until(Instant::now() + timeout, || match runtime.block_on(attempt(&client)) {

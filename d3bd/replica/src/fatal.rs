@@ -46,22 +46,11 @@ pub enum ReplicaError {
     },
     #[error("cannot start as a read replica: {reason} (hint: {hint})")]
     Reader { reason: &'static str, hint: &'static str },
-    #[error("cannot obtain {what} from the operating system")]
-    System {
-        /// For example "a thread".
-        what: &'static str,
-        source: std::io::Error,
-    },
+    #[error("cannot obtain a thread from the operating system")]
+    Thread(#[source] std::io::Error),
     /// A fatal error at run time. The details have been logged.
     #[error("the replica stopped after a fatal error: {0}")]
     Poisoned(String),
-}
-
-impl ReplicaError {
-    /// A thread could not be spawned.
-    pub(crate) fn no_thread(source: std::io::Error) -> ReplicaError {
-        ReplicaError::System { what: "a thread", source }
-    }
 }
 
 fn listen_hint(error: &std::io::Error) -> &'static str {

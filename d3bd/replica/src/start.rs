@@ -256,7 +256,7 @@ impl OpenReplica {
         let config = PeerConfig {
             replica: settings.id,
             version: peer::VERSION,
-            key: identity::cluster_key(&settings)?,
+            key: identity::cluster_key(&settings),
             tls: settings.peer_tls.clone(),
             http_address: http_url(host, &peer_address),
             cluster: cluster_watch,
@@ -277,7 +277,7 @@ impl OpenReplica {
         };
         let joins = !matches!(settings.enrollment, Enrollment::Configured | Enrollment::Founder);
         let start = Start {
-            settings: core_settings(&settings, disk)?,
+            settings: core_settings(&settings, disk),
             execution: execution(),
             sqlite: d3b_engine::release::own(),
             upgrade_marker: self.upgrade_marker,
@@ -345,7 +345,7 @@ impl OpenReplica {
             stop: Arc::clone(&stop),
         };
         let lost_files = applier.prefetcher.lost();
-        let (applier, applier_thread) = apply::spawn(applier).map_err(ReplicaError::no_thread)?;
+        let (applier, applier_thread) = apply::spawn(applier).map_err(ReplicaError::Thread)?;
         let applier_requests = ApplierRequests { requests: ask_applier, waker: ApplierWaker(Arc::downgrade(&applier)) };
         let repairer = Repairer {
             readers: readers.clone(),
@@ -441,7 +441,7 @@ impl OpenReplica {
             settings: settings.clone(),
             disk,
             log: reader.clone(),
-            client: MembershipClient::new(&settings)?,
+            client: MembershipClient::new(&settings),
             sees_cluster: true.into(),
             requests: Semaphore::new(membership::server::REQUESTS_MAX),
         });
@@ -467,7 +467,7 @@ impl OpenReplica {
             Arc::new(move |purpose, peer, stream| Box::pin(Arc::clone(&peer_service).serve(purpose, peer, stream))),
         );
         disk_monitor::watch(&settings.data_dir, disk_pressure, readers.clone(), events.clone(), &stop)
-            .map_err(ReplicaError::no_thread)?;
+            .map_err(ReplicaError::Thread)?;
         let now = clock.now().ticks;
         let event_loop = EventLoop {
             driver,
@@ -481,7 +481,7 @@ impl OpenReplica {
             published_at: now,
         };
         let ended = Arc::clone(&stop);
-        let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::no_thread)?;
+        let driver = events.start("d3bd-driver", event_loop, move || ended.asked()).map_err(ReplicaError::Thread)?;
         host.runtime.spawn(stop.cancels(backlog::run(Arc::clone(&enroller.cluster))));
         host.runtime.spawn(stop.cancels(lost_media::run(Arc::clone(&enroller.cluster), lost_files)));
         host.runtime.spawn(stop.cancels(Arc::clone(&enroller).invite_missing()));
@@ -507,7 +507,7 @@ impl OpenReplica {
             applier_requests,
             stop: Arc::clone(&stop),
         };
-        let scrubber = scrub::spawn(scrubber).map_err(ReplicaError::no_thread)?;
+        let scrubber = scrub::spawn(scrubber).map_err(ReplicaError::Thread)?;
         Ok(RunningReplica { services, data_dir: settings.data_dir, stop, driver, applier: applier_thread, scrubber })
     }
 }
@@ -673,9 +673,9 @@ pub fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, Re
     Ok(listener)
 }
 
-fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::CoreSettings, ReplicaError> {
+fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> d3b_paxos::CoreSettings {
     let ticks = |duration: Duration| Ticks(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1));
-    Ok(d3b_paxos::CoreSettings {
+    d3b_paxos::CoreSettings {
         id: settings.id,
         disk,
         heartbeat: ticks(settings.heartbeat),
@@ -685,7 +685,7 @@ fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::
         inflight_bytes_max: 32 << 20,
         message_bytes_max: 4 << 20,
         clock_ahead_ms_max: CLOCK_AHEAD_MS_MAX,
-    })
+    }
 }
 
 /// Returns a callback that queues peer events for the driver. Events are dropped if the queue is full; the protocol

@@ -12,7 +12,6 @@ use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 
 use super::protocol::{CHANGE_TIMEOUT, Description, Invitation, MembershipRequest};
-use crate::fatal::ReplicaError;
 use crate::net::peer::{self, ClusterKey};
 use crate::net::tls::Certificates;
 use crate::services::cluster::status::Occupant;
@@ -42,12 +41,9 @@ pub enum Initialized {
 
 impl MembershipClient {
     /// Creates a client that authenticates with the peer certificate or cluster key in `settings`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if neither is set and the operating system provides no random bytes.
-    pub fn new(settings: &ReplicaSettings) -> Result<MembershipClient, ReplicaError> {
-        Ok(MembershipClient { key: super::identity::cluster_key(settings)?, tls: settings.peer_tls.clone() })
+    #[must_use]
+    pub fn new(settings: &ReplicaSettings) -> MembershipClient {
+        MembershipClient { key: super::identity::cluster_key(settings), tls: settings.peer_tls.clone() }
     }
 
     /// Returns the report of the replica at `address`.

@@ -70,11 +70,11 @@ pub(crate) fn own_address(settings: &ReplicaSettings, formed: Option<&Configurat
     address
 }
 
-pub(crate) fn cluster_key(settings: &ReplicaSettings) -> Result<ClusterKey, ReplicaError> {
+pub(crate) fn cluster_key(settings: &ReplicaSettings) -> ClusterKey {
     match (&settings.cluster_key, &settings.peer_tls) {
-        (Some(key), _) => Ok(key.clone()),
-        (None, Some(certificates)) => Ok(ClusterKey::for_mutual_tls(certificates)),
-        (None, None) => Ok(ClusterKey::random()),
+        (Some(key), _) => key.clone(),
+        (None, Some(certificates)) => ClusterKey::for_mutual_tls(certificates),
+        (None, None) => ClusterKey::random(),
     }
 }
 

@@ -60,7 +60,7 @@ pub(crate) fn spawn(
     let runtime = runtime.clone();
     let (absent, condemned, due) = Default::default();
     let mut mover = MediaMover { reads, blobs, bucket, stop: Arc::clone(stop), runtime, absent, condemned, due };
-    worker.spawn(stop, move || mover.step(interval)).map(drop).map_err(ReplicaError::no_thread)
+    worker.spawn(stop, move || mover.step(interval)).map(drop).map_err(ReplicaError::Thread)
 }
 
 impl MediaMover {
