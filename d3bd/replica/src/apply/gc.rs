@@ -10,7 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
-use d3b::{BlobReference, Digest, Slot};
+use d3b::{BlobReference, Digest, Slot, lock};
 use d3b_engine::{Engine, Fatal, MediaScan};
 use d3b_paxos::types::Record;
 
@@ -103,7 +103,7 @@ impl ApplierParts {
         let is_due = deletion_is_durable
             || sweeps.sweep.is_some()
             || started_at - sweeps.swept >= self.grace.min(SWEEP_INTERVAL)
-            || self.blobs.bucket().is_some_and(|bucket| bucket.census().is_some());
+            || self.blobs.bucket().is_some_and(|bucket| lock(&bucket.census).is_some());
         // There is no point in sweeping while this replica may not delete files, but a paused scan keeps dropped databases on disk.
         let is_scanning = sweeps.sweep.as_ref().is_some_and(|sweep| sweep.seen.is_none());
         let is_useful = is_scanning || self.status.borrow().is_settled(self.clock.now().ticks);
@@ -152,7 +152,7 @@ impl ApplierParts {
         sweeps.swept = Instant::now();
         sweeps.deleted_at = sweeps.deleted_at.filter(|slot| *slot > self.engine.durable());
         let census = self.blobs.bucket().and_then(|bucket| {
-            let reply = bucket.census().take()?;
+            let reply = lock(&bucket.census).take()?;
             let size_min = bucket.settings.size_min;
             Some(CensusRequest { reply, size_min, large: HashMap::new() })
         });

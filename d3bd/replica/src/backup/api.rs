@@ -15,7 +15,7 @@ use d3b::restore::RestorePoint;
 use d3b::time::{now_ms, rfc3339};
 use d3b::{
     ApiError, BlobReference, CatalogueChange, CatalogueOperation, Code, DatabaseName, Digest, IdempotencyKey,
-    Operation, Slot,
+    Operation, Slot, lock,
 };
 use d3b_backup::repository::Repository;
 use d3b_backup::restore::{Inventory, RestorePlan};
@@ -162,12 +162,12 @@ impl Restores {
         let blobs = &self.blobs;
         let pin = blobs.pin(&digest);
         let is_here = blobs.contains(&digest);
-        let weak = std::sync::Arc::downgrade(&self.staged);
-        let mut staged = self.staged.lock().expect("mutex poisoned");
+        let weak = Arc::downgrade(&self.staged);
+        let mut staged = lock(&self.staged);
         staged.files.extend(is_here.then_some((digest, pin)));
         staged.expiry = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::time::sleep(STAGED_MAX).await;
-            weak.upgrade().inspect(|staged| staged.lock().expect("mutex poisoned").files.clear());
+            weak.upgrade().inspect(|staged| lock(staged).files.clear());
         })));
         is_here
     }
@@ -287,7 +287,7 @@ impl Restores {
         let deadline = options.deadline;
         let write = self.writes.write(Operation::Catalogue(change), options).await?;
         drop(pins);
-        *self.staged.lock().expect("mutex poisoned") = StagedFiles::default();
+        *lock(&self.staged) = StagedFiles::default();
         let (revived, skipped) = if is_whole_cluster {
             self.reads.wait(Demand::Accounts, write.slot, deadline).await?;
             list_credentials(&accounts, &*self.reads.local_accounts().await?, write.slot)

@@ -5,7 +5,7 @@
 use std::cell::Cell;
 use std::io::Read;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use d3b::backoff::Backoff;
 use d3b::command::{Kind, Target};
 use d3b::entry::RecordedState;
 use d3b::sink::SinkChange;
-use d3b::{ApiError, BlobReference, CatalogueOperation, Code, DatabaseId, Operation, ReplicaId, Slot, command};
+use d3b::{ApiError, BlobReference, CatalogueOperation, Code, DatabaseId, Operation, ReplicaId, Slot, command, lock};
 use d3b_backup::archive::{Header, LOG_BYTES_MAX};
 use d3b_backup::repository::{BackupFile, EntryScope, LoggedEntry, Repository};
 use d3b_backup::retention::{BaseSnapshot, DatabaseSource, RetentionTask, SnapshotUpload};
@@ -210,10 +210,6 @@ impl Term {
         !self.has_ended()
     }
 
-    fn state(&self) -> MutexGuard<'_, TermState> {
-        self.state.lock().expect("mutex poisoned")
-    }
-
     fn call<F>(&self, request: impl FnOnce(Arc<Backups>) -> F) -> Result<F::Output, ApiError>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -241,12 +237,12 @@ impl Term {
                 Some(records) => shipper.ship(&self.repository, &BorrowedLog { term: self, records }, upto),
                 None => shipper.ship(&self.repository, self, upto),
             };
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             state.shipped = Some(shipper.shipped);
             state.skipped = shipper.skipped;
             done?;
         }
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.shipped = Some(upto);
         state.complete = (chosen.0 <= upto).then_some(started_at).or(state.complete);
         Ok(())
@@ -262,13 +258,13 @@ impl Term {
         let skipped = Cell::new(0);
         let has_base = Cell::new(false);
         let step = || {
-            let TermState { shipped, skipped: skipped_now, .. } = *self.state();
+            let TermState { shipped, skipped: skipped_now, .. } = *lock(&self.state);
             let shipped = shipped.expect("the shipper has resumed");
             skipped.set(skipped_now);
             has_base.set(false);
             let done = retention_task.round(&self.repository, &*self, shipped);
             has_base.set(done.is_ok() && retention_task.base.is_some());
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             state.base = retention_task.base;
             state.settled = retention_task.settled;
             done?;
@@ -282,9 +278,10 @@ impl Term {
             let detail = format!("the latest snapshot has no intact copy of corrupt database {db}");
             Err(StepFailure { retry_after: pause, ..detail.into() })
         };
-        let needs_snapshot = || self.state().skipped > skipped.get() || (has_base.get() && self.distrusts_snapshot());
+        let needs_snapshot =
+            || lock(&self.state).skipped > skipped.get() || (has_base.get() && self.distrusts_snapshot());
         // Rounds start once the shipper has resumed, which it may not do within this term.
-        if !self.wait(Duration::MAX, || self.state().shipped.is_some()) {
+        if !self.wait(Duration::MAX, || lock(&self.state).shipped.is_some()) {
             return;
         }
         let worker = self.worker("retention", RETENTION).backoff(2 * TICK, round);
@@ -296,7 +293,7 @@ impl Term {
         if self.has_ended() {
             return;
         }
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.errors[worker] = failure.map(ToString::to_string);
         let is_whole =
             state.base.zip(state.shipped).is_some_and(|(base, shipped)| base.restores(shipped, state.skipped));
@@ -442,8 +439,8 @@ impl DatabaseSource for Term {
         let header = header?;
         // A restore takes a snapshot that starts after the stored log for evidence of lost segments. If the shipper
         // is failing, the snapshot is still better than none.
-        let is_shipped = || self.state().shipped >= Some(header.from);
-        if !self.wait(ROUND, || is_shipped() || self.state().errors[SHIPPER].is_some()) {
+        let is_shipped = || lock(&self.state).shipped >= Some(header.from);
+        if !self.wait(ROUND, || is_shipped() || lock(&self.state).errors[SHIPPER].is_some()) {
             return Err(stopping());
         }
         self.incidents.store(incidents, Ordering::Relaxed);

@@ -16,7 +16,7 @@ use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, ArchivedMember,
 use d3b_engine::snapshot::Listed;
 use d3b_engine::{Contents, Corruption, DatabaseError, DatabaseImage};
 use futures_util::Stream;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::api::Backups;
 use super::records;
@@ -50,7 +50,7 @@ pub struct BackupStream {
     /// The size and the purpose of each blob that belongs in the archive.
     needed: BTreeMap<Digest, (u64, BlobNeed)>,
     pins: Vec<BlobPin>,
-    _permit: OwnedSemaphorePermit,
+    _permit: OwnedMutexGuard<()>,
 }
 
 /// Why an archive includes a blob, from the weakest reason to the strongest.
@@ -133,11 +133,7 @@ impl BackupJob {
     /// # Errors
     ///
     /// Fails if a database is corrupt and `whole` is set, the disk is full, or the client has disconnected.
-    pub(super) fn prepare(
-        self,
-        abandoned: &dyn Fn() -> bool,
-        permit: OwnedSemaphorePermit,
-    ) -> Result<BackupStream, ApiError> {
+    fn prepare(self, abandoned: &dyn Fn() -> bool, permit: OwnedMutexGuard<()>) -> Result<BackupStream, ApiError> {
         let mut catalogue = None;
         let mut needed: BTreeMap<Digest, (u64, BlobNeed)> = BTreeMap::new();
         let mut pins = Vec::new();

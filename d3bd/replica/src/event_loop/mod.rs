@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use d3b::lock;
 use d3b_driver::{Driver, DriverStatus, Event, PeerMessage};
 use d3b_paxos::types::{LogTime, Ticks};
 use tokio::sync::watch;
@@ -74,7 +75,7 @@ impl EventLoop {
         loop {
             let effects = self.driver.decide(now)?;
             // This precedes the effects, so that no client sees an entry before its time.
-            *d3b::lock(&self.log_time) = self.driver.log_time();
+            *lock(&self.log_time) = self.driver.log_time();
             if effects.is_empty() {
                 break;
             }
@@ -91,7 +92,7 @@ impl EventLoop {
         self.effects.peers.flush();
         let (chosen, applied) = self.driver.progress();
         let reached = Reached { written: self.effects.reader.last(), chosen, applied };
-        self.effects.steps.lock().expect("mutex poisoned").note(reached, now.clock_ms);
+        lock(&self.effects.steps).note(reached, now.clock_ms);
         let changed = self.driver.outline() != self.status.borrow().outline;
         if changed || now.ticks.0 >= self.published_at.0 + STATUS_AGE_MAX.0 {
             self.published_at = now.ticks;

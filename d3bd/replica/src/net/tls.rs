@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use d3b::Digest;
 use d3b::api::Certificate;
+use d3b::lock;
 use d3b::tls::{
     ClientTls, IdentityFiles, TlsError, TlsIdentity, client_config, provider, read_certificates, read_roots,
 };
@@ -124,12 +125,12 @@ impl Certificates {
     /// Same as [`Certificates::read`]. On error, the previous certificates remain in use.
     pub fn reload(&self) -> Result<(), UnusableFile> {
         let loaded = Arc::new(Loaded::read(self.purpose, &self.files)?);
-        *self.loaded.lock().expect("mutex poisoned") = loaded;
+        *lock(&self.loaded) = loaded;
         Ok(())
     }
 
     fn loaded(&self) -> Arc<Loaded> {
-        Arc::clone(&self.loaded.lock().expect("mutex poisoned"))
+        Arc::clone(&lock(&self.loaded))
     }
 
     /// Returns the certificate's expiry in its API representation.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use d3b::{ApiError, Code};
 use d3b_engine::DatabaseError;
 use futures_util::Stream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 
 use crate::error::{Abandoned, io_error};
 use crate::storage::blobs::BlobStore;
@@ -87,19 +87,13 @@ impl Write for ChannelWriter {
 }
 
 /// A single permit for disk- or time-intensive work, shared by clones.
-#[derive(Debug, Clone)]
-pub(crate) struct OneAtATime(Arc<Semaphore>);
-
-impl Default for OneAtATime {
-    fn default() -> OneAtATime {
-        OneAtATime(Arc::new(Semaphore::new(1)))
-    }
-}
+#[derive(Debug, Clone, Default)]
+pub(crate) struct OneAtATime(Arc<Mutex<()>>);
 
 impl OneAtATime {
     /// Returns `None` if the work is already in progress.
-    pub(crate) fn begin(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.0).try_acquire_owned().ok()
+    pub(crate) fn begin(&self) -> Option<OwnedMutexGuard<()>> {
+        Arc::clone(&self.0).try_lock_owned().ok()
     }
 }
 

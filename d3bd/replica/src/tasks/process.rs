@@ -1,7 +1,7 @@
 //! The stop signal and clocks shared by all of a replica's threads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Condvar, Mutex};
+use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use d3b::lock;
@@ -20,9 +20,9 @@ pub(crate) struct Stop {
     /// Whether the replica should restart in the same process.
     restart: AtomicBool,
     /// The identity to restart with, if it changes.
-    enrollment: Mutex<Option<Enrollment>>,
+    enrollment: OnceLock<Enrollment>,
     /// The first fatal error.
-    fatal: Mutex<Option<String>>,
+    fatal: OnceLock<String>,
 }
 
 impl Stop {
@@ -60,7 +60,7 @@ impl Stop {
 
     /// Requests an in-process restart with a new identity. Only the first request counts.
     pub(crate) fn request_enrollment(&self, enrollment: Enrollment) {
-        self.enrollment.lock().expect("mutex poisoned").get_or_insert(enrollment);
+        self.enrollment.get_or_init(|| enrollment);
         self.request_restart();
     }
 
@@ -71,16 +71,16 @@ impl Stop {
     /// Stops the replica because of a fatal error. Only the first cause is kept.
     pub(crate) fn fatal(&self, cause: String) {
         tracing::error!(cause, "this replica must stop");
-        self.fatal.lock().expect("mutex poisoned").get_or_insert(cause);
+        self.fatal.get_or_init(|| cause);
         self.ask();
     }
 
     pub(crate) fn enrollment(&self) -> Option<Enrollment> {
-        self.enrollment.lock().expect("mutex poisoned").clone()
+        self.enrollment.get().cloned()
     }
 
     pub(crate) fn cause(&self) -> Option<String> {
-        self.fatal.lock().expect("mutex poisoned").clone()
+        self.fatal.get().cloned()
     }
 }
 

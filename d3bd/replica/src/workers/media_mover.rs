@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::time::now_ms;
-use d3b::{ApiError, BlobReference, Code, Digest};
+use d3b::{ApiError, BlobReference, Code, Digest, lock};
 use d3b_backup::media::{MediaCopy, MediaFolder};
 use d3b_driver::Phase;
 
@@ -56,7 +56,7 @@ pub(crate) fn spawn(
     let interval = (bucket.grace / 3).clamp(POLL_INTERVAL, ROUND_MAX);
     let reported = Arc::clone(&bucket);
     let worker = Worker::new("media").backoff(interval, interval).quiet();
-    let worker = worker.on_status(move |failure| *reported.last_error() = failure.map(ToString::to_string));
+    let worker = worker.on_status(move |failure| *lock(&reported.last_error) = failure.map(ToString::to_string));
     let runtime = runtime.clone();
     let (absent, condemned, due) = Default::default();
     let mut mover = MediaMover { reads, blobs, bucket, stop: Arc::clone(stop), runtime, absent, condemned, due };
@@ -92,7 +92,7 @@ impl MediaMover {
         self.runtime.spawn(async move {
             let chosen = reads.read_index(Instant::now() + Duration::from_secs(5)).await.ok()?;
             reads.progress.clone().wait_for(|applied| *applied >= chosen).await.ok()?;
-            bucket.census().replace(reply)
+            lock(&bucket.census).replace(reply)
         });
         loop {
             match census.recv_timeout(POLL_INTERVAL) {
@@ -109,19 +109,19 @@ impl MediaMover {
         let ids: HashSet<_> = folder.ids()?.into_iter().collect();
         let leads = status.phase == Phase::Leader;
         let listed: HashSet<_> = census.large.keys().filter(|digest| ids.contains(&folder.id(digest))).collect();
-        self.bucket.known().retain(|digest, _| listed.contains(digest));
+        lock(&self.bucket.known).retain(|digest, _| listed.contains(digest));
         let blobs = self.blobs.clone();
         let mut here = Vec::new();
         let mut absent: HashSet<Digest> = census.large.keys().filter(|it| !listed.contains(it)).copied().collect();
         for (&digest, &size) in &census.large {
             let modified = blobs.path(&digest).and_then(|path| path.metadata().ok()?.modified().ok());
-            let used = self.bucket.known().get(&digest).and_then(|copy| copy.used);
+            let used = lock(&self.bucket.known).get(&digest).and_then(|copy| copy.used);
             here.extend(modified.map(|modified| (used.max(Some(modified)), modified, BlobReference { digest, size })));
         }
         self.bucket.absent.store(absent.len() as u64, Ordering::Relaxed);
         // The order differs between replicas, so they rarely upload the same file at once.
         let uploaded = self.each(&here, |(_, _, blob)| {
-            let is_known = self.bucket.known().contains_key(&blob.digest);
+            let is_known = lock(&self.bucket.known).contains_key(&blob.digest);
             if !is_known && self.bucket.live_copy(blob)?.is_none() {
                 absent.insert(blob.digest);
                 if !leads && !self.absent.contains(&blob.digest) {
@@ -185,7 +185,7 @@ impl MediaMover {
         if read.as_ref().is_err_and(|error| matches!(error.code, Code::DigestMismatch | Code::NotFound)) {
             tracing::error!(object = copy.key, "a media file is corrupt in the bucket and will be uploaded again");
             folder.put_tombstone(&copy.key, now_ms())?;
-            self.bucket.known().remove(&blob.digest);
+            lock(&self.bucket.known).remove(&blob.digest);
         }
         read
     }

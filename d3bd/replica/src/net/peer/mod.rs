@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
-use d3b::{ClusterId, ReplicaId};
+use d3b::{ClusterId, ReplicaId, lock};
 use d3b_driver::{DialFailure, DurabilityProof, PeerMessage};
 use d3b_paxos::types::Configuration;
 use futures_util::future::BoxFuture;
@@ -269,14 +269,14 @@ impl PeerNetwork {
 
     /// Returns the IP address from which each peer last connected.
     pub(crate) fn observed(&self) -> BTreeMap<ReplicaId, IpAddr> {
-        self.observed.lock().expect("mutex poisoned").clone()
+        lock(&self.observed).clone()
     }
 
     /// Adopts the addresses that another replica has observed, for the peers that this one is not connected to.
     pub(crate) fn suggest_addresses(&self, addresses: &BTreeMap<ReplicaId, IpAddr>) {
         for (id, address) in addresses {
             if self.link(*id).is_some_and(|link| !link.line().is_connected) {
-                self.observed.lock().expect("mutex poisoned").insert(*id, *address);
+                lock(&self.observed).insert(*id, *address);
             }
         }
     }
@@ -347,7 +347,7 @@ impl PeerNetwork {
         if replica == self.replica() {
             return Some(self.config.http_address.clone());
         }
-        self.https.lock().expect("mutex poisoned").get(&replica).cloned()
+        lock(&self.https).get(&replica).cloned()
     }
 
     /// Starts accepting connections on a non-blocking listener.
@@ -382,7 +382,7 @@ impl PeerNetwork {
         purpose: ConnectionPurpose,
     ) -> Result<(PeerStream, Reached), HandshakeError> {
         let link = self.link(to).ok_or(HandshakeError::Unexpected(to))?;
-        let observed = self.observed.lock().expect("mutex poisoned").get(&to).copied();
+        let observed = lock(&self.observed).get(&to).copied();
         let port = link.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         let observed = observed.zip(port).filter(|_| link.address.parse::<SocketAddr>().is_err());
         let Some(observed) = observed.map(|address| SocketAddr::from(address).to_string()) else {
@@ -453,8 +453,8 @@ impl PeerNetwork {
         if peer.dialer_removed && myself.cluster.is_some() {
             (self.events)(PeerEvent::Removed);
         }
-        self.https.lock().expect("mutex poisoned").insert(peer.replica, peer.http);
-        if target != link.address && *d3b::lock(&link.duplicate) == Some(peer.process) {
+        lock(&self.https).insert(peer.replica, peer.http);
+        if target != link.address && *lock(&link.duplicate) == Some(peer.process) {
             return Err(HandshakeError::Unexpected(to));
         }
         Ok((stream, Reached { process: peer.process, is_at_address: target == link.address }))
@@ -470,7 +470,7 @@ impl PeerNetwork {
             link.state.doubted.notify_waiters();
         }
         reached.excludes(process).then(|| {
-            *d3b::lock(&link.duplicate) = Some(process);
+            *lock(&link.duplicate) = Some(process);
             link.address.clone()
         })
     }
@@ -479,7 +479,7 @@ impl PeerNetwork {
     /// so an address learned by dialing a member takes precedence.
     fn note_claimed_address(&self, replica: ReplicaId, http: String) {
         let is_member = self.link(replica).is_some();
-        let mut addresses = self.https.lock().expect("mutex poisoned");
+        let mut addresses = lock(&self.https);
         if !is_member || !addresses.contains_key(&replica) {
             addresses.insert(replica, http);
         }
@@ -506,7 +506,7 @@ impl PeerNetwork {
 
     /// Registers a new incoming message connection and returns its sequence number.
     fn count_connection(&self, of: ReplicaId) -> u64 {
-        let mut counts = self.incoming_counts.lock().expect("mutex poisoned");
+        let mut counts = lock(&self.incoming_counts);
         let count = counts.entry(of).or_default();
         *count += 1;
         *count
@@ -560,7 +560,7 @@ async fn accept_one(network: Arc<PeerNetwork>, stream: TcpStream, address: Socke
     }
     // A caller that came through a load balancer learns this replica's own IP address from the response.
     if let Ok(local) = stream.local_addr() {
-        network.observed.lock().expect("mutex poisoned").insert(network.config.replica, local.ip().to_canonical());
+        lock(&network.observed).insert(network.config.replica, local.ip().to_canonical());
     }
     let secured = async {
         Ok(match &network.config.tls {
@@ -594,7 +594,7 @@ async fn accept_one(network: Arc<PeerNetwork>, stream: TcpStream, address: Socke
     match purpose {
         // Message connections are exempt from the limit, so that client load cannot block consensus.
         ConnectionPurpose::Messages => {
-            network.observed.lock().expect("mutex poisoned").insert(peer.replica, address.ip().to_canonical());
+            lock(&network.observed).insert(peer.replica, address.ip().to_canonical());
             let serve = async move { serve_messages(&network, stream, peer).await };
             tokio::spawn(serve.map_err(move |error| warn(subject, &error)));
         }
@@ -638,7 +638,7 @@ async fn serve_messages(network: &PeerNetwork, stream: PeerStream, peer: Verifie
         _ = removed, if !peer.dialer_removed => Ok(()),
     };
     // If the peer has already opened a newer connection, the end of this one does not indicate a failure.
-    if network.incoming_counts.lock().expect("mutex poisoned").get(&peer.replica) == Some(&number) {
+    if lock(&network.incoming_counts).get(&peer.replica) == Some(&number) {
         (network.events)(PeerEvent::Reset(peer.replica));
     }
     result

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use d3b::Slot;
 use d3b::api::backup::BackupStatus;
+use d3b::lock;
 use d3b_engine::Readers;
 
 use crate::settings::BackupSettings;
@@ -49,7 +50,7 @@ impl BackupState {
     }
 
     pub fn status(&self) -> Option<BackupStatus> {
-        let (status, at) = &*self.known.lock().expect("mutex poisoned");
+        let (status, at) = &*lock(&self.known);
         let age_ms = status.age_ms.saturating_add(at.elapsed().as_millis() as u64);
         self.settings.as_ref().map(|_| BackupStatus { age_ms, ..status.clone() })
     }
@@ -63,7 +64,7 @@ impl BackupState {
 
     /// Merges in the leader's status. A new leader may have less information than this replica.
     pub fn learn(&self, reported: Option<BackupStatus>) {
-        let (status, at) = &mut *self.known.lock().expect("mutex poisoned");
+        let (status, at) = &mut *lock(&self.known);
         let Some(reported) = reported.filter(|reported| reported.url == status.url) else {
             status.problem = Some("backup.url is unset or different on the leader".to_owned());
             return;

@@ -4,9 +4,10 @@
 //! replica recovers its own.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 use d3b::api::history::{ClusterHistory, ReplicaSample};
+use d3b::lock;
 
 /// Peer endpoint that serves [`SampleRing::since`] as JSON. A time in milliseconds is appended to the path.
 pub(crate) const HISTORY_PATH: &str = "/history/";
@@ -24,7 +25,7 @@ pub struct SampleRing(Mutex<BTreeMap<(u64, u32), ReplicaSample>>);
 impl SampleRing {
     /// Adds samples, then drops those that are too old or, because of clock skew, later than `now_ms`.
     pub(crate) fn add(&self, added: impl IntoIterator<Item = ReplicaSample>, now_ms: u64) {
-        let mut samples = self.lock();
+        let mut samples = lock(&self.0);
         samples.extend(added.into_iter().map(|sample| ((sample.time_ms, sample.replica), sample)));
         samples.retain(|(time_ms, _), _| now_ms.checked_sub(*time_ms).is_some_and(|age| age < RETENTION_MS));
         while samples.len() > SAMPLES_MAX {
@@ -34,12 +35,8 @@ impl SampleRing {
 
     /// Returns the samples taken at or after `time_ms`.
     pub fn since(&self, time_ms: u64) -> ClusterHistory {
-        let samples = self.lock().range((time_ms, 0)..).map(|(_, sample)| sample.clone()).collect();
+        let samples = lock(&self.0).range((time_ms, 0)..).map(|(_, sample)| sample.clone()).collect();
         ClusterHistory { step_ms: STEP_MS, samples }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(u64, u32), ReplicaSample>> {
-        self.0.lock().expect("mutex poisoned")
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use d3b::api::WaitState;
+use d3b::lock;
 
 use super::history::SampleRing;
 use crate::services::driver::DriverClient;
@@ -57,7 +58,7 @@ impl Monitor {
             disk: self.blobs.space().ok().and_then(|space| space.bytes()),
             log_bytes: self.log.bytes(),
             media_absent: self.blobs.bucket().map_or(0, |bucket| bucket.absent.load(Relaxed)),
-            is_media_failing: self.blobs.bucket().is_some_and(|bucket| bucket.last_error().is_some()),
+            is_media_failing: self.blobs.bucket().is_some_and(|bucket| lock(&bucket.last_error).is_some()),
         }
     }
 }

@@ -175,7 +175,7 @@ impl ClusterView {
             backup: self.backup.status(),
             sinks: None,
             has_media_bucket: self.blobs.bucket().is_some(),
-            media_problem: self.blobs.bucket().and_then(|bucket| bucket.last_error().clone()),
+            media_problem: self.blobs.bucket().and_then(|bucket| lock(&bucket.last_error).clone()),
             complaints: self.reads.readers.warnings.by_name(),
             divergent: status.divergences.clone(),
             certificates: self.certificates.iter().map(|certificates| certificates.to_api()).collect(),
@@ -247,7 +247,7 @@ impl ClusterView {
     /// Returns why this replica has not been able to join a cluster, or `None` once it has one.
     pub(crate) fn join_error(&self) -> Option<ApiError> {
         let is_forming = matches!(self.driver.status.borrow().phase, Phase::Forming { .. });
-        is_forming.then(|| self.join_error.lock().expect("mutex poisoned").clone()).flatten()
+        is_forming.then(|| lock(&self.join_error).clone()).flatten()
     }
 
     /// Checks that this replica is still a member. Otherwise its accounts and data no longer receive updates and must

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::{MediaInfo, MediaList};
-use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, Rejection};
+use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, Rejection, lock};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryFutureExt as _};
 
@@ -89,7 +89,7 @@ impl Media {
         let local = blocking(move || blobs.open_file(&digest)).await?;
         let blob = BlobReference { digest, size: media.info.size };
         if let Some(bucket) = self.blobs.bucket() {
-            bucket.known().entry(digest).and_modify(|copy| copy.used = Some(SystemTime::now()));
+            lock(&bucket.known).entry(digest).and_modify(|copy| copy.used = Some(SystemTime::now()));
         }
         match async { blob_stream(&self.blobs, local?, blob, offset, length).await }.await {
             Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::InvalidData) => {}
@@ -143,7 +143,7 @@ impl Media {
     pub async fn signed_url(&self, media: &MediaFile, headers: Vec<(&'static str, String)>) -> Option<String> {
         let blob = BlobReference { digest: media.digest, size: media.info.size };
         let bucket = self.blobs.bucket().filter(|bucket| bucket.takes(&blob))?;
-        let valid = bucket.settings.signed_urls.filter(|_| bucket.last_error().is_none())?;
+        let valid = bucket.settings.signed_urls.filter(|_| lock(&bucket.last_error).is_none())?;
         let permit = acquire_permit(&self.bucket_reads, None).await.ok()?;
         let sign = move || bucket.settings.store.signed_url(&bucket.live_copy(&blob).ok()??.key, valid, &headers);
         on_own_thread(move || (sign(), permit).0).await.ok()?

@@ -5,7 +5,7 @@ pub(crate) mod page;
 use std::sync::{Arc, Mutex};
 
 use d3b::api::{LogEntryInfo, LogPage};
-use d3b::{ApiError, Slot};
+use d3b::{ApiError, Slot, lock};
 use d3b_driver::DriverStatus;
 
 use super::driver::DriverClient;
@@ -49,7 +49,7 @@ impl LogBrowser {
         let _permit = acquire_permit(&self.reads.permits, None).await?;
         let view = self.view().await;
         let mut entry = blocking(move || view.entry(Slot(slot))).await??;
-        entry.steps = Some(self.steps.lock().expect("mutex poisoned").of(Slot(slot)));
+        entry.steps = Some(lock(&self.steps).of(Slot(slot)));
         Ok(entry)
     }
 

@@ -3,11 +3,11 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::time::now_ms;
-use d3b::{ApiError, BlobReference, ClusterId, Code, Digest};
+use d3b::{ApiError, BlobReference, ClusterId, Code, Digest, lock};
 use d3b_backup::media::{MediaFolder, MediaReader};
 use tokio::sync::watch;
 
@@ -22,9 +22,9 @@ pub(crate) struct MediaBucket {
     /// The blob grace period. An object of this age is also assumed to be durable in the store.
     pub grace: Duration,
     cluster: watch::Receiver<Option<ClusterId>>,
-    known: Mutex<HashMap<Digest, KnownCopy>>,
+    pub known: Mutex<HashMap<Digest, KnownCopy>>,
     /// Receives the result of the next sweep to start.
-    census: Mutex<Option<mpsc::Sender<Census>>>,
+    pub census: Mutex<Option<mpsc::Sender<Census>>>,
     /// Number of bytes that reads may still add to the cache.
     pub cache_space: AtomicU64,
     /// Held while a file is being downloaded into the cache.
@@ -32,7 +32,7 @@ pub(crate) struct MediaBucket {
     /// Number of large files missing from the bucket after the last round.
     pub absent: AtomicU64,
     /// The error from the last round, if any.
-    last_error: Mutex<Option<String>>,
+    pub last_error: Mutex<Option<String>>,
 }
 
 /// An object that has been seen in the bucket. This alone never justifies deleting a file.
@@ -67,18 +67,6 @@ impl MediaBucket {
         blob.size >= self.settings.size_min
     }
 
-    pub fn known(&self) -> MutexGuard<'_, HashMap<Digest, KnownCopy>> {
-        self.known.lock().expect("mutex poisoned")
-    }
-
-    pub fn last_error(&self) -> MutexGuard<'_, Option<String>> {
-        self.last_error.lock().expect("mutex poisoned")
-    }
-
-    pub fn census(&self) -> MutexGuard<'_, Option<mpsc::Sender<Census>>> {
-        self.census.lock().expect("mutex poisoned")
-    }
-
     /// # Errors
     ///
     /// Returns [`Code::NotReady`] if the cluster has not formed yet.
@@ -89,7 +77,7 @@ impl MediaBucket {
     }
 
     fn note(&self, blob: &BlobReference, key: String) -> KnownCopy {
-        let mut known = self.known();
+        let mut known = lock(&self.known);
         let same = known.remove(&blob.digest).filter(|copy| copy.key == key);
         known.entry(blob.digest).or_insert(same.unwrap_or(KnownCopy { key, seen: Instant::now(), used: None })).clone()
     }
@@ -102,7 +90,7 @@ impl MediaBucket {
     pub fn live_copy(&self, blob: &BlobReference) -> Result<Option<KnownCopy>, ApiError> {
         let found = self.folder()?.live_copy(blob)?.map(|copy| self.note(blob, copy.key));
         if found.is_none() {
-            self.known().remove(&blob.digest);
+            lock(&self.known).remove(&blob.digest);
         }
         Ok(found)
     }
@@ -140,7 +128,7 @@ impl MediaBucket {
     /// Fails if the bucket cannot be listed, or if copies exist but none can be opened.
     pub fn open(&self, blob: BlobReference, range: Range<u64>) -> Result<Option<MediaReader>, ApiError> {
         let own = self.folder()?;
-        let known = self.known().get(&blob.digest).cloned();
+        let known = lock(&self.known).get(&blob.digest).cloned();
         // Skip the cached key for full reads: another replica may have replaced a corrupt copy, which would only fail
         // at the end.
         let known = known.filter(|_| range != (0..blob.size));

@@ -115,7 +115,7 @@ impl BlobStore {
 
     /// Returns whether a file has been seen in the bucket, in which case no local copy is required.
     pub(crate) fn is_in_bucket(&self, digest: &Digest) -> bool {
-        self.shared.bucket.get().is_some_and(|bucket| bucket.known().contains_key(digest))
+        self.shared.bucket.get().is_some_and(|bucket| lock(&bucket.known).contains_key(digest))
     }
 
     /// Removes the local copy of a file that is safe in the bucket, unless it is pinned or still in its grace period at

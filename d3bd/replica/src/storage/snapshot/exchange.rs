@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b::api::SnapshotProblem;
-use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
+use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot, lock};
 use d3b_engine::{Engine, Fingerprint, Readers};
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::{Configuration, Payload, Record};
@@ -255,7 +255,7 @@ impl SnapshotFetcher {
         manifest: BlobReference,
         progress: &Progress,
     ) -> Result<Slot, SnapshotProblem> {
-        let earlier = d3b::lock(&self.staged).take().filter(|(staging, _)| staging.digest == manifest.digest);
+        let earlier = lock(&self.staged).take().filter(|(staging, _)| staging.digest == manifest.digest);
         let staging = match earlier {
             Some((staging, _)) => staging,
             None => self.begin(from, manifest).await?,
@@ -264,7 +264,7 @@ impl SnapshotFetcher {
         let staging = Arc::new(Mutex::new(staging));
         let result = self.fetch_databases(from, &staging, progress).await;
         let staging = Arc::into_inner(staging).and_then(|staging| staging.into_inner().ok());
-        *d3b::lock(&self.staged) = staging.map(|staging| (staging, result.is_ok()));
+        *lock(&self.staged) = staging.map(|staging| (staging, result.is_ok()));
         result.map(|()| slot)
     }
 
@@ -339,7 +339,7 @@ impl SnapshotFetcher {
     ) -> Result<(), SnapshotProblem> {
         let id = *id;
         let (wanted, file, accepts_corrupt) = {
-            let staging = d3b::lock(staging);
+            let staging = lock(staging);
             (Wanted::InSnapshot(staging.digest), staging.file(id), staging.manifest().accepts_corrupt)
         };
         match self.databases.fetch(from, id, wanted, file, progress).await {
@@ -354,7 +354,7 @@ impl SnapshotFetcher {
             ),
             Err(error) => return Err(format!("cannot fetch database {name}: {error}").into()),
         }
-        d3b::lock(staging).staged.insert(id, Staged::Omitted);
+        lock(staging).staged.insert(id, Staged::Omitted);
         Ok(())
     }
 
@@ -369,7 +369,7 @@ impl SnapshotFetcher {
             } else if needed_at.elapsed() >= UNNEEDED_MAX
                 && let Some(_permit) = self.busy.begin()
             {
-                *d3b::lock(&self.staged) = None;
+                *lock(&self.staged) = None;
                 let removed = blocking(move || remove_directory(&path)).await.map_err(String::from)?;
                 removed.map_err(|error| with_causes(&error))?;
             }
@@ -384,7 +384,7 @@ impl SnapshotFetcher {
     ///
     /// Fails if this snapshot is not staged, or on a file system error.
     pub(crate) fn schedule_install(&self, manifest: Digest) -> Result<(), String> {
-        let staged = self.staged.lock().expect("mutex poisoned").take();
+        let staged = lock(&self.staged).take();
         let staged = staged.filter(|(staging, is_finished)| staging.digest == manifest && *is_finished);
         let (staging, _) = staged.ok_or("the snapshot is not staged")?;
         staging.schedule_install().map_err(|error| with_causes(&error))
@@ -403,7 +403,7 @@ async fn with_staging<T: Send + 'static>(
     work: impl FnOnce(&mut Staging) -> Result<T, StagingError> + Send + 'static,
 ) -> Result<T, SnapshotProblem> {
     let staging = Arc::clone(staging);
-    on_blocking_thread(move || work(&mut d3b::lock(&staging))).await
+    on_blocking_thread(move || work(&mut lock(&staging))).await
 }
 
 async fn on_blocking_thread<T: Send + 'static>(
