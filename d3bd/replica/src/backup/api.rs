@@ -150,7 +150,6 @@ pub struct Restores {
     pub(crate) databases: Arc<Databases>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) backups: Arc<Backups>,
-    pub(crate) blobs: BlobStore,
     pub(crate) staged: Arc<Mutex<StagedFiles>>,
     pub(crate) restoring: OneAtATime,
 }
@@ -159,7 +158,7 @@ impl Restores {
     /// Pins a file until the restore finishes, or until [`STAGED_MAX`] after the last call. Returns whether the file is
     /// present.
     pub fn stage(&self, digest: Digest) -> bool {
-        let blobs = &self.blobs;
+        let blobs = &self.backups.blobs;
         let pin = blobs.pin(&digest);
         let is_here = blobs.contains(&digest);
         let weak = Arc::downgrade(&self.staged);
@@ -205,7 +204,7 @@ impl Restores {
 
     /// Brings a backup's files to the local disk. A download ends at the recovery point, and changes `target` accordingly.
     async fn unpack(&self, target: &mut RestoreTarget, source: RestoreSource) -> Result<Unpacked, ApiError> {
-        let blobs = self.blobs.clone();
+        let blobs = self.backups.blobs.clone();
         match source {
             RestoreSource::Archive { mut body, more } => {
                 let (mut sender, receiver) = tokio::net::unix::pipe::pipe().map_err(io_error)?;

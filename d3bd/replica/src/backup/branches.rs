@@ -26,13 +26,11 @@ use super::replay::{RestoreTarget, replay};
 use crate::error::io_error;
 use crate::services::catalogue::databases::{fence_catalogue, file_id};
 use crate::services::catalogue::quotas::Quotas;
-use crate::services::cluster::backup_status::BackupState;
-use crate::services::driver::DriverClient;
 use crate::services::reads::Reads;
 use crate::services::request::client::acquire_permit;
 use crate::services::request::options::{ReadOptions, WriteOptions};
 use crate::services::writes::{WriteResponse, Writes};
-use crate::storage::blobs::{BlobPin, BlobStore, Fetcher};
+use crate::storage::blobs::{BlobPin, BlobStore};
 use crate::storage::copies::{TempFile, copy_error};
 use crate::tasks::blocking::{blocking, on_own_thread};
 use crate::tasks::fair_share::PermitPool;
@@ -43,14 +41,10 @@ const WINDOWS_HINT: &str = "nothing was changed; d3bctl lineage DB shows the tim
 ///
 /// A `deadline` argument limits the initial checks. Copying and replicating are limited by [`WriteOptions::deadline`].
 pub struct Branches {
-    pub(crate) driver: Arc<DriverClient>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) writes: Arc<Writes>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) backups: Arc<Backups>,
-    pub(crate) backup: Arc<BackupState>,
-    pub(crate) blobs: BlobStore,
-    pub(crate) fetcher: Fetcher,
     /// Database copies being created or sent. Each uses as much disk space as its database.
     pub(crate) exports: PermitPool,
 }
@@ -187,7 +181,7 @@ impl Branches {
         check(target).await?;
         // The entry's write budget limits how many keys are copied, but all of the source's must be released.
         let bytes = check(db).await?;
-        self.driver.check_disk_space(Need::Blob { here: bytes, elsewhere: bytes }, 0)
+        self.backups.driver.check_disk_space(Need::Blob { here: bytes, elsewhere: bytes }, 0)
     }
 
     /// Describes the database's origin, its branches that `may_read` accepts, and the times that can be restored.
@@ -215,7 +209,7 @@ impl Branches {
         let since = rfc3339(since_ms);
         let (windows, problem) = match self.windows(&since).await {
             Ok(windows) => {
-                let is_late = self.backup.status().is_some_and(|status| status.is_late());
+                let is_late = self.backups.backup.status().is_some_and(|status| status.is_late());
                 (windows, is_late.then(|| "the continuous backup is failing or lagging".to_owned()))
             }
             Err(error) => (Vec::new(), Some(error.detail)),
@@ -235,7 +229,7 @@ impl Branches {
     /// Returns the backup's windows from the RFC 3339 time `since` onwards.
     async fn windows(&self, since: &str) -> Result<Vec<RecoveryWindow>, ApiError> {
         self.check_configured()?;
-        let status = self.backup.status().unwrap_or_default();
+        let status = self.backups.backup.status().unwrap_or_default();
         let complete = rfc3339(now_ms().saturating_sub(status.age_ms));
         let spans = self.backups.on_store(|store| Ok(Inventory::read(store).map_err(hide_store)?.spans())).await?;
         let windows = spans.into_iter().map(|span| {
@@ -333,7 +327,7 @@ impl Branches {
     }
 
     fn check_configured(&self) -> Result<(), ApiError> {
-        if self.backup.settings.is_some() {
+        if self.backups.backup.settings.is_some() {
             return Ok(());
         }
         Err(ApiError::new(
@@ -351,7 +345,7 @@ impl Branches {
     ) -> Result<T, ApiError> {
         let permit = acquire_permit(&self.exports, Some(deadline)).await?;
         let readers = self.reads.readers.clone();
-        let blobs = self.blobs.clone();
+        let blobs = self.backups.blobs.clone();
         blocking(move || (work(&readers, &blobs), permit).0).await?
     }
 
@@ -396,7 +390,7 @@ impl Branches {
             );
         }
         // The backup lags by about a second.
-        self.backup.wait_for(newest, deadline).await;
+        self.backups.backup.wait_for(newest, deadline).await;
         let current_name = db.clone();
         let (name, plan) = self
             .backups
@@ -441,14 +435,14 @@ impl Branches {
 
     /// Ensures that a media file outlives its deletion from the source. Replicas that have it only renew its grace period.
     async fn retain_media(&self, file: BlobReference, deadline: Instant) -> Result<(), ApiError> {
-        if !self.blobs.contains(&file.digest) {
-            if let Some(bucket) = self.blobs.bucket().filter(|bucket| bucket.takes(&file))
+        let Backups { driver, blobs, fetcher, .. } = &*self.backups;
+        if !blobs.contains(&file.digest) {
+            if let Some(bucket) = blobs.bucket().filter(|bucket| bucket.takes(&file))
                 && on_own_thread(move || bucket.live_copy(&file)).await?.is_ok_and(|copy| copy.is_some())
             {
                 return Ok(());
             }
-            let others = self.driver.other_replicas();
-            self.fetcher.fetch(file, &others).await.map_err(|error| {
+            fetcher.fetch(file, &driver.other_replicas()).await.map_err(|error| {
                 ApiError::new(Code::NotReady, format!("cannot fetch a media file: {error}"))
                     .with_hint("nothing was changed; retry")
             })?;

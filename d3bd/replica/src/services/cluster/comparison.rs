@@ -4,7 +4,6 @@
 //! a later one. In the second case, it looks up the fingerprint that the entry produced.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -57,9 +56,9 @@ async fn read_states(reads: &Reads, ids: Vec<DatabaseId>) -> Result<Vec<(Databas
 }
 
 /// The comparison with one peer.
-pub(super) struct Comparison {
-    reads: Arc<Reads>,
-    peers: PeerConnector,
+pub(super) struct Comparison<'a> {
+    reads: &'a Reads,
+    peers: &'a PeerConnector,
     peer: ReplicaId,
     /// The databases that have not been compared yet.
     left: BTreeSet<DatabaseId>,
@@ -67,13 +66,8 @@ pub(super) struct Comparison {
     problem: Option<String>,
 }
 
-impl Comparison {
-    pub(super) async fn run(
-        reads: Arc<Reads>,
-        peers: PeerConnector,
-        peer: ReplicaId,
-        ids: &[DatabaseId],
-    ) -> Comparison {
+impl<'a> Comparison<'a> {
+    pub(super) async fn run(reads: &'a Reads, peers: &'a PeerConnector, peer: ReplicaId, ids: &[DatabaseId]) -> Self {
         let left = ids.iter().copied().collect();
         let mut comparison = Comparison { reads, peers, peer, left, divergent: Vec::new(), problem: None };
         comparison.problem = comparison.compare_all().await.err().map(|error| error.detail);
@@ -98,7 +92,7 @@ impl Comparison {
     }
 
     async fn compare(&mut self, ids: Vec<DatabaseId>) -> Result<(), ApiError> {
-        let own = read_states(&self.reads, ids).await?;
+        let own = read_states(self.reads, ids).await?;
         let wanted: Vec<_> = own.iter().map(|(id, slot, _)| (*id, *slot)).collect();
         let request = postcard::to_allocvec(&wanted).map_err(malformed)?;
         let call = tokio::time::timeout(TIMEOUT, self.peers.call(self.peer, PATH, request.into(), BYTES_MAX));

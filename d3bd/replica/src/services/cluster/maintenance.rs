@@ -96,8 +96,7 @@ impl Maintenance {
         let status = self.driver.status();
         // The cluster does not depend on read replicas. They compare themselves with the others.
         let others = status.members.iter().filter(|member| member.id != self.driver.replica && !member.is_reader);
-        let compare =
-            |member: &MemberStatus| Comparison::run(Arc::clone(&self.reads), self.peers.clone(), member.id, &ids);
+        let compare = |member: &MemberStatus| Comparison::run(&self.reads, &self.peers, member.id, &ids);
         let comparisons = futures_util::future::join_all(others.map(compare)).await;
         let existing = BTreeSet::from_iter(self.reads.look_up(|readers| readers.catalogue.ids()).await?);
         let ids: Vec<_> = ids.into_iter().filter(|id| existing.contains(id)).collect();

@@ -119,12 +119,7 @@ struct Request {
 }
 
 impl Executor {
-    pub fn new(
-        settings: &ReplicaSettings,
-        driver: Arc<DriverClient>,
-        reads: Arc<Reads>,
-        writes: Arc<Writes>,
-    ) -> Arc<Executor> {
+    pub fn new(settings: &ReplicaSettings, writes: &Arc<Writes>) -> Arc<Executor> {
         let host = Host::new(HostSettings {
             lock_idle_timeout: Ticks(u64::try_from(settings.lock_idle_timeout.as_millis()).unwrap_or(u64::MAX)),
             statement_bytes_max: settings.transaction_memory.min(Operation::LARGE_BYTES_MAX) / 2,
@@ -133,9 +128,9 @@ impl Executor {
         });
         Arc::new(Executor {
             state: Mutex::new(State { host, resources: HashMap::new(), is_monitored: false }),
-            driver,
-            reads,
-            writes,
+            driver: Arc::clone(&writes.driver),
+            reads: Arc::clone(&writes.reads),
+            writes: Arc::clone(writes),
             permits: PermitPool::new("transaction permits", pools::TRANSACTIONS),
             overlay_permits: PermitPool::new("active transaction permits", pools::OVERLAYS),
             statement_memory: PermitPool::new("MiB of transaction memory", settings.transaction_memory >> 20),
@@ -288,11 +283,8 @@ impl Executor {
             Arc::clone(&state.resources[&id].workspace)
         };
         let workspace = tokio::time::timeout_at(deadline.into(), workspace.lock_owned()).await.map_err(|_| {
-            Rejection::new(
-                Code::RequestTimeout,
-                "timed out waiting for another statement in this transaction to finish",
-            )
-            .with_reason(Reason::OutOfSequence)
+            let detail = "timed out waiting for another statement in this transaction to finish";
+            Rejection::new(Code::RequestTimeout, detail).with_reason(Reason::OutOfSequence)
         })?;
         let turn = self.decide(|host, _| host.enter(id))?;
         Ok(Request { executor: Arc::clone(self), turn, workspace })
