@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
-use d3b::fs::{is_disk_full, sync_directory};
+use d3b::fs::{is_disk_full, parent_directory, sync_directory};
 use d3b::thread::JoinHandle;
 use d3b::{DiskId, Slot};
 use d3b_driver::entries::chosen_entry;
@@ -605,7 +605,7 @@ fn make_directory(path: &Path) -> std::io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = parent_directory(path);
     make_directory(parent)?;
     match std::fs::DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists || !path.is_dir() => Err(error),

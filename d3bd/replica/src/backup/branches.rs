@@ -28,6 +28,7 @@ use crate::services::catalogue::databases::{fence_catalogue, file_id};
 use crate::services::catalogue::quotas::Quotas;
 use crate::services::reads::Reads;
 use crate::services::request::client::acquire_permit;
+use crate::services::request::errors::no_database;
 use crate::services::request::options::{ReadOptions, WriteOptions};
 use crate::services::writes::{WriteResponse, Writes};
 use crate::storage::blobs::{BlobPin, BlobStore};
@@ -285,11 +286,7 @@ impl Branches {
         fence_catalogue(db)?;
         let options = ReadOptions::linearizable(deadline);
         let found = self.reads.on_database(db.clone(), options, |readers, db, _| readers.catalogue.find(db));
-        let Some(found) = found.await? else {
-            return Err(
-                ApiError::new(Code::DatabaseNotFound, format!("database {db} does not exist")).with_db(db.as_str())
-            );
-        };
+        let found = found.await?.ok_or_else(|| no_database(db))?;
         if self.reads.is_owner_or_admin(db, &found.owner, author).await? {
             return Ok(found);
         }
@@ -330,11 +327,9 @@ impl Branches {
         if self.backups.backup.settings.is_some() {
             return Ok(());
         }
-        Err(ApiError::new(
-            Code::Precondition,
-            "earlier states are not available: this cluster has no continuous backup",
-        )
-        .with_hint("nothing was changed; set backup.url on every replica to keep earlier states from then on"))
+        let detail = "earlier states are not available: this cluster has no continuous backup";
+        Err(ApiError::new(Code::Precondition, detail)
+            .with_hint("nothing was changed; set backup.url on every replica to keep earlier states from then on"))
     }
 
     /// Runs work that copies a database on a blocking thread.
@@ -385,20 +380,16 @@ impl Branches {
             RestorePoint::Time(time_ms) => time_ms > now_ms(),
         };
         if is_future {
-            return Err(
-                ApiError::new(Code::NotFound, format!("{} is in the future", describe(point))).with_hint(WINDOWS_HINT)
-            );
+            return Err(not_restorable(format!("{} is in the future", describe(point))));
         }
         // The backup lags by about a second.
         self.backups.backup.wait_for(newest, deadline).await;
         let current_name = db.clone();
-        let (name, plan) = self
-            .backups
-            .on_store(move |store| {
-                let inventory = Inventory::read_around(store, point).map_err(hide_store)?;
-                plan_restore(&inventory, &current_name, lineage.as_ref(), point, newest)
-            })
-            .await?;
+        let planned = self.backups.on_store(move |store| {
+            let inventory = Inventory::read_around(store, point).map_err(hide_store)?;
+            plan_restore(&inventory, &current_name, lineage.as_ref(), point, newest)
+        });
+        let (name, plan) = planned.await?;
         let unpacked = self.backups.download(plan).await.map_err(hide_store)?;
         let target =
             RestoreTarget { point: RestorePoint::End, database: Some((name.clone(), name)), accepts_mismatch: false };
@@ -463,8 +454,6 @@ fn plan_restore(
     point: RestorePoint,
     newest: Slot,
 ) -> Result<(DatabaseName, RestorePlan), ApiError> {
-    let not_found = |detail: String| ApiError::new(Code::NotFound, detail).with_hint(WINDOWS_HINT);
-    let not_covered = || not_found(format!("the backup does not cover {}", describe(point)));
     let is_not_uploaded = match point {
         RestorePoint::Time(time_ms) => inventory.end() < newest.0 && inventory.ends_before(time_ms + 1),
         RestorePoint::Slot(slot) => inventory.end() < slot,
@@ -489,20 +478,25 @@ fn plan_restore(
         // The name and the permission apply to that slot only.
         Ok(plan) if plan.slot == slot => Ok((name.clone(), plan)),
         Err(error) if error.code != Code::NotFound => Err(hide_store(error)),
-        Ok(_) | Err(_) => Err(not_covered()),
+        Ok(_) | Err(_) => Err(not_restorable(format!("the backup does not cover {}", describe(point)))),
     }
 }
 
 fn created_later(db: &DatabaseName, point: RestorePoint, since_ms: u64) -> ApiError {
-    let detail = format!("database {db} did not exist at {}; it was created at {}", describe(point), rfc3339(since_ms));
+    not_restorable(format!(
+        "database {db} did not exist at {}; it was created at {}",
+        describe(point),
+        rfc3339(since_ms)
+    ))
+}
+
+fn not_restorable(detail: String) -> ApiError {
     ApiError::new(Code::NotFound, detail).with_hint(WINDOWS_HINT)
 }
 
 /// Refuses to replace a database with the past of a dropped one. `since_ms` is when the current `db` was created, if there is one.
 fn dropped_source(db: &DatabaseName, point: RestorePoint, since_ms: Option<u64>) -> ApiError {
-    let missing =
-        || ApiError::new(Code::DatabaseNotFound, format!("database {db} does not exist")).with_db(db.as_str());
-    since_ms.map_or_else(missing, |since_ms| created_later(db, point, since_ms)).with_hint(
+    since_ms.map_or_else(|| no_database(db), |since_ms| created_later(db, point, since_ms)).with_hint(
         "nothing was changed; to use a dropped database, branch it to a new name, check its rows, and rename that",
     )
 }

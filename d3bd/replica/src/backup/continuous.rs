@@ -201,6 +201,10 @@ impl Term {
         self.stop.asked() || status.ballot != self.ballot || status.phase != Phase::Leader
     }
 
+    fn check_current(&self) -> Result<(), ApiError> {
+        if self.has_ended() { Err(stopping()) } else { Ok(()) }
+    }
+
     /// Waits for `pause`, or until `is_due`. Returns false once the term has ended.
     fn wait(&self, pause: Duration, is_due: impl Fn() -> bool) -> bool {
         let started_at = Instant::now();
@@ -347,9 +351,7 @@ impl LogSource for Term {
     }
 
     fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
-        if self.has_ended() {
-            return Err(stopping());
-        }
+        self.check_current()?;
         let records = self.backups.log.records(Slot(first), Slot(last), SEGMENT_BYTES);
         let records =
             records.map_err(|error| ApiError::new(Code::Internal, format!("cannot read the log: {error}")))?;
@@ -357,9 +359,7 @@ impl LogSource for Term {
     }
 
     fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, ApiError> {
-        if self.has_ended() {
-            return Err(stopping());
-        }
+        self.check_current()?;
         let blobs = &self.backups.blobs;
         let _pin = blobs.pin(&blob.digest);
         // A locally corrupt file would block log shipping forever.
@@ -397,9 +397,7 @@ impl LogSource for BorrowedLog<'_> {
     }
 
     fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
-        if self.term.has_ended() {
-            return Err(stopping());
-        }
+        self.term.check_current()?;
         let wanted = self.records.iter().filter(|record| (first..=last).contains(&record.slot.0));
         wanted.map(|record| self.term.logged(record.clone())).collect()
     }

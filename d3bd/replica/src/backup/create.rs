@@ -11,7 +11,8 @@ use std::time::{Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::{ClusterInfo, CorruptDatabase};
-use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Digest, Hasher, Slot};
+use d3b::fs::hash_file;
+use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Digest, Slot};
 use d3b_backup::archive::{self, ArchiveWriter, ArchivedDatabase, ArchivedMember, Header, LogRange};
 use d3b_engine::snapshot::Listed;
 use d3b_engine::{Contents, Corruption, DatabaseError, DatabaseImage};
@@ -22,7 +23,7 @@ use super::api::Backups;
 use super::records;
 use crate::apply::ApplierRequest;
 use crate::storage::blobs::{BlobPin, ChunkHasher, FetchError};
-use crate::storage::copies::{self, CHUNK_BYTES, TempFile, copy_error};
+use crate::storage::copies::{self, TempFile, copy_error};
 use crate::storage::entry_blobs::blobs_of;
 use crate::storage::log::LogError;
 use crate::storage::snapshot::exchange::{BackupSource, CopyPurpose};
@@ -336,7 +337,8 @@ impl BackupJob {
         } else {
             let damage = source.verify(listed, &image)?;
             let mut streamed = image.into_contents()?;
-            let file = hash(&mut streamed, &mut rest).map_err(|error| listed.blame(error.into()))?;
+            let hasher = hash_file(&mut streamed, &mut |_| rest()).map_err(|error| listed.blame(error.into()))?;
+            let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
             source.check_trusted(listed)?;
             streamed.rewind();
             (damage, file, CopyContents::Streamed(Box::new(streamed)))
@@ -361,9 +363,7 @@ impl BackupJob {
                 Err(error) => return Err(internal(format!("cannot read the log: {error}"))),
             };
             for record in &records {
-                blobs_of(record, &self.backups.blobs)
-                    .into_iter()
-                    .for_each(|(_, reference)| visit(record.slot, reference));
+                blobs_of(record, &self.backups.blobs).into_iter().for_each(|(_, blob)| visit(record.slot, blob));
             }
             next = records.last().ok_or_else(|| internal(format!("slot {next} is missing from the log")))?.slot.next();
         }
@@ -374,17 +374,6 @@ impl BackupJob {
 fn omit(listed: &Listed, problem: String) -> CorruptDatabase {
     tracing::warn!(error = problem, "database omitted from the backup");
     CorruptDatabase { id: listed.id.to_string(), name: listed.name.to_string(), problem }
-}
-
-/// Reads a file to its end, and calls `rest` after each chunk.
-fn hash(from: &mut Contents, rest: &mut dyn FnMut() -> io::Result<()>) -> io::Result<archive::File> {
-    let mut hasher = Hasher::new();
-    let mut chunk = vec![0; (4 * CHUNK_BYTES).min(from.size() as usize)];
-    while let read @ 1.. = from.read(&mut chunk)? {
-        hasher.update(&chunk[..read]);
-        rest()?;
-    }
-    Ok(archive::File { size: hasher.length(), sha256: hasher.finish() })
 }
 
 fn internal(detail: String) -> ApiError {
@@ -440,9 +429,8 @@ impl BackupStream {
         for database in databases {
             let id: DatabaseId = database.id.parse().map_err(io::Error::other)?;
             if id == DatabaseId::catalogue() {
-                if writer.database(&database.id, database.file.size, &mut File::open(&self.catalogue.0)?)?
-                    != database.file
-                {
+                let file = writer.database(&database.id, database.file.size, &mut File::open(&self.catalogue.0)?)?;
+                if file != database.file {
                     return Err(io::Error::other("the local copy of the catalogue is corrupt"));
                 }
                 written.push(database);

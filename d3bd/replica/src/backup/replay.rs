@@ -343,7 +343,7 @@ fn collect(
         })?;
         if unpacked.is_staged(&reference.digest) {
             keep((*reference, store.pin(&reference.digest)));
-        } else if *reference != keep(store.import(&path, &mut |_| Ok(())).map_err(io_error)?) {
+        } else if *reference != keep(store.import(&path).map_err(io_error)?) {
             return Err(corrupt("a media file's size does not match its database record"));
         }
     }

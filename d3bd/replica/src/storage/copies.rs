@@ -20,7 +20,7 @@ use crate::tasks::blocking::{blocking, wait_for_task};
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Number of bytes that are sent to a client at a time.
-pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum number of chunks buffered for a client.
 const CHUNKS_MAX: usize = 4;
 /// How long a client may take to accept one. The listener has the same limit, but only for whole connections.

@@ -7,7 +7,7 @@ use d3b::{ApiError, Code, DatabaseName, Slot};
 use d3b_engine::reader::Demand;
 
 use super::Reads;
-use crate::services::request::errors::about;
+use crate::services::request::errors::{about, no_database};
 
 /// An `at-least` read waits for a position up to this many slots ahead. Beyond that, it asks the leader whether the
 /// position exists.
@@ -24,9 +24,8 @@ impl Reads {
             Some(known) => Some(known),
             None => {
                 let name = db.clone();
-                self.look_up(move |readers| readers.catalogue.origin(&name))
-                    .await
-                    .map_err(|rejection| about(db, rejection))?
+                let origin = self.look_up(move |readers| readers.catalogue.origin(&name)).await;
+                origin.map_err(|rejection| about(db, rejection))?
             }
         };
         let cluster = self.driver.status.borrow().cluster;
@@ -79,9 +78,7 @@ impl Reads {
     /// Returns the error for a position that is not known to be in `history`.
     #[must_use]
     pub fn foreign(&self, db: &DatabaseName, at: ClientPosition, history: History) -> ApiError {
-        let Some(id) = history.id else {
-            return ApiError::new(Code::DatabaseNotFound, format!("database {db} does not exist")).with_db(db.as_str());
-        };
+        let Some(id) = history.id else { return no_database(db) };
         let detail = format!("position {} is not in the current history of database {db}", at.position);
         let newest = history.position(self.newest_slot());
         let hint = format!(

@@ -42,6 +42,10 @@ pub(crate) fn throttled(error: ApiError, wait: Duration) -> ApiError {
     ApiError { retry_after: Some(wait.as_secs() as u32), ..error }
 }
 
+pub(crate) fn no_database(db: &DatabaseName) -> ApiError {
+    ApiError::new(Code::DatabaseNotFound, format!("database {db} does not exist")).with_db(db.as_str())
+}
+
 pub(crate) fn busy() -> ApiError {
     metrics::LOCK_TIMEOUTS.fetch_add(1, Relaxed);
     let error = ApiError::new(Code::Busy, "database is locked")

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use d3b::{BlobReference, Digest, Hasher, lock};
+use d3b_engine::Pace;
 use d3b_engine::checksum::VerifiedFile;
 use tokio::sync::OwnedMutexGuard;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -35,7 +36,7 @@ pub(crate) struct ChunkHasher {
 
 impl ChunkHasher {
     /// Hashes a whole file, calling `pace` with the byte count after each chunk.
-    pub(super) fn of(file: &File, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<ChunkHasher> {
+    pub(super) fn of(file: &File, pace: Pace<'_>) -> io::Result<ChunkHasher> {
         let mut hasher = ChunkHasher::default();
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         while file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? > 0 {
@@ -48,7 +49,7 @@ impl ChunkHasher {
 
     /// Like [`ChunkHasher::of`], for a closed database copy. Verifies each page, so that corrupt data never gets a valid
     /// digest.
-    pub(crate) fn of_database(path: &Path, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<ChunkHasher> {
+    pub(crate) fn of_database(path: &Path, pace: Pace<'_>) -> io::Result<ChunkHasher> {
         let mut hasher = ChunkHasher::default();
         VerifiedFile::open(path)?.read_all(&mut |bytes| {
             hasher.update(bytes);

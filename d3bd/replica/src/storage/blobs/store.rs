@@ -14,10 +14,10 @@ use std::time::{Duration, SystemTime};
 
 use d3b::fs::{if_exists, sync_directory};
 use d3b::{ApiError, BlobReference, Code, Digest, lock};
+use d3b_engine::Pace;
 
-use super::BlobWriter;
-use super::MediaBucket;
 use super::checksums::{ChunkCache, ChunkHasher};
+use super::{BlobWriter, MediaBucket};
 use crate::storage::disk::DiskSpace;
 
 /// The directory for files that are being written.
@@ -266,11 +266,7 @@ impl BlobStore {
     /// # Errors
     ///
     /// Returns `NotFound` if the blob is not in the store, or any error from the disk or `pace`.
-    pub(crate) fn check(
-        &self,
-        digest: &Digest,
-        pace: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<(u64, bool)> {
+    pub(crate) fn check(&self, digest: &Digest, pace: Pace<'_>) -> io::Result<(u64, bool)> {
         let hashed = ChunkHasher::of(&self.open_file(digest)?, pace)?;
         Ok((hashed.length(), self.chunks().verify(digest, &hashed).is_some()))
     }
@@ -373,23 +369,14 @@ impl BlobStore {
         sync_directory(parent)
     }
 
-    /// Moves a complete, durable file on the same file system into the store, and pins it. `pace` is called with the
-    /// byte count after each read, and can abort the import by returning an error.
-    pub(crate) fn import(
-        &self,
-        path: &Path,
-        pace: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<(BlobReference, BlobPin)> {
-        self.import_hashed(path, &ChunkHasher::of(&File::open(path)?, pace)?)
+    /// Moves a complete, durable file on the same file system into the store, and pins it.
+    pub(crate) fn import(&self, path: &Path) -> io::Result<(BlobReference, BlobPin)> {
+        self.import_hashed(path, &ChunkHasher::of(&File::open(path)?, &mut |_| Ok(()))?)
     }
 
     /// Like [`BlobStore::import`], for a database copy. Verifies its page checksums and leaves the checksum file in
-    /// place.
-    pub(crate) fn import_database(
-        &self,
-        path: &Path,
-        pace: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<(BlobReference, BlobPin)> {
+    /// place. `pace` is called with the byte count after each read, and can abort the import by returning an error.
+    pub(crate) fn import_database(&self, path: &Path, pace: Pace<'_>) -> io::Result<(BlobReference, BlobPin)> {
         self.import_hashed(path, &ChunkHasher::of_database(path, pace)?)
     }
 
