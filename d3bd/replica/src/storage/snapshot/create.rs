@@ -69,13 +69,8 @@ pub fn make_snapshot(
     for (Listed { id, name }, image) in images {
         pace(0).map_err(DatabaseError::Io)?;
         let described = image.and_then(|image| {
-            Ok(ManifestDatabase {
-                id,
-                name,
-                slot: image.slot(),
-                fingerprint: image.fingerprint().0,
-                size: image.size()?,
-            })
+            let size = image.size()?;
+            Ok(ManifestDatabase { id, name, slot: image.slot(), fingerprint: image.fingerprint().0, size })
         });
         match described {
             Err(DatabaseError::Corrupt(reason)) if source.may_omit(id) => {

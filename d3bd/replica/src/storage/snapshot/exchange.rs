@@ -260,7 +260,7 @@ impl SnapshotFetcher {
             Some((staging, _)) => staging,
             None => self.begin(from, manifest).await?,
         };
-        let slot = staging.manifest().slot;
+        let slot = staging.manifest.slot;
         let staging = Arc::new(Mutex::new(staging));
         let result = self.fetch_databases(from, &staging, progress).await;
         let staging = Arc::into_inner(staging).and_then(|staging| staging.into_inner().ok());
@@ -270,7 +270,7 @@ impl SnapshotFetcher {
 
     /// Fetches the manifest and the catalogue.
     async fn begin(&self, from: ReplicaId, manifest: BlobReference) -> Result<Staging, SnapshotProblem> {
-        Manifest::check_size(&manifest).map_err(|error| error.to_string())?;
+        Manifest::check_size(manifest.size).map_err(|error| error.to_string())?;
         let _pin = self.blobs.pin(&manifest.digest);
         self.fetch_blob(from, manifest, "manifest").await?;
         let data_dir = self.data_dir.clone();
@@ -278,7 +278,7 @@ impl SnapshotFetcher {
         // If the snapshot cannot fit, nothing may renew the offer. The peer would keep the files of dropped databases for it.
         let begin = move || Staging::begin(&data_dir, &manifest, &blobs).and_then(|it| it.check_space().map(|()| it));
         let mut staging = on_blocking_thread(begin).await?;
-        let catalogue = staging.manifest().catalogue;
+        let catalogue = staging.manifest.catalogue;
         let _pin = self.blobs.pin(&catalogue.digest);
         self.fetch_blob(from, catalogue, "catalogue").await?;
         let blobs = self.blobs.clone();
@@ -313,7 +313,7 @@ impl SnapshotFetcher {
                 staging.staged.retain(|id, staged| *staged != Staged::Reused || is_trusted(*id));
                 let missing: Vec<ManifestDatabase> = staging.missing().cloned().collect();
                 if missing.is_empty() { staging.finish() } else { staging.check_space() }?;
-                Ok((missing, staging.manifest().bytes()))
+                Ok((missing, staging.manifest.bytes()))
             })
             .await?;
             let mut here = of - missing.iter().map(|database| database.size).sum::<u64>();
@@ -340,7 +340,7 @@ impl SnapshotFetcher {
         let id = *id;
         let (wanted, file, accepts_corrupt) = {
             let staging = lock(staging);
-            (Wanted::InSnapshot(staging.digest), staging.file(id), staging.manifest().accepts_corrupt)
+            (Wanted::InSnapshot(staging.digest), staging.file(id), staging.manifest.accepts_corrupt)
         };
         match self.databases.fetch(from, id, wanted, file, progress).await {
             Ok(file) => return with_staging(staging, move |staging| staging.stage(id, &file.digest, file.slot)).await,

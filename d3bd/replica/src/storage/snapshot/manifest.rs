@@ -84,9 +84,7 @@ impl Manifest {
     ///
     /// Fails unless the bytes are a valid manifest of the supported version.
     pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
-        if bytes.len() as u64 > BYTES_MAX {
-            return Err(ManifestError::TooLarge(bytes.len() as u64));
-        }
+        Manifest::check_size(bytes.len() as u64)?;
         let manifest = match bytes.split_first() {
             Some((&VERSION, body)) => match postcard::take_from_bytes::<Manifest>(body) {
                 Ok((manifest, [])) => manifest,
@@ -104,8 +102,8 @@ impl Manifest {
     /// # Errors
     ///
     /// Fails if the blob is too large to be a manifest.
-    pub fn check_size(reference: &BlobReference) -> Result<(), ManifestError> {
-        if reference.size > BYTES_MAX { Err(ManifestError::TooLarge(reference.size)) } else { Ok(()) }
+    pub fn check_size(bytes: u64) -> Result<(), ManifestError> {
+        if bytes > BYTES_MAX { Err(ManifestError::TooLarge(bytes)) } else { Ok(()) }
     }
 
     /// Reads a manifest from the blob store.
@@ -114,7 +112,7 @@ impl Manifest {
     ///
     /// Fails if the blob is missing or is not a valid manifest.
     pub fn load(blobs: &BlobStore, reference: &BlobReference) -> Result<Manifest, ManifestError> {
-        Manifest::check_size(reference)?;
+        Manifest::check_size(reference.size)?;
         let file = blobs.open_file(&reference.digest).map_err(|error| ManifestError::Unread(error.to_string()))?;
         let mut bytes = Vec::new();
         file.take(BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| ManifestError::Unread(error.to_string()))?;

@@ -120,13 +120,12 @@ impl PublishedSnapshot {
         let path = data_directory.join(PUBLISHED);
         let current =
             if_exists(std::fs::read(&path))?.and_then(|text| load(str::from_utf8(&text).ok()?.trim(), blobs, now));
+        if current.is_none() {
+            remove_file(&path)?;
+        }
         let needed_at = current.is_some().then_some(now);
         let state = Mutex::new(PublishedState { current, needed_at, ..PublishedState::default() });
-        let published = PublishedSnapshot { path, state: Arc::new(state) };
-        if published.current().is_none() {
-            published.forget()?;
-        }
-        Ok(published)
+        Ok(PublishedSnapshot { path, state: Arc::new(state) })
     }
 
     /// Retains the log from `slot` while a snapshot or backup is in progress.
@@ -163,7 +162,7 @@ impl PublishedSnapshot {
     }
 
     /// Returns the published snapshot's manifest blob and manifest.
-    #[must_use]
+    #[cfg(test)]
     pub fn current(&self) -> Option<(BlobReference, Arc<Manifest>)> {
         let state = self.lock();
         state.current.as_ref().map(|current| (current.reference, Arc::clone(&current.manifest)))
@@ -176,11 +175,8 @@ impl PublishedSnapshot {
         let CurrentSnapshot { reference, manifest, origin, .. } = state.current.as_mut()?;
         let is_obsolete = status.voided.has_unpromised_since(&manifest.configuration.voided);
         origin.take_if(|origin| is_obsolete || !origin.holds(status, readers));
-        Some(Offer {
-            reference: *reference,
-            manifest: Arc::clone(manifest),
-            source: Arc::clone(&origin.as_ref()?.source),
-        })
+        let source = Arc::clone(&origin.as_ref()?.source);
+        Some(Offer { reference: *reference, manifest: Arc::clone(manifest), source })
     }
 
     /// Records that a peer is denied a snapshot because of a corrupt database, and stops offering the one with this manifest.
@@ -204,7 +200,7 @@ impl PublishedSnapshot {
     #[must_use]
     pub fn slot(&self) -> Option<Slot> {
         // In this order, because a snapshot is published before its reservation ends.
-        self.reserved().into_iter().chain(self.current().map(|(_, manifest)| manifest.slot)).min()
+        self.reserved().into_iter().chain(self.lock().current.as_ref().map(|it| it.manifest.slot)).min()
     }
 
     /// Records a blob fetch.
@@ -224,7 +220,7 @@ impl PublishedSnapshot {
         current.origin.take_if(|_| unused >= OFFERED_MAX);
         if unused >= UNUSED_MAX {
             // Remove the pointer first: the files must exist as long as it does.
-            self.forget()?;
+            remove_file(&self.path)?;
             state.current = None;
             state.needed_at = None;
         }
@@ -235,7 +231,7 @@ impl PublishedSnapshot {
     pub fn withdraw(&self) {
         let mut state = self.lock();
         if state.current.take().is_some()
-            && let Err(error) = self.forget()
+            && let Err(error) = remove_file(&self.path)
         {
             tracing::error!(%error, "cannot delete the published snapshot");
         }
@@ -264,7 +260,7 @@ impl PublishedSnapshot {
         let Some(CurrentSnapshot { manifest, .. }) = &state.current else { return Ok(()) };
         let is_costly = |base| manifest.slot < base && (!is_needed || base <= applied);
         if cut_due(manifest.bytes()).is_some_and(is_costly) {
-            self.forget()?;
+            remove_file(&self.path)?;
             state.current = None;
         }
         Ok(())
@@ -272,10 +268,6 @@ impl PublishedSnapshot {
 
     fn lock(&self) -> MutexGuard<'_, PublishedState> {
         self.state.lock().expect("mutex poisoned")
-    }
-
-    fn forget(&self) -> io::Result<()> {
-        remove_file(&self.path)
     }
 }
 

@@ -61,7 +61,7 @@ pub struct Staging {
     path: PathBuf,
     /// The digest of the manifest.
     pub(super) digest: Digest,
-    manifest: Manifest,
+    pub(super) manifest: Manifest,
     pub(super) staged: BTreeMap<DatabaseId, Staged>,
 }
 
@@ -108,11 +108,6 @@ impl Staging {
     /// Returns where a database is fetched to.
     pub(super) fn file(&self, id: DatabaseId) -> PathBuf {
         database_file(&self.path, id)
-    }
-
-    #[must_use]
-    pub fn manifest(&self) -> &Manifest {
-        &self.manifest
     }
 
     /// Returns the databases that still have to be fetched, except for the catalogue.
