@@ -21,6 +21,7 @@ use d3b_backup::repository::Repository;
 use d3b_backup::restore::{Inventory, RestorePlan};
 use d3b_engine::reader::{DatabasePage, Demand};
 use futures_util::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use itertools::Itertools as _;
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -313,16 +314,12 @@ impl Restores {
 fn list_credentials(backup: &Accounts, current: &Accounts, slot: Slot) -> (CredentialList, CredentialList) {
     let mut revived = CredentialList::default();
     let mut skipped = CredentialList::default();
-    let mut accounts: Vec<_> = backup.by_name.iter().collect();
-    accounts.sort_by_key(|(name, _)| *name);
-    for (name, account) in accounts {
+    for (name, account) in backup.by_name.iter().sorted_by_key(|(name, _)| *name) {
         let is_revived = current.by_name.get(name).is_some_and(|account| account.slot == slot);
         let list = if is_revived { &mut revived } else { &mut skipped };
         list.accounts.push(AccountInfo::new(name, account));
     }
-    let mut tokens: Vec<_> = backup.tokens.values().collect();
-    tokens.sort_by_key(|token| (&token.new.account, &token.new.id));
-    for token in tokens {
+    for token in backup.tokens.values().sorted_by_key(|token| (&token.new.account, &token.new.id)) {
         if current.tokens.get(&token.new.secret).is_some_and(|token| token.slot == slot) {
             revived.tokens.push(token.into());
         } else if !token.new.is_session && !token.new.proof().has_expired(now_ms()) {

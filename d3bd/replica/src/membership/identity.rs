@@ -5,6 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use d3b::ReplicaId;
 use d3b::client::Endpoint;
 use d3b_paxos::types::Configuration;
+use itertools::Itertools as _;
 
 use super::rejoin::stored_seeds;
 use crate::fatal::ReplicaError;
@@ -107,7 +108,7 @@ pub(crate) fn check_cluster(formed: &Configuration, settings: &ReplicaSettings) 
     };
     let non_members = settings.given_addresses.iter().filter(|(id, address)| !is_member(id, address));
     let non_members: Vec<_> = non_members.map(|(id, _)| id).collect();
-    let listed = non_members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let listed = non_members.iter().join(", ");
     // The last remaining replica of a larger cluster may keep its old settings. A replica with peers may have been down
     // while they added members.
     if formed.members.len() == 1 {

@@ -1,10 +1,11 @@
 //! Limits the number of unauthenticated connections.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, VecDeque};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::VecDeque;
+use std::net::SocketAddr;
 
 use d3b::fair_share::network;
+use itertools::Itertools as _;
 use tokio::task::AbortHandle;
 
 /// The tasks of connections with a pending handshake, oldest first.
@@ -27,11 +28,10 @@ impl Handshakes {
         if self.unfinished.len() < self.max {
             return None;
         }
-        let mut counts: HashMap<IpAddr, usize> = HashMap::new();
-        self.unfinished.iter().for_each(|(address, _)| *counts.entry(network(address.ip())).or_default() += 1);
-        let addresses = self.unfinished.iter().map(|(address, _)| network(address.ip())).enumerate();
+        let networks = self.unfinished.iter().map(|(address, _)| network(address.ip()));
+        let counts = networks.clone().counts();
         // Ties resolve to the first element, which is the oldest.
-        let (crowded, _) = addresses.min_by_key(|(_, network)| Reverse(counts[network]))?;
+        let crowded = networks.position_min_by_key(|network| Reverse(counts[network]))?;
         let (address, handshake) = self.unfinished.remove(crowded)?;
         handshake.abort();
         Some(address)

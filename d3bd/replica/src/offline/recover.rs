@@ -9,6 +9,7 @@ use d3b::time::rfc3339;
 use d3b::{Batch, ClusterId, Digest, DiskId, IdempotencyKey, KeyedOperation, MediaChange, ReplicaId, Slot, Ticket};
 use d3b_engine::Engine;
 use d3b_paxos::types::{Change, Configuration, Payload};
+use itertools::Itertools as _;
 
 use super::losses::{Losses, LostMedia};
 use crate::apply::crash_marker;
@@ -116,12 +117,8 @@ pub fn recover(settings: &ReplicaSettings, mut prompt: Confirmation<'_>) -> Resu
     if newest > survivor.last && survivor.meta.base <= Slot(1) {
         return Err(RecoverError::Ahead { newest, last: survivor.last });
     }
-    let losses = Losses::find(
-        &survivor,
-        &mut engine,
-        &open_blobs(settings, &survivor)?,
-        markers::BUCKET.read(data_dir)?.is_some(),
-    )?;
+    let blobs = open_blobs(settings, &survivor)?;
+    let losses = Losses::find(&survivor, &mut engine, &blobs, markers::BUCKET.read(data_dir)?.is_some())?;
     let quarantined = markers::QUARANTINED.read(data_dir)?;
     let reached = crash_marker::reached(data_dir)?.max(newest);
     print_summary(&survivor, applied, reached, quarantined.as_deref(), prompt.out)?;
@@ -240,8 +237,7 @@ fn print_summary(
     out: &mut dyn Write,
 ) -> Result<(), RecoverError> {
     let Survivor { meta: LogMeta { replica, base, .. }, configuration, last, .. } = survivor;
-    let others: Vec<ReplicaId> = configuration.members.keys().copied().filter(|id| id != replica).collect();
-    let others = others.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let others = configuration.members.keys().filter(|id| *id != replica).join(", ");
     let others = if others.is_empty() { "none".to_owned() } else { others };
     let time =
         survivor.last_time_ms()?.map_or_else(String::new, |time_ms| format!(", last written at {}", rfc3339(time_ms)));

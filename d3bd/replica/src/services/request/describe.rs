@@ -16,6 +16,7 @@ use d3b::{
     Operation, Statement, Value,
 };
 use d3b_paxos::types::{Configuration, Payload, Record};
+use itertools::Itertools as _;
 
 /// Maximum number of arguments per statement in an abbreviated entry.
 const SHORT_ARGUMENTS_MAX: usize = 32;
@@ -136,10 +137,8 @@ impl EntryForm {
             Arguments::Positional(values) => (values.len(), values.iter().take(count_max).map(value).collect()),
             Arguments::Named(values) => {
                 let named = values.iter().take(count_max);
-                (
-                    values.len(),
-                    named.map(|(name, named)| (d3b::truncate_bytes(name, bytes_max), value(named))).collect(),
-                )
+                let named = named.map(|(name, named)| (d3b::truncate_bytes(name, bytes_max), value(named)));
+                (values.len(), named.collect())
             }
         };
         entry.args.push(args);
@@ -213,14 +212,13 @@ fn split_record(record: &Record) -> (LogEntryInfo, Option<Operation>) {
 fn describe_configuration(configuration: &Configuration) -> String {
     let join = |votes: bool, reads: bool| {
         let members = configuration.members.iter().filter(|(_, it)| (it.votes, it.is_reader()) == (votes, reads));
-        members.map(|(id, _)| id.to_string()).collect::<Vec<_>>().join(", ")
+        members.map(|(id, _)| id).join(", ")
     };
     let section = |name: &str, list: String| if list.is_empty() { list } else { format!("; {name} {list}") };
     let members = join(true, false) + &section("learning", join(false, false)) + &section("readers", join(false, true));
     let Configuration { epoch, execution, sqlite, voided, slot, .. } = configuration;
-    let list = |slots: Vec<d3b::Slot>| slots.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let added = voided.added_in(*slot).collect();
-    let voided = section("voided slots", list(added)) + &section("held slots", list(voided.held.clone()));
+    let added = voided.added_in(*slot).join(", ");
+    let voided = section("voided slots", added) + &section("held slots", voided.held.iter().join(", "));
     format!("epoch {}: replicas {members}; SQLite {}; execution version {execution}{voided}", epoch.0, sqlite.release)
 }
 
@@ -279,8 +277,7 @@ fn describe_database_operation(operation: &DatabaseOperation) -> (&'static str, 
             let mode = begin_concurrent.map(|concurrent| if concurrent { "concurrent" } else { "deferred" });
             let zone = time_zone.as_ref().map(|zone| zone.as_ref().map_or("none", |zone| &zone.name));
             let changes = [("default transaction mode", mode), ("time zone", zone)].into_iter();
-            let changes: Vec<_> =
-                changes.filter_map(|(name, value)| Some(format!("set the {name} to {}", value?))).collect();
+            let mut changes = changes.filter_map(|(name, value)| Some(format!("set the {name} to {}", value?)));
             ("settings", Some(changes.join(", and ")))
         }
         D::Compare => ("compare", Some("compare contents across replicas".to_owned())),
@@ -353,8 +350,7 @@ fn describe_access_change(change: &AccessChange) -> String {
         AccessChange::ChangeAccount { name, password, rights, .. } => {
             let password = password.as_ref().map(|_| "new password".to_owned());
             let rights = (!rights.is_empty()).then(|| rights.to_string());
-            let changed: Vec<String> = password.into_iter().chain(rights).collect();
-            format!("change account {name}: {}", changed.join(", "))
+            format!("change account {name}: {}", password.into_iter().chain(rights).join(", "))
         }
         AccessChange::DeleteAccount { name } => format!("delete account {name}"),
         AccessChange::CreateToken(NewToken { id, account, is_session: true, .. }) => {
