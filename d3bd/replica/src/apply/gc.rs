@@ -123,11 +123,8 @@ impl ApplierParts {
             Ok(is_complete) => is_complete == Some(true),
             // Nothing may be deleted unless every database's references are known.
             Err(error) => {
-                tracing::warn!(
-                    error = with_causes(&error),
-                    recurring = true,
-                    "garbage collection of media files postponed"
-                );
+                let error = with_causes(&error);
+                tracing::warn!(error, recurring = true, "garbage collection of media files postponed");
                 sweeps.pause_after(sweep.took + started_at.elapsed());
                 return Ok(());
             }

@@ -128,10 +128,9 @@ impl ApplyPool {
                 NextStep::Run(mut job) => {
                     self.wake_helpers(if seat == 0 { ready / JOBS_PER_SEAT } else { 0 });
                     if !self.run_watched(&mut job, seat, priority) {
-                        let _ = self
-                            .applier
-                            .lock()
-                            .map(|mut applier| self.heartbeats.applier_step(|| applier.end_job(job)));
+                        if let Ok(mut applier) = self.applier.lock() {
+                            self.heartbeats.applier_step(|| applier.end_job(job));
+                        }
                         return self.waker.wake();
                     }
                     done = Some(job);

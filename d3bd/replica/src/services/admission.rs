@@ -74,11 +74,8 @@ impl Admission {
 
     /// Charges the current request for a large response. The client's next request waits instead.
     pub fn charge_response(&self, bytes: u64) {
-        self.readers.activity.throttle.note(
-            &client::current_client(),
-            Cost { bytes, ..Cost::default() },
-            Work::Interactive,
-        );
+        let cost = Cost { bytes, ..Cost::default() };
+        self.readers.activity.throttle.note(&client::current_client(), cost, Work::Interactive);
     }
 
     async fn delay(&self, client: &Client, cost: Cost, work: Work) {

@@ -87,10 +87,8 @@ impl Limiter {
         }
         let detail = format!("too many recent requests have uploaded, replaced, dropped or not found database {db}");
         let hint = format!("retry in {} seconds, or ask an admin of all databases", CATALOGUE_KEY_INTERVAL.as_secs());
-        Err(throttled(
-            ApiError::new(Code::Overloaded, detail).with_hint(hint).with_db(db.as_str()),
-            CATALOGUE_KEY_INTERVAL,
-        ))
+        let error = ApiError::new(Code::Overloaded, detail).with_hint(hint).with_db(db.as_str());
+        Err(throttled(error, CATALOGUE_KEY_INTERVAL))
     }
 
     /// Waits until a write of `bytes` fits into its database's [window](WINDOW_BYTES), or for a larger one, until that is empty.

@@ -188,10 +188,8 @@ impl Writes {
             }
             // Loading the schema may outlast the deadline. If it finishes, a retry finds the key in time.
             let token = CancelToken::detached().charged_to(token.account.clone());
-            Ok(readers
-                .metadata
-                .scoped_request(db, &scope, account.as_ref(), &key, &token)?
-                .filter(|stored| !stored.has_expired(time_ms)))
+            let stored = readers.metadata.scoped_request(db, &scope, account.as_ref(), &key, &token)?;
+            Ok(stored.filter(|stored| !stored.has_expired(time_ms)))
         });
         Ok(stored.await?.filter(|stored| stored.request == options.request).map(|stored| match stored.outcome {
             Ok(result) => Ok(WriteResponse { result, slot: stored.slot, key: options.key.clone() }),
@@ -228,14 +226,14 @@ impl Writes {
         client::check(request.as_deref())?;
         let throttle = &self.reads.readers.activity.throttle;
         let is_latency_bound = request.is_some_and(|request| throttle.is_latency_bound(request.cpu.client()));
-        let author = Some(Author { is_latency_bound, ..options.author.map_err(|error| *error)? });
+        let author = Author { is_latency_bound, ..options.author.map_err(|error| *error)? };
         let db = operation.subject();
         let executor = operation.database();
         self.reads.check_served(&executor, options.deadline).await?;
-        if let Some(author) = author.as_ref().filter(|_| operation.is_erasure()) {
-            Box::pin(self.reads.check_may_erase(&db, author, options.deadline)).await?;
+        if operation.is_erasure() {
+            Box::pin(self.reads.check_may_erase(&db, &author, options.deadline)).await?;
         }
-        let is_exempt = author.as_ref().is_some_and(|it| it.is_exempt);
+        let is_exempt = author.is_exempt;
         let stores_key = options.key.is_some() || !operation.may_have_serial();
         if stores_key && !is_exempt && self.may_lack_key_space(&executor) {
             Box::pin(self.check_key_space(&operation)).await?;
@@ -244,10 +242,8 @@ impl Writes {
         check_catalogue_size(&operation, size)?;
         let is_large = size.max(operation.statement_bytes()) > Operation::INLINE_BYTES_MAX;
         if is_large && operation.batch().is_some_and(|batch| batch.media.is_some()) {
-            let detail = format!(
-                "a write with a media file may have {} MiB of SQL and arguments",
-                Operation::INLINE_BYTES_MAX >> 20
-            );
+            let mib = Operation::INLINE_BYTES_MAX >> 20;
+            let detail = format!("a write with a media file may have {mib} MiB of SQL and arguments");
             return Err(ApiError::new(Code::TooLarge, detail).with_hint("send the other rows in a write of their own"));
         }
         if is_large && operation.has_only_statements() {
@@ -293,6 +289,7 @@ impl Writes {
         let keyed = KeyedOperation { key, request: options.request, operation };
         let limits = self.limits.stamp();
         let counters = options.counters;
+        let author = Some(author);
         let command = Bytes::from(d3b::command::encode(&Command { origin, author, serial, counters, limits, keyed }));
         assert!(!command.is_empty(), "the driver acknowledges an empty command without proposing it");
         let running = self.reads.statements.begin(&db, StatementKind::Write(ticket), text);
@@ -512,21 +509,16 @@ fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&Idempote
         WriteFailure::Busy => busy(),
         WriteFailure::BlobNotHeld => ApiError::new(Code::NoQuorum, detail),
         WriteFailure::OutcomeUnknown => {
-            let hint = match key {
+            let key = key.map(|key| key.as_str().to_owned());
+            let hint = match &key {
                 Some(key) => {
-                    format!(
-                        "check whether the write took effect with GET /v1/db/{}/requests/{}",
-                        db.in_path(),
-                        key.as_str()
-                    )
+                    format!("check whether the write took effect with GET /v1/db/{}/requests/{key}", db.in_path())
                 }
                 None => "read the data to check whether the write took effect; a write with an Idempotency-Key is \
                      safe to retry"
                     .to_owned(),
             };
-            let mut error = ApiError::new(Code::OutcomeUnknown, detail).with_hint(hint);
-            error.idempotency_key = key.map(|key| key.as_str().to_owned());
-            error
+            ApiError { idempotency_key: key, ..ApiError::new(Code::OutcomeUnknown, detail).with_hint(hint) }
         }
     }
 }

@@ -71,14 +71,12 @@ impl Databases {
     }
 
     async fn read_list(&self, page: DatabasePage, deadline: Instant) -> Result<DatabaseList, ApiError> {
-        self.reads
-            .on_readers(deadline, move |readers, token| {
-                let mut list = readers.metadata.databases(&page, token)?;
-                readers.metadata.complete(&mut list.databases)?;
-                Ok(list)
-            })
-            .await
-            .map_err(ApiError::from)
+        let list = self.reads.on_readers(deadline, move |readers, token| {
+            let mut list = readers.metadata.databases(&page, token)?;
+            readers.metadata.complete(&mut list.databases)?;
+            Ok(list)
+        });
+        Ok(list.await?)
     }
 
     /// Like [`Reads::info`], but includes the quota and activity, and computes [`DatabaseInfo::missing`], at a cost that

@@ -38,10 +38,8 @@ impl Members {
         let disk: DiskId =
             disk.parse().map_err(|_| ApiError::new(Code::BadRequest, format!("invalid disk ID {disk:?}")))?;
         if id == 0 || !crate::settings::is_address(&peer) {
-            let hint = "GET /v1/cluster on the new replica returns its ID, disk ID and peer address";
-            return Err(
-                ApiError::new(Code::BadRequest, "id must be greater than 0 and peer must be host:port").with_hint(hint)
-            );
+            return Err(ApiError::new(Code::BadRequest, "id must be greater than 0 and peer must be host:port")
+                .with_hint("GET /v1/cluster on the new replica returns its ID, disk ID and peer address"));
         }
         let id = ReplicaId(id);
         let change = Change::Add { id, disk, peer: peer.clone(), replaces: replaces.map(ReplicaId) };
@@ -153,11 +151,9 @@ impl Members {
                         status.configured_at >= slot || matches!(status.phase, Phase::Evicted { .. })
                     };
                     if !self.driver.wait_for(deadline, adopted).await? {
-                        return Err(ApiError::new(
-                            Code::OutcomeUnknown,
-                            "the change was proposed but has not been chosen yet",
-                        )
-                        .with_hint("check the membership with GET /v1/cluster; the request is safe to retry"));
+                        let detail = "the change was proposed but has not been chosen yet";
+                        return Err(ApiError::new(Code::OutcomeUnknown, detail)
+                            .with_hint("check the membership with GET /v1/cluster; the request is safe to retry"));
                     }
                     if matches!(self.driver.status().phase, Phase::Evicted { .. }) {
                         return Ok(self.changed(slot));

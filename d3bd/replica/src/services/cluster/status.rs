@@ -129,7 +129,16 @@ impl ClusterView {
                 relays: member.sqlite.is_some_and(|standing| !standing.is_authoritative),
             }
         });
-        let corrupt = self.reads.readers.pool.corrupt();
+        let pool = &self.reads.readers.pool;
+        let corrupt = pool.corrupt().into_iter().map(|(id, problem)| OutOfServiceDatabase {
+            id: id.to_string(),
+            name: None,
+            needs_copy: pool.needs_copy(id),
+            local_fault: pool.has_local_fault(id),
+            lacks_space: status.repairs_lacking_space.contains(&id),
+            problem,
+        });
+        let in_other_cluster = occupants.iter().filter(|(_, it)| it.occupant.serves_other_cluster);
         ClusterInfo {
             cluster: status.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
             replica: self.driver.replica.0,
@@ -143,11 +152,7 @@ impl ClusterView {
             replaced_by: self.replaced_by(),
             data_dir: None,
             claimed_by: self.invited_by(),
-            other_cluster_at: occupants
-                .iter()
-                .filter(|(_, it)| it.occupant.serves_other_cluster)
-                .map(|(peer, _)| peer.clone())
-                .collect(),
+            other_cluster_at: in_other_cluster.map(|(peer, _)| peer.clone()).collect(),
             lacks_seeds: !self.has_seeds && status.members.len() > 1,
             leader: status.leader.map(|leader| leader.0),
             ballot: status.ballot.to_string(),
@@ -161,17 +166,7 @@ impl ClusterView {
             applied: status.applied.0,
             state: if self.is_evicted() { "evicted" } else { status.phase.name() }.to_owned(),
             replicas: replicas.collect(),
-            corrupt: corrupt
-                .into_iter()
-                .map(|(id, problem)| OutOfServiceDatabase {
-                    id: id.to_string(),
-                    name: None,
-                    needs_copy: self.reads.readers.pool.needs_copy(id),
-                    local_fault: self.reads.readers.pool.has_local_fault(id),
-                    lacks_space: status.repairs_lacking_space.contains(&id),
-                    problem,
-                })
-                .collect(),
+            corrupt: corrupt.collect(),
             backup: self.backup.status(),
             sinks: None,
             has_media_bucket: self.blobs.bucket().is_some(),

@@ -15,8 +15,7 @@ use d3b_engine::reader::{CancelToken, Demand, Inspection, Readers, timed_out};
 use tokio::sync::watch;
 
 use super::driver::DriverClient;
-use super::request::client;
-use super::request::client::acquire_permit;
+use super::request::client::{self, acquire_permit};
 use super::request::errors::{about, unavailable};
 use super::request::options::{Level, ReadOptions};
 use super::request::statements::{Listed, RunningStatement, StatementKind, StatementList, listed_text};

@@ -106,13 +106,8 @@ impl ClientRequest {
     /// Returns the context for work that may outlive this request and its connection, such as a transaction.
     pub(crate) fn fork(&self) -> ClientRequest {
         let link = ClientLink::new(NO_SOCKET);
-        let fork = ClientRequest::new(
-            self.id.clone(),
-            self.author.clone(),
-            self.cpu.client().clone(),
-            self.rights.clone(),
-            link,
-        );
+        let client = self.cpu.client().clone();
+        let fork = ClientRequest::new(self.id.clone(), self.author.clone(), client, self.rights.clone(), link);
         ClientRequest { database_permit: self.database_permit.clone(), ..fork }
     }
 

@@ -26,8 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::driver::DriverClient;
 use super::reads::Reads;
-use super::request::client;
-use super::request::client::acquire_permit;
+use super::request::client::{self, acquire_permit};
 use super::request::errors::about;
 use super::request::options::{ReadOptions, WriteOptions};
 use super::request::statements::{StatementKind, listed_text};
