@@ -348,7 +348,6 @@ impl OpenReplica {
         let (applier, applier_thread) = apply::spawn(applier).map_err(ReplicaError::Thread)?;
         let applier_requests = ApplierRequests { requests: ask_applier, waker: ApplierWaker(Arc::downgrade(&applier)) };
         let repairer = Repairer {
-            readers: readers.clone(),
             fetcher: databases.clone(),
             data_dir: settings.data_dir.clone(),
             applier_requests: applier_requests.clone(),
@@ -402,6 +401,7 @@ impl OpenReplica {
             data_dir: settings.data_dir.clone(),
             log,
             reader: reader.clone(),
+            readers: readers.clone(),
             steps: Arc::default(),
             peers: Arc::clone(&peers),
             given_addresses: settings.given_addresses.clone(),
@@ -416,7 +416,7 @@ impl OpenReplica {
                 databases,
                 events: events.clone(),
                 local: Some(LocalDatabases {
-                    readers: repairer.readers.clone(),
+                    readers: readers.clone(),
                     status: status_watch.clone(),
                     stop: Arc::clone(&stop),
                 }),

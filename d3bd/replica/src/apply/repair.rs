@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_driver::{Event, RepairFailure};
-use d3b_engine::{Fingerprint, Readers, checksum, release};
+use d3b_engine::{Fingerprint, checksum, release};
 
 use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::storage::events::Events;
@@ -26,7 +26,6 @@ fn keep_for_next_attempt(copy: &Path, partial: &Path) {
 /// Replaces corrupt databases with copies from peers.
 #[derive(Clone)]
 pub(crate) struct Repairer {
-    pub readers: Readers,
     pub fetcher: DatabaseFetcher,
     pub data_dir: PathBuf,
     pub applier_requests: ApplierRequests,

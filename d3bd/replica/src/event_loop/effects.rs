@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use d3b::{BlobReference, ClusterId, ReplicaId};
 use d3b_driver::{Effect, Event};
+use d3b_engine::Readers;
 use tokio::sync::watch;
 
 use crate::apply::repair::Repairer;
@@ -31,6 +32,7 @@ pub(crate) struct EffectRunner {
     pub(crate) data_dir: PathBuf,
     pub(crate) log: Log,
     pub(crate) reader: LogReader,
+    pub(crate) readers: Readers,
     /// When recent slots were written, chosen and applied.
     pub(crate) steps: Arc<Mutex<Timeline>>,
     pub(crate) peers: Arc<PeerNetwork>,
@@ -91,7 +93,7 @@ impl EffectRunner {
                 }
             }
             Effect::ReadChains { asker, databases } => {
-                let readers = self.repairer.readers.clone();
+                let readers = self.readers.clone();
                 let events = self.events.clone();
                 self.runtime.spawn_blocking(move || {
                     events.send(Event::ChainsRead { asker, found: readers.scrubber.chains(databases) })
@@ -103,8 +105,8 @@ impl EffectRunner {
             Effect::RepairDatabase { database, from } => {
                 self.runtime.spawn(self.repairer.clone().run(database, from));
             }
-            Effect::CheckDatabase { database } => self.repairer.readers.pool.suspect(database),
-            Effect::ServeRemains { database } => self.repairer.readers.pool.allow_degraded_reads(database),
+            Effect::CheckDatabase { database } => self.readers.pool.suspect(database),
+            Effect::ServeRemains { database } => self.readers.pool.allow_degraded_reads(database),
             Effect::Connect(configuration) => {
                 self.peers.connect_with(&addresses(&configuration, &self.given_addresses, self.peers.replica()));
                 self.peers.set_configuration(configuration);
