@@ -200,10 +200,7 @@ impl Caller {
     pub(crate) fn grant(&self, db: &DatabaseName, table: &str) -> Result<Option<ShapeGrant>> {
         let Some(ShapeAccess { grants, .. }) = &self.grants else { return Ok(None) };
         let found = grants.iter().find(|grant| grant.db == *db && grant.table.eq_ignore_ascii_case(table));
-        let forbidden = || {
-            ApiError::new(Code::Forbidden, format!("the token does not grant access to table {table} in database {db}"))
-        };
-        found.cloned().map(Some).ok_or_else(|| forbidden().with_hint("create one with `d3bctl token create --shape`"))
+        found.cloned().map(Some).ok_or_else(|| not_granted(&format!("table {table} in database {db}")))
     }
 
     /// Returns the author to record for a write to `db`, or an error if the caller has no write access.
@@ -261,17 +258,15 @@ impl Caller {
     }
 
     fn missing_role(&self, role: &str) -> ApiError {
-        if self.tenant().is_some() {
-            let detail = format!("permission denied: this request requires {role}, but the token is {}", self.rights);
-            return ApiError::new(Code::Forbidden, detail)
-                .with_hint("a tenant token grants only its \"role\" claim, on the database in its \"db\" claim");
-        }
-        let who = self.account().map_or_else(|| "this caller".to_owned(), ToString::to_string);
-        ApiError::new(
-            Code::Forbidden,
-            format!("permission denied: this request requires {role}, but {who} is {}", self.rights),
-        )
-        .with_hint("an admin can grant access with `d3bctl account rights`")
+        let who = self.account().map_or("this caller", AccountName::as_str);
+        let (who, hint) = match self.tenant() {
+            Some(_) => {
+                ("the token", "a tenant token grants only its \"role\" claim, on the database in its \"db\" claim")
+            }
+            None => (who, "an admin can grant access with `d3bctl account rights`"),
+        };
+        let detail = format!("permission denied: this request requires {role}, but {who} is {}", self.rights);
+        ApiError::new(Code::Forbidden, detail).with_hint(hint)
     }
 }
 
@@ -407,8 +402,7 @@ impl Authenticator {
         // These come first, because the error for a revoked token reveals the database's token generation.
         caller.check(Role::Reader, db)?;
         if !shapes.grants.iter().any(|grant| grant.db == *db) {
-            return Err(ApiError::new(Code::Forbidden, format!("the token does not grant access to database {db}"))
-                .with_hint("create one with `d3bctl token create --shape`"));
+            return Err(not_granted(&format!("database {db}")));
         }
         Box::pin(self.check_token(db, shapes.origin)).await.map(drop)
     }
@@ -434,15 +428,8 @@ impl Authenticator {
     ) -> Result<Caller> {
         let caller = |identity, proof, rights: Rights, grants| {
             let is_exempt = identity != Identity::Anyone && rights.include_everywhere(Role::Admin);
-            let author = Author {
-                identity,
-                address: sender.address,
-                proof,
-                checked_at: accounts.changed,
-                is_exempt,
-                may_overdraw: false,
-                is_latency_bound: false,
-            };
+            let author =
+                Author { identity, proof, checked_at: accounts.changed, is_exempt, ..Author::anyone(sender.address) };
             Caller { author, rights, sender, grants, limits: None, generation: 0 }
         };
         if accounts.by_name.is_empty() {
@@ -501,6 +488,11 @@ pub(crate) fn check_signer(account: &AccountName, rights: &Rights, role: Role, d
     Err(ApiError::new(Code::Forbidden, detail).with_hint(
         "a token cannot exceed the rights of its account; an admin can raise them with `d3bctl account rights`",
     ))
+}
+
+fn not_granted(what: &str) -> ApiError {
+    ApiError::new(Code::Forbidden, format!("the token does not grant access to {what}"))
+        .with_hint("create one with `d3bctl token create --shape`")
 }
 
 fn not_a_shape_token() -> ApiError {

@@ -109,15 +109,12 @@ impl Connections {
         if self.open.len() == self.open.capacity() {
             self.open.retain(|connection| connection.strong_count() > 0);
         }
-        let opened = Instant::now();
-        let last_sent = AtomicU64::new(0);
-        let evicted = CancellationToken::new();
         let connection = Arc::new(Connection {
             client,
             user: OnceLock::new(),
-            opened,
-            last_sent,
-            evicted,
+            opened: Instant::now(),
+            last_sent: AtomicU64::new(0),
+            evicted: CancellationToken::new(),
             is_closed: AtomicBool::new(false),
         });
         self.open.push(Arc::downgrade(&connection));

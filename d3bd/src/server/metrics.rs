@@ -59,12 +59,8 @@ impl RequestCounters {
             }
             if counts != [0; 5] {
                 let help = "Time from request headers to response headers, by route.";
-                scrape.histogram(
-                    "d3b_http_request_duration_seconds",
-                    help,
-                    &[("method", method), ("path", path)],
-                    duration,
-                );
+                let labels = [("method", &**method), ("path", path)];
+                scrape.histogram("d3b_http_request_duration_seconds", help, &labels, duration);
             }
         }
     }

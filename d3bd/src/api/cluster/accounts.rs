@@ -256,16 +256,7 @@ async fn revoke(ctx: &RequestContext, id: String, author: Author) -> Result<Resp
 /// Builds the author for a login or logout, where the handler itself has verified the credentials.
 fn author(ctx: &RequestContext, known: &Accounts, account: &AccountName, proof: Proof) -> Author {
     let identity = Identity::Account(account.clone());
-    let address = ctx.caller.author().address;
-    Author {
-        identity,
-        address,
-        proof,
-        checked_at: known.changed,
-        is_exempt: false,
-        may_overdraw: false,
-        is_latency_bound: false,
-    }
+    Author { identity, proof, checked_at: known.changed, ..Author::anyone(ctx.caller.author().address) }
 }
 
 async fn session(ctx: &mut RequestContext) -> Result<Response> {

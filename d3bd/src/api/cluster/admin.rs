@@ -2,7 +2,7 @@
 
 use d3b::api::{ClusterInfo, Compacted, DebugInfo, Rebuild, Snapshotted, Verified};
 use d3b::{DatabaseName, Slot};
-use d3b_replica::{Level, ReadOptions};
+use d3b_replica::ReadOptions;
 use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -69,7 +69,7 @@ async fn compact(query: CompactQuery, ctx: &mut RequestContext) -> Result<Respon
 async fn check_in_log(slot: Slot, ctx: &RequestContext) -> Result<Slot> {
     if slot > ctx.newest_slot().next() {
         // This replica may be lagging.
-        let options = ReadOptions { level: Level::Linearizable, deadline: ctx.deadline(), result_bytes_max: None };
+        let options = ReadOptions::linearizable(ctx.deadline());
         ctx.services().reads.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
     }
     let newest = ctx.newest_slot();

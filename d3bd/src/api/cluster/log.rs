@@ -57,10 +57,6 @@ impl Filter {
         let form = EntryForm { is_full: self.full.0, with_arguments: self.args.0, text };
         LogQuery { range, limit: limit as usize, since_ms: 0, form, groups: false }
     }
-
-    fn selection(self, caller: Caller) -> Selection {
-        Selection { filter: self, caller }
-    }
 }
 
 struct Selection {
@@ -116,7 +112,7 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
         return Err(bad_request("group cannot be combined with full or text"));
     }
     let query = LogQuery { since_ms, groups, ..filter.query(range, limit) };
-    Ok(large_json(ctx.services().log.page(query, filter.selection(ctx.caller.clone())).await?).await)
+    Ok(large_json(ctx.services().log.page(query, Selection { filter, caller: ctx.caller.clone() }).await?).await)
 }
 
 async fn entry(slot: String, ctx: &mut RequestContext) -> Result<Response> {
@@ -138,7 +134,7 @@ async fn follow(FollowQuery { from, filter }: FollowQuery, ctx: &mut RequestCont
     let next = from.unwrap_or_else(|| ctx.newest_slot().0 + 1);
     // Read once before streaming starts, so that a compacted first slot results in an error status.
     let first = LogQuery { form: EntryForm::default(), ..filter.query(PageAnchor::From(Slot(next)), 1) };
-    ctx.services().log.page(first, Filter::default().selection(ctx.caller.clone())).await?;
+    ctx.services().log.page(first, Selection { filter: Filter::default(), caller: ctx.caller.clone() }).await?;
     let shared = Arc::clone(&ctx.shared);
     let mut response = follow::response(ctx, Account, LogSubscription { shared, filter, next })?;
     set_header(&mut response, "content-type", NDJSON);
@@ -160,7 +156,8 @@ impl Lines for LogSubscription {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied.0 {
             let query = self.filter.query(PageAnchor::AppliedFrom(Slot(self.next)), LIMIT_DEFAULT);
-            let page = self.shared.services.log.page(query, self.filter.clone().selection(caller.clone())).await?;
+            let selection = Selection { filter: self.filter.clone(), caller: caller.clone() };
+            let page = self.shared.services.log.page(query, selection).await?;
             let entries = page.entries;
             lines = d3b_replica::blocking_if(!entries.is_empty(), move || entries.iter().flat_map(json_line).collect())
                 .await?;

@@ -10,7 +10,7 @@ use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::position::{History, Position};
 use d3b::sink::SinkSource;
 use d3b::{ApiError, Code, DatabaseName, DatabaseOperation, Slot, Value, ValueRef};
-use d3b_replica::{ChangedEntry, ChangesPage, Level, PermitPool, ReadOptions, Services, WriteOptions, blocking_if};
+use d3b_replica::{ChangedEntry, ChangesPage, PermitPool, ReadOptions, Services, WriteOptions, blocking_if};
 use hyper::Method;
 use hyper::header::HeaderName;
 use schemars::JsonSchema;
@@ -104,8 +104,7 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
         Some(from) => services.reads.locate(&db, from, 1, deadline).await?,
         None => {
             let next = services.reads.newest_slot().next();
-            let recent = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
-            services.reads.wait_until_fresh(recent, Some(&db)).await?;
+            services.reads.wait_until_fresh(ReadOptions::stale(deadline), Some(&db)).await?;
             (services.reads.history(&db).await?, next)
         }
     };
