@@ -6,15 +6,17 @@ use d3b::json::{self, Integers, Style, write_base64, write_integer, write_list, 
 use super::RowCounts;
 use super::dialect::Dialect;
 
-pub(super) fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String]) {
-    write_list(out, names.iter().zip(types), |out, (name, kind)| {
+/// A column's name and declared type.
+pub(crate) type Column<'a> = (&'a String, Option<&'a String>);
+
+pub(crate) fn write_columns<'a>(out: &mut Vec<u8>, columns: impl Iterator<Item = Column<'a>>) {
+    write_list(out, columns, |out, (name, kind)| {
         out.extend_from_slice(b"{\"name\":");
         write_string(out, name);
         out.extend_from_slice(b",\"decltype\":");
-        if kind.is_empty() {
-            out.extend_from_slice(b"null")
-        } else {
-            write_string(out, kind)
+        match kind {
+            Some(kind) => write_string(out, kind),
+            None => out.extend_from_slice(b"null"),
         }
         out.push(b'}');
     });

@@ -8,7 +8,7 @@ use super::dialect::Dialect;
 use super::hrana_protobuf::write_entry;
 use super::protobuf::{write_bytes, write_number};
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(crate) struct Error {
     pub(crate) message: String,
     pub(crate) code: String,
@@ -29,13 +29,8 @@ impl Error {
 
     /// Hrana has no other way to report an incomplete round.
     pub(crate) fn incomplete(missing: MissingResults) -> Error {
-        Error {
-            message: "the statement needs results of the client's functions".to_owned(),
-            code: RESULTS_MISSING.to_owned(),
-            extended_code: None,
-            missing_results: Some(missing),
-            problem: None,
-        }
+        let message = "the statement needs results of the client's functions".to_owned();
+        Error { message, code: RESULTS_MISSING.to_owned(), missing_results: Some(missing), ..Error::default() }
     }
 
     pub(crate) fn encode(&self, dialect: Dialect) -> Vec<u8> {
@@ -81,13 +76,7 @@ impl From<&ApiError> for Error {
             None => message,
             Some(hint) => format!("{message} ({hint})"),
         };
-        Error {
-            message,
-            code,
-            missing_results: None,
-            extended_code: source.sqlite_code.and_then(constraint_name),
-            problem: None,
-        }
+        Error { message, code, extended_code: source.sqlite_code.and_then(constraint_name), ..Error::default() }
     }
 }
 

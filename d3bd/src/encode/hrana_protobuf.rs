@@ -4,6 +4,7 @@ use d3b::ValueRef;
 use prost::encoding::{double, sint64};
 
 use super::RowCounts;
+use super::hrana::Column;
 use super::protobuf::{write_bytes, write_delimited, write_message, write_number};
 
 /// Writes a `CursorEntry`.
@@ -11,13 +12,11 @@ pub(super) fn write_entry(out: &mut Vec<u8>, tag: u32, write: impl FnOnce(&mut V
     write_delimited(out, |out| write_message(out, tag, write));
 }
 
-pub(super) fn write_columns(out: &mut Vec<u8>, tag: u32, names: &[String], types: &[String]) {
-    for (name, kind) in names.iter().zip(types) {
+pub(crate) fn write_columns<'a>(out: &mut Vec<u8>, tag: u32, columns: impl Iterator<Item = Column<'a>>) {
+    for (name, kind) in columns {
         write_message(out, tag, |out| {
             write_bytes(out, 1, name);
-            if !kind.is_empty() {
-                write_bytes(out, 2, kind);
-            }
+            kind.iter().for_each(|kind| write_bytes(out, 2, kind));
         });
     }
 }

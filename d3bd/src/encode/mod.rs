@@ -2,9 +2,9 @@
 //! SQLite's values, without copying them first.
 
 pub(crate) mod dialect;
-mod hrana;
+pub(crate) mod hrana;
 pub(crate) mod hrana_error;
-mod hrana_protobuf;
+pub(crate) mod hrana_protobuf;
 pub(crate) mod protobuf;
 pub(crate) mod shape;
 mod sink;
@@ -139,6 +139,7 @@ impl Encoder {
         if self.form.repeats_names() {
             self.keys = ObjectKeys::new(names);
         }
+        let columns = names.iter().zip(types).map(|(name, kind)| (name, (!kind.is_empty()).then_some(kind)));
         match self.form {
             Form::Json(..) => {
                 write_columns(out, names, types);
@@ -156,19 +157,19 @@ impl Encoder {
                 write_strings(out, names);
                 out.extend_from_slice(b",\"rows\":[");
             }
-            Form::Hrana { dialect: Dialect::Protobuf, .. } => hrana_protobuf::write_columns(out, 1, names, types),
+            Form::Hrana { dialect: Dialect::Protobuf, .. } => hrana_protobuf::write_columns(out, 1, columns),
             Form::HranaEntries { dialect: Dialect::Protobuf, step, .. } => write_entry(out, 1, |out| {
                 write_number(out, 1, step as u64);
-                hrana_protobuf::write_columns(out, 2, names, types);
+                hrana_protobuf::write_columns(out, 2, columns);
             }),
             Form::Hrana { .. } => {
                 out.extend_from_slice(b"{\"cols\":");
-                hrana::write_columns(out, names, types);
+                hrana::write_columns(out, columns);
                 out.extend_from_slice(b",\"rows\":[");
             }
             Form::HranaEntries { step, .. } => {
                 out.extend_from_slice(format!("{{\"type\":\"step_begin\",\"step\":{step},\"cols\":").as_bytes());
-                hrana::write_columns(out, names, types);
+                hrana::write_columns(out, columns);
                 out.extend_from_slice(b"}\n");
             }
         }

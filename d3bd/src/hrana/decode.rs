@@ -69,13 +69,9 @@ pub(super) fn pipeline(bytes: &[u8]) -> Result<Pipeline> {
 
 pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody> {
     let message = WireMessage::new(bytes)?;
-    Ok(CursorBody {
-        baton: message.text(1)?,
-        settings: None,
-        begin: false,
-        time_zone: None,
-        batch: batch(message.bytes(2).unwrap_or_default(), &ItemCount::default())?,
-    })
+    let baton = message.text(1)?;
+    let batch = batch(message.bytes(2).unwrap_or_default(), &ItemCount::default())?;
+    Ok(CursorBody { baton, batch, ..CursorBody::default() })
 }
 
 pub(super) fn request(bytes: &[u8], items: &ItemCount) -> Result<HranaRequest> {

@@ -43,7 +43,7 @@ pub(super) struct ExecuteBody {
 }
 
 /// The body of `cursor`, and of `batch` in Hrana 1.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub(super) struct CursorBody {
     pub baton: Option<String>,
     /// An extension for the drop-in library: PRAGMAs that assign session settings before the batch runs.
@@ -82,7 +82,7 @@ pub(super) struct NamedArgument {
     pub value: CallValue,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub(super) struct HranaBatch {
     pub steps: Vec<BatchStep>,
 }

@@ -5,10 +5,10 @@ use d3b_replica::Inspection;
 
 use super::protocol::tag_of;
 use super::steps::HranaOutcome;
-use crate::encode::INITIAL_CAPACITY;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::Error;
 use crate::encode::protobuf::{write_bytes, write_message, write_number};
+use crate::encode::{INITIAL_CAPACITY, hrana, hrana_protobuf};
 
 /// The response to a successful request.
 pub(super) enum HranaResponse {
@@ -49,13 +49,7 @@ impl HranaResponse {
                     out.push(b'}');
                 });
                 out.extend_from_slice(b",\"cols\":");
-                write_list(out, columns, |out, (name, kind)| {
-                    out.extend_from_slice(b"{\"name\":");
-                    json::write(out, name);
-                    out.extend_from_slice(b",\"decltype\":");
-                    json::write(out, kind);
-                    out.push(b'}');
-                });
+                hrana::write_columns(out, columns.iter().map(|(name, kind)| (name, kind.as_ref())));
                 out.extend(format!(",\"is_explain\":{is_explain},\"is_readonly\":{is_readonly}}}").bytes());
             }
             HranaResponse::Autocommit(is) => out.extend_from_slice(format!("\"is_autocommit\":{is}").as_bytes()),
@@ -83,12 +77,7 @@ impl HranaResponse {
                 for name in &found.parameters {
                     write_message(out, 1, |out| name.iter().for_each(|name| write_bytes(out, 1, name)));
                 }
-                for (name, kind) in &found.columns {
-                    write_message(out, 2, |out| {
-                        write_bytes(out, 1, name);
-                        kind.iter().for_each(|kind| write_bytes(out, 2, kind));
-                    });
-                }
+                hrana_protobuf::write_columns(out, 2, found.columns.iter().map(|(name, kind)| (name, kind.as_ref())));
                 write_number(out, 3, found.is_explain.into());
                 write_number(out, 4, found.is_readonly.into());
             }),
