@@ -170,6 +170,11 @@ fn status(outcomes: &[HranaOutcome], step: usize) -> StepStatus {
     }
 }
 
+/// Like [`status`], assuming that the steps before `end` that have no outcome yet succeed.
+fn assumed_status(outcomes: &[HranaOutcome], end: usize, step: usize) -> StepStatus {
+    if (outcomes.len()..end).contains(&step) { StepStatus::Ok } else { status(outcomes, step) }
+}
+
 /// Runs all steps and returns one outcome per step.
 pub(super) async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding) -> Vec<HranaOutcome> {
     resume(stream, steps, encoding, Vec::with_capacity(steps.len())).await
@@ -222,12 +227,7 @@ fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
         return None;
     }
     for (at, step) in steps.iter().enumerate().skip(begin + 1) {
-        let status_of = |step| match step {
-            step if step < begin => status(outcomes, step),
-            step if step < at => StepStatus::Ok,
-            _ => StepStatus::None,
-        };
-        if !step.fits_batch() || !step.condition_holds(&status_of, false) {
+        if !step.fits_batch() || !step.condition_holds(&|step| assumed_status(outcomes, at, step), false) {
             return None;
         }
         match step.control() {
@@ -296,12 +296,7 @@ async fn run_as_one_operation(
     }
     // An error without a statement index comes from COMMIT.
     let failed = error.statement.map_or(commit, |statement| first + statement as usize);
-    let status_of = |step| match step {
-        step if step < begin => status(outcomes, step),
-        step if step < failed => StepStatus::Ok,
-        step if step == failed => StepStatus::Error,
-        _ => StepStatus::None,
-    };
+    let status_of = |step| if step == failed { StepStatus::Error } else { assumed_status(outcomes, failed, step) };
     let next = (failed + 1..steps.len()).find(|step| steps[*step].condition_holds(&status_of, false));
     let Some(rollback) = next.filter(|step| steps[*step].control() == Some(&TransactionControl::Rollback)) else {
         return false;
