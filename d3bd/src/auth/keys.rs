@@ -51,7 +51,7 @@ pub(super) fn decoding_key(key: &NewToken) -> jsonwebtoken::errors::Result<(Algo
     })
 }
 
-pub(super) fn hmac(key: &[u8]) -> Hmac<sha2::Sha256> {
+pub(crate) fn hmac(key: &[u8]) -> Hmac<sha2::Sha256> {
     Hmac::new_from_slice(key).expect("HMAC accepts keys of any length")
 }
 

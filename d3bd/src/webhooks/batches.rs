@@ -43,14 +43,14 @@ pub(super) struct Batch {
 
 /// Packs changes into batches, starting at `from`. Stops once the batches total at least `bytes_max` bytes.
 pub(super) fn pack(sink: &StoredSink, read: &SinkPage, from: LinePosition, bytes_max: usize) -> VecDeque<Batch> {
-    let mut packer = Packer::new(sink);
+    let mut packer = Packer::new(sink, bytes_max);
     if let Some(slot) = read.gap {
         packer.open.has_gap = true;
         packer.add_notice(slot, "gap");
     }
     for entry in &read.page.entries {
         let skipped = if entry.slot == from.slot { from.index } else { 0 };
-        if !packer.add(entry, items(entry, sink.target.table.as_deref()), skipped, bytes_max) {
+        if !packer.add(entry, items(entry, sink.target.table.as_deref()), skipped) {
             return packer.closed;
         }
     }
@@ -59,7 +59,7 @@ pub(super) fn pack(sink: &StoredSink, read: &SinkPage, from: LinePosition, bytes
 
 /// Builds the final batch for a sink whose database was dropped at `slot`.
 pub(super) fn pack_dropped(sink: &StoredSink, slot: Slot) -> VecDeque<Batch> {
-    let mut packer = Packer::new(sink);
+    let mut packer = Packer::new(sink, usize::MAX);
     packer.add_notice(slot, "dropped");
     packer.finish()
 }
@@ -69,12 +69,14 @@ struct Packer<'s> {
     closed: VecDeque<Batch>,
     /// Total body size of `closed`.
     closed_bytes: usize,
+    /// Packing stops once `closed_bytes` reaches this.
+    bytes_max: usize,
     open: Batch,
 }
 
 impl Packer<'_> {
-    fn new(sink: &StoredSink) -> Packer<'_> {
-        Packer { sink, closed: VecDeque::new(), closed_bytes: 0, open: Batch::default() }
+    fn new(sink: &StoredSink, bytes_max: usize) -> Packer<'_> {
+        Packer { sink, closed: VecDeque::new(), closed_bytes: 0, bytes_max, open: Batch::default() }
     }
 
     /// Adds a notice that does not come from a log entry.
@@ -82,18 +84,12 @@ impl Packer<'_> {
         let position = self.sink.source.offset().position(slot);
         let entry =
             ChangedEntry { slot, position, time_ms: d3b::time::now_ms(), account: None, changes: Changes::default() };
-        self.add(&entry, [FeedItem::Notice(op)].into_iter(), 0, usize::MAX);
+        self.add(&entry, [FeedItem::Notice(op)].into_iter(), 0);
     }
 
     /// Adds an entry's lines, skipping the first `skipped`. Returns false if it stopped early because `bytes_max` was
     /// reached.
-    fn add(
-        &mut self,
-        entry: &ChangedEntry,
-        items: impl Iterator<Item = FeedItem>,
-        skipped: usize,
-        bytes_max: usize,
-    ) -> bool {
+    fn add(&mut self, entry: &ChangedEntry, items: impl Iterator<Item = FeedItem>, skipped: usize) -> bool {
         let is_debezium = self.sink.target.format == SinkFormat::Debezium;
         let encoder = EntryEncoder::new(entry, if is_debezium { debezium::STYLE } else { Style::default() });
         // Bytes in the open batch that belong to earlier entries.
@@ -102,7 +98,7 @@ impl Packer<'_> {
         for (index, item) in items.filter(|item| !is_debezium || debezium::has_event(*item)).enumerate().skip(skipped) {
             let here = LinePosition { slot: entry.slot, index };
             if is_debezium {
-                debezium::write(&mut line, &self.sink.db, entry, &encoder, index, item);
+                debezium::write(&mut line, &self.sink.db, &encoder, index, item);
             } else {
                 encoder.write(&mut line, item);
                 line.push(b'\n');
@@ -113,7 +109,7 @@ impl Packer<'_> {
                     0 => self.close(self.open.body.len(), here),
                     length => self.close(length, LinePosition::first_of(entry.slot)),
                 }
-                if self.closed_bytes >= bytes_max {
+                if self.closed_bytes >= self.bytes_max {
                     return false;
                 }
             }

@@ -2,7 +2,7 @@
 
 use d3b::json::{Integers, NonJsonValues, Style};
 use d3b::{DatabaseName, Value};
-use d3b_replica::{ChangedEntry, ChangedTable};
+use d3b_replica::ChangedTable;
 use data_encoding::BASE64;
 use serde_json::json;
 
@@ -18,14 +18,8 @@ pub(super) fn has_event(item: FeedItem) -> bool {
 }
 
 /// Writes the event for `item`, which is at `index` within its entry.
-pub(super) fn write(
-    out: &mut Vec<u8>,
-    db: &DatabaseName,
-    entry: &ChangedEntry,
-    encoder: &EntryEncoder<'_>,
-    index: usize,
-    item: FeedItem,
-) {
+pub(super) fn write(out: &mut Vec<u8>, db: &DatabaseName, encoder: &EntryEncoder<'_>, index: usize, item: FeedItem) {
+    let entry = encoder.entry;
     let source = |table: Option<&str>| {
         json!({
             "version": env!("CARGO_PKG_VERSION"), "connector": "d3b", "name": db, "ts_ms": entry.time_ms, "snapshot": "false",

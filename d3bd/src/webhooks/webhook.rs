@@ -13,7 +13,7 @@ use d3b_replica::StepFailure;
 use d3b_replica::http_client::{ScopedExecutor, describe};
 use data_encoding::BASE64;
 use futures_util::future::BoxFuture;
-use hmac::{Hmac, KeyInit as _, Mac as _};
+use hmac::{Hmac, Mac as _};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, RETRY_AFTER, USER_AGENT};
@@ -30,6 +30,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_util::sync::DropGuard;
 
 use crate::Result;
+use crate::auth::keys::hmac;
 use crate::server::error::bad_request;
 
 /// Upper limit for a receiver's `Retry-After`.
@@ -247,8 +248,7 @@ fn as_array(lines: &[u8]) -> Bytes {
 
 fn signer(secret: &str) -> Result<Hmac<Sha256>> {
     let key = secret.strip_prefix("whsec_").and_then(|key| BASE64.decode(key.as_bytes()).ok());
-    let signer = key.filter(|key| (24..=64).contains(&key.len())).and_then(|key| Hmac::new_from_slice(&key).ok());
-    signer.ok_or_else(|| {
+    key.filter(|key| (24..=64).contains(&key.len())).map(|key| hmac(&key)).ok_or_else(|| {
         bad_request("the secret must be whsec_ followed by 24 to 64 base64-encoded bytes")
             .with_hint("generate one with: echo whsec_$(head -c 32 /dev/urandom | base64)")
     })

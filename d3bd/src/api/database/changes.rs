@@ -288,7 +288,7 @@ pub(crate) fn items(entry: &ChangedEntry, table: Option<&str>) -> impl Iterator<
 
 /// Encodes an entry's changes as JSON.
 pub(crate) struct EntryEncoder<'e> {
-    entry: &'e ChangedEntry,
+    pub(crate) entry: &'e ChangedEntry,
     style: Style,
     /// The fields common to all of the entry's objects, without the closing brace.
     head: String,
