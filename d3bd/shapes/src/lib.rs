@@ -109,10 +109,7 @@ impl ShapeReader<'_> {
             if let ShapeOffset::Following(_) = offset {
                 newest = newest.max(committed);
             }
-            let since = match offset {
-                ShapeOffset::Start | ShapeOffset::Now => newest,
-                ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => *slot,
-            };
+            let since = offset.slot().unwrap_or(newest);
             if since > newest {
                 return Err(must_refetch("the database has not reached this offset"));
             }

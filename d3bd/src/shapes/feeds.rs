@@ -239,11 +239,8 @@ impl FeedTask {
             };
             let elements = encode(MessageFrame::Element)?;
             let events = encode(MessageFrame::Event)?;
-            Ok::<_, ApiError>((
-                EncodedChanges { read_at: Instant::now(), last, elements, events },
-                page.shared,
-                last >= page.newest,
-            ))
+            let encoded = EncodedChanges { read_at: Instant::now(), last, elements, events };
+            Ok::<_, ApiError>((encoded, page.shared, last >= page.newest))
         };
         let db = self.key.db.clone();
         let offset = ShapeOffset::Following(after);

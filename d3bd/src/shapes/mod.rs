@@ -45,7 +45,7 @@ pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestCo
     // On status 409 for a subset, the client only retries and keeps its rows. It gets the subset instead, with a handle
     // that makes its stream refetch.
     if request.shape.subset.is_some()
-        && request.slot().is_some()
+        && request.offset.slot().is_some()
         && result.as_ref().is_err_and(|error| invalidates_shape(error, &request.shape))
     {
         request.offset = ShapeOffset::Now;
@@ -57,7 +57,7 @@ pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestCo
     match (result, &request.handle) {
         // On `must-refetch` the client restarts without reporting an error. If the cause persists, its first request
         // reports it.
-        (Err(error), Some(handle)) if request.slot().is_some() && invalidates_shape(&error, &request.shape) => {
+        (Err(error), Some(handle)) if request.offset.slot().is_some() && invalidates_shape(&error, &request.shape) => {
             let mut response = with_status(respond("application/json", must_refetch(&error)), StatusCode::CONFLICT);
             // The client's next subsets carry this handle, which tells whether the shape changes again between them.
             let mut successor = handle.successor();
@@ -93,12 +93,10 @@ async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response>
     let cluster = ctx.services().driver.cluster_id();
     let cluster = cluster.ok_or_else(|| ApiError::new(Code::NotReady, "the cluster has not been formed yet"))?;
     let stale_handle = || {
-        ApiError::new(
-            Code::SlotCompacted,
-            "the table was altered, replaced or restored, or a subquery's result changed",
-        )
+        let detail = "the table was altered, replaced or restored, or a subquery's result changed";
+        ApiError::new(Code::SlotCompacted, detail)
     };
-    let held = request.handle.as_ref().filter(|_| request.slot().is_some());
+    let held = request.handle.as_ref().filter(|_| request.offset.slot().is_some());
     // Check this first, because this log may never reach a slot from another cluster.
     if held.is_some_and(|held| !held.is_of(cluster)) {
         return Err(stale_handle());
@@ -106,9 +104,9 @@ async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response>
     if !request.may_resume() {
         return Err(ApiError::new(Code::SlotCompacted, "this handle and offset were not issued for this token"));
     }
-    let level = match (request.slot(), offset) {
-        (Some(slot), ShapeOffset::Copying { .. }) if shape.subset.is_none() => Level::AtLeast(slot),
-        (Some(slot), _) if request.live.is_some() => Level::AtLeast(slot),
+    let level = match offset {
+        ShapeOffset::Copying { slot, .. } if shape.subset.is_none() => Level::AtLeast(*slot),
+        ShapeOffset::Following(slot) if request.live.is_some() => Level::AtLeast(*slot),
         _ => Level::Linearizable,
     };
     let key = held.map(|held| FeedKey { db: db.clone(), shape: shape.clone(), values: *values, digest: held.digest });
@@ -166,7 +164,7 @@ async fn read(
         ctx.services().databases.read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
     };
     let (mut body, mut memory, mut next, shared, newest) =
-        read_with_capture(ctx, &request.db, request.slot().is_none(), read).await??;
+        read_with_capture(ctx, &request.db, request.offset.slot().is_none(), read).await??;
 
     let base = plan.offset();
     let is_up_to_date = !is_copy && next == ShapeOffset::Following(newest);
@@ -183,7 +181,7 @@ async fn read(
     if is_subset {
         // The client resumes at its previous offset.
         next = match (next, request.token_slot()) {
-            _ if request.slot().is_some() => request.offset.clone(),
+            _ if request.offset.slot().is_some() => request.offset.clone(),
             (ShapeOffset::Following(slot), Some(created)) => ShapeOffset::Following(slot.max(created.min(newest))),
             (next, _) => next,
         };
@@ -253,11 +251,9 @@ pub(crate) async fn prepare(ctx: &RequestContext, account: &AccountName, grants:
     for (count, grant @ ShapeGrant { db, table, .. }) in grants.iter().enumerate() {
         ctx.caller.check(Role::Reader, db)?;
         if accounts.by_name.get(account).is_some_and(|account| !account.rights.include(Role::Reader, db)) {
-            return Err(ApiError::new(
-                Code::Forbidden,
-                format!("account {account} does not have read access to database {db}"),
-            )
-            .with_hint("an admin can grant access with `d3bctl account rights`"));
+            let detail = format!("account {account} does not have read access to database {db}");
+            let hint = "an admin can grant access with `d3bctl account rights`";
+            return Err(ApiError::new(Code::Forbidden, detail).with_hint(hint));
         }
         if grants[..count].iter().any(|earlier| earlier.db == *db && earlier.table.eq_ignore_ascii_case(table)) {
             return Err(bad_request(format!("more than one shape for table {table}"))

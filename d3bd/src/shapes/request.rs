@@ -119,7 +119,8 @@ impl ShapeRequest {
             return Err(bad_request(format!("the {name} parameter is not supported"))
                 .with_hint("send an Authorization header, or a shape token in the token parameter"));
         }
-        let handle = query.handle.map(|handle| ShapeHandle::parse(&handle));
+        // An unparsable handle matches no cluster, which makes the client refetch.
+        let handle = query.handle.map(|handle| ShapeHandle::parse(&handle).unwrap_or_default());
         let offset = parse_offset(&query.offset, handle.as_ref().map(|handle| handle.base).unwrap_or_default())
             .ok_or_else(|| bad_request("invalid offset").with_hint("start with offset=-1"))?;
         let only_changes = query.log == Some(LogMode::ChangesOnly);
@@ -161,36 +162,24 @@ impl ShapeRequest {
         let cursor = query.other.get("cursor").and_then(|cursor| cursor.parse().ok()).unwrap_or(0);
         let expired_handle = query.other.remove("expired_handle");
         let has_url_token = query.token.is_some();
-        let request =
-            ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor, has_url_token, access };
-        if request.slot().is_some() && request.handle.is_none() {
+        if offset.slot().is_some() && handle.is_none() {
             return Err(bad_request("this offset requires a handle")
                 .with_hint("pass the electric-handle header from the previous response"));
         }
-        Ok(request)
+        Ok(ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor, has_url_token, access })
     }
 
     /// Whether the client may read the changes after its offset.
     pub fn may_resume(&self) -> bool {
-        let (Some(access), Some(offset), Some(handle)) = (&self.access, self.slot(), &self.handle) else { return true };
+        let (Some(access), Some(offset), Some(handle)) = (&self.access, self.offset.slot(), &self.handle) else {
+            return true;
+        };
         handle.history.as_ref().is_some_and(|bound| access.allows(&handle.scope(&self.shape), bound, offset))
     }
 
     /// The slot that created the client's shape token, which must not read earlier changes.
     pub fn token_slot(&self) -> Option<Slot> {
         self.access.as_ref()?.created
-    }
-
-    /// The slot that the client has synced to, if it has started.
-    pub fn slot(&self) -> Option<Slot> {
-        slot_of(&self.offset)
-    }
-}
-
-fn slot_of(offset: &ShapeOffset) -> Option<Slot> {
-    match offset {
-        ShapeOffset::Start | ShapeOffset::Now => None,
-        ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => Some(*slot),
     }
 }
 
@@ -305,33 +294,29 @@ impl ShapeHandle {
             generation,
             history: None,
         };
-        handle.history = request.access.as_ref().and_then(|access| match request.slot() {
+        handle.history = request.access.as_ref().and_then(|access| match request.offset.slot() {
             Some(_) => request.handle.as_ref()?.history.clone(),
-            None => Some(access.bound(&handle.scope(&request.shape), slot_of(next)?)),
+            None => Some(access.bound(&handle.scope(&request.shape), next.slot()?)),
         });
         let is_expired = request.expired_handle.as_ref().is_some_and(|expired| *expired == handle.to_string());
         if is_expired { handle.successor() } else { handle }
     }
 
-    /// An unparsable handle matches no cluster, which makes the client refetch.
-    fn parse(text: &str) -> ShapeHandle {
-        let parse = || {
-            let parts: Vec<&str> = text.split('-').collect();
-            let [cluster, digest, generation, ref history @ ..] = parts[..] else { return None };
-            let (cluster, base) = cluster.split_once('.').unwrap_or((cluster, "0"));
-            let base = PositionOffset(u64::from_str_radix(base, 16).ok()?);
-            let digest = u64::from_str_radix(digest, 16).ok()?;
-            let generation = generation.parse().ok()?;
-            let history = match history {
-                [] => None,
-                [slot, mac] => {
-                    Some(HistoryBound { slot: Slot(slot.parse().ok()?), mac: u128::from_str_radix(mac, 16).ok()? })
-                }
-                _ => return None,
-            };
-            Some(ShapeHandle { cluster: cluster.to_owned(), base, digest, generation, history })
+    fn parse(text: &str) -> Option<ShapeHandle> {
+        let parts: Vec<&str> = text.split('-').collect();
+        let [cluster, digest, generation, ref history @ ..] = parts[..] else { return None };
+        let (cluster, base) = cluster.split_once('.').unwrap_or((cluster, "0"));
+        let base = PositionOffset(u64::from_str_radix(base, 16).ok()?);
+        let digest = u64::from_str_radix(digest, 16).ok()?;
+        let generation = generation.parse().ok()?;
+        let history = match history {
+            [] => None,
+            [slot, mac] => {
+                Some(HistoryBound { slot: Slot(slot.parse().ok()?), mac: u128::from_str_radix(mac, 16).ok()? })
+            }
+            _ => return None,
         };
-        parse().unwrap_or_default()
+        Some(ShapeHandle { cluster: cluster.to_owned(), base, digest, generation, history })
     }
 
     /// The scope of a [`HistoryBound`]. Includes the full grant, because the digest is not collision-resistant.

@@ -67,6 +67,17 @@ pub enum ShapeOffset {
     Following(Slot),
 }
 
+impl ShapeOffset {
+    /// The slot that the client has synced to, if it has started.
+    #[must_use]
+    pub fn slot(&self) -> Option<Slot> {
+        match self {
+            ShapeOffset::Start | ShapeOffset::Now => None,
+            ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => Some(*slot),
+        }
+    }
+}
+
 /// The rows and columns of one table that a token may read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
