@@ -450,8 +450,8 @@ impl Merged {
         let [name, file] = ["auth.initial_admin", "auth.initial_password_file"];
         match (self.get(name), self.get(file)) {
             ("", "") => Ok(None),
-            ("", _) => conflict(format!("{file} is set, but {name} is not"), "set both"),
-            (_, "") => conflict(format!("{name} is set, but {file} is not"), "set both"),
+            ("", _) => requires(file, name, "set both"),
+            (_, "") => requires(name, file, "set both"),
             _ => {
                 let name = self.parse(name, |name| d3b::AccountName::new(name))?;
                 let contents = self.parse(file, |path| std::fs::read_to_string(path))?;
@@ -495,7 +495,7 @@ impl Merged {
             keys.map(|key| Some(self.get(key).to_owned()).filter(|it| !it.is_empty()));
         let Some(url) = url else {
             let given = keys.iter().find(|key| !self.get(key).is_empty());
-            return given.map_or(Ok(None), |key| conflict(format!("{key} is set, but {} is not", keys[0]), "set both"));
+            return given.map_or(Ok(None), |key| requires(key, keys[0], "set both"));
         };
         let settings = StoreSettings { url, endpoint, region, credentials_file: credentials.map(PathBuf::from) };
         let store =
@@ -509,8 +509,7 @@ impl Merged {
         let keys @ [certificate, key, ca] = purpose.settings();
         let path = |key| Some(self.get(key)).filter(|path| !path.is_empty()).map(PathBuf::from);
         let Some(given) = keys.into_iter().find(|key| path(key).is_some()) else { return Ok(None) };
-        let missing =
-            |key| conflict(format!("{given} is set, but {key} is not"), "generate certificates with `d3bd cert`");
+        let missing = |key| requires(given, key, "generate certificates with `d3bd cert`");
         let Some(file) = path(certificate) else { return missing(certificate) };
         // Peer TLS is always mutual, so it requires a CA.
         if matches!(purpose, CertificateUse::Peers) && path(ca).is_none() {
@@ -623,17 +622,12 @@ fn check(settings: &DaemonSettings) -> Result<(), ConfigError> {
         return conflict(reason, "list every replica in the cluster, including this one");
     }
     if replica.rejoin && replica.join.is_empty() {
-        return conflict(
-            "peer.rejoin is set, but peer.join is not",
-            "set peer.join to the peer addresses of the members",
-        );
+        return requires("peer.rejoin", "peer.join", "set peer.join to the peer addresses of the members");
     }
     if *election_timeout < *heartbeat * 3 {
         let reason = format!("election timeout {election_timeout:?} is too short for heartbeat interval {heartbeat:?}");
-        return conflict(
-            reason,
-            "set paxos.election_timeout to at least three times paxos.heartbeat; six is recommended",
-        );
+        let hint = "set paxos.election_timeout to at least three times paxos.heartbeat; six is recommended";
+        return conflict(reason, hint);
     }
     if !settings.http.insecure {
         check_exposure("http.listen", settings.listen, settings.http.tls.is_some(), "tls.cert (--tls-cert)")?;
@@ -645,6 +639,11 @@ fn check(settings: &DaemonSettings) -> Result<(), ConfigError> {
 
 fn conflict<T>(reason: impl Into<String>, hint: &str) -> Result<T, ConfigError> {
     Err(ConfigError::Conflict { reason: reason.into(), hint: hint.to_owned() })
+}
+
+/// Reports that the setting `given` requires the setting `missing`.
+fn requires<T>(given: &str, missing: &str, hint: &str) -> Result<T, ConfigError> {
+    conflict(format!("{given} is set, but {missing} is not"), hint)
 }
 
 /// Rejects unencrypted listeners on non-loopback addresses. `--insecure` skips this check.
