@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use hyper::header::IF_NONE_MATCH;
 use warp::reply::{Reply, Response};
 
-use super::context::{RequestContext, respond, set_header};
+use super::context::{RequestContext, ResponseExt as _, respond};
 use super::openapi::Binary;
 use super::range;
 use super::route::OCTET_STREAM;
@@ -68,29 +68,25 @@ impl ConsoleFile {
 /// Serves the console to browsers. Other clients use this path for the original API, which does not support GET.
 async fn page(ctx: &mut RequestContext) -> Result<Response> {
     if !ctx.accepted().any(|media_type| media_type == "text/html") {
-        return Err(ApiError::new(
-            Code::MethodNotAllowed,
-            "GET / serves the web console and requires Accept: text/html",
-        )
-        .with_hint("open this URL in a browser; the API is under /v1 and is described by /openapi.json"));
+        let detail = "GET / serves the web console and requires Accept: text/html";
+        let hint = "open this URL in a browser; the API is under /v1 and is described by /openapi.json";
+        return Err(ApiError::new(Code::MethodNotAllowed, detail).with_hint(hint));
     }
-    let mut response = file(PAGE.to_owned(), ctx).await?;
-    set_header(&mut response, "vary", "accept");
-    Ok(response)
+    Ok(file(PAGE.to_owned(), ctx).await?.with_header("vary", "accept"))
 }
 
 async fn file(name: String, ctx: &mut RequestContext) -> Result<Response> {
     let file = FILES.iter().find(|file| file.name == name);
     let file = file.ok_or_else(|| ApiError::new(Code::NotFound, "console asset not found"))?;
     let is_cached = ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &file.tag));
-    let mut response =
+    let response =
         if is_cached { StatusCode::NOT_MODIFIED.into_response() } else { respond(file.content_type, file.content) };
-    set_header(&mut response, "etag", &file.tag);
-    // Force revalidation so that assets from different versions are never mixed.
-    set_header(&mut response, "cache-control", "no-cache");
-    set_header(&mut response, "content-security-policy", POLICY);
-    set_header(&mut response, "x-content-type-options", "nosniff");
-    set_header(&mut response, "referrer-policy", "no-referrer");
-    set_header(&mut response, "cross-origin-opener-policy", "same-origin");
-    Ok(response)
+    Ok(response
+        .with_header("etag", &file.tag)
+        // Force revalidation so that assets from different versions are never mixed.
+        .with_header("cache-control", "no-cache")
+        .with_header("content-security-policy", POLICY)
+        .with_header("x-content-type-options", "nosniff")
+        .with_header("referrer-policy", "no-referrer")
+        .with_header("cross-origin-opener-policy", "same-origin"))
 }

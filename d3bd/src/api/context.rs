@@ -10,14 +10,14 @@ use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, Hasher, Idempoten
 use futures_util::future::Either;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http_body_util::BodyExt as _;
-use hyper::StatusCode;
-use hyper::header::{ACCEPT, CONTENT_RANGE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use hyper::header::{ACCEPT, CONTENT_RANGE, HeaderName, IF_MATCH, IF_NONE_MATCH};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use warp::reply::Response;
 
-pub(crate) use super::message::{Head, respond, set_header};
+pub(crate) use super::message::{Head, ResponseExt, respond};
 use super::parameters::Options;
 use super::statement;
 use crate::Result;
@@ -32,8 +32,6 @@ use crate::server::relay::Relays;
 use crate::shapes::feeds::Feeds;
 use d3b_replica::{Admission, PermitPool, ReadOptions, Services, WriteOptions};
 
-static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
-static D3B_HISTORY: HeaderName = HeaderName::from_static("d3b-history");
 pub(crate) static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// A body is charged to its client in parts of at least this many bytes. Each part may be delayed by a second.
@@ -229,13 +227,9 @@ impl RequestContext {
     }
 
     /// Builds the JSON response to a read of `db`, with this replica's newest position in `D3b-Slot`.
-    pub(crate) async fn read_response(
-        &self,
-        db: &DatabaseName,
-        body: impl serde::Serialize + Send + 'static,
-    ) -> Response {
+    pub(crate) async fn read_response(&self, db: &DatabaseName, body: impl Serialize + Send + 'static) -> Response {
         let slot = self.newest_slot();
-        with_position(large_json(body).await, self.history(db).await, slot)
+        large_json(body).await.with_position(self.history(db).await, slot)
     }
 
     /// Returns a header's value as a string.
@@ -342,54 +336,20 @@ pub(crate) fn request_digest(parts: &[&[u8]]) -> Digest {
 }
 
 /// Builds a `200 OK` response with a JSON body.
-pub(crate) fn json(body: &impl serde::Serialize) -> Response {
+pub(crate) fn json(body: &impl Serialize) -> Response {
     respond("application/json", json_line(body))
 }
 
 /// Like [`json`], for a body whose size a tenant chooses. It is not serialized on an async thread.
-pub(crate) async fn large_json(body: impl serde::Serialize + Send + 'static) -> Response {
+pub(crate) async fn large_json(body: impl Serialize + Send + 'static) -> Response {
     d3b_replica::blocking(move || json(&body)).await.unwrap_or_else(|lost| crate::server::error::response(lost.into()))
 }
 
-pub(crate) fn with_status(mut response: Response, status: StatusCode) -> Response {
-    *response.status_mut() = status;
-    response
-}
-
-pub(crate) fn json_line(value: &impl serde::Serialize) -> Vec<u8> {
+pub(crate) fn json_line(value: &impl Serialize) -> Vec<u8> {
     let mut line = Vec::new();
     d3b::json::write(&mut line, value);
     line.push(b'\n');
     line
-}
-
-/// Sets the `D3b-Slot` and `D3b-History` headers for a slot of a database.
-pub(crate) fn with_position(mut response: Response, history: History, slot: Slot) -> Response {
-    response.headers_mut().insert(&D3B_SLOT, history.position(slot).0.into());
-    with_history(response, history)
-}
-
-/// Sets the `D3b-History` header.
-pub(crate) fn with_history(mut response: Response, history: History) -> Response {
-    if let Some(id) = history.id {
-        let mut buffer = [0; 16];
-        let id = HeaderValue::from_str(data_encoding::HEXLOWER.encode_mut_str(&id.0, &mut buffer));
-        response.headers_mut().insert(&D3B_HISTORY, id.expect("hexadecimal digits are a valid header value"));
-    }
-    response
-}
-
-/// Sets the `D3b-Slot` header for a slot that concerns no particular database.
-pub(crate) fn with_slot(mut response: Response, slot: Slot) -> Response {
-    response.headers_mut().insert(&D3B_SLOT, slot.0.into());
-    response
-}
-
-/// Marks a response as user-uploaded content, so that browsers neither sniff its type nor run it with this server's
-/// origin.
-pub(crate) fn set_untrusted(response: &mut Response) {
-    set_header(response, "x-content-type-options", "nosniff");
-    set_header(response, "content-security-policy", "sandbox; default-src 'none'");
 }
 
 /// Returns a media type in lowercase and without parameters.

@@ -13,7 +13,7 @@ use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use warp::reply::Response;
 
-use super::context::{RequestContext, respond, set_header, with_history, with_position};
+use super::context::{RequestContext, ResponseExt as _, respond};
 use super::parameters::{Options, RESULT_BYTES_MAX};
 use crate::Result;
 use crate::encode::{self, BufferSink, Form, RowCounts, StreamSink};
@@ -58,7 +58,7 @@ impl Run {
             Executed::Read { sink, slot } => {
                 let (mut bytes, memory) = sink.finish(read_counts(history.position(slot)));
                 end_line(form, &mut bytes);
-                Ok(with_position(streams::whole(form.content_type(), bytes, memory), history, slot))
+                Ok(streams::whole(form.content_type(), bytes, memory).with_position(history, slot))
             }
             Executed::Write(write_result) => Ok(write_response(form, write_result, history).await),
         }
@@ -92,7 +92,7 @@ impl Run {
             Continue(chunk) => futures_util::stream::iter([Ok(chunk)]),
             Break(Executed::Read { sink, slot }) => {
                 let bytes = sink.finish(read_counts(history.position(slot)));
-                return Ok(with_position(respond(form.content_type(), bytes), history, slot));
+                return Ok(respond(form.content_type(), bytes).with_position(history, slot));
             }
             Break(Executed::Write(write_result)) => return Ok(write_response(form, write_result, history).await),
         };
@@ -109,9 +109,7 @@ impl Run {
             };
             Some((last.map(Bytes::from), None))
         });
-        let mut response = streams::response(first.chain(rest));
-        set_header(&mut response, "content-type", form.content_type());
-        Ok(with_history(response, history))
+        Ok(streams::response(first.chain(rest)).with_header("content-type", form.content_type()).with_history(history))
     }
 
     async fn execute<S: RowSink + 'static>(
@@ -166,15 +164,7 @@ pub(crate) async fn write_response(form: Form, mut write_result: WriteResponse, 
     let result = encode::take_results(&mut write_result.result).into_iter().next().unwrap_or_default();
     let mut out = encode::result(result, form, Some(history.position(write_result.slot))).await;
     end_line(form, &mut out);
-    with_write_headers(respond(form.content_type(), out), &write_result, history)
-}
-
-/// Adds a write's position, and the idempotency key under which its outcome is stored.
-pub(crate) fn with_write_headers(mut response: Response, write_result: &WriteResponse, history: History) -> Response {
-    if let Some(key) = &write_result.key {
-        set_header(&mut response, "idempotency-key", key.as_str());
-    }
-    with_position(response, history, write_result.slot)
+    respond(form.content_type(), out).with_write_headers(&write_result, history)
 }
 
 fn too_large() -> ApiError {

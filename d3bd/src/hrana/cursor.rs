@@ -14,7 +14,7 @@ use super::decode;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
 use crate::Result;
-use crate::api::context::{RequestContext, json_line, request_digest, respond, set_header};
+use crate::api::context::{RequestContext, ResponseExt as _, json_line, request_digest, respond};
 use crate::api::results::StreamedResult;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::Error;
@@ -119,10 +119,8 @@ async fn run(
         out.extend_from_slice(chunk);
         return respond(dialect.cursor_type(), out);
     }
-    let rest = rest.map(|(chunk, _)| chunk);
-    let mut response = streams::response(futures_util::stream::iter([held(out, memory)]).chain(rest).map(Ok));
-    set_header(&mut response, "content-type", dialect.cursor_type());
-    response
+    let chunks = futures_util::stream::iter([held(out, memory)]).chain(rest.map(|(chunk, _)| chunk));
+    streams::response(chunks.map(Ok)).with_header("content-type", dialect.cursor_type())
 }
 
 /// Returns the last step from `first` on that cannot be streamed.

@@ -15,7 +15,7 @@ use super::response::HranaResponse;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
 use crate::Result;
-use crate::api::context::{self, RequestContext};
+use crate::api::context::{self, RequestContext, ResponseExt as _};
 use crate::api::statement::read;
 use crate::encode::dialect::Dialect;
 use crate::server::body::utf8;
@@ -32,7 +32,7 @@ pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Resul
         HranaOutcome::Done(result) => Ok(respond(&HranaResponse::Statement(result), stream)),
         HranaOutcome::Failed(error) if !matches!(error.code, Code::Constraint | Code::StatementDenied) => Err(error),
         // django-libsql-backend treats any other status as a server failure.
-        other => Ok(context::with_status(context::json(&other.error(Dialect::Json)), StatusCode::BAD_REQUEST)),
+        other => Ok(context::json(&other.error(Dialect::Json)).with_status(StatusCode::BAD_REQUEST)),
     }
 }
 

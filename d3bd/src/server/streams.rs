@@ -14,7 +14,7 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use warp::reply::{Reply, Response};
 
 use super::memory::{Memory, SMALL, held};
-use crate::api::message::{respond, set_header};
+use crate::api::message::{ResponseExt as _, respond};
 
 /// Returns a streaming response. An error aborts the connection, which is the only way to signal an incomplete body
 /// after a 200 status.
@@ -71,11 +71,10 @@ pub(crate) async fn with_keep_alive(
             Err(_) => (Ok(Bytes::from_static(b" ")), Some(body)),
         })
     });
-    let mut response = self::response(chunks);
-    set_header(&mut response, "content-type", content_type);
-    set_header(&mut response, KEEP_ALIVE_HEADER, "1");
-    set_header(&mut response, "x-accel-buffering", "no");
-    response
+    self::response(chunks)
+        .with_header("content-type", content_type)
+        .with_header(KEEP_ALIVE_HEADER, "1")
+        .with_header("x-accel-buffering", "no")
 }
 
 /// Holds `permit` until the response, whose length is known, has been sent.

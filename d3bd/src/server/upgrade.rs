@@ -10,7 +10,7 @@ use warp::reply::{Reply as _, Response};
 
 use super::error::bad_request;
 use crate::Result;
-use crate::api::context::{Head, set_header};
+use crate::api::context::{Head, ResponseExt as _};
 use crate::api::parameters;
 use crate::auth::access::Sender;
 use crate::encode::dialect::{CLIENT_VERSION, Dialect};
@@ -43,16 +43,16 @@ pub(crate) fn accept(head: &Head, version: Version, sender: Sender) -> Result<Re
     let offered = head.headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().map(|list| list.to_str().unwrap_or_default());
     let offered: Vec<&str> = offered.flat_map(|list| list.split(',')).map(str::trim).collect();
     let chosen = SUBPROTOCOLS.into_iter().find(|known| offered.contains(known));
-    let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
-    match chosen {
-        Some(chosen) => set_header(&mut response, "sec-websocket-protocol", chosen),
-        // Early clients did not offer a subprotocol.
-        None if offered.is_empty() => {}
-        None => return Err(bad_request(format!("the subprotocol must be one of {}", SUBPROTOCOLS.join(", ")))),
+    // Early clients did not offer a subprotocol.
+    if chosen.is_none() && !offered.is_empty() {
+        return Err(bad_request(format!("the subprotocol must be one of {}", SUBPROTOCOLS.join(", "))));
     }
-    set_header(&mut response, "connection", "upgrade");
-    set_header(&mut response, "upgrade", "websocket");
-    set_header(&mut response, "sec-websocket-accept", &derive_accept_key(key.as_bytes()));
+    let mut response = StatusCode::SWITCHING_PROTOCOLS
+        .into_response()
+        .with_optional_header("sec-websocket-protocol", chosen)
+        .with_header("connection", "upgrade")
+        .with_header("upgrade", "websocket")
+        .with_header("sec-websocket-accept", derive_accept_key(key.as_bytes()));
     // Browsers attach the user's cookie and password regardless of origin, and CORS does not apply to WebSockets.
     // Browser clients must therefore send a token.
     let is_browser = head.headers.contains_key(ORIGIN);

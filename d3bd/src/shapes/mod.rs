@@ -20,7 +20,7 @@ use serde_json::json;
 use warp::reply::{Reply as _, Response};
 
 use crate::Result;
-use crate::api::context::{RequestContext, respond, set_header, with_status};
+use crate::api::context::{RequestContext, ResponseExt as _, respond};
 use crate::api::database::changes;
 use crate::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_date, write_messages};
 use crate::server::error::bad_request;
@@ -58,16 +58,14 @@ pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, ctx: &mut RequestCo
         // On `must-refetch` the client restarts without reporting an error. If the cause persists, its first request
         // reports it.
         (Err(error), Some(handle)) if request.offset.slot().is_some() && invalidates_shape(&error, &request.shape) => {
-            let mut response = with_status(respond("application/json", must_refetch(&error)), StatusCode::CONFLICT);
+            let response = respond("application/json", must_refetch(&error)).with_status(StatusCode::CONFLICT);
             // The client's next subsets carry this handle, which tells whether the shape changes again between them.
             let mut successor = handle.successor();
             let local = options(Level::AtLeast(Slot::ZERO));
             let plan =
                 Box::pin(ctx.services().databases.plan_shape(request.db.clone(), request.shape.clone(), local)).await;
             successor.digest = plan.map_or(STALE_DIGEST, |plan| plan.digest);
-            set_header(&mut response, "electric-handle", &successor.to_string());
-            set_header(&mut response, "cache-control", "no-store");
-            Ok(response)
+            Ok(response.with_header("electric-handle", successor.to_string()).with_header("cache-control", "no-store"))
         }
         // The client retries only on status 503. A first request gets `slot-compacted` if the table or a subquery's
         // result changes between planning and reading.
@@ -118,28 +116,23 @@ async fn serve(request: &ShapeRequest, ctx: &RequestContext) -> Result<Response>
     if held.is_some_and(|held| held.digest != plan.digest) {
         return Err(stale_handle());
     }
-    let mut response = match (request.live, offset, key) {
+    let response = match (request.live, offset, key) {
         (Some(frame), ShapeOffset::Following(slot), Some(key)) => {
             let handle = ShapeHandle::new(cluster, &plan, request, offset);
-            let mut response = ShapeSubscriber::new(ctx, key, plan, feed, *slot).respond(frame, request.cursor).await?;
-            set_header(&mut response, "electric-handle", &handle.to_string());
-            response
+            let response = ShapeSubscriber::new(ctx, key, plan, feed, *slot).respond(frame, request.cursor).await?;
+            response.with_header("electric-handle", handle.to_string())
         }
         _ => read(request, ctx, plan, cluster).await?,
     };
     // Shared caches must not store authenticated responses, unless the token is in the URL and thus part of the cache
     // key.
     let is_public = (ctx.caller.account().is_none() && ctx.caller.tenant().is_none()) || request.has_url_token;
-    if let Some(cache_control) =
-        response.headers().get("cache-control").and_then(|cache_control| cache_control.to_str().ok())
-    {
-        let cache_control = format!("{}, {cache_control}", if is_public { "public" } else { "private" });
-        set_header(&mut response, "cache-control", &cache_control);
-    }
+    let policy = response.headers().get("cache-control").and_then(|policy| policy.to_str().ok());
+    let cache_control = policy.map(|policy| format!("{}, {policy}", if is_public { "public" } else { "private" }));
     // The next user of the same browser may have a different token. A public response does not depend on credentials in
     // headers, and varying by them would stop a cache from collapsing requests.
-    set_header(&mut response, "vary", if is_public { "origin" } else { "origin, authorization, cookie" });
-    Ok(response)
+    let vary = if is_public { "origin" } else { "origin, authorization, cookie" };
+    Ok(response.with_optional_header("cache-control", cache_control).with_header("vary", vary))
 }
 
 /// Responds with a snapshot page, a subset, or the available changes. Planning has already waited for the slot.
@@ -199,30 +192,25 @@ async fn read(
         next = ShapeOffset::Following(requested.max(shared));
     }
     let schema = schema(&plan);
-    let mut response = if !is_subset && ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| tags.contains(&tag)) {
+    let response = if !is_subset && ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| tags.contains(&tag)) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         memory.grow(body.len() + schema.len())?;
         streams::whole("application/json", body, memory)
     };
-    set_header(&mut response, "electric-handle", &handle.to_string());
-    set_header(&mut response, "electric-offset", &offset_text(&next, base));
-    set_header(&mut response, "electric-schema", &schema);
-    if is_subset {
-        set_header(&mut response, "electric-snapshot", "true");
-    } else {
-        set_header(&mut response, "etag", &tag);
-    }
-    if is_up_to_date {
-        set_header(&mut response, "electric-up-to-date", "");
-    }
     let cache_control = match offset {
         _ if is_subset || is_up_to_date => CACHE_CURRENT,
         ShapeOffset::Start => CACHE_FIRST_PAGE,
         _ => CACHE_LATER_PAGE,
     };
-    set_header(&mut response, "cache-control", cache_control);
-    Ok(response)
+    Ok(response
+        .with_header("electric-handle", handle.to_string())
+        .with_header("electric-offset", offset_text(&next, base))
+        .with_header("electric-schema", schema)
+        .with_optional_header("electric-snapshot", is_subset.then_some("true"))
+        .with_optional_header("etag", (!is_subset).then_some(tag))
+        .with_optional_header("electric-up-to-date", is_up_to_date.then_some(""))
+        .with_header("cache-control", cache_control))
 }
 
 /// Runs a read. The first read of a snapshot enables change data capture on the database if the caller has write

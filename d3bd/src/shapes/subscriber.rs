@@ -9,7 +9,6 @@ use d3b::{ApiError, Slot};
 use d3b_replica::{Level, ShapePage, ShapePlan};
 use futures_util::StreamExt as _;
 use futures_util::stream::{iter, unfold};
-use hyper::header::CONTENT_LENGTH;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use warp::reply::Response;
@@ -18,7 +17,7 @@ use super::LIVE;
 use super::feeds::{FeedKey, RecentChanges, options};
 use super::follow::AuthGuard;
 use crate::Result;
-use crate::api::context::{RequestContext, Shared, set_header};
+use crate::api::context::{RequestContext, ResponseExt as _, Shared};
 use crate::auth::access::Permission;
 use crate::encode::shape::{MessageFrame, up_to_date, write_messages};
 use crate::server::memory::{Memory, held};
@@ -66,25 +65,24 @@ impl ShapeSubscriber {
         let requested = self.slot;
         let base = self.plan.offset();
         let mut chunks = self.next(frame, timeout).await?;
-        let (mut response, slot) = if frame == MessageFrame::Event {
+        let (response, slot) = if frame == MessageFrame::Event {
             (self.into_events(chunks), requested)
         } else {
             chunks.insert(0, Bytes::from_static(b"["));
             chunks.push((up_to_date(base.position(self.slot)) + "]").into());
             let length: usize = chunks.iter().map(Bytes::len).sum();
-            let mut response = streams::response(iter(chunks).map(Ok));
-            response.headers_mut().insert(CONTENT_LENGTH, length.into());
-            set_header(&mut response, "content-type", "application/json");
-            set_header(&mut response, "cache-control", LIVE);
-            set_header(&mut response, "electric-up-to-date", "");
+            let response = streams::response(iter(chunks).map(Ok))
+                .with_header("content-length", itoa::Buffer::new().format(length))
+                .with_header("content-type", "application/json")
+                .with_header("cache-control", LIVE)
+                .with_header("electric-up-to-date", "");
             (response, self.resume)
         };
         // Concurrent pollers get the same cursor, and each client's next URL differs from its last.
         let period = d3b::time::now_ms() / 1_000 / POLL_TIMEOUT.as_secs();
         let cursor = if slot == requested { period.max(cursor.saturating_add(1)) } else { period };
-        set_header(&mut response, "electric-cursor", &cursor.to_string());
-        set_header(&mut response, "electric-offset", &format!("{}_0", base.position(slot)));
-        Ok(response)
+        let offset = format!("{}_0", base.position(slot));
+        Ok(response.with_header("electric-cursor", cursor.to_string()).with_header("electric-offset", offset))
     }
 
     /// Any error ends the event stream. The client reconnects and receives the error then.
@@ -99,12 +97,11 @@ impl ShapeSubscriber {
             let is_stopping = subscriber.shared.drain.is_cancelled();
             (!is_stopping).then(|| (batch(chunks, subscriber.slot), subscriber))
         });
-        let mut response = streams::response(first.chain(rest.flatten()).map(Ok));
-        set_header(&mut response, "content-type", "text/event-stream");
-        set_header(&mut response, "cache-control", "no-store");
-        // Stop nginx from buffering the events.
-        set_header(&mut response, "x-accel-buffering", "no");
-        response
+        streams::response(first.chain(rest.flatten()).map(Ok))
+            .with_header("content-type", "text/event-stream")
+            .with_header("cache-control", "no-store")
+            // Stop nginx from buffering the events.
+            .with_header("x-accel-buffering", "no")
     }
 
     /// Waits for the next messages. Returns none on timeout or shutdown.

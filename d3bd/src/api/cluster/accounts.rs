@@ -13,7 +13,7 @@ use d3b_replica::WriteOptions;
 use hyper::StatusCode;
 use warp::reply::{Reply, Response};
 
-use crate::api::context::{RequestContext, json, set_header, with_slot, with_status};
+use crate::api::context::{RequestContext, ResponseExt as _, json};
 use crate::api::router::{Router, path};
 use crate::auth::access::Permission::{Account, AccountOrTenant, Admin, Nothing};
 use crate::auth::access::{COOKIE_NAME, check_signer, session_secret};
@@ -76,7 +76,7 @@ async fn create_account(ctx: &mut RequestContext) -> Result<Response> {
     let password = ctx.shared.authenticator.passwords.hash(&ctx.caller.client(), password).await?;
     let options = options(ctx, &["create", name.as_str(), &rights.to_string()])?;
     let response = apply(ctx, AccessChange::CreateAccount { name, password, rights }, options).await?;
-    Ok(with_status(response, StatusCode::CREATED))
+    Ok(response.with_status(StatusCode::CREATED))
 }
 
 async fn change_account(name: AccountName, ctx: &mut RequestContext) -> Result<Response> {
@@ -184,7 +184,7 @@ async fn issue(ctx: &RequestContext, new: NewToken, token: String) -> Result<Res
     let parent = author.proof.token_id().map(str::to_owned);
     let created = CreatedToken { id: new.id.clone(), token, expires: new.expires_ms.map(rfc3339), parent };
     let slot = create_token(ctx, new, author).await?;
-    Ok(with_slot(with_status(json(&created), StatusCode::CREATED), slot))
+    Ok(json(&created).with_status(StatusCode::CREATED).with_slot(slot))
 }
 
 /// Creates a signing key with the same account, note and lifetime as `id`, and then deletes `id`.
@@ -286,9 +286,7 @@ async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
     let rights = known.by_name.get(&account).map(|account| account.rights.clone());
     let rights = rights.ok_or_else(|| ApiError::new(Code::Internal, "account disappeared during login"))?;
     let session = SessionInfo { access: true, cluster: cluster_id(ctx), account: Some(account.to_string()), rights };
-    let mut response = json(&session);
-    set_cookie(&mut response, ctx, &secret, SESSION_SECONDS);
-    Ok(response)
+    Ok(json(&session).with_header("set-cookie", cookie(ctx, &secret, SESSION_SECONDS)))
 }
 
 async fn log_out(ctx: &mut RequestContext) -> Result<Response> {
@@ -298,18 +296,15 @@ async fn log_out(ctx: &mut RequestContext) -> Result<Response> {
             revoke(ctx, token.new.id.clone(), author(ctx, &known, &token.new.account, token.new.proof())).await?;
         }
     }
-    let mut response = StatusCode::NO_CONTENT.into_response();
-    set_cookie(&mut response, ctx, "", 0);
-    Ok(response)
+    Ok(StatusCode::NO_CONTENT.into_response().with_header("set-cookie", cookie(ctx, "", 0)))
 }
 
-fn set_cookie(response: &mut Response, ctx: &RequestContext, secret: &str, seconds: u64) {
+fn cookie(ctx: &RequestContext, secret: &str, seconds: u64) -> String {
     // Browsers do not store `Secure` cookies received over plain HTTP.
     let secure = if ctx.caller.sender().is_encrypted { "; Secure" } else { "" };
     // Omitting `Path` scopes the cookie to `/v1`, even under a proxy's path prefix, so other applications behind that
     // proxy never receive it.
-    let cookie = format!("{COOKIE_NAME}={secret}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}");
-    set_header(response, "set-cookie", &cookie);
+    format!("{COOKIE_NAME}={secret}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}")
 }
 
 /// Returns the write options for an access change. `request` must not include the password: its digest is stored and
@@ -324,5 +319,5 @@ pub(crate) fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOpt
 /// Applies `change` and reports its slot and the number of tokens that it revoked.
 pub(crate) async fn apply(ctx: &RequestContext, change: AccessChange, options: WriteOptions) -> Result<Response> {
     let (slot, tokens_ended) = ctx.services().writes.change_access(change, options).await?;
-    Ok(with_slot(json(&AccessChanged { slot: slot.0, tokens_ended }), slot))
+    Ok(json(&AccessChanged { slot: slot.0, tokens_ended }).with_slot(slot))
 }

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use crate::api::context::{RequestContext, json, with_status};
+use crate::api::context::{RequestContext, ResponseExt as _, json};
 use crate::api::parameters::{Flag, client_position};
 use crate::api::router::{Router, path};
 use crate::auth::access::Permission::Admin;
@@ -120,5 +120,5 @@ struct RebuildQuery {
 
 async fn rebuild(query: RebuildQuery, ctx: &mut RequestContext) -> Result<Response> {
     ctx.services().maintenance.rebuild(query.force.0)?;
-    Ok(with_status(json(&Rebuild { replica: ctx.services().driver.replica.0, begun: true }), StatusCode::ACCEPTED))
+    Ok(json(&Rebuild { replica: ctx.services().driver.replica.0, begun: true }).with_status(StatusCode::ACCEPTED))
 }

@@ -15,10 +15,9 @@ use serde::Deserialize;
 use warp::reply::{Reply as _, Response};
 
 use crate::Result;
-use crate::api::context::{RequestContext, json, set_header, with_slot};
+use crate::api::context::{RequestContext, ResponseExt as _, json};
 use crate::api::openapi::Binary;
 use crate::api::parameters::Flag;
-use crate::api::results::with_write_headers;
 use crate::api::route::OCTET_STREAM;
 use crate::api::router::{Router, path};
 use crate::auth::access::Permission::Admin;
@@ -70,11 +69,10 @@ struct BackupQuery {
 async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response> {
     let backup = ctx.services().backups.take(query.whole.0, ctx.deadline()).await?;
     let slot = d3b::Slot(backup.header.slot);
-    let name = format!("d3b-{slot}.d3b");
-    let mut response = streams::response(backup.into_stream());
-    set_header(&mut response, "content-type", archive::MEDIA_TYPE);
-    set_header(&mut response, "content-disposition", &format!("attachment; filename=\"{name}\""));
-    Ok(with_slot(response, slot))
+    Ok(streams::response(backup.into_stream())
+        .with_header("content-type", archive::MEDIA_TYPE)
+        .with_header("content-disposition", format!("attachment; filename=\"d3b-{slot}.d3b\""))
+        .with_slot(slot))
 }
 
 async fn check(ctx: &mut RequestContext) -> Result<Response> {
@@ -167,7 +165,7 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
         Ok(options)
     };
     let (restored, write) = services.restores.restore(target, source, key, deadline, options).await?;
-    Ok(with_write_headers(json(&restored), &write, History::default()))
+    Ok(json(&restored).with_write_headers(&write, History::default()))
 }
 
 pub(crate) fn parse_time(time: &str) -> Result<u64> {

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use warp::reply::Response;
 
 use crate::Result;
-use crate::api::context::{RequestContext, Shared, json_line, large_json, set_header};
+use crate::api::context::{RequestContext, ResponseExt as _, Shared, json_line, large_json};
 use crate::api::parameters::{Flag, Timestamp, page_size};
 use crate::api::route::NDJSON;
 use crate::api::router::{Router, path};
@@ -136,9 +136,7 @@ async fn follow(FollowQuery { from, filter }: FollowQuery, ctx: &mut RequestCont
     let first = LogQuery { form: EntryForm::default(), ..filter.query(PageAnchor::From(Slot(next)), 1) };
     ctx.services().log.page(first, Selection { filter: Filter::default(), caller: ctx.caller.clone() }).await?;
     let shared = Arc::clone(&ctx.shared);
-    let mut response = follow::response(ctx, Account, LogSubscription { shared, filter, next })?;
-    set_header(&mut response, "content-type", NDJSON);
-    Ok(response)
+    Ok(follow::response(ctx, Account, LogSubscription { shared, filter, next })?.with_header("content-type", NDJSON))
 }
 
 /// How long a subscription waits for the memory of the client's other responses. An error would end it.

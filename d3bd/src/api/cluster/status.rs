@@ -8,7 +8,7 @@ use warp::reply::Response;
 
 use super::members::cluster_with_sinks;
 use crate::Result;
-use crate::api::context::{RequestContext, json, respond, with_slot};
+use crate::api::context::{RequestContext, ResponseExt as _, json, respond};
 use crate::api::parameters::Flag;
 use crate::api::router::{Router, path};
 use crate::auth::access::Permission::{Account, Nothing};
@@ -51,7 +51,7 @@ async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response>
     let slot = ctx.services().cluster.ready_for_clients().await?;
     ctx.shared.authenticator.check_initial_admin(&*ctx.services().reads.local_accounts().await?)?;
     if !query.verbose.0 {
-        return Ok(with_slot(respond("text/plain", "ok\n"), slot));
+        return Ok(respond("text/plain", "ok\n").with_slot(slot));
     }
     let mut cluster = ctx.services().cluster.describe();
     cluster.replicas.retain(|replica| !replica.is_reader());
@@ -63,5 +63,5 @@ async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response>
          read index {slot}\nreplicas reachable {reachable} of {}\n",
         replicas.len(),
     );
-    Ok(with_slot(respond("text/plain", text), slot))
+    Ok(respond("text/plain", text).with_slot(slot))
 }

@@ -12,7 +12,7 @@ use warp::reply::Response;
 
 use crate::Result;
 use crate::api::cluster::backup::parse_time;
-use crate::api::context::{RequestContext, json_line, set_header, with_status};
+use crate::api::context::{RequestContext, ResponseExt as _, json_line};
 use crate::api::database::db::changed;
 use crate::api::router::{DatabaseRouter, path};
 use crate::auth::access::Permission::Owner;
@@ -48,9 +48,7 @@ async fn branch(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> 
     let location = format!("/v1/db/{}", name.in_path());
     let target = NewName { name, replace: body.replace };
     let write = ctx.services().branches.branch(&db, target, point, ctx.deadline(), options).await?;
-    let mut response = with_status(changed(&write, ctx), StatusCode::CREATED);
-    set_header(&mut response, "location", &location);
-    Ok(response)
+    Ok(changed(&write, ctx).with_status(StatusCode::CREATED).with_header("location", location))
 }
 
 async fn roll_back(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {

@@ -19,7 +19,7 @@ use serde_json::json;
 use warp::reply::Response;
 
 use crate::Result;
-use crate::api::context::{RequestContext, json as json_response, set_header, with_history, with_position};
+use crate::api::context::{RequestContext, ResponseExt as _, json as json_response};
 use crate::api::parameters::client_position;
 use crate::api::route::{EVENT_STREAM, NDJSON};
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
@@ -57,7 +57,7 @@ async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Respo
     }
     let slot = ctx.services().writes.write(DatabaseOperation::KeepChanges { keep }.on(db.clone()), options).await?.slot;
     let history = ctx.history(&db).await;
-    Ok(with_position(json_response(&SlotResponse { slot: history.position(slot).0 }), history, slot))
+    Ok(json_response(&SlotResponse { slot: history.position(slot).0 }).with_position(history, slot))
 }
 
 /// Returns the write options for enabling (`keep`) or disabling change data capture.
@@ -120,10 +120,10 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
     let memory = ctx.shared.result_memory.clone();
     let format = Arc::new(FeedFormat { history, table, integers, to, as_events });
     let feed = Feed { services, memory, db, format, next, unsent: None };
-    let mut response = follow::response(ctx, READ, feed)?;
-    set_header(&mut response, "content-type", if as_events { EVENT_STREAM } else { NDJSON });
-    set_header(&mut response, "cache-control", "no-store");
-    Ok(with_history(response, history))
+    Ok(follow::response(ctx, READ, feed)?
+        .with_header("content-type", if as_events { EVENT_STREAM } else { NDJSON })
+        .with_header("cache-control", "no-store")
+        .with_history(history))
 }
 
 /// A subscriber's position in the change stream.

@@ -11,11 +11,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
-use crate::api::context::{RequestContext, json, respond, set_header, set_untrusted, with_position, with_status};
+use crate::api::context::{RequestContext, ResponseExt as _, json, respond};
 use crate::api::multipart;
 use crate::api::openapi::Binary;
 use crate::api::parameters::page_size;
-use crate::api::results::with_write_headers;
 use crate::api::route::OCTET_STREAM;
 use crate::api::router::{DatabaseRouter, READ, Router, path};
 use crate::auth::access::Permission::{AccountOrTenant, Owner};
@@ -133,7 +132,7 @@ fn catalogue_history(write: &WriteResponse, ctx: &RequestContext) -> History {
 pub(crate) fn changed(write: &WriteResponse, ctx: &RequestContext) -> Response {
     let history = catalogue_history(write, ctx);
     let body = encode::operation_result(&write.result, history.position(write.slot));
-    with_write_headers(respond("application/json", body), write, history)
+    respond("application/json", body).with_write_headers(write, history)
 }
 
 async fn schema(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
@@ -171,17 +170,11 @@ pub(crate) async fn send_copy(ctx: &RequestContext, db: DatabaseName) -> Result<
     let size = exported.size;
     let slot = exported.slot;
     let suspended = exported.suspended_indexes.len();
-    let mut response = if ctx.method == Method::HEAD {
+    let response = if ctx.method == Method::HEAD {
         StatusCode::OK.into_response()
     } else {
         streams::response(exported.into_stream())
     };
-    set_header(&mut response, "content-length", &size.to_string());
-    set_header(&mut response, "content-type", "application/vnd.sqlite3");
-    if suspended > 0 {
-        set_header(&mut response, "d3b-suspended-indexes", &suspended.to_string());
-    }
-    set_untrusted(&mut response);
     // A quoted file name must be ASCII, so other names use RFC 8187 encoding.
     let encoded = db.in_path().to_string();
     let name = if encoded == db.as_str() {
@@ -189,8 +182,13 @@ pub(crate) async fn send_copy(ctx: &RequestContext, db: DatabaseName) -> Result<
     } else {
         format!("filename*=UTF-8''{encoded}.sqlite3")
     };
-    set_header(&mut response, "content-disposition", &format!("attachment; {name}"));
-    Ok(with_position(response, ctx.history(&db).await, slot))
+    Ok(response
+        .with_header("content-length", size.to_string())
+        .with_header("content-type", "application/vnd.sqlite3")
+        .with_optional_header("d3b-suspended-indexes", (suspended > 0).then(|| suspended.to_string()))
+        .untrusted()
+        .with_header("content-disposition", format!("attachment; {name}"))
+        .with_position(ctx.history(&db).await, slot))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -222,10 +220,10 @@ async fn upload(db: DatabaseName, query: UploadQuery, ctx: &mut RequestContext) 
     let history = catalogue_history(&write, ctx);
     let slot = history.position(write.slot).0;
     let change = DatabaseChange { name: name.to_string(), id: id.to_string(), replaced, slot, notices };
-    let response = with_write_headers(json(&change), &write, history);
-    let mut response = with_status(response, if replaced { StatusCode::OK } else { StatusCode::CREATED });
-    set_header(&mut response, "location", &format!("/v1/db/{}", db.in_path()));
-    Ok(response)
+    Ok(json(&change)
+        .with_write_headers(&write, history)
+        .with_status(if replaced { StatusCode::OK } else { StatusCode::CREATED })
+        .with_header("location", format!("/v1/db/{}", db.in_path())))
 }
 
 fn insert_mode(ctx: &RequestContext) -> Result<InsertMode> {

@@ -8,7 +8,7 @@ use warp::reply::Response;
 
 use crate::Result;
 use crate::api::cluster::accounts::{apply, options};
-use crate::api::context::{RequestContext, json, with_slot};
+use crate::api::context::{RequestContext, ResponseExt as _, json};
 use crate::api::router::{DatabaseRouter, Router, path};
 use crate::auth::access::Permission::Admin;
 
@@ -51,7 +51,7 @@ async fn change(db: Option<DatabaseName>, ctx: &mut RequestContext) -> Result<Re
     let (slot, _) = ctx.services().writes.change_access(change, options).await?;
     let read = ReadOptions { level: Level::AtLeast(slot), ..ctx.read_options() };
     let limits = ctx.services().quotas.limits(db, read).await;
-    Ok(with_slot(json(&limits.map_err(|error| ApiError { effect: Effect::Kept, ..error })?), slot))
+    Ok(json(&limits.map_err(|error| ApiError { effect: Effect::Kept, ..error })?).with_slot(slot))
 }
 
 async fn revoke_tokens(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {

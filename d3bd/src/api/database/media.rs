@@ -11,12 +11,11 @@ use serde_json::value::RawValue;
 use warp::reply::{Reply, Response};
 
 use crate::Result;
-use crate::api::context::{RequestContext, essence, json, respond, set_header, set_untrusted, with_slot, with_status};
+use crate::api::context::{RequestContext, ResponseExt as _, essence, json, respond};
 use crate::api::multipart;
 use crate::api::openapi::{Binary, MediaStored};
 use crate::api::parameters::{Flag, page_size};
 use crate::api::range::{self, Selected};
-use crate::api::results::with_write_headers;
 use crate::api::route::OCTET_STREAM;
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
 use crate::api::statement;
@@ -83,13 +82,12 @@ async fn get(db: DatabaseName, file_id: FileId, query: GetQuery, ctx: &mut Reque
 pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: bool) -> Result<Response> {
     let tag = entity_tag(&media.digest);
     let size = media.info.size;
+    let slot = Slot(media.info.slot);
     if ctx.header(&IF_MATCH)?.is_some_and(|tags| !range::matches(tags, &tag)) {
         return Err(ApiError::new(Code::Precondition, format!("If-Match does not match the file's entity tag {tag}")));
     }
     if ctx.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &tag)) {
-        let mut response = StatusCode::NOT_MODIFIED.into_response();
-        set_header(&mut response, "etag", &tag);
-        return Ok(with_slot(response, Slot(media.info.slot)));
+        return Ok(StatusCode::NOT_MODIFIED.into_response().with_header("etag", tag).with_slot(slot));
     }
     let unchanged = ctx.header(&IF_RANGE)?.is_none_or(|if_range| if_range.trim() == tag);
     let range = ctx.header(&RANGE)?.filter(|_| unchanged && ctx.method != Method::HEAD);
@@ -98,9 +96,7 @@ pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: boo
         Selected::Part { offset, length } => (StatusCode::PARTIAL_CONTENT, offset, length),
         Selected::Unsatisfiable => {
             let error = ApiError::new(Code::Range, format!("range not satisfiable: the file size is {size} bytes"));
-            let mut response = error::response(error);
-            set_header(&mut response, "content-range", &format!("bytes */{size}"));
-            return Ok(response);
+            return Ok(error::response(error).with_header("content-range", format!("bytes */{size}")));
         }
     };
     // The object store uses different entity tags, so it cannot evaluate conditional requests.
@@ -109,30 +105,26 @@ pub(crate) async fn serve(ctx: &RequestContext, media: &MediaFile, redirect: boo
         let headers =
             vec![("content-type", media.info.r#type.clone()), ("content-disposition", disposition.to_owned())];
         if let Some(url) = ctx.services().media.signed_url(media, headers).await {
-            let mut response = StatusCode::TEMPORARY_REDIRECT.into_response();
-            set_header(&mut response, "location", &url);
-            set_header(&mut response, "cache-control", "no-store");
-            return Ok(with_slot(response, Slot(media.info.slot)));
+            let response = StatusCode::TEMPORARY_REDIRECT.into_response();
+            return Ok(response.with_header("location", url).with_header("cache-control", "no-store").with_slot(slot));
         }
     }
-    let mut response = if ctx.method == Method::HEAD || length == 0 {
+    let response = if ctx.method == Method::HEAD || length == 0 {
         status.into_response()
     } else {
         streams::response(ctx.services().media.bytes(media, offset, length).await?)
     };
-    *response.status_mut() = status;
-    if status == StatusCode::PARTIAL_CONTENT {
-        set_header(&mut response, "content-range", &format!("bytes {offset}-{}/{size}", offset + length - 1));
-    }
-    set_header(&mut response, "content-length", &length.to_string());
-    set_header(&mut response, "accept-ranges", "bytes");
-    set_header(&mut response, "content-type", &media.info.r#type);
-    set_untrusted(&mut response);
-    if !is_inline(&media.info.r#type) {
-        set_header(&mut response, "content-disposition", "attachment");
-    }
-    set_digest(&mut response, &media.digest);
-    Ok(with_slot(response, Slot(media.info.slot)))
+    let is_partial = status == StatusCode::PARTIAL_CONTENT;
+    let content_range = is_partial.then(|| format!("bytes {offset}-{}/{size}", offset + length - 1));
+    let response = response
+        .with_status(status)
+        .with_optional_header("content-range", content_range)
+        .with_header("content-length", length.to_string())
+        .with_header("accept-ranges", "bytes")
+        .with_header("content-type", &media.info.r#type)
+        .untrusted()
+        .with_optional_header("content-disposition", (!is_inline(&media.info.r#type)).then_some("attachment"));
+    Ok(with_digest(response, &media.digest).with_slot(slot))
 }
 
 /// Whether a browser may display this media type inline. Any other type could contain scripts and is served as an
@@ -156,7 +148,7 @@ async fn put(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> Res
     let stored = StoredFile { db, file_id, blob, media_type };
     let (write, history) = stored.write(stored.file_id.as_str().as_bytes(), Vec::new(), ctx).await?;
     let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
-    Ok(with_status(stored.respond(json(&stored.info(history.position(write.slot))), &write, history), status))
+    Ok(stored.respond(json(&stored.info(history.position(write.slot))), &write, history).with_status(status))
 }
 
 /// Whether the file exists on this replica. Fails if the database does not exist, so that the client finds out before
@@ -209,7 +201,7 @@ async fn post(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     body.push(b',');
     let mut body = encode::with_results(body, encode::take_results(&mut write.result), ctx.json_form()).await;
     body.extend_from_slice(b"}\n");
-    Ok(with_status(stored.respond(respond("application/json", body), &write, history), StatusCode::CREATED))
+    Ok(stored.respond(respond("application/json", body), &write, history).with_status(StatusCode::CREATED))
 }
 
 fn read_post(text: &str) -> Result<(FileId, Vec<Statement>)> {
@@ -231,7 +223,7 @@ async fn delete(db: DatabaseName, file_id: FileId, ctx: &mut RequestContext) -> 
     let write = ctx.services().writes.write(operation, options).await?;
     let history = ctx.history(&db).await;
     body["slot"] = history.position(write.slot).0.into();
-    Ok(with_write_headers(json(&body), &write, history))
+    Ok(json(&body).with_write_headers(&write, history))
 }
 
 struct StoredFile {
@@ -267,11 +259,10 @@ impl StoredFile {
         }
     }
 
-    fn respond(&self, mut response: Response, write: &WriteResponse, history: History) -> Response {
+    fn respond(&self, response: Response, write: &WriteResponse, history: History) -> Response {
         let path = d3b::percent_encoded(self.file_id.as_str());
-        set_header(&mut response, "location", &format!("/v1/db/{}/media/{path}", self.db.in_path()));
-        set_digest(&mut response, &self.blob.digest);
-        with_write_headers(response, write, history)
+        let response = response.with_header("location", format!("/v1/db/{}/media/{path}", self.db.in_path()));
+        with_digest(response, &self.blob.digest).with_write_headers(write, history)
     }
 }
 
@@ -279,9 +270,8 @@ fn entity_tag(digest: &Digest) -> String {
     format!("\"sha256-{digest}\"")
 }
 
-fn set_digest(response: &mut Response, digest: &Digest) {
-    set_header(response, "etag", &entity_tag(digest));
-    set_header(response, "repr-digest", &digest.to_repr_digest());
+fn with_digest(response: Response, digest: &Digest) -> Response {
+    response.with_header("etag", entity_tag(digest)).with_header("repr-digest", digest.to_repr_digest())
 }
 
 #[cfg(test)]

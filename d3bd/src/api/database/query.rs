@@ -6,11 +6,11 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use crate::api::context::{RequestContext, request_digest, respond, with_position};
+use crate::api::context::{RequestContext, ResponseExt as _, request_digest, respond};
 use crate::api::database::transactions;
 use crate::api::openapi::{BatchResults, QueryResult, ScriptResults};
 use crate::api::parameters::Flag;
-use crate::api::results::{MakeWriteOptions, Run, with_write_headers};
+use crate::api::results::{MakeWriteOptions, Run};
 use crate::api::route::NDJSON;
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
 use crate::api::statement;
@@ -103,7 +103,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
             ctx.services().queries.read_batch(db.clone(), batch.statements, ctx.read_options()).await?;
         let history = ctx.history(&db).await;
         let out = encode::batch(results, ctx.json_form(), history.position(slot)).await;
-        return Ok(with_position(respond("application/json", out), history, slot));
+        return Ok(respond("application/json", out).with_position(history, slot));
     }
     if ctx.options.level.is_some() {
         return Err(bad_request("level requires read_only=true in a batch"));
@@ -114,7 +114,7 @@ async fn batch(db: DatabaseName, query: BatchQuery, ctx: &mut RequestContext) ->
     let history = ctx.history(&db).await;
     let results = encode::take_results(&mut response.result);
     let out = encode::batch(results, ctx.json_form(), history.position(response.slot)).await;
-    Ok(with_write_headers(respond("application/json", out), &response, history))
+    Ok(respond("application/json", out).with_write_headers(&response, history))
 }
 
 async fn script(db: DatabaseName, counters: Counters, ctx: &mut RequestContext) -> Result<Response> {
@@ -146,5 +146,5 @@ pub(super) async fn run_script(
     let slot = history.position(response.slot);
     let mut out = encode::with_results(vec![b'{'], results, ctx.json_form()).await;
     out.extend(format!(",\"changes\":{changes},\"total_changes\":{total_changes},\"slot\":{slot}}}\n").bytes());
-    Ok(with_write_headers(respond("application/json", out), &response, history))
+    Ok(respond("application/json", out).with_write_headers(&response, history))
 }

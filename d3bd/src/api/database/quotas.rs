@@ -5,7 +5,7 @@ use d3b::{AccessChange, ApiError, DatabaseName, Effect, Operation};
 use warp::reply::Response;
 
 use crate::Result;
-use crate::api::context::{RequestContext, json, with_slot};
+use crate::api::context::{RequestContext, ResponseExt as _, json};
 use crate::api::router::{DatabaseRouter, READ, Router, path};
 use crate::auth::access::Permission::Admin;
 
@@ -55,5 +55,5 @@ async fn put_default(ctx: &mut RequestContext) -> Result<Response> {
     let options = ctx.write_options(&DatabaseName::catalogue(), &[format!("default quota {setting}").as_bytes()])?;
     let operation = Operation::from(AccessChange::set_quota(None, setting));
     let slot = ctx.services().writes.write(operation, options).await?.slot;
-    Ok(with_slot(json(&quota), slot))
+    Ok(json(&quota).with_slot(slot))
 }

@@ -7,7 +7,7 @@ use jiff::tz::TimeZoneDatabase;
 use warp::reply::Response;
 
 use crate::Result;
-use crate::api::context::{RequestContext, json, json_line, with_position};
+use crate::api::context::{RequestContext, ResponseExt as _, json, json_line};
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
 use crate::server::error::bad_request;
 
@@ -30,7 +30,7 @@ async fn put(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     let change = SettingsChange { begin_concurrent: request.begin_concurrent, time_zone };
     let reply = ctx.services().writes.write(DatabaseOperation::ChangeSettings(change).on(db.clone()), options).await?;
     let settings = DatabaseSettings::from_result(&reply.result);
-    Ok(with_position(json(&settings), ctx.history(&db).await, reply.slot))
+    Ok(json(&settings).with_position(ctx.history(&db).await, reply.slot))
 }
 
 /// Looks a name up in the IANA time zone database that is built into this program.

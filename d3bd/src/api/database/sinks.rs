@@ -9,7 +9,7 @@ use serde::Deserialize;
 use warp::reply::Response;
 
 use crate::Result;
-use crate::api::context::{RequestContext, json, with_position, with_status};
+use crate::api::context::{RequestContext, ResponseExt as _, json};
 use crate::api::router::{DatabaseRouter, Router, path};
 use crate::auth::access::Permission::Admin;
 use crate::server::error::bad_request;
@@ -36,7 +36,7 @@ async fn add(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
     // The request digest is stored, so it must not depend on secrets, which it would help to guess.
     let request = format!("add {db} {} {target:?}", redact_url(&target.url));
     let response = change(SinkChange::Add { db, target: Box::new(target) }, &request, ctx).await?;
-    Ok(with_status(response, StatusCode::CREATED))
+    Ok(response.with_status(StatusCode::CREATED))
 }
 
 async fn pause(id: String, ctx: &mut RequestContext) -> Result<Response> {
@@ -114,5 +114,5 @@ async fn change(change: SinkChange, request: &str, ctx: &RequestContext) -> Resu
     let SinkChanged { id, slot } = ctx.services().sinks.change(change, options).await?;
     let history = ctx.history(&db).await;
     let slot = d3b::Slot(slot);
-    Ok(with_position(json(&SinkChanged { id, slot: history.position(slot).0 }), history, slot))
+    Ok(json(&SinkChanged { id, slot: history.position(slot).0 }).with_position(history, slot))
 }

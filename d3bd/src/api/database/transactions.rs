@@ -12,7 +12,7 @@ use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
 use crate::Result;
-use crate::api::context::{RequestContext, json, respond, set_header, with_position, with_status};
+use crate::api::context::{RequestContext, ResponseExt as _, json, respond};
 use crate::api::results::end_line;
 use crate::api::router::{DatabaseRouter, READ, path};
 use crate::encode::{self, Form};
@@ -61,10 +61,9 @@ async fn begin(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {
         BeginOptions { mode, foreign_keys, counters, author, client, busy_timeout: None, deadline, extension };
     let id = ctx.services().transactions.begin(db.clone(), options).await?;
     let expires = rfc3339(milliseconds(SystemTime::now() + TRANSACTION_IDLE_MAX));
-    let mut response =
-        with_status(json(&OpenedTransaction { transaction: id.to_string(), expires }), StatusCode::CREATED);
-    set_header(&mut response, "location", &format!("/v1/db/{}/transactions/{id}", db.in_path()));
-    Ok(response)
+    Ok(json(&OpenedTransaction { transaction: id.to_string(), expires })
+        .with_status(StatusCode::CREATED)
+        .with_header("location", format!("/v1/db/{}/transactions/{id}", db.in_path())))
 }
 
 async fn roll_back(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
@@ -84,7 +83,7 @@ async fn heartbeat(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Re
 async fn commit(db: DatabaseName, id: String, ctx: &mut RequestContext) -> Result<Response> {
     let slot = ctx.services().transactions.commit(db.clone(), &id.parse()?, None, ctx.write_options(&db, &[])?).await?;
     let history = ctx.history(&db).await;
-    Ok(with_position(json(&SlotResponse { slot: history.position(slot).0 }), history, slot))
+    Ok(json(&SlotResponse { slot: history.position(slot).0 }).with_position(history, slot))
 }
 
 /// Executes a statement for `/v1/db/{db}/query?transaction={id}`.
