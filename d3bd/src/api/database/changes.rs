@@ -10,7 +10,7 @@ use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::position::{History, Position};
 use d3b::sink::SinkSource;
 use d3b::{ApiError, Code, DatabaseName, DatabaseOperation, Slot, Value, ValueRef};
-use d3b_replica::{ChangedEntry, ChangesPage, PermitPool, ReadOptions, Services, WriteOptions, blocking_if};
+use d3b_replica::{ChangedEntry, ChangesPage, ReadOptions, WriteOptions, blocking_if};
 use hyper::Method;
 use hyper::header::HeaderName;
 use schemars::JsonSchema;
@@ -19,7 +19,7 @@ use serde_json::json;
 use warp::reply::Response;
 
 use crate::Result;
-use crate::api::context::{RequestContext, ResponseExt as _, json as json_response};
+use crate::api::context::{RequestContext, ResponseExt as _, Shared, json as json_response};
 use crate::api::parameters::client_position;
 use crate::api::route::{EVENT_STREAM, NDJSON};
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
@@ -49,11 +49,9 @@ async fn set_capture(db: DatabaseName, ctx: &mut RequestContext) -> Result<Respo
     let keep = ctx.method == Method::PUT;
     let options = write_options(&db, keep, ctx)?;
     if !keep && has_sinks(&db, ctx).await? {
-        return Err(ApiError::new(
-            Code::Precondition,
-            format!("cannot disable change data capture: database {db} has sinks"),
-        )
-        .with_hint("an admin can remove them with d3bctl sink list and d3bctl sink remove"));
+        let detail = format!("cannot disable change data capture: database {db} has sinks");
+        let hint = "an admin can remove them with d3bctl sink list and d3bctl sink remove";
+        return Err(ApiError::new(Code::Precondition, detail).with_hint(hint));
     }
     let slot = ctx.services().writes.write(DatabaseOperation::KeepChanges { keep }.on(db.clone()), options).await?.slot;
     let history = ctx.history(&db).await;
@@ -98,7 +96,7 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
             Some(client_position(from.parse().map_err(invalid)?, history)?)
         }
     };
-    let services = Arc::clone(ctx.services());
+    let services = ctx.services();
     let deadline = Instant::now() + READ_TIMEOUT;
     let (history, next) = match from {
         Some(from) => services.reads.locate(&db, from, 1, deadline).await?,
@@ -117,9 +115,8 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
     }
     // The database may have been created since the lookup.
     let history = if history.id.is_some() { history } else { services.reads.history(&db).await? };
-    let memory = ctx.shared.result_memory.clone();
     let format = Arc::new(FeedFormat { history, table, integers, to, as_events });
-    let feed = Feed { services, memory, db, format, next, unsent: None };
+    let feed = Feed { shared: Arc::clone(&ctx.shared), db, format, next, unsent: None };
     Ok(follow::response(ctx, READ, feed)?
         .with_header("content-type", if as_events { EVENT_STREAM } else { NDJSON })
         .with_header("cache-control", "no-store")
@@ -128,8 +125,7 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
 
 /// A subscriber's position in the change stream.
 struct Feed {
-    services: Arc<Services>,
-    memory: PermitPool,
+    shared: Arc<Shared>,
     db: DatabaseName,
     format: Arc<FeedFormat>,
     /// All changes before this slot have been sent.
@@ -161,13 +157,13 @@ struct Unsent {
 impl Lines for Feed {
     async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes> {
         let mut lines = Vec::new();
-        let mut memory = Memory::new(&self.memory, caller.client());
+        let mut memory = Memory::new(&self.shared.result_memory, caller.client());
         while lines.is_empty() && self.next <= applied && !self.is_complete() {
             let mut unsent = match self.unsent.take() {
                 Some(unsent) => unsent,
                 None => {
                     let deadline = Instant::now() + READ_TIMEOUT;
-                    let page = self.services.databases.changes(self.db.clone(), self.next, deadline).await?;
+                    let page = self.shared.services.databases.changes(self.db.clone(), self.next, deadline).await?;
                     self.check_history().await?;
                     // A deferred entry is reported as applied, but may still take a long time to execute.
                     if page.next <= self.next {
@@ -218,7 +214,7 @@ impl Lines for Feed {
 impl Feed {
     /// Fails if the database has been replaced or renamed since the stream started.
     async fn check_history(&self) -> Result<()> {
-        if self.services.reads.history(&self.db).await? == self.format.history {
+        if self.shared.services.reads.history(&self.db).await? == self.format.history {
             return Ok(());
         }
         Err(ApiError::new(Code::SlotCompacted, format!("database {} was replaced or renamed", self.db))
