@@ -23,3 +23,8 @@ mod webhooks;
 
 /// The result of handling a request, unless another error type is given.
 type Result<T, E = d3b::ApiError> = std::result::Result<T, E>;
+
+/// The error for invalid input from a client.
+fn bad_request(detail: impl std::fmt::Display) -> d3b::ApiError {
+    d3b::ApiError::new(d3b::Code::BadRequest, detail)
+}

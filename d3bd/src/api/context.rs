@@ -20,16 +20,16 @@ use warp::reply::Response;
 pub(crate) use super::message::{Head, ResponseExt, respond};
 use super::parameters::Options;
 use super::statement;
-use crate::Result;
 use crate::auth::access::{Authenticator, Caller, Permission};
 use crate::encode::Form;
 use crate::server::body::{self, BodyChunks, JSON_BYTES_MAX, RelayedBody, UNAUTHENTICATED_BYTES_MAX, utf8};
-use crate::server::error::{bad_request, header_text};
+use crate::server::error::header_text;
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
 use crate::server::options::HttpOptions;
 use crate::server::relay::Relays;
 use crate::shapes::feeds::Feeds;
+use crate::{Result, bad_request};
 use d3b_replica::{Admission, PermitPool, ReadOptions, Services, WriteOptions};
 
 pub(crate) static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");

@@ -10,9 +10,8 @@ use hyper::header::CONTENT_TYPE;
 use multer::Multipart;
 
 use super::context::{RequestContext, essence};
-use crate::Result;
 use crate::server::body::{self, JSON_BYTES_MAX, announced_digest, check_digest, media_type};
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// Maximum number of bytes that the parser may consume without producing output. Without this limit, a missing boundary
 /// or endless headers would exhaust memory.

@@ -19,9 +19,8 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use warp::{Filter, Rejection};
 
-use crate::Result;
 use crate::encode::Rows;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum total size of the values in a buffered result.

@@ -16,13 +16,13 @@ use super::results::{MakeWriteOptions, Run, write_response};
 use super::route::OCTET_STREAM;
 use super::router::{Router, path};
 use super::statement;
-use crate::Result;
 use crate::auth::access::Permission::AccountOrTenant;
 use crate::encode::Form;
 use crate::hrana::{self, legacy};
 use crate::server::addressing::no_database;
 use crate::server::body::utf8;
-use crate::server::error::{self, bad_request};
+use crate::server::error;
+use crate::{Result, bad_request};
 use d3b_replica::{Level, ReadOptions};
 
 pub(super) fn routes(api: &mut Router) {

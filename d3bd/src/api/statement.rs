@@ -8,8 +8,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use crate::Result;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// Maximum size of a statement's text.
 const SQL_BYTES_MAX: usize = d3b_replica::SQL_BYTES_MAX.unsigned_abs() as usize;

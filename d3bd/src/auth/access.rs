@@ -24,10 +24,9 @@ use tokio::net::{TcpStream, UnixStream};
 use super::jwt::{self, Grant};
 use super::passwords::Passwords;
 use super::shape_token::ShapeAccess;
-use crate::Result;
 use crate::api::parameters::{self, QuerySpec};
-use crate::server::error::bad_request;
 use crate::server::proxies::{self, Proxies};
+use crate::{Result, bad_request};
 
 /// Name of the browser session cookie.
 pub(crate) const COOKIE_NAME: &str = "d3b_session";

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::{AccessChange, AccountName, ApiError, Author, Client, Code, Identity, Rights};
+use d3b::{AccessChange, AccountName, Author, Client, Identity, Rights};
 use d3b_replica::{Next, Services, Worker, WriteOptions};
 
 use super::passwords::{Passwords, check_length};
-use crate::Result;
+use crate::{Result, bad_request};
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,7 +29,7 @@ impl InitialAdmin {
     pub(crate) fn new(name: AccountName, contents: &str) -> Result<InitialAdmin> {
         let password = contents.trim_end_matches(['\r', '\n']);
         if password.contains(['\r', '\n']) {
-            return Err(ApiError::new(Code::BadRequest, "the file must contain only the password, on one line"));
+            return Err(bad_request("the file must contain only the password, on one line"));
         }
         check_length(password)?;
         Ok(InitialAdmin { name, password: password.to_owned() })

@@ -10,8 +10,7 @@ use jsonwebtoken::{Algorithm, DecodingKey, signature};
 use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
 use ring::signature::{ECDSA_P256_SHA256_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
 
-use crate::Result;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// Converts a new token into a key with an ID that starts with `prefix`. The stored value is random rather than the digest
 /// of a secret, so the key cannot be used as a bearer token.

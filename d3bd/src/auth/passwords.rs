@@ -13,7 +13,7 @@ use d3b::fair_share::network;
 use d3b::{AccountName, ApiError, Client, Code, Digest, Identity, Reason, lock};
 use d3b_replica::{PermitPool, blocking};
 
-use crate::Result;
+use crate::{Result, bad_request};
 
 /// Minimum password length, in characters.
 const LENGTH_MIN: usize = 8;
@@ -153,7 +153,7 @@ impl Passwords {
 pub(super) fn check_length(password: &str) -> Result<()> {
     if password.chars().count() < LENGTH_MIN || password.len() > LENGTH_MAX {
         let detail = format!("password must be at least {LENGTH_MIN} characters and at most {LENGTH_MAX} bytes long");
-        return Err(ApiError::new(Code::BadRequest, detail));
+        return Err(bad_request(detail));
     }
     Ok(())
 }

@@ -3,8 +3,7 @@
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
 
-use crate::Result;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// Writes the output of `write` with a length prefix.
 pub(crate) fn write_delimited(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {

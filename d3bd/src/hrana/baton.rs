@@ -14,8 +14,7 @@ use postcard::Deserializer;
 use postcard::de_flavors::{Flavor, Slice};
 use serde::{Deserialize, Serialize};
 
-use crate::Result;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// The format version, stored in the first byte.
 const VERSION: u8 = 5;

@@ -13,16 +13,15 @@ use warp::reply::Response;
 use super::decode;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
-use crate::Result;
 use crate::api::context::{RequestContext, ResponseExt as _, json_line, request_digest, respond};
 use crate::api::results::StreamedResult;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::Error;
 use crate::encode::protobuf::{write_bytes, write_delimited};
 use crate::encode::{self, RowCounts};
-use crate::server::error::bad_request;
 use crate::server::memory::{Memory, held};
 use crate::server::streams;
+use crate::{Result, bad_request};
 
 /// How long the baton is held back, so that a small result can be sent with it in one write.
 const FIRST_ROWS_TIMEOUT: Duration = Duration::from_millis(100);

@@ -13,13 +13,12 @@ use super::protocol::{
     BatchStep, Condition, CursorBody, HranaBatch, HranaRequest, NamedArgument, Pipeline, Stmt, check_count, missing,
     request_types,
 };
-use crate::Result;
 use crate::api::context::RequestContext;
 use crate::api::statement::{check_items, check_json_items};
 use crate::encode::dialect::Dialect;
 use crate::encode::protobuf::{WireMessage, WireValue};
 use crate::server::body::{JSON_BYTES_MAX, utf8};
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// Maximum nesting depth of conditions.
 const DEPTH_MAX: usize = 64;

@@ -14,13 +14,12 @@ use super::protocol::{Condition, CursorBody, ExecuteBody, NamedArgument, Stmt};
 use super::response::HranaResponse;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
-use crate::Result;
 use crate::api::context::{self, RequestContext, ResponseExt as _};
 use crate::api::statement::read;
 use crate::encode::dialect::Dialect;
 use crate::server::body::utf8;
-use crate::server::error::bad_request;
 use crate::server::streams;
+use crate::{Result, bad_request};
 
 /// `POST /v1/db/{db}/v1/execute`.
 pub(crate) async fn execute(db: DatabaseName, ctx: &mut RequestContext) -> Result<Response> {

@@ -27,11 +27,10 @@ use self::protocol::{Condition, HranaRequest, STEPS_MAX, missing};
 use self::response::{HranaResponse, PipelineResponse};
 use self::steps::{HranaOutcome, Step};
 use self::stream::{Encoding, Stream};
-use crate::Result;
 use crate::api::context::RequestContext;
 use crate::encode::hrana_error::Error;
-use crate::server::error::bad_request;
 use crate::server::streams;
+use crate::{Result, bad_request};
 
 /// `GET /v1/db/{db}/v3` and similar paths, which clients use to probe for version support.
 pub(crate) async fn version(_db: DatabaseName, _ctx: &mut RequestContext) -> Result<Response> {

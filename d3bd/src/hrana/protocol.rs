@@ -4,7 +4,7 @@ use d3b::functions::CallValue;
 use d3b::{ApiError, Code};
 use serde::Deserialize;
 
-use crate::Result;
+use crate::{Result, bad_request};
 
 /// Maximum number of steps in a batch, or of requests in a pipeline.
 pub(super) const STEPS_MAX: usize = crate::api::statement::STATEMENTS_MAX;
@@ -26,7 +26,7 @@ pub(super) fn check_count(what: &str, count: usize) -> Result<()> {
 }
 
 pub(super) fn missing(part: &str, member: &str) -> ApiError {
-    ApiError::new(Code::BadRequest, format!("{part} requires {member}"))
+    bad_request(format!("{part} requires {member}"))
 }
 
 /// The body of `pipeline`.

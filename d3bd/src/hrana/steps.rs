@@ -12,10 +12,9 @@ use d3b::{ApiError, Code, Effect, Rejection, ResultParts, Statement};
 use super::error::is_rejection;
 use super::protocol::{Condition, HranaBatch, Stmt, check_count};
 use super::stream::{Encoding, Stream};
-use crate::Result;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::Error;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// A statement with its condition.
 #[derive(Debug)]
@@ -99,8 +98,7 @@ fn check_functions(functions: &Functions) -> Result<()> {
     for it in &functions.declared {
         if !(1..=255).contains(&it.name.len()) || it.name.contains('\0') || !(-1..=1000).contains(&it.arity) {
             let detail = format!("invalid function {:?} with arity {}", d3b::truncate_bytes(&it.name, 64), it.arity);
-            return Err(ApiError::new(Code::BadRequest, detail)
-                .with_hint("a name has 1 to 255 bytes, and the arity is -1 to 1000"));
+            return Err(bad_request(detail).with_hint("a name has 1 to 255 bytes, and the arity is -1 to 1000"));
         }
     }
     Ok(())

@@ -19,15 +19,14 @@ use d3b_replica::{
 
 use super::baton::{Baton, BatonTransaction};
 use super::protocol::{NamedArgument, Stmt};
-use crate::Result;
 use crate::api::context::{RequestContext, Shared};
 use crate::api::parameters::{Options, TIMEOUT_MAX};
 use crate::api::results::{Run, StreamedResult};
 use crate::api::statement::check_size;
 use crate::encode::dialect::Dialect;
 use crate::encode::{self, BufferSink, Form, RowCounts};
-use crate::server::error::bad_request;
 use crate::server::memory::Memory;
+use crate::{Result, bad_request};
 
 /// Maximum size of a request's encoded results. The largest BLOB must fit as base64.
 const ENCODED_BYTES_MAX: usize = 96 << 20;

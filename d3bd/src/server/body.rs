@@ -17,10 +17,10 @@ use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, Head
 use hyper::{HeaderMap, Version};
 use tokio::time::{Instant, Sleep};
 
-use super::error::{bad_request, header_text};
+use super::error::header_text;
 use super::idle::LINGER;
 use super::memory::Memory;
-use crate::Result;
+use crate::{Result, bad_request};
 use d3b_replica::{BlobUpload, Services};
 
 /// Maximum JSON body size, except on the routes that execute SQL.

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use warp::reply::{Reply, Response};
 
-use crate::Result;
+use crate::{Result, bad_request};
 
 /// Returns a placeholder response that carries `error` until [`write_out`].
 pub(crate) fn response(error: ApiError) -> Response {
@@ -44,10 +44,6 @@ pub(crate) fn write_out_as(
         parts.headers.insert(RETRY_AFTER, seconds.into());
     }
     Response::from_parts(parts, format!("{}\n", body(&error)).into_response().into_body())
-}
-
-pub(crate) fn bad_request(detail: impl std::fmt::Display) -> ApiError {
-    ApiError::new(Code::BadRequest, detail)
 }
 
 /// Returns a header value as a string, or a bad request error if it is not printable ASCII.

@@ -161,7 +161,7 @@ impl Relays {
         caller: &Caller,
     ) -> Result<T, ApiError> {
         let _permit = self.permits.take(&caller.client(), 1)?;
-        let uri = format!("{}?{query}", head.uri.path()).parse().map_err(error::bad_request)?;
+        let uri = format!("{}?{query}", head.uri.path()).parse().map_err(crate::bad_request)?;
         let mut request = request(to, head, LentBody::default());
         *request.uri_mut() = peer_uri(to, &uri);
         *request.headers_mut() = relayed_headers(head, caller);

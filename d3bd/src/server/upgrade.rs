@@ -8,12 +8,11 @@ use hyper::{HeaderMap, StatusCode, Version};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use warp::reply::{Reply as _, Response};
 
-use super::error::bad_request;
-use crate::Result;
 use crate::api::context::{Head, ResponseExt as _};
 use crate::api::parameters;
 use crate::auth::access::Sender;
 use crate::encode::dialect::{CLIENT_VERSION, Dialect};
+use crate::{Result, bad_request};
 
 /// In order of preference. Each version supports all requests of the older ones.
 const SUBPROTOCOLS: [&str; 4] = ["hrana3-protobuf", "hrana3", "hrana2", "hrana1"];

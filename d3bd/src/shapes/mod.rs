@@ -19,13 +19,12 @@ use hyper::header::IF_NONE_MATCH;
 use serde_json::json;
 use warp::reply::{Reply as _, Response};
 
-use crate::Result;
 use crate::api::context::{RequestContext, ResponseExt as _, respond};
 use crate::api::database::changes;
 use crate::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_date, write_messages};
-use crate::server::error::bad_request;
 use crate::server::streams;
 use crate::shapes::feeds::{FeedKey, options};
+use crate::{Result, bad_request};
 use request::{STALE_DIGEST, ShapeHandle, ShapeQuery, ShapeRequest, offset_text};
 use subscriber::ShapeSubscriber;
 

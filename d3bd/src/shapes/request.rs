@@ -16,12 +16,11 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::Result;
 use crate::api::context::RequestContext;
 use crate::api::parameters::Flag;
 use crate::auth::shape_token::{HistoryBound, ShapeAccess};
 use crate::encode::shape::{MessageFrame, MessageValues};
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// How far a subset that starts a subscription rewinds the client's offset, in milliseconds. Electric's client sends
 /// such requests concurrently and resumes from the last response, so it would miss the writes between them.

@@ -29,9 +29,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_util::sync::DropGuard;
 
-use crate::Result;
 use crate::auth::keys::hmac;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// Upper limit for a receiver's `Retry-After`.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);

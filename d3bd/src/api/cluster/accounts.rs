@@ -18,8 +18,7 @@ use crate::api::router::{Router, path};
 use crate::auth::access::Permission::{Account, AccountOrTenant, Admin, Nothing};
 use crate::auth::access::{COOKIE_NAME, check_signer, session_secret};
 use crate::auth::{jwt, keys};
-use crate::server::error::bad_request;
-use crate::{Result, shapes};
+use crate::{Result, bad_request, shapes};
 
 /// Lifetime of a browser session.
 const SESSION_SECONDS: u64 = 12 * 3_600;

@@ -12,8 +12,7 @@ use crate::api::context::{RequestContext, ResponseExt as _, json};
 use crate::api::parameters::{Flag, client_position};
 use crate::api::router::{Router, path};
 use crate::auth::access::Permission::Admin;
-use crate::server::error::bad_request;
-use crate::{Result, logging};
+use crate::{Result, bad_request, logging};
 
 pub(crate) fn routes(api: &mut Router) {
     api.post(path!("admin" / "snapshot"), Admin, snapshot, "Sync this replica's databases to disk")

@@ -14,7 +14,6 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply as _, Response};
 
-use crate::Result;
 use crate::api::context::{RequestContext, ResponseExt as _, json};
 use crate::api::openapi::Binary;
 use crate::api::parameters::Flag;
@@ -22,8 +21,8 @@ use crate::api::route::OCTET_STREAM;
 use crate::api::router::{Router, path};
 use crate::auth::access::Permission::Admin;
 use crate::server::body::{check_digest, upload};
-use crate::server::error::bad_request;
 use crate::server::streams;
+use crate::{Result, bad_request};
 use d3b_backup::restore::Inventory;
 use d3b_replica::{RestoreSource, RestoreTarget};
 

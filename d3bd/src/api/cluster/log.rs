@@ -11,16 +11,15 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use crate::Result;
 use crate::api::context::{RequestContext, ResponseExt as _, Shared, json_line, large_json};
 use crate::api::parameters::{Flag, Timestamp, page_size};
 use crate::api::route::NDJSON;
 use crate::api::router::{Router, path};
 use crate::auth::access::Caller;
 use crate::auth::access::Permission::Account;
-use crate::server::error::bad_request;
 use crate::server::memory::{Memory, held};
 use crate::shapes::follow::{self, Lines};
+use crate::{Result, bad_request};
 
 /// Default page size.
 const LIMIT_DEFAULT: u32 = 100;

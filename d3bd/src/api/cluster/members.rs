@@ -2,17 +2,17 @@
 
 use d3b::api::history::ClusterHistory;
 use d3b::api::{AddReplica, ClusterInfo, MembersChanged, TransferRequest};
-use d3b::{ApiError, Code, DatabaseName, ReplicaId, Role};
+use d3b::{DatabaseName, ReplicaId, Role};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use crate::Result;
 use crate::api::context::{RequestContext, json};
 use crate::api::database::sinks;
 use crate::api::parameters::Timestamp;
 use crate::api::router::{Router, path};
 use crate::auth::access::Permission::{Account, Admin};
+use crate::{Result, bad_request};
 
 /// Maximum number of databases listed with integrity check warnings.
 const WARNINGS_MAX: usize = 100;
@@ -76,7 +76,7 @@ async fn add(ctx: &mut RequestContext) -> Result<Response> {
 }
 
 async fn remove(id: String, ctx: &mut RequestContext) -> Result<Response> {
-    let invalid = |_| ApiError::new(Code::BadRequest, format!("invalid replica ID {id:?}: expected a number"));
+    let invalid = |_| bad_request(format!("invalid replica ID {id:?}: expected a number"));
     let id = id.parse().map(ReplicaId).map_err(invalid)?;
     Ok(json(&ctx.services().members.remove_replica(id, ctx.deadline()).await?))
 }

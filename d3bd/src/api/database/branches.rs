@@ -10,13 +10,12 @@ use d3b_replica::{NewName, WriteOptions};
 use hyper::StatusCode;
 use warp::reply::Response;
 
-use crate::Result;
 use crate::api::cluster::backup::parse_time;
 use crate::api::context::{RequestContext, ResponseExt as _, json_line};
 use crate::api::database::db::changed;
 use crate::api::router::{DatabaseRouter, path};
 use crate::auth::access::Permission::Owner;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// Default timeout for copying a database and installing it on a majority.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1800);

@@ -18,16 +18,15 @@ use serde::Deserialize;
 use serde_json::json;
 use warp::reply::Response;
 
-use crate::Result;
 use crate::api::context::{RequestContext, ResponseExt as _, Shared, json as json_response};
 use crate::api::parameters::client_position;
 use crate::api::route::{EVENT_STREAM, NDJSON};
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
 use crate::auth::access::Caller;
 use crate::encode::{INLINE_BYTES_MAX, size_bound};
-use crate::server::error::bad_request;
 use crate::server::memory::{self, Memory};
 use crate::shapes::follow::{self, Lines};
+use crate::{Result, bad_request};
 
 /// Timeout for reading one page of changes.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);

@@ -18,9 +18,8 @@ use crate::api::parameters::page_size;
 use crate::api::route::OCTET_STREAM;
 use crate::api::router::{DatabaseRouter, READ, Router, path};
 use crate::auth::access::Permission::{AccountOrTenant, Owner};
-use crate::server::error::bad_request;
 use crate::server::streams;
-use crate::{Result, encode};
+use crate::{Result, bad_request, encode};
 use d3b_replica::{DatabasePage, Level, ReadOptions, StoredRequest, WriteResponse};
 
 /// Default timeout for exporting a database.

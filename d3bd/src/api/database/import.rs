@@ -21,15 +21,14 @@ use serde_json::json;
 use warp::reply::Response;
 
 use super::{db, query};
-use crate::Result;
 use crate::api::context::{RequestContext, json};
 use crate::api::openapi::AnyObject;
 use crate::api::route::OCTET_STREAM;
 use crate::api::router::{DatabaseRouter, WRITE, path};
 use crate::api::statement;
 use crate::server::body::upload;
-use crate::server::error::bad_request;
 use crate::server::memory::Memory;
+use crate::{Result, bad_request};
 
 /// Size limits for the [`ImportRequest`], the file and the resulting SQL.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;

@@ -10,7 +10,6 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use warp::reply::{Reply, Response};
 
-use crate::Result;
 use crate::api::context::{RequestContext, ResponseExt as _, essence, json, respond};
 use crate::api::multipart;
 use crate::api::openapi::{Binary, MediaStored};
@@ -22,8 +21,9 @@ use crate::api::statement;
 use crate::api::statement::SqlValue;
 use crate::encode;
 use crate::server::body::media_type;
-use crate::server::error::{self, bad_request};
+use crate::server::error;
 use crate::server::streams;
+use crate::{Result, bad_request};
 use d3b_replica::{MediaFile, WriteResponse};
 
 /// Default page size of the file list.

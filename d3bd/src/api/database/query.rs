@@ -15,8 +15,7 @@ use crate::api::route::NDJSON;
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
 use crate::api::statement;
 use crate::server::body::{check_length, utf8};
-use crate::server::error::bad_request;
-use crate::{Result, encode};
+use crate::{Result, bad_request, encode};
 
 /// Declares the most frequent route of this module.
 pub(crate) fn first_route(api: &mut DatabaseRouter) {

@@ -6,10 +6,9 @@ use jiff::Timestamp;
 use jiff::tz::TimeZoneDatabase;
 use warp::reply::Response;
 
-use crate::Result;
 use crate::api::context::{RequestContext, ResponseExt as _, json, json_line};
 use crate::api::router::{DatabaseRouter, READ, WRITE, path};
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.get(path!("settings"), READ, get, "Get a database's settings").read_options().returns::<DatabaseSettings>();

@@ -8,12 +8,11 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::Response;
 
-use crate::Result;
 use crate::api::context::{RequestContext, ResponseExt as _, json};
 use crate::api::router::{DatabaseRouter, Router, path};
 use crate::auth::access::Permission::Admin;
-use crate::server::error::bad_request;
 use crate::webhooks::{Webhook, redact_url};
+use crate::{Result, bad_request};
 
 pub(crate) fn database_routes(api: &mut DatabaseRouter) {
     api.post(path!("sinks"), Admin, add, "Deliver future changes to a webhook")

@@ -11,12 +11,11 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
-use crate::Result;
 use crate::api::context::{RequestContext, ResponseExt as _, json, respond};
 use crate::api::results::end_line;
 use crate::api::router::{DatabaseRouter, READ, path};
 use crate::encode::{self, Form};
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 pub(crate) fn routes(api: &mut DatabaseRouter) {
     api.post(path!("transactions"), READ, begin, "Begin a transaction")

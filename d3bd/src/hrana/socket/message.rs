@@ -8,12 +8,11 @@ use serde_json::value::RawValue;
 
 use super::super::decode;
 use super::super::protocol::{HranaRequest, missing, tag_of};
-use crate::Result;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::encode_error;
 use crate::encode::protobuf::{WireMessage, WireValue, write_bytes, write_message, write_number};
 use crate::server::body::utf8;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// Request and response types, with their protobuf field numbers.
 fn request_types() -> impl Iterator<Item = (u32, &'static str)> {

@@ -14,9 +14,8 @@ use super::super::protocol::{HranaRequest, missing};
 use super::link::{Hello, SocketLink};
 use super::message::{SocketMessage, SocketRequest, hello_response};
 use super::worker::{self, StoredSql, StreamJob};
-use crate::Result;
 use crate::server::body::JSON_BYTES_MAX;
-use crate::server::error::bad_request;
+use crate::{Result, bad_request};
 
 /// Maximum number of in-flight requests. Reading pauses until a response has been sent.
 pub(super) const REQUESTS_MAX: usize = 128;

@@ -14,10 +14,9 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use super::super::baton::Baton;
 use super::link::{Hello, RequestPermit, ResponseReader, SocketLink, response_lost};
 use super::message::{BatonResponse, SocketRequest};
-use crate::Result;
 use crate::encode::dialect::Dialect;
-use crate::server::error::bad_request;
 use crate::server::memory::{Memory, held};
+use crate::{Result, bad_request};
 
 /// A `fetch_cursor` response takes no more entries once it reaches this size.
 const FETCH_BYTES: usize = 256 << 10;
