@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::cli::{self, Globals};
 use crate::config::contexts::{self, Contexts};
-use crate::config::credentials::{Credentials, variable};
+use crate::config::credentials::variable;
 use crate::config::settings::Settings;
 use crate::error::{Result, at};
 use crate::session::Session;
@@ -94,9 +94,8 @@ impl TypedLine {
             // Never prompt during completion.
             globals.as_account = None;
         }
-        let settings =
-            Settings::anonymous(&Globals { timeout: Some(WAIT_MAX), verbose: false, show_curl: false, ..globals })?;
-        Session::new(Settings { credentials: Credentials::of(&settings.flags, &settings.endpoints)?, ..settings })
+        let globals = Globals { timeout: Some(WAIT_MAX), verbose: false, show_curl: false, ..globals };
+        Session::authenticated(Settings::anonymous(&globals)?)
     }
 
     /// Returns the database named on the command line.

@@ -4,9 +4,9 @@ use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use d3b::IdempotencyKey;
 use d3b::api::{ClusterInfo, DatabaseList, ReplicaInfo};
 use d3b::client::{Endpoint, HttpClient, Method, Request, Response};
+use d3b::{Code, IdempotencyKey};
 use serde::de::DeserializeOwned;
 
 use crate::cli::{Globals, ReadLevel, TIMEOUT_MAX};
@@ -53,7 +53,11 @@ impl Session {
     ///
     /// Fails if an option is invalid, or if the context or the credentials cannot be read.
     pub fn open(globals: &Globals) -> Result<Session> {
-        let settings = Settings::anonymous(&contexts::complete(globals)?)?;
+        Session::authenticated(Settings::anonymous(&contexts::complete(globals)?)?)
+    }
+
+    /// Like [`Session::open`], for options that have been completed and validated.
+    pub(crate) fn authenticated(settings: Settings) -> Result<Session> {
         Session::new(Settings { credentials: Credentials::of(&settings.flags, &settings.endpoints)?, ..settings })
     }
 
@@ -74,8 +78,12 @@ impl Session {
     /// Builds a potentially slow read at the command's consistency level. `default` applies if `--timeout` is not set.
     pub fn long_read(&self, request: Request, default: Duration) -> Request {
         let probe = if self.settings.level == ReadLevel::Linearizable { "readyz" } else { "livez" };
-        let timeout = self.settings.timeout;
-        self.at_level(request).waiting(timeout.unwrap_or(default), timeout.is_some()).reading(probe)
+        self.slow(self.at_level(request), default).reading(probe)
+    }
+
+    /// Sets the timeout of a slow request. Without `--timeout`, it is `default`, and the replica applies its own limit.
+    pub fn slow(&self, request: Request, default: Duration) -> Request {
+        request.waiting(self.settings.wait_or(default), self.settings.flags.timeout.is_some())
     }
 
     fn at_level(&self, request: Request) -> Request {
@@ -141,7 +149,7 @@ impl Session {
     ///
     /// Fails if the address is unknown, the request fails, or the response is not a `T`.
     pub fn ask<T: DeserializeOwned>(&self, replica: &ReplicaInfo, request: Request) -> Result<T> {
-        Ok(self.member(replica)?.send(&self.quick(request))?.json()?)
+        self.member(replica)?.fetch(&self.quick(request))
     }
 
     /// Sends a read.
@@ -154,13 +162,36 @@ impl Session {
         Ok(self.client.send(request)?)
     }
 
+    /// Sends a read and parses the response.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request fails or the response is not a `T`.
+    pub fn fetch<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
+        Ok(self.send(request)?.json()?)
+    }
+
+    /// Like [`Session::fetch`], and also returns a session for the replica that has responded.
+    pub(crate) fn fetch_pinned<T: DeserializeOwned>(&self, request: &Request) -> Result<(Session, T)> {
+        let response = self.send(request)?;
+        Ok((self.only(response.endpoint()), response.json()?))
+    }
+
+    /// Like [`Session::send`], but returns `None` if the server responds with the error `absent`.
+    pub(crate) fn find(&self, request: &Request, absent: Code) -> Result<Option<Response>> {
+        match self.send(request) {
+            Err(error) if error.is(absent) => Ok(None),
+            sent => sent.map(Some),
+        }
+    }
+
     /// Sends a [local](Session::local) read and parses the response.
     ///
     /// # Errors
     ///
     /// Fails if the request fails or the response is not a `T`.
     pub fn get<T: DeserializeOwned>(&self, segments: &[&str]) -> Result<T> {
-        Ok(self.send(&self.local(segments))?.json()?)
+        self.fetch(&self.local(segments))
     }
 
     /// Returns the cluster as seen by the first replica that responds.
@@ -228,7 +259,7 @@ impl Session {
     /// Fails like [`HttpClient::send`].
     pub fn upload(&self, request: Request, message: &str, wait: Duration, curl: &[&str]) -> Result<Option<Response>> {
         let progress = progress::bytes(&self.settings, message, Some(request.body.length()));
-        let request = request.waiting(self.settings.timeout.unwrap_or(wait.min(TIMEOUT_MAX)), true);
+        let request = request.waiting(self.settings.wait_or(wait.min(TIMEOUT_MAX)), true);
         let report = Arc::new(move |sent| progress.set_position(sent));
         self.write_with(&request.probing("readyz").reporting(report), curl)
     }

@@ -53,9 +53,7 @@ fn confirm_target(db: &str, replace: bool, session: &Session) -> Result<()> {
 /// Sends a request that may copy a database, and reports that `what` has happened.
 fn send(request: Request, what: &str, session: &Session, output: &mut Output) -> Result<()> {
     let progress = progress::waiting(&session.settings, "waiting for the cluster");
-    let timeout = session.settings.timeout;
-    let response =
-        session.write(&request.waiting(timeout.unwrap_or(COPY_WAIT), timeout.is_some()).probing("readyz"))?;
+    let response = session.write(&session.slow(request, COPY_WAIT).probing("readyz"))?;
     drop(progress);
     let Some(response) = response else { return Ok(()) };
     let (change, body): (DatabaseChange, _) = response.json_and_bytes()?;

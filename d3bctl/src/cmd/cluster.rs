@@ -171,8 +171,8 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<()> {
 /// Fails only if this client may not compare.
 fn compare(replica: &ReplicaInfo, session: &Session) -> Result<Comparison> {
     let request = Request::post(&["v1", "admin", "verify"]);
-    let request = request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), false).probing("livez").once();
-    Ok(match session.member(replica).and_then(|member| Ok(member.send(&request)?.json::<Verified>()?)) {
+    let request = request.waiting(session.settings.wait_or(TIMEOUT_MAX), false).probing("livez").once();
+    Ok(match session.member(replica).and_then(|member| member.fetch::<Verified>(&request)) {
         Err(error) if is_denial(&error) => return Err(error),
         Ok(verified) => Comparison {
             id: replica.id,

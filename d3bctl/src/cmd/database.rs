@@ -270,7 +270,7 @@ pub(super) fn list(arguments: &cli::List, session: &Session, output: &mut Output
         for_each(session, None, |info| listing.add(&info))?;
     } else {
         let request = session.read(&["v1", "db"]).optional("sort", sort.as_ref().map(PossibleValue::get_name));
-        let list: DatabaseList = session.send(&request.optional("limit", arguments.limit))?.json()?;
+        let list: DatabaseList = session.fetch(&request.optional("limit", arguments.limit))?;
         list.databases.iter().try_for_each(|info| listing.add(info))?;
     }
     listing.end()
@@ -285,7 +285,7 @@ pub(super) fn for_each(
     let mut after = None;
     loop {
         let request = session.read(&["v1", "db"]).parameter("limit", LIST_PAGE).optional("find", find);
-        let page: DatabaseList = session.send(&request.optional("after", after))?.json()?;
+        let page: DatabaseList = session.fetch(&request.optional("after", after))?;
         page.databases.into_iter().try_for_each(&mut visit)?;
         let Some(next) = page.next else { return Ok(()) };
         after = Some(next);
@@ -333,7 +333,7 @@ const SCHEMA_COLUMNS: &[Column<SchemaObject>] = columns!["type" = |object| text(
 /// Prints a schema. In table format, prints the SQL that creates it.
 pub(super) fn schema(arguments: &cli::TableArguments, session: &Session, output: &mut Output) -> Result<()> {
     let cli::TableArguments { db, table } = arguments;
-    let mut schema: Schema = session.send(&session.read(&["v1", "db", db, "schema"]))?.json()?;
+    let mut schema: Schema = session.fetch(&session.read(&["v1", "db", db, "schema"]))?;
     if let Some(table) = table {
         // SQLite identifiers are case-insensitive for ASCII letters.
         schema.objects.retain(|object| object.table.eq_ignore_ascii_case(table));

@@ -165,7 +165,7 @@ fn read_header(db: &str, session: &Session) -> Result<Header> {
 }
 
 fn describe(db: &str, session: &Session) -> Result<DatabaseInfo> {
-    Ok(session.send(&session.read(&["v1", "db", db]))?.json()?)
+    session.fetch(&session.read(&["v1", "db", db]))
 }
 
 /// Returns a session for the marker's cluster. As in [`Marker::access`], a marker cannot redirect credentials.

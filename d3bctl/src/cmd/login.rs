@@ -94,7 +94,7 @@ fn create_token(days: u32, session: &Session) -> Result<CreatedToken> {
     let request =
         Request::post(&["v1", "tokens"]).json(&TokenRequest { note, days: Some(days), ..TokenRequest::default() });
     // Do not retry: that would create a second token.
-    Ok(session.send(&request.waiting(session.settings.wait(), true).once())?.json()?)
+    session.fetch(&request.waiting(session.settings.wait(), true).once())
 }
 
 /// Warns about settings that would keep later commands from using the login.

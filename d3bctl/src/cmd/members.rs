@@ -64,7 +64,7 @@ fn wait_until_serving(id: u32, replaces: Option<u32>, cluster: ClusterInfo, sess
     let progress = progress::waiting(&session.settings, format!("replica {id} is catching up"));
     let added_at = cluster.commit;
     let mut latest = Some(cluster);
-    let joined = wait_until(session.settings.timeout.unwrap_or(CATCH_UP_MAX), || {
+    let joined = wait_until(session.settings.wait_or(CATCH_UP_MAX), || {
         let cluster = match latest.take() {
             Some(cluster) => cluster,
             None => session.cluster().map_err(|error| error.to_string())?,

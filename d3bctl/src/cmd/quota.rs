@@ -58,15 +58,12 @@ pub(super) fn limits(arguments: &cli::Limits, session: &Session, output: &mut Ou
     let cli::Limits { access, timeout_max, concurrency, rate, .. } = *arguments;
     let changes = LimitChanges { access, timeout_ms: timeout_max, concurrency, rate };
     let path = arguments.db.as_deref().map_or(vec!["v1", "limits"], |db| vec!["v1", "db", db, "limits"]);
-    let response =
-        if changes == LimitChanges::default() {
-            Some(session.send(&session.read(&path))?)
-        } else {
-            session.write(&session.change(
-                Request::new(Method::PATCH, &path).json(&changes),
-                arguments.db.as_deref().unwrap_or(CATALOGUE),
-            ))?
-        };
+    let db = arguments.db.as_deref().unwrap_or(CATALOGUE);
+    let response = if changes == LimitChanges::default() {
+        Some(session.send(&session.read(&path))?)
+    } else {
+        session.write(&session.change(Request::new(Method::PATCH, &path).json(&changes), db))?
+    };
     let Some(response) = response else { return Ok(()) };
     let (limits, body): (Limits, _) = response.json_and_bytes()?;
     let shown = vec![

@@ -100,7 +100,7 @@ fn newest_position(db: &str, session: &Session) -> Result<u64> {
 
 /// Returns the difference between a database's positions and the log's slots.
 fn position_offset(db: &str, session: &Session) -> Result<u64> {
-    let info: DatabaseInfo = session.send(&session.local(&["v1", "db", db]).parameter("level", "stale"))?.json()?;
+    let info: DatabaseInfo = session.fetch(&session.local(&["v1", "db", db]).parameter("level", "stale"))?;
     Ok(info.position.saturating_sub(info.slot))
 }
 

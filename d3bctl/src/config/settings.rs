@@ -24,7 +24,6 @@ pub struct Settings {
     pub tls: ClientTls,
     /// `None` for clusters without accounts.
     pub credentials: Option<Credentials>,
-    pub timeout: Option<Duration>,
     pub level: ReadLevel,
     /// Whether standard error is a terminal.
     pub interactive: bool,
@@ -60,7 +59,6 @@ impl Settings {
             endpoints,
             tls: ClientTls::read(ca, identity).map_err(usage)?,
             credentials: None,
-            timeout: globals.timeout,
             level,
             interactive: std::io::stderr().is_terminal(),
         })
@@ -68,7 +66,12 @@ impl Settings {
 
     /// Returns the request timeout.
     pub fn wait(&self) -> Duration {
-        self.timeout.unwrap_or(TIMEOUT_DEFAULT)
+        self.wait_or(TIMEOUT_DEFAULT)
+    }
+
+    /// Returns the value of `--timeout`, or `default`.
+    pub fn wait_or(&self, default: Duration) -> Duration {
+        self.flags.timeout.unwrap_or(default)
     }
 }
 

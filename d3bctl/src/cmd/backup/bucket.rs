@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::sync::Arc;
 
 use d3b::api::backup::{BackupSpan, BackupVerified, StoreCheck};
-use d3b::api::{ByteSize, CorruptDatabase, LogEntryInfo, LogPage};
+use d3b::api::{ByteSize, ClusterInfo, CorruptDatabase, DatabaseList, LogEntryInfo, LogPage};
 use d3b::client::{Body, Method, Request};
 use d3b::restore::RestorePoint;
 use d3b::time::{now_ms, rfc3339};
@@ -71,8 +71,8 @@ fn only_one(mut repositories: Vec<Repository>) -> Result<Repository> {
 
 fn query_cluster<T: DeserializeOwned>(session: &Session, request: Request) -> Result<T> {
     let _progress = progress::waiting(&session.settings, "waiting for the cluster to read its store");
-    let request = request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), false).probing("livez").once();
-    Ok(session.send(&request)?.json()?)
+    let request = request.waiting(session.settings.wait_or(TIMEOUT_MAX), false).probing("livez").once();
+    session.fetch(&request)
 }
 
 const CHECK_COLUMNS: &[Column<StoreCheck>] = columns![tried, ok, result];
@@ -140,9 +140,8 @@ pub(super) fn stage(url: &str, arguments: &RestoreArguments, session: &Session) 
     };
     let point = to_time.as_deref().map(time).transpose()?.map(RestorePoint::Time);
     let point = point.or(to_slot.map(RestorePoint::Slot)).unwrap_or(RestorePoint::End);
-    let response = session.send(&session.local(&["v1", "cluster"]))?;
-    let replica = session.only(response.endpoint());
-    let d3b::api::ClusterInfo { cluster: target, commit, backup, .. } = response.json()?;
+    let (replica, cluster) = session.fetch_pinned(&session.local(&["v1", "cluster"]))?;
+    let ClusterInfo { cluster: target, commit, backup, .. } = cluster;
     let note = |line: String| (!session.settings.flags.quiet).then(|| print_error(&line));
     let mut all = repositories(url, options)?;
     if all.len() > 1 && all.iter().any(|it| it.cluster == target) {
@@ -204,13 +203,13 @@ pub(super) fn stage(url: &str, arguments: &RestoreArguments, session: &Session) 
         request.parameter("staged", Stager { session: &replica, repository: &repository }.send(&plan)?)
     };
     let request = super::with_target(request, arguments, session);
-    Ok(Some((replica, request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), true).probing("livez"))))
+    Ok(Some((replica, request.waiting(session.settings.wait_or(TIMEOUT_MAX), true).probing("livez"))))
 }
 
 /// Returns true if the log shows that the cluster has never had a database.
 fn is_new(session: &Session) -> Result<bool> {
     let request = session.local(&["v1", "log"]).parameter("from", 1).parameter("limit", 1_000);
-    let LogPage { entries, base, next, .. } = session.send(&request)?.json()?;
+    let LogPage { entries, base, next, .. } = session.fetch(&request)?;
     let creates_database =
         |entry: &LogEntryInfo| entry.kind == "catalogue" && entry.outcome.as_ref().is_none_or(|it| it == "ok");
     Ok(base <= 1 && next.is_none() && !entries.iter().any(creates_database))
@@ -218,22 +217,16 @@ fn is_new(session: &Session) -> Result<bool> {
 
 /// Fails early if the cluster would reject the restore after the download.
 fn check_target_is_free(session: &Session, name: Option<&String>) -> Result<()> {
-    let Some(name) = name else {
-        let list: d3b::api::DatabaseList = session.send(&session.read(&["v1", "db"]).parameter("limit", 1))?.json()?;
-        let hint = "restore into a new cluster, or one database with --db NAME --as NEW";
-        return if list.databases.is_empty() {
-            Ok(())
-        } else {
-            Err(Exit::Conflict.with_hint("this cluster is not empty", hint))
-        };
-    };
-    match session.send(&session.read(&["v1", "db", name])) {
-        Err(error) if error.is(Code::DatabaseNotFound) => Ok(()),
-        Err(error) => Err(error),
-        Ok(_) => {
-            Err(Exit::Conflict.with_hint(format!("database {name} already exists"), "choose another name with --as"))
+    if let Some(name) = name {
+        if session.find(&session.read(&["v1", "db", name]), Code::DatabaseNotFound)?.is_some() {
+            let cause = format!("database {name} already exists");
+            return Err(Exit::Conflict.with_hint(cause, "choose another name with --as"));
         }
+    } else if !session.fetch::<DatabaseList>(&session.read(&["v1", "db"]).parameter("limit", 1))?.databases.is_empty() {
+        let hint = "restore into a new cluster, or one database with --db NAME --as NEW";
+        return Err(Exit::Conflict.with_hint("this cluster is not empty", hint));
     }
+    Ok(())
 }
 
 /// Copies files from the store to one replica. The replica keeps them for a day, so a retry copies only what is
@@ -286,9 +279,8 @@ impl Stager<'_> {
             let request = Request::new(method, &["v1", "restore", "files", &digest.to_string()]);
             request.waiting(self.session.settings.wait().max(std::time::Duration::from_secs(120)), false)
         };
-        match self.session.send(&request(Method::POST)) {
-            Err(error) if error.is(Code::NotFound) => {}
-            existing => return existing.map(|_| false),
+        if self.session.find(&request(Method::POST), Code::NotFound)?.is_some() {
+            return Ok(false);
         }
         self.session.send(&request(Method::PUT).body("application/octet-stream", content()?)).map(|_| true)
     }

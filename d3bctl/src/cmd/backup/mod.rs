@@ -37,14 +37,10 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
         );
     }
     let progress = progress::waiting(&session.settings, "waiting for the replica to check its databases");
-    let wait = session.settings.timeout.unwrap_or(TIMEOUT_MAX);
-    let request =
-        || Request::get(&["v1", "backup"]).waiting(wait, session.settings.timeout.is_some()).probing("readyz");
+    let request = session.slow(Request::get(&["v1", "backup"]), TIMEOUT_MAX).probing("readyz");
     // A database that is corrupt on one replica may be intact on the next.
-    let mut response = match session.send(&request().parameter("whole", "true")) {
-        Err(error) if error.is(Code::DatabaseFenced) => session.send(&request())?,
-        response => response?,
-    };
+    let whole = session.find(&request.clone().parameter("whole", "true"), Code::DatabaseFenced)?;
+    let mut response = whole.map_or_else(|| session.send(&request), Ok)?;
     drop(progress);
     let path = match &arguments.file {
         Some(path) => path.clone(),

@@ -6,7 +6,7 @@
 
 use d3b::api::RequestOutcome;
 use d3b::api::log::{IMPORT_FILE_ID_BYTES, IMPORT_ID_BYTES, IMPORT_KEY};
-use d3b::client::Request;
+use d3b::client::{Request, Response};
 use d3b::{ApiError, Code, Digest, IdempotencyKey};
 use serde::Deserialize;
 
@@ -139,8 +139,5 @@ fn is_erased(request: &RequestOutcome) -> bool {
 }
 
 fn look_up(request: &Request, session: &Session) -> Result<Option<RequestOutcome>> {
-    match session.send(request) {
-        Err(error) if error.is(Code::NotFound) => Ok(None),
-        response => Ok(Some(response?.json()?)),
-    }
+    Ok(session.find(request, Code::NotFound)?.map(Response::json).transpose()?)
 }

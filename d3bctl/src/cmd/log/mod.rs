@@ -93,7 +93,7 @@ pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) 
     // A replica scans only part of the log per request.
     let mut page = loop {
         let request = request.clone().parameter("limit", limit - found.len() as u64).optional(direction, bound);
-        let mut page: LogPage = session.send(&request)?.json()?;
+        let mut page: LogPage = session.fetch(&request)?;
         sparse_pages += usize::from(groups && !has_filter && page.entries.len() < SPARSE_ENTRIES);
         if from.is_none() {
             page.entries.reverse();
@@ -131,7 +131,7 @@ fn select(mut request: Request, filter: &LogFilter) -> Request {
 
 pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<()> {
     let path = ["v1", "log", &slot.to_string()];
-    let entry: LogEntryInfo = session.send(&session.local(&path))?.json()?;
+    let entry: LogEntryInfo = session.get(&path)?;
     // Fetch the entry's state on each replica, skipping those that do not respond.
     let members = session.cluster()?.replicas;
     let states = parallel_map(FAN_OUT, &members, |member| session.ask::<LogEntryInfo>(member, Request::get(&path)));
@@ -205,9 +205,7 @@ pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) 
 
 /// Voids an entry after the user confirms the risk.
 pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<()> {
-    let response = session.send(&session.local(&["v1", "cluster"]))?;
-    let replica = session.only(response.endpoint());
-    let cluster: ClusterInfo = response.json()?;
+    let (replica, cluster) = session.fetch_pinned::<ClusterInfo>(&session.local(&["v1", "cluster"]))?;
     let entry: LogEntryInfo = replica.get(&["v1", "log", &slot.to_string()])?;
     print_error(&format!("slot {slot}, {}: {}", entry.time, shortened(&what(&entry, ALIKE_MAX, usize::MAX))));
     let unknown =
@@ -242,11 +240,8 @@ struct LogStatus {
 }
 
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
-    let request = session.local(&["v1", "log"]).parameter("limit", "1");
-    let response = session.send(&request)?;
     // Both responses must come from the same replica.
-    let replica = session.only(response.endpoint());
-    let page: LogPage = response.json()?;
+    let (replica, page) = session.fetch_pinned::<LogPage>(&session.local(&["v1", "log"]).parameter("limit", "1"))?;
     let ClusterInfo { replica, applied, commit, ballot, leader, .. } = replica.cluster()?;
     let status = LogStatus { replica, base: page.base, applied, commit: commit.max(page.commit), ballot, leader };
     output.object(&json(&status), fields(&status, columns![replica, base, applied, commit, ballot, leader]))

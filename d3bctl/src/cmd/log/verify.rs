@@ -59,9 +59,9 @@ pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<(
 /// Asks a replica to verify the checksum of every log record.
 fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
     let request = Request::post(&["v1", "admin", "verify"]).parameter("log", "true");
-    let request = request.waiting(session.settings.timeout.unwrap_or(READ_MAX), false).once();
+    let request = request.waiting(session.settings.wait_or(READ_MAX), false).once();
     let log = ReplicaLog { id: replica.id, ..ReplicaLog::default() };
-    match session.member(replica).and_then(|member| Ok(member.send(&request)?.json()?)) {
+    match session.member(replica).and_then(|member| member.fetch(&request)) {
         Ok(Verified { applied, log: Some(read), .. }) => {
             let damage = read.corrupt.map(|damage| format!("slot {}: {}", damage.slot, damage.problem));
             ReplicaLog { base: Some(read.base), last: Some(read.last), damage, applied, ..log }
@@ -106,11 +106,9 @@ fn compare(logs: &mut [ReplicaLog], replicas: &[ReplicaInfo], session: &Session,
 /// Fetches a page from one replica. If `from` has been compacted, returns an empty page with the new base.
 fn entries(from: u64, session: &Session) -> Result<LogPage> {
     let page = |limit| session.local(&["v1", "log"]).parameter("limit", limit);
-    match session.send(&page(PAGE).parameter("from", from).parameter("full", "true")) {
-        Err(error) if error.is(Code::SlotCompacted) => {
-            Ok(LogPage { entries: Vec::new(), ..session.send(&page(1))?.json()? })
-        }
-        response => Ok(response?.json()?),
+    match session.find(&page(PAGE).parameter("from", from).parameter("full", "true"), Code::SlotCompacted)? {
+        Some(response) => Ok(response.json()?),
+        None => Ok(LogPage { entries: Vec::new(), ..session.fetch(&page(1))? }),
     }
 }
 

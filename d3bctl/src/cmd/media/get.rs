@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use d3b::Value;
-use d3b::client::{ClientError, Endpoint, Response};
+use d3b::client::{ClientError, Endpoint, Request, Response};
 use d3b::sync::parallel_map;
 
 use super::{from_headers, head};
@@ -106,9 +106,8 @@ impl FetchedFile<'_> {
         if begin > 0 && size == Some(begin) {
             return target.finish(&self.expected.unwrap_or_default());
         }
-        let mut request = session
-            .local(&["v1", "db", self.db, "media", self.id])
-            .waiting(session.settings.timeout.unwrap_or(GET_WAIT), false);
+        let request = Request::get(&["v1", "db", self.db, "media", self.id]);
+        let mut request = request.waiting(session.settings.wait_or(GET_WAIT), false);
         if begin > 0 {
             request = request.header("range", format!("bytes={begin}-"));
             if let Some(digest) = self.expected.and_then(|expected| expected.digest) {

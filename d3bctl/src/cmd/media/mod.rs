@@ -21,9 +21,8 @@ pub(super) fn list(db: &str, session: &Session, output: &mut Output) -> Result<(
     let mut listing = Listing::new(output, Some("media"), COLUMNS);
     let mut after: Option<String> = None;
     loop {
-        let request =
-            session.read(&["v1", "db", db, "media"]).parameter("limit", PAGE).optional("after", after.as_ref());
-        let page: MediaList = session.send(&request)?.json()?;
+        let request = session.read(&["v1", "db", db, "media"]).parameter("limit", PAGE);
+        let page: MediaList = session.fetch(&request.optional("after", after))?;
         page.media.iter().try_for_each(|info| listing.add(info))?;
         let Some(next) = page.next else { return listing.end() };
         after = Some(next);

@@ -213,7 +213,7 @@ pub(super) fn wait(condition: WaitCondition, db: Option<&str>, session: &Session
         WaitCondition::Slot(slot) => format!("waiting for slot {slot}"),
     };
     let _progress = progress::waiting(&session.settings, message);
-    let timeout = session.settings.timeout.unwrap_or(WAIT_DEFAULT);
+    let timeout = session.settings.wait_or(WAIT_DEFAULT);
     let request = match condition {
         WaitCondition::Healthy => {
             return wait_until(timeout, || {

@@ -120,7 +120,8 @@ fn spec(arguments: &Bench, session: &Session) -> (Arc<Spec>, String) {
     };
     let needs_rows = [OperationKind::Read, OperationKind::StaleRead, OperationKind::Update];
     let needs_rows = needs_rows.into_iter().any(|kind| mix.has(kind));
-    let parameters = session.settings.timeout.map_or_else(String::new, |it| format!("?timeout={}ms", it.as_millis()));
+    let parameters =
+        session.settings.flags.timeout.map_or_else(String::new, |it| format!("?timeout={}ms", it.as_millis()));
     let credentials = session.settings.credentials.as_ref();
     let headers = credentials.map(|credentials| format!("authorization: {}\r\n", credentials.header()));
     let headers = headers.unwrap_or_default();
