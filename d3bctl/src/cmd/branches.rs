@@ -5,6 +5,7 @@ use std::time::Duration;
 use d3b::api::DatabaseChange;
 use d3b::api::branches::{self, BranchInfo, LineageInfo};
 use d3b::client::Request;
+use itertools::Itertools as _;
 
 use super::{confirm, database};
 use crate::cli::{Branch, Rename, Rollback};
@@ -64,16 +65,13 @@ pub(super) fn lineage(db: &str, session: &Session, output: &mut Output) -> Resul
     let (lineage, body): (LineageInfo, _) =
         session.send(&session.local(&["v1", "db", db, "lineage"]))?.json_and_bytes()?;
     let describe = |it: &BranchInfo| format!("{} (as of {})", it.name, it.time);
-    let list = |items: Vec<String>| text(items.join(", "));
+    let former_names = lineage.former_names.iter().map(|it| format!("{} (until {})", it.name, it.until)).join(", ");
     let fields = vec![
         ("since", text(&lineage.since)),
-        ("parent", list(lineage.parent.iter().map(describe).collect())),
-        (
-            "former_names",
-            list(lineage.former_names.iter().map(|it| format!("{} (until {})", it.name, it.until)).collect()),
-        ),
-        ("branches", list(lineage.branches.iter().map(describe).collect())),
-        ("windows", list(lineage.windows.iter().map(|it| format!("{} to {}", it.from, it.to)).collect())),
+        ("parent", text(lineage.parent.iter().map(describe).join(", "))),
+        ("former_names", text(former_names)),
+        ("branches", text(lineage.branches.iter().map(describe).join(", "))),
+        ("windows", text(lineage.windows.iter().map(|it| format!("{} to {}", it.from, it.to)).join(", "))),
         ("problem", text(lineage.problem.unwrap_or_default())),
     ];
     output.object(&body, fields)

@@ -15,8 +15,8 @@ use crate::session::{Session, print_error};
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
     let response = session.send(&session.local(&["v1", "cluster"]))?;
     let (cluster, body): (ClusterInfo, _) = response.json_and_bytes()?;
-    let is_leader = |replica: &ReplicaInfo| Some(replica.id) == cluster.leader;
-    let members: Vec<_> = cluster.replicas.iter().map(|replica| (replica.clone(), is_leader(replica))).collect();
+    let mut members = cluster.replicas.clone();
+    members.iter_mut().filter(|it| Some(it.id) == cluster.leader).for_each(|it| it.role = "leader".to_owned());
     match output.format() {
         Format::Table => {
             output.object(&[], fields(&cluster, HEAD))?;
@@ -40,16 +40,15 @@ const HEAD: &[Column<ClusterInfo>] = columns![
     "seen by" = |it| text(format!("replica {}, {}", it.replica, it.state))
 ];
 
-/// Columns of the member table. The flag is true for the leader.
-const MEMBER_COLUMNS: &[Column<(ReplicaInfo, bool)>] = columns![
-    "id" = |(replica, _)| cell(replica.id),
-    "role" = |(replica, is_leader)| text(if *is_leader { "leader" } else { &replica.role }),
-    "reachable" = |(replica, _)| cell(replica.reachable),
-    "applied" = |(replica, _)| cell(replica.applied),
-    "lag" = |(replica, _)| cell(replica.lag),
-    "files missing" = |(replica, _)| cell(replica.files_missing.filter(|files| *files > 0)),
-    "http" = |(replica, _)| cell(&replica.http),
-    "peer" = |(replica, _)| text(&replica.peer),
+const MEMBER_COLUMNS: &[Column<ReplicaInfo>] = columns![
+    id,
+    role,
+    reachable,
+    applied,
+    lag,
+    "files missing" = |it| cell(it.files_missing.filter(|n| *n > 0)),
+    http,
+    peer
 ];
 
 /// Returns notes on state that only each replica has: snapshot transfer progress and certificate expiry. Queries every

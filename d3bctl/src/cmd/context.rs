@@ -8,7 +8,7 @@ use crate::cli::{ContextCommand, Globals};
 use crate::config::contexts::{Context, Contexts};
 use crate::config::settings::Settings;
 use crate::error::{Result, at};
-use crate::output::{Column, Output, cell, columns, json, text};
+use crate::output::{Column, Output, columns, json, text};
 
 /// One row of `context list`.
 #[derive(Serialize)]
@@ -23,9 +23,9 @@ const COLUMNS: &[Column<ContextItem>] = columns![
     name,
     current,
     "endpoints" = |it| text(it.context.endpoints.join(",")),
-    "ca" = |it| cell(&it.context.ca),
-    "token_file" = |it| cell(&it.context.token_file),
-    "account" = |it| cell(&it.context.account),
+    context.ca,
+    context.token_file,
+    context.account
 ];
 
 pub(super) fn run(command: &ContextCommand, globals: &Globals, output: &mut Output) -> Result<()> {

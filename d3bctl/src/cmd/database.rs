@@ -253,14 +253,8 @@ pub(super) fn delete(db: &str, session: &Session, output: &mut Output) -> Result
 
 const COLUMNS: &[Column<DatabaseInfo>] = columns![name, size, media, slot, created, owner,];
 
-const USAGE_COLUMNS: &[Column<DatabaseInfo>] = columns![
-    "bytes" = |info| cell(info.usage.bytes),
-    "media_bytes" = |info| cell(info.usage.media_bytes),
-    "quota" = |info| cell(info.usage.quota),
-    "reads" = |info| cell(info.usage.reads),
-    "writes" = |info| cell(info.usage.writes),
-    "cpu_us" = |info| cell(info.usage.cpu_us),
-];
+const USAGE_COLUMNS: &[Column<DatabaseInfo>] =
+    columns![usage.bytes, usage.media_bytes, usage.quota, usage.reads, usage.writes, usage.cpu_us];
 
 pub(super) fn list(arguments: &cli::List, session: &Session, output: &mut Output) -> Result<()> {
     let sort = arguments.sort.and_then(|key| key.to_possible_value());
@@ -294,12 +288,8 @@ pub(super) fn for_each(
 
 pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<()> {
     let (info, body): (DatabaseInfo, _) = session.send(&session.read(&["v1", "db", db]))?.json_and_bytes()?;
-    let mut fields = [
-        fields(&info, COLUMNS),
-        fields(&info, USAGE_COLUMNS),
-        fields(&info, columns![token_generation, id, fingerprint]),
-    ]
-    .concat();
+    let details: &[Column<DatabaseInfo>] = columns![token_generation, id, fingerprint];
+    let mut fields = fields(&info, &[COLUMNS, USAGE_COLUMNS, details].concat());
     if let Some(IntegrityWarning { problem, hint }) = &info.complaint {
         fields.extend([("complaint", text(problem)), ("hint", text(hint))]);
     }
@@ -321,11 +311,9 @@ pub(super) fn settings(arguments: &cli::DatabaseSettings, session: &Session, out
     };
     let Some(response) = response else { return Ok(()) };
     let (settings, body): (DatabaseSettings, _) = response.json_and_bytes()?;
-    let time_zone = text(settings.time_zone.unwrap_or_else(|| NO_TIME_ZONE.to_owned()));
-    output.object(
-        &body,
-        vec![("begin_concurrent", text(settings.begin_concurrent.to_string())), ("time_zone", time_zone)],
-    )
+    let begin_concurrent = text(settings.begin_concurrent.to_string());
+    let time_zone = text(settings.time_zone.as_deref().unwrap_or(NO_TIME_ZONE));
+    output.object(&body, vec![("begin_concurrent", begin_concurrent), ("time_zone", time_zone)])
 }
 
 const SCHEMA_COLUMNS: &[Column<SchemaObject>] = columns!["type" = |object| text(&object.r#type), name, table, sql,];

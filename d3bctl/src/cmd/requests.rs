@@ -47,11 +47,11 @@ pub(super) fn cancel(id: &str, session: &Session, output: &mut Output) -> Result
 
 const STATEMENT_COLUMNS: &[Column<StatementStatistics>] = columns![
     db,
-    "calls" = |it| cell(it.totals.calls),
+    totals.calls,
     "time_ms" = |it| cell(it.totals.time_us / 1_000),
     "mean_us" = |it| cell(it.totals.time_us.checked_div(it.totals.calls)),
-    "rows_read" = |it| cell(it.totals.rows_read),
-    "rows_written" = |it| cell(it.totals.rows_written),
+    totals.rows_read,
+    totals.rows_written,
     statement
 ];
 

@@ -20,12 +20,15 @@ pub use sheet::{Sheet, escaped};
 /// A list column: its name, and a function that extracts its value from an item.
 pub type Column<T> = (&'static str, fn(&T) -> Value);
 
-/// Builds a column list. Each column is either a field name or `"name" = |item| value`.
+/// Builds a column list. Each column is `field`, `parent.field` or `"name" = |item| value`.
 #[macro_export]
 macro_rules! columns {
     (@one $field:ident) => { (stringify!($field), |item| $crate::output::cell(&item.$field)) };
+    (@one $parent:ident . $field:ident) => { (stringify!($field), |item| $crate::output::cell(&item.$parent.$field)) };
     (@one $name:literal $value:expr) => { ($name, $value) };
-    ($($name:tt $(= $value:expr)?),* $(,)?) => { &[$($crate::columns!(@one $name $($value)?)),*] };
+    ($($name:tt $(. $field:ident)? $(= $value:expr)?),* $(,)?) => {
+        &[$($crate::columns!(@one $name $(. $field)? $($value)?)),*]
+    };
 }
 pub use columns;
 

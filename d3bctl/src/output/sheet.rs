@@ -27,6 +27,8 @@ const NULL: &str = "NULL";
 pub struct Sheet {
     format: Format,
     columns: Vec<String>,
+    /// The column names, [`escaped`].
+    names: Vec<String>,
     keys: ObjectKeys,
     style: SheetStyle,
     /// The representation of NULL.
@@ -42,14 +44,15 @@ pub struct Sheet {
 
 impl Sheet {
     pub(super) fn new(format: Format, columns: Vec<String>, style: SheetStyle) -> Sheet {
-        let widths = columns.iter().map(|name| escaped(name, false).width()).collect();
+        let names: Vec<String> = columns.iter().map(|name| escaped(name, false)).collect();
+        let widths = names.iter().map(|name| name.width()).collect();
         let keys = ObjectKeys::new(&columns);
         let numeric = vec![false; columns.len()];
         let format = if format == Format::Table && style.records == Records::Always { Format::Line } else { format };
         // As in sqlite3 and psql, NULL is empty in separated layouts.
         let is_separated = format == Format::Table && matches!(style.layout, TableLayout::Separated(_));
         let null = escaped(style.null.as_deref().unwrap_or(if is_separated { "" } else { NULL }), false);
-        Sheet { format, columns, keys, style, null, has_header: false, block: Vec::new(), widths, numeric }
+        Sheet { format, columns, names, keys, style, null, has_header: false, block: Vec::new(), widths, numeric }
     }
 
     /// Prints NULL as an empty cell. Used for d3bctl's own lists, where NULL only means "absent".
@@ -160,9 +163,9 @@ impl Sheet {
         let Some(width_max) = self.style.width else { return self.widths.clone() };
         let least = |(index, name): (usize, &String)| {
             let is_fixed = self.numeric[index] || self.chosen_width(index) != 0;
-            if is_fixed { self.widths[index] } else { escaped(name, false).width() }
+            if is_fixed { self.widths[index] } else { name.width() }
         };
-        let least: Vec<usize> = self.columns.iter().enumerate().map(least).collect();
+        let least: Vec<usize> = self.names.iter().enumerate().map(least).collect();
         let cut_to = |limit: usize| -> Vec<usize> {
             self.widths.iter().zip(&least).map(|(width, least)| limit.max(*least).min(*width)).collect()
         };
@@ -177,13 +180,12 @@ impl Sheet {
         }
         match self.format {
             Format::Table if self.style.layout != TableLayout::Aligned => {
-                self.separated(out, self.columns.iter().map(|name| escaped(name, false)))?;
+                self.separated(out, self.names.iter().cloned())?;
                 let rules = self.columns.iter().map(|_| "---".to_owned());
                 if self.style.layout == TableLayout::Markdown { self.separated(out, rules) } else { Ok(()) }
             }
             Format::Table => {
-                let names: Vec<String> = self.columns.iter().map(|name| escaped(name, false)).collect();
-                self.aligned(out, &names, |_| false)?;
+                self.aligned(out, &self.names, |_| false)?;
                 let rules: Vec<String> = self.widths.iter().map(|width| "-".repeat(*width)).collect();
                 self.aligned(out, &rules, |_| false)
             }
@@ -214,9 +216,7 @@ impl Sheet {
 
     fn separated(&self, out: &mut impl Write, mut cells: impl Iterator<Item = String>) -> io::Result<()> {
         match self.style.layout {
-            TableLayout::Separated(between) => {
-                writeln!(out, "{}", cells.join(&between.to_string()))
-            }
+            TableLayout::Separated(between) => writeln!(out, "{}", cells.join(&between.to_string())),
             TableLayout::Markdown | TableLayout::Aligned => {
                 writeln!(out, "| {} |", cells.map(|cell| cell.replace('|', "\\|")).join(" | "))
             }
@@ -237,9 +237,8 @@ impl Sheet {
         if std::mem::replace(&mut self.has_header, true) && !self.style.hides_headers {
             writeln!(out)?;
         }
-        let names: Vec<String> = self.columns.iter().map(|name| escaped(name, false)).collect();
-        let width = names.iter().map(|name| name.width()).max().unwrap_or_default();
-        for (name, value) in names.iter().zip(values) {
+        let width = self.names.iter().map(|name| name.width()).max().unwrap_or_default();
+        for (name, value) in self.names.iter().zip(values) {
             let space = " ".repeat(width - name.width());
             let text = self.full_text(value, true);
             let label = if self.style.hides_headers { String::new() } else { format!("{space}{name} = ") };

@@ -33,13 +33,11 @@ const COLUMNS: &[Column<LogEntryInfo>] = columns![slot, ballot, state, time, kin
 /// Returns the listing's columns. Table output puts the SQL on one line and shows a bulk load as a slot range.
 fn list_columns(output: &Output, filter: &LogFilter) -> Vec<Column<LogEntryInfo>> {
     if output.format() != Format::Table || filter.full {
-        let whole: &[Column<LogEntryInfo>] = columns!["what" = |entry| text(what(entry, usize::MAX, usize::MAX))];
-        return [COLUMNS, whole].concat();
+        return [COLUMNS, columns!["what" = |entry| text(what(entry, usize::MAX, usize::MAX))]].concat();
     }
-    let slots: &[Column<LogEntryInfo>] = columns!["slot" = |entry| text(slots(entry))];
-    let short: &[Column<LogEntryInfo>] =
-        columns!["what" = |entry| text(shortened(&what(entry, ALIKE_MAX, SINGLE_MAX)))];
-    [slots, &COLUMNS[1..], short].concat()
+    let slots: Column<LogEntryInfo> = ("slot", |entry| text(slots(entry)));
+    let what: Column<LogEntryInfo> = ("what", |entry| text(shortened(&what(entry, ALIKE_MAX, SINGLE_MAX))));
+    [&[slots], &COLUMNS[1..], &[what]].concat()
 }
 
 fn slots(entry: &LogEntryInfo) -> String {
