@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use d3b::client::ClientError;
-use d3b::{ApiError, Code, Reason};
+use d3b::{ApiError, Code, Reason, Rejection};
 
 /// The result of a command, unless another error type is given.
 pub type Result<T, E = CliError> = std::result::Result<T, E>;
@@ -72,6 +72,12 @@ pub enum CliError {
     Output(#[source] io::Error),
     #[error("cannot read standard input")]
     Input(#[source] io::Error),
+}
+
+impl From<Rejection> for CliError {
+    fn from(rejection: Rejection) -> CliError {
+        CliError::Failed { code: rejection.code.exit_code(), cause: rejection.detail, hint: rejection.hint }
+    }
 }
 
 /// An error's location and a suggested correction. Every part is optional.
@@ -168,6 +174,11 @@ impl CliError {
             CliError::File { .. } | CliError::Output(_) | CliError::Input(_) => None,
         }
     }
+}
+
+/// Converts an error of a temporary file, which has no path of its own.
+pub fn temporary(error: io::Error) -> CliError {
+    at(std::env::temp_dir())(error)
 }
 
 /// Returns a `map_err` adapter that attaches a path to an I/O error.

@@ -1,6 +1,6 @@
 //! The `account` and `token` commands.
 
-use std::io::{BufRead as _, IsTerminal as _};
+use std::io::IsTerminal as _;
 use std::path::Path;
 
 use d3b::api::access::{
@@ -12,10 +12,10 @@ use d3b::{Code, Role};
 use itertools::Itertools as _;
 use serde::Serialize;
 
-use super::confirm;
+use super::{confirm, read_line};
 use crate::cli::{AccountCreate, AccountPassword, AccountRights, Format, TokenCreate};
 use crate::config::credentials::{Credentials, password_of, prompt, variable};
-use crate::error::{CliError, Exit, Result, usage};
+use crate::error::{Exit, Result, usage};
 use crate::output::{Column, Output, columns, fields, text};
 use crate::session::{CATALOGUE, Session, print_error};
 
@@ -196,9 +196,7 @@ fn report(response: Option<Response>, message: &str, output: &mut Output) -> Res
 /// Prompts twice for a new password, or reads it from standard input.
 fn new_password(name: &str, session: &Session) -> Result<String> {
     if !std::io::stdin().is_terminal() {
-        let mut line = String::new();
-        std::io::stdin().lock().read_line(&mut line).map_err(CliError::Input)?;
-        return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
+        return read_line(u64::MAX);
     }
     if session.settings.flags.dry_run {
         return Ok(String::new());

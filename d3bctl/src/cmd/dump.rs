@@ -91,7 +91,7 @@ fn text(value: &Value) -> &str {
 }
 
 fn schema_query(table: Option<&str>) -> String {
-    SCHEMA.replace("?1", &literal(&table.map_or(ValueRef::Null, |table| ValueRef::Text(table.into()))))
+    SCHEMA.replace("?1", &table.map_or_else(|| "NULL".to_owned(), text_literal))
 }
 
 impl DumpPlan {
@@ -205,8 +205,7 @@ impl DumpWriter<'_> {
                 // `sqlite_sequence` exists only if a table uses AUTOINCREMENT.
                 ("sqlite_sequence", Some(only)) if !self.has_autoincrement(only) => continue,
                 ("sqlite_sequence", Some(only)) => {
-                    let name = literal(&ValueRef::Text(only.into()));
-                    format!("DELETE FROM sqlite_sequence WHERE name = {name} COLLATE NOCASE")
+                    format!("DELETE FROM sqlite_sequence WHERE name = {} COLLATE NOCASE", text_literal(only))
                 }
                 ("sqlite_stat1", _) => "ANALYZE sqlite_schema".to_owned(),
                 // Only some SQLite builds create the other statistics tables.
@@ -309,10 +308,7 @@ fn stored_literal(value: &Value, encoding: &str) -> String {
         "UTF-16be" => utf8_of(&bytes, u16::from_be_bytes),
         _ => bytes,
     };
-    match std::str::from_utf8(&bytes) {
-        Ok(text) => text_literal(text),
-        Err(_) => format!("CAST({} AS TEXT)", literal(&ValueRef::Blob(&bytes))),
-    }
+    literal(&Value::text(bytes).as_ref())
 }
 
 /// Converts UTF-16 to UTF-8, preserving unpaired surrogates.

@@ -1,11 +1,12 @@
 //! The `login`, `logout` and `whoami` commands.
 
-use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
+use std::io::{IsTerminal as _, Write as _};
 
 use d3b::api::access::{CreatedToken, SessionInfo, TokenRequest};
 use d3b::client::Request;
 use d3b::{AccountName, Code, time};
 
+use super::{can_ask, read_line};
 use crate::cli::LoginArguments;
 use crate::config::credentials::{Credentials, password_of, prompt, variable};
 use crate::config::logins::{Logins, SavedLogin};
@@ -61,10 +62,10 @@ pub(super) fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &m
 fn password(arguments: &LoginArguments, anonymous: &Session) -> Result<Credentials> {
     let account = match arguments.account.clone().or_else(|| anonymous.settings.flags.account()) {
         Some(account) => account,
-        None if super::can_ask(anonymous) => {
+        None if can_ask(anonymous) => {
             // Read the input even if the prompt cannot be written.
             let _ = write!(std::io::stderr(), "Account at {}: ", cluster_label(anonymous));
-            read_line()?.trim().to_owned()
+            read_line(LINE_BYTES_MAX)?.trim().to_owned()
         }
         None => {
             return Err(Exit::Usage.with_hint("cannot prompt for the account name", "specify it: d3bctl login NAME"));
@@ -77,15 +78,9 @@ fn password(arguments: &LoginArguments, anonymous: &Session) -> Result<Credentia
 
 /// Prompts for a secret on a terminal, or reads it from standard input.
 fn secret(name: &str, ask: impl FnOnce() -> Result<String>) -> Result<String> {
-    let secret = if std::io::stdin().is_terminal() { ask() } else { read_line() }?;
+    let secret = if std::io::stdin().is_terminal() { ask() } else { read_line(LINE_BYTES_MAX) }?;
     let hint = "enter it at the prompt, or pass it on standard input";
     if secret.is_empty() { Err(Exit::Usage.with_hint(format!("the {name} is missing"), hint)) } else { Ok(secret) }
-}
-
-fn read_line() -> Result<String> {
-    let mut line = String::new();
-    std::io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut line).map_err(CliError::Input)?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 fn create_token(days: u32, session: &Session) -> Result<CreatedToken> {

@@ -26,7 +26,7 @@ mod sinks;
 mod status;
 mod watch;
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::time::{Duration, Instant};
 
 use d3b::backoff::Backoff;
@@ -172,6 +172,13 @@ fn confirm(session: &Session, action: &str) -> Result<()> {
 
 fn can_ask(session: &Session) -> bool {
     std::io::stdin().is_terminal() && session.settings.interactive
+}
+
+/// Reads a line from standard input, and returns it without its line ending.
+fn read_line(bytes_max: u64) -> Result<String> {
+    let mut line = String::new();
+    std::io::stdin().lock().take(bytes_max).read_line(&mut line).map_err(CliError::Input)?;
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Asks a yes/no question, and returns an error unless the user confirms.

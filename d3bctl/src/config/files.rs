@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
-use d3b::fs::{Existing, publish};
+use d3b::fs::{Existing, if_exists, publish};
 use directories::ProjectDirs;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,10 +24,7 @@ fn directory(name: &str) -> Result<PathBuf> {
 /// Fails if the file is unreadable or malformed.
 pub fn load<T: DeserializeOwned + Default>(name: &str) -> Result<T> {
     let Ok(path) = directory(name).map(|directory| directory.join(name)) else { return Ok(T::default()) };
-    let text = match std::fs::read_to_string(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(T::default()),
-        read => read.map_err(at(&path))?,
-    };
+    let Some(text) = if_exists(std::fs::read_to_string(&path)).map_err(at(&path))? else { return Ok(T::default()) };
     toml::from_str(&text).map_err(|error| {
         // The full error would quote the line, which may contain a token.
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();

@@ -166,6 +166,17 @@ pub fn select(session: &Session, db: &str, sql: &str) -> Result<Vec<Vec<Value>>>
     ResultReader::select(session, db, sql)?.rows().collect()
 }
 
+/// Like [`select`], but returns only the rows that consist of `N` strings.
+///
+/// # Errors
+///
+/// Fails like [`select`].
+pub fn select_strings<const N: usize>(session: &Session, db: &str, sql: &str) -> Result<Vec<[String; N]>> {
+    let string = |value| if let Value::Text(text) = value { Some(text) } else { None };
+    let strings = |row: Vec<Value>| row.into_iter().map(string).collect::<Option<Vec<_>>>()?.try_into().ok();
+    Ok(select(session, db, sql)?.into_iter().filter_map(strings).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

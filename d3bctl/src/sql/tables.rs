@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use d3b::Value;
-
 use crate::error::Result;
 use crate::session::Session;
-use crate::sql::results::select;
+use crate::sql::results::select_strings;
 
 /// Column names by table or view name.
 #[derive(Debug, Default)]
@@ -20,10 +18,8 @@ impl Tables {
         const SQL: &str = "SELECT s.name, c.name FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
             WHERE s.type IN ('table', 'view') AND s.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY s.name, c.cid";
         let mut tables: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for row in select(session, db, SQL)? {
-            if let [Value::Text(table), Value::Text(column)] = row.as_slice() {
-                tables.entry(table.clone()).or_default().push(column.clone());
-            }
+        for [table, column] in select_strings(session, db, SQL)? {
+            tables.entry(table).or_default().push(column);
         }
         Ok(Tables(tables))
     }

@@ -20,7 +20,7 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use tempfile::TempPath;
 
-use crate::error::{CliError, Exit, Result, at};
+use crate::error::{CliError, Exit, Result, at, temporary};
 use crate::output::progress::ProgressBar;
 use crate::signals::Unfinished;
 
@@ -151,9 +151,9 @@ impl InputFile {
     ///
     /// Fails if the temporary file cannot be created or the copy fails.
     pub fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<InputFile> {
-        let mut file = tempfile::tempfile().map_err(at(std::env::temp_dir()))?;
+        let mut file = tempfile::tempfile().map_err(temporary)?;
         let length = io::copy(reader, &mut file).map_err(error)?;
-        file.rewind().map_err(at(std::env::temp_dir()))?;
+        file.rewind().map_err(temporary)?;
         Ok(InputFile { file, length })
     }
 

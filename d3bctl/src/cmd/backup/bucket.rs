@@ -3,7 +3,7 @@
 //! Given a URL, d3bctl reads the store directly with the user's credentials. Listing and verifying then need no
 //! cluster, and the target of a restore needs no store credentials. Without a URL, the cluster does the work.
 
-use std::io::Write as _;
+use std::io::Write;
 use std::sync::Arc;
 
 use d3b::api::backup::{BackupSpan, BackupVerified, StoreCheck};
@@ -20,7 +20,7 @@ use d3b_backup::store::{self, Bucket, StoreSettings};
 use serde::de::DeserializeOwned;
 
 use crate::cli::{BackupCommand, RestoreArguments, StoreOptions, TIMEOUT_MAX};
-use crate::error::{CliError, Exit, Result, at, usage};
+use crate::error::{CliError, Exit, Result, temporary, usage};
 use crate::output::{Column, Output, columns, fields, json, progress};
 use crate::session::{Session, print_error};
 
@@ -252,14 +252,12 @@ impl Stager<'_> {
         self.repository.each(&files, |file| {
             let content = || {
                 let mut bytes = Vec::new();
-                let directory = std::env::temp_dir();
-                let mut spool =
-                    (file.blob.size > MEMORY_BYTES_MAX).then(tempfile::tempfile).transpose().map_err(at(&directory))?;
+                let is_large = file.blob.size > MEMORY_BYTES_MAX;
+                let mut spool = is_large.then(tempfile::tempfile).transpose().map_err(temporary)?;
                 plan.read_file(file, |part| {
                     progress.inc(part.len() as u64);
-                    let written =
-                        if let Some(spool) = &mut spool { spool.write_all(&part) } else { bytes.write_all(&part) };
-                    written.map_err(at(&directory))
+                    let out: &mut dyn Write = if let Some(spool) = &mut spool { spool } else { &mut bytes };
+                    out.write_all(&part).map_err(temporary)
                 })?;
                 Ok(spool.map_or_else(|| Body::bytes(bytes), |spool| Body::file(spool, file.blob.size)))
             };

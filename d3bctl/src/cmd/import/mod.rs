@@ -16,7 +16,7 @@ use crate::output::Output;
 use crate::output::progress::{self, ProgressBar};
 use crate::session::{Session, print_error};
 use crate::sql::location::suggest;
-use crate::sql::results::select;
+use crate::sql::results::{select, select_strings};
 use crate::sql::tables::Tables;
 use crate::transfer::InputFile;
 use runs::{Checkpoint, Run};
@@ -100,11 +100,8 @@ fn override_types(plan: &mut Plan, types: &[TableColumn]) -> Result<()> {
 fn table_columns(import: &Import, session: &Session) -> Result<Vec<TableColumn>> {
     let table = quoted_text(&import.table);
     let sql = format!("SELECT name, type FROM temp.pragma_table_xinfo({table}) WHERE hidden = 0 ORDER BY cid");
-    let column = |row: Vec<Value>| match <[Value; 2]>::try_from(row) {
-        Ok([Value::Text(name), Value::Text(declared)]) => Some(TableColumn { name, declared }),
-        _ => None,
-    };
-    Ok(select(session, &import.db, &sql)?.into_iter().filter_map(column).collect())
+    let rows = select_strings(session, &import.db, &sql)?;
+    Ok(rows.into_iter().map(|[name, declared]| TableColumn { name, declared }).collect())
 }
 
 /// Requires a target for every column, except for the row labels that R and pandas write.

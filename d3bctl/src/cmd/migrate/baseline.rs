@@ -9,7 +9,7 @@ use std::sync::Mutex;
 
 use d3b::client::Body;
 use d3b::sync::lock;
-use d3b::{Reason, Value, sql};
+use d3b::{Reason, sql};
 use itertools::Itertools as _;
 
 use super::directory::{Migration, version};
@@ -19,7 +19,7 @@ use crate::cli::Migrate;
 use crate::cmd::database::put_file;
 use crate::error::{CliError, Exit, Result};
 use crate::session::{Session, print_error};
-use crate::sql::results::select;
+use crate::sql::results::select_strings;
 
 /// Lists the parts of a schema, each with its definition. Tables are described by their parts, because a squashed file
 /// words them differently. A part that changes what its table accepts or does also names that table.
@@ -209,16 +209,10 @@ fn clauses(create: &str) -> String {
 }
 
 fn read_schema(session: &Session, db: &str) -> Result<Schema> {
-    let parts = select(session, db, SCHEMA)?.into_iter().filter_map(|row| match <[Value; 3]>::try_from(row) {
-        Ok([Value::Text(title), Value::Text(definition), Value::Text(table)]) => {
-            let is_table = sql::significant_tokens(&definition).nth(1).is_some_and(|word| word.is("TABLE"));
-            let definition = if is_table { clauses(&definition) } else { definition };
-            Some((
-                title.to_ascii_lowercase(),
-                Part { title, definition, table: format!("table {}", table.to_ascii_lowercase()) },
-            ))
-        }
-        _ => None,
+    let parts = select_strings(session, db, SCHEMA)?.into_iter().map(|[title, definition, table]| {
+        let is_table = sql::significant_tokens(&definition).nth(1).is_some_and(|word| word.is("TABLE"));
+        let definition = if is_table { clauses(&definition) } else { definition };
+        (title.to_ascii_lowercase(), Part { title, definition, table: format!("table {}", table.to_ascii_lowercase()) })
     });
     Ok(parts.collect())
 }

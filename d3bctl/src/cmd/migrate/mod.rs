@@ -13,7 +13,7 @@ mod statements;
 
 use d3b::api::SlotResponse;
 use d3b::client::Body;
-use d3b::{Code, Reason, Value, sql};
+use d3b::{Code, Reason, sql};
 use itertools::Itertools as _;
 use serde::Serialize;
 
@@ -22,7 +22,7 @@ use crate::cli::Migrate;
 use crate::error::{CliError, Exit, Result, rejected};
 use crate::output::{Column, Output, columns, json};
 use crate::session::{Session, print_error};
-use crate::sql::results::select;
+use crate::sql::results::{select, select_strings};
 use baseline::Reference;
 use directory::{Directory, Migration};
 use history::{Plan, Record, State};
@@ -250,11 +250,10 @@ impl<'a> MigrationRun<'a> {
              WHERE s.type = 'table' AND lower(k.\"table\") = a.name AND k.on_delete = 'CASCADE') \
              SELECT root, name FROM affected WHERE is_child"
         );
-        let rows = |query: &str| select(self.job.session, self.db, query);
-        for row in rows(&query)? {
-            if let Ok([Value::Text(root), Value::Text(child)]) = <[Value; 2]>::try_from(row)
-                && script.restored.get(&child).is_some_and(|roots| roots.contains(&root))
-                && !rows(&format!("SELECT 1 FROM {} LIMIT 1", sql::quoted_name(&child)))?.is_empty()
+        for [root, child] in select_strings(self.job.session, self.db, &query)? {
+            let any_row = format!("SELECT 1 FROM {} LIMIT 1", sql::quoted_name(&child));
+            if script.restored.get(&child).is_some_and(|roots| roots.contains(&root))
+                && !select(self.job.session, self.db, &any_row)?.is_empty()
             {
                 return Ok(Some(child));
             }

@@ -17,7 +17,7 @@ use d3b::sql::{self, Sql, StatementInfo, TransactionControl, Vacuum};
 use super::directory::Migration;
 use super::file::Checksums;
 use crate::cmd::script;
-use crate::error::{CliError, ErrorLocation, Result, at, rejected};
+use crate::error::{CliError, ErrorLocation, Result, at, rejected, temporary};
 use crate::transfer::InputFile;
 
 /// Counts each table's rows that have no parent, before and after the file. The last statement fails if a table has more.
@@ -70,7 +70,6 @@ impl<'a> Script<'a> {
         if Checksums::of(&source).map_err(at(path))? != migration.checksums {
             return Err(rejected(format!("{name} changed during this run")));
         }
-        let temporary = |error| at(std::env::temp_dir())(error);
         let mut text = BufWriter::new(tempfile::tempfile().map_err(temporary)?);
         let mut state = FileState::new(migration, enforcement);
         let mut strict = Vec::new();

@@ -15,13 +15,13 @@ use d3b::script::{ExportPart, ReservedWrite, ScriptError, ScriptReader};
 use d3b::session::{Action, Flag, Setting};
 use d3b::sql::pragma::{Pragma, is_true};
 use d3b::sql::{Sql, StatementInfo, TransactionControl};
-use d3b::{Code, Counters, Rejection, sql};
+use d3b::{Code, Counters, sql};
 
 use super::Shell;
 use super::names::{self, is_command};
 use super::pending::{GROUP_BYTES, InputStatement, Spool, committed};
 use crate::cmd::{query, script};
-use crate::error::{CliError, ErrorLocation, Result, at, rejected};
+use crate::error::{CliError, ErrorLocation, Result, rejected, temporary};
 use crate::session::{CATALOGUE, print_error};
 
 /// Up to this many statements are sent individually, so that each appears in the log.
@@ -125,7 +125,7 @@ impl Shell {
             return self.run_single(input);
         }
         if let Some(control) = input.info().control() {
-            self.pending.nesting.route(control).map_err(|rejection| locate(refused(rejection), &input))?;
+            self.pending.nesting.route(control).map_err(|rejection| locate(rejection.into(), &input))?;
             self.pending.nesting.follow(control);
         }
         self.pending.export = export.or_else(|| ExportPart::first(input.info()).filter(|_| !was_open));
@@ -243,7 +243,7 @@ impl Shell {
 
     /// Runs a statement on its own, or in the interactive transaction.
     fn run_single(&mut self, input: InputStatement) -> Result<()> {
-        let action = self.state.route(input.info()).map_err(refused);
+        let action = self.state.route(input.info()).map_err(CliError::from);
         let result = action.and_then(|action| self.timed(|shell| shell.perform(action, &input)));
         self.state.follow_outcome(input.info(), result.is_ok(), self.transaction.is_some());
         result.map_err(|error| locate(error, &input))
@@ -308,13 +308,4 @@ fn needs_script(input: &InputStatement) -> bool {
 fn locate(error: CliError, input: &InputStatement) -> CliError {
     let error = script::locate(error, &input.statement, input.source.as_deref());
     ErrorLocation { suggestion: names::instead_of(&input.statement.sql), ..ErrorLocation::default() }.of(error)
-}
-
-/// Reports a statement that the session has refused.
-fn refused(rejection: Rejection) -> CliError {
-    CliError::Failed { code: rejection.code.exit_code(), cause: rejection.detail, hint: rejection.hint }
-}
-
-fn temporary(error: io::Error) -> CliError {
-    at(std::env::temp_dir())(error)
 }

@@ -16,7 +16,7 @@ use super::screen::Redirection;
 use super::words::path;
 use super::{Shell, names};
 use crate::config::credentials::variable;
-use crate::error::{CliError, EXIT_PIPE, Exit, Result, at, rejected};
+use crate::error::{CliError, EXIT_PIPE, Exit, Result, at, rejected, temporary};
 use crate::output::report::report;
 use crate::output::{Records, escaped};
 use crate::session::print_error;
@@ -215,7 +215,7 @@ fn edit(sql: &str, file: &str) -> Result<Option<String>> {
         File::set_modified(file.as_file(), SystemTime::now() - Duration::from_secs(10))?;
         Ok(file)
     };
-    edit_file(write().map_err(at(std::env::temp_dir()))?.path())
+    edit_file(write().map_err(temporary)?.path())
 }
 
 fn edit_file(path: &Path) -> Result<Option<String>> {

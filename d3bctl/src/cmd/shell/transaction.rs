@@ -5,10 +5,10 @@ use d3b::client::{Body, ClientError, Endpoint, Method, Request, Response};
 use d3b::script::{cascade_query, cascade_rejection};
 use d3b::session::Flag;
 use d3b::sql::Sql;
-use d3b::{Code, Effect, IdempotencyKey, Rejection};
+use d3b::{Code, Effect, IdempotencyKey};
 
 use super::Shell;
-use crate::error::{CliError, Exit, Result, rejected};
+use crate::error::{CliError, Result, rejected};
 use crate::session::print_error;
 use crate::sql::results::ResultReader;
 
@@ -44,11 +44,7 @@ impl Shell {
         let is_unwanted = self.transaction.is_some() && self.state.has_unexpected_keys();
         let Some(query) = cascade_query(sql.info()).filter(|_| is_unwanted) else { return Ok(()) };
         let Some(response) = self.send_query(&query)? else { return Ok(()) };
-        if ResultReader::new(response)?.next()?.is_none() {
-            return Ok(());
-        }
-        let Rejection { detail, hint, .. } = cascade_rejection();
-        Err(Exit::Rejected.with_hint(detail, &hint.unwrap_or_default()))
+        if ResultReader::new(response)?.next()?.is_some() { Err(cascade_rejection().into()) } else { Ok(()) }
     }
 
     fn take_transaction(&mut self) -> Result<ShellTransaction> {
