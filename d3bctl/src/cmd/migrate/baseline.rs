@@ -17,7 +17,7 @@ use super::history::{FlawKind, Plan, Record, State};
 use super::{Job, MigrationRun, affects_all};
 use crate::cli::Migrate;
 use crate::cmd::database::put_file;
-use crate::error::{CliError, Exit, Result};
+use crate::error::{Exit, Result};
 use crate::session::{Session, print_error};
 use crate::sql::results::select_strings;
 
@@ -146,9 +146,9 @@ pub(super) fn check(job: &Job<'_>, db: &str, plan: &Plan, last: usize) -> Result
     let mut schemas = lock(&job.reference.schemas);
     if !schemas.contains_key(&applied) {
         let built = match build_schema(job, &applied) {
+            Ok(schema) => Ok(schema),
             Err(error) if affects_all(&error) => return Err(error),
-            built => built
-                .map_err(|error| (error.reason(), format!("the migrations do not run on a scratch database: {error}"))),
+            Err(error) => Err((error.reason(), format!("the migrations do not run on a scratch database: {error}"))),
         };
         schemas.insert(applied.clone(), built);
     }
@@ -218,7 +218,7 @@ fn read_schema(session: &Session, db: &str) -> Result<Schema> {
 }
 
 /// Applies migrations to a scratch database, and returns its schema.
-fn build_schema(job: &Job<'_>, indexes: &[usize]) -> Result<Schema, CliError> {
+fn build_schema(job: &Job<'_>, indexes: &[usize]) -> Result<Schema> {
     let db = &format!("baseline-{}", uuid::Uuid::now_v7());
     let session = job.session;
     let arguments = &Migrate { baseline: None, status: false, foreign_keys: Some(false), ..job.arguments.clone() };

@@ -20,6 +20,7 @@ const PRISMA_LOCK: &str = "migration_lock.toml";
 const DEPTH_MAX: usize = 16;
 
 /// A migration on disk.
+#[derive(Default)]
 pub(super) struct Migration {
     /// The name of the file, or of its subdirectory.
     pub name: String,
@@ -37,9 +38,10 @@ pub(super) struct Migration {
 }
 
 /// The naming convention that a migration follows.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Layout {
     /// `1_name.sql`
+    #[default]
     Plain,
     /// `1_name.up.sql`, of golang-migrate and sqlx.
     Paired,
@@ -78,17 +80,10 @@ impl Migration {
     /// A migration that only its own tool can run. It can still be adopted, or recorded by a baseline.
     fn unsupported(path: PathBuf, cause: &str, hint: &'static str) -> Migration {
         let name = name_of(&path);
-        Migration {
-            layout: Layout::Plain,
-            version: version(name.strip_prefix('V').unwrap_or(&name)),
-            checksums: Checksums { sha256: Digest::of(name.as_bytes()).to_string(), crc32: 0 },
-            annotations: Annotations::default(),
-            when: None,
-            obstacle: Some(Obstacle { cause: format!("{} {cause}", path.display()), hint }),
-            doubt: None,
-            name,
-            path,
-        }
+        let version = version(name.strip_prefix('V').unwrap_or(&name));
+        let checksums = Checksums { sha256: Digest::of(name.as_bytes()).to_string(), crc32: 0 };
+        let obstacle = Some(Obstacle { cause: format!("{} {cause}", path.display()), hint });
+        Migration { name, path, layout: Layout::Plain, version, checksums, obstacle, ..Migration::default() }
     }
 
     /// Returns whether the file was written for foreign keys that are on, or `None` if its tools differ in that.

@@ -30,6 +30,7 @@ impl State {
 }
 
 /// The result of the comparison.
+#[derive(Default)]
 pub(super) struct Plan {
     /// One per migration.
     pub states: Vec<State>,
@@ -239,16 +240,7 @@ impl Plan {
         unpaired.retain(|record| record.replaced_by.is_none());
         pair(&mut unpaired, |record, _, same_text| same_text.then(|| State::Renamed(record.name.clone())));
         pair(&mut unpaired, |record, same_name, _| same_name.then(|| State::Changed(record.clone())));
-        Plan {
-            states,
-            missing: unpaired,
-            has_history: !records.is_empty(),
-            records,
-            next,
-            level: None,
-            flaw: None,
-            tools,
-        }
+        Plan { states, missing: unpaired, has_history: !records.is_empty(), records, next, tools, ..Plan::default() }
     }
 
     /// Marks the migrations that one row of another tool's history stands for.
@@ -296,10 +288,8 @@ impl Plan {
 
     /// Whether another tool has applied a version that has no file, and is at least that of a migration.
     pub fn lacks_version_from(&self, migration: &Migration) -> bool {
-        self.missing
-            .iter()
-            .filter_map(Record::version)
-            .any(|it| migration.version.first().is_some_and(|own| it >= *own))
+        let mut versions = self.missing.iter().filter_map(Record::version);
+        migration.version.first().is_some_and(|own| versions.any(|it| it >= *own))
     }
 
     /// Returns the indexes of the migrations in certain states.
@@ -315,9 +305,8 @@ impl Plan {
     /// Fails if continuing could skip a change or run a migration twice.
     pub fn check(&self, migrations: &[&Migration], ignores_missing: bool) -> Result<()> {
         if let Some(flaw) = &self.flaw {
-            return Err(
-                Exit::Rejected.with_hint(flaw, "check the schema, then pass the last applied migration to --baseline")
-            );
+            let hint = "check the schema, then pass the last applied migration to --baseline";
+            return Err(Exit::Rejected.with_hint(flaw, hint));
         }
         if let Some(index) = self.indexes(|state| matches!(state, State::Changed(_))).first() {
             let name = &migrations[*index].name;

@@ -188,9 +188,8 @@ impl<'a> MigrationRun<'a> {
             foreign.extract_if(.., |index| *index > last && plan.lacks_version_from(self.job.migrations[*index]));
         if let Some(index) = reused.min().filter(|_| !self.job.arguments.force) {
             let cause = format!("{} has the number of a migration that was squashed", self.job.migrations[index].name);
-            return Err(
-                Exit::Rejected.with_hint(cause, "if it is new, renumber it, or pass --force to leave it pending")
-            );
+            let hint = "if it is new, renumber it, or pass --force to leave it pending";
+            return Err(Exit::Rejected.with_hint(cause, hint));
         }
         let indexes = claimed.into_iter().chain(foreign).sorted_by_key(|index| (*index == last, *index)).collect_vec();
         if !indexes.is_empty() && !self.job.arguments.force {
@@ -282,14 +281,11 @@ impl<'a> MigrationRun<'a> {
             script = Script::new(migration, Enforcement::Cascading, &bookkeeping)?;
         }
         let mut used = script.enforcement;
+        // The file may rebuild a table that others refer to.
+        let may_rebuild = used == Enforcement::On && !script.dropped.is_empty();
         let slot = match self.send(script.body()?) {
             Err(error) if is_conflict(&error) => return Err(error),
-            // The file may rebuild a table that others refer to.
-            Err(error)
-                if error.is(Code::Constraint)
-                    && script.enforcement == Enforcement::On
-                    && !script.dropped.is_empty() =>
-            {
+            Err(error) if error.is(Code::Constraint) && may_rebuild => {
                 let checked = Script::new(migration, Enforcement::Checked, &bookkeeping)?;
                 used = Enforcement::Checked;
                 self.send(checked.body()?).map_err(|second| match second {

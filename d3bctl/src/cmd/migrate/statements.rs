@@ -108,18 +108,8 @@ impl<'a> Script<'a> {
             after.push(CHECK_AFTER);
         }
         let text = InputFile { file, length };
-        Ok(Script {
-            migration,
-            source,
-            before,
-            text,
-            count,
-            after,
-            strict,
-            enforcement,
-            dropped: state.dropped,
-            restored: state.restored,
-        })
+        let FileState { dropped, restored, .. } = state;
+        Ok(Script { migration, source, before, text, count, after, strict, enforcement, dropped, restored })
     }
 
     pub fn body(&self) -> Result<Body> {
@@ -138,8 +128,7 @@ impl<'a> Script<'a> {
     pub fn locate(&self, mut error: CliError) -> CliError {
         let Migration { name, annotations, .. } = self.migration;
         let index = error.statement().and_then(|index| index.checked_sub(self.before.len()));
-        let Some((index, Ok(up))) = index.filter(|index| *index < self.count).zip(Some(annotations.up(&self.source)))
-        else {
+        let (Some(index), Ok(up)) = (index.filter(|index| *index < self.count), annotations.up(&self.source)) else {
             return ErrorLocation::named(name).of(error);
         };
         if let Some(error) = error.api_error_mut().filter(|it| it.reason == Some(Reason::NoSuchColumn))
@@ -256,12 +245,9 @@ fn names_in_query(statement: &str) -> impl Iterator<Item = String> {
 fn table_after(keyword: &str, statement: &str) -> Option<String> {
     let tokens = sql::significant_tokens(statement).skip_while(|token| !token.is(keyword)).skip(1);
     let tokens: Vec<_> = tokens.skip_while(|token| token.is_any(&["IF", "NOT", "EXISTS"])).take(3).collect();
-    let name = if let [_, dot, name] = &tokens[..]
-        && dot.text == "."
-    {
-        name
-    } else {
-        tokens.first()?
+    let name = match &tokens[..] {
+        [_, dot, name] if dot.text == "." => name,
+        rest => rest.first()?,
     };
     Some(name.name()?.to_ascii_lowercase())
 }
