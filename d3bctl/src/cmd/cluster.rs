@@ -5,7 +5,8 @@ use d3b::client::{Endpoint, Request};
 use d3b::sync::parallel_map;
 use serde::Serialize;
 
-use super::status::{Health, is_denial, state_of};
+use super::members::report;
+use super::status::{Health, is_denial, is_quarantined};
 use super::{FAN_OUT, all_agree};
 use crate::cli::{Format, TIMEOUT_MAX};
 use crate::error::{Exit, Result};
@@ -13,8 +14,7 @@ use crate::output::{Column, Output, cell, columns, fields, json, text};
 use crate::session::{Session, print_error};
 
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<()> {
-    let response = session.send(&session.local(&["v1", "cluster"]))?;
-    let (cluster, body): (ClusterInfo, _) = response.json_and_bytes()?;
+    let (cluster, body): (ClusterInfo, _) = session.send(&session.local(&["v1", "cluster"]))?.json_and_bytes()?;
     let mut members = cluster.replicas.clone();
     members.iter_mut().filter(|it| Some(it.id) == cluster.leader).for_each(|it| it.role = "leader".to_owned());
     match output.format() {
@@ -105,11 +105,8 @@ fn report_problems(cluster: &ClusterInfo) {
     for Divergence { id, replica, slot, .. } in &cluster.divergent {
         print_error(&format!("database {id} has diverged from replica {replica} at slot {slot}"));
     }
-    for corrupt in &cluster.corrupt {
-        print_error(&format!(
-            "database {} is out of service on replica {}: {}",
-            corrupt.id, cluster.replica, corrupt.problem
-        ));
+    for it in &cluster.corrupt {
+        print_error(&format!("database {} is out of service on replica {}: {}", it.id, cluster.replica, it.problem));
     }
     for (name, IntegrityWarning { problem, hint }) in &cluster.complaints {
         print_error(&format!("integrity check failed for database {name}: {problem}"));
@@ -169,51 +166,47 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<()> {
 
 /// Fails only if this client may not compare.
 fn compare(replica: &ReplicaInfo, session: &Session) -> Result<Comparison> {
+    let id = replica.id;
     let request = Request::post(&["v1", "admin", "verify"]);
     let request = request.waiting(session.settings.wait_or(TIMEOUT_MAX), false).probing("livez").once();
-    Ok(match session.member(replica).and_then(|member| member.fetch::<Verified>(&request)) {
+    let verified = match session.member(replica).and_then(|member| member.fetch(&request)) {
+        Ok(verified) => verified,
         Err(error) if is_denial(&error) => return Err(error),
-        Ok(verified) => Comparison {
-            id: replica.id,
-            applied: Some(verified.applied),
-            databases: Some(verified.databases),
-            compared: verified.compared.iter().map(|compared| compared.databases).min().or(Some(verified.databases)),
-            divergent: verified.divergent.into_iter().map(|divergence| divergence.id).collect(),
-            problem: matches!(verified.state.as_str(), "quarantined" | "evicted")
-                .then(|| format!("replica is {}", verified.state))
-                .or_else(|| {
-                    let mut peers = verified.compared.iter();
-                    peers.find_map(|it| {
-                        Some(format!("not compared with replica {}: {}", it.replica, it.problem.as_ref()?))
-                    })
-                }),
-            state: Some(verified.state),
-        },
-        Err(error) => Comparison { id: replica.id, problem: Some(error.to_string()), ..Comparison::default() },
+        Err(error) => return Ok(Comparison { id, problem: Some(error.to_string()), ..Comparison::default() }),
+    };
+    let Verified { state, applied, databases, compared, divergent, .. } = verified;
+    let problem = if matches!(state.as_str(), "quarantined" | "evicted") {
+        Some(format!("replica is {state}"))
+    } else {
+        let mut peers = compared.iter();
+        peers.find_map(|it| Some(format!("not compared with replica {}: {}", it.replica, it.problem.as_ref()?)))
+    };
+    Ok(Comparison {
+        id,
+        state: Some(state),
+        applied: Some(applied),
+        databases: Some(databases),
+        compared: compared.iter().map(|it| it.databases).min().or(Some(databases)),
+        divergent: divergent.into_iter().map(|divergence| divergence.id).collect(),
+        problem,
     })
 }
 
 /// Rebuilds every quarantined endpoint.
 pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<()> {
     let endpoints = session.client.endpoints();
-    let statuses = parallel_map(FAN_OUT, endpoints, |endpoint| state_of(session, endpoint));
-    let is_quarantined = |(_, state): &(&Endpoint, &Option<String>)| state.as_deref() == Some("quarantined");
-    let mut chosen: Vec<&Endpoint> =
-        endpoints.iter().zip(&statuses).filter(is_quarantined).map(|(endpoint, _)| endpoint).collect();
+    let quarantined = parallel_map(FAN_OUT, endpoints, |it| is_quarantined(session, it).then_some(it));
+    let mut chosen: Vec<&Endpoint> = quarantined.into_iter().flatten().collect();
     if chosen.is_empty() {
         // Send the request anyway, so that the first endpoint explains why it cannot be rebuilt.
         chosen.push(&endpoints[0]);
     }
     for endpoint in chosen {
-        let request = Request::post(&["v1", "admin", "rebuild"]);
-        let request = request.waiting(session.settings.wait(), false).once();
+        let request = Request::post(&["v1", "admin", "rebuild"]).waiting(session.settings.wait(), false).once();
         let Some(response) = session.only(endpoint).write(&request)? else { continue };
         let (rebuild, body): (Rebuild, _) = response.json_and_bytes()?;
-        if output.format() == Format::Json {
-            output.line(&body)?;
-        } else {
-            print_error(&format!("rebuilding replica {}; follow its progress with d3bctl status", rebuild.replica));
-        }
+        let message = format!("rebuilding replica {}; follow its progress with d3bctl status", rebuild.replica);
+        report(&message, &body, output)?;
     }
     Ok(())
 }

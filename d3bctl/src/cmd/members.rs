@@ -55,7 +55,7 @@ pub(super) fn add(id: u32, url: &str, replaces: Option<u32>, session: &Session, 
     }
     let is_reader = joined.replicas.iter().any(|replica| replica.id == id && replica.is_reader());
     let role = if is_reader { "is a read replica" } else { "is a voter" };
-    report(&format!("replica {id} {role} (epoch {})", joined.epoch), &joined, output)
+    report(&format!("replica {id} {role} (epoch {})", joined.epoch), &json(&joined), output)
 }
 
 /// Waits until a learner has been promoted to voter, or a read replica has caught up, and the replaced replica has been
@@ -65,10 +65,7 @@ fn wait_until_serving(id: u32, replaces: Option<u32>, cluster: ClusterInfo, sess
     let added_at = cluster.commit;
     let mut latest = Some(cluster);
     let joined = wait_until(session.settings.wait_or(CATCH_UP_MAX), || {
-        let cluster = match latest.take() {
-            Some(cluster) => cluster,
-            None => session.cluster().map_err(|error| error.to_string())?,
-        };
+        let cluster = latest.take().map_or_else(|| session.cluster(), Ok).map_err(|error| error.to_string())?;
         let Some(replica) = cluster.replicas.iter().find(|replica| replica.id == id) else { return Ok(None) };
         let replaced = replaces.is_none_or(|old| cluster.replicas.iter().all(|replica| replica.id != old));
         let serves = replica.role == "voter" || replica.is_reader() && replica.applied >= Some(added_at);
@@ -92,8 +89,7 @@ fn removal(id: u32) -> Request {
 }
 
 pub(super) fn transfer(to: Option<u32>, session: &Session, output: &mut Output) -> Result<()> {
-    let request = Request::post(&["v1", "cluster", "transfer"]);
-    let request = request.json(&TransferRequest { to });
+    let request = Request::post(&["v1", "cluster", "transfer"]).json(&TransferRequest { to });
     change(request, "transferred leadership", session, output)
 }
 
@@ -101,7 +97,7 @@ fn change(request: Request, done: &str, session: &Session, output: &mut Output) 
     let Some(cluster) = send_change(request, session)? else { return Ok(()) };
     let leader =
         cluster.leader.map_or_else(|| "there is no leader".to_owned(), |id| format!("replica {id} is the leader"));
-    report(&format!("{done}; {leader}"), &cluster, output)
+    report(&format!("{done}; {leader}"), &json(&cluster), output)
 }
 
 /// Sends a change and returns the resulting cluster, or `None` with `--dry-run`.
@@ -110,9 +106,10 @@ fn send_change(request: Request, session: &Session) -> Result<Option<ClusterInfo
     Ok(response.map(|response| response.json::<MembersChanged>()).transpose()?.map(|changed| changed.cluster))
 }
 
-fn report(message: &str, cluster: &ClusterInfo, output: &mut Output) -> Result<()> {
+/// Writes `document` in JSON format, and otherwise prints `message` to standard error.
+pub(super) fn report(message: &str, document: &[u8], output: &mut Output) -> Result<()> {
     if output.format() == Format::Json {
-        return output.line(&json(cluster));
+        return output.line(document);
     }
     print_error(message);
     Ok(())

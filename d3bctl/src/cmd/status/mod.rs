@@ -143,9 +143,9 @@ pub(super) fn is_denial(error: &CliError) -> bool {
     error.api_error().is_some_and(|error| matches!(error.code, Code::Unauthorized | Code::Forbidden))
 }
 
-/// Returns the state of the replica at an endpoint, such as `quarantined`.
-pub(super) fn state_of(session: &Session, endpoint: &Endpoint) -> Option<String> {
-    endpoint_status(session, endpoint).0.state
+/// Returns whether the replica at an endpoint says that it is quarantined.
+pub(super) fn is_quarantined(session: &Session, endpoint: &Endpoint) -> bool {
+    endpoint_status(session, endpoint).0.state.is_some_and(|state| state == "quarantined")
 }
 
 fn endpoint_status(session: &Session, endpoint: &Endpoint) -> (EndpointStatus, Report) {

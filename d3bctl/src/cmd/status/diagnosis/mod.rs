@@ -66,6 +66,10 @@ impl Problem {
         Problem::new(cause, "df -h").on(host).hint(FREE_SPACE)
     }
 
+    fn read_log(cause: impl Into<String>, host: &str) -> Problem {
+        Problem::new(cause, READ_LOG).on(host)
+    }
+
     fn then(mut self, next: impl Into<String>) -> Problem {
         self.next.push(next.into());
         self
@@ -139,11 +143,9 @@ pub(super) fn diagnose(reports: &[Report]) -> Vec<Problem> {
         Some(Seen { endpoint, is_listed: *is_listed, view: view.as_ref().ok()?, unready: unready.as_ref() })
     });
     let seen: Vec<Seen<'_>> = seen.collect();
-    let best = seen.iter().filter(|it| !it.view.cluster.is_empty() && !it.view.replicas.is_empty());
-    let best = best.filter(|it| !is_replaced(&seen, it));
-    let main = best
-        .max_by_key(|it| (!it.is_stray(), it.unready.is_none(), it.is_member(), it.view.epoch, it.view.last))
-        .copied();
+    let candidates = seen.iter().filter(|it| !it.view.cluster.is_empty() && !it.view.replicas.is_empty());
+    let trust = |it: &&Seen<'_>| (!it.is_stray(), it.unready.is_none(), it.is_member(), it.view.epoch, it.view.last);
+    let main = candidates.filter(|it| !is_replaced(&seen, it)).max_by_key(trust).copied();
     let diagnosis = Diagnosis { reports, seen: &seen, main };
     if let Some(problem) = diagnosis.successor() {
         return vec![problem];
@@ -185,6 +187,11 @@ impl Diagnosis<'_> {
         self.main.is_some_and(|main| main.view.cluster == replica.view.cluster)
     }
 
+    /// Returns the replicas that belong to the cluster of `main`.
+    fn insiders(&self) -> impl Iterator<Item = &Seen<'_>> {
+        self.seen.iter().filter(|it| self.is_in_cluster(it))
+    }
+
     /// Returns whether a second cluster has a quorum. Only the operator may give up one of its members.
     fn has_other_working_cluster(&self) -> bool {
         self.seen
@@ -194,11 +201,10 @@ impl Diagnosis<'_> {
 
     /// Refers to the cluster that has replaced this one. Bringing back this one's quorum would leave two that accept writes.
     fn successor(&self) -> Option<Problem> {
-        let mut members = self.seen.iter().filter(|it| self.is_in_cluster(it));
         let main = self.main.filter(|_| !self.has_quorum())?;
         // Anywhere else, it may be a copy that was recovered as a test.
         let is_in_place = |peer: &&String| main.view.replicas.iter().any(|it| it.peer == **peer && !it.reachable);
-        let peer = members.find_map(|it| it.view.replaced_by.as_ref().filter(is_in_place))?;
+        let peer = self.insiders().find_map(|it| it.view.replaced_by.as_ref().filter(is_in_place))?;
         let cause = format!("d3bd recover has replaced this cluster with the one at {peer}");
         let hint =
             "include that replica in the endpoints, and start no other old member; see TWO CLUSTERS in d3b-recovery(7)";
@@ -207,9 +213,8 @@ impl Diagnosis<'_> {
 
     /// Returns the report of a member.
     fn own_report(&self, member: &ReplicaInfo) -> Option<&Seen<'_>> {
-        let reports = self.seen.iter().filter(|it| self.is_in_cluster(it) && it.view.replica == member.id);
         // The others are copies.
-        reports.min_by_key(|it| it.unready.is_some())
+        self.insiders().filter(|it| it.view.replica == member.id).min_by_key(|it| it.unready.is_some())
     }
 
     /// Returns what to do about a member whose host does not come back.
@@ -228,8 +233,7 @@ impl Diagnosis<'_> {
             let cause = format!("{endpoint} is not ready: {}", if *code == Code::NotReady { detail } else { cause });
             // A replica with an empty disk has no accounts, so it reports nothing more to remote clients.
             return Some(match self.main {
-                None if *code != Code::NotReady => Problem::new(cause, READ_LOG)
-                    .on(endpoint)
+                None if *code != Code::NotReady => Problem::read_log(cause, endpoint)
                     .hint("if no replica has an intact catalogue, see RESTORE FROM A BACKUP in d3b-recovery(7)"),
                 _ => Problem { hint: hint.clone(), ..Problem::new(cause, WAIT) },
             });
@@ -240,22 +244,20 @@ impl Diagnosis<'_> {
     /// Returns the problem of an endpoint that does not respond at all.
     fn silent(&self, endpoint: &str, cause: &str) -> Problem {
         const IF_EXITS: &str = "if it exits again, its last log message has the cause and the next command";
-        let member_of = |main: Seen<'_>| {
-            let member = main.view.replicas.iter().find(|it| it.http.as_deref() == Some(endpoint))?;
+        if let Some(main) = self.main
+            && let Some(member) = main.view.replicas.iter().find(|it| it.http.as_deref() == Some(endpoint))
+        {
             let problem = Problem::new(format!("replica {} at {endpoint} does not respond: {cause}", member.id), START);
-            Some(problem.on(endpoint).hint(format!("{IF_EXITS}; {}", self.if_lost(main, member))))
-        };
+            return problem.on(endpoint).hint(format!("{IF_EXITS}; {}", self.if_lost(main, member)));
+        }
         let unknown = format!("{endpoint} does not respond: {cause}");
         let is_complete =
             |it: &Seen<'_>| it.view.vacancies.is_empty() && it.view.replicas.iter().all(|member| member.reachable);
-        let members = self.seen.iter().filter(|it| self.is_in_cluster(it));
-        if let Some(problem) = self.main.and_then(member_of) {
-            problem
-        } else if self.has_quorum() && members.clone().all(is_complete) {
-            let endpoints = members.map(|it| it.endpoint).collect::<Vec<_>>().join(",");
+        if self.has_quorum() && self.insiders().all(is_complete) {
+            let endpoints = self.insiders().map(|it| it.endpoint).collect::<Vec<_>>().join(",");
             Problem::new(unknown, format!("d3bctl -e {} status", shell_quoted(&endpoints)))
                 .hint("no member is missing, so correct this endpoint or drop it")
-        } else if members.clone().any(|it| !it.view.vacancies.is_empty()) {
+        } else if self.insiders().any(|it| !it.view.vacancies.is_empty()) {
             // It may have old data, or be a new member that restarts. The vacancy or the member has the command.
             Problem::new(unknown, WAIT).hint("start it only with an empty data directory, or after d3bd rejoin")
         } else {
@@ -294,7 +296,7 @@ impl Diagnosis<'_> {
         } else if total - lost <= total / 2 {
             format!("{lost} of {total} voters have lost their disks, so there can be no quorum")
         } else if lost + voters.filter(is_quarantined).count() >= total {
-            if self.seen.iter().any(|it| self.is_in_cluster(it) && it.is_member()) {
+            if self.insiders().any(Seen::is_member) {
                 let hint = "if the rebuild makes no progress, see PERMANENT QUORUM LOSS";
                 return Some(Problem::new("every remaining voter is quarantined", READ_MANUAL).hint(hint));
             }
@@ -319,7 +321,7 @@ impl Diagnosis<'_> {
             );
             return Some(Problem::new(cause, START).on(http.as_ref().unwrap_or(peer)).hint(hint));
         }
-        let survivors = self.seen.iter().filter(|it| self.is_in_cluster(it));
+        let survivors = self.insiders();
         let votes =
             |it: &Seen<'_>| it.view.replicas.iter().any(|member| member.id == it.view.replica && member.is_voter());
         let best = survivors.max_by_key(|it| (it.is_member(), it.view.state != "evicted", it.view.last, votes(it)))?;
@@ -366,11 +368,8 @@ impl Diagnosis<'_> {
         let name = replica.name();
         let why = replica.why_unready();
         let rejoin = |cause: String, hint: &str| {
-            let seed = self
-                .main
-                .filter(|_| !self.is_in_cluster(&replica))
-                .map(|main| &main.view.peer)
-                .or(view.claimed_by.as_ref());
+            let other_cluster = self.main.filter(|_| !self.is_in_cluster(&replica));
+            let seed = other_cluster.map(|main| &main.view.peer).or(view.claimed_by.as_ref());
             let command = replica.d3bd(&seed.map_or_else(|| "rejoin".to_owned(), |seed| format!("rejoin {seed}")));
             // The command checks for a quorum itself, which this client may not see.
             let may_work = self.has_quorum() || self.main.is_none_or(|main| main.endpoint == endpoint);
@@ -420,8 +419,7 @@ impl Diagnosis<'_> {
             let cause = format!("{name} cannot fetch a snapshot: {}", problem.cause);
             problems.push(match problem.lacks_space {
                 true => Problem::no_space(cause, endpoint),
-                false => Problem::new(cause, READ_LOG)
-                    .on(endpoint)
+                false => Problem::read_log(cause, endpoint)
                     .hint(format!("if its disk or the sender's is full, {FREE_SPACE}")),
             });
         }
@@ -435,7 +433,7 @@ impl Diagnosis<'_> {
         // A replica that is down is reported as such.
         for member in view.replicas.iter().filter(|member| self.own_report(member).is_some_and(Seen::is_member)) {
             let Some(link) = &member.link else { continue };
-            let problem = Problem::new(&link.problem, READ_LOG).on(endpoint).hint(&link.hint);
+            let problem = Problem::read_log(&link.problem, endpoint).hint(&link.hint);
             problems.push(problem.warning_if(member.is_reader()));
         }
         problems.extend(self.data(replica));
@@ -445,11 +443,8 @@ impl Diagnosis<'_> {
         problems.into_iter().map(|problem| problem.warning_if(is_optional)).collect()
     }
 
-    fn out_of_service(
-        &self,
-        replica @ Seen { endpoint, view, .. }: Seen<'_>,
-        database: &OutOfServiceDatabase,
-    ) -> Problem {
+    fn out_of_service(&self, replica: Seen<'_>, database: &OutOfServiceDatabase) -> Problem {
+        let Seen { endpoint, view, .. } = replica;
         let db = database.name.as_ref().unwrap_or(&database.id);
         let cause = format!("database {db} is out of service on {}: {}", replica.name(), database.problem);
         if database.lacks_space {
@@ -457,8 +452,7 @@ impl Diagnosis<'_> {
                 .hint(format!("{FREE_SPACE}; the repair is retried within five minutes"));
         }
         if database.local_fault {
-            return Problem::new(cause, READ_LOG)
-                .on(endpoint)
+            return Problem::read_log(cause, endpoint)
                 .hint("once the cause is fixed, it returns to service automatically");
         }
         let may_have_it = |member: &ReplicaInfo| match self.own_report(member) {
@@ -468,11 +462,8 @@ impl Diagnosis<'_> {
         if view.replicas.iter().any(|member| may_have_it(member) || !member.failed.is_empty()) {
             return Problem::new(cause, WAIT).hint("it is retried, or repaired from a replica that has an intact copy");
         }
-        if let Some(unasked) = view.replicas.iter().find(|member| self.own_report(member).is_none()) {
-            let hint = format!(
-                "no intact copy is known, but replica {} could not be asked; see DATABASE CORRUPTION",
-                unasked.id
-            );
+        if let Some(ReplicaInfo { id, .. }) = view.replicas.iter().find(|member| self.own_report(member).is_none()) {
+            let hint = format!("no intact copy is known, but replica {id} could not be asked; see DATABASE CORRUPTION");
             return Problem::new(cause, READ_MANUAL).hint(hint);
         }
         let cause = format!("database {db} is out of service on every replica: {}", database.problem);
@@ -500,7 +491,7 @@ impl Diagnosis<'_> {
             problems.push(Problem::no_space(format!("{name} cannot take a backup: {cause}"), endpoint));
         }
         if let Some(cause) = &view.media_problem {
-            problems.push(Problem::new(format!("{name} cannot use the media bucket: {cause}"), READ_LOG).on(endpoint));
+            problems.push(Problem::read_log(format!("{name} cannot use the media bucket: {cause}"), endpoint));
         }
         if let Some(sinks) = view.sinks.as_ref().filter(|sinks| sinks.failing + sinks.paused > 0) {
             problems.push(Problem::new(sinks.to_string(), "d3bctl sink list").warning_if(true));
@@ -509,8 +500,7 @@ impl Diagnosis<'_> {
     }
 
     fn lost_media(&self, replica @ Seen { endpoint, view, .. }: Seen<'_>) -> Vec<Problem> {
-        let has_bucket = |it: &Seen<'_>| self.is_in_cluster(it) && it.view.has_media_bucket;
-        let may_be_in_bucket = !view.has_media_bucket && self.seen.iter().any(has_bucket);
+        let may_be_in_bucket = !view.has_media_bucket && self.insiders().any(|it| it.view.has_media_bucket);
         let problem = |lost: &Option<LostMedia>| match lost {
             _ if may_be_in_bucket => {
                 let cause = format!("{} cannot find some media files, and has no media.url", replica.name());
@@ -608,9 +598,9 @@ impl Diagnosis<'_> {
         let void = main.d3bctl("log void", &[&slot.to_string()]);
         let effect = format!("rejects the entry, which d3bctl log show {slot} prints, even if it was acknowledged");
         match self.seen.iter().find(|it| it.view.corrupt.iter().any(|database| database.local_fault)) {
-            Some(faulty) => Problem::new(cause, READ_LOG)
-                .on(faulty.endpoint)
-                .hint(format!("fix the cause if you can; {void} {effect}")),
+            Some(faulty) => {
+                Problem::read_log(cause, faulty.endpoint).hint(format!("fix the cause if you can; {void} {effect}"))
+            }
             None => Problem::new(cause, void).hint(format!("that {effect}; the replicas' logs have the cause")),
         }
     }
