@@ -53,11 +53,8 @@ fn source(group: &str, name: &str, argument: &Arg) -> Option<NameSource> {
     Some(match (group, name, argument.get_value_names()?.first()?.as_str()) {
         (_, _, "CONTEXT") => |_| Ok(Contexts::load()?.by_name.into_keys().collect()),
         (_, _, "DB") => |line| line.session()?.database_names(),
-        (_, _, "TABLE") => |line| {
-            let tables = Tables::fetch(&line.session()?, &line.db()?)?;
-            Ok(tables.names().map(str::to_owned).collect())
-        },
-        ("media", _, "ID") => |line| line.list(&["v1", "db", &line.db()?, "media"], "media", "file_id"),
+        (_, _, "TABLE") => |line| Ok(Tables::fetch(&line.session()?, &line.db())?.names().map(str::to_owned).collect()),
+        ("media", _, "ID") => |line| line.list(&["v1", "db", &line.db(), "media"], "media", "file_id"),
         ("cluster", "remove" | "transfer", "ID") | ("cluster", "replace", "OLD") => {
             |line| line.list(&["v1", "cluster"], "replicas", "id")
         }
@@ -99,12 +96,12 @@ impl TypedLine {
     }
 
     /// Returns the database named on the command line.
-    fn db(&self) -> Result<String> {
+    fn db(&self) -> String {
         let mut matches = &self.matches;
         while let Some((_, subcommand)) = matches.subcommand() {
             matches = subcommand;
         }
-        Ok(matches.try_get_one("db").ok().flatten().cloned().unwrap_or_default())
+        matches.try_get_one("db").ok().flatten().cloned().unwrap_or_default()
     }
 
     /// Fetches a list from the server and extracts `member` from each item.

@@ -599,13 +599,12 @@ pub enum WaitCondition {
 
 impl WaitCondition {
     fn parse(text: &str) -> Result<WaitCondition, String> {
-        match text {
-            "leader" => return Ok(WaitCondition::Leader),
-            "healthy" => return Ok(WaitCondition::Healthy),
-            _ => {}
+        match (text, text.strip_prefix("slot=").map(str::parse)) {
+            ("leader", _) => Ok(WaitCondition::Leader),
+            ("healthy", _) => Ok(WaitCondition::Healthy),
+            (_, Some(Ok(slot))) => Ok(WaitCondition::Slot(slot)),
+            _ => Err("expected leader, healthy or slot=N".to_owned()),
         }
-        let slot = text.strip_prefix("slot=").and_then(|slot| slot.parse().ok());
-        slot.map(WaitCondition::Slot).ok_or_else(|| "expected leader, healthy or slot=N".to_owned())
     }
 }
 

@@ -126,15 +126,12 @@ fn issue(request: Request, is_key: bool, session: &Session, output: &mut Output)
     // Do not retry: that would create a second token.
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true).once())? else { return Ok(()) };
     let (created, body): (CreatedToken, _) = response.json_and_bytes()?;
-    if let Some(parent) = &created.parent {
+    if let Some(parent) = created.parent.as_ref().filter(|_| !session.settings.flags.quiet) {
         let expiry = created.expires.as_ref().map(|at| format!(", and expires at {at}")).unwrap_or_default();
-        let notice = format!(
+        print_error(&format!(
             "notice: the new token is revoked together with token {parent}, which created it{expiry}; \
              authenticate with a password for an independent token"
-        );
-        if !session.settings.flags.quiet {
-            print_error(&notice);
-        }
+        ));
     }
     match output.format() {
         Format::Json | Format::Ndjson => output.line(&body),
@@ -177,9 +174,8 @@ fn with_password(account: &str, session: &Session) -> Result<Session> {
 }
 
 fn send(request: Request, body: &impl Serialize, session: &Session) -> Result<Option<Response>> {
-    let request = request.json(body);
     // Omit the body from the curl command, because it contains the password.
-    session.write_with(&session.change(request, CATALOGUE), &["-d", "@-"])
+    session.write_with(&session.change(request.json(body), CATALOGUE), &["-d", "@-"])
 }
 
 fn report(response: Option<Response>, message: &str, output: &mut Output) -> Result<()> {

@@ -1,7 +1,7 @@
 //! The `upload`, `download`, `delete`, `list`, `info` and `schema` commands.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use clap::ValueEnum as _;
@@ -171,10 +171,8 @@ fn report(response: Option<Response>, removal: &str, output: &mut Output) -> Res
 
 pub(super) fn download(arguments: &Download, session: &Session) -> Result<()> {
     let Download { db, file } = arguments;
-    let path = match file {
-        Some(path) => path.clone(),
-        None => default_target(PathBuf::from(format!("{}.sqlite3", crate::transfer::names::file_name(db))))?,
-    };
+    let default = || default_target(format!("{}.sqlite3", crate::transfer::names::file_name(db)).into());
+    let path = file.clone().map_or_else(default, Ok)?;
     check_replaceable(&path)?;
     download_into(db, OutputFile::create(&path)?, session, || check_replaceable(&path))
 }

@@ -217,12 +217,10 @@ impl Original<'_> {
     fn check_uploaded(&self, info: &DatabaseInfo, session: &Session) -> Result<()> {
         let db = &info.name;
         let path = self.path.display();
-        let outdated = |cause: String| -> CliError {
-            let hint = format!(
-                "run d3bctl upload --replace {db} {path} to replace the database, or pass --force to use it as it is"
-            );
-            Exit::Conflict.with_hint(cause, &hint)
-        };
+        let hint = format!(
+            "run d3bctl upload --replace {db} {path} to replace the database, or pass --force to use it as it is"
+        );
+        let outdated = |cause: String| Exit::Conflict.with_hint(cause, &hint);
         if self.file.length == 0 {
             return Ok(());
         }

@@ -1,5 +1,6 @@
 //! The `query` command: runs a statement, batch or script, and streams the results.
 
+use std::io::BufReader;
 use std::path::Path;
 
 use d3b::client::{Body, Request, Response};
@@ -90,8 +91,8 @@ fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut O
     }
     let request = script::request(&query.db, file.body().map_err(CliError::Input)?, session);
     let response = script::send(request, session).map_err(|error| {
-        let Some(index) = error.statement() else { return error };
-        script::locate_in_file(error, file, index, &format!("statement {}, line", index + 1))
+        let (Some(index), Ok(file)) = (error.statement(), file.rewound()) else { return error };
+        script::locate_in(error, BufReader::new(file), index, &format!("statement {}, line", index + 1))
     })?;
     let prefix = file.prefix(INLINE_BYTES_MAX as usize).map_err(CliError::Input)?;
     let prefix = String::from_utf8_lossy(&prefix);

@@ -1,6 +1,6 @@
 //! Sends scripts: SQL of any length, applied atomically.
 
-use std::io::{BufRead, BufReader};
+use std::io::BufRead;
 
 use d3b::client::{Body, Request, Response};
 use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
@@ -10,7 +10,6 @@ use d3b::sql::StatementInfo;
 use crate::error::{CliError, ErrorLocation, Result};
 use crate::session::Session;
 use crate::sql::location::Text;
-use crate::transfer::InputFile;
 
 pub(super) fn request(db: &str, text: Body, session: &Session) -> Request {
     session.change(Request::post(&["v1", "db", db, "script"]).body("text/plain", text), db)
@@ -26,14 +25,6 @@ pub(super) fn locate(error: CliError, statement: &ScriptStatement, name: Option<
     let ScriptStatement { sql, line } = statement;
     let name = name.map(|name| format!("{name} {line}: ")).unwrap_or_default();
     Text { text: sql, first_line: *line }.locate(error, sql, name)
-}
-
-/// Like [`locate`], for the statement at `index` in a file.
-pub(super) fn locate_in_file(error: CliError, file: &InputFile, index: usize, name: &str) -> CliError {
-    match file.rewound() {
-        Ok(file) => locate_in(error, BufReader::new(file), index, name),
-        Err(_) => error,
-    }
 }
 
 /// Like [`locate`], for the statement at `index` in a script.

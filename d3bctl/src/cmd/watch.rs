@@ -71,10 +71,7 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
         session.note(&format!("enabled change data capture for database {db}, starting at slot {}", slot + 1));
         from = from.or(Some(slot + 1));
     }
-    let next = match from {
-        Some(from) => from,
-        None => newest_position(db, session)? + 1,
-    };
+    let next = from.map_or_else(|| next_position(db, session), Ok)?;
     let columns = ["slot", "time", "account", "table", "op", "row"].map(str::to_owned);
     let mut sheet = output.sheet(columns.into()).blank();
     let request = session.local(&["v1", "db", db, "changes"]).optional("table", table.as_ref());
@@ -93,9 +90,10 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
     output.end(&mut sheet)
 }
 
-fn newest_position(db: &str, session: &Session) -> Result<u64> {
+/// Returns the position of a database's next change.
+fn next_position(db: &str, session: &Session) -> Result<u64> {
     let response = session.send(&session.read(&["v1", "db", db]))?;
-    Ok(response.number("d3b-slot").ok_or_else(|| response.malformed("the D3b-Slot header is missing"))?)
+    Ok(response.number("d3b-slot").ok_or_else(|| response.malformed("the D3b-Slot header is missing"))? + 1)
 }
 
 /// Returns the difference between a database's positions and the log's slots.

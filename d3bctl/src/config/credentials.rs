@@ -56,13 +56,11 @@ impl Credentials {
             };
             return Ok(Some(Credentials::Password { account, password }));
         }
-        match (globals.token_file.clone(), variable("D3B_TOKEN")) {
-            (Some(file), _) => {
-                Ok(Some(Credentials::Token(std::fs::read_to_string(&file).map_err(at(file))?.trim().to_owned())))
-            }
-            (None, Some(token)) => Ok(Some(Credentials::Token(token))),
-            (None, None) => login(None),
-        }
+        let token = match &globals.token_file {
+            Some(file) => Some(std::fs::read_to_string(file).map_err(at(file))?.trim().to_owned()),
+            None => variable("D3B_TOKEN"),
+        };
+        token.map_or_else(|| login(None), |token| Ok(Some(Credentials::Token(token))))
     }
 
     /// Returns the `Authorization` header value.
@@ -123,9 +121,8 @@ pub fn password_of(account: &str) -> Result<String> {
 /// Fails if there is no terminal or the user presses Ctrl-C.
 pub fn prompt(question: &str) -> Result<String> {
     let hint = "without a terminal, set D3B_PASSWORD or D3B_TOKEN";
-    let failed = |error| Exit::Rejected.with_hint(format!("cannot prompt for a password: {error}"), hint);
     rpassword::prompt_password(question).map_err(|error| match error.kind() {
         ErrorKind::Interrupted => Exit::Interrupted.error("interrupted"),
-        _ => failed(error),
+        _ => Exit::Rejected.with_hint(format!("cannot prompt for a password: {error}"), hint),
     })
 }

@@ -93,10 +93,8 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
                 None => query_cluster(session, Request::post(&["v1", "backup", "check"]))?,
             };
             output.list(&json(&checks), CHECK_COLUMNS, &checks)?;
-            let failed = checks.iter().find(|check| !check.ok);
-            failed.map_or(Ok(()), |it| {
-                Err(Exit::Unhealthy.error(format!("this store is unsuitable for backups: {}", it.result)))
-            })
+            let Some(failed) = checks.iter().find(|check| !check.ok) else { return Ok(()) };
+            Err(Exit::Unhealthy.error(format!("this store is unsuitable for backups: {}", failed.result)))
         }
         BackupCommand::List(_) => {
             let mut spans: Vec<BackupSpan> = Vec::new();
@@ -185,12 +183,9 @@ pub(super) fn stage(url: &str, arguments: &RestoreArguments, session: &Session) 
         note(format!("{cause}; any later writes will not be restored"));
     }
     let header = &plan.snapshot.header;
-    note(format!(
-        "restoring slot {} from the snapshot taken at {} plus {} log entries",
-        plan.slot,
-        rfc3339(header.time_ms),
-        plan.slot - header.from
-    ));
+    let time = rfc3339(header.time_ms);
+    let entries = plan.slot - header.from;
+    note(format!("restoring slot {} from the snapshot taken at {time} plus {entries} log entries", plan.slot));
     report_corrupt_copies(header);
     if session.settings.flags.dry_run {
         return Ok(None);

@@ -3,11 +3,12 @@
 mod bucket;
 
 use std::io::{self, BufReader, IsTerminal as _, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use d3b::Code;
-use d3b::api::{self, access::CredentialList};
+use d3b::api;
+use d3b::api::access::{CredentialList, TokenInfo};
 use d3b::client::{Request, Response};
 use d3b::fs::Observed;
 use d3b_backup::archive::{self, ArchiveError, Header};
@@ -32,9 +33,8 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
         return verify(file, session);
     }
     if arguments.file.as_deref().is_some_and(is_standard_stream) && io::stdout().is_terminal() {
-        return Err(
-            Exit::Usage.with_hint("cannot write a backup to a terminal", "specify a file, or redirect the output")
-        );
+        let hint = "specify a file, or redirect the output";
+        return Err(Exit::Usage.with_hint("cannot write a backup to a terminal", hint));
     }
     let progress = progress::waiting(&session.settings, "waiting for the replica to check its databases");
     let request = session.slow(Request::get(&["v1", "backup"]), TIMEOUT_MAX).probing("readyz");
@@ -42,13 +42,8 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
     let whole = session.find(&request.clone().parameter("whole", "true"), Code::DatabaseFenced)?;
     let mut response = whole.map_or_else(|| session.send(&request), Ok)?;
     drop(progress);
-    let path = match &arguments.file {
-        Some(path) => path.clone(),
-        None => {
-            let slot = response.number("d3b-slot").unwrap_or_default();
-            default_target(PathBuf::from(format!("d3b-{slot}.d3b")))?
-        }
-    };
+    let slot = response.number("d3b-slot").unwrap_or_default();
+    let path = arguments.file.clone().map_or_else(|| default_target(format!("d3b-{slot}.d3b").into()), Ok)?;
     let mut target = OutputFile::create(&path)?;
     let observe = |bytes: &[u8]| target.write(bytes).map_err(io::Error::other);
     let header = read_archive(&mut Observed { input: &mut response, observe }, "backing up", session);
@@ -131,9 +126,8 @@ fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Opti
     for later in log {
         body = body.then(InputFile::open(later)?.into_body());
     }
-    let mut request = Request::post(&["v1", "restore"]).optional("slot", *to_slot).optional("time", to_time.as_ref());
-    request = with_target(request, arguments, session);
-    request = request.optional("log", (!log.is_empty()).then_some(true));
+    let request = Request::post(&["v1", "restore"]).optional("slot", *to_slot).optional("time", to_time.as_ref());
+    let request = with_target(request, arguments, session).optional("log", (!log.is_empty()).then_some(true));
     let data = format!("@{}", file.display());
     let curl = if log.is_empty() { ["--data-binary", &data] } else { ["-T", "-"] };
     let wait = RESTORE_WAIT + Duration::from_secs(body.length() / RESTORE_BYTES_PER_SECOND);
@@ -155,12 +149,9 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
             replica.write(&request)
         }),
     };
-    let response = match sent {
-        Err(error) if error.is(Code::Exists) => Err(Exit::Conflict
-            .with_hint(error, "nothing was changed; restore into a new cluster, or use --db NAME --as NEW")),
-        sent => sent,
-    };
-    let Some(response) = response? else { return Ok(()) };
+    let hint = "nothing was changed; restore into a new cluster, or use --db NAME --as NEW";
+    let sent = sent.map_err(|error| if error.is(Code::Exists) { Exit::Conflict.with_hint(error, hint) } else { error });
+    let Some(response) = sent? else { return Ok(()) };
     let (restored, body): (api::Restore, _) = response.json_and_bytes()?;
     let api::Restore { restored_slot: slot, restored_time: time, databases, media, .. } = &restored;
     let what = match arguments.name.as_ref().or(arguments.db.as_ref()) {
@@ -194,14 +185,9 @@ fn report_credentials(verb: &str, credentials: &CredentialList, advice: &str) {
     for account in &credentials.accounts {
         print_error(&format!("{verb} account {} ({})", account.account, account.rights));
     }
-    for token in &credentials.tokens {
-        let expires = token.expires.as_deref().unwrap_or("never");
-        print_error(&format!(
-            "{verb} token {} of {} (note {:?}, expires {expires})",
-            token.id.escape_debug(),
-            token.account,
-            token.note
-        ));
+    for TokenInfo { id, account, note, expires, .. } in &credentials.tokens {
+        let expires = expires.as_deref().unwrap_or("never");
+        print_error(&format!("{verb} token {} of {account} (note {note:?}, expires {expires})", id.escape_debug()));
     }
     if *credentials != CredentialList::default() {
         print_error(&format!("notice: {advice}"));

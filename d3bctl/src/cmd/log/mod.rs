@@ -119,11 +119,10 @@ pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) 
     Ok(())
 }
 
-fn select(mut request: Request, filter: &LogFilter) -> Request {
+fn select(request: Request, filter: &LogFilter) -> Request {
     let LogFilter { db, account, grep, args, full } = filter;
-    for (name, value) in [("db", db), ("account", account), ("text", grep)] {
-        request = request.optional(name, value.as_ref());
-    }
+    let request =
+        request.optional("db", db.as_ref()).optional("account", account.as_ref()).optional("text", grep.as_ref());
     request.optional("args", args.then_some("true")).optional("full", full.then_some("true"))
 }
 
@@ -134,9 +133,9 @@ pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<
     let members = session.cluster()?.replicas;
     let states = parallel_map(FAN_OUT, &members, |member| session.ask::<LogEntryInfo>(member, Request::get(&path)));
     let states = members.iter().zip(states).filter_map(|(member, state)| Some((member.id, state.ok()?)));
-    let replicas: Vec<String> = states
-        .map(|(id, state)| format!("{id} {} at ballot {}{}", state.state, state.ballot, steps(state.steps.as_ref())))
-        .collect();
+    let replicas =
+        states.map(|(id, it)| format!("{id} {} at ballot {}{}", it.state, it.ballot, steps(it.steps.as_ref())));
+    let replicas: Vec<String> = replicas.collect();
     // Row changes are available only with change data capture.
     // A statement with the conflict resolution FAIL keeps some of its rows.
     let changed = entry.state == "applied" && matches!(entry.outcome.as_deref(), None | Some("ok" | "constraint"));

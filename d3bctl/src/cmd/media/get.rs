@@ -3,13 +3,13 @@
 //! The first request, a HEAD or the query, is linearizable. It guarantees that the responding replica is up to date, so
 //! the files can then be downloaded from it with plain GETs.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use d3b::Value;
 use d3b::client::{ClientError, Endpoint, Request, Response};
 use d3b::sync::parallel_map;
+use itertools::Itertools as _;
 
 use super::{from_headers, head};
 use crate::cli::MediaGet;
@@ -147,12 +147,9 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
     let count = ids.len();
     let progress = progress::items(&session.settings, format!("fetching files of {}", get.db), count as u64);
     let fetch = |id: &str| {
-        let mut expected = None;
-        if get.resume {
-            // Resuming needs the file's size and digest.
-            let head = session.local(&["v1", "db", &get.db, "media", id]).head_only();
-            expected = Some(announced(id, &session.send(&head)?)?);
-        }
+        // Resuming needs the file's size and digest.
+        let head = session.local(&["v1", "db", &get.db, "media", id]).head_only();
+        let expected = if get.resume { Some(announced(id, &session.send(&head)?)?) } else { None };
         let file = FetchedFile { db: &get.db, id, path: &directory.join(file_name(id)), resume: get.resume, expected };
         file.fetch(session, &ProgressBar::hidden())
     };
@@ -176,19 +173,13 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
 /// Returns the distinct IDs in a query's first column, and the endpoint that responded.
 fn ids_of(db: &str, sql: &str, session: &Session) -> Result<(Vec<String>, Endpoint)> {
     let mut result = ResultReader::select(session, db, sql)?;
-    let mut seen = BTreeSet::new();
-    let mut ids = Vec::new();
-    while let Some(row) = result.next()? {
-        let id = match row.into_iter().next() {
-            None | Some(Value::Null) => continue,
-            Some(Value::Text(text)) => text,
-            Some(Value::Integer(integer)) => integer.to_string(),
-            Some(Value::Real(real)) => format!("{real:?}"),
-            Some(Value::Blob(bytes) | Value::RawText(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
-        };
-        if seen.insert(id.clone()) {
-            ids.push(id);
-        }
-    }
+    let id_of = |row: Vec<Value>| match row.into_iter().next()? {
+        Value::Null => None,
+        Value::Text(text) => Some(text),
+        Value::Integer(integer) => Some(integer.to_string()),
+        Value::Real(real) => Some(format!("{real:?}")),
+        Value::Blob(bytes) | Value::RawText(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
+    };
+    let ids = result.rows().process_results(|rows| rows.filter_map(id_of).unique().collect())?;
     Ok((ids, result.response().endpoint().clone()))
 }
