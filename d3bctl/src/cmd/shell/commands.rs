@@ -34,6 +34,7 @@ impl Shell {
         let (name, arguments) = names::split(line);
         let words = words(arguments);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let first = words.first().copied();
         let starts_program = name == ".shell" || matches!(name, ".output" | ".once") && words.concat().starts_with('|');
         if (starts_program || names::takes_draft(line)) && (self.screen.terminal.is_none() || self.depth > 0) {
             // SQL files may be untrusted.
@@ -52,21 +53,18 @@ impl Shell {
             }
             ("\\du", []) => self.show(accounts::list)?,
             (".open", [db]) => self.open(db)?,
-            (".tables" | "\\d", []) => describe::tables(self, "'table', 'view'", None)?,
-            (".tables", [pattern]) => describe::tables(self, "'table', 'view'", Some(*pattern))?,
-            ("\\dv", [] | [_]) => describe::tables(self, "'view'", words.first().copied())?,
-            (".indexes", [] | [_]) => describe::indexes(self, words.first().copied())?,
+            (".tables", [] | [_]) | ("\\d", []) => describe::tables(self, "'table', 'view'", first)?,
+            ("\\dv", [] | [_]) => describe::tables(self, "'view'", first)?,
+            (".indexes", [] | [_]) => describe::indexes(self, first)?,
             ("\\d", [table]) => describe::table(self, table)?,
-            (".schema", [] | [_]) => describe::schema(self, words.first().copied())?,
+            (".schema", [] | [_]) => describe::schema(self, first)?,
             (".dump", [] | [_]) => {
-                let table = words.first().map(|table| (*table).to_owned());
-                let arguments = cli::TableArguments { db: self.db()?.to_owned(), table };
+                let arguments = cli::TableArguments { db: self.db()?.to_owned(), table: first.map(str::to_owned) };
                 self.show(|session, output| dump::run(&arguments, session, output))?;
             }
             (".log", [] | [_]) => {
                 let db = Some(self.db()?.to_owned());
-                let grep = words.first().map(|text| (*text).to_owned());
-                let filter = LogFilter { db, account: None, grep, args: true, full: false };
+                let filter = LogFilter { db, account: None, grep: first.map(str::to_owned), args: true, full: false };
                 let list = LogList { from: None, before: None, limit: LOG_ENTRIES, since: None, filter };
                 self.show(|session, output| log::list(&list, session, output))?;
             }
@@ -84,15 +82,15 @@ impl Shell {
             (".nullvalue", [null]) | ("\\pset", ["null", null]) => self.screen.style.null = Some((*null).to_owned()),
             (".pager", [on]) | ("\\pset", ["pager", on]) => self.screen.has_pager = on_or_off(on)?,
             (".timer", [] | [_]) => {
-                self.timer = words.first().map_or(Ok(!self.timer), |on| on_or_off(on))?;
+                self.timer = first.map_or(Ok(!self.timer), on_or_off)?;
                 self.session.note(if self.timer { "(timer is on)" } else { "(timer is off)" });
             }
             (".bail", [on]) if on_or_off(on)? => {}
             (".output", [] | ["stdout"]) => self.screen.redirection = None,
-            (".output" | ".once", [first, rest @ ..])
-                if !first.starts_with('-') && (rest.is_empty() || starts_program) =>
+            (".output" | ".once", [target, rest @ ..])
+                if !target.starts_with('-') && (rest.is_empty() || starts_program) =>
             {
-                let opened = Some(Redirection::open(if rest.is_empty() { first } else { arguments })?);
+                let opened = Some(Redirection::open(if rest.is_empty() { target } else { arguments })?);
                 *(if name == ".once" { &mut self.screen.once } else { &mut self.screen.redirection }) = opened;
             }
             (".shell", [_, ..]) => drop(signals::program(arguments).status().map_err(at("sh"))?),

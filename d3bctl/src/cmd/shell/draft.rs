@@ -31,19 +31,17 @@ impl Draft {
         // `.5` is a number.
         if is_command(command) && !command.trim_start_matches('.').starts_with(|c: char| c.is_ascii_digit()) {
             let help = "Ctrl-C discards the statement, \\? lists commands, and \\q quits";
-            match self.open_quote() {
-                None if name.starts_with('\\') => {}
+            let notice = match self.open_quote() {
+                None if name.starts_with('\\') => None,
                 None if name.starts_with('.') && names::is_known(name.trim_end_matches(';')) => {
                     return vec![DraftStep::Command(line.to_owned())];
                 }
                 // This may be valid SQL: a column can be named help, and `.name` can follow a table.
-                None => steps.push(format!("{name} was added to the unfinished statement; {help}")),
-                Some(quote) => {
-                    steps.push(format!("{name} is inside an unclosed {quote}; Ctrl-C discards the statement"))
-                }
-            }
+                None => Some(format!("{name} was added to the unfinished statement; {help}")),
+                Some(quote) => Some(format!("{name} is inside an unclosed {quote}; Ctrl-C discards the statement")),
+            };
+            steps.extend(notice.map(DraftStep::Notice));
         }
-        let mut steps: Vec<DraftStep> = steps.into_iter().map(DraftStep::Notice).collect();
         self.text.extend([line, "\n"]);
         // Other lines cannot end a statement. Skipping them avoids quadratic time on long pastes.
         if !is_first && !line.contains([';', '/', '\\']) {

@@ -222,10 +222,8 @@ impl Shell {
 
     /// Sends a script and prints its results.
     fn send_script(&mut self, text: Body) -> Result<()> {
-        let text =
-            Body::bytes(self.state.settings.script_setup().iter().flat_map(|sql| [sql, ";\n"]).collect::<String>())
-                .then(text);
-        let request = script::request(self.db()?, text, &self.session);
+        let setup: String = self.state.settings.script_setup().iter().flat_map(|sql| [sql, ";\n"]).collect();
+        let request = script::request(self.db()?, Body::bytes(setup).then(text), &self.session);
         let Counters { last_insert_rowid, changes, total_changes } = self.state.counters;
         let request = request.parameter("last_insert_rowid", last_insert_rowid).parameter("changes", changes);
         let request = request.parameter("total_changes", total_changes);

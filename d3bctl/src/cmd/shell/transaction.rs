@@ -31,11 +31,8 @@ impl Shell {
         let Some(response) = self.session.write(&request)? else { return Ok(()) };
         self.follow(&response);
         let holder = response.endpoint().clone();
-        self.transaction = Some(ShellTransaction {
-            id: response.json::<OpenedTransaction>()?.transaction,
-            holder,
-            may_have_committed: false,
-        });
+        let id = response.json::<OpenedTransaction>()?.transaction;
+        self.transaction = Some(ShellTransaction { id, holder, may_have_committed: false });
         self.state.settings.transaction_setup().into_iter().try_for_each(|pragma| self.query(&pragma.into()))
     }
 
@@ -114,8 +111,8 @@ impl Shell {
         // If the request fails, the replica rolls back after a minute.
         let failure = self.roll_back().err().filter(|_| may_have_committed);
         self.transaction = None;
-        failure
-            .inspect(|error| print_error(&format!("notice: the last COMMIT may have taken effect: {error}")))
-            .is_none()
+        let Some(error) = failure else { return true };
+        print_error(&format!("notice: the last COMMIT may have taken effect: {error}"));
+        false
     }
 }
