@@ -178,8 +178,7 @@ impl Connection {
 
     /// Runs one of the library's own queries on the cluster.
     pub fn query(&self, sql: &str) -> Result<Vec<Vec<Value>>> {
-        let mut rows = self.stream.execute(&Stmt::new(&sql.into()), &|| false)?;
-        Ok(std::iter::from_fn(|| rows.next(&|| false).transpose()).collect::<Result<_, _>>()?)
+        self.stream.execute(&Stmt::new(&sql.into()), &|| false)?.all()
     }
 
     /// Fails if the database has changed since the open transaction took its snapshot. A replay of the transaction repeats

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use d3b::Value;
 use d3b::functions::CallValue;
 use d3b::session::{Flag, Setting};
 use d3b::sql::{self, Sql, SqlToken, StatementInfo, TokenKind, TransactionControl, TransactionMode};
-use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
 
 use crate::connection::Connection;
@@ -121,12 +121,8 @@ fn vacuum(connection: &Connection, sql: &Sql, args: &[CallValue]) -> Result<Rows
     let copy = LocalCopy::download(&connection.stream.cluster, connection.options.accepts_uris)?;
     let vacuum = copy.db.prepare("VACUUM INTO ?")?;
     vacuum.start(name.iter().flatten())?;
-    vacuum.step().map_err(|error| match error.reason() {
-        Some(Reason::NoSuchFunction | Reason::NoSuchCollation) => {
-            error.with_hint("use sqlite3_backup_init or d3bctl download")
-        }
-        _ => error,
-    })?;
+    let hint = "use sqlite3_backup_init or d3bctl download";
+    vacuum.step().map_err(|error| if error.is_undefined() { error.with_hint(hint) } else { error })?;
     Ok(Rows::default())
 }
 
@@ -167,10 +163,8 @@ fn with_pragma_tables(connection: &Connection, sql: &Sql) -> Result<Option<Sql>>
     }
     let define = |name| {
         let mut result = execute(connection, &format!("PRAGMA {name}").into(), &[])?;
-        let mut rows = Vec::new();
-        while let Some(row) = result.next(&|| false)? {
-            rows.push(format!("({})", row.iter().map(literal).collect::<Vec<_>>().join(", ")));
-        }
+        let tuple = |row: &Vec<Value>| format!("({})", row.iter().map(literal).collect::<Vec<_>>().join(", "));
+        let rows: Vec<_> = result.all()?.iter().map(tuple).collect();
         let columns: Vec<_> = result.columns.iter().map(|column| sql::quoted_name(&column.name)).collect();
         Ok(format!("pragma_{name}({}) AS (VALUES {})", columns.join(", "), rows.join(", ")))
     };

@@ -48,6 +48,11 @@ impl Error {
         d3b::sql::message::reason(&self.message)
     }
 
+    /// Whether the local SQLite lacks a function or a collation.
+    pub fn is_undefined(&self) -> bool {
+        matches!(self.reason(), Some(Reason::NoSuchFunction | Reason::NoSuchCollation))
+    }
+
     pub fn readonly() -> Error {
         Error::new(ffi::SQLITE_READONLY, "attempt to write a readonly database")
     }

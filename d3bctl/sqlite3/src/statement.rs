@@ -164,10 +164,8 @@ impl Statement {
         let (count, width) = unsafe {
             (real!(sqlite3_bind_parameter_count(prepared.handle())), real!(sqlite3_column_count(prepared.handle())))
         };
-        let columns = description
-            .as_ref()
-            .map(|it| ColumnOverride::new(connection, it.cols.clone(), None, |_| None))
-            .transpose()?;
+        let described = |it: &Description| ColumnOverride::new(connection, it.cols.clone(), None, |_| None);
+        let columns = description.as_ref().map(described).transpose()?;
         let lifted = (width > 0 && source.is_lifted()).then(|| connection.schema.prepare(&source.sql).ok()).flatten();
         let is_assumed = connection.is_schema_assumed() && width > 0 && source.sql.info().is_data();
         Ok(Statement {

@@ -129,10 +129,8 @@ unsafe fn start(to: Db, to_schema: Text, from: Db, from_schema: Text) -> Result<
             pin.and_then(Handle::state).into_iter().for_each(finalize);
             return Err(last_error(real_to));
         }
-        register(
-            handle,
-            Arc::new(Shared(Backup { _source: source, destination: target.zip(pin), uploaded: Cell::new(None) })),
-        );
+        let backup = Backup { _source: source, destination: target.zip(pin), uploaded: Cell::new(None) };
+        register(handle, Arc::new(Shared(backup)));
         Ok(handle)
     }
 }

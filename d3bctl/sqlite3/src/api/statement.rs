@@ -302,11 +302,8 @@ fn step(it: &LockedStatement) -> Result<bool> {
             it.db.is_interrupted.store(false, Ordering::Relaxed);
         }
         it.started.set(Some(Instant::now()));
-        linked.tracing.get().emit(
-            ffi::SQLITE_TRACE_STMT,
-            it.handle.cast(),
-            it.source.original.as_ptr().cast_mut().cast(),
-        );
+        let sql = it.source.original.as_ptr();
+        linked.tracing.get().emit(ffi::SQLITE_TRACE_STMT, it.handle.cast(), sql.cast_mut().cast());
         if let Some((callback, context)) = linked.tracing.get().legacy {
             // SAFETY: the program registered this callback with this context, and the C string outlives the call.
             unsafe { callback(context, it.expanded_sql().as_ref().unwrap_or(&it.source.original).as_ptr()) };
@@ -384,11 +381,10 @@ fn bind(it: &LockedStatement, index: c_int, value: Result<Value>, real: impl FnO
 }
 
 fn checked(length: u64) -> Result<usize> {
-    if length <= VALUE_BYTES_MAX {
-        Ok(length as usize)
-    } else {
-        Err(Error::new(ffi::SQLITE_TOOBIG, "string or blob too big"))
+    if length > VALUE_BYTES_MAX {
+        return Err(Error::new(ffi::SQLITE_TOOBIG, "string or blob too big"));
     }
+    Ok(length as usize)
 }
 
 /// # Safety
@@ -488,10 +484,8 @@ impl Table {
     unsafe fn push(&mut self, values: &[Text], names: &[Text]) -> Result<()> {
         let header = if self.cells.is_empty() { names } else { &[] };
         if header.is_empty() && values.len() != self.columns {
-            return Err(Error::new(
-                ffi::SQLITE_ERROR,
-                "sqlite3_get_table() called with two or more incompatible queries",
-            ));
+            let message = "sqlite3_get_table() called with two or more incompatible queries";
+            return Err(Error::new(ffi::SQLITE_ERROR, message));
         }
         self.columns = values.len();
         for cell in header.iter().chain(values) {

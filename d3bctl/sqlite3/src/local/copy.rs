@@ -3,8 +3,8 @@
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt as _;
 
+use d3b::Value;
 use d3b::sql::{quoted_name, resumed_index, significant_tokens};
-use d3b::{Reason, Value};
 use libsqlite3_sys as ffi;
 use tempfile::NamedTempFile;
 
@@ -46,12 +46,7 @@ impl LocalCopy {
             run(&format!("DROP INDEX {}", quoted_name(name)))?;
             match run(&create) {
                 Ok(()) => run("COMMIT")?,
-                Err(error)
-                    if !is_unique
-                        && matches!(error.reason(), Some(Reason::NoSuchFunction | Reason::NoSuchCollation)) =>
-                {
-                    run("ROLLBACK")?
-                }
+                Err(error) if !is_unique && error.is_undefined() => run("ROLLBACK")?,
                 Err(error) => return Err(error.with_hint("use d3bctl download, which leaves such an index empty")),
             }
         }

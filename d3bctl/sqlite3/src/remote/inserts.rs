@@ -33,11 +33,8 @@ impl Inserts {
         let tokens: Vec<_> = sql::significant_tokens(sql).take_while(|token| token.text != ";").collect();
         let (head, row) = tokens.split_at(tokens.iter().position(|token| token.is("VALUES"))? + 1);
         let is_parameter = |token: &SqlToken<'_>| token.kind == TokenKind::Parameter;
-        let depths = row.iter().scan(0, |depth, token| {
-            *depth += i32::from(token.text == "(") - i32::from(token.text == ")");
-            Some(*depth)
-        });
-        if depths.take_while(|depth| *depth > 0).count() + 1 != row.len() || head.iter().any(is_parameter) {
+        let closing = 1 + sql::find_unnested(row.get(1..)?, |token| token.text == ")")?;
+        if closing + 1 != row.len() || head.iter().any(is_parameter) {
             return None;
         }
         let table = match &head[head.iter().position(|token| token.is("INTO"))? + 1..] {

@@ -5,7 +5,7 @@ use std::io::{BufRead, ErrorKind};
 
 use d3b::client::ClientError;
 use d3b::functions::{CallValue, MissingResults, RESULTS_MISSING};
-use d3b::{ApiError, StatementResult, Value};
+use d3b::{ApiError, Value};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -117,17 +117,17 @@ impl Rows {
         Rows { columns, buffered: rows.into(), body: None }
     }
 
-    /// Converts a result of the session, which has no declared types.
-    pub(super) fn local(result: StatementResult) -> Rows {
-        Rows::new(result.columns, result.rows)
-    }
-
     /// Reads up to the first row, so that a statement that fails earlier can be retried.
     pub(super) fn open(body: Box<dyn BufRead>, poll: Poll<'_>) -> Result<Rows, Failure> {
         let mut rows = Rows { body: Some(body), ..Rows::default() };
         let first = rows.next(poll)?;
         rows.buffered.extend(first);
         Ok(rows)
+    }
+
+    /// Returns the remaining rows of one of the library's own statements, which the program cannot interrupt.
+    pub fn all(&mut self) -> Result<Vec<Vec<Value>>> {
+        Ok(std::iter::from_fn(|| self.next(&|| false).transpose()).collect::<Result<_, _>>()?)
     }
 
     /// Returns the next row, or `None` at the end.

@@ -101,6 +101,7 @@ fn changed_setting(sql: &Sql) -> Option<Setting> {
     Setting::of(sql.info()).filter(|_| sql.info().pragma().is_some_and(|pragma| pragma.value.is_some()))
 }
 
+#[derive(Default)]
 struct Transaction {
     /// The state before it started.
     origin: StreamState,
@@ -124,19 +125,10 @@ struct Transaction {
 
 impl Transaction {
     fn new(origin: StreamState, nesting: Nesting) -> Transaction {
-        Transaction {
-            // The rounds of an autocommit statement precede its transaction.
-            origin: StreamState { transaction: None, ..origin },
-            settings: Settings::default(),
-            process: std::process::id(),
-            nesting,
-            has_written: false,
-            journal: Some(Vec::new()),
-            journal_bytes: 0,
-            failure: None,
-            is_in_doubt: false,
-            inserts: None,
-        }
+        // The rounds of an autocommit statement precede its transaction.
+        let origin = StreamState { transaction: None, ..origin };
+        let process = std::process::id();
+        Transaction { origin, process, nesting, journal: Some(Vec::new()), ..Transaction::default() }
     }
 
     fn record(&mut self, request: Request, digest: Option<Digest>) {
@@ -252,7 +244,7 @@ impl Stream {
             return None;
         }
         Some(match Session::default().route(sql.info()) {
-            Ok(Action::Reply(result)) => Rows::local(result),
+            Ok(Action::Reply(result)) => Rows::new(result.columns, result.rows),
             _ => Rows::default(),
         })
     }
@@ -744,23 +736,22 @@ impl Stream {
         if is_lost {
             self.rewind();
         }
-        let failure = if call.is_in_doubt {
-            let subject = if call.kind == Kind::Autocommit { "statement" } else { "transaction" };
-            // Programs match on the message of a refusal, such as "database is locked".
-            let cause = match failure {
-                Failure::Server(error) => Error::from(error.in_doubt()),
-                other => other.into(),
-            };
-            let message = format!("{}; the {subject} may or may not have committed", cause.message);
-            Failure::Local(Error::new(ffi::SQLITE_IOERR, message))
-        } else {
-            match failure {
-                // A replica that refuses a request has not read it, so it cannot know that the statement commits nothing.
-                Failure::Server(error) if error.effect == Effect::Unknown => {
-                    Failure::Server(Box::new(ApiError { effect: Effect::None, ..*error }))
-                }
-                other => other,
+        let failure = match failure {
+            failure if call.is_in_doubt => {
+                let subject = if call.kind == Kind::Autocommit { "statement" } else { "transaction" };
+                // Programs match on the message of a refusal, such as "database is locked".
+                let cause = match failure {
+                    Failure::Server(error) => Error::from(error.in_doubt()),
+                    other => other.into(),
+                };
+                let message = format!("{}; the {subject} may or may not have committed", cause.message);
+                Failure::Local(Error::new(ffi::SQLITE_IOERR, message))
             }
+            // A replica that refuses a request has not read it, so it cannot know that the statement commits nothing.
+            Failure::Server(error) if error.effect == Effect::Unknown => {
+                Failure::Server(Box::new(ApiError { effect: Effect::None, ..*error }))
+            }
+            other => other,
         };
         let Some(transaction) = &mut *self.transaction.borrow_mut() else { return failure };
         transaction.is_in_doubt = call.is_in_doubt;
