@@ -96,6 +96,9 @@ fn changes_include_rows_and_account() {
     ]);
     assert_eq!(json!(lines(&format!("from={}&to={last}", enabled_at + 1))), all);
     assert_eq!(json!(lines(&format!("from={}&to={last}&table=u", enabled_at + 1))), json!([all[2]]));
+    let first = replica.get(&format!("{path}?from={0}&to={0}", enabled_at + 1)).expect(200).text();
+    let end = json!({"end": true, "next": enabled_at + 2}).to_string();
+    assert_eq!(first.lines().nth(1), Some(&*end), "resuming must not skip the changes after `to`");
     replica.get(&format!("{path}?from={enabled_at}&to={last}")).expect_error(Code::SlotCompacted);
 
     let url = replica.url(&format!("{path}?to={last}"));

@@ -178,7 +178,11 @@ impl Lines for Feed {
             (written, lines, unsent, memory) = blocking_if(is_large, write).await?;
             match written? {
                 Some(slot) => (self.next, self.unsent) = (slot, Some(unsent)),
-                None => self.next = unsent.page.next,
+                // The page may go beyond `to`, and the last line must not skip those changes.
+                None => {
+                    self.next =
+                        self.format.to.map_or(unsent.page.next, |to| unsent.page.next.min(Slot(to.0.saturating_add(1))))
+                }
             }
         }
         Ok(memory::held(lines, memory))
