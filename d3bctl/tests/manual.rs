@@ -99,6 +99,9 @@ fn option(page: &mut String, argument: &Arg) {
     if let Some(variable) = argument.get_env() {
         page.push_str(&format!("Environment:\n.BR {} .\n", variable.to_string_lossy()));
     }
+    if let ([default], true) = (argument.get_default_values(), argument.get_action().takes_values()) {
+        page.push_str(&format!("Default: {}.\n", roff(&default.to_string_lossy())));
+    }
     let possible = possible_values(argument);
     let described: Vec<_> = possible.iter().filter(|value| value.get_help().is_some()).collect();
     if !described.is_empty() {

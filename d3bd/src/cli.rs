@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use crate::cert::CertCommand;
-use crate::config::Flags;
+use crate::config::{Flags, SETTINGS};
 use crate::demo::DemoArguments;
 use crate::kubernetes::KubernetesCommand;
 use crate::membership::{MembershipArguments, RejoinArguments};
@@ -71,11 +71,32 @@ pub enum DaemonCommand {
 
 /// Returns the command definition, for man pages and shell completions.
 pub fn command() -> clap::Command {
-    <DaemonCli as clap::CommandFactory>::command()
+    <DaemonCli as clap::CommandFactory>::command().mut_subcommands(without_settings_in_help)
+}
+
+/// Leaves the settings out of a subcommand's help, where they would bury its own options.
+fn without_settings_in_help(command: clap::Command) -> clap::Command {
+    let is_setting = |argument: &clap::Arg| SETTINGS.iter().any(|setting| argument.get_id() == setting.key);
+    let command = command.mut_subcommands(without_settings_in_help);
+    if !command.get_arguments().any(is_setting) {
+        return command;
+    }
+    command
+        .mut_args(|it| if is_setting(&it) { it.hide_short_help(true).hide_long_help(true) } else { it })
+        .after_help("This command also takes the replica's settings, such as --data-dir; see d3bd --help.")
+}
+
+/// Parses the command line. `words` starts with the program name.
+///
+/// # Errors
+///
+/// Returns clap's error for invalid arguments, and for a request for help or the version.
+pub fn parse(words: impl Iterator<Item = OsString>) -> Result<DaemonCli, clap::Error> {
+    clap::FromArgMatches::from_arg_matches(&command().try_get_matches_from(command_first(words))?)
 }
 
 /// Moves subcommand names in front of all options, where clap expects them. `words` starts with the program name.
-pub fn command_first(mut words: impl Iterator<Item = OsString>) -> Vec<OsString> {
+fn command_first(mut words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let root = command();
     let mut current = &root;
     let mut names = Vec::from_iter(words.next());
@@ -107,6 +128,18 @@ fn takes_value(command: &clap::Command, long: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_top_level_help_lists_settings() {
+        let parse = |line: &str| parse(line.split(' ').map(OsString::from));
+        assert!(parse("d3bd --help").unwrap_err().to_string().contains("--keep-alive"));
+        let help = parse("d3bd log --help").unwrap_err().to_string();
+        assert!(
+            help.contains("--from") && !help.contains("--keep-alive") && help.contains("see d3bd --help"),
+            "{help}"
+        );
+        assert!(parse("d3bd log --keep-alive 1s").is_ok());
+    }
 
     #[test]
     fn accepts_options_before_and_after_command() {

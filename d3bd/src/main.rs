@@ -4,10 +4,9 @@ use std::error::Error;
 use std::io::{BufRead, ErrorKind, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 
-use clap::Parser as _;
 use d3b_replica::CountingAllocator;
 use d3b_replica::offline::{self, Confirmation, RecoverError};
-use d3bd::cli::{DaemonCli, DaemonCommand, command_first};
+use d3bd::cli::{self, DaemonCommand};
 use d3bd::config::{ConfigError, DaemonSettings, Flags, Merged, environment};
 use d3bd::kubernetes::{self, KubernetesCommand};
 use d3bd::{cert, daemon, demo, logging, membership};
@@ -47,7 +46,7 @@ fn main() -> ExitCode {
     assert!(CountingAllocator::is_installed(), "the memory limits of statements need it");
     configure_malloc();
     enlarge_stacks();
-    let cli = match DaemonCli::try_parse_from(command_first(std::env::args_os())) {
+    let cli = match cli::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() && logging::is_journal() => {
             logging::finish(&error.to_string());

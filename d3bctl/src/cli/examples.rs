@@ -147,18 +147,18 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("context delete", &["d3bctl context delete prod"]),
 ];
 
-/// Adds examples to the help of `command` and its subcommands. `path` is the command's full name.
-pub(super) fn add(command: Command, path: &str) -> Command {
-    let lines = EXAMPLES.iter().find(|(name, _)| *name == path).map_or(&[][..], |(_, lines)| lines);
-    let command = match lines {
-        [] => command,
-        [line] => command.after_help(format!("Example: {line}")),
-        lines => command.after_help(format!("Examples:\n  {}", lines.join("\n  "))),
+/// Ends the help of `command` and its subcommands with their examples. `parent` is the path of the enclosing command.
+pub(super) fn add(command: Command, parent: &str) -> Command {
+    let path = format!("{parent} {}", command.get_name());
+    let path = path.trim_start();
+    let examples = match EXAMPLES.iter().find(|(name, _)| *name == path) {
+        None => String::new(),
+        Some((_, [line])) => format!("Example: {line}\n\n"),
+        Some((_, lines)) => format!("Examples:\n  {}\n\n", lines.join("\n  ")),
     };
-    command.mut_subcommands(|subcommand| {
-        let path = format!("{path} {}", subcommand.get_name());
-        add(subcommand, path.trim_start())
-    })
+    command
+        .after_help(format!("{examples}For global options, such as --endpoints and --output, see d3bctl --help."))
+        .mut_subcommands(|subcommand| add(subcommand, path))
 }
 
 #[cfg(test)]
@@ -171,7 +171,8 @@ mod tests {
             for subcommand in command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help") {
                 let path = format!("{path} {}", subcommand.get_name());
                 if !subcommand.has_subcommands() {
-                    assert!(subcommand.get_after_help().is_some(), "{path} has no example");
+                    let help = subcommand.get_after_help().map(ToString::to_string).unwrap_or_default();
+                    assert!(help.starts_with("Example"), "{path} has no example");
                 }
                 check(subcommand, &path);
             }

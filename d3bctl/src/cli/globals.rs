@@ -43,7 +43,7 @@ pub struct Globals {
     /// Output format; defaults to table on a terminal and json otherwise
     #[arg(short, long, global = true, env = "D3B_OUTPUT", value_name = "FORMAT", hide_env_values = true)]
     pub output: Option<Format>,
-    /// Request timeout across all endpoints, such as 500ms, 5s or 2m; defaults to 10s, and longer for uploads and wait
+    /// Request timeout across all endpoints, such as 500ms, 5s or 2m; defaults to 10s, and longer for transfers, scripts and wait
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
     /// Read consistency level; defaults to linearizable

@@ -193,8 +193,8 @@ pub struct Upload {
     /// Replace an existing database, keeping its media; asks for confirmation on a terminal
     #[arg(long)]
     pub replace: bool,
-    /// Free-form owner label stored with the database
-    #[arg(long, value_name = "TEXT")]
+    /// Account that owns the database; only an admin may name another account than its own
+    #[arg(long, value_name = "ACCOUNT")]
     pub owner: Option<String>,
 }
 
@@ -626,7 +626,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Returns the clap definition of the command line.
 pub fn command() -> clap::Command {
-    examples::add(<Cli as clap::CommandFactory>::command(), "")
+    let root = <Cli as clap::CommandFactory>::command();
+    // A command's help would be buried under the global options, so each gets copies that only completion lists.
+    let globals = root.get_arguments().map(|global| global.clone().hide_short_help(true).hide_long_help(true));
+    let globals: Vec<_> = globals.collect();
+    root.mut_subcommands(|command| examples::add(command.args(&globals), ""))
 }
 
 /// Parses the process arguments. Exits after printing help or a usage error.

@@ -3,7 +3,21 @@
 use super::*;
 
 fn parse(line: &[&str]) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from([&["d3bctl"], line].concat())
+    clap::FromArgMatches::from_arg_matches(&command().try_get_matches_from([&["d3bctl"], line].concat())?)
+}
+
+#[test]
+fn only_the_top_level_help_lists_global_options() {
+    for flag in ["-h", "--help"] {
+        let help = |words: &[&str]| parse(&[words, &[flag]].concat()).unwrap_err().to_string();
+        assert!(help(&[]).contains("--token-file"));
+        for words in [&["query"][..], &["cluster"], &["media", "put"]] {
+            let help = help(words);
+            assert!(!help.contains("--token-file") && help.contains("see d3bctl --help"), "{help}");
+        }
+    }
+    let cli = parse(&["-q", "cluster", "-y", "status", "-o", "csv"]).unwrap();
+    assert!(cli.globals.quiet && cli.globals.yes && cli.globals.output == Some(Format::Csv));
 }
 
 #[test]
