@@ -45,3 +45,8 @@ pub fn wait_for_within<T>(limit: Duration, what: &str, mut poll: impl FnMut() ->
 pub fn back_off() {
     std::thread::sleep(INTERVAL);
 }
+
+/// Sleeps to limit the rate of a long-running workload. Never use it to wait for something.
+pub fn pace(pause: Duration) {
+    std::thread::sleep(pause);
+}

@@ -1,0 +1,101 @@
+//! Samples the resources that the replicas use, checks that they level off, and plots them.
+
+use std::fmt::Write as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use d3b_tests::measure::Spread;
+
+const MIB: f64 = 1_048_576.0;
+/// An upper bound for an idempotency key with its result. Keys are kept for longer than the test lasts.
+const KEY_BYTES: f64 = 256.0;
+/// The last quarter of a run may use this much more than the third.
+const GROWTH_MAX: f64 = 1.1;
+
+const RESOURCES: [&str; 4] = ["Resident memory (MiB)", "File descriptors", "Threads", "Data directory (MiB)"];
+const DISK: usize = 3;
+const COLORS: [&str; 3] = ["#0072b2", "#e69f00", "#009e73"];
+
+/// What one replica used at one time.
+pub struct Sample {
+    pub minute: f64,
+    pub replica: u32,
+    /// The number of idempotency keys stored so far.
+    pub keys: u64,
+    /// In the order of [`RESOURCES`].
+    pub usage: [f64; 4],
+}
+
+/// Returns `None` if the process has ended.
+pub fn measure(pid: u32, data_dir: &Path) -> Option<[f64; 4]> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
+    let (resident_kib, threads): (f64, f64) = (field("VmRSS:")?, field("Threads:")?);
+    let files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count();
+    Some([resident_kib / 1_024.0, files as f64, threads, allocated(data_dir) as f64 / MIB])
+}
+
+/// The disk space that a directory tree takes, in bytes.
+pub fn allocated(path: &Path) -> u64 {
+    let children = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| allocated(&entry.path()));
+    path.symlink_metadata().map_or(0, |metadata| metadata.blocks() * 512) + children.sum::<u64>()
+}
+
+/// Prints each replica's median usage per quarter of the run, and returns the resources that kept growing.
+pub fn report(samples: &[Sample], minutes: f64) -> Vec<String> {
+    let mut growing = Vec::new();
+    println!("| Median per quarter | Replica | 1 | 2 | 3 | 4 |\n|---|---|---|---|---|---|");
+    for (resource, name) in RESOURCES.iter().enumerate() {
+        for replica in 1..=3 {
+            let median = |quarter: usize, value: &dyn Fn(&Sample) -> f64| {
+                let is_included =
+                    |it: &&Sample| it.replica == replica && (it.minute * 4.0 / minutes) as usize == quarter;
+                Spread::of(samples.iter().filter(is_included).map(value).collect()).median
+            };
+            let [first, second, third, last] = [0, 1, 2, 3].map(|quarter| median(quarter, &|it| it.usage[resource]));
+            println!("| {name} | {replica} | {first:.0} | {second:.0} | {third:.0} | {last:.0} |");
+            let new_keys = median(3, &|it| it.keys as f64) - median(2, &|it| it.keys as f64);
+            let allowance = if resource == DISK { new_keys * KEY_BYTES / MIB } else { 0.0 };
+            if last > third * GROWTH_MAX + allowance {
+                growing.push(format!("{name} of replica {replica}"));
+            }
+        }
+    }
+    growing
+}
+
+/// Draws one chart per resource, with a line per replica, as SVG.
+pub fn plot(samples: &[Sample], minutes: f64) -> String {
+    let (width, height) = (380.0, 170.0);
+    let mut svg = String::from(
+        "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 900 510' font-family='sans-serif' font-size='13'>\n\
+         <rect width='900' height='510' fill='white'/>\n",
+    );
+    let mut add = |element: String| writeln!(svg, "{element}").expect("writing to a string cannot fail");
+    for (index, color) in COLORS.iter().enumerate() {
+        let label = ["Replica 1 (never restarted)", "Replica 2", "Replica 3"][index];
+        add(format!("<text x='{}' y='498' fill='{color}'>━ {label}</text>", [230, 460, 580][index]));
+    }
+    for (resource, name) in RESOURCES.iter().enumerate() {
+        let highest = samples.iter().map(|it| it.usage[resource]).fold(1.0, f64::max);
+        let unit = 10_f64.powf(highest.log10().floor()) / 2.0;
+        let top = (highest / unit).ceil() * unit;
+        add(format!("<g transform='translate({} {})'>", 50 + resource % 2 * 445, 35 + resource / 2 * 235));
+        add(format!("<text y='-12' font-weight='bold'>{name}</text>"));
+        for part in [0.0, 0.5, 1.0] {
+            let (x, y) = (width * part, height * (1.0 - part));
+            add(format!("<path d='M0 {y}H{width}' stroke='#ddd'/>"));
+            add(format!("<text x='-6' y='{}' text-anchor='end'>{:.0}</text>", y + 4.0, top * part));
+            add(format!("<text x='{x}' y='{}' text-anchor='middle'>{:.0} min</text>", height + 18.0, minutes * part));
+        }
+        for (replica, color) in [1, 2, 3].into_iter().zip(COLORS).rev() {
+            let point = |it: &Sample| {
+                format!("{:.1},{:.0}", width * it.minute / minutes, height * (1.0 - it.usage[resource] / top))
+            };
+            let points: Vec<String> = samples.iter().filter(|it| it.replica == replica).map(point).collect();
+            add(format!("<polyline fill='none' stroke='{color}' points='{}'/>", points.join(" ")));
+        }
+        add("</g>".to_owned());
+    }
+    svg + "</svg>\n"
+}
