@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, ValueHint};
 
+const MIGRATION_JOBS: u8 = 8;
+
 #[derive(Debug, Args)]
 pub struct Query {
     /// Database name
@@ -61,7 +63,7 @@ pub struct Migrate {
     #[arg(long)]
     pub ignore_missing: bool,
     /// With a pattern: how many databases to migrate at the same time
-    #[arg(short, long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
+    #[arg(short, long, value_name = "N", default_value_t = MIGRATION_JOBS, value_parser = clap::value_parser!(u8).range(1..=64))]
     pub jobs: u8,
 }
 

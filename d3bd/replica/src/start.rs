@@ -66,6 +66,11 @@ use crate::workers::scrub::{self, Scrubber};
 use crate::workers::{backlog, disk_monitor, lost_media, media_mover, sampler};
 use services::Services;
 
+/// Maximum size of the entries that the leader has sent to a member without an acknowledgement.
+const INFLIGHT_BYTES_MAX: usize = 32 << 20;
+/// Maximum size of the entries in one consensus message.
+const ACCEPT_BYTES_MAX: usize = 4 << 20;
+
 /// Capacity of the driver's event queue. When it is full, clients get `overloaded` and peer messages are dropped.
 const EVENTS_MAX: usize = 16_384;
 /// Capacity of the [`ApplierRequest`](crate::apply::ApplierRequest) queue.
@@ -682,8 +687,8 @@ fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> d3b_paxos::CoreSet
         election_timeout_min: ticks(settings.election_timeout),
         election_timeout_max: ticks(settings.election_timeout * 2),
         seed: u64::from_le_bytes(d3b::random_bytes()),
-        inflight_bytes_max: 32 << 20,
-        message_bytes_max: 4 << 20,
+        inflight_bytes_max: INFLIGHT_BYTES_MAX,
+        message_bytes_max: ACCEPT_BYTES_MAX,
         clock_ahead_ms_max: CLOCK_AHEAD_MS_MAX,
     }
 }

@@ -46,6 +46,8 @@ const SPARE_MAX: u64 = 1_024;
 const REJECTIONS_MAX: usize = 64;
 /// Shortens [`LINGER`] during shutdown, which idle clients would otherwise delay.
 const LINGER_DRAINING: Duration = Duration::from_millis(200);
+/// The memory for request bodies is at least this large.
+const BODY_KIB_MIN: u64 = 256 << 10;
 /// Maximum number of queued connections to accept per listener at shutdown.
 const BACKLOG_MAX: usize = 4_096;
 /// Backoff after an `accept` error that is not specific to one connection, such as too many open files.
@@ -68,7 +70,7 @@ pub(crate) async fn serve(
     let mut relayed = services.relay.incoming.lock().await;
     let connections_max = options.connection_limit(&services);
     // A client gets half, which must hold the largest request.
-    let body_kib = ((options.request_max >> 10) * 5 / 2).max(256 << 10);
+    let body_kib = ((options.request_max >> 10) * 5 / 2).max(BODY_KIB_MIN);
     let shared = Shared {
         sinks,
         authenticator: Authenticator::new(Arc::clone(&services), options.insecure, options.initial_admin.is_some()),

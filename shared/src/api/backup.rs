@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::CorruptDatabase;
 
+const LATE_AFTER_MS: u64 = 60_000;
+
 /// Continuous backup status, as last reported by the uploader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupStatus {
@@ -26,7 +28,7 @@ pub struct BackupStatus {
 impl BackupStatus {
     /// Returns true if the backup is failing or more than a minute behind.
     pub fn is_late(&self) -> bool {
-        self.problem.is_some() || self.age_ms > 60_000
+        self.problem.is_some() || self.age_ms > LATE_AFTER_MS
     }
 }
 

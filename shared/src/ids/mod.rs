@@ -16,6 +16,10 @@ use crate::error::InvalidId;
 use crate::ids::digest::Digest;
 use crate::ids::hex::hex_id;
 
+const NAME_CHARS_MAX: usize = 64;
+const FILE_ID_BYTES_MAX: usize = 255;
+const KEY_CHARS_MAX: usize = 128;
+
 /// An index into the replicated log. The first entry has slot 1; 0 means "before every entry".
 #[derive(Debug, Display, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -245,7 +249,9 @@ fn check_database_name(text: &str) -> Result<(), String> {
 
 fn check_name(text: &str, reserved: &[char]) -> Result<(), String> {
     match (text.chars().count(), text.chars().find(|c| reserved.contains(c) || c.is_control())) {
-        (length @ 65.., _) => Err(format!("must have at most 64 characters, not {length}")),
+        (length, _) if length > NAME_CHARS_MAX => {
+            Err(format!("must have at most {NAME_CHARS_MAX} characters, not {length}"))
+        }
         (_, Some(c)) => Err(format!("must not contain {c:?}")),
         (_, None) => Ok(()),
     }
@@ -259,8 +265,8 @@ text_id! {
 }
 
 fn check_file_id(text: &str) -> Result<(), String> {
-    if text.len() > 255 {
-        return Err(format!("must have at most 255 bytes, not {}", text.len()));
+    if text.len() > FILE_ID_BYTES_MAX {
+        return Err(format!("must have at most {FILE_ID_BYTES_MAX} bytes, not {}", text.len()));
     }
     match text.chars().find(|c| c.is_control()) {
         Some(c) => Err(format!("must not contain control characters such as {c:?}")),
@@ -285,8 +291,8 @@ impl IdempotencyKey {
 }
 
 fn check_idempotency_key(text: &str) -> Result<(), String> {
-    if text.len() > 128 {
-        return Err("must have at most 128 characters".to_owned());
+    if text.len() > KEY_CHARS_MAX {
+        return Err(format!("must have at most {KEY_CHARS_MAX} characters"));
     }
     // No early exit, so that the compiler can vectorize the loop.
     if !text.bytes().fold(true, |all, byte| all & (b' '..=b'~').contains(&byte)) {

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DatabaseId, Origin, Outcome, Slot};
 
+/// See [`WriteLimits::time_max`].
+const TIME_SECONDS_MAX: u64 = 600;
+
 /// The disk space an operation may use. The leader fixes it when proposing the entry, so all replicas reject the same
 /// operations regardless of their own free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -55,7 +58,7 @@ impl WriteLimits {
     /// Returns how long an operation may run before it is considered to hang.
     #[must_use]
     pub fn time_max(self) -> Duration {
-        Duration::from_secs(600 * self.scale())
+        Duration::from_secs(TIME_SECONDS_MAX * self.scale())
     }
 }
 

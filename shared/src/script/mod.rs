@@ -22,9 +22,11 @@ pub const INLINE_BYTES_MAX: u64 = 1 << 20;
 /// The minimum execution speed assumed when computing script timeouts.
 pub const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
 
+const TIMEOUT_SECONDS_MIN: u64 = 60;
+
 /// Returns the default timeout for a script of `size` bytes.
 pub fn timeout(size: u64) -> Duration {
-    Duration::from_secs(60 + size / BYTES_PER_SECOND_MIN)
+    Duration::from_secs(TIMEOUT_SECONDS_MIN + size / BYTES_PER_SECOND_MIN)
 }
 
 /// For a DROP TABLE statement, returns a query that lists the tables it would cascade to when foreign keys are on.

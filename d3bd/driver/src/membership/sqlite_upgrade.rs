@@ -32,7 +32,8 @@ const ROUND_INTERVAL: Ticks = Ticks(100);
 /// The maximum number of databases verified per round.
 const ROUND_MAX: usize = 512;
 /// The initial and maximum pause. If a pause is too short for the remaining repairs, the next one is twice as long.
-const PAUSE: (Ticks, Ticks) = (Ticks(2_000), Ticks(64_000));
+const PAUSE_MIN: Ticks = Ticks(2_000);
+const PAUSE_MAX: Ticks = Ticks(64_000);
 /// After an unsuccessful pause, clients are served for this multiple of its length.
 const PAUSE_COOLDOWN_FACTOR: u64 = 3;
 
@@ -477,7 +478,7 @@ impl SqliteUpgrade {
             return exact_upto(last).next().filter(|_| is_due).map(change);
         }
         if now.0 >= switch.until.0 + PAUSE_COOLDOWN_FACTOR * switch.pause.0 && is_compared(switch.goal) {
-            switch.pause = Ticks(2 * switch.pause.0).clamp(PAUSE.0, PAUSE.1);
+            switch.pause = Ticks(2 * switch.pause.0).clamp(PAUSE_MIN, PAUSE_MAX);
             switch.until = Ticks(now.0 + switch.pause.0);
             tracing::info!(%release, ms_max = switch.pause.0, "pausing requests to activate a new SQLite version");
         }

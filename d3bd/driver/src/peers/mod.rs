@@ -12,6 +12,9 @@ use d3b_paxos::types::{Configuration, Ticks};
 use crate::message::About;
 use crate::{GOSSIP_INTERVAL, Stall};
 
+/// Three gossip rounds. Followers exchange little else.
+const SILENCE_MAX: Ticks = Ticks(3 * GOSSIP_INTERVAL.0);
+
 /// The last known state of a peer.
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
@@ -153,9 +156,9 @@ impl Peers {
     }
 }
 
-/// Returns whether `at` is within the last three gossip rounds. Followers exchange little else.
+/// Returns whether `at` is within [`SILENCE_MAX`].
 pub(crate) fn is_recent(at: Option<Ticks>, now: Ticks) -> bool {
-    at.is_some_and(|at| at.0 >= now.0.saturating_sub(3 * GOSSIP_INTERVAL.0))
+    at.is_some_and(|at| at.0 >= now.0.saturating_sub(SILENCE_MAX.0))
 }
 
 #[cfg(test)]

@@ -73,10 +73,13 @@ pub fn steps_max() -> u64 {
 pub fn memory_bytes_max(is_read: bool) -> u64 {
     match (has_low_limits(), is_read) {
         (true, _) => 4 << 20,
-        (false, true) => 256 << 20,
-        (false, false) => 384 << 20,
+        (false, true) => READ_MEMORY_BYTES_MAX,
+        (false, false) => WRITE_MEMORY_BYTES_MAX,
     }
 }
+
+const READ_MEMORY_BYTES_MAX: u64 = 256 << 20;
+const WRITE_MEMORY_BYTES_MAX: u64 = 384 << 20;
 
 /// Maximum memory that an operation holds in small allocations and on the Rust heap, in bytes.
 /// A `DELETE` may list its rows first, in 24 bytes each.
