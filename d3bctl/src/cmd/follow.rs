@@ -82,7 +82,8 @@ impl<'a> LineFollower<'a> {
             self.skip_to(reached);
             self.received += usize::from(slot.is_some());
             match end {
-                Some(_) if self.to.is_some() => return Ok(None),
+                Some(_) if self.to.is_some_and(|to| reached > to) => return Ok(None),
+                // The replica is shutting down.
                 Some(_) => self.reader = None,
                 None if self.received > self.returned => {
                     self.returned += 1;

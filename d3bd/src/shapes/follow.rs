@@ -73,6 +73,8 @@ impl<L: Lines> Subscription<L> {
     /// Waits for more lines. Returns `None` if the stream is complete or the daemon is shutting down.
     async fn next(&mut self) -> Result<Option<Bytes>> {
         let mut is_idle = false;
+        // The entries of other databases do not postpone it.
+        let heartbeat_at = tokio::time::Instant::now() + HEARTBEAT_INTERVAL;
         loop {
             let applied = *self.progress.borrow_and_update();
             match self.lines.read(self.auth.caller().await?, applied).await? {
@@ -87,7 +89,7 @@ impl<L: Lines> Subscription<L> {
                     Ok(()) => tokio::time::sleep(PAUSE).await,
                     Err(_) => return Ok(None),
                 },
-                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => is_idle = true,
+                () = tokio::time::sleep_until(heartbeat_at) => is_idle = true,
             }
         }
     }

@@ -1,12 +1,13 @@
 //! Change data capture: the change feed.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use d3b::Code;
+use d3b_tests::process::ChildProcess;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::{Value, json};
 
@@ -62,6 +63,43 @@ fn feed_is_complete_across_leader_failure() {
 }
 
 #[test]
+fn bounded_watch_continues_after_its_replica_shuts_down() {
+    let mut cluster = Cluster::start();
+    cluster.create_with("shop", "t(n)");
+    let enabled_at = cluster.replica(2).put("/v1/db/shop/changes", b"").expect(200).slot();
+    let (from, to) = (enabled_at + 1, enabled_at + 20);
+    let mut command = cluster.d3bctl();
+    command.args(["watch", "shop", "-o", "ndjson", "--from", &from.to_string(), "--to", &to.to_string()]);
+    let mut watch = ChildProcess::spawn(command.stdout(Stdio::piped()));
+    let lines = BufReader::new(watch.child().stdout.take().expect("stream is piped")).lines();
+    let mut slots = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap()["slot"].as_u64());
+    let insert =
+        |cluster: &Cluster| cluster.replica(2).try_sql("shop", "INSERT INTO t VALUES(1)", json!([])).expect(200).slot();
+    assert_eq!(Some(Some(insert(&cluster))), slots.next());
+    cluster.replica_mut(1).stop();
+    let written: Vec<_> = (0..20).map(|_| insert(&cluster)).filter(|slot| *slot <= to).map(Some).collect();
+    assert!(!written.is_empty());
+    assert_eq!(slots.collect::<Vec<_>>(), written);
+    assert!(watch.wait_for_exit().success());
+}
+
+#[test]
+fn quiet_feed_gets_heartbeats_while_other_databases_are_written() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    ["quiet", "busy"].iter().for_each(|db| cluster.create_with(db, "t(n)"));
+    replica.put("/v1/db/quiet/changes", b"").expect(200);
+    let mut feed = TcpStream::connect(replica.address()).expect("failed to connect");
+    feed.write_all(b"GET /v1/db/quiet/changes HTTP/1.1\r\nHost: localhost\r\n\r\n").expect("failed to send");
+    feed.set_read_timeout(Some(Duration::from_secs(1))).expect("failed to set timeout");
+    let mut lines = BufReader::new(feed).lines();
+    wait_until("the feed has a heartbeat", || {
+        replica.run("busy", "INSERT INTO t VALUES(1)");
+        lines.next().expect("the feed has ended").is_ok_and(|line| line.starts_with(r#"{"next":"#))
+    });
+}
+
+#[test]
 fn changes_include_rows_and_account() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
@@ -109,6 +147,7 @@ fn changes_include_rows_and_account() {
     let history = events.header("d3b-history").expect("missing history header");
     assert!(text.starts_with(&format!("id: {last}@{history}\ndata: {{\"account\":null,")), "{text}");
     assert!(text.ends_with("\n\n"), "{text}");
+    assert!(text.contains(&format!("event: end\nid: {}@{history}\n", last + 1)), "{text}");
 
     let output =
         cluster.d3bctl().args(["log", "show", &(enabled_at + 2).to_string()]).output().expect("failed to run d3bctl");

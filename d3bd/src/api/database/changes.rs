@@ -208,7 +208,7 @@ impl Lines for Feed {
         };
         if self.format.as_events {
             // The browser reconnects after the stream ends, and then receives the cause as an error status.
-            return format!("event: end\ndata: {line}\n\n").into();
+            return format!("event: end\n{}data: {line}\n\n", self.format.event_id(self.next)).into();
         }
         format!("{line}\n").into()
     }
