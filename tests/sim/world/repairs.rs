@@ -123,18 +123,20 @@ impl<M: Machine> World<M> {
         Ok(())
     }
 
-    /// Whether an operator voided an entry after a starting replica had dispatched it. The driver cannot take it back.
-    fn is_about_to_apply_voided_entry(&self, id: ReplicaId) -> bool {
-        let Some(process) = &self.nodes[&id].process else { return false };
+    /// Returns a slot that an operator voided after the replica had dispatched it. The driver cannot take it back.
+    fn dispatched_void(&self, id: ReplicaId) -> Option<Slot> {
+        let process = self.nodes[&id].process.as_ref()?;
         let is_dispatched = |slot| process.machine.applied() < slot && Some(slot) <= process.to_apply;
         let none = Voided::default();
-        let mut voids = self.oracle.core.last_configuration().voided.since(&none);
-        voids.any(|it| it.unpromised.contains(&id) && is_dispatched(it.slot) && !process.voided.contains(&it.slot))
+        let voids = self.oracle.core.last_configuration().voided.since(&none);
+        let mut slots = voids.filter(|it| it.unpromised.contains(&id)).map(|it| it.slot);
+        slots.find(|slot| is_dispatched(*slot) && !process.voided.contains(slot))
     }
 
     /// Handles a driver quarantining its replica. From now on, the simulator checks which messages the replica sends.
     pub(super) fn quarantine(&mut self, id: ReplicaId, reason: String) -> Result<(), Violation> {
-        let is_in_doubt = self.is_unverified(id) || self.is_about_to_apply_voided_entry(id);
+        let is_in_doubt = self.is_unverified(id)
+            || self.dispatched_void(id).is_some_and(|slot| reason.contains(&format!("applied slot {slot},")));
         let node = self.node(id);
         ensure!(node.needs_rebuild() || is_in_doubt, "{id} was quarantined although its data is correct: {reason}");
         let diverged = node.diverged;

@@ -177,7 +177,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         if let Some((active, mut ctx)) = self.local.active()
             && let Err(slot) = active.void_entries(&mut ctx, chosen, reached)
         {
-            self.snapshots().quarantine(format!("the replica applied slot {slot}, which the cluster has voided"));
+            let reason = format!("the replica may have applied slot {slot}, which the cluster has voided");
+            self.snapshots().quarantine(reason);
         }
     }
 }

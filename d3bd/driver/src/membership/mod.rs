@@ -572,6 +572,7 @@ mod tests {
         };
         assert!(allows_after(reader, 25), "a lagging read replica holds nothing back");
         assert!(!allows_after(voter, 25));
+        assert!(!allows_after(ReplicaId(4), 70), "a removed replica serves no snapshots");
         assert!(allows_after(reader, 70), "the voter can catch up from the read replica");
     }
 

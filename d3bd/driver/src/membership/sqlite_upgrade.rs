@@ -383,7 +383,8 @@ impl SqliteUpgrade {
     /// must still have a way to catch up: from what remains of the log, or from the snapshot of an authoritative member that
     /// is past `base`, which may be a read replica. Unlike in [`Self::limit_compaction`], this replica does not count.
     pub(crate) fn may_start_log_at(&self, base: Slot, configuration: &Configuration) -> bool {
-        let authoritative = || self.peer_states.iter().filter(|(_, (it, _))| it.is_authoritative);
+        let members = || self.peer_states.iter().filter(|(id, _)| configuration.members.contains_key(id));
+        let authoritative = || members().filter(|(_, (it, _))| it.is_authoritative);
         authoritative().all(|(id, _)| !configuration.votes(*id))
             || authoritative().any(|(_, (it, _))| it.durable >= base)
     }
