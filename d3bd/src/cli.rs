@@ -74,16 +74,17 @@ pub fn command() -> clap::Command {
     <DaemonCli as clap::CommandFactory>::command().mut_subcommands(without_settings_in_help)
 }
 
-/// Leaves the settings out of a subcommand's help, where they would bury its own options.
+/// Leaves all settings but the data directory out of a subcommand's help, where they would bury its own options.
 fn without_settings_in_help(command: clap::Command) -> clap::Command {
-    let is_setting = |argument: &clap::Arg| SETTINGS.iter().any(|setting| argument.get_id() == setting.key);
+    let is_setting =
+        |it: &clap::Arg| SETTINGS.iter().any(|setting| it.get_id() == setting.key && setting.flag != "data-dir");
     let command = command.mut_subcommands(without_settings_in_help);
     if !command.get_arguments().any(is_setting) {
         return command;
     }
     command
         .mut_args(|it| if is_setting(&it) { it.hide_short_help(true).hide_long_help(true) } else { it })
-        .after_help("This command also takes the replica's settings, such as --data-dir; see d3bd --help.")
+        .after_help("This command also takes the replica's other settings; see d3bd --help.")
 }
 
 /// Parses the command line. `words` starts with the program name.

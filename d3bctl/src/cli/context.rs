@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub enum ContextCommand {
-    /// Save this command's endpoints, certificates, token file and account as a context, and switch to it
+    /// Save this command's --endpoints, --ca, --cert, --key, --token-file and --as as a context, and switch to it
     Save(ContextName),
     /// Set the default context, used when a command specifies neither a context nor endpoints
     Use(ContextName),
