@@ -257,12 +257,14 @@ impl Caller {
     }
 
     fn missing_role(&self, role: &str) -> ApiError {
-        let who = self.account().map_or("this caller", AccountName::as_str);
         let (who, hint) = match self.tenant() {
             Some(_) => {
                 ("the token", "a tenant token grants only its \"role\" claim, on the database in its \"db\" claim")
             }
-            None => (who, "an admin can grant access with `d3bctl account rights`"),
+            None => {
+                let who = self.account().map_or("this caller", AccountName::as_str);
+                (who, "an admin can grant access with `d3bctl account rights`")
+            }
         };
         let detail = format!("permission denied: this request requires {role}, but {who} is {}", self.rights);
         ApiError::new(Code::Forbidden, detail).with_hint(hint)

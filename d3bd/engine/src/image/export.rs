@@ -48,7 +48,7 @@ impl DatabaseImage {
         let suspended_indexes = match split_error(metered::run(&mut copy, token.probe(), indexes::suspend))? {
             Ok(suspended) => copy.execute_batch("COMMIT").map(|()| suspended)?,
             // Indexes that cost too much to check are exported as they are.
-            Err(_) => Vec::new(),
+            Err(_rejection) => Vec::new(),
         };
         if copy.is_autocommit() {
             copy.execute_batch("BEGIN")?;

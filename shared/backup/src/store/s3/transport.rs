@@ -21,6 +21,7 @@ use super::{bad_setting, error};
 
 /// The timeout of the first attempt of a signed request.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(4);
+const FIRST_UNSIGNED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Retry delays in milliseconds. The first retry is immediate, because the usual cause is a pooled connection that the
 /// server has closed.
@@ -58,7 +59,7 @@ impl S3Transport {
         let is_signed = head.headers.contains_key("x-amz-date");
         let delays = RETRY_DELAYS_MS.into_iter().take(if is_signed { RETRY_DELAYS_MS.len() } else { 1 });
         let started = Instant::now();
-        let mut timeout = if is_signed { FIRST_TIMEOUT } else { FIRST_TIMEOUT / 2 };
+        let mut timeout = if is_signed { FIRST_TIMEOUT } else { FIRST_UNSIGNED_TIMEOUT };
         let attempt = || match self.attempt(head, body, timeout) {
             Ok(response) => error::from_response(head, &response).map_or(Ok(response), Err),
             Err(error) => {
