@@ -3,7 +3,8 @@
 //! Every tenant has accounts whose balances add up to zero, a counter for each writer, and a bounded table of events.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -19,11 +20,16 @@ const ACCOUNTS: u64 = 100;
 const EVENTS_KEPT: u64 = 1_000;
 /// One in this many single writes has an idempotency key.
 const KEYED_ONE_IN: u64 = 20;
+/// A client moves on to another replica after this time.
+const TIMEOUT: Duration = Duration::from_secs(4);
 /// A request must succeed on some replica within this time.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
 /// The number of writes that stored an idempotency key, which includes commits.
 pub static KEYS: AtomicU64 = AtomicU64::new(0);
+
+/// The number of reads over the libsql protocol that succeeded, and that failed.
+pub static LIBSQL_READS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// The last acknowledged value of a writer's counter in each tenant.
 pub type Counters = BTreeMap<String, u64>;
@@ -61,7 +67,7 @@ pub struct Client {
 
 impl Client {
     pub fn new(endpoints: Vec<String>, random: Random) -> Client {
-        Client { http: Http::persistent(Duration::from_secs(4)), endpoints, current: 0, random }
+        Client { http: Http::persistent(TIMEOUT), endpoints, current: 0, random }
     }
 
     /// Returns `None` if the replica is unavailable.
@@ -70,6 +76,7 @@ impl Client {
         let headers = Vec::from_iter(key.map(|key| ("idempotency-key", key)));
         let response = self.http.try_send(method, &url, &headers, body).ok();
         let response = response.filter(|it| !matches!(it.status, 429 | 502..=504));
+        assert!(response.as_ref().is_none_or(|it| it.status != 500), "{url}: {:?}", response.map(|it| it.text()));
         if response.is_none() || self.random.per_mille(5) {
             self.current = (self.current + 1) % self.endpoints.len();
         }
@@ -171,7 +178,9 @@ impl Client {
             return;
         };
         let result = &response.expect(200).json::<Value>()["results"][0];
-        assert!(result["type"] == "error" || result["response"]["result"]["rows"][0][0]["value"] == "0", "{result}");
+        let has_failed = result["type"] == "error";
+        LIBSQL_READS[usize::from(has_failed)].fetch_add(1, Ordering::Relaxed);
+        assert!(has_failed || result["response"]["result"]["rows"][0][0]["value"] == "0", "{result}");
     }
 
     /// Replaces a media file, and creates, checks and drops a branch.
@@ -182,11 +191,14 @@ impl Client {
         assert!(stored.status < 300, "{}", stored.text());
         self.change("POST", &format!("{db}/branches"), br#"{"name":"branch"}"#).expect(201);
         assert_eq!(self.rows("branch", "SELECT sum(balance) FROM accounts"), json!([[0]]), "a branch of {db}");
-        assert!(self.send("GET", "branch/media/photo", None, b"").expect(200).body == file, "a file of {db} differs");
+        assert!(
+            self.send("GET", "branch/media/photo?level=linearizable", None, b"").expect(200).body == file,
+            "a file of {db} differs"
+        );
         self.change("DELETE", "branch", b"").expect(200);
     }
 
-    /// Follows the change feed until it includes the present, and checks that no counter skips or repeats a value.
+    /// Follows the change feed until it includes the present.
     pub fn follow_feed(&mut self, feed: &mut Feed) {
         let now = self.send("POST", &format!("{BUSY}/query"), None, &statement("SELECT 1")).expect(200).slot();
         if now < feed.next {
@@ -194,27 +206,37 @@ impl Client {
         }
         let path = format!("{BUSY}/changes?table=counters&from={}&to={now}", feed.next);
         let Some(response) = self.attempt("GET", &path, None, b"") else { return };
-        for line in BufReader::new(&response.expect(200).body[..]).lines().map_while(Result::ok) {
-            let line: Value = serde_json::from_str(&line).expect("invalid change");
-            if let Some(slot) = line["slot"].as_u64() {
-                let count = feed.counts.entry(line["new"]["writer"].to_string()).or_default();
-                *count += 1;
-                assert_eq!(line["new"]["n"], *count, "the change feed has {line}");
-                feed.next = slot + 1;
-            }
-            feed.next = line["next"].as_u64().unwrap_or(feed.next);
-        }
+        response.expect(200).text().lines().for_each(|line| feed.apply(line));
     }
 
-    /// Fetches the next messages of a live query, and returns whether the copy is up to date.
-    pub fn follow_shape(&mut self, shape: &mut Shape) -> bool {
+    /// Follows the change feed on one connection, until it breaks, falls silent or `is_done` holds.
+    pub fn stream_feed(&mut self, feed: &mut Feed, is_done: impl Fn() -> bool) {
+        self.current = (self.current + 1) % self.endpoints.len();
+        let address = self.endpoints[self.current].trim_start_matches("http://");
+        let mut follow = || -> std::io::Result<()> {
+            let mut stream = TcpStream::connect(address)?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
+            // HTTP/1.0 has no chunks to decode.
+            let path = format!("/v1/db/{BUSY}/changes?table=counters&from={}", feed.next);
+            stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
+            for line in BufReader::new(stream).lines().take_while(|_| !is_done()) {
+                feed.apply(&line?);
+            }
+            Ok(())
+        };
+        // The final comparison notices a subscriber that never gets through.
+        let _ = follow();
+    }
+
+    /// Waits for the next messages of a live query.
+    pub fn follow_shape(&mut self, shape: &mut Shape) {
         let position = shape.position.as_deref().unwrap_or("offset=-1");
         let Some(response) = self.attempt("GET", &format!("{BUSY}/shape?table=counters&{position}"), None, b"") else {
-            return false;
+            return;
         };
         if response.status == 409 {
-            *shape = Shape::default();
-            return false;
+            *shape = Shape { refetches: shape.refetches + 1, ..Shape::default() };
+            return;
         }
         let response = response.expect(200);
         for message in response.json::<Vec<Value>>() {
@@ -226,8 +248,8 @@ impl Client {
             assert!(before.is_none_or(|before| before + 1 == n), "a live query has {message} after {before:?}");
         }
         let [offset, handle] = ["electric-offset", "electric-handle"].map(|name| response.header(name).expect(name));
-        shape.position = Some(format!("offset={offset}&handle={handle}"));
-        response.header("electric-up-to-date").is_some()
+        let is_up_to_date = response.header("electric-up-to-date").is_some();
+        shape.position = Some(format!("offset={offset}&handle={handle}&live={is_up_to_date}"));
     }
 }
 
@@ -238,10 +260,25 @@ pub struct Feed {
     pub counts: BTreeMap<String, u64>,
 }
 
+impl Feed {
+    /// Checks that no counter skips or repeats a value. Ignores headers, and a line that was cut off.
+    fn apply(&mut self, line: &str) {
+        let line: Value = serde_json::from_str(line).unwrap_or_default();
+        if let (Some(slot), true) = (line["slot"].as_u64(), line["op"].is_string()) {
+            let count = self.counts.entry(line["new"]["writer"].to_string()).or_default();
+            *count += 1;
+            assert_eq!(line["new"]["n"], *count, "the change feed has {line}");
+            self.next = slot + 1;
+        }
+        self.next = line["next"].as_u64().unwrap_or(self.next);
+    }
+}
+
 /// The counters of the busy tenant, according to a live query.
 #[derive(Default)]
 pub struct Shape {
-    /// The `offset` and `handle` parameters.
+    pub refetches: u64,
+    /// The `offset`, `handle` and `live` parameters.
     position: Option<String>,
     pub counts: BTreeMap<String, u64>,
 }

@@ -17,13 +17,13 @@ use clap::Parser;
 use d3b_tests::faults::needs::{NETWORK, are_met};
 use d3b_tests::faults::network::{CUT, LinkQuality, VirtualNetwork};
 use d3b_tests::rng::Random;
-use d3b_tests::wait::{pace, wait_for, wait_until};
+use d3b_tests::wait::{pace, wait_for, wait_until, wait_until_within};
 use d3b_tests::workers::SetOnDrop;
 use d3b_tests::{Cluster, ClusterOptions, TestReplica};
 use serde_json::json;
 use strum::VariantArray as _;
 
-use clients::{BUSY, Client, Counters, Feed, KEYS, Shape, TENANTS, tenant};
+use clients::{BUSY, Client, Counters, Feed, KEYS, LIBSQL_READS, Shape, TENANTS, tenant};
 use usage::Sample;
 
 /// Runs a mixed workload with a fault every minute, and plots what the replicas use.
@@ -46,6 +46,8 @@ const STEADY_MINUTES: u32 = 120;
 /// The first writers send single statements, and the last two send transactions.
 const WRITERS: u64 = 6;
 const FAULT_DURATION: Duration = Duration::from_secs(20);
+/// A replica that has lost its disk may have to replay the whole log.
+const RECOVERY_MAX: Duration = Duration::from_secs(300);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const ARCHIVE_INTERVAL_MINUTES: u32 = 5;
 
@@ -116,8 +118,10 @@ impl Soak {
         self.sample_until(self.started.elapsed() + FAULT_DURATION);
         self.network.heal();
         self.cluster.live().into_iter().for_each(|id| self.cluster.replica(id).resume());
-        self.cluster.start_all();
-        wait_until("the cluster is healthy", || {
+        if !self.cluster.replica(victim).is_running() {
+            self.cluster.replica_mut(victim).start();
+        }
+        wait_until_within(RECOVERY_MAX, "the cluster is healthy", || {
             self.cluster.d3bctl().arg("status").output().is_ok_and(|output| output.status.success())
         });
     }
@@ -191,7 +195,7 @@ fn start_cluster(network: &VirtualNetwork, backup_url: &str) -> Cluster {
 fn run(soak: &mut Soak, minutes: u32, archive: &Path) -> Vec<Counters> {
     let next = soak.cluster.replica(1).put(&format!("/v1/db/{BUSY}/changes"), b"").slot() + 1;
     let stop = AtomicBool::new(false);
-    let (counters, mut feed, mut shape) = std::thread::scope(|scope| {
+    let (counters, mut feeds, mut shape) = std::thread::scope(|scope| {
         let stop_clients = SetOnDrop(&stop);
         let mut workload =
             Workload { scope, stop: &stop, endpoints: soak.cluster.endpoints(), random: soak.random.fork() };
@@ -203,9 +207,14 @@ fn run(soak: &mut Soak, minutes: u32, archive: &Path) -> Vec<Counters> {
         for _ in 0..2 {
             workload.repeat(10, (), |client, ()| client.read());
         }
-        workload.repeat(5_000, (), |client, ()| client.churn());
-        let feed = workload.repeat(250, Feed { next, counts: BTreeMap::new() }, Client::follow_feed);
-        let shape = workload.repeat(100, Shape::default(), |client, shape| _ = client.follow_shape(shape));
+        workload.repeat(15_000, (), |client, ()| client.churn());
+        let new_feed = || Feed { next, counts: BTreeMap::new() };
+        let is_done = || stop.load(Ordering::Acquire);
+        let feeds = [
+            workload.repeat(250, new_feed(), Client::follow_feed),
+            workload.repeat(250, new_feed(), move |client, feed| client.stream_feed(feed, is_done)),
+        ];
+        let shape = workload.repeat(100, Shape::default(), Client::follow_shape);
         for minute in (1..=minutes).take_while(|_| !stop.load(Ordering::Acquire)) {
             let fault = *soak.random.pick(Fault::VARIANTS);
             println!("minute {minute}: {fault:?}");
@@ -218,15 +227,25 @@ fn run(soak: &mut Soak, minutes: u32, archive: &Path) -> Vec<Counters> {
         }
         drop(stop_clients);
         let counters: Vec<Counters> = writers.into_iter().map(|it| it.join().expect("a writer failed")).collect();
-        (counters, feed.join().expect("the change feed failed"), shape.join().expect("the live query failed"))
+        (
+            counters,
+            feeds.map(|it| it.join().expect("a change feed failed")),
+            shape.join().expect("the live query failed"),
+        )
     });
     let expected = (0..).zip(&counters).map(|(writer, counts)| (format!("{writer}"), counts[BUSY]));
     let expected: BTreeMap<String, u64> = expected.collect();
     let mut client = Client::new(soak.cluster.endpoints(), soak.random.fork());
     wait_until("the subscribers have every write", || {
-        client.follow_feed(&mut feed);
-        client.follow_shape(&mut shape) && shape.counts == expected && feed.counts == expected
+        client.follow_feed(&mut feeds[0]);
+        client.stream_feed(&mut feeds[1], || false);
+        client.follow_shape(&mut shape);
+        shape.counts == expected && feeds.iter().all(|feed| feed.counts == expected)
     });
+    // Faults may disturb these clients, but nothing else may.
+    let [succeeded, failed] = LIBSQL_READS.each_ref().map(|count| count.load(Ordering::Relaxed));
+    println!("{succeeded} libsql reads, {failed} more failed; {} refetches of the live query", shape.refetches);
+    assert!(failed * 100 < succeeded && shape.refetches <= minutes.into());
     counters
 }
 

@@ -9,8 +9,10 @@ use d3b_tests::measure::Spread;
 const MIB: f64 = 1_048_576.0;
 /// An upper bound for an idempotency key with its result. Keys are kept for longer than the test lasts.
 const KEY_BYTES: f64 = 256.0;
-/// The last quarter of a run may use this much more than the third.
-const GROWTH_MAX: f64 = 1.1;
+/// The last quarter of a run may use this factor more than the third, plus [`NOISE`].
+const GROWTH_MAX: f64 = 1.03;
+/// In each resource's own unit.
+const NOISE: f64 = 2.0;
 
 const RESOURCES: [&str; 4] = ["Resident memory (MiB)", "File descriptors", "Threads", "Data directory (MiB)"];
 const DISK: usize = 3;
@@ -56,7 +58,9 @@ pub fn report(samples: &[Sample], minutes: f64) -> Vec<String> {
             println!("| {name} | {replica} | {first:.0} | {second:.0} | {third:.0} | {last:.0} |");
             let new_keys = median(3, &|it| it.keys as f64) - median(2, &|it| it.keys as f64);
             let allowance = if resource == DISK { new_keys * KEY_BYTES / MIB } else { 0.0 };
-            if last > third * GROWTH_MAX + allowance {
+            // The other replicas' processes are only minutes old.
+            let shows_leaks = resource == DISK || replica == 1;
+            if shows_leaks && last > third * GROWTH_MAX + NOISE + allowance {
                 growing.push(format!("{name} of replica {replica}"));
             }
         }
