@@ -548,6 +548,7 @@ fn functions_referenced_in_docs_exist() {
     check_functions("docs/internals/invariants.md", 20);
     check_functions("docs/internals/bounded-work.md", 20);
     check_functions("docs/reference/consistency.md", 30);
+    check_functions("docs/reference/compatibility.md", 2);
 }
 
 #[test]

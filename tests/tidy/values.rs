@@ -18,10 +18,13 @@ use std::ops::Range;
 use super::{SourceFile, check, files, rust};
 
 /// Pages that consist of measurements.
-const MEASURED: &[&str] = &["docs/reference/performance.md", "docs/operations/soak-test.md"];
+const MEASURED: &[&str] = &["docs/reference/performance.md"];
 
 const NUMBERS: &[&str] =
     &["zero", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve"];
+
+const PREPOSITIONS: &[&str] =
+    &[" within ", " for ", " than ", " after ", " about ", " up to ", " at most ", " at least "];
 
 /// Unit names, with their value in milliseconds or bytes.
 const UNITS: &[(&[&str], f64)] = &[
@@ -65,7 +68,7 @@ fn quantity(text: &str) -> Option<f64> {
     Some(value * if name.is_empty() { 1.0 } else { unit(name)? })
 }
 
-/// Finds the sizes and durations in `text`. Articles do not count, because "a second" is usually an ordinal.
+/// Finds the sizes and durations in `text`. Without a preposition, "a second" is taken for an ordinal.
 fn quantities(text: &str) -> impl Iterator<Item = Range<usize>> {
     let inside_word = |at: usize| text[..at].ends_with(|c: char| c.is_alphanumeric() || ".,_".contains(c));
     text.char_indices().filter(move |(at, _)| !inside_word(*at)).filter_map(move |(at, first)| {
@@ -73,7 +76,8 @@ fn quantities(text: &str) -> impl Iterator<Item = Range<usize>> {
         let word = text[at..text.len() - rest.len()].to_lowercase();
         let rest = rest.strip_prefix([' ', '-']).unwrap_or(rest);
         let name = rest.split(|c: char| !c.is_alphanumeric()).next()?;
-        let counts = first.is_ascii_digit() || NUMBERS.contains(&word.as_str());
+        let follows_preposition = PREPOSITIONS.iter().any(|preposition| text[..at].ends_with(preposition));
+        let counts = first.is_ascii_digit() || NUMBERS.contains(&word.as_str()) || follows_preposition;
         (counts && unit(name).is_some() && !name.ends_with("illion")).then(|| at..text.len() - rest.len() + name.len())
     })
 }
@@ -258,6 +262,7 @@ fn finds_stale_and_unlisted_values() {
     assert_eq!(run(page), [""; 0]);
     let unlisted = run(&format!("{page}Keys last 1,000 days."));
     assert!(matches!(&unlisted[..], [only] if only.ends_with("[1,000 days]\"")), "{unlisted:?}");
+    assert_eq!(run(&format!("{page}A second lock expires within a second.")).len(), 1);
     let edited = run(&page.replace("75 s", "a while"));
     assert_eq!(edited, ["p: the page does not say \"for 75 s\""]);
     let stale =
