@@ -237,8 +237,8 @@ fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
     None
 }
 
-/// Runs the steps from BEGIN to COMMIT as one operation. Returns false, with no effect, if a statement was rejected and
-/// the client would not roll back next. The steps must then be run individually.
+/// Runs the steps from BEGIN to COMMIT as one operation. Returns false, with no effect, if the steps must be run
+/// individually, for example because a statement was rejected and the client would not roll back next.
 async fn run_as_one_operation(
     stream: &mut Stream,
     steps: &[Step],
@@ -262,6 +262,8 @@ async fn run_as_one_operation(
             let result = stream.run(statements.remove(0), None, form(first)).await.and_then(Round::complete);
             result.map(|result| vec![result]).map_err(|error| ApiError { statement: Some(0), ..error })
         }
+        // A reader cannot add to the log, but its transaction can read one snapshot.
+        _ if !stream.may_write() && statements.iter().all(|it| !it.sql.info().may_write()) => return false,
         _ => {
             async {
                 let mut encoded = Vec::new();

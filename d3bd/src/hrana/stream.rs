@@ -388,6 +388,10 @@ impl Stream {
         self.state.session.settings.has_default_flags() && self.state.temporary.is_empty()
     }
 
+    pub fn may_write(&self) -> bool {
+        self.author.is_ok()
+    }
+
     fn is_like_case_sensitive(&self) -> bool {
         self.state.session.settings.is_on(Flag::CaseSensitiveLike)
     }

@@ -337,6 +337,7 @@ fn read_only_database_accepts_writes_only_from_admins() {
     for (token, method, path, body) in [
         (tenant, "POST", &*commit, json!({})),
         (tenant, "POST", "/v1/db/shop/query", json!({"sql": INSERT})),
+        (tenant, "POST", "/v1/db/shop/batch", json!({"statements": [{"sql": INSERT}]})),
         (tenant, "POST", "/", json!({"table": "shop", "query": INSERT, "args": []})),
         (tenant, "PUT", "/v1/db/shop/media/cat", json!("a cat")),
         (tenant, "DELETE", "/v1/db/shop", json!({})),

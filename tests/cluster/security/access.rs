@@ -193,6 +193,38 @@ fn reader_cannot_write_through_any_endpoint() {
 }
 
 #[test]
+fn reader_runs_several_reads_in_one_request() {
+    let auth = AuthCluster::new(1);
+    let reader = auth.account("ann", "reader", &["shop"]);
+    let post = |path: &str, body: &Value| auth.send(1, &reader, "POST", &format!("/v1/db/{path}"), body);
+    let reads = json!({"statements": [{"sql": "SELECT 1"}, {"sql": "SELECT 2"}]});
+    let response: Value = post("shop/batch?read_only=true", &reads).expect(200).json();
+    assert_eq!(response["results"][1]["rows"], json!([[2]]), "{response}");
+    post("shop/batch", &reads).expect_error(Code::Forbidden);
+    post("other/batch?read_only=true", &reads).expect_error(Code::Forbidden);
+    let write = json!({"statements": [{"sql": "DELETE FROM orders"}]});
+    post("shop/batch?read_only=true", &write).expect_error(Code::StatementDenied);
+
+    // This is how libsql clients send a batch.
+    let batch = |begin: &str, last: &str| {
+        let after = |step: u32, sql: &str| json!({"stmt": { "sql": sql }, "condition": {"type": "ok", "step": step}});
+        let failed = json!({"type": "not", "cond": {"type": "ok", "step": 3}});
+        let rollback = json!({"stmt": {"sql": "ROLLBACK"}, "condition": failed});
+        let steps =
+            [json!({"stmt": { "sql": begin }}), after(0, "SELECT 1"), after(1, last), after(2, "COMMIT"), rollback];
+        let pipeline = json!({"requests": [{"type": "batch", "batch": { "steps": steps }}, {"type": "close"}]});
+        post("shop/v3/pipeline", &pipeline).expect(200).json::<Value>()["results"][0]["response"]["result"].take()
+    };
+    for begin in ["BEGIN DEFERRED", "BEGIN IMMEDIATE", "BEGIN TRANSACTION READONLY"] {
+        let result = batch(begin, "SELECT 2");
+        assert_eq!(result["step_errors"], json!([null, null, null, null, null]), "{begin}: {result}");
+        assert_eq!(result["step_results"][2]["rows"][0][0]["value"], "2", "{begin}: {result}");
+        let result = batch(begin, "DELETE FROM orders");
+        assert_eq!(result["step_errors"][3]["code"], "FORBIDDEN", "{begin}: {result}");
+    }
+}
+
+#[test]
 fn former_writer_learns_the_outcomes_of_its_transactions() {
     let auth = AuthCluster::new(1);
     auth.sql(&auth.root, "shop", "CREATE TABLE t(n)").expect(200);

@@ -37,7 +37,8 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
         .returns::<QueryResult>()
         .returns_as::<String>("text/csv")
         .returns_as::<String>(NDJSON);
-    api.post(path!("batch"), WRITE, batch, "Execute statements atomically")
+    // Without `read_only`, the write options need the writer role.
+    api.post(path!("batch"), READ, batch, "Execute statements atomically")
         .read_options()
         .format()
         .takes::<statement::BatchBody<'_>>()
