@@ -34,6 +34,12 @@ fn logs_request_id_with_slot_and_slow_statements() {
     assert_eq!((&slow["rows"], &slow["level"]), (&json!(2), &json!("WARN")), "{slow}");
     let printed = cluster.replica(1).output();
     assert!(!printed.contains("a secret") && !printed.contains("another"), "{printed}");
+
+    // This is compiled first, to find out whether it writes.
+    let create = json!({"sql": "CREATE TABLE copy AS SELECT * FROM t"});
+    let response = cluster.replica(1).post("/v1/db/shop/query", &create).expect(200);
+    let first = line(&cluster, "slow statement", response.header("d3b-request-id").expect("expected an ID"));
+    assert_eq!(first["slot"], json!(response.slot()), "{first}");
 }
 
 #[test]

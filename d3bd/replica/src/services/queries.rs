@@ -76,7 +76,7 @@ impl Queries {
             };
             let is_optional = statement.sql.read_only_form().is_some();
             if kind == Kind::Write && (!is_optional || Box::pin(self.has_work(&db, &statement, &write)).await) {
-                drop(listed);
+                listed.into_iter().for_each(Listed::hand_over);
                 let batch =
                     Batch { statements: vec![statement], autocommit: true, named: write.named, ..Batch::default() };
                 return Ok(Executed::Write(Box::pin(self.writes.write(batch.on(db), write)).await?));

@@ -64,14 +64,23 @@ pub(crate) struct RunningStatement {
 pub(crate) struct Listed {
     list: Arc<StatementList>,
     number: u64,
+    /// Whether the statement may be logged when it ends.
+    is_reported: bool,
     #[deref]
     statement: Arc<RunningStatement>,
+}
+
+impl Listed {
+    /// Ends the listing of a statement that continues as a write, which is listed and logged by itself.
+    pub fn hand_over(mut self) {
+        self.is_reported = false;
+    }
 }
 
 impl Drop for Listed {
     fn drop(&mut self) {
         lock(&self.list.statements).remove(&self.number);
-        if !matches!(self.kind, StatementKind::Transaction(_)) {
+        if self.is_reported {
             self.log(self.list.slow);
         }
     }
@@ -92,7 +101,8 @@ impl StatementList {
         let statement = Arc::new(RunningStatement::new(request, db.clone(), kind, text));
         let number = self.next.fetch_add(1, Relaxed);
         lock(&self.statements).insert(number, Arc::clone(&statement));
-        Listed { list: Arc::clone(self), number, statement }
+        let is_reported = !matches!(kind, StatementKind::Transaction(_));
+        Listed { list: Arc::clone(self), number, is_reported, statement }
     }
 
     /// Returns how many have [set](RunningStatement::set_state) this state.
