@@ -98,6 +98,7 @@ fn sigusr1_sends_clients_away_without_stopping() {
     assert!(execute(&mut connection, WRITE));
     replica.process().signal(libc::SIGUSR1);
     wait_until("the readiness check fails", || replica.get("/readyz").status == 503);
+    assert!(replica.get("/readyz").error().detail.contains("SIGUSR1"));
     assert!(!execute(&mut connection, WRITE));
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 2);
 }

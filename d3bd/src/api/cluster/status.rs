@@ -46,7 +46,8 @@ struct ReadyQuery {
 
 async fn readyz(query: ReadyQuery, ctx: &mut RequestContext) -> Result<Response> {
     if ctx.shared.lame_duck.is_cancelled() {
-        return Err(ApiError::new(Code::NotReady, "this replica is shutting down").with_hint("use another replica"));
+        let detail = "this replica is draining its clients, after SIGUSR1 or before a shutdown";
+        return Err(ApiError::new(Code::NotReady, detail).with_hint("use another replica"));
     }
     let slot = ctx.services().cluster.ready_for_clients().await?;
     ctx.shared.authenticator.check_initial_admin(&*ctx.services().reads.local_accounts().await?)?;
