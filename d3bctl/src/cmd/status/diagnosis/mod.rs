@@ -484,7 +484,8 @@ impl Diagnosis<'_> {
             problems.push(Problem::new(cause, if voters > 2 { WAIT } else { READ_MANUAL }).hint(hint));
         }
         problems.extend(self.lost_media(replica));
-        if let Some(backup) = view.backup.as_ref().filter(|backup| backup.is_late()) {
+        // A replica that is not ready may not have heard of the leader's uploads.
+        if let Some(backup) = view.backup.as_ref().filter(|backup| backup.is_late() && replica.unready.is_none()) {
             problems.push(Problem::new(backup.to_string(), "d3bctl backup check"));
         }
         if let Some(cause) = &view.backup_problem {

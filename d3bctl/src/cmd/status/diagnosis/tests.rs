@@ -184,6 +184,16 @@ fn lost_file_is_a_problem_for_a_caller_who_cannot_see_its_name() {
 }
 
 #[test]
+fn replica_that_is_cut_off_is_not_believed_about_the_backup() {
+    let mut reports = healthy();
+    view(&mut reports, 2).backup = Some(d3b::api::backup::BackupStatus { age_ms: 3_600_000, ..Default::default() });
+    check(&reports, "backup check", "");
+    unready(&mut reports, 2);
+    let causes: Vec<String> = diagnose(&reports).into_iter().map(|problem| problem.cause).collect();
+    assert_eq!(causes, ["replica 2 is not ready: not ready"]);
+}
+
+#[test]
 fn quarantined_voters_are_only_recovered_if_no_replica_can_rebuild_them() {
     let mut reports = healthy();
     (1..=4).for_each(|id| unready(&mut reports, id));
