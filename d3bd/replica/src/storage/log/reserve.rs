@@ -6,6 +6,7 @@
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
 
+use d3b::fs::is_disk_full;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::storage::disk::DiskSpace;
@@ -55,13 +56,31 @@ impl Reserve {
 
     /// Does something small, and repeats it with the reserved space if the disk is full.
     pub(crate) fn if_needed(&self, work: impl Fn() -> std::io::Result<()>) -> std::io::Result<()> {
-        work().or_else(|error| {
-            if error.kind() == std::io::ErrorKind::StorageFull && self.release() { work() } else { Err(error) }
-        })
+        work().or_else(|error| if is_disk_full(&error) && self.release() { work() } else { Err(error) })
     }
 
     /// Returns the number of free bytes that only the log may use because the reserve was released.
     pub(crate) fn released(&self) -> u64 {
         if self.length() == Some(0) { 2 * BYTES } else { 0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn is_released_for_a_full_disk_or_an_exceeded_quota() {
+        for (kind, helps) in
+            [(ErrorKind::StorageFull, true), (ErrorKind::QuotaExceeded, true), (ErrorKind::Other, false)]
+        {
+            let directory = tempfile::tempdir().unwrap();
+            let reserve = Reserve::of(directory.path());
+            std::fs::write(&reserve.path, "spare").unwrap();
+            let result = reserve.if_needed(|| if reserve.released() > 0 { Ok(()) } else { Err(kind.into()) });
+            assert_eq!(result.is_ok(), helps, "{kind}");
+        }
     }
 }
