@@ -31,13 +31,7 @@ impl LogBrowser {
     ///
     /// Returns `slot-compacted` if the range starts below the log base, or `internal` if the log cannot be read.
     pub async fn page(&self, query: LogQuery, filter: impl EntryFilter) -> Result<LogPage, ApiError> {
-        let permit = acquire_permit(&self.reads.permits, None).await?;
-        let view = self.view().await;
-        blocking(move || {
-            let _permit = permit;
-            view.page(&query, &filter)
-        })
-        .await?
+        self.read(move |view| view.page(&query, &filter)).await
     }
 
     /// Returns one log entry.
@@ -46,11 +40,23 @@ impl LogBrowser {
     ///
     /// Returns `not-found` for a slot past the end of the log, or `slot-compacted` for one below the log base.
     pub async fn entry(&self, slot: u64) -> Result<LogEntryInfo, ApiError> {
-        let _permit = acquire_permit(&self.reads.permits, None).await?;
-        let view = self.view().await;
-        let mut entry = blocking(move || view.entry(Slot(slot))).await??;
+        let mut entry = self.read(move |view| view.entry(Slot(slot))).await?;
         entry.steps = Some(lock(&self.steps).of(Slot(slot)));
         Ok(entry)
+    }
+
+    /// Runs `work` on a blocking thread, which keeps its read permit even if the client disconnects.
+    async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(LogView) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let permit = acquire_permit(&self.reads.permits, None).await?;
+        let view = self.view().await;
+        blocking(move || {
+            let _permit = permit;
+            work(view)
+        })
+        .await?
     }
 
     /// Captures the state needed to describe log entries.
