@@ -18,7 +18,9 @@ pub(crate) fn select(header: Option<&str>, size: u64) -> Selected {
     let range = header.and_then(|header| header.trim().strip_prefix("bytes=")?.split_once('-'));
     let Some((first, last)) = range.map(|(first, last)| (first.trim(), last.trim())) else { return Selected::Whole };
     match (number(first), number(last)) {
-        (Some(offset), _) if offset >= size && (last.is_empty() || number(last).is_some()) => Selected::Unsatisfiable,
+        (Some(offset), _) if offset >= size && (last.is_empty() || number(last) >= Some(offset)) => {
+            Selected::Unsatisfiable
+        }
         (Some(offset), Some(last)) if last >= offset => {
             Selected::Part { offset, length: last.min(size - 1) - offset + 1 }
         }
@@ -73,9 +75,16 @@ mod tests {
 
     #[test]
     fn ignores_unrecognized_ranges() {
-        for header in
-            ["bytes=5-2", "bytes=0-1,3-4", "lines=1-2", "bytes=", "bytes=-", "bytes=a-b", "bytes=99999999999999999999-"]
-        {
+        for header in [
+            "bytes=5-2",
+            "bytes=19-3",
+            "bytes=0-1,3-4",
+            "lines=1-2",
+            "bytes=",
+            "bytes=-",
+            "bytes=a-b",
+            "bytes=99999999999999999999-",
+        ] {
             check(header, 10, Selected::Whole);
         }
     }
