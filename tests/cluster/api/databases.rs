@@ -55,6 +55,7 @@ fn catalogue_is_read_only() {
     }
     let rejected = cluster.replica(1).try_sql("schemas", "DELETE FROM tables", json!([]));
     assert!(matches!(rejected.status, 400 | 403), "{} {}", rejected.status, rejected.text());
+    assert_eq!(rejected.error().detail, "this statement cannot modify the catalogue");
     assert_eq!(cluster.replica(2).value("schemas", "SELECT count(*) FROM tables"), 1);
 }
 

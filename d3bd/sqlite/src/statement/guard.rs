@@ -311,6 +311,7 @@ enum Ruling {
 }
 
 const WRITE: &str = "cannot execute a write in a read-only request";
+const CATALOGUE: &str = "this statement cannot modify the catalogue";
 pub const HIDDEN: &str = "the prefix sqlite_d3b_ is reserved for d3b's internal tables";
 const RESERVED: Ruling = Ruling::Deny(HIDDEN, Some("choose another name"));
 const STATISTICS: &str = "the statistics tables can only be modified by ANALYZE";
@@ -494,7 +495,8 @@ impl HookState {
             Mode::Read if self.read_only.get() && RTREE_SUFFIXES.iter().any(|end| table.ends_with(end)) => {
                 Ruling::Allow
             }
-            Mode::Read | Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(WRITE, None),
+            Mode::Read => Ruling::Deny(WRITE, None),
+            Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(CATALOGUE, None),
             _ if is_hidden(table) => Ruling::Deny(HIDDEN, None),
             Mode::Write if is_statistics(table) && self.loads_statistics.get() => Ruling::Allow,
             Mode::Write if is_statistics(table) && !self.may_write_statistics.get() => Ruling::Deny(STATISTICS, None),
@@ -602,7 +604,8 @@ fn ddl(mode: Mode, names: &[&str]) -> Ruling {
     match mode {
         _ if names.iter().any(|name| is_hidden(name)) => RESERVED,
         Mode::Internal | Mode::Write => Ruling::Allow,
-        Mode::Read | Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(WRITE, None),
+        Mode::Read => Ruling::Deny(WRITE, None),
+        Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(CATALOGUE, None),
         Mode::WholeRows => Ruling::Deny("the catalogue's schema cannot be changed", None),
     }
 }
