@@ -24,6 +24,8 @@ use crate::storage::disk::DiskSpace;
 const TEMPORARY: &str = "tmp";
 /// File name prefix of partial fetches.
 const PARTIAL: &str = "fetch-";
+/// File name suffix of corrupt blobs.
+const SET_ASIDE: &str = ".damaged";
 
 /// A replica's blob store. Clones share state.
 #[derive(Debug, Clone)]
@@ -243,10 +245,10 @@ impl BlobStore {
         std::fs::rename(from, to)
     }
 
-    /// Renames a corrupt blob so that it is treated as missing. The file is kept for inspection.
+    /// Renames a corrupt blob so that it is treated as missing. The file is kept for inspection while the blob is referenced.
     pub(crate) fn set_aside(&self, digest: &Digest) {
         let location = self.location(digest);
-        let aside = location.with_extension("damaged");
+        let aside = location.with_file_name(format!("{digest}{SET_ASIDE}"));
         let moved = self.rename(&location, &aside);
         self.report_missing();
         tracing::error!(%digest, path = %aside.display(), ?moved, "corrupt file detected and set aside");
@@ -302,7 +304,7 @@ impl BlobStore {
         Ok(true)
     }
 
-    /// Removes unreferenced blobs whose grace period has expired, and old partial fetches.
+    /// Removes unreferenced blobs whose grace period has expired, their corrupt copies, and old partial fetches.
     ///
     /// # Errors
     ///
@@ -323,7 +325,7 @@ impl BlobStore {
             for entry in std::fs::read_dir(&path)? {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
-                let digest = name.parse::<Digest>();
+                let digest = name.trim_end_matches(SET_ASIDE).parse::<Digest>();
                 let wanted = match (temporary, &digest) {
                     (true, _) => !name.starts_with(PARTIAL),
                     (false, Ok(digest)) => referenced(digest),
@@ -495,6 +497,17 @@ mod tests {
         let later = SystemTime::now() + grace;
         assert_eq!(store.collect(&referenced, grace, later).unwrap(), Collected { count: 1, bytes: 7 });
         assert!(store.contains(&live.digest) && !store.contains(&dropped.digest));
+    }
+
+    #[test]
+    fn corrupt_copy_is_kept_only_while_its_blob_is_referenced() {
+        let (_directory, store) = store();
+        store.set_aside(&put(&store, b"corrupt").digest);
+        let grace = Duration::from_secs(60);
+        let later = SystemTime::now() + grace;
+        assert_eq!(store.collect(&|_| true, grace, later).unwrap(), Collected::default());
+        assert_eq!(store.collect(&|_| false, grace, later).unwrap(), Collected { count: 1, bytes: 7 });
+        assert!(store.is_empty().unwrap());
     }
 
     #[test]
