@@ -109,16 +109,6 @@ impl Session {
         request.write(&self.key(), db).waiting(self.settings.wait(), true)
     }
 
-    /// Rejects `--idempotency-key` for commands that perform several writes.
-    ///
-    /// # Errors
-    ///
-    /// Returns a usage error if the option is set.
-    pub fn reject_key(&self) -> Result<()> {
-        let cause = "--idempotency-key identifies a single write, but this command performs several";
-        if self.settings.flags.idempotency_key.is_some() { Err(usage(cause)) } else { Ok(()) }
-    }
-
     /// Returns the `--idempotency-key` value, or a new key.
     pub fn key(&self) -> IdempotencyKey {
         self.settings.flags.idempotency_key.clone().unwrap_or_else(|| {

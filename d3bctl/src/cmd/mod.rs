@@ -50,6 +50,10 @@ use crate::sql::location::explain;
 /// Returns the command's error, with suggestions and login hints added.
 pub fn run(cli: &Cli) -> Result<()> {
     let Cli { globals, command } = cli;
+    if globals.idempotency_key.is_some() && would_ignore_key(command) {
+        let hint = "a key identifies a single write, and this command performs several, or one that cannot have a key";
+        return Err(Exit::Usage.with_hint("this command does not support --idempotency-key", hint));
+    }
     let anonymous = || Session::new(Settings::anonymous(&contexts::complete(globals)?)?);
     let output = &mut Output::new(globals);
     let result = match command {
@@ -65,6 +69,26 @@ pub fn run(cli: &Cli) -> Result<()> {
     };
     // Flush even after an error, so that earlier output is not lost.
     result.and(output.flush())
+}
+
+/// Whether a command changes something that an idempotency key would not protect from a rerun.
+fn would_ignore_key(command: &AnyCommand) -> bool {
+    use RemoteCommand as R;
+    match command {
+        AnyCommand::Run(_) | AnyCommand::Login(_) => true,
+        AnyCommand::Remote(R::Media(MediaCommand::Delete(arguments))) => arguments.ids.len() > 1,
+        AnyCommand::Remote(R::Cluster(command)) => {
+            !matches!(command, ClusterCommand::Status | ClusterCommand::Members | ClusterCommand::Verify)
+        }
+        AnyCommand::Remote(R::Token(command)) => {
+            matches!(command, TokenCommand::Create(_) | TokenCommand::Rotate { .. })
+        }
+        AnyCommand::Remote(command) => matches!(
+            command,
+            R::Shell(_) | R::Migrate(_) | R::Log(LogCommand::Void(_)) | R::Kill(_) | R::Requests(Requests::Cancel(_))
+        ),
+        AnyCommand::Logout { .. } | AnyCommand::Context(_) | AnyCommand::Completion { .. } => false,
+    }
 }
 
 fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<()> {

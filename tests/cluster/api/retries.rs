@@ -67,6 +67,28 @@ fn rerun_on_the_next_database_with_the_name_repeats_nothing() {
     assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 0);
 }
 
+#[test]
+fn commands_that_cannot_use_a_key_refuse_it() {
+    let cluster = one_replica();
+    for command in [
+        "token create",
+        "token rotate 1",
+        "login ann",
+        "cluster transfer",
+        "cluster remove 2",
+        "log void 1",
+        "kill 1",
+        "shell shop",
+        "media delete shop a b",
+        "run true",
+    ] {
+        let arguments: Vec<&str> = ["--idempotency-key", "k"].into_iter().chain(command.split(' ')).collect();
+        let errors = ctl(&cluster, 2, &arguments, "").errors;
+        assert!(errors.contains("does not support --idempotency-key"), "{command}: {errors}");
+    }
+    ctl(&cluster, 0, &["--idempotency-key", "k", "cluster", "status"], "");
+}
+
 /// The second request stands for an earlier attempt that was delayed.
 #[test]
 fn refused_branch_or_rename_never_takes_effect() {

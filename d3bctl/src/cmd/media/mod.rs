@@ -57,9 +57,6 @@ pub(super) fn info(arguments: &cli::MediaId, session: &Session, output: &mut Out
 /// Deletes files one at a time, stopping at the first failure.
 pub(super) fn delete(arguments: &cli::MediaDelete, session: &Session, output: &mut Output) -> Result<()> {
     let cli::MediaDelete { db, ids } = arguments;
-    if ids.len() > 1 {
-        session.reject_key()?;
-    }
     let what = match ids.as_slice() {
         [id] => format!("file {id} from {db}"),
         several => format!("{} files from {db}", several.len()),

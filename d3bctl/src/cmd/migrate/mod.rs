@@ -46,7 +46,6 @@ struct MigrationStatus {
 const COLUMNS: &[Column<MigrationStatus>] = columns![file, state, slot, note,];
 
 pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -> Result<()> {
-    session.reject_key()?;
     let Directory { migrations, skipped } = Directory::read(&arguments.directory)?;
     for (path, reason) in skipped {
         print_error(&format!("warning: skipped {}, because {reason}", path.display()));

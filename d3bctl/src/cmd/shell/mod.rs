@@ -50,7 +50,6 @@ struct Shell {
 }
 
 pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<()> {
-    session.reject_key()?;
     let mut shell = Shell {
         session: session.clone(),
         db: None,
