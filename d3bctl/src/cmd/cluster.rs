@@ -5,7 +5,6 @@ use d3b::client::{Endpoint, Request};
 use d3b::sync::parallel_map;
 use serde::Serialize;
 
-use super::members::report;
 use super::status::{Health, is_denial, is_quarantined};
 use super::{FAN_OUT, all_agree};
 use crate::cli::{Format, TIMEOUT_MAX};
@@ -206,7 +205,7 @@ pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<()> {
         let Some(response) = session.only(endpoint).write(&request)? else { continue };
         let (rebuild, body): (Rebuild, _) = response.json_and_bytes()?;
         let message = format!("rebuilding replica {}; follow its progress with d3bctl status", rebuild.replica);
-        report(&message, &body, output)?;
+        output.change(&body, &message, fields(&rebuild, columns![replica]))?;
     }
     Ok(())
 }

@@ -7,10 +7,9 @@ use d3b::api::{AddReplica, ClusterInfo, MembersChanged, TransferRequest};
 use d3b::client::{ClientError, Endpoint, Method, Request};
 
 use super::{confirm, wait_until};
-use crate::cli::Format;
 use crate::error::{CliError, Exit, Result};
-use crate::output::{Output, json, progress};
-use crate::session::{Session, print_error};
+use crate::output::{Output, columns, fields, json, progress};
+use crate::session::Session;
 
 /// Default timeout for a new replica to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -55,7 +54,7 @@ pub(super) fn add(id: u32, url: &str, replaces: Option<u32>, session: &Session, 
     }
     let is_reader = joined.replicas.iter().any(|replica| replica.id == id && replica.is_reader());
     let role = if is_reader { "is a read replica" } else { "is a voter" };
-    report(&format!("replica {id} {role} (epoch {})", joined.epoch), &json(&joined), output)
+    report(&format!("replica {id} {role} (epoch {})", joined.epoch), &joined, output)
 }
 
 /// Waits until a learner has been promoted to voter, or a read replica has caught up, and the replaced replica has been
@@ -97,7 +96,7 @@ fn change(request: Request, done: &str, session: &Session, output: &mut Output) 
     let Some(cluster) = send_change(request, session)? else { return Ok(()) };
     let leader =
         cluster.leader.map_or_else(|| "there is no leader".to_owned(), |id| format!("replica {id} is the leader"));
-    report(&format!("{done}; {leader}"), &json(&cluster), output)
+    report(&format!("{done}; {leader}"), &cluster, output)
 }
 
 /// Sends a change and returns the resulting cluster, or `None` with `--dry-run`.
@@ -106,11 +105,6 @@ fn send_change(request: Request, session: &Session) -> Result<Option<ClusterInfo
     Ok(response.map(|response| response.json::<MembersChanged>()).transpose()?.map(|changed| changed.cluster))
 }
 
-/// Writes `document` in JSON format, and otherwise prints `message` to standard error.
-pub(super) fn report(message: &str, document: &[u8], output: &mut Output) -> Result<()> {
-    if output.format() == Format::Json {
-        return output.line(document);
-    }
-    print_error(message);
-    Ok(())
+fn report(message: &str, cluster: &ClusterInfo, output: &mut Output) -> Result<()> {
+    output.change(&json(cluster), message, fields(cluster, columns![epoch, leader]))
 }

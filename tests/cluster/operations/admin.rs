@@ -1,10 +1,12 @@
 //! Admin commands: snapshot, log compaction and replica verification.
 
 use d3b::Code;
-use d3b::api::{Compacted, Snapshotted, Verified};
+use d3b::api::{Compacted, LogPage, Snapshotted, Verified};
 use d3b_tests::cluster::d3bctl;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::{Value, json};
+
+use crate::cli::shell::{ctl, one_replica};
 
 /// Starts three replicas with a ten-row table. Also returns the last write's slot.
 fn filled() -> (Cluster, u64) {
@@ -108,4 +110,17 @@ fn verify_compares_replicas_and_detects_corrupt_log() {
         let found = log["damage"].as_str().is_some_and(|damage| damage.starts_with("slot 6: "));
         assert_eq!(found, log["id"] == corrupt, "{log}");
     }
+}
+
+#[test]
+fn admin_commands_honour_the_output_format() {
+    let cluster = one_replica();
+    cluster.create("shop");
+    let transfer = |format| ctl(&cluster, 0, &["cluster", "transfer", "1", "-o", format], "").out;
+    assert_eq!(serde_json::from_str::<Value>(&transfer("ndjson")).unwrap()["leader"], 1);
+    assert!(transfer("csv").starts_with("epoch,leader"));
+    assert!(transfer("line").contains("leader"));
+    assert!(transfer("table").contains("replica 1 is the leader"));
+    let tail = ctl(&cluster, 0, &["log", "tail", "-n", "0", "-o", "json"], "").out;
+    assert_eq!(serde_json::from_str::<LogPage>(&tail).unwrap().entries, []);
 }

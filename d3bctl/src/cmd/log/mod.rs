@@ -12,7 +12,7 @@ use super::watch;
 use super::{FAN_OUT, confirm};
 use crate::cli::{Format, LogFilter, LogList, LogTail};
 use crate::error::Result;
-use crate::output::{Column, Listing, Output, columns, fields, json, text};
+use crate::output::{Column, Listing, Output, cell, columns, fields, json, text};
 use crate::session::{Session, print_error};
 
 /// Maximum characters of an entry's SQL in table output.
@@ -178,12 +178,12 @@ pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) 
     let LogTail { follow, limit, filter } = arguments;
     // Request at least one entry, because the page also gives the commit slot to follow from.
     let request = select(session.local(&["v1", "log"]), filter).parameter("limit", limit.max(&1));
-    let (mut page, body) = session.send(&request)?.json_and_bytes::<LogPage>()?;
+    let mut page: LogPage = session.fetch(&request)?;
     let skip = page.entries.len().saturating_sub(usize::try_from(*limit).unwrap_or(usize::MAX));
-    page.entries.drain(..skip);
+    page.next = page.entries.drain(..skip).next_back().map(|skipped| skipped.slot + 1).or(page.next);
     let columns = &list_columns(output, filter);
     if !follow {
-        return output.list(&body, columns, &page.entries);
+        return output.list(&json(&page), columns, &page.entries);
     }
     let mut listing = Listing::new(output, None, columns);
     let request = select(session.local(&["v1", "log", "follow"]), filter);
@@ -219,11 +219,7 @@ pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<
     let request = Request::post(&["v1", "admin", "void"]).parameter("slot", slot);
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true))? else { return Ok(()) };
     let (_, body): (MembersChanged, _) = response.json_and_bytes()?;
-    if output.format() == Format::Json {
-        return output.line(&body);
-    }
-    session.note(&format!("voided slot {slot}"));
-    Ok(())
+    output.change(&body, &format!("voided slot {slot}"), vec![("voided", cell(slot))])
 }
 
 #[derive(serde::Serialize)]
