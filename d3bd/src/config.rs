@@ -174,12 +174,12 @@ settings! {
     "repair.auto", "repair-auto", "true|false", "false",
         "Automatically rebuild this replica from a peer if its catalogue diverges from the majority.";
     "repair.scrub_bytes_per_second", "scrub-bytes-per-second", "SIZE", "8MiB",
-        "Read rate of the background scrub that detects disk corruption; 0 disables it.";
+        "Average read rate of the background scrub that detects disk corruption, which reads in faster bursts; 0 disables it.";
     "log.level", "log-level", "FILTER", "info", "Log level: error, warn, info, debug, or a filter such as d3bd=debug.";
     "log.format", "log-format", "text|json", "text", "Log output format: plain text or one JSON object per line.";
     "log.slow", "log-slow", "DURATION", "1s", "Log statements that take at least this long; 0 disables the slow query log.";
     "log.retain_bytes", "log-retain-bytes", "SIZE", "256MiB",
-        "Maximum size of the retained replicated log; a replica that falls further behind receives a snapshot.";
+        "Maximum size of the retained replicated log, capped at a tenth of the disk; a replica that falls further behind receives a snapshot.";
     "log.retain_age", "log-retain-age", "DURATION", "168h", "Maximum age of retained log entries.";
     "snapshot.bytes_per_second", "snapshot-bytes-per-second", "SIZE", "64MiB",
         "Rate limit for sending databases to other replicas; 0 means unlimited.";
@@ -206,7 +206,8 @@ settings! {
     "auth.initial_admin", "initial-admin", "NAME", "", "Admin account to create if the cluster has no accounts.";
     "auth.initial_password_file", "initial-password-file", "FILE", "",
         "File containing the initial admin's password; it has no effect once the cluster has accounts.";
-    "security.insecure", "insecure", "", "false", "Allow listening on non-loopback addresses without encryption.";
+    "security.insecure", "insecure", "", "false",
+        "Allow listening on non-loopback addresses without encryption. Until an account exists, every remote client is then an admin.";
 }
 
 /// Settings given on the command line.

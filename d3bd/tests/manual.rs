@@ -46,11 +46,16 @@ fn generated() -> String {
                 || subcommand.get_name() == "demo"
         });
         for argument in own {
-            let Some(long) = argument.get_long() else { continue };
             let value = argument.get_value_names().filter(|_| argument.get_action().takes_values());
-            let value = value.and_then(|names| names.first()).map(|name| format!(" {name}")).unwrap_or_default();
+            let option = argument.get_long().map(|long| roff(&format!("--{long}")));
+            let words = option.into_iter().chain(value.and_then(|names| names.first()).map(ToString::to_string));
+            let words = words.collect::<Vec<_>>().join(" ");
+            let is_list = argument.is_positional() && matches!(argument.get_action(), clap::ArgAction::Append);
+            let more = if is_list { "..." } else { "" };
+            let default = argument.get_default_values().first().filter(|_| argument.get_action().takes_values());
+            let default = default.map(|it| format!("\nDefault: {}.", roff(&it.to_string_lossy()))).unwrap_or_default();
             let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
-            page.push_str(&format!(".RS\n.TP\n.B {}{}\n{}.\n.RE\n", roff(&format!("--{long}")), value, roff(&help)));
+            page.push_str(&format!(".RS\n.TP\n.B {words}{more}\n{}.{default}\n.RE\n", roff(&help)));
         }
     }
     let mut settings = String::new();

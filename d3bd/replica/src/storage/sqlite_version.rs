@@ -1,4 +1,4 @@
-//! `DATA/sqlite` stores this replica's [`UpgradeMarker`] as JSON. It is created by the first SQLite upgrade. No peer has
+//! `DATA/sqlite` stores this replica's [`UpgradeMarker`] as JSON. It is created at the first start. No peer has
 //! this information, so the file holds two checksummed copies.
 
 use std::io;
