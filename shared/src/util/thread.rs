@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Sender, channel};
 use std::thread::{Scope, Thread};
 
 /// Starts a thread, like [`std::thread::Builder`].
@@ -84,27 +84,17 @@ struct ExitHold {
     _held: Sender<()>,
 }
 
-/// Waits for the end of an [`ExitHold`] when it is dropped, which includes unwinding.
-struct ExitGuard {
-    is_finished: Arc<AtomicBool>,
-    released: Receiver<()>,
-}
-
-impl Drop for ExitGuard {
-    fn drop(&mut self) {
-        self.is_finished.store(true, Ordering::Release);
-        // Nothing is ever sent.
-        let _ = self.released.recv();
-    }
-}
-
 fn with_held_exit<T>(work: impl FnOnce() -> T) -> (impl FnOnce() -> T, ExitHold) {
     let is_finished = Arc::new(AtomicBool::new(false));
     let (held, released) = channel();
     let hold = ExitHold { is_finished: Arc::clone(&is_finished), _held: held };
     let work = move || {
-        // Created on the thread, because a failed spawn drops this closure while the caller still has the hold.
-        let _guard = ExitGuard { is_finished, released };
+        // Deferred on the thread, because a failed spawn drops this closure while the caller still has the hold.
+        scopeguard::defer! {
+            is_finished.store(true, Ordering::Release);
+            // Nothing is ever sent: this waits until the hold is dropped.
+            let _ = released.recv();
+        }
         work()
     };
     (work, hold)
