@@ -209,17 +209,11 @@ impl Handle for Db {
 }
 
 /// A statement and its connection. The statement is released first, while the mutex is still held.
+#[derive(derive_more::Deref)]
 pub(super) struct LockedStatement {
+    #[deref(forward)]
     pub statement: Rc<Statement>,
     pub db: Locked,
-}
-
-impl Deref for LockedStatement {
-    type Target = Statement;
-
-    fn deref(&self) -> &Statement {
-        &self.statement
-    }
 }
 
 impl Handle for Stmt {
