@@ -13,7 +13,7 @@ const ROLES = {
 const LIFETIMES = { 30: "after 30 days", 90: "after 90 days", 365: "after a year", 3650: "after 10 years", "": "never" };
 
 export async function accountsPage(container, [name], signal) {
-  if (!session.access) {
+  if (!session.auth_enabled) {
     container.append(
       h("h1", {}, "Accounts"),
       h(
@@ -231,7 +231,7 @@ async function setPassword(account) {
       return response.json();
     },
   });
-  finish(changed, `Password changed for ${account}. Tokens and sessions revoked: ${changed?.tokens_ended}.`);
+  finish(changed, `Password changed for ${account}. Tokens and sessions revoked: ${changed?.tokens_revoked}.`);
 }
 
 async function remove(account) {

@@ -86,7 +86,7 @@ function requestTable(requests) {
   if (requests.length === 0) return h("p", { class: "empty" }, "Nothing is running.");
   const titles = [
     title("Database"),
-    session.access && title("Account"),
+    session.auth_enabled && title("Account"),
     ["Statement", "Kind", "State"].map((text) => title(text)),
     ["Age", "CPU time"].map((text) => title(text, "number")),
     h("td", {}),
@@ -97,7 +97,7 @@ function requestTable(requests) {
       "tr",
       { "data-id": request.id },
       databaseCell(request.db),
-      session.access && h("td", {}, request.account),
+      session.auth_enabled && h("td", {}, request.account),
       statementCell(request.statement),
       h("td", {}, request.kind),
       h(

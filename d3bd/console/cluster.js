@@ -16,7 +16,7 @@ export function summary(cluster) {
   const up = members.reachable(all).length;
   if (cluster.state === "evicted") return ["bad", "Not a member"];
   if (cluster.leader === null || members.spare(all) < 0) return ["bad", "No quorum"];
-  if (up < all.length || cluster.damaged.length > 0 || cluster.divergent.length > 0) {
+  if (up < all.length || cluster.out_of_service.length > 0 || cluster.divergent.length > 0) {
     return ["warn", `${up} of ${all.length} replicas`];
   }
   return ["good", count(all.length, "replica")];
@@ -76,7 +76,7 @@ function describe(cluster) {
   if (cluster.state === "quarantined") {
     notes.push("This replica's data has diverged from the majority. It is quarantined until it is rebuilt.");
   }
-  for (const { id, problem: text } of cluster.damaged)
+  for (const { id, problem: text } of cluster.out_of_service)
     notes.push(`Database ${id} is out of service on this replica: ${text}`);
   for (const { id, replica } of cluster.divergent)
     notes.push(`Database ${id} differs from the copy on replica ${replica}.`);

@@ -75,7 +75,7 @@ export function showConnect(container, { name: db }) {
 
   function choose(name) {
     chosen = name;
-    const { about, lines } = CLIENTS[name]({ url, server, db, hasToken: session.access });
+    const { about, lines } = CLIENTS[name]({ url, server, db, hasToken: session.auth_enabled });
     for (const button of buttons) button.ariaPressed = button.textContent === name;
     snippet.replaceChildren(
       h("p", { class: "hint" }, about),
@@ -93,7 +93,7 @@ export function showConnect(container, { name: db }) {
 }
 
 function tokenPart(db) {
-  if (!session.access) {
+  if (!session.auth_enabled) {
     const link = h("a", { href: "#/accounts" }, "Create an account");
     return [h("p", {}, "None is needed, because this cluster has no accounts. ", link, " to require one.")];
   }

@@ -16,7 +16,7 @@ export async function databasesPage(container, _, signal) {
 
   const load = onSearch(search, signal, async (find, combined) => {
     const next = (after) =>
-      read("v1/db", { query: { limit: 100, find, after }, signal: combined }).then((response) => response.json());
+      read("v1/db", { query: { limit: 100, search: find, after }, signal: combined }).then((it) => it.json());
     const first = await next();
     if (first.databases.length > 0) list.replaceChildren(table(first, next));
     else if (find) list.replaceChildren(h("p", { class: "empty" }, `No databases match “${find}”.`));

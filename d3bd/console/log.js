@@ -40,7 +40,7 @@ export async function logPage(container, [db], signal) {
   const empty = h("p", { class: "empty" }, db ? `No log entries for ${db}.` : "The log is empty.");
   const older = h("button", { onclick: showOlder, hidden: first.next === undefined }, "Show older entries");
   const titles = [["Time"], ["Database"], ["Change"], ["Outcome"], ["Slot", "number minor"]];
-  if (session.access) titles.splice(1, 0, ["Account", "minor"]);
+  if (session.auth_enabled) titles.splice(1, 0, ["Account", "minor"]);
   const head = titles.map(([text, kind]) => h("th", { scope: "col", class: kind }, text));
   const table = h("table", { class: "list log" }, h("thead", {}, h("tr", {}, head)), body);
   container.append(
@@ -153,7 +153,7 @@ function row(entry) {
     "tr",
     { "data-slot": slot },
     h("td", {}, time(at)),
-    session.access && h("td", { class: "minor" }, account),
+    session.auth_enabled && h("td", { class: "minor" }, account),
     h("td", { class: "names" }, db && h("a", { href: path`#/db/${db}` }, db)),
     h("td", { class: "change", title: key && `key ${key}` }, describeEntry(entry).slice(0, 1000)),
     h("td", { class: hasFailed(entry) ? "bad" : outcome && "good" }, result),

@@ -87,7 +87,7 @@ function frame() {
     .getElementById("who")
     .replaceChildren(
       state,
-      ...(session.access
+      ...(session.auth_enabled
         ? [
             h(
               "a",

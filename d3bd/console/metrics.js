@@ -179,8 +179,8 @@ function backupAge({ samples }) {
 function elections(samples) {
   const marks = [];
   let newest;
-  for (const { time_ms: x, replica, leads } of samples.filter((sample) => sample.leads)) {
-    const round = Number(leads.split(".")[0]);
+  for (const { time_ms: x, replica, leader_ballot: ballot } of samples.filter((sample) => sample.leader_ballot)) {
+    const round = Number(ballot.split(".")[0]);
     if (newest && (round - newest.round || replica - newest.replica) <= 0) continue;
     const title = `Replica ${replica} ${replica === newest?.replica ? "was re-elected" : "became leader"}`;
     if (newest) marks.push({ x, label: `leader ${replica}`, title });

@@ -11,7 +11,7 @@ export let session;
 
 // Returns whether the account has at least `role` on `db`, or on all databases if `db` is omitted.
 export function may(role, db) {
-  if (!session.access) return true;
+  if (!session.auth_enabled) return true;
   const listed = session.databases.length === 0 || session.databases.includes(db);
   return listed && RANKS.indexOf(session.role) >= RANKS.indexOf(role);
 }

@@ -50,7 +50,7 @@ export async function usagePage(container, [sort], signal) {
     // Ranking many databases can take seconds.
     list.ariaBusy = true;
     const { databases } = await readJson("v1/db", {
-      query: { sort, find, limit: TOP + 1, timeout: "60s" },
+      query: { sort, search: find, limit: TOP + 1, timeout: "60s" },
       signal: combined,
     });
     list.ariaBusy = false;

@@ -79,7 +79,7 @@ const RULES: &[Rule] = &[
     Rule {
         check: |Observed { cluster, .. }| {
             let members = cluster.replicas.iter().map(|replica| replica.peer.as_str());
-            cluster.lacks_seeds.then(|| format!("the members are {}", members.collect::<Vec<_>>().join(",")))
+            cluster.missing_seeds.then(|| format!("the members are {}", members.collect::<Vec<_>>().join(",")))
         },
         delay: SHORT,
         is_error: false,

@@ -391,7 +391,7 @@ impl Cluster {
         let mut first = None;
         for id in self.live() {
             wait_until(&format!("replica {id} serves all databases"), || {
-                self.replica(id).cluster_info().corrupt.is_empty()
+                self.replica(id).cluster_info().out_of_service.is_empty()
             });
             let same = |info: DatabaseInfo| (info.name, info.id, info.slot, info.fingerprint, info.media);
             let seen: Vec<_> = self.replica(id).databases().into_iter().map(same).collect();

@@ -181,12 +181,12 @@ fn send(request: Request, body: &impl Serialize, session: &Session) -> Result<Op
 fn report(response: Option<Response>, message: &str, output: &mut Output) -> Result<()> {
     let Some(response) = response else { return Ok(()) };
     let (changed, body): (AccessChanged, _) = response.json_and_bytes()?;
-    let revoked = match changed.tokens_ended {
+    let revoked = match changed.tokens_revoked {
         0 => String::new(),
         1 => "; revoked 1 token or login".to_owned(),
         count => format!("; revoked {count} tokens and logins"),
     };
-    output.change(&body, &format!("{message}{revoked}"), fields(&changed, columns![slot, tokens_ended]))
+    output.change(&body, &format!("{message}{revoked}"), fields(&changed, columns![slot, tokens_revoked]))
 }
 
 /// Prompts twice for a new password, or reads it from standard input.

@@ -104,10 +104,10 @@ fn report_problems(cluster: &ClusterInfo) {
     for Divergence { id, replica, slot, .. } in &cluster.divergent {
         print_error(&format!("database {id} has diverged from replica {replica} at slot {slot}"));
     }
-    for it in &cluster.corrupt {
+    for it in &cluster.out_of_service {
         print_error(&format!("database {} is out of service on replica {}: {}", it.id, cluster.replica, it.problem));
     }
-    for (name, IntegrityWarning { problem, hint }) in &cluster.complaints {
+    for (name, IntegrityWarning { problem, hint }) in &cluster.integrity_warnings {
         print_error(&format!("integrity check failed for database {name}: {problem}"));
         print_error(&format!("hint: {hint}"));
     }
@@ -126,7 +126,7 @@ fn report_problems(cluster: &ClusterInfo) {
             print_error(&format!("replica {} is stalled at slot {slot}; see d3b-recovery(7)", replica.id));
         }
     }
-    if !cluster.corrupt.is_empty() {
+    if !cluster.out_of_service.is_empty() {
         print_error("hint: the replica should repair it from another replica's copy; if not, see d3b-recovery(7)");
     }
 }

@@ -268,15 +268,15 @@ pub(super) fn list(arguments: &cli::List, session: &Session, output: &mut Output
     listing.end()
 }
 
-/// Calls `visit` with each database in name order, or only with those whose names contain `find`.
+/// Calls `visit` with each database in name order, or only with those whose names contain `search`.
 pub(super) fn for_each(
     session: &Session,
-    find: Option<&str>,
+    search: Option<&str>,
     mut visit: impl FnMut(DatabaseInfo) -> Result<()>,
 ) -> Result<()> {
     let mut after = None;
     loop {
-        let request = session.read(&["v1", "db"]).parameter("limit", LIST_PAGE).optional("find", find);
+        let request = session.read(&["v1", "db"]).parameter("limit", LIST_PAGE).optional("search", search);
         let page: DatabaseList = session.fetch(&request.optional("after", after))?;
         page.databases.into_iter().try_for_each(&mut visit)?;
         let Some(next) = page.next else { return Ok(()) };
@@ -288,8 +288,8 @@ pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(
     let (info, body): (DatabaseInfo, _) = session.send(&session.read(&["v1", "db", db]))?.json_and_bytes()?;
     let details: &[Column<DatabaseInfo>] = columns![token_generation, id, fingerprint];
     let mut fields = fields(&info, &[COLUMNS, USAGE_COLUMNS, details].concat());
-    if let Some(IntegrityWarning { problem, hint }) = &info.complaint {
-        fields.extend([("complaint", text(problem)), ("hint", text(hint))]);
+    if let Some(IntegrityWarning { problem, hint }) = &info.integrity_warning {
+        fields.extend([("integrity_warning", text(problem)), ("hint", text(hint))]);
     }
     if !info.missing.is_empty() {
         fields.push(("missing", text(info.missing.join(", "))));

@@ -34,9 +34,9 @@ pub(super) fn log_in(arguments: &LoginArguments, anonymous: &Session, output: &m
     // Check that the logins file is readable and writable before creating a token.
     Logins::update(|_| ())?;
     let existing_token = arguments.with_token.then(|| secret("token", || prompt("Token: "))).transpose()?;
-    let proof =
+    let auth_method =
         existing_token.clone().map_or_else(|| password(arguments, anonymous), |token| Ok(Credentials::Token(token)))?;
-    let session = anonymous.with_credentials(proof)?;
+    let session = anonymous.with_credentials(auth_method)?;
     let caller: SessionInfo = session.get(&["v1", "session"])?;
     let cluster = caller.cluster.clone();
     let expires = existing_token.is_none().then(|| time::rfc3339(time::now_ms() + u64::from(arguments.days) * DAY_MS));
@@ -162,28 +162,28 @@ pub(super) fn whoami(session: &Session, output: &mut Output) -> Result<()> {
 }
 
 fn show_caller(caller: &SessionInfo, session: &Session, output: &mut Output) -> Result<()> {
-    let (proof, login) = match session.settings.credentials.as_ref().filter(|_| caller.account.is_some()) {
+    let (auth_method, login) = match session.settings.credentials.as_ref().filter(|_| caller.account.is_some()) {
         Some(Credentials::Login(login)) => (Some("login"), Some(login)),
         Some(Credentials::Token(_)) => (Some("token"), None),
         Some(Credentials::Password { .. }) => (Some("password"), None),
         None => (None, None),
     };
-    let message = match (&caller.account, proof) {
-        (Some(account), Some(proof)) => {
+    let message = match (&caller.account, auth_method) {
+        (Some(account), Some(auth_method)) => {
             let until = login.and_then(SavedLogin::last_day).map(|day| format!(" until {day}")).unwrap_or_default();
-            let how = if login.is_some() { format!("logged in{until}") } else { format!("using a {proof}") };
+            let how = if login.is_some() { format!("logged in{until}") } else { format!("using a {auth_method}") };
             format!("you are {account}, {}, at {} ({how})", caller.rights, cluster_label(session))
         }
         _ => format!("the cluster at {} has no accounts, so access is unrestricted", cluster_label(session)),
     };
     let expires = login.and_then(|login| login.expires.as_deref());
     let mut document = serde_json::json!(caller);
-    document["proof"] = proof.into();
+    document["auth_method"] = auth_method.into();
     document["expires"] = expires.into();
     let fields = vec![
         ("account", cell(&caller.account)),
         ("rights", text(caller.rights.to_string())),
-        ("proof", cell(proof)),
+        ("auth_method", cell(auth_method)),
         ("expires", cell(expires)),
     ];
     output.change(&json(&document), &message, fields)

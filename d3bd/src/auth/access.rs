@@ -222,7 +222,7 @@ impl Caller {
             Some(_) if self.rights.role < Role::Reader => false,
             Some(_) if entry.suspended && !self.author.is_exempt => false,
             Some(_) if self.rights.databases.is_empty() => true,
-            Some(db) => !entry.gone && self.rights.databases.iter().any(|known| known.as_str() == db),
+            Some(db) => !entry.dropped && self.rights.databases.iter().any(|known| known.as_str() == db),
         }
     }
 
@@ -245,7 +245,7 @@ impl Caller {
         entry.args.clear();
         // The fingerprint could be used to confirm a guess about the written data.
         entry.fingerprint = None;
-        entry.shortened = false;
+        entry.truncated = false;
         entry.counts = Vec::new();
         entry.statements = None;
         entry.db = None;
@@ -618,7 +618,7 @@ mod tests {
         let mut own = entry("shop");
         caller.redact(&mut own);
         assert_eq!(own, entry("shop"));
-        let earlier = LogEntryInfo { gone: true, ..entry("shop") };
+        let earlier = LogEntryInfo { dropped: true, ..entry("shop") };
         for mut other in [entry("blog"), entry("schemas"), earlier] {
             caller.redact(&mut other);
             let LogEntryInfo { db: None, key: None, account: None, fingerprint: None, statements: None, .. } = other

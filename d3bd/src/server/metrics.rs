@@ -207,7 +207,11 @@ fn collect_cluster(scrape: &mut Scrape, cluster: &ClusterInfo) {
         ("d3b_evicted", "1 if this replica may not vote because its disk was rolled back.", is("evicted")),
         ("d3b_stalled", "1 if this replica is stalled on a poison entry.", stalled.into()),
         ("d3b_disk_full", "1 if this replica rejects writes because its disk is full.", disk_full.into()),
-        ("d3b_databases_out_of_service", "Databases out of service on this replica.", cluster.corrupt.len() as u64),
+        (
+            "d3b_databases_out_of_service",
+            "Databases out of service on this replica.",
+            cluster.out_of_service.len() as u64,
+        ),
         ("d3b_divergent", "Data mismatches between this replica and its peers.", cluster.divergent.len() as u64),
         ("d3b_sinks", "Configured webhook sinks.", sinks.count),
         ("d3b_sinks_failing", "Sinks whose last delivery attempt failed.", sinks.failing),
@@ -250,10 +254,10 @@ mod tests {
         let cluster: ClusterInfo = serde_json::from_value(serde_json::json!({
             "peer": "p:0", "last": 9,
             "cluster": "c", "replica": 1, "leader": 1, "ballot": "1.1", "epoch": 3, "commit": 9, "applied": 8,
-            "state": state, "divergent": [], "damaged": [], "next_id": 3, "disk": "d", "execution": 1, "sqlite": "3",
+            "state": state, "divergent": [], "out_of_service": [], "next_id": 3, "disk": "d", "execution": 1, "sqlite": "3",
             "replicas": [{ "id": 2, "peer": "p:1", "role": "voter", "applied": 7, "lag": 2, "reachable": true,
                            "disk_full": false, "relays": false }],
-            "backup": { "url": "s3://b", "age_ms": 2500, "settled": 0 },
+            "backup": { "url": "s3://b", "age_ms": 2500, "durable_slot": 0 },
             "certificates": [{ "purpose": "http", "expires": "2027-01-01T00:00:00Z", "days_left": 9 }],
         }))
         .unwrap();

@@ -244,7 +244,7 @@ mod tests {
         entry.changes.left_out = true;
         let events: Vec<_> = send_all(&sink(SinkFormat::Debezium, None), &[entry], 0).iter().flat_map(lines).collect();
         assert_eq!((events.len(), &events[0]["op"]), (2, &json!("m")));
-        assert_eq!(events[0]["message"]["prefix"], "d3b.left-out");
+        assert_eq!(events[0]["message"]["prefix"], "d3b.resync");
         let source = json!({
             "version": env!("CARGO_PKG_VERSION"), "connector": "d3b", "name": "shop", "ts_ms": 5, "snapshot": "false",
             "db": "shop", "schema": "main", "table": "t", "slot": 3, "index": 1, "account": null,

@@ -36,7 +36,7 @@ pub(super) fn write(out: &mut Vec<u8>, db: &DatabaseName, encoder: &EntryEncoder
         FeedItem::Row(at) => &entry.changes.rows[at],
         FeedItem::Notice(op) => return d3b::json::write(out, &message(op, None)),
         FeedItem::Incomplete(at) => {
-            return d3b::json::write(out, &message("left-out", Some(&entry.changes.incomplete[at])));
+            return d3b::json::write(out, &message("resync", Some(&entry.changes.incomplete[at])));
         }
     };
     let op = match (&row.old, &row.new) {

@@ -69,10 +69,11 @@ impl Inventory {
     /// means the copy predates a repair.
     fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, ApiError> {
         let mut list = self.repository.read_snapshot(name)?;
-        for copy in list.header.databases.iter_mut().filter(|copy| copy.contents.is_some() && copy.damage.is_none()) {
+        for copy in list.header.databases.iter_mut().filter(|copy| copy.contents.is_some() && copy.corruption.is_none())
+        {
             let newest = self.newest_contents()?.get(&(copy.id.clone(), copy.slot));
             if newest.is_some_and(|newest| Some(newest) != copy.contents.as_ref()) {
-                copy.damage = Some(format!("a later snapshot has different rows at the same slot {}", copy.slot));
+                copy.corruption = Some(format!("a later snapshot has different rows at the same slot {}", copy.slot));
             }
         }
         Ok(list)
@@ -84,7 +85,7 @@ impl Inventory {
         }
         let newest = self.snapshots.last().map(|name| unless_corrupt(self.repository.read_snapshot(name)));
         let copies = newest.transpose()?.flatten().into_iter().flat_map(|list| list.header.databases);
-        let trusted = copies.filter(|copy| copy.damage.is_none());
+        let trusted = copies.filter(|copy| copy.corruption.is_none());
         let contents = trusted.filter_map(|copy| Some(((copy.id, copy.slot), copy.contents?))).collect();
         Ok(self.newest_contents.get_or_init(|| contents))
     }
@@ -232,7 +233,7 @@ impl Inventory {
         let mut check = |plan: &RestorePlan| {
             let copies = &plan.snapshot.header.databases;
             corrupt =
-                corrupt.take().or_else(|| copies.iter().find_map(|it| Some((it.name.clone(), it.damage.clone()?))));
+                corrupt.take().or_else(|| copies.iter().find_map(|it| Some((it.name.clone(), it.corruption.clone()?))));
             let mut files = plan.read_log(false, |_, _| {
                 entries += 1;
                 Ok::<(), ApiError>(())
@@ -248,8 +249,9 @@ impl Inventory {
         for pair in self.snapshots.windows(2).filter(|pair| all && pair[0].from < first) {
             check(&self.plan_from(&pair[0], pair[1].slot.min(self.end()), None, now_ms)?)?;
         }
-        if let Some((db, damage)) = corrupt {
-            let detail = format!("all objects are intact, but database {db} was corrupt when it was copied: {damage}");
+        if let Some((db, corruption)) = corrupt {
+            let detail =
+                format!("all objects are intact, but database {db} was corrupt when it was copied: {corruption}");
             return Err(
                 ApiError::new(Code::DigestMismatch, detail).with_hint("see DATABASE CORRUPTION in d3b-recovery(7)")
             );
@@ -260,7 +262,7 @@ impl Inventory {
             entries,
             files: seen.len() as u64,
             bytes: seen.iter().map(|(.., size)| size).sum(),
-            left_out: newest.snapshot.header.left_out.clone(),
+            omitted: newest.snapshot.header.omitted.clone(),
         })
     }
 }

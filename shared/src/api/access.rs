@@ -47,7 +47,7 @@ pub struct AccessChanged {
     /// The slot of the change.
     pub slot: u64,
     /// The number of tokens and browser sessions revoked.
-    pub tokens_ended: u64,
+    pub tokens_revoked: u64,
 }
 
 /// An account, without its password.
@@ -201,7 +201,7 @@ pub struct Login {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SessionInfo {
     /// Whether the cluster has accounts. If not, access is unrestricted.
-    pub access: bool,
+    pub auth_enabled: bool,
     /// The cluster ID. Empty while the cluster is forming.
     pub cluster: String,
     /// The logged-in account, or `ACCOUNT/DATABASE` for a tenant token.

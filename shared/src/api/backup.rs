@@ -20,7 +20,7 @@ pub struct BackupStatus {
     /// uptime.
     pub age_ms: u64,
     /// Replicas retain their log after this slot, because the store may not have it yet or may still lose it.
-    pub settled: u64,
+    pub durable_slot: u64,
     /// The most recent error, cleared on success.
     pub problem: Option<String>,
 }
@@ -80,14 +80,14 @@ pub struct BackupVerified {
     /// The total size of those files, in bytes.
     pub bytes: u64,
     /// Databases that were corrupt when the newest snapshot was taken.
-    pub left_out: Vec<CorruptDatabase>,
+    pub omitted: Vec<CorruptDatabase>,
 }
 
 /// The result of one store check. `POST /v1/backup/check` returns a list of these.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StoreCheck {
     /// The operation tested.
-    pub tried: String,
+    pub operation: String,
     /// False if the store is unsuitable for backups.
     pub ok: bool,
     /// A description of the result.

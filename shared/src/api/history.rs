@@ -22,7 +22,7 @@ pub struct ReplicaSample {
     pub replica: u32,
     /// The replica's ballot (`round.replica`), if it is the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub leads: Option<String>,
+    pub leader_ballot: Option<String>,
     /// Writes completed since the previous sample. Absent if there were none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes: Option<RequestRate>,

@@ -18,14 +18,14 @@ pub const IMPORT_FILE_ID_BYTES: usize = 16;
 impl LogEntryInfo {
     /// Adds a statement, truncated if it is long.
     pub fn add_short(&mut self, sql: &str) {
-        self.shortened |= sql.len() > SHORT_TEXT_BYTES_MAX;
+        self.truncated |= sql.len() > SHORT_TEXT_BYTES_MAX;
         self.sql.push(crate::shortened_bytes(sql, SHORT_TEXT_BYTES_MAX));
     }
 
     /// Adds `count` occurrences of a statement. Statements that perform the same operation on the same table are
     /// aggregated.
     pub fn count(&mut self, sql: &str, count: u64) {
-        self.shortened = true;
+        self.truncated = true;
         *self.statements.get_or_insert(0) += count;
         let common = head(sql);
         let wanted = crate::truncate_bytes(common, SHORT_TEXT_BYTES_MAX);
@@ -59,8 +59,8 @@ impl LogEntryInfo {
             return false;
         }
         let is_alike = |line: &LogEntryInfo| {
-            (&line.kind, &line.account, &line.state, &line.outcome, &line.change, line.gone, line.import())
-                == (&self.kind, &self.account, &self.state, &self.outcome, &self.change, self.gone, self.import())
+            (&line.kind, &line.account, &line.state, &line.outcome, &line.change, line.dropped, line.import())
+                == (&self.kind, &self.account, &self.state, &self.outcome, &self.change, self.dropped, self.import())
         };
         let repeats_same = |line: &LogEntryInfo| line.repeated().any(|sql| self.repeated().any(|own| own == sql));
         let mut of_database = lines.iter_mut().rev().filter(|line| line.db == self.db);

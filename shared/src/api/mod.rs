@@ -64,7 +64,7 @@ pub struct DatabaseInfo {
     pub usage: usage::Usage,
     /// A problem reported by SQLite's integrity check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub complaint: Option<IntegrityWarning>,
+    pub integrity_warning: Option<IntegrityWarning>,
     /// Functions, collations, modules and tokenizers that the schema uses but d3b does not provide, such as `collation
     /// unicase`. Statements that need them fail. Omitted from database lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -155,7 +155,7 @@ pub struct RequestOutcome {
     /// `ok` or an error code.
     pub outcome: String,
     /// The original response body: results or an error.
-    pub answer: serde_json::Value,
+    pub response: serde_json::Value,
 }
 
 /// Response to `GET /v1/log`.
@@ -193,7 +193,7 @@ pub struct LogEntryInfo {
     pub db: Option<String>,
     /// Whether the database has since been dropped or replaced, so that its name may now refer to a different one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub gone: bool,
+    pub dropped: bool,
     /// Whether the database is currently suspended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub suspended: bool,
@@ -207,7 +207,7 @@ pub struct LogEntryInfo {
     /// Whether long SQL or arguments were truncated, or statements were aggregated. `/v1/log/{slot}` returns the full
     /// entry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub shortened: bool,
+    pub truncated: bool,
     /// If statements were aggregated, how many statements each item in `sql` represents. An item that represents
     /// several is their common prefix, such as `INSERT INTO toys`, and its arguments are `null`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -306,11 +306,10 @@ pub struct ClusterInfo {
     /// Databases whose fingerprints differ between replicas. Normally empty.
     pub divergent: Vec<Divergence>,
     /// Databases that are out of service on this replica because their files are corrupt.
-    #[serde(rename = "damaged")]
-    pub corrupt: Vec<OutOfServiceDatabase>,
+    pub out_of_service: Vec<OutOfServiceDatabase>,
     /// Integrity problems by database name. Limited to 100, and to databases the caller can read.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub complaints: BTreeMap<String, IntegrityWarning>,
+    pub integrity_warnings: BTreeMap<String, IntegrityWarning>,
     /// The replica's certificates, if it uses TLS.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<Certificate>,
@@ -352,7 +351,7 @@ pub struct ClusterInfo {
     pub other_cluster_at: Vec<String>,
     /// Whether the cluster has other members, but the replica's settings name none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub lacks_seeds: bool,
+    pub missing_seeds: bool,
 }
 
 /// A media file whose contents are lost.
@@ -397,7 +396,7 @@ pub struct OutOfServiceDatabase {
     /// Whether its entries fail because of the replica's machine, for example with an I/O error. They are retried.
     pub local_fault: bool,
     /// Whether the last repair failed because the disk had no space.
-    pub lacks_space: bool,
+    pub insufficient_space: bool,
     /// A human-readable description of the corruption.
     pub problem: String,
 }
@@ -483,12 +482,12 @@ pub struct SnapshotProblem {
     /// The error message.
     pub cause: String,
     /// Whether the receiver has refused the snapshot because it would not fit on its disk.
-    pub lacks_space: bool,
+    pub insufficient_space: bool,
 }
 
 impl From<String> for SnapshotProblem {
     fn from(cause: String) -> SnapshotProblem {
-        SnapshotProblem { cause, lacks_space: false }
+        SnapshotProblem { cause, insufficient_space: false }
     }
 }
 
@@ -500,16 +499,21 @@ pub struct CatchingUp {
     /// The bytes received so far.
     pub bytes: u64,
     /// The snapshot size in bytes, or 0 while the sender is still creating it.
-    pub of: u64,
+    pub total_bytes: u64,
 }
 
 /// Formats as a predicate to follow the replica's name.
 impl fmt::Display for CatchingUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let CatchingUp { from, bytes, of } = self;
-        match of {
+        let CatchingUp { from, bytes, total_bytes } = self;
+        match total_bytes {
             0 => write!(f, "is waiting for a snapshot from replica {from}"),
-            _ => write!(f, "is fetching a snapshot: {} of {} from replica {from}", ByteSize(*bytes), ByteSize(*of)),
+            _ => write!(
+                f,
+                "is fetching a snapshot: {} of {} from replica {from}",
+                ByteSize(*bytes),
+                ByteSize(*total_bytes)
+            ),
         }
     }
 }
@@ -585,11 +589,11 @@ pub struct Divergence {
     /// The slot at which the fingerprints were compared.
     pub slot: u64,
     /// The fingerprint on the responding replica.
-    pub here: String,
+    pub local: String,
     /// The ID of the other replica.
     pub replica: u32,
     /// The fingerprint on the other replica.
-    pub there: String,
+    pub remote: String,
 }
 
 /// Response to `POST /v1/admin/rebuild`.
@@ -598,7 +602,7 @@ pub struct Rebuild {
     /// The ID of the replica that is being rebuilt.
     pub replica: u32,
     /// Always true: the rebuild has started.
-    pub begun: bool,
+    pub started: bool,
 }
 
 /// Response to `POST /v1/admin/snapshot`.
@@ -659,8 +663,8 @@ pub struct LogVerified {
     /// The last slot in the log.
     pub last: u64,
     /// The first corrupt record, if any.
-    #[serde(default, rename = "damaged", skip_serializing_if = "Option::is_none")]
-    pub corrupt: Option<LogCorruption>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub corruption: Option<LogCorruption>,
 }
 
 /// A log record that is missing or fails its checksum.
@@ -701,13 +705,13 @@ pub struct Restore {
     /// The number of media files restored.
     pub media: u64,
     /// Credentials that are valid again, including any that were deleted or changed after `restored_slot`.
-    pub revived: access::CredentialList,
+    pub restored_credentials: access::CredentialList,
     /// Credentials that were not restored: accounts whose names already exist in this cluster, their tokens, and those
     /// tokens' descendants.
-    pub skipped: access::CredentialList,
+    pub skipped_credentials: access::CredentialList,
     /// Databases that were not restored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub left_out: Vec<CorruptDatabase>,
+    pub omitted: Vec<CorruptDatabase>,
     /// Databases that were restored from a copy that the backup marks as corrupt, or despite a fingerprint mismatch. Their
     /// rows may be wrong.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -746,8 +750,8 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(bytes: u64, of: u64, expected: &str) {
-        assert_eq!(CatchingUp { from: 1, bytes, of }.to_string(), expected);
+    fn check(bytes: u64, total_bytes: u64, expected: &str) {
+        assert_eq!(CatchingUp { from: 1, bytes, total_bytes }.to_string(), expected);
     }
 
     #[test]

@@ -129,7 +129,7 @@ fn changes_include_rows_and_account() {
         {"slot": enabled_at + 1, "table": "t", "op": "insert", "new": ann},
         {"slot": enabled_at + 2, "table": "t", "op": "update", "old": ann, "new": anna},
         {"slot": enabled_at + 3, "op": "schema"},
-        {"slot": enabled_at + 3, "table": "t", "op": "left-out"},
+        {"slot": enabled_at + 3, "table": "t", "op": "resync"},
         {"slot": last, "table": "t", "op": "delete", "old": {"id": 1, "name": "Anna"}},
     ]);
     assert_eq!(json!(lines(&format!("from={}&to={last}", enabled_at + 1))), all);

@@ -95,7 +95,7 @@ fn paginates_databases_and_log() {
     };
     assert_eq!(list("limit=2"), ("ab".to_owned(), Some("b".to_owned())));
     assert_eq!(list("limit=2&after=b"), ("c".to_owned(), None));
-    assert_eq!(list("find=B"), ("b".to_owned(), None));
+    assert_eq!(list("search=B"), ("b".to_owned(), None));
     replica.get("/v1/db?limit=0").expect_error(Code::BadRequest);
 
     let slots = |query: &str| {

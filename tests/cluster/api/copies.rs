@@ -151,7 +151,7 @@ fn check_copies(encoding: &str, seed: u64, rounds: usize) {
         for (table, (rows, shape)) in &mut copies {
             let expected = read(replica, table);
             let events = || events.iter().filter(|event| event["table"] == *table);
-            if events().any(|event| event["op"] == "left-out") {
+            if events().any(|event| event["op"] == "resync") {
                 rows.clone_from(&expected);
             } else {
                 for event in events() {
@@ -183,7 +183,7 @@ fn check_copies(encoding: &str, seed: u64, rounds: usize) {
     assert_eq!(changes, events_of_a);
     for (event, line) in debezium.iter().zip(&events_of_a) {
         assert_eq!([&event["before"], &event["after"]], [&line["old"], &line["new"]]);
-        assert_eq!(event["message"]["prefix"] == "d3b.left-out", line["op"] == "left-out");
+        assert_eq!(event["message"]["prefix"] == "d3b.resync", line["op"] == "resync");
     }
 }
 
@@ -222,7 +222,7 @@ fn invalid_text_in_a_key_is_reported() {
         replica.put("/v1/db/shop/changes", b"").expect(200);
         let is_left_out = |values: &str| {
             let slot = replica.try_sql("shop", &format!("INSERT INTO t VALUES{values}"), json!([])).expect(200).slot();
-            replica.get(&format!("/v1/db/shop/changes?from={slot}&to={slot}")).expect(200).text().contains("left-out")
+            replica.get(&format!("/v1/db/shop/changes?from={slot}&to={slot}")).expect(200).text().contains("resync")
         };
         assert!(!is_left_out("(char(128512, 0, 97)), (''), (x'00d8'), (NULL)"), "{encoding}");
         replica.get(shape).expect(200);

@@ -310,10 +310,10 @@ fn receiver_is_notified_of_gaps() {
     add(&cluster, &hook.url, &[]);
     replica.delete("/v1/db/shop/changes").expect_error(Code::Precondition);
     replica.run("shop", "INSERT INTO t VALUES(1, zeroblob(9000000)), (2, zeroblob(9000000))");
-    hook.wait_for_ops(&["left-out"]);
+    hook.wait_for_ops(&["resync"]);
     replica.put("/v1/db/shop/file", b"").expect(200);
     replica.run("shop", "CREATE TABLE t(n)");
-    hook.wait_for_ops(&["left-out", "gap", "schema"]);
+    hook.wait_for_ops(&["resync", "gap", "schema"]);
 
     let directory = tempfile::tempdir().expect("directory I/O failed");
     let backup = directory.path().join("all.d3b").display().to_string();
@@ -323,7 +323,7 @@ fn receiver_is_notified_of_gaps() {
     replica.put("/v1/db/shop/changes", b"").expect(200);
     insert(&cluster, 1);
     wait_until("the sink is removed", || list(&cluster).is_empty());
-    hook.wait_for_ops(&["left-out", "gap", "schema", "dropped"]);
+    hook.wait_for_ops(&["resync", "gap", "schema", "dropped"]);
     drop(cluster);
 
     let copy = Cluster::with(ClusterOptions::replicas(1));
@@ -333,7 +333,7 @@ fn receiver_is_notified_of_gaps() {
     wait_for_sink(&copy, id, |sink| sink.state == "paused" && sink.backlog_bytes > 0);
     assert_eq!(hook.lines().len(), 4, "a restored sink must stay paused");
     d3bctl(&copy, &["sink", "resume", &id.to_string()]);
-    hook.wait_for_ops(&["left-out", "gap", "schema", "dropped", "gap", "insert"]);
+    hook.wait_for_ops(&["resync", "gap", "schema", "dropped", "gap", "insert"]);
     let lines = hook.lines();
     assert!(lines[3]["slot"].as_u64() < lines[4]["slot"].as_u64() && lines[5]["slot"] == position, "{lines:?}");
     let requests = hook.requests();
@@ -417,7 +417,7 @@ fn debezium_events_have_booleans() {
     hook.set_behavior(Behavior::Accepts);
     hook.wait_for_ops(&["c", "u", "m"]);
     let dropped = hook.lines().remove(2);
-    assert_eq!([&dropped["message"]["prefix"], &dropped["source"]["table"]], ["d3b.left-out", "flags"]);
+    assert_eq!([&dropped["message"]["prefix"], &dropped["source"]["table"]], ["d3b.resync", "flags"]);
     let update = hook.lines().remove(1);
     assert_eq!(update["before"], json!({"paid": true, "sent": null, "n": 1}));
     assert_eq!(update["after"], json!({"paid": true, "sent": false, "n": 1}));

@@ -346,7 +346,7 @@ fn database_failing_integrity_check_stays_usable() {
     cluster.replica(1).run("wiki", "INSERT INTO t VALUES(1, 'one')");
     cluster.create_with("ledger", "t(x INTEGER PRIMARY KEY)");
     let has_integrity_error =
-        |cluster: &Cluster, id| cluster.replica(id).cluster_info().complaints.contains_key("wiki");
+        |cluster: &Cluster, id| cluster.replica(id).cluster_info().integrity_warnings.contains_key("wiki");
     for id in cluster.ids() {
         wait_until("the scrubber reports the database", || has_integrity_error(&cluster, id));
     }
@@ -364,7 +364,7 @@ fn database_failing_integrity_check_stays_usable() {
     cluster.replica_mut(rebuilt).wait_ready();
     for id in cluster.ids() {
         assert_eq!(count_at(&cluster, id, "wiki"), 1);
-        assert!(cluster.replica(id).cluster_info().corrupt.is_empty());
+        assert!(cluster.replica(id).cluster_info().out_of_service.is_empty());
     }
     cluster.assert_same_everywhere();
     cluster.replica(2).run("wiki", "INSERT INTO f(f) VALUES('rebuild')");
@@ -375,7 +375,7 @@ fn database_failing_integrity_check_stays_usable() {
 
     let fresh = Cluster::start();
     let restored = restore(&fresh, &[text(&path)]);
-    assert_eq!((restored.databases, restored.left_out), (2, vec![]));
+    assert_eq!((restored.databases, restored.omitted), (2, vec![]));
     assert_eq!(count(&fresh, "wiki"), 1);
 }
 
@@ -433,8 +433,8 @@ fn corrupt_database_does_not_block_backup_of_others() {
         // An unreadable database is out of service instead, if the replica had an entry left to apply to it.
         wait_until("the corruption is detected", || {
             let info = cluster.replica(id).cluster_info();
-            let warned = |database: &str| info.complaints.contains_key(database);
-            warned("odd") && (warned("gone") || info.corrupt.iter().any(|database| database.id == ids[1]))
+            let warned = |database: &str| info.integrity_warnings.contains_key(database);
+            warned("odd") && (warned("gone") || info.out_of_service.iter().any(|database| database.id == ids[1]))
         });
         assert_eq!(count_at(&cluster, id, "odd"), 0, "the intact part should still be served");
         assert_eq!(count_at(&cluster, id, "ledger"), 0);
@@ -462,7 +462,7 @@ fn corrupt_database_does_not_block_backup_of_others() {
     let output = run(&fresh, &["-o", "json", "restore", text(&path)]);
     check_exit(&output, 9);
     let restored: Restore = serde_json::from_slice(&output.stdout).expect("invalid JSON output");
-    assert_eq!((restored.databases, restored.left_out.len(), &*restored.left_out[0].name), (2, 1, "gone"));
+    assert_eq!((restored.databases, restored.omitted.len(), &*restored.omitted[0].name), (2, 1, "gone"));
     assert_eq!((count(&fresh, "odd"), count(&fresh, "ledger")), (0, 0));
 }
 

@@ -49,7 +49,7 @@ fn login_lasts_until_token_expires_and_is_bound_to_cluster() {
         let respond = |mut stream: std::net::TcpStream| {
             let head = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
             let head = head.collect::<String>().to_lowercase();
-            let body = r#"{"access":false,"cluster":"","role":"admin","databases":[]}"#;
+            let body = r#"{"auth_enabled":false,"cluster":"","role":"admin","databases":[]}"#;
             write!(stream, "HTTP/1.1 200 OK\r\nd3b-replica: 1\r\ncontent-length: {}\r\n\r\n{body}", body.len())
                 .unwrap();
             head

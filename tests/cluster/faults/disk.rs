@@ -210,10 +210,10 @@ fn io_errors_affect_only_their_database() {
         faults.set(FaultRule { call, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) });
         // The write is in the log whether or not it is acknowledged.
         replica.post("/v1/db/shop/query?timeout=1s", &json!({ "sql": "INSERT INTO t VALUES(1)" }));
-        wait_until("the database is out of service", || replica.cluster_info().corrupt.len() == 1);
+        wait_until("the database is out of service", || replica.cluster_info().out_of_service.len() == 1);
         replica.run("other", "INSERT INTO t VALUES(1)");
         faults.clear();
-        wait_until("the database is back in service", || replica.cluster_info().corrupt.is_empty());
+        wait_until("the database is back in service", || replica.cluster_info().out_of_service.is_empty());
     }
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 2);
 }

@@ -163,7 +163,7 @@ fn random_flips_never_reach_clients_or_backups() {
             acknowledged.write(&cluster, healthy);
             wait_until("the replica serves everything again", || {
                 acknowledged.check(&cluster, victim)
-                    && cluster.replica(victim).try_cluster_info().is_some_and(|info| info.corrupt.is_empty())
+                    && cluster.replica(victim).try_cluster_info().is_some_and(|info| info.out_of_service.is_empty())
                     && fs::read(&film).is_ok_and(|bytes| bytes == acknowledged.film)
             });
         }

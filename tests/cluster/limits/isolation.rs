@@ -29,7 +29,8 @@ fn check_all_serve(cluster: &mut Cluster, poisoned_rows: u32) {
         assert_eq!(cluster.replica_mut(id).exit_status(), None, "{}", cluster.replica(id).output());
         let replica = cluster.replica(id);
         wait_until("the database is back in service", || {
-            replica.cluster_info().corrupt.is_empty() && replica.try_sql("shop", "SELECT 1", json!([])).status == 200
+            replica.cluster_info().out_of_service.is_empty()
+                && replica.try_sql("shop", "SELECT 1", json!([])).status == 200
         });
         replica.run("shop", "INSERT INTO t VALUES(1)");
         assert_eq!(replica.value("shop", "SELECT count(*) FROM t WHERE x <> 1"), poisoned_rows);
@@ -104,7 +105,7 @@ fn unreadable_database_keeps_media_and_must_be_dropped() {
 
     wait_until("the database is out of service", || {
         replica.try_sql("shop", "CREATE TABLE t(x)", json!([]));
-        !replica.cluster_info().corrupt.is_empty()
+        !replica.cluster_info().out_of_service.is_empty()
     });
     let rejection = replica.put("/v1/db/shop/file", b"").expect_error(Code::DatabaseFenced);
     assert!(rejection.hint.unwrap().contains("drop the database"));

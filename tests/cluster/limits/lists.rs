@@ -30,7 +30,7 @@ fn import_is_summarized_as_one_log_line() {
     let found = ctl(&cluster, 0, &["-o", "table", "log", "list", "--grep", "TOY 12345.", "--args"], "").out;
     assert!(found.contains(r#"[12345,"toy 12345."]; and 9,000 more"#), "{found}");
     let whole: LogEntryInfo = replica.get(&format!("/v1/log/{}", batches[1].slot)).expect(200).json();
-    assert_eq!((whole.sql.len(), whole.args.len(), whole.shortened), (9_001, 9_001, false));
+    assert_eq!((whole.sql.len(), whole.args.len(), whole.truncated), (9_001, 9_001, false));
     let full = ctl(&cluster, 0, &["-o", "line", "log", "list", "--full"], "").out;
     assert_eq!(full.matches("INSERT INTO toys").count(), 18_000);
 }
@@ -73,7 +73,7 @@ fn log_pages_are_size_limited_and_complete() {
     let response = replica.get("/v1/log?args=true").expect(200);
     assert!(response.body.len() < 10_000, "{} bytes", response.body.len());
     let short = response.json::<LogPage>().entries;
-    assert_eq!(short.iter().filter(|entry| entry.shortened).count(), 5);
+    assert_eq!(short.iter().filter(|entry| entry.truncated).count(), 5);
     assert_eq!(short.last().map(|script| script.counts.as_slice()), Some(&[1, 500, 1][..]));
     for (direction, first) in [("from", 1), ("before", u64::MAX)] {
         let mut next = Some(first);
@@ -82,7 +82,7 @@ fn log_pages_are_size_limited_and_complete() {
             let response = replica.get(&format!("/v1/log?full=true&args=true&{direction}={bound}")).expect(200);
             let page: LogPage = response.json();
             assert!(response.body.len() < 1_100_000 || page.entries.len() == 1, "{} bytes", response.body.len());
-            assert!(page.entries.iter().all(|entry| !entry.shortened));
+            assert!(page.entries.iter().all(|entry| !entry.truncated));
             slots.extend(page.entries.iter().map(|entry| entry.slot));
             next = page.next;
         }

@@ -92,7 +92,7 @@ fn verify_compares_replicas_and_detects_corrupt_log() {
     let (code, logs) = verify_logs(&cluster);
     assert_eq!(code, 0, "{logs:?}");
     for log in &logs {
-        assert!(log["compared"].as_u64() >= Some(last) && log["damage"].is_null(), "{log}");
+        assert!(log["compared"].as_u64() >= Some(last) && log["corruption"].is_null(), "{log}");
     }
 
     let corrupt = cluster.follower();
@@ -107,7 +107,7 @@ fn verify_compares_replicas_and_detects_corrupt_log() {
     let (code, logs) = verify_logs(&cluster);
     assert_eq!(code, 9, "{logs:?}");
     for log in &logs {
-        let found = log["damage"].as_str().is_some_and(|damage| damage.starts_with("slot 6: "));
+        let found = log["corruption"].as_str().is_some_and(|corruption| corruption.starts_with("slot 6: "));
         assert_eq!(found, log["id"] == corrupt, "{log}");
     }
 }

@@ -25,7 +25,7 @@ fn history_is_replicated_and_survives_restart() {
     let newest = own.last().expect("expected a sample");
     assert!(newest.applied >= slot && newest.log_bytes > 0 && newest.disk_free_bytes > Some(0), "{newest:?}");
     assert_eq!((newest.time_ms % past.step_ms, newest.backup_age_ms), (0, None));
-    let leads = |sample: &ReplicaSample| sample.leads.as_ref().map(|ballot| (sample.replica, ballot.clone()));
+    let leads = |sample: &ReplicaSample| sample.leader_ballot.as_ref().map(|ballot| (sample.replica, ballot.clone()));
     let leaders: Vec<(u32, String)> = past.samples.iter().filter_map(leads).collect();
     assert!(!leaders.is_empty() && leaders.iter().all(|(id, ballot)| ballot.ends_with(&format!(".{id}"))));
 

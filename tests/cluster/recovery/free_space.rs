@@ -382,7 +382,7 @@ fn failing_file_is_only_deleted_for_the_copy_of_a_replica_that_serves_it() {
     disks.iter().for_each(|disk| disk.fill_except(6 << 20));
     fail_syncs(&cluster, &faults);
     let replicas = [1, 2].map(|id| cluster.replica(id));
-    wait_until("both have failed", || replicas.iter().all(|it| !it.cluster_info().corrupt.is_empty()));
+    wait_until("both have failed", || replicas.iter().all(|it| !it.cluster_info().out_of_service.is_empty()));
     disks.iter().for_each(|disk| disk.fill_except(12 << 20));
     let attempts = || replicas.map(|it| it.output().matches("repairing a corrupt database").count());
     let before = attempts();

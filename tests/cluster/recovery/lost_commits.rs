@@ -53,7 +53,7 @@ fn wait_healed(cluster: &Cluster, message: &str) {
     wait_until("the database is repaired", || {
         let read = replica.get("/v1/db/shop/query?level=stale&sql=SELECT%20count(*)%20FROM%20t");
         assert!(read.status != 200 || read.rows() == json!([[ROWS]]), "{}", read.text());
-        read.status == 200 && replica.output().contains(message) && replica.cluster_info().corrupt.is_empty()
+        read.status == 200 && replica.output().contains(message) && replica.cluster_info().out_of_service.is_empty()
     });
     assert_eq!(replica.value("shop", "INSERT INTO t DEFAULT VALUES RETURNING id"), ROWS + 1);
     cluster.assert_same_everywhere();
@@ -83,7 +83,7 @@ fn single_replica_returns_errors_if_replay_is_impossible() {
     crash_and_truncate_wal(&mut cluster, &file);
     let replica = cluster.replica(1);
     wait_until("the replay fails", || replica.output().contains("cannot be replayed"));
-    assert_eq!(replica.cluster_info().corrupt.len(), 1);
+    assert_eq!(replica.cluster_info().out_of_service.len(), 1);
     for path in ["/v1/db/shop/query?level=stale&sql=SELECT%20*%20FROM%20t", "/v1/db/shop/file"] {
         replica.get(path).expect_error(Code::DatabaseFenced);
     }

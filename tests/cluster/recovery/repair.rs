@@ -108,7 +108,7 @@ fn check_quarantined(cluster: &Cluster, id: u32) {
 fn wait_repaired(cluster: &Cluster, id: u32) {
     let replica = cluster.replica(id);
     wait_until("the database is repaired", || replica.output().contains("repaired a database from"));
-    wait_until("the database is back in service", || replica.cluster_info().corrupt.is_empty());
+    wait_until("the database is back in service", || replica.cluster_info().out_of_service.is_empty());
     assert!(!replica.output().contains("is quarantined"));
     let expected = cluster.replica(cluster.ids_except(id)[0]).value("shop", "SELECT n FROM counter");
     assert_eq!(replica.value("shop", "SELECT n FROM counter"), expected);
@@ -424,7 +424,7 @@ fn requests_are_relayed_during_repair() {
     options.flags.push("--insecure".to_owned());
     let (cluster, corrupt, faults) = with_stalled_repair(options, 1_000_000);
     let replica = cluster.replica(corrupt);
-    let is_corrupt = || !replica.cluster_info().corrupt.is_empty();
+    let is_corrupt = || !replica.cluster_info().out_of_service.is_empty();
     wait_until("the corruption is detected", is_corrupt);
     let listed = |query: &str| {
         let list: DatabaseList = replica.get(&format!("/v1/db{query}")).expect(200).json();

@@ -175,7 +175,7 @@ fn dropped_databases_are_kept_until_a_backup_ends() {
     let names = ["one", "two"];
     names.into_iter().for_each(|db| create_large(&cluster, db));
     // One database is being sent, and the other is not open yet.
-    let stream = stall(&cluster, "/v1/backup?whole=true");
+    let stream = stall(&cluster, "/v1/backup?strict=true");
     drop_during_transfer(&cluster, &names, || assert!(read_rest(stream).unwrap().len() > 2 * LARGE_MB * 1_000_000));
 }
 

@@ -339,7 +339,7 @@ fn replacement_of_a_database_that_fails_on_one_replica_comes_from_a_peer() {
     replica.set_environment("D3B_TEST_DEADLY", "poison");
     replica.start();
     replica.wait_for_log("repaired");
-    wait_until("all databases are in service", || replica.cluster_info().corrupt.is_empty());
+    wait_until("all databases are in service", || replica.cluster_info().out_of_service.is_empty());
     assert_eq!(rows(replica, "renamed"), "new");
     assert_eq!(replica.get("/v1/db/renamed/media/cat").expect(200).body, b"a cat");
     cluster.assert_same_everywhere();

@@ -355,7 +355,7 @@ fn lagging_replica_rejects_revoked_credentials() {
             }
             "password" => {
                 let changed: Value = change("PATCH", "/v1/accounts/ann", &json!({"password": "another one"})).json();
-                assert_eq!(changed["tokens_ended"], 1);
+                assert_eq!(changed["tokens_revoked"], 1);
             }
             _ => drop(change("DELETE", "/v1/accounts/ann", &Value::Null)),
         }
@@ -458,7 +458,11 @@ fn lagging_replica_manages_the_latest_accounts_and_tokens() {
     });
     session("GET").expect(401);
     auth.get(&token.token, "/v1/session").expect(401);
-    assert_eq!(delete_token().expect(200).json::<AccessChanged>().tokens_ended, 1, "a retry gets the original result");
+    assert_eq!(
+        delete_token().expect(200).json::<AccessChanged>().tokens_revoked,
+        1,
+        "a retry gets the original result"
+    );
     let list: AccountList = as_root("GET", "/v1/accounts", Value::Null).expect(200).json();
     let rights: Vec<String> = list.accounts.iter().map(|it| format!("{}: {}", it.account, it.rights)).collect();
     assert_eq!(rights[..2], ["ann: reader of shop", "bob: reader of shop"]);

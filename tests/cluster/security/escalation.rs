@@ -54,7 +54,7 @@ fn derived_tokens_expire_and_are_deleted_with_creator() {
     for token in &descendants {
         assert_eq!((&token.expires, expiry(&token.id)), (&expiring.expires, Some(expiring.expires.clone())));
     }
-    assert_eq!(delete(&auth, &format!("/v1/tokens/{}", expiring.id))["tokens_ended"], 5);
+    assert_eq!(delete(&auth, &format!("/v1/tokens/{}", expiring.id))["tokens_revoked"], 5);
     assert!(descendants.iter().all(|token| !is_valid(&auth, token) && expiry(&token.id).is_none()));
 }
 
@@ -142,8 +142,8 @@ fn restore_raises_no_privileges_and_lists_revived_credentials() {
 
     let restored: Restore = restore(&new.root, "").expect(200).json();
     assert!(!is_valid(&new, &ann) && is_valid(&new, &web));
-    assert_eq!(ids(&restored.revived), ["web", &web.id]);
-    assert_eq!(ids(&restored.skipped)[..3], ["ann", "root", &ann.id]);
+    assert_eq!(ids(&restored.restored_credentials), ["web", &web.id]);
+    assert_eq!(ids(&restored.skipped_credentials)[..3], ["ann", "root", &ann.id]);
     restore(&new.login("root"), "?db=notes&as=copy").expect(200);
     for db in ["notes", "copy"] {
         assert_ne!(new.get(&new.root, &format!("/v1/db/{db}")).expect(200).json::<DatabaseInfo>().owner, "ann");
@@ -167,8 +167,8 @@ fn bucket_restore_reports_revived_token() {
     let slot = (deleted_at - 1).to_string();
     let output = new.d3bctl().args(["restore", &url, "--to-slot", &slot]).output().expect("failed to run d3bctl");
     let printed = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && printed.contains("revived account root"), "{printed}");
-    assert!(printed.contains(&format!("revived token {} of root", leaked.id)), "{printed}");
+    assert!(output.status.success() && printed.contains("restored account root"), "{printed}");
+    assert!(printed.contains(&format!("restored token {} of root", leaked.id)), "{printed}");
 }
 
 /// Signs a token as an application would.

@@ -75,7 +75,7 @@ fn query_cluster<T: DeserializeOwned>(session: &Session, request: Request) -> Re
     session.fetch(&request)
 }
 
-const CHECK_COLUMNS: &[Column<StoreCheck>] = columns![tried, ok, result];
+const CHECK_COLUMNS: &[Column<StoreCheck>] = columns![operation, ok, result];
 const SPAN_COLUMNS: &[Column<BackupSpan>] = columns![cluster, first_time, last_time, first_slot, last_slot, snapshots];
 
 pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Output) -> Result<()> {
@@ -116,7 +116,7 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
                 }
                 None => query_cluster(session, Request::post(&["v1", "backup", "verify"]).parameter("all", all))?,
             };
-            let BackupVerified { first_slot, last_slot, entries, files, bytes, left_out } = &verified;
+            let BackupVerified { first_slot, last_slot, entries, files, bytes, omitted } = &verified;
             let message = format!(
                 "slots {first_slot} to {last_slot} can be restored: verified {entries} entries and {files} \
                  files ({})",
@@ -124,7 +124,7 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
             );
             let fields = fields(&verified, columns![first_slot, last_slot, entries, files, bytes]);
             output.change(&json(&verified), &message, fields)?;
-            report_left_out(left_out)
+            report_omitted(omitted)
         }
     }
 }
@@ -193,7 +193,7 @@ pub(super) fn stage(url: &str, arguments: &RestoreArguments, session: &Session) 
     let request = Request::post(&["v1", "restore"]);
     // The cluster can skip the entries of other databases, because it knows which writes were duplicates.
     let request = if is_readable_by_cluster {
-        request.parameter("own", true).parameter("slot", plan.slot)
+        request.parameter("continuous", true).parameter("slot", plan.slot)
     } else {
         request.parameter("staged", Stager { session: &replica, repository: &repository }.send(&plan)?)
     };
@@ -281,13 +281,13 @@ impl Stager<'_> {
 
 pub(super) fn report_corrupt_copies(header: &archive::Header) {
     for database in &header.databases {
-        if let Some(damage) = &database.damage {
-            print_error(&format!("database {} is corrupt and was copied unchanged: {damage}", database.name));
+        if let Some(corruption) = &database.corruption {
+            print_error(&format!("database {} is corrupt and was copied unchanged: {corruption}", database.name));
         }
     }
 }
 
-pub(super) fn report_left_out(databases: &[CorruptDatabase]) -> Result<()> {
+pub(super) fn report_omitted(databases: &[CorruptDatabase]) -> Result<()> {
     for CorruptDatabase { name, problem, .. } in databases {
         print_error(&format!("database {name} was omitted: {problem}"));
     }

@@ -18,7 +18,7 @@ use crate::error::{CliError, Exit, Result, at};
 use crate::output::{Output, columns, fields, progress};
 use crate::session::{CATALOGUE, Session, print_error};
 use crate::transfer::{BUFFER_BYTES, Expected, InputFile, OutputFile, default_target, is_standard_stream};
-use bucket::{report_corrupt_copies, report_left_out};
+use bucket::{report_corrupt_copies, report_omitted};
 
 /// Base timeout for a restore. One second is added per MiB.
 const RESTORE_WAIT: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
     let progress = progress::waiting(&session.settings, "waiting for the replica to check its databases");
     let request = session.slow(Request::get(&["v1", "backup"]), TIMEOUT_MAX).probing("readyz");
     // A database that is corrupt on one replica may be intact on the next.
-    let whole = session.find(&request.clone().parameter("whole", "true"), Code::DatabaseFenced)?;
+    let whole = session.find(&request.clone().parameter("strict", "true"), Code::DatabaseFenced)?;
     let mut response = whole.map_or_else(|| session.send(&request), Ok)?;
     drop(progress);
     let slot = response.number("d3b-slot").unwrap_or_default();
@@ -73,8 +73,8 @@ fn check_is_file(file: &Path) -> Result<()> {
 /// Reports the corrupt databases in a backup.
 fn report_corruption(header: &Header) -> Result<()> {
     report_corrupt_copies(header);
-    report_left_out(&header.left_out)?;
-    check_no_corrupt_copies(header.databases.iter().filter(|database| database.damage.is_some()).count())
+    report_omitted(&header.omitted)?;
+    check_no_corrupt_copies(header.databases.iter().filter(|database| database.corruption.is_some()).count())
 }
 
 fn summary(header: &Header) -> String {
@@ -162,14 +162,15 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
     let message = format!("restored {what} and {media} media {files} as of slot {slot} ({time})");
     let fields = fields(&restored, columns![slot, cluster, restored_slot, restored_time, databases, media]);
     output.change(&body, &message, fields)?;
-    report_credentials("revived", &restored.revived, "delete any that were revoked after the restored slot");
+    let advice = "delete any that were revoked after the restored slot";
+    report_credentials("restored", &restored.restored_credentials, advice);
     let advice = "accounts whose names already exist in this cluster were not restored, nor were tokens that depend on \
          them";
-    report_credentials("skipped", &restored.skipped, advice);
+    report_credentials("skipped", &restored.skipped_credentials, advice);
     for api::CorruptDatabase { name, problem, .. } in &restored.unverified {
         print_error(&format!("database {name} was restored, but its rows may be wrong: {problem}"));
     }
-    report_left_out(&restored.left_out)?;
+    report_omitted(&restored.omitted)?;
     check_no_corrupt_copies(restored.unverified.len())
 }
 

@@ -63,7 +63,7 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     let left_out = if skipped > 0 { format!(", {skipped} skipped") } else { String::new() };
     let message = format!("{rows} rows imported into {table}{already}{left_out}");
     // `rows` includes those of an earlier run, but not the skipped ones.
-    output.summary(&message, &[("rows", rows), ("earlier", earlier), ("skipped", skipped), ("slot", end.slot)])
+    output.summary(&message, &[("rows", rows), ("resumed_rows", earlier), ("skipped", skipped), ("slot", end.slot)])
 }
 
 /// Identifies the rows of a file. Nobody gains from a collision, and SHA-256 would take a third of this program's time.

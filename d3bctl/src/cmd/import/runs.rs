@@ -46,7 +46,7 @@ impl Checkpoint {
     /// Returns the progress after a stored batch, and whether that finished its run. Returns `None` if the result was not
     /// kept, as when the database has been dropped.
     fn stored(request: &RequestOutcome) -> Option<(Checkpoint, bool)> {
-        let batch = Applied::deserialize(&request.answer).ok()?;
+        let batch = Applied::deserialize(&request.response).ok()?;
         let [rows, position, inserted, rows_before] = *batch.results.last()?.rows.first()?;
         Some((Checkpoint { position, inserted, rows_before, slot: 0 }.after(&batch, rows), rows == 0))
     }
@@ -135,7 +135,7 @@ impl Run {
 }
 
 fn is_erased(request: &RequestOutcome) -> bool {
-    ApiError::from_json(request.answer.to_string().as_bytes()).is_some_and(|error| error.code == Code::KeyExpired)
+    ApiError::from_json(request.response.to_string().as_bytes()).is_some_and(|error| error.code == Code::KeyExpired)
 }
 
 fn look_up(request: &Request, session: &Session) -> Result<Option<RequestOutcome>> {

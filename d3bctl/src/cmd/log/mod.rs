@@ -33,10 +33,10 @@ const COLUMNS: &[Column<LogEntryInfo>] = columns![slot, ballot, state, time, kin
 /// Returns the listing's columns. Table output puts the SQL on one line and shows a bulk load as a slot range.
 fn list_columns(output: &Output, filter: &LogFilter) -> Vec<Column<LogEntryInfo>> {
     if output.format() != Format::Table || filter.full {
-        return [COLUMNS, columns!["what" = |entry| text(what(entry, usize::MAX, usize::MAX))]].concat();
+        return [COLUMNS, columns!["summary" = |entry| text(what(entry, usize::MAX, usize::MAX))]].concat();
     }
     let slots: Column<LogEntryInfo> = ("slot", |entry| text(slots(entry)));
-    let what: Column<LogEntryInfo> = ("what", |entry| text(shortened(&what(entry, ALIKE_MAX, SINGLE_MAX))));
+    let what: Column<LogEntryInfo> = ("summary", |entry| text(shortened(&what(entry, ALIKE_MAX, SINGLE_MAX))));
     [&[slots], &COLUMNS[1..], &[what]].concat()
 }
 
@@ -113,7 +113,7 @@ pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) 
     found.sort_unstable_by_key(|entry| entry.slot);
     page.entries = found;
     output.list(&json(&page), &list_columns(output, filter), &page.entries)?;
-    if page.entries.iter().any(|entry| entry.shortened) {
+    if page.entries.iter().any(|entry| entry.truncated) {
         session.note("(large entries are shortened; use d3bctl log show SLOT or --full to see them in full)");
     }
     Ok(())
@@ -150,7 +150,7 @@ pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<
 
     let details = fields(&entry, columns![address, key, fingerprint]);
     let mut fields = fields(&entry, COLUMNS);
-    fields.push(("what", text(what(&entry, alike_max, usize::MAX))));
+    fields.push(("summary", text(what(&entry, alike_max, usize::MAX))));
     fields.extend(details);
     fields.extend(replicas.iter().map(|replica| ("replica", text(replica))));
     fields.extend(changes.iter().take(changes_max).map(|change| ("changed", text(change))));

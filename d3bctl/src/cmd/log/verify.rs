@@ -31,7 +31,7 @@ struct ReplicaLog {
     /// The number of entries that match the other replicas.
     compared: u64,
     /// A description of any corruption.
-    damage: Option<String>,
+    corruption: Option<String>,
     /// Why the log could not be read.
     problem: Option<String>,
     /// The last slot that the replica has applied.
@@ -39,7 +39,7 @@ struct ReplicaLog {
     applied: u64,
 }
 
-const COLUMNS: &[Column<ReplicaLog>] = columns![id, base, last, compared, damage, problem,];
+const COLUMNS: &[Column<ReplicaLog>] = columns![id, base, last, compared, corruption, problem,];
 
 pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<()> {
     let cluster = session.cluster()?;
@@ -48,7 +48,7 @@ pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<(
     compare(&mut logs, &cluster.replicas, session, &progress)?;
     drop(progress);
     output.list(&json(&logs), COLUMNS, &logs)?;
-    let corrupt = logs.iter().filter(|log| log.damage.is_some()).count();
+    let corrupt = logs.iter().filter(|log| log.corruption.is_some()).count();
     if corrupt > 0 {
         let cause = format!("log is corrupt or diverged on {corrupt} replicas");
         return Err(Exit::Integrity.with_hint(cause, "see d3b-recovery(7) to repair a corrupt log"));
@@ -63,8 +63,9 @@ fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
     let log = ReplicaLog { id: replica.id, ..ReplicaLog::default() };
     match session.member(replica).and_then(|member| member.fetch(&request)) {
         Ok(Verified { applied, log: Some(read), .. }) => {
-            let damage = read.corrupt.map(|damage| format!("slot {}: {}", damage.slot, damage.problem));
-            ReplicaLog { base: Some(read.base), last: Some(read.last), damage, applied, ..log }
+            let corruption =
+                read.corruption.map(|corruption| format!("slot {}: {}", corruption.slot, corruption.problem));
+            ReplicaLog { base: Some(read.base), last: Some(read.last), corruption, applied, ..log }
         }
         Ok(_) => ReplicaLog { problem: Some("the replica did not verify its log".to_owned()), ..log },
         Err(error) => ReplicaLog { problem: Some(error.to_string()), ..log },
@@ -77,7 +78,7 @@ fn compare(logs: &mut [ReplicaLog], replicas: &[ReplicaInfo], session: &Session,
         logs.iter_mut().zip(replicas).filter(|(log, _)| log.problem.is_none()).unzip();
     let upto = readable.iter().map(|log| log.applied).min().unwrap_or(0);
     let mut next = readable.iter().filter_map(|log| log.base).max().unwrap_or(1).max(1);
-    while next <= upto && readable.iter().all(|log| log.damage.is_none()) {
+    while next <= upto && readable.iter().all(|log| log.corruption.is_none()) {
         progress.set_message(format!("slot {next} of {upto}"));
         let pages = replicas.iter().map(|it| entries(next, &session.member(it)?)).collect::<Result<Vec<_>>>()?;
         if let Some(base) = pages.iter().map(|page| page.base).max().filter(|base| *base > next) {
@@ -88,14 +89,14 @@ fn compare(logs: &mut [ReplicaLog], replicas: &[ReplicaInfo], session: &Session,
         let shared = pages.iter().map(|page| page.entries.len()).min().unwrap_or(0);
         if shared == 0 {
             let missing = readable.iter_mut().zip(&pages).filter(|(_, page)| page.entries.is_empty());
-            missing.for_each(|(log, _)| log.damage = Some(format!("slot {next}: entry is missing")));
+            missing.for_each(|(log, _)| log.corruption = Some(format!("slot {next}: entry is missing")));
             return Ok(());
         }
         for (index, slot) in (next..=upto).take(shared).enumerate() {
             let entries: Vec<&LogEntryInfo> = pages.iter().map(|page| &page.entries[index]).collect();
             for (log, difference) in readable.iter_mut().zip(differences(slot, &entries)) {
                 log.compared += u64::from(difference.is_none());
-                log.damage = log.damage.take().or(difference);
+                log.corruption = log.corruption.take().or(difference);
             }
         }
         next += shared as u64;

@@ -35,9 +35,8 @@ struct EndpointStatus {
     commit: Option<u64>,
     applied: Option<u64>,
     divergent: bool,
-    /// The number of corrupt databases on this replica.
-    #[serde(rename = "damaged")]
-    corrupt: usize,
+    /// The number of databases that are out of service on this replica.
+    out_of_service: usize,
     /// Whether the replica is rejecting writes because its disk is full.
     disk_full: bool,
     /// Continuous backup lag, in milliseconds.
@@ -184,7 +183,7 @@ fn endpoint_status(session: &Session, endpoint: &Endpoint) -> (EndpointStatus, R
         commit: Some(cluster.commit),
         applied: Some(cluster.applied),
         divergent: !cluster.divergent.is_empty(),
-        corrupt: cluster.corrupt.len(),
+        out_of_service: cluster.out_of_service.len(),
         disk_full: cluster.replicas.iter().any(|replica| replica.id == cluster.replica && replica.disk_full),
         backup_age_ms: cluster.backup.as_ref().map(|backup| backup.age_ms),
         problem: unready.as_ref().map(|error| error.detail.clone()),

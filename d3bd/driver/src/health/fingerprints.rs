@@ -242,8 +242,9 @@ impl Fingerprints {
             }
             agreed.remove(&database);
             if known.is_none() {
-                let [here, there] = [here, there].map(|it| format!("{:032x}", u128::from_be_bytes(it)));
-                let divergence = Divergence { id: database.to_string(), slot: slot.0, here, replica: replica.0, there };
+                let [local, remote] = [here, there].map(|it| format!("{:032x}", u128::from_be_bytes(it)));
+                let divergence =
+                    Divergence { id: database.to_string(), slot: slot.0, local, replica: replica.0, remote };
                 self.divergences.insert((database, replica), divergence.clone());
                 found.push(divergence);
             }

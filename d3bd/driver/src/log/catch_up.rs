@@ -63,7 +63,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
         tracing::info!(peer = %from, "requesting a snapshot");
         let deadline = now.after(SNAPSHOT_TIMEOUT);
-        let progress = CatchingUp { from: from.0, bytes: 0, of: 0 };
+        let progress = CatchingUp { from: from.0, bytes: 0, total_bytes: 0 };
         *self.catch_up = Some(CatchUp {
             from,
             progress,
@@ -193,11 +193,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
     }
 
-    pub(crate) fn handle_snapshot_progress(&mut self, manifest: Digest, bytes: u64, of: u64) {
+    pub(crate) fn handle_snapshot_progress(&mut self, manifest: Digest, bytes: u64, total_bytes: u64) {
         let now = self.local.now.ticks;
         if let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.manifest == Some(manifest)) {
             self.local.snapshot_failure.take_if(|_| bytes > catch_up.progress.bytes);
-            catch_up.progress = CatchingUp { bytes, of, ..catch_up.progress };
+            catch_up.progress = CatchingUp { bytes, total_bytes, ..catch_up.progress };
             catch_up.deadline = now.after(SNAPSHOT_TIMEOUT);
         }
     }

@@ -116,7 +116,7 @@ impl Describer {
     ///
     /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn database(&self, db: &DatabaseName, token: &CancelToken) -> Result<DatabaseInfo, Rejection> {
-        let (id, complaint, watermark) = self.catalogue.read_database(db, token, |connection| {
+        let (id, integrity_warning, watermark) = self.catalogue.read_database(db, token, |connection| {
             Ok((connection.id, self.warnings.of(connection.id), read_summary(connection)?))
         })?;
         let sql = "/*d3b*/SELECT name, id, owner, created FROM tables WHERE name = ?";
@@ -127,7 +127,7 @@ impl Describer {
             }
             None => return Err(not_found(db)),
         };
-        Ok(DatabaseInfo { complaint, ..complete(info, watermark) })
+        Ok(DatabaseInfo { integrity_warning, ..complete(info, watermark) })
     }
 
     /// Lists the application-defined features that a database's schema depends on, see [`DatabaseInfo::missing`].

@@ -141,7 +141,8 @@ fn user_caused_inconsistency_is_a_warning_not_corruption() {
         lab.engine().checkpoint().unwrap();
         assert!(matches!(scrub(&mut lab, true)[1], Scrubbed::Intact { .. }), "{statements:?}");
         let readers = lab.engine().readers();
-        let warning = readers.metadata.database(&DatabaseName::new("shop").unwrap(), &soon()).unwrap().complaint;
+        let warning =
+            readers.metadata.database(&DatabaseName::new("shop").unwrap(), &soon()).unwrap().integrity_warning;
         assert_eq!(readers.warnings.by_name().get("shop"), warning.as_ref());
         if !reason.is_empty() {
             let warning = warning.expect("expected an integrity warning");

@@ -255,7 +255,7 @@ impl Restores {
         let identity = Digest::of(&identity.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?);
         let name = target.database.as_ref().map(|(_, name)| name.clone());
         let restored = blocking(move || replay(&unpacked, &target)).await??;
-        let RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, pins } = restored;
+        let RestoredFiles { manifest, reference, time_ms, owner, accounts, omitted, unverified, pins } = restored;
         let is_whole_cluster = name.is_none();
         let change = match (name, manifest.databases.first()) {
             (None, _) => CatalogueOperation::Restore { manifest: reference },
@@ -269,7 +269,7 @@ impl Restores {
                 )
             }
             (Some(_), None) => {
-                let problem = left_out.first().map_or("", |it| &it.problem);
+                let problem = omitted.first().map_or("", |it| &it.problem);
                 return Err(ApiError::new(Code::DigestMismatch, format!("the database cannot be restored: {problem}")));
             }
         };
@@ -301,9 +301,9 @@ impl Restores {
             restored_time: rfc3339(time_ms),
             databases: manifest.databases.len() as u64,
             media: manifest.media.len() as u64,
-            revived,
-            skipped,
-            left_out,
+            restored_credentials: revived,
+            skipped_credentials: skipped,
+            omitted,
             unverified,
         };
         Ok((restore, write))

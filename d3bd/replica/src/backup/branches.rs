@@ -395,7 +395,7 @@ impl Branches {
             RestoreTarget { point: RestorePoint::End, database: Some((name.clone(), name)), accepts_mismatch: false };
         let restored = self.on_copy_thread(deadline, move |_, _| replay(&unpacked, &target)).await?;
         let Some(only) = restored.manifest.databases.first().filter(|_| restored.unverified.is_empty()) else {
-            let problem = restored.left_out.iter().chain(&restored.unverified).next().map_or("", |it| &it.problem);
+            let problem = restored.omitted.iter().chain(&restored.unverified).next().map_or("", |it| &it.problem);
             let detail = format!("database {db} cannot be restored to {}: {problem}", describe(point));
             return Err(ApiError::new(Code::DigestMismatch, detail).with_hint("nothing was changed; try another time"));
         };

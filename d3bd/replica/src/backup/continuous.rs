@@ -115,7 +115,7 @@ fn first_needed(backups: &Backups, settings: &BackupSettings) -> Slot {
         return Slot(backups.backup.status().and_then(|it| it.slot.filter(|_| !it.is_late())).unwrap_or(u64::MAX));
     };
     let bound = backups.log.cut_due(space.for_log(settings.log_bytes_max), 0).unwrap_or(Slot::ZERO);
-    Slot(backups.backup.status().map_or(0, |status| status.settled)).max(bound)
+    Slot(backups.backup.status().map_or(0, |status| status.durable_slot)).max(bound)
 }
 
 fn scope_of(record: &Record, recorded: Option<RecordedState>) -> EntryScope {
@@ -254,7 +254,7 @@ impl Term {
 
     fn keep(self: Arc<Term>) {
         lower_priority(10);
-        let settled = self.backups.backup.status().map_or(0, |status| status.settled);
+        let settled = self.backups.backup.status().map_or(0, |status| status.durable_slot);
         let mut retention_task = RetentionTask::new(self.settings.keep.as_millis() as u64, settled);
         let round = ROUND.min(self.settings.keep / 4);
         let mut without_base = Backoff::new(2 * TICK, round);
@@ -307,7 +307,7 @@ impl Term {
             uploader: Some(self.backups.driver.replica.0),
             slot: reached.map(|(slot, _)| slot),
             age_ms: reached.map_or(0, |(_, complete)| complete.elapsed().as_millis() as u64),
-            settled: state.settled,
+            durable_slot: state.settled,
             problem: state.errors.iter().flatten().next().cloned(),
         }));
     }
@@ -425,7 +425,7 @@ impl DatabaseSource for Term {
         let whole = !self.found_corruption.load(Ordering::Relaxed);
         let job = self.call(|backups| BackupJob::begin(backups, whole, SystemTime::now()))??;
         let previous = upload.previous.into_iter().flat_map(|list| &list.header.databases);
-        let intact = previous.filter(|it| it.damage.is_none() && upload.find(it.file.into()).is_some());
+        let intact = previous.filter(|it| it.corruption.is_none() && upload.find(it.file.into()).is_some());
         let earlier = intact.map(|it| (it.id.as_str(), it)).collect();
         let header = job.copy_all(&|| self.has_ended(), Some(&earlier), &mut |mut copy| {
             let content = &mut *copy.contents.open().map_err(io_error)?;

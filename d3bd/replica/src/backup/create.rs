@@ -174,7 +174,7 @@ impl BackupJob {
         &self,
         listed: &Listed,
         missing: Vec<Digest>,
-        damage: &mut Option<String>,
+        corruption: &mut Option<String>,
         lost: &mut BTreeSet<Digest>,
     ) -> Result<(), ApiError> {
         if missing.is_empty() {
@@ -187,7 +187,7 @@ impl BackupJob {
             let reason = format!("database {} is incomplete: {problem}", listed.name);
             return Err(not_copied(DatabaseError::Corrupt(reason.into())));
         }
-        damage.get_or_insert(problem);
+        corruption.get_or_insert(problem);
         lost.extend(missing);
         Ok(())
     }
@@ -237,29 +237,29 @@ impl BackupJob {
     ) -> Result<Header, ApiError> {
         let source = &self.checkpoint.source;
         let mut databases = Vec::new();
-        let mut left_out = Vec::new();
+        let mut omitted = Vec::new();
         let mut lost = BTreeSet::new();
         for (listed, image) in source.images().map_err(not_copied)? {
             let copied = image.and_then(|image| self.copy_one(&listed, image, abandoned, earlier));
             match copied.and_then(|copy| self.check_slot(&copy.database).map(|()| copy)) {
                 Ok(copy) => {
                     let database = databases.push_mut(copy.database.clone());
-                    self.note_missing(&listed, add(copy)?, &mut database.damage, &mut lost)?;
+                    self.note_missing(&listed, add(copy)?, &mut database.corruption, &mut lost)?;
                 }
                 Err(DatabaseError::Corrupt(Corruption { reason: problem, .. })) if source.may_omit(listed.id) => {
-                    left_out.push(omit(&listed, problem));
+                    omitted.push(omit(&listed, problem));
                 }
                 Err(error) => return Err(not_copied(error)),
             }
         }
-        self.header(databases, left_out, lost)
+        self.header(databases, omitted, lost)
     }
 
     /// Returns the header for copies that have been taken, without blobs.
     fn header(
         &self,
         databases: Vec<ArchivedDatabase>,
-        left_out: Vec<CorruptDatabase>,
+        omitted: Vec<CorruptDatabase>,
         lost: BTreeSet<Digest>,
     ) -> Result<Header, ApiError> {
         let source = &self.checkpoint.source;
@@ -284,7 +284,7 @@ impl BackupJob {
             from_ms: time_at(from)?,
             members: members.map(|it| ArchivedMember { id: it.id, peer: it.peer, role: it.role }).collect(),
             databases,
-            left_out,
+            omitted,
             lost,
             renames: source.renames().map_err(not_copied)?,
             blobs: Vec::new(),
@@ -329,21 +329,21 @@ impl BackupJob {
             let database = ArchivedDatabase { name, ..earlier.clone() };
             return Ok(BackupCopy { database, contents: CopyContents::Unchanged, media, pins });
         }
-        let (damage, file, copy) = if listed.id == DatabaseId::catalogue() {
+        let (corruption, file, copy) = if listed.id == DatabaseId::catalogue() {
             let to = TempFile::new(blobs);
-            let damage = source.copy(listed, image, &to.0, &mut copies::pace_catalogue(blobs, abandoned))?;
+            let corruption = source.copy(listed, image, &to.0, &mut copies::pace_catalogue(blobs, abandoned))?;
             let file = ChunkHasher::of_database(&to.0, &mut |_| Ok(()))?.reference().into();
-            (damage, file, CopyContents::Catalogue(to))
+            (corruption, file, CopyContents::Catalogue(to))
         } else {
-            let damage = source.verify(listed, &image)?;
+            let corruption = source.verify(listed, &image)?;
             let mut streamed = image.into_contents()?;
             let hasher = hash_file(&mut streamed, &mut |_| rest()).map_err(|error| listed.blame(error.into()))?;
             let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
             source.check_trusted(listed)?;
             streamed.rewind();
-            (damage, file, CopyContents::Streamed(Box::new(streamed)))
+            (corruption, file, CopyContents::Streamed(Box::new(streamed)))
         };
-        let database = ArchivedDatabase { name, id, slot, fingerprint, contents, damage, file };
+        let database = ArchivedDatabase { name, id, slot, fingerprint, contents, corruption, file };
         Ok(BackupCopy { database, contents: copy, media, pins })
     }
 
@@ -381,7 +381,7 @@ fn internal(detail: String) -> ApiError {
 }
 
 fn not_copied(error: DatabaseError) -> ApiError {
-    let hint = "another replica may have an intact copy; without whole=true, the database is omitted";
+    let hint = "another replica may have an intact copy; without strict=true, the database is omitted";
     if let DatabaseError::Corrupt(_) = error { copy_error(error).with_hint(hint) } else { copy_error(error) }
 }
 
@@ -424,7 +424,7 @@ impl BackupStream {
     /// Makes the second pass, and updates the header. The log has the entries for what has changed since the first.
     fn write_databases(&mut self, writer: &mut ArchiveWriter<impl Write>) -> io::Result<()> {
         let source = &self.job.checkpoint.source;
-        let Header { databases, mut left_out, mut lost, .. } = self.header.clone();
+        let Header { databases, mut omitted, mut lost, .. } = self.header.clone();
         let mut written = Vec::new();
         for database in databases {
             let id: DatabaseId = database.id.parse().map_err(io::Error::other)?;
@@ -439,7 +439,7 @@ impl BackupStream {
             let listed = Listed { id, name: DatabaseName::new(&database.name).map_err(io::Error::other)? };
             let image = match source.image(&listed) {
                 Err(DatabaseError::Corrupt(corruption)) if source.may_omit(id) => {
-                    left_out.push(omit(&listed, corruption.reason));
+                    omitted.push(omit(&listed, corruption.reason));
                     continue;
                 }
                 image => image.map_err(io::Error::other)?,
@@ -453,16 +453,17 @@ impl BackupStream {
             let mut contents = image.into_contents().map_err(io::Error::other)?;
             let file = writer.database(&database.id, contents.size(), &mut contents)?;
             drop(contents);
-            let mut damage = match source.check_trusted(&listed) {
+            let mut corruption = match source.check_trusted(&listed) {
                 Err(error) if source.may_omit(id) => Some(error.to_string()),
-                checked => checked.map(|()| database.damage).map_err(io::Error::other)?,
+                checked => checked.map(|()| database.corruption).map_err(io::Error::other)?,
             };
             let missing = self.job.secure_media(added, &mut self.needed, &|| false);
-            let checked = missing.and_then(|missing| self.job.note_missing(&listed, missing, &mut damage, &mut lost));
+            let checked =
+                missing.and_then(|missing| self.job.note_missing(&listed, missing, &mut corruption, &mut lost));
             checked.map_err(|error| io::Error::other(error.detail))?;
-            written.push(ArchivedDatabase { file, damage, ..database });
+            written.push(ArchivedDatabase { file, corruption, ..database });
         }
-        self.header = self.job.header(written, left_out, lost).map_err(|error| io::Error::other(error.detail))?;
+        self.header = self.job.header(written, omitted, lost).map_err(|error| io::Error::other(error.detail))?;
         Ok(())
     }
 

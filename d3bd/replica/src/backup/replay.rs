@@ -45,7 +45,7 @@ pub(crate) struct RestoredFiles {
     /// The backup's accounts and tokens at the slot.
     pub(crate) accounts: Arc<Accounts>,
     /// Databases that cannot be restored.
-    pub(crate) left_out: Vec<CorruptDatabase>,
+    pub(crate) omitted: Vec<CorruptDatabase>,
     /// Databases that are restored from a copy that the backup marks as corrupt, or despite a fingerprint mismatch.
     pub(crate) unverified: Vec<CorruptDatabase>,
     /// Pins the manifest and every file against garbage collection.
@@ -57,7 +57,7 @@ pub(crate) struct RestoredFiles {
 /// # Errors
 ///
 /// Fails if the archive does not cover the recovery point, is missing a required file or is corrupt, or if the disk is
-/// full or faulty. A database that cannot be restored is not an error, but is listed in [`RestoredFiles::left_out`].
+/// full or faulty. A database that cannot be restored is not an error, but is listed in [`RestoredFiles::omitted`].
 pub(crate) fn replay(unpacked: &Unpacked, target: &RestoreTarget) -> Result<RestoredFiles, ApiError> {
     // A single-database restore does not have the other databases' files, which the engine would log as local
     // corruption.
@@ -277,7 +277,7 @@ fn collect(
         reference
     };
     let mut databases = Vec::new();
-    let mut left_out = Vec::new();
+    let mut omitted = Vec::new();
     let mut ids = Vec::new();
     let staged = header.databases.iter().filter(|it| unpacked.is_staged(&it.file.sha256));
     let staged: BTreeMap<_, _> = staged.filter(|_| only.is_none()).map(|it| (&it.id, it)).collect();
@@ -320,9 +320,9 @@ fn collect(
             }
             Err(DatabaseError::Corrupt(corruption)) => {
                 // The backup may have recorded a more specific reason.
-                let known = header.left_out.iter().find(|known| known.id == id);
+                let known = header.omitted.iter().find(|known| known.id == id);
                 let problem = known.map_or(corruption.reason, |known| known.problem.clone());
-                left_out.push(CorruptDatabase { problem, id, name: listed.name.to_string() });
+                omitted.push(CorruptDatabase { problem, id, name: listed.name.to_string() });
                 ids.push(listed.id);
             }
             Err(local) => return Err(copies::copy_error(local)),
@@ -350,7 +350,7 @@ fn collect(
     let is_restored =
         |id: &str| id == DatabaseId::catalogue().to_string() || databases.iter().any(|it| it.id.to_string() == id);
     let marked = header.databases.iter().filter_map(|it| {
-        Some(CorruptDatabase { problem: it.damage.clone()?, id: it.id.clone(), name: it.name.clone() })
+        Some(CorruptDatabase { problem: it.corruption.clone()?, id: it.id.clone(), name: it.name.clone() })
     });
     let catalogue_name = DatabaseName::catalogue();
     let restored = databases.iter().map(|it| (it.id, &it.name));
@@ -366,7 +366,7 @@ fn collect(
     let cluster = header.cluster.clone();
     let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
     let reference = keep(store.put(&manifest.encode()).map_err(io_error)?);
-    Ok(RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, pins })
+    Ok(RestoredFiles { manifest, reference, time_ms, owner, accounts, omitted, unverified, pins })
 }
 
 /// Checks that a database can be restored, and moves it to the blob store. `staged` is its file there before the replay.

@@ -78,7 +78,7 @@ fn sample(monitor: &Monitor, backup: &BackupState, before: &RequestCounts, now: 
     ReplicaSample {
         time_ms: nearest_step(now_ms(driver)),
         replica: driver.replica.0,
-        leads: (status.phase == Phase::Leader).then(|| status.ballot.to_string()),
+        leader_ballot: (status.phase == Phase::Leader).then(|| status.ballot.to_string()),
         writes: now.writes.rate_since(&before.writes, period),
         reads: now.reads.rate_since(&before.reads, period),
         commit: status.commit.0,

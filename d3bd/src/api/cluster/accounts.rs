@@ -261,8 +261,8 @@ fn author(ctx: &RequestContext, known: &Accounts, account: &AccountName, proof: 
 async fn session(ctx: &mut RequestContext) -> Result<Response> {
     let identity = ctx.caller.author().identity;
     let account = identity.name().filter(|_| identity != Identity::Operator);
-    let access = identity != Identity::Anyone;
-    Ok(json(&SessionInfo { access, cluster: cluster_id(ctx), account, rights: ctx.caller.rights().clone() }))
+    let auth_enabled = identity != Identity::Anyone;
+    Ok(json(&SessionInfo { auth_enabled, cluster: cluster_id(ctx), account, rights: ctx.caller.rights().clone() }))
 }
 
 fn cluster_id(ctx: &RequestContext) -> String {
@@ -284,7 +284,8 @@ async fn log_in(ctx: &mut RequestContext) -> Result<Response> {
     create_token(ctx, NewToken { is_session: true, ..new }, author(ctx, &known, &account, proof)).await?;
     let rights = known.by_name.get(&account).map(|account| account.rights.clone());
     let rights = rights.ok_or_else(|| ApiError::new(Code::Internal, "account disappeared during login"))?;
-    let session = SessionInfo { access: true, cluster: cluster_id(ctx), account: Some(account.to_string()), rights };
+    let session =
+        SessionInfo { auth_enabled: true, cluster: cluster_id(ctx), account: Some(account.to_string()), rights };
     Ok(json(&session).with_header("set-cookie", cookie(ctx, &secret, SESSION_SECONDS)))
 }
 
@@ -317,6 +318,6 @@ pub(crate) fn options(ctx: &RequestContext, request: &[&str]) -> Result<WriteOpt
 
 /// Applies `change` and reports its slot and the number of tokens that it revoked.
 pub(crate) async fn apply(ctx: &RequestContext, change: AccessChange, options: WriteOptions) -> Result<Response> {
-    let (slot, tokens_ended) = ctx.services().writes.change_access(change, options).await?;
-    Ok(json(&AccessChanged { slot: slot.0, tokens_ended }).with_slot(slot))
+    let (slot, tokens_revoked) = ctx.services().writes.change_access(change, options).await?;
+    Ok(json(&AccessChanged { slot: slot.0, tokens_revoked }).with_slot(slot))
 }

@@ -119,5 +119,5 @@ struct RebuildQuery {
 
 async fn rebuild(query: RebuildQuery, ctx: &mut RequestContext) -> Result<Response> {
     ctx.services().maintenance.rebuild(query.force.0)?;
-    Ok(json(&Rebuild { replica: ctx.services().driver.replica.0, begun: true }).with_status(StatusCode::ACCEPTED))
+    Ok(json(&Rebuild { replica: ctx.services().driver.replica.0, started: true }).with_status(StatusCode::ACCEPTED))
 }

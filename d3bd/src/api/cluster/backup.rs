@@ -62,11 +62,11 @@ pub(crate) fn routes(api: &mut Router) {
 struct BackupQuery {
     /// Fail if any database is corrupt on this replica
     #[serde(default)]
-    whole: Flag,
+    strict: Flag,
 }
 
 async fn backup(query: BackupQuery, ctx: &mut RequestContext) -> Result<Response> {
-    let backup = ctx.services().backups.take(query.whole.0, ctx.deadline()).await?;
+    let backup = ctx.services().backups.take(query.strict.0, ctx.deadline()).await?;
     let slot = d3b::Slot(backup.header.slot);
     Ok(streams::response(backup.into_stream())
         .with_header("content-type", archive::MEDIA_TYPE)
@@ -126,7 +126,7 @@ struct RestoreQuery {
     staged: Option<String>,
     /// Instead of a body: read the database from this cluster's continuous backup
     #[serde(default)]
-    own: Flag,
+    continuous: Flag,
     /// Restore a database even if replaying the log does not reproduce its recorded fingerprint
     #[serde(default)]
     accept_mismatch: Flag,
@@ -148,8 +148,8 @@ async fn restore(query: RestoreQuery, ctx: &mut RequestContext) -> Result<Respon
         (None, Some(_)) => return Err(bad_request("the \"as\" parameter requires \"db\", the database to rename")),
         (old, new) => old.map(|old| (old.clone(), new.unwrap_or(old))),
     };
-    let source = match (query.staged, query.own.0) {
-        (Some(_), true) => return Err(bad_request("staged and own are mutually exclusive")),
+    let source = match (query.staged, query.continuous.0) {
+        (Some(_), true) => return Err(bad_request("staged and continuous are mutually exclusive")),
         (Some(digest), false) => RestoreSource::Staged(digest.parse()?),
         (None, true) => RestoreSource::Own,
         (None, false) => RestoreSource::Archive { body: Box::pin(body), more: query.log.0 },

@@ -40,10 +40,11 @@ async fn cluster(ctx: &mut RequestContext) -> Result<Response> {
     let mut cluster = cluster_with_sinks(ctx);
     ctx.services().cluster.add_details(&mut cluster).await;
     let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| ctx.caller.rights().include(Role::Reader, &db));
-    let complaints = std::mem::take(&mut cluster.complaints);
-    cluster.complaints = complaints.into_iter().filter(|(db, _)| may_read(db)).take(WARNINGS_MAX).collect();
+    let integrity_warnings = std::mem::take(&mut cluster.integrity_warnings);
+    cluster.integrity_warnings =
+        integrity_warnings.into_iter().filter(|(db, _)| may_read(db)).take(WARNINGS_MAX).collect();
     cluster.lost_media.iter_mut().for_each(|lost| _ = lost.take_if(|lost| !may_read(&lost.db)));
-    cluster.corrupt.iter_mut().for_each(|database| _ = database.name.take_if(|name| !may_read(name)));
+    cluster.out_of_service.iter_mut().for_each(|database| _ = database.name.take_if(|name| !may_read(name)));
     // Error details may name the operator's bucket and account.
     if !ctx.caller.is_admin() {
         let hidden = "details are visible to admins only";

@@ -266,7 +266,7 @@ pub(crate) enum FeedItem {
     Notice(&'static str),
     /// The changed row at this index in the entry.
     Row(usize),
-    /// A `left-out` notice for the incomplete table at this index in the entry.
+    /// A `resync` notice for the incomplete table at this index in the entry.
     Incomplete(usize),
 }
 
@@ -276,7 +276,7 @@ pub(crate) enum FeedItem {
 pub(crate) fn items(entry: &ChangedEntry, table: Option<&str>) -> impl Iterator<Item = FeedItem> {
     let changes = &entry.changes;
     let is_left_out = changes.left_out && table.is_none_or(|table| changes.invalidates(table));
-    let notices = [("schema", changes.schema), ("left-out", is_left_out)];
+    let notices = [("schema", changes.schema), ("resync", is_left_out)];
     let notices = notices.into_iter().filter_map(|(op, applies)| applies.then_some(FeedItem::Notice(op)));
     let is_wanted = move |name: &str| table.is_none_or(|wanted| wanted.eq_ignore_ascii_case(name));
     let rows = (0..changes.rows.len()).filter(move |at| is_wanted(&changes.tables[changes.rows[*at].table].name));
@@ -334,7 +334,7 @@ impl EntryEncoder<'_> {
             FeedItem::Notice(op) => return out.extend_from_slice(format!(",\"op\":\"{op}\"}}").as_bytes()),
             FeedItem::Incomplete(at) => {
                 let table = json!(self.entry.changes.incomplete[at]);
-                return out.extend_from_slice(format!(",\"table\":{table},\"op\":\"left-out\"}}").as_bytes());
+                return out.extend_from_slice(format!(",\"table\":{table},\"op\":\"resync\"}}").as_bytes());
             }
             FeedItem::Row(at) => &self.entry.changes.rows[at],
         };

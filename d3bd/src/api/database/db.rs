@@ -52,7 +52,7 @@ pub(crate) fn routes(api: &mut DatabaseRouter) {
 #[derive(Deserialize, JsonSchema)]
 struct ListQuery {
     /// Only databases whose name contains this string
-    find: Option<String>,
+    search: Option<String>,
     /// Start after this name
     after: Option<String>,
     /// Maximum number of databases
@@ -91,7 +91,7 @@ async fn list(query: ListQuery, ctx: &mut RequestContext) -> Result<Response> {
         return Ok(ctx.read_response(&DatabaseName::catalogue(), DatabaseList::default()).await);
     }
     let after = query.after.unwrap_or_default();
-    let find = query.find.unwrap_or_default();
+    let find = query.search.unwrap_or_default();
     let limit = page_size(query.limit, PAGE_MAX)?;
     let page_limit = limit.filter(|_| query.sort.is_none());
     let page = DatabasePage { after, find, limit: page_limit, only: ctx.caller.rights().databases.clone() };
@@ -144,14 +144,14 @@ pub(super) async fn outcome(db: DatabaseName, key: IdempotencyKey, ctx: &mut Req
         ctx.services().databases.request_outcome(db.clone(), key.clone(), ctx.read_options()).await?;
     let time = d3b::time::rfc3339(time_ms);
     let slot = ctx.history(&db).await.position(slot);
-    let (outcome, answer) = match outcome {
+    let (outcome, response) = match outcome {
         Ok(result) => (
             "ok".to_owned(),
             serde_json::from_slice(&encode::operation_result(&result, slot)).expect("the encoder produces valid JSON"),
         ),
         Err(rejection) => (rejection.code.to_string(), ApiError::from(rejection).to_json()),
     };
-    let found = RequestOutcome { key: key.as_str().to_owned(), slot: slot.0, time, outcome, answer };
+    let found = RequestOutcome { key: key.as_str().to_owned(), slot: slot.0, time, outcome, response };
     Ok(ctx.read_response(&db, found).await)
 }
 

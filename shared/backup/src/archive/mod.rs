@@ -68,7 +68,7 @@ pub struct Header {
     /// The catalogue, followed by every database it lists.
     pub databases: Vec<ArchivedDatabase>,
     /// Databases listed in the catalogue that could not be copied.
-    pub left_out: Vec<CorruptDatabase>,
+    pub omitted: Vec<CorruptDatabase>,
     /// The media files that the copies list, but that no replica had.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub lost: BTreeSet<Digest>,
@@ -107,7 +107,7 @@ pub struct ArchivedDatabase {
     /// Set if the copy is suspect, because it is structurally corrupt, the replicas disagree on its rows, or media
     /// files are lost. The file was copied unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub damage: Option<String>,
+    pub corruption: Option<String>,
     #[serde(flatten)]
     pub file: File,
 }
@@ -147,8 +147,8 @@ impl Header {
 
     /// Returns the names of corrupt databases, whether they were omitted or copied unchanged.
     pub fn corrupt(&self) -> impl Iterator<Item = &str> {
-        let copied = self.databases.iter().filter(|database| database.damage.is_some());
-        self.left_out.iter().map(|it| &*it.name).chain(copied.map(|it| &*it.name))
+        let copied = self.databases.iter().filter(|database| database.corruption.is_some());
+        self.omitted.iter().map(|it| &*it.name).chain(copied.map(|it| &*it.name))
     }
 
     /// Returns the total size of all databases and blobs, in bytes.

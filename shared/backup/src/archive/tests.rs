@@ -18,7 +18,7 @@ fn header() -> Header {
         slot: 11,
         fingerprint: String::new(),
         contents: None,
-        damage: None,
+        corruption: None,
         file: file(bytes),
     };
     Header {
@@ -36,7 +36,7 @@ fn header() -> Header {
             database("schemas", DatabaseId::catalogue().to_string(), CATALOGUE),
             database("shop", Digest::of(b"shop").to_string(), IMAGE),
         ],
-        left_out: Vec::new(),
+        omitted: Vec::new(),
         lost: Default::default(),
         renames: Vec::new(),
         blobs: vec![file(CAT)],

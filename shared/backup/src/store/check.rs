@@ -64,9 +64,9 @@ pub fn check(store: &dyn Bucket) -> Vec<StoreCheck> {
     ]
 }
 
-fn report(tried: &str, work: impl FnOnce() -> Result<String, ApiError>) -> StoreCheck {
+fn report(operation: &str, work: impl FnOnce() -> Result<String, ApiError>) -> StoreCheck {
     let found = work();
-    StoreCheck { tried: tried.to_owned(), ok: found.is_ok(), result: found.unwrap_or_else(super::error_line) }
+    StoreCheck { operation: operation.to_owned(), ok: found.is_ok(), result: found.unwrap_or_else(super::error_line) }
 }
 
 fn require(holds: bool, otherwise: &str) -> Result<(), ApiError> {

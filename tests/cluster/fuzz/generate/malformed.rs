@@ -142,7 +142,7 @@ fn valid(db: &str) -> Vec<String> {
         request("GET /v1/log?from=1&limit=5", "", ""),
         request(&format!("GET /v1/statements?cluster=true&sort=rows-read&limit=5&db={db}"), "", ""),
         request("GET /v1/requests?cluster=true", "", ""),
-        request("GET /v1/db?find=f&limit=3", "Cookie: d3b_session=x; a=b\r\n", ""),
+        request("GET /v1/db?search=f&limit=3", "Cookie: d3b_session=x; a=b\r\n", ""),
         request("POST /", JSON, &format!(r#"{{"table":"{db}","query":"SELECT 1","args":[]}}"#)),
         request("POST /", FORM, &raw),
         request("POST /v1/session", JSON, r#"{"account":"ann","password":"x"}"#),

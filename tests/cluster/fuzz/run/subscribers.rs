@@ -98,7 +98,7 @@ impl Run<'_> {
         for line in String::from_utf8_lossy(&successful(response)?.body).lines() {
             let line: Value = serde_json::from_str(line).unwrap_or_default();
             last.clone_from(&line);
-            if line["op"] == "left-out" {
+            if line["op"] == "resync" {
                 feed.tables.retain(|table, _| line["table"].as_str().is_some_and(|it| it != *table));
             }
             let Some(rows) = line["table"].as_str().and_then(|table| feed.tables.get_mut(table)) else { continue };

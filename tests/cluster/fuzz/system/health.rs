@@ -114,7 +114,7 @@ impl Health {
             return Oracle::Agreement.fail("replicas diverged", status);
         }
         let is_explained = |text: String| self.is_due_to_full_disk(machine, &text) || self.is_injected(&text);
-        if !elements(&status["damaged"]).iter().map(Value::to_string).all(is_explained)
+        if !elements(&status["out_of_service"]).iter().map(Value::to_string).all(is_explained)
             || members.iter().any(|member| !member["stalled"].is_null())
             || status["state"] == "quarantined"
         {

@@ -52,7 +52,7 @@ impl System {
                 let members = elements(&status["replicas"]);
                 members.iter().map(|member| member["id"].as_u64()).collect::<BTreeSet<_>>() != running
                     || members.iter().any(|member| member["role"] != role(member) || member["disk_full"] == true)
-                    || !elements(&status["damaged"]).iter().all(|it| system.health.is_injected(&it.to_string()))
+                    || !elements(&status["out_of_service"]).iter().all(|it| system.health.is_injected(&it.to_string()))
                     || status["epoch"] != statuses[0]["epoch"]
             });
             Ok(unsettled.map_or(Ok(statuses[0]["epoch"].as_u64()), |status| Err(status.to_string())))

@@ -129,8 +129,8 @@ impl System {
     pub fn wait_for_recovery(&mut self) -> Checked {
         for machine in self.healthy() {
             self.wait("a stuck database recovers", |system| {
-                let damaged = system.status(machine)?["damaged"].take();
-                Ok(if damaged[0].is_null() { Ok(()) } else { Err(damaged.to_string()) })
+                let out_of_service = system.status(machine)?["out_of_service"].take();
+                Ok(if out_of_service[0].is_null() { Ok(()) } else { Err(out_of_service.to_string()) })
             })?;
         }
         self.checkpoint()?;

@@ -46,7 +46,7 @@ async function curves() {
   const { leader } = await state();
   await browser.until(async () => {
     const { samples } = await (await fetch(`${server}/v1/cluster/history`)).json();
-    return samples.some(({ leads }) => leads);
+    return samples.some((sample) => sample.leader_ballot);
   });
   // The test runner kills the leader as soon as this table exists.
   await query("CREATE TABLE items(name UNIQUE)");

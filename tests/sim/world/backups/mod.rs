@@ -572,7 +572,7 @@ impl DatabaseSource for StoreUser {
             let fingerprint = Default::default();
             let name = name.to_owned();
             let file = blob_of(&copy).into();
-            databases.push(ArchivedDatabase { name, id, slot, fingerprint, contents: None, damage: None, file });
+            databases.push(ArchivedDatabase { name, id, slot, fingerprint, contents: None, corruption: None, file });
         }
         let slot = self.range().1;
         Ok(Header {
@@ -587,7 +587,7 @@ impl DatabaseSource for StoreUser {
             from_ms: 0,
             members: Vec::new(),
             databases,
-            left_out: Vec::new(),
+            omitted: Vec::new(),
             lost: Default::default(),
             renames: Vec::new(),
             blobs: Vec::new(),

@@ -417,7 +417,7 @@ impl Diagnosis<'_> {
         let mut problems = Vec::new();
         if let Some(problem) = &view.snapshot_problem {
             let cause = format!("{name} cannot fetch a snapshot: {}", problem.cause);
-            problems.push(match problem.lacks_space {
+            problems.push(match problem.insufficient_space {
                 true => Problem::no_space(cause, endpoint),
                 false => Problem::read_log(cause, endpoint)
                     .hint(format!("if its disk or the sender's is full, {FREE_SPACE}")),
@@ -447,7 +447,7 @@ impl Diagnosis<'_> {
         let Seen { endpoint, view, .. } = replica;
         let db = database.name.as_ref().unwrap_or(&database.id);
         let cause = format!("database {db} is out of service on {}: {}", replica.name(), database.problem);
-        if database.lacks_space {
+        if database.insufficient_space {
             return Problem::no_space(format!("{cause}; its disk has no space for a copy"), endpoint)
                 .hint(format!("{FREE_SPACE}; the repair is retried within five minutes"));
         }
@@ -456,7 +456,7 @@ impl Diagnosis<'_> {
                 .hint("once the cause is fixed, it returns to service automatically");
         }
         let may_have_it = |member: &ReplicaInfo| match self.own_report(member) {
-            Some(its) => !its.view.corrupt.iter().any(|other| other.id == database.id && other.needs_copy),
+            Some(its) => !its.view.out_of_service.iter().any(|other| other.id == database.id && other.needs_copy),
             None => member.reachable && !member.out_of_service,
         };
         if view.replicas.iter().any(|member| may_have_it(member) || !member.failed.is_empty()) {
@@ -477,7 +477,8 @@ impl Diagnosis<'_> {
         let name = replica.name();
         let mut problems = Vec::new();
         let voters = view.replicas.iter().filter(|member| member.is_voter()).count();
-        problems.extend(view.corrupt.iter().take(LISTED_MAX).map(|database| self.out_of_service(replica, database)));
+        problems
+            .extend(view.out_of_service.iter().take(LISTED_MAX).map(|database| self.out_of_service(replica, database)));
         for divergence in view.divergent.iter().take(LISTED_MAX) {
             let hint = "a majority that agrees repairs it; otherwise see d3b-recovery(7)";
             let cause = format!("database {} differs between {name} and replica {}", divergence.id, divergence.replica);
@@ -598,7 +599,7 @@ impl Diagnosis<'_> {
         let cause = format!("no replica can apply slot {slot}");
         let void = main.d3bctl("log void", &[&slot.to_string()]);
         let effect = format!("rejects the entry, which d3bctl log show {slot} prints, even if it was acknowledged");
-        match self.seen.iter().find(|it| it.view.corrupt.iter().any(|database| database.local_fault)) {
+        match self.seen.iter().find(|it| it.view.out_of_service.iter().any(|database| database.local_fault)) {
             Some(faulty) => {
                 Problem::read_log(cause, faulty.endpoint).hint(format!("fix the cause if you can; {void} {effect}"))
             }
@@ -640,7 +641,7 @@ impl Diagnosis<'_> {
             let is_optional = view.replicas.iter().any(|member| member.peer == *peer && member.is_reader());
             problems.push(Problem::other_cluster(peer).warning_if(is_optional));
         }
-        if view.lacks_seeds {
+        if view.missing_seeds {
             let others: Vec<&str> = view.replicas.iter().map(|member| member.peer.as_str()).collect();
             let cause = format!(
                 "{name} has no peer.join, so after losing its disk it only finds the cluster while another member runs"

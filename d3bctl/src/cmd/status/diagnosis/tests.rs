@@ -13,7 +13,7 @@ fn healthy() -> Vec<Report> {
     let report = |id: u32| {
         let view = json!({"cluster": "c", "replica": id, "peer": format!("h{id}:1"), "ballot": "1.1", "epoch": 1, "next_id": 5,
                           "disk": "", "execution": 1, "sqlite": "", "last": 9, "commit": 9, "applied": 9, "state": "follower",
-                          "replicas": (1..=4).map(member).collect::<Vec<Value>>(), "divergent": [], "damaged": []});
+                          "replicas": (1..=4).map(member).collect::<Vec<Value>>(), "divergent": [], "out_of_service": []});
         let view = Ok(serde_json::from_value(view).unwrap());
         Report { endpoint: format!("http://h{id}"), is_listed: id != 4, view, unready: None }
     };
@@ -44,10 +44,10 @@ fn damage(reports: &mut [Report], needs_copy: bool, local_fault: bool) {
         name,
         needs_copy,
         local_fault,
-        lacks_space: false,
+        insufficient_space: false,
         problem: String::new(),
     };
-    views(reports).for_each(|view| view.corrupt = vec![database.clone()]);
+    views(reports).for_each(|view| view.out_of_service = vec![database.clone()]);
 }
 
 /// Checks the most urgent problem.
@@ -92,7 +92,7 @@ fn deletion_is_suggested_only_if_every_member_has_said_that_it_lacks_a_copy() {
     let mut reports = healthy();
     damage(&mut reports, true, false);
     check(&reports, "delete shop", "DATABASE CORRUPTION");
-    view(&mut reports, 4).corrupt.clear();
+    view(&mut reports, 4).out_of_service.clear();
     check(&reports, WAIT, "intact copy");
     stop(&mut reports, 4);
     reports.pop();

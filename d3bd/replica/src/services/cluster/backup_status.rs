@@ -71,7 +71,7 @@ impl BackupState {
         };
         status.uploader = reported.uploader;
         status.problem = reported.problem;
-        status.settled = status.settled.max(reported.settled);
+        status.durable_slot = status.durable_slot.max(reported.durable_slot);
         if reported.slot.is_some() {
             status.slot = reported.slot;
             status.age_ms = reported.age_ms;

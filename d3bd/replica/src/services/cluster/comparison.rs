@@ -105,8 +105,14 @@ impl<'a> Comparison<'a> {
             if here != there {
                 // The scrubber reports it to the driver, which repairs it if a majority agrees.
                 self.reads.readers.pool.suspect(id);
-                let [here, there] = [here, there].map(|it| format!("{:032x}", u128::from_be_bytes(it)));
-                self.divergent.push(Divergence { id: id.to_string(), slot: slot.0, here, replica: self.peer.0, there });
+                let [local, remote] = [here, there].map(|it| format!("{:032x}", u128::from_be_bytes(it)));
+                self.divergent.push(Divergence {
+                    id: id.to_string(),
+                    slot: slot.0,
+                    local,
+                    replica: self.peer.0,
+                    remote,
+                });
             }
         }
         Ok(())

@@ -118,10 +118,10 @@ impl Maintenance {
         let permit = self.log_check.begin().ok_or_else(busy)?;
         let log = self.log.clone();
         let last = log.last();
-        let (corrupt, _permit) = blocking(move || (log.verify(log.base(), last, |_| true), permit)).await?;
-        let corrupt =
-            corrupt.map_err(|error| ApiError::new(Code::Internal, format!("cannot read the log: {error}")))?;
-        Ok(LogVerified { base: self.log.base().0, last: last.0, corrupt })
+        let (corruption, _permit) = blocking(move || (log.verify(log.base(), last, |_| true), permit)).await?;
+        let corruption =
+            corruption.map_err(|error| ApiError::new(Code::Internal, format!("cannot read the log: {error}")))?;
+        Ok(LogVerified { base: self.log.base().0, last: last.0, corruption })
     }
 
     /// Starts replacing this replica's databases with those of a healthy peer. Does not wait for completion.

@@ -135,7 +135,7 @@ impl ClusterView {
             name: None,
             needs_copy: pool.needs_copy(id),
             local_fault: pool.has_local_fault(id),
-            lacks_space: status.repairs_lacking_space.contains(&id),
+            insufficient_space: status.repairs_lacking_space.contains(&id),
             problem,
         });
         let in_other_cluster = occupants.iter().filter(|(_, it)| it.occupant.serves_other_cluster);
@@ -153,7 +153,7 @@ impl ClusterView {
             data_dir: None,
             claimed_by: self.invited_by(),
             other_cluster_at: in_other_cluster.map(|(peer, _)| peer.clone()).collect(),
-            lacks_seeds: !self.has_seeds && status.members.len() > 1,
+            missing_seeds: !self.has_seeds && status.members.len() > 1,
             leader: status.leader.map(|leader| leader.0),
             ballot: status.ballot.to_string(),
             epoch: status.epoch.0,
@@ -166,12 +166,12 @@ impl ClusterView {
             applied: status.applied.0,
             state: if self.is_evicted() { "evicted" } else { status.phase.name() }.to_owned(),
             replicas: replicas.collect(),
-            corrupt: corrupt.collect(),
+            out_of_service: corrupt.collect(),
             backup: self.backup.status(),
             sinks: None,
             has_media_bucket: self.blobs.bucket().is_some(),
             media_problem: self.blobs.bucket().and_then(|bucket| lock(&bucket.last_error).clone()),
-            complaints: self.reads.readers.warnings.by_name(),
+            integrity_warnings: self.reads.readers.warnings.by_name(),
             divergent: status.divergences.clone(),
             certificates: self.certificates.iter().map(|certificates| certificates.to_api()).collect(),
         }
@@ -181,14 +181,14 @@ impl ClusterView {
     pub async fn add_details(&self, cluster: &mut ClusterInfo) {
         cluster.data_dir = Some(self.data_dir.clone());
         let ids: Vec<Option<DatabaseId>> =
-            cluster.corrupt.iter().take(NAMED_MAX).map(|it| it.id.parse().ok()).collect();
+            cluster.out_of_service.iter().take(NAMED_MAX).map(|it| it.id.parse().ok()).collect();
         let read = self.reads.look_up(move |readers| {
             let names: Vec<_> = ids.into_iter().map(|id| readers.catalogue.name_of(id?)).collect();
             let catalogue = readers.metadata.database(&DatabaseName::catalogue(), &CancelToken::detached());
             Ok((names, catalogue.map_or(0, |info| info.size)))
         });
         let Ok((names, catalogue_bytes)) = read.await else { return };
-        for (database, name) in cluster.corrupt.iter_mut().zip(names) {
+        for (database, name) in cluster.out_of_service.iter_mut().zip(names) {
             database.name = name.map(|name| name.to_string());
         }
         let has_space = self.blobs.space().and_then(|space| space.for_catalogue(catalogue_bytes)).is_ok();

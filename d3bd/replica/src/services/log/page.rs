@@ -133,7 +133,7 @@ impl LogView {
         }
         let NameState { created, is_suspended } = names[db];
         let slot = Slot(entry.slot);
-        entry.gone = slot <= self.status.applied && created.is_none_or(|created| slot < created);
+        entry.dropped = slot <= self.status.applied && created.is_none_or(|created| slot < created);
         entry.suspended = is_suspended;
     }
 

@@ -85,7 +85,7 @@ impl EntryForm {
                 }
                 self.add_arguments(entry, &statement.arguments);
             }
-            entry.shortened |= statements.next().is_some();
+            entry.truncated |= statements.next().is_some();
         } else {
             self.count_statements(entry, operation);
         }
@@ -110,7 +110,7 @@ impl EntryForm {
         for (args, _) in entry.args.iter_mut().zip(&entry.counts).filter(|(_, count)| **count > 1) {
             *args = serde_json::Value::Null;
         }
-        entry.shortened = true;
+        entry.truncated = true;
         entry.statements = Some(total);
     }
 
@@ -142,7 +142,7 @@ impl EntryForm {
             }
         };
         entry.args.push(args);
-        entry.shortened |= is_truncated || count > count_max;
+        entry.truncated |= is_truncated || count > count_max;
     }
 }
 
@@ -392,6 +392,6 @@ mod tests {
         let found = described(EntryForm { text: Some("delete".to_owned()), ..EntryForm::default() });
         assert_eq!((found.statements, found.sql), (Some(50_001), vec!["DELETE FROM t".to_owned()]));
         let full = described(EntryForm::FULL);
-        assert_eq!((full.sql.len(), full.shortened), (50_000, true));
+        assert_eq!((full.sql.len(), full.truncated), (50_000, true));
     }
 }

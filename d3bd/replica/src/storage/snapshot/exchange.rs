@@ -293,7 +293,7 @@ impl SnapshotFetcher {
     async fn fetch_blob(&self, from: ReplicaId, blob: BlobReference, what: &str) -> Result<(), SnapshotProblem> {
         self.blobs.space().and_then(|space| space.for_catalogue(blob.size)).map_err(|error| SnapshotProblem {
             cause: format!("not enough disk space for the {what} of the snapshot: {error}"),
-            lacks_space: error.kind() == ErrorKind::StorageFull,
+            insufficient_space: error.kind() == ErrorKind::StorageFull,
         })?;
         self.fetcher.fetch(blob, &[from]).await.map_err(|error| error.to_string())?;
         Ok(())
@@ -412,6 +412,6 @@ async fn on_blocking_thread<T: Send + 'static>(
     let result = blocking(work).await.map_err(String::from)?;
     result.map_err(|error| SnapshotProblem {
         cause: with_causes(&error),
-        lacks_space: matches!(error, StagingError::NoSpace(_)),
+        insufficient_space: matches!(error, StagingError::NoSpace(_)),
     })
 }
