@@ -30,7 +30,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations: { summary: "{{ $labels.instance }} is stalled on an entry that repeatedly crashed it" }
-      - alert: D3bDatabaseDamaged
+      - alert: D3bDatabaseOutOfService
         expr: d3b_databases_out_of_service > 0
         labels: { severity: critical }
         annotations: { summary: "{{ $value }} databases are out of service on {{ $labels.instance }}" }
@@ -76,7 +76,7 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} has no continuous backup configured" }
       - alert: D3bMediaFails
-        expr: d3b_media_failing == 1 or d3b_media_absent_files > 0
+        expr: d3b_media_failing == 1 or d3b_media_bucket_missing_files > 0
         for: 30m
         labels: { severity: warning }
         annotations: { summary: "The media bucket is failing or missing files; check the log of {{ $labels.instance }}" }

@@ -164,7 +164,7 @@ pub(crate) fn text(
         ("d3b_lock_waiters", "Writes and transactions that are waiting for a lock.", measured.lock_waiters as u64),
         ("d3b_databases_open", "Databases open for writing.", DATABASES_OPEN.load(Relaxed)),
         ("d3b_log_size_bytes", "Approximate size of the replicated log.", measured.log_bytes),
-        ("d3b_media_absent_files", "Large media files missing from the media bucket.", measured.media_absent),
+        ("d3b_media_bucket_missing_files", "Large media files missing from the media bucket.", measured.media_absent),
         ("d3b_media_failing", "1 if the media bucket is failing.", measured.is_media_failing.into()),
     ] {
         scrape.gauge(name, help, &[], value);
@@ -200,7 +200,7 @@ fn collect_cluster(scrape: &mut Scrape, cluster: &ClusterInfo) {
         ("d3b_applied_slot", "Last slot applied on this replica.", cluster.applied),
         ("d3b_commit_slot", "Last slot known to be chosen.", cluster.commit),
         ("d3b_epoch", "Cluster configuration epoch.", cluster.epoch),
-        ("d3b_leads", "1 if this replica is the leader.", is("leader")),
+        ("d3b_is_leader", "1 if this replica is the leader.", is("leader")),
         ("d3b_reader", "1 if this replica is a read replica.", own.is_some_and(ReplicaInfo::is_reader).into()),
         ("d3b_has_leader", "1 if this replica has a known leader.", cluster.leader.is_some().into()),
         ("d3b_quarantined", "1 if this replica is quarantined.", is("quarantined")),
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn encodes_gauges_counters_and_histograms() {
         let lines = [
-            "d3b_leads 1",
+            "d3b_is_leader 1",
             "d3b_backup_age_seconds 2",
             "d3b_quarantined 0",
             "d3b_applied_slot 8",
