@@ -29,11 +29,11 @@ fn bench(cluster: &Cluster, arguments: &[&str]) -> (i32, Value) {
 fn check(cluster: &Cluster, arguments: &[&str]) -> Value {
     let (code, report) = bench(cluster, arguments);
     assert_eq!(code, 0, "{arguments:?}: {report:#}");
-    assert!(report["done"].as_u64() > Some(0), "{report:#}");
+    assert!(report["completed"].as_u64() > Some(0), "{report:#}");
     assert_eq!((&report["errors"], &report["verification"]["problems"]), (&0.into(), &Value::Array(vec![])));
     let replicas = report["verification"]["replicas"].as_array().expect("expected a list");
     assert_eq!(replicas.len(), 3);
-    assert!(replicas.iter().all(|replica| replica["unasked"].is_null()), "{report:#}");
+    assert!(replicas.iter().all(|replica| replica["error"].is_null()), "{report:#}");
     report
 }
 
@@ -42,7 +42,7 @@ fn measures_verifies_and_cleans_up_every_workload() {
     let cluster = Cluster::start();
     let report = check(&cluster, &["--work", "insert", "--clients", "8"]);
     let rows = report["verification"]["rows"].as_u64().expect("expected a number");
-    assert!(rows >= report["done"].as_u64().expect("expected a number"), "{report:#}");
+    assert!(rows >= report["completed"].as_u64().expect("expected a number"), "{report:#}");
     assert!(report["longest_gap_ms"].as_f64() > Some(0.0) && !report["timeline"].as_array().unwrap().is_empty());
     assert!(report["generator"]["cpu_us_per_request"].as_f64() > Some(0.0));
 

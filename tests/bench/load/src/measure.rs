@@ -63,7 +63,7 @@ pub struct TimelinePoint {
     /// Seconds since the start of the window.
     pub second: usize,
     /// Completed operations.
-    pub done: u64,
+    pub completed: u64,
     pub p50_us: u64,
     pub p99_us: u64,
     pub max_us: u64,
@@ -285,7 +285,7 @@ fn point(parts: &[Measure], second: usize) -> TimelinePoint {
     }
     let p50_us = latency.quantile(0.5);
     let p99_us = latency.quantile(0.99);
-    TimelinePoint { second, done: latency.count(), p50_us, p99_us, max_us: latency.max() }
+    TimelinePoint { second, completed: latency.count(), p50_us, p99_us, max_us: latency.max() }
 }
 
 /// Returns the calling thread's CPU time.
@@ -331,7 +331,7 @@ mod tests {
         let outcome = collect(vec![measure], Duration::from_secs(2), None, false);
         assert_eq!((outcome.done(), outcome.latency().count(), outcome.unsent), (3, 4, 1));
         assert!(outcome.latency().max() >= 7_400_000);
-        let done: Vec<u64> = outcome.timeline.iter().map(|point| point.done).collect();
+        let done: Vec<u64> = outcome.timeline.iter().map(|point| point.completed).collect();
         assert_eq!(done, [2, 1]);
     }
 
@@ -345,7 +345,8 @@ mod tests {
             measure
         };
         let outcome = collect(vec![part(500, 10), part(2_500, 30), part(600, 20)], Duration::from_secs(3), None, false);
-        let points: Vec<(u64, u64)> = outcome.timeline.iter().map(|point| (point.done, point.max_us / 1000)).collect();
+        let points: Vec<(u64, u64)> =
+            outcome.timeline.iter().map(|point| (point.completed, point.max_us / 1000)).collect();
         assert_eq!(points, [(2, 20), (0, 0), (1, 30)]);
     }
 

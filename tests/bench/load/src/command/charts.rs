@@ -54,9 +54,9 @@ pub(super) fn throughput(timeline: &[TimelinePoint], seconds: f64) -> Vec<String
     let step = timeline.len().div_ceil(AXIS_WIDTH).max(1);
     let rate = |(index, points): (usize, &[TimelinePoint])| {
         let length = (seconds - (index * step) as f64).min(step as f64);
-        let done: u64 = points.iter().map(|point| point.done).sum();
+        let completed: u64 = points.iter().map(|point| point.completed).sum();
         // Drop a short final interval, whose rate would be noisy.
-        (index == 0 || length >= 0.5).then(|| done as f64 / length.max(0.001))
+        (index == 0 || length >= 0.5).then(|| completed as f64 / length.max(0.001))
     };
     let rates: Vec<f64> = timeline.chunks(step).enumerate().filter_map(rate).collect();
     let top = rates.iter().copied().fold(0.0, f64::max);
@@ -85,9 +85,9 @@ pub(super) fn throughput(timeline: &[TimelinePoint], seconds: f64) -> Vec<String
 mod tests {
     use super::*;
 
-    fn timeline(done: impl IntoIterator<Item = u64>) -> Vec<TimelinePoint> {
-        let point = |(second, done)| TimelinePoint { second, done, p50_us: 0, p99_us: 0, max_us: 0 };
-        done.into_iter().enumerate().map(point).collect()
+    fn timeline(completed: impl IntoIterator<Item = u64>) -> Vec<TimelinePoint> {
+        let point = |(second, completed)| TimelinePoint { second, completed, p50_us: 0, p99_us: 0, max_us: 0 };
+        completed.into_iter().enumerate().map(point).collect()
     }
 
     #[test]

@@ -102,7 +102,7 @@ fn check(outcome: &LoadOutcome, verification: &Verification) -> Result<()> {
         let cause = format!("{} operations failed", outcome.errors);
         return Err(Exit::Rejected.with_hint(cause, "the report shows the first few errors"));
     }
-    all_serve(verification.unasked())
+    all_serve(verification.unchecked())
 }
 
 fn cannot_run(error: std::io::Error) -> CliError {

@@ -47,7 +47,7 @@ impl Latencies {
 #[derive(Debug, Clone, Serialize)]
 struct KindReport {
     kind: String,
-    done: u64,
+    completed: u64,
     per_second: f64,
     rows_per_second: f64,
     latency_us: Latencies,
@@ -106,7 +106,7 @@ pub(super) struct Report<'a> {
     warm_up_seconds: f64,
     seconds: f64,
     interrupted: bool,
-    done: u64,
+    completed: u64,
     per_second: f64,
     latency_us: Latencies,
     kinds: Vec<KindReport>,
@@ -141,7 +141,7 @@ impl<'a> Report<'a> {
         let seconds = outcome.measured.as_secs_f64().max(f64::EPSILON);
         let kinds = outcome.kinds.iter().map(|kind| KindReport {
             kind: kind.name.to_owned(),
-            done: kind.done,
+            completed: kind.done,
             per_second: rounded(kind.done as f64 / seconds),
             rows_per_second: rounded(kind.rows as f64 / seconds),
             latency_us: Latencies::new(&kind.latency),
@@ -162,7 +162,7 @@ impl<'a> Report<'a> {
             warm_up_seconds: arguments.warm_up.as_secs_f64(),
             seconds: (seconds * 1000.0).round() / 1000.0,
             interrupted: outcome.interrupted,
-            done: outcome.done(),
+            completed: outcome.done(),
             per_second: rounded(outcome.rate()),
             latency_us: Latencies::new(&outcome.latency()),
             kinds: kinds.collect(),
@@ -216,7 +216,7 @@ impl<'a> Report<'a> {
         if rows.len() > 1 {
             rows.push(KindReport {
                 kind: "all".to_owned(),
-                done: self.done,
+                completed: self.completed,
                 per_second: self.per_second,
                 rows_per_second: self.kinds.iter().map(|kind| kind.rows_per_second).sum(),
                 latency_us: self.latency_us,
@@ -298,7 +298,7 @@ fn verified(verification: &Verification) -> String {
     let written: Vec<String> =
         written.iter().filter(|(count, _)| *count > 0).map(|(count, what)| counted(*count, what)).collect();
     let written = if written.is_empty() { "nothing was written".to_owned() } else { written.join(", ") };
-    let checked = verification.replicas.len() - verification.unasked();
+    let checked = verification.replicas.len() - verification.unchecked();
     let replicas = counted(checked as u64, "replica");
     let slot = verification.slot;
     let found = match verification.problems.len() as u64 {
@@ -306,9 +306,9 @@ fn verified(verification: &Verification) -> String {
         0 => format!("on {replicas} at slot {slot}, with equal fingerprints"),
         problems => format!("MISMATCH: {} on {replicas} at slot {slot}", counted(problems, "problem")),
     };
-    let unasked = verification.replicas.iter().filter_map(|replica| Some((replica.id, replica.unasked.as_ref()?)));
-    let unasked: String = unasked.map(|(id, cause)| format!("; cannot verify replica {id}: {cause}")).collect();
-    format!("{written} {found}{unasked}")
+    let unchecked = verification.replicas.iter().filter_map(|replica| Some((replica.id, replica.error.as_ref()?)));
+    let unchecked: String = unchecked.map(|(id, cause)| format!("; cannot verify replica {id}: {cause}")).collect();
+    format!("{written} {found}{unchecked}")
 }
 
 fn milliseconds(micros: u64) -> Value {
@@ -317,7 +317,7 @@ fn milliseconds(micros: u64) -> Value {
 
 const KIND_COLUMNS: &[Column<KindReport>] = columns![
     kind,
-    done,
+    completed,
     "per second" = |row| text(format!("{:.1}", row.per_second)),
     "rows/s" = |row| text(format!("{:.1}", row.rows_per_second)),
     "p50 ms" = |row| milliseconds(row.latency_us.p50),
@@ -329,7 +329,7 @@ const KIND_COLUMNS: &[Column<KindReport>] = columns![
 
 const SECOND_COLUMNS: &[Column<TimelinePoint>] = columns![
     second,
-    done,
+    completed,
     "p50 ms" = |second| milliseconds(second.p50_us),
     "p99 ms" = |second| milliseconds(second.p99_us),
     "max ms" = |second| milliseconds(second.max_us),

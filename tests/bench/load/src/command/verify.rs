@@ -30,7 +30,7 @@ pub(super) struct ReplicaReport {
     pub id: u32,
     pub endpoint: Option<String>,
     /// Why the replica could not be verified.
-    pub unasked: Option<String>,
+    pub error: Option<String>,
     /// The fingerprint of each database.
     #[serde(skip)]
     pub fingerprints: Vec<String>,
@@ -55,8 +55,8 @@ pub(super) struct Verification {
 
 impl Verification {
     /// The number of replicas that could not be verified.
-    pub(super) fn unasked(&self) -> usize {
-        self.replicas.iter().filter(|replica| replica.unasked.is_some()).count()
+    pub(super) fn unchecked(&self) -> usize {
+        self.replicas.iter().filter(|replica| replica.error.is_some()).count()
     }
 }
 
@@ -69,7 +69,7 @@ pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Resu
         progress.set_message(format!("verifying replica {}", replica.id));
         let member = session.member(replica);
         let endpoint = member.as_ref().ok().map(|member| member.client.endpoints()[0].to_string());
-        let mut report = ReplicaReport { id: replica.id, endpoint, unasked: None, fingerprints: Vec::new() };
+        let mut report = ReplicaReport { id: replica.id, endpoint, error: None, fingerprints: Vec::new() };
         match member.and_then(|member| ReplicaAt { slot, session: &member }.verify(spec, ledgers)) {
             Ok((fingerprints, found)) => {
                 let all = found.len();
@@ -80,7 +80,7 @@ pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Resu
                 }
                 report.fingerprints = fingerprints;
             }
-            Err(error) => report.unasked = Some(error.to_string()),
+            Err(error) => report.error = Some(error.to_string()),
         }
         replicas.push(report);
     }
@@ -94,7 +94,7 @@ pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Resu
 
 /// Reports each database whose fingerprint differs between replicas.
 fn fingerprint_mismatches(spec: &Spec, replicas: &[ReplicaReport]) -> Vec<String> {
-    let checked: Vec<&ReplicaReport> = replicas.iter().filter(|replica| replica.unasked.is_none()).collect();
+    let checked: Vec<&ReplicaReport> = replicas.iter().filter(|replica| replica.error.is_none()).collect();
     let [first, others @ ..] = checked.as_slice() else { return Vec::new() };
     let differ = |(at, db): (usize, &String)| {
         let other = others.iter().find(|other| other.fingerprints[at] != first.fingerprints[at])?;

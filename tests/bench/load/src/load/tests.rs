@@ -134,7 +134,7 @@ fn closed_loop_counts_every_operation() {
         // Each client's last operation finishes after the measurement window.
         assert!(outcome.done() <= done && outcome.done() + 5 >= done, "{} of {done}", outcome.done());
         assert_eq!((outcome.errors, outcome.unknown, outcome.reconnects, outcome.interrupted), (0, 0, 0, false));
-        assert_eq!(outcome.timeline.iter().map(|point| point.done).sum::<u64>(), outcome.done());
+        assert_eq!(outcome.timeline.iter().map(|point| point.completed).sum::<u64>(), outcome.done());
         assert!(outcome.cpu > Duration::ZERO);
     }
 }
