@@ -329,17 +329,17 @@ pub enum Effect<D> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeMarker {
     /// The SQLite version that last used the databases, or `None` if unknown.
-    pub release: Option<SqliteVersion>,
+    pub version: Option<SqliteVersion>,
     /// The local effects of all entries up to this slot are correct, even if that version reapplies some of them.
-    pub exact: Slot,
+    pub verified_slot: Slot,
     /// Whether later entries are unverified: their local effects may differ from the results that clients received.
-    pub doubts: bool,
+    pub unverified: bool,
 }
 
 impl UpgradeMarker {
     /// The default for a disk without a stored marker.
     pub const FIRST: UpgradeMarker =
-        UpgradeMarker { release: Some(SqliteVersion::FIRST), exact: Slot::ZERO, doubts: false };
+        UpgradeMarker { version: Some(SqliteVersion::FIRST), verified_slot: Slot::ZERO, unverified: false };
 }
 
 /// The reason that a write has no outcome.

@@ -132,7 +132,7 @@ impl TableIdentity {
     /// Fails if the schema cannot be read.
     pub fn read(reader: &ReadConnection, table: &str) -> rusqlite::Result<Option<TableIdentity>> {
         // Unlike `PRAGMA encoding`, this needs no second statement.
-        let sql = "/*d3b*/SELECT named, sql, CASE CAST('a' AS BLOB) WHEN x'6100' THEN 'UTF-16le' WHEN x'0061' THEN 'UTF-16be' \
+        let sql = "/*d3b*/SELECT named_slot, sql, CASE CAST('a' AS BLOB) WHEN x'6100' THEN 'UTF-16le' WHEN x'0061' THEN 'UTF-16be' \
                    ELSE 'UTF-8' END FROM sqlite_d3b_state, sqlite_schema WHERE type = 'table' AND name = ?";
         let found = reader.own(sql)?.query_row([table], |row| row.try_into()).optional()?;
         let database = reader.id;

@@ -85,7 +85,7 @@ fn full_disk_replica_votes_and_resumes_when_space_is_freed() {
             if restarts {
                 cluster.replica_mut(victim).kill();
                 // The log may already have used its reserved space.
-                std::fs::write(cluster.replica(victim).data_dir.join("spare"), b"").expect("file I/O failed");
+                std::fs::write(cluster.replica(victim).data_dir.join("reserve"), b"").expect("file I/O failed");
                 disks[victim as usize - 1].fill();
                 cluster.replica_mut(victim).start();
             }

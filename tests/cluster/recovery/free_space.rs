@@ -223,7 +223,7 @@ fn documented_free_space_is_enough_for_new_databases() {
 fn rejoin_works_on_a_full_disk_and_after_a_crash() {
     let Some(()) = are_met(&[needs::MOUNTS]).then(unshare_mounts) else { return };
     let mut cluster = Cluster::prepare(ClusterOptions::default());
-    // Only a large disk has a spare file.
+    // Only a large disk has a reserve file.
     let disk = Mount::tmpfs(&cluster.replica(1).data_dir, 400);
     cluster.start_all();
     cluster.create_with("shop", "t AS SELECT randomblob(30000000)");

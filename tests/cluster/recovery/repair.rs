@@ -537,7 +537,7 @@ fn scrubber_replaces_corrupt_media_file() {
     for (blob_path, bytes) in blob_paths.iter().zip(&files) {
         let is_intact = || std::fs::read(blob_path).is_ok_and(|found| found == *bytes);
         wait_until("the file is repaired", is_intact);
-        assert!(blob_path.with_extension("damaged").exists(), "the corrupt file should be preserved");
+        assert!(blob_path.with_extension("corrupt").exists(), "the corrupt file should be preserved");
     }
 }
 

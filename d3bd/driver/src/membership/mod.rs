@@ -547,7 +547,7 @@ mod tests {
 
     #[test]
     fn unverified_replica_keeps_the_entries_that_an_authoritative_one_can_lose() {
-        let unverified = UpgradeMarker { doubts: true, ..UpgradeMarker::FIRST };
+        let unverified = UpgradeMarker { unverified: true, ..UpgradeMarker::FIRST };
         let mut here = SqliteUpgrade::new(ReplicaId(1), SqliteVersion::FIRST, unverified, Slot(30));
         let mut there = SqliteUpgrade::new(ReplicaId(2), SqliteVersion::FIRST, UpgradeMarker::FIRST, Slot(10));
         let process = crate::Process { replica: ReplicaId(2), incarnation: 0 };

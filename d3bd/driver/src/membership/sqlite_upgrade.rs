@@ -102,10 +102,10 @@ impl SqliteUpgrade {
     /// `applied` is the slot up to which the databases are durable.
     pub(crate) fn new(me: ReplicaId, own: SqliteVersion, stored: UpgradeMarker, applied: Slot) -> SqliteUpgrade {
         let mut mark = stored;
-        if stored.release != Some(own) {
+        if stored.version != Some(own) {
             // Entries after `applied` will be reapplied with a different version.
-            let exact = if stored.doubts { stored.exact.min(applied) } else { applied };
-            mark = UpgradeMarker { release: Some(own), exact, ..stored };
+            let exact = if stored.unverified { stored.verified_slot.min(applied) } else { applied };
+            mark = UpgradeMarker { version: Some(own), verified_slot: exact, ..stored };
         }
         SqliteUpgrade {
             me,
@@ -116,7 +116,7 @@ impl SqliteUpgrade {
             applied,
             executed: applied,
             durable: applied,
-            exact: mark.exact,
+            exact: mark.verified_slot,
             comparison: None,
             reading: BTreeSet::new(),
             peer_states: BTreeMap::new(),
@@ -126,12 +126,12 @@ impl SqliteUpgrade {
     }
 
     pub(crate) fn is_authoritative(&self) -> bool {
-        !self.mark.doubts
+        !self.mark.unverified
     }
 
     pub(crate) fn standing(&self) -> UpgradeStatus {
         let SqliteUpgrade { own: release, applied, exact, pause_for, .. } = *self;
-        let exact = if self.is_authoritative() { applied.max(self.mark.exact) } else { exact };
+        let exact = if self.is_authoritative() { applied.max(self.mark.verified_slot) } else { exact };
         UpgradeStatus {
             release,
             is_authoritative: self.is_authoritative(),
@@ -177,8 +177,8 @@ impl SqliteUpgrade {
     /// Returns whether this replica should verify its databases. Unless its version is or will become active, it would
     /// repair the same databases repeatedly.
     pub(crate) fn is_comparing(&self, configuration: &Configuration) -> bool {
-        self.mark.doubts
-            && self.mark.release.is_some()
+        self.mark.unverified
+            && self.mark.version.is_some()
             && (self.own == configuration.sqlite.release || self.of_majority(configuration) == Some(self.own))
     }
 
@@ -206,7 +206,7 @@ impl SqliteUpgrade {
             self.pause_for = leader.and_then(|id| self.status_of(id)?.pause_for);
             self.switch = None;
         }
-        if self.mark.doubts && self.next_deadline().is_none_or(|at| at <= now) {
+        if self.mark.unverified && self.next_deadline().is_none_or(|at| at <= now) {
             self.compare(configuration, now, effects);
         }
         self.store(effects);
@@ -217,20 +217,21 @@ impl SqliteUpgrade {
         let ActiveSqlite { release, since, source, exact } = active;
         // After a restart, the source's databases may no longer be the ones that the leader selected.
         let is_source = self.active.replace(active).is_some() && source == self.me && self.exact >= exact;
-        if is_source && self.mark.release == Some(release) {
+        if is_source && self.mark.version == Some(release) {
             self.mark_verified(since);
-        } else if self.is_authoritative() && (self.own != release || self.mark.exact.max(self.applied) < since) {
+        } else if self.is_authoritative() && (self.own != release || self.mark.verified_slot.max(self.applied) < since)
+        {
             tracing::warn!(own = %self.own, active = %release, "SQLite upgrade in progress: relaying requests to other replicas");
-            self.exact = self.mark.exact.max(self.applied);
-            self.mark.exact = self.exact;
-            self.mark.doubts = true;
+            self.exact = self.mark.verified_slot.max(self.applied);
+            self.mark.verified_slot = self.exact;
+            self.mark.unverified = true;
         }
     }
 
     fn mark_verified(&mut self, exact: Slot) {
         tracing::info!(release = %self.own, "this replica's SQLite version is active and verified; serving requests");
-        self.mark.exact = exact;
-        self.mark.doubts = false;
+        self.mark.verified_slot = exact;
+        self.mark.unverified = false;
         self.comparison = None;
     }
 
@@ -274,7 +275,7 @@ impl SqliteUpgrade {
         self.executed = self.executed.max(report.executed);
         let (Some(comparison), Some(active)) = (&mut self.comparison, self.active) else { return };
         for &(database, slot, _) in &report.fingerprints {
-            if slot > self.mark.exact && (self.own != active.release || slot <= active.since) {
+            if slot > self.mark.verified_slot && (self.own != active.release || slot <= active.since) {
                 let new = Unverified { exact: slot.previous(), suspect: slot, read: None };
                 let entry = comparison.unverified.entry(database).or_insert(new);
                 entry.suspect = entry.suspect.max(slot);
@@ -323,9 +324,9 @@ impl SqliteUpgrade {
         let Comparison { unverified, is_complete, rounds, .. } = self.comparison.as_mut()?;
         let mut databases = Vec::new();
         for (database, read) in found {
-            if !*is_complete && !matches!(read, FingerprintRead::After(slot, _) if slot <= self.mark.exact) {
+            if !*is_complete && !matches!(read, FingerprintRead::After(slot, _) if slot <= self.mark.verified_slot) {
                 let new = Unverified { exact: Slot::ZERO, suspect: Slot::ZERO, read: None };
-                unverified.entry(database).or_insert(new).exact = self.mark.exact;
+                unverified.entry(database).or_insert(new).exact = self.mark.verified_slot;
             }
             match (read, unverified.get_mut(&database)) {
                 (FingerprintRead::Gone, _) => drop(unverified.remove(&database)),
@@ -403,14 +404,14 @@ impl SqliteUpgrade {
 
     /// Returns the local SQLite version if this replica was authoritative when it took the snapshot at `slot`.
     pub(crate) fn vouches_for(&self, slot: Slot) -> Option<SqliteVersion> {
-        (self.is_authoritative() && slot > self.mark.exact).then_some(self.own)
+        (self.is_authoritative() && slot > self.mark.verified_slot).then_some(self.own)
     }
 
     /// Prepares to install a snapshot. Unless it came from an authoritative replica on the same version, the next
     /// process treats all databases as unverified and rebuilds their indexes.
     pub(crate) fn begin_install<D>(&mut self, vouched: Option<SqliteVersion>, effects: &mut Vec<Effect<D>>) {
         if vouched != Some(self.own) {
-            self.mark = UpgradeMarker { release: None, exact: Slot::ZERO, doubts: true };
+            self.mark = UpgradeMarker { version: None, verified_slot: Slot::ZERO, unverified: true };
             self.exact = Slot::ZERO;
             self.comparison = None;
             self.store(effects);
@@ -418,7 +419,7 @@ impl SqliteUpgrade {
     }
 
     pub(crate) fn cancel_install(&mut self) {
-        self.mark.release = Some(self.own);
+        self.mark.version = Some(self.own);
     }
 
     // Leader.

@@ -133,7 +133,7 @@ fn record_renamed(catalogue: &Database, id: DatabaseId, to: &DatabaseName, slot:
     catalogue.own(sql)?.execute(params![to.as_str(), slot.0, id])?;
     let sql = "/*d3b*/DELETE FROM sqlite_d3b_former_names WHERE id = ?1 AND until_slot <= \
                (SELECT until_slot FROM sqlite_d3b_former_names WHERE id = ?1 \
-               AND until_slot <= (SELECT slot FROM sqlite_d3b_mark) ORDER BY until_slot DESC LIMIT 1 OFFSET ?2)";
+               AND until_slot <= (SELECT slot FROM sqlite_d3b_checkpoint) ORDER BY until_slot DESC LIMIT 1 OFFSET ?2)";
     catalogue.own(sql)?.execute(params![id, RETAINED_RENAMES]).map(drop)
 }
 

@@ -52,7 +52,7 @@ use crate::error::Corruption;
 ///   INDEX on tables whose names start with `sqlite_`.
 /// * `sqlite_d3b_former_names` has a row for each rename of those databases, at `until_slot`.
 /// * `sqlite_d3b_lineage`: see [`crate::catalogue::lineage`].
-/// * `sqlite_d3b_mark`: the durable mark. Every database is durable up to `slot`.
+/// * `sqlite_d3b_checkpoint`: the durable mark. Every database is durable up to `slot`.
 /// * `sqlite_d3b_parked`, `sqlite_d3b_voided`, and the column `parked` of the mark: see [`crate::catalogue::parked`].
 /// * `sqlite_d3b_serials`: one row with the state of [`crate::catalogue::serials`] when the durable mark was written.
 /// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are corrupt. `slot` is the
@@ -108,12 +108,12 @@ const TABLES: &str = "
         lineage BLOB NOT NULL,
         UNIQUE(parent, id)
     ) WITHOUT ROWID;
-    CREATE TABLE sqlite_d3b_mark(
+    CREATE TABLE sqlite_d3b_checkpoint(
         id INTEGER PRIMARY KEY CHECK(id = 1),
         slot INTEGER NOT NULL,
         parked INTEGER NOT NULL
     );
-    INSERT INTO sqlite_d3b_mark(id, slot, parked) VALUES(1, 0, 0);
+    INSERT INTO sqlite_d3b_checkpoint(id, slot, parked) VALUES(1, 0, 0);
     CREATE TABLE sqlite_d3b_parked(
         slot INTEGER PRIMARY KEY,
         blobs BLOB NOT NULL,
@@ -208,7 +208,7 @@ const TABLES: &str = "
     CREATE TABLE sqlite_d3b_revoked(
         id INTEGER PRIMARY KEY CHECK(id = 1),
         changed INTEGER NOT NULL,
-        refused BLOB NOT NULL
+        denied BLOB NOT NULL
     );
 ";
 
@@ -593,7 +593,7 @@ fn raw_delete(
 
 /// The durable mark: every database is durable up to this slot.
 pub(crate) fn mark(catalogue: &Database) -> rusqlite::Result<Slot> {
-    catalogue.value("/*d3b*/SELECT slot FROM sqlite_d3b_mark", []).map(Slot)
+    catalogue.value("/*d3b*/SELECT slot FROM sqlite_d3b_checkpoint", []).map(Slot)
 }
 
 /// The serials that were stored with the durable mark.
@@ -604,19 +604,19 @@ pub(crate) fn serials(catalogue: &Database) -> rusqlite::Result<Serials> {
 /// Loads the state stored by [`set_revoked`].
 pub(crate) fn revoked(catalogue: &Database) -> rusqlite::Result<Revoked> {
     let read = |row: &rusqlite::Row<'_>| Ok(Revoked { changed: Slot(row.get(0)?), denied: decode(row, 1)? });
-    Ok(catalogue.find("/*d3b*/SELECT changed, refused FROM sqlite_d3b_revoked", [], read)?.unwrap_or_default())
+    Ok(catalogue.find("/*d3b*/SELECT changed, denied FROM sqlite_d3b_revoked", [], read)?.unwrap_or_default())
 }
 
 /// Stores the slot of the last account change and the rejected entries, in the open transaction.
 pub(crate) fn set_revoked(catalogue: &Database, revoked: &Revoked) -> rusqlite::Result<()> {
-    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_revoked(id, changed, refused) VALUES(1, ?, ?)";
+    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_revoked(id, changed, denied) VALUES(1, ?, ?)";
     catalogue.own(sql)?.execute(params![revoked.changed.0, encode(&revoked.denied)]).map(|_| ())
 }
 
 /// Advances the durable mark, in the open transaction.
 pub(crate) fn set_mark(catalogue: &Database, slot: Slot, serials: &Serials, revoked: &Revoked) -> rusqlite::Result<()> {
     set_revoked(catalogue, revoked)?;
-    catalogue.own("/*d3b*/UPDATE sqlite_d3b_mark SET slot = ?")?.execute([slot.0])?;
+    catalogue.own("/*d3b*/UPDATE sqlite_d3b_checkpoint SET slot = ?")?.execute([slot.0])?;
     catalogue.own(SET_SERIALS)?.execute([encode(serials)]).map(|_| ())
 }
 

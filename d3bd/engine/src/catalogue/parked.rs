@@ -34,7 +34,7 @@ pub(crate) struct Parked {
 }
 
 pub(crate) fn load(catalogue: &Database) -> rusqlite::Result<Parked> {
-    let upto = Slot(catalogue.value("/*d3b*/SELECT parked FROM sqlite_d3b_mark", [])?);
+    let upto = Slot(catalogue.value("/*d3b*/SELECT parked FROM sqlite_d3b_checkpoint", [])?);
     let slots = catalogue.list("/*d3b*/SELECT slot FROM sqlite_d3b_parked", [], |row| row.get(0).map(Slot))?;
     Ok(Parked { upto, slots: slots.into_iter().collect() })
 }
@@ -69,7 +69,7 @@ pub(crate) fn add(catalogue: &Database, entries: &[(Slot, ParkedEntry)], upto: S
     catalogue.own(SET_UPTO)?.execute([upto.0]).map(drop)
 }
 
-const SET_UPTO: &str = "/*d3b*/UPDATE sqlite_d3b_mark SET parked = ?";
+const SET_UPTO: &str = "/*d3b*/UPDATE sqlite_d3b_checkpoint SET parked = ?";
 
 /// Returns how many of `slots` it takes for their records to reach `bytes`, or all of them.
 pub(crate) fn count_up_to(catalogue: &Database, slots: &[Slot], bytes: usize) -> rusqlite::Result<usize> {

@@ -235,7 +235,7 @@ pub(crate) fn conclude(
 
 /// Concludes a rename in the open transaction, after the database has inherited from its new name.
 pub(crate) fn take_name(database: &mut Database, slot: Slot) -> rusqlite::Result<()> {
-    database.own("/*d3b*/UPDATE sqlite_d3b_state SET named = ?")?.execute([slot.0])?;
+    database.own("/*d3b*/UPDATE sqlite_d3b_state SET named_slot = ?")?.execute([slot.0])?;
     database.keys_expire_at = None;
     database.key_space = KeySpace::measure(database)?;
     database.keeps_changes = database.read_change_feed_enabled()?;

@@ -56,8 +56,8 @@ const FORMAT: u32 = 1;
 /// d3b's internal tables, present in every database file including the catalogue. A SQLite patch hides them from user
 /// statements.
 ///
-/// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
-///   it, `named` the slot that gave it its name, and `fingerprint` its fingerprint after `slot`.
+/// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created_slot` the slot that created
+///   it, `named_slot` the slot that gave it its name, and `fingerprint` its fingerprint after `slot`.
 ///   Then follow its [`Size`] and [`KeySpace`]. The row fits in a page, so where a replica commits does not change the page layout.
 /// * `sqlite_d3b_settings` holds the [`Settings`], once they have been changed.
 /// * `sqlite_d3b_reservations` holds the [reserved rowids](rowids), if there are any.
@@ -72,8 +72,8 @@ const TABLES: &str = "
         id INTEGER PRIMARY KEY CHECK(id = 1),
         format INTEGER NOT NULL,
         database TEXT NOT NULL,
-        created INTEGER NOT NULL,
-        named INTEGER NOT NULL,
+        created_slot INTEGER NOT NULL,
+        named_slot INTEGER NOT NULL,
         slot INTEGER NOT NULL,
         fingerprint BLOB NOT NULL,
         row_bytes INTEGER NOT NULL DEFAULT 0,
@@ -92,7 +92,7 @@ const TABLES: &str = "
         request BLOB NOT NULL,
         time_ms INTEGER NOT NULL,
         code TEXT NOT NULL,
-        answer BLOB NOT NULL,
+        result BLOB NOT NULL,
         fingerprint BLOB NOT NULL,
         imported INTEGER,
         foreign_from INTEGER,
@@ -231,7 +231,7 @@ pub(crate) fn create_tables(
 ) -> rusqlite::Result<()> {
     let version: i32 = connection.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
     create_reserved(connection, &format!("{TABLES} PRAGMA schema_version={version}"))?;
-    let sql = "INSERT INTO sqlite_d3b_state(id, format, database, created, named, slot, fingerprint) \
+    let sql = "INSERT INTO sqlite_d3b_state(id, format, database, created_slot, named_slot, slot, fingerprint) \
                VALUES(1, ?1, ?2, ?3, ?3, ?3, ?4)";
     connection.execute(sql, params![FORMAT, id.to_string(), created.0, fingerprint]).map(drop)
 }
@@ -259,7 +259,7 @@ pub(crate) fn is_own(table: &str, sql: &str) -> bool {
 
 /// Reads `sqlite_d3b_state` and checks that the file belongs to database `id`.
 pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<State, DatabaseError> {
-    let sql = "SELECT format, database, created, named, slot, fingerprint FROM sqlite_d3b_state";
+    let sql = "SELECT format, database, created_slot, named_slot, slot, fingerprint FROM sqlite_d3b_state";
     let read = |row: &rusqlite::Row<'_>| {
         let (format, database, created, named, slot, fingerprint): (u32, String, _, _, _, _) = row.try_into()?;
         Ok((format, database, State { created: Slot(created), named: Slot(named), slot: Slot(slot), fingerprint }))
@@ -550,7 +550,7 @@ impl Database {
         debug_assert_eq!(self.state, self.committed, "reloading would forget an applied entry");
         let sql = "/*d3b*/SELECT slot, fingerprint, (SELECT settings FROM sqlite_d3b_settings), \
                    (SELECT reservations FROM sqlite_d3b_reservations), \
-                   row_bytes, schema_bytes, media_bytes, admitted_bytes, named, keys, result_bytes, results_after \
+                   row_bytes, schema_bytes, media_bytes, admitted_bytes, named_slot, keys, result_bytes, results_after \
                    FROM sqlite_d3b_state";
         let (state, settings, reservations, size, key_space) = self.own(sql)?.query_row([], |row| {
             let reservations = row.get_ref(3)?.as_blob_or_null()?.map(postcard::from_bytes).transpose();

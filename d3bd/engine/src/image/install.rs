@@ -127,7 +127,7 @@ impl NewDatabase<'_> {
         install(self.directory, self.id, |building| {
             image.copy(building, &mut |_| Ok(())).map_err(|error| InstallError::of_predecessor(error, building))?;
             Ok(edit_file(building, |connection| {
-                let sql = "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2";
+                let sql = "UPDATE sqlite_d3b_state SET database = ?1, created_slot = ?2, named_slot = ?2, slot = ?2";
                 connection.execute(sql, params![self.id.to_string(), self.created.0])?;
                 changes::restart(connection, self.created)
             })?)
@@ -182,7 +182,7 @@ pub(crate) fn warn_of_stale_indexes(path: &Path, cause: &Rejection) {
 /// the earlier log.
 fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fingerprint) -> rusqlite::Result<()> {
     connection.execute(
-        "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, named = ?2, slot = ?2, fingerprint = ?3",
+        "UPDATE sqlite_d3b_state SET database = ?1, created_slot = ?2, named_slot = ?2, slot = ?2, fingerprint = ?3",
         params![id.to_string(), created.0, fingerprint],
     )?;
     connection.execute(

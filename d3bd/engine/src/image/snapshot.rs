@@ -175,7 +175,7 @@ impl SnapshotSource {
     /// Moves the durable mark in a copy of the catalogue to the snapshot's slot, and removes this replica's fences and promises.
     fn reset_local_state(&self, copy: &Connection) -> rusqlite::Result<()> {
         if !mutant!(StaleWatermarkInSnapshot) {
-            copy.execute("UPDATE sqlite_d3b_mark SET slot = ?", [self.durable.0])?;
+            copy.execute("UPDATE sqlite_d3b_checkpoint SET slot = ?", [self.durable.0])?;
         }
         catalogue::parked::truncate(copy, self.slot)?;
         if !mutant!(StaleSerialsInSnapshot) {

@@ -246,7 +246,7 @@ impl Describer {
             {
                 return Ok(Some(dropped));
             }
-            let created = connection.value("/*d3b*/SELECT created FROM sqlite_d3b_state", [])?;
+            let created = connection.value("/*d3b*/SELECT created_slot FROM sqlite_d3b_state", [])?;
             if let Some(account) = account.filter(|_| scope.is_catalogue())
                 && let Some(own) =
                     requests::find(connection, Slot(created), &requests::account_key(account, key.as_str()))?
@@ -360,7 +360,7 @@ impl Describer {
     /// Fails with `database-fenced` if one is corrupt.
     pub fn check_requests(&self, db: &DatabaseName, token: &CancelToken) -> Result<u64, Rejection> {
         // Overflow pages are only freed. The others are written twice: to a WAL and to their file.
-        let sql = "/*d3b*/SELECT 2 * coalesce(sum(? + 2 * octet_length(key) + min(octet_length(answer || fingerprint), \
+        let sql = "/*d3b*/SELECT 2 * coalesce(sum(? + 2 * octet_length(key) + min(octet_length(result || fingerprint), \
                    4096)), 0) FROM sqlite_d3b_requests";
         self.catalogue
             .read_database(db, token, |connection| Ok(connection.value(sql, [inheritance::KEY_OVERHEAD_BYTES])?))

@@ -52,7 +52,7 @@ pub(super) fn content(lab: &Lab) -> Vec<String> {
             .unwrap()
             .map(Result::unwrap)
             .collect();
-        let local = ["sqlite_d3b_mark", "sqlite_d3b_history", "sqlite_d3b_watermarks", "sqlite_d3b_with_media"];
+        let local = ["sqlite_d3b_checkpoint", "sqlite_d3b_history", "sqlite_d3b_watermarks", "sqlite_d3b_with_media"];
         tables.retain(|table| !local.contains(&&**table));
         tables.push("sqlite_schema".to_owned());
         for table in tables {

@@ -275,7 +275,7 @@ fn users_cannot_use_cached_statements_of_the_engine() {
     let mut lab = shop();
     for _ in 0..4 {
         let applied = lab
-            .one(sql("shop", &["/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?"]));
+            .one(sql("shop", &["/*d3b*/SELECT slot, request, time_ms, result FROM sqlite_d3b_requests WHERE key = ?"]));
         assert!(matches!(applied.outcome, Some(Err(_))), "{applied:?}");
         let applied = lab.one(sql("shop", &[" /*d3b*/DELETE FROM sqlite_d3b_state WHERE 0"]));
         assert!(matches!(applied.outcome, Some(Err(_))), "{applied:?}");

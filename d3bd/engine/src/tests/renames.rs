@@ -399,8 +399,8 @@ fn database_replaces_a_restored_copy_of_itself() {
         ["shop", "copy"].map(|database| lab.id(database)).map(|id| crate::database::path(&lab.databases(), id));
     // A restore copies the keys like this.
     let restore = format!(
-        "ATTACH '{}' AS shop; INSERT INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint, foreign_from) \
-         SELECT slot - (1 << 48), key, request, time_ms, code, answer, fingerprint, 0 FROM shop.sqlite_d3b_requests",
+        "ATTACH '{}' AS shop; INSERT INTO sqlite_d3b_requests(slot, key, request, time_ms, code, result, fingerprint, foreign_from) \
+         SELECT slot - (1 << 48), key, request, time_ms, code, result, fingerprint, 0 FROM shop.sqlite_d3b_requests",
         shop.display()
     );
     open_file(copy).execute_batch(&restore).unwrap();

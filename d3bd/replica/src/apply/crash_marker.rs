@@ -8,7 +8,7 @@
 //! crash, but may be lost in a power failure.
 //!
 //! Databases are applied independently, so the marker does not say which entries after the durable slot have been acknowledged.
-//! `DATA/answered` is a bitmap that records this for recent entries. The cluster never automatically voids an
+//! `DATA/acknowledged` is a bitmap that records this for recent entries. The cluster never automatically voids an
 //! acknowledged entry.
 
 use std::fs::OpenOptions;
@@ -32,7 +32,7 @@ const FILE: &str = "applying";
 const TEMPORARY: &str = "applying.new";
 /// Name of the bitmap file. Each word has one bit for each of 32 slots in its lower half, and the ring's generation in
 /// its upper half.
-const ACKNOWLEDGED: &str = "answered";
+const ACKNOWLEDGED: &str = "acknowledged";
 /// Number of words in the bitmap ring. Each is stored twice, so that a bit flip cannot make an acknowledged entry
 /// voidable. Entries whose block has been overwritten are treated as acknowledged.
 const BLOCKS: usize = 8 << 10;

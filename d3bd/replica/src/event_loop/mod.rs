@@ -80,7 +80,7 @@ impl EventLoop {
                 break;
             }
             for effect in effects {
-                if matches!(&effect, d3b_driver::Effect::PersistUpgradeMarker(mark) if mark.doubts) {
+                if matches!(&effect, d3b_driver::Effect::PersistUpgradeMarker(mark) if mark.unverified) {
                     // Reads must stop before the next entries are applied.
                     self.publish();
                 }

@@ -54,7 +54,7 @@ pub(crate) fn open_engine(
         return Ok((engine, Some(reason)));
     }
     // A different SQLite version could compute values other than those that clients have seen.
-    let is_same_release = upgrade_marker.exact == Slot::ZERO && !upgrade_marker.doubts;
+    let is_same_release = upgrade_marker.verified_slot == Slot::ZERO && !upgrade_marker.unverified;
     if !is_same_release || !is_replayable(log, blobs)? {
         return Err(ReplicaError::CorruptCatalogue { reason });
     }

@@ -28,9 +28,9 @@ pub(crate) fn open(data_dir: &Path) -> io::Result<UpgradeMarker> {
             mark
         }
     };
-    if mark.release != Some(d3b_engine::release::own()) {
+    if mark.version != Some(d3b_engine::release::own()) {
         // After a crash halfway through, the indexes would match neither version.
-        mark.release = None;
+        mark.version = None;
         write(data_dir, mark)?;
         d3b_engine::release::reindex_all(&data_dir.join("databases"))?;
     }
@@ -49,7 +49,11 @@ mod tests {
     #[test]
     fn repairs_bit_flip() {
         let directory = tempfile::tempdir().unwrap();
-        let mark = UpgradeMarker { release: Some(d3b_engine::release::own()), exact: d3b::Slot(1_234), doubts: true };
+        let mark = UpgradeMarker {
+            version: Some(d3b_engine::release::own()),
+            verified_slot: d3b::Slot(1_234),
+            unverified: true,
+        };
         write(directory.path(), mark).unwrap();
         let path = directory.path().join(FILE);
         let intact = std::fs::read(&path).unwrap();

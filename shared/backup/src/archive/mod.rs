@@ -1,7 +1,7 @@
 //! The single-file backup format: a zstd-compressed tar stream with these entries, in order:
 //!
 //! ```text
-//! d3b-preface.json            the format version, and the approximate size
+//! d3b-format.json             the format version, and the approximate size
 //! databases/<id>.sqlite3      a copy of each database, each at its own slot; the catalogue comes first
 //! d3b-backup.json             header: lists the databases and the following files, with their sizes and digests
 //! blobs/<sha256>              media files, and database files uploaded by log entries
@@ -32,7 +32,7 @@ pub const FORMAT: u32 = 8;
 /// The media type of an archive.
 pub const MEDIA_TYPE: &str = "application/vnd.d3b.backup";
 
-const PREFACE: &str = "d3b-preface.json";
+const PREFACE: &str = "d3b-format.json";
 const HEADER: &str = "d3b-backup.json";
 const TRAILER: &str = "d3b-backup.end.json";
 /// Maximum header size. Large enough for more than a million files.

@@ -37,7 +37,7 @@ const INHERITED_BYTES_MIN: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
 /// The key of a marker row. Clients cannot use it.
 const MARKER: &str = "\ndrop";
 
-const INSERT: &str = "INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint, imported) \
+const INSERT: &str = "INTO sqlite_d3b_requests(slot, key, request, time_ms, code, result, fingerprint, imported) \
                       VALUES(?, ?, ?, ?, ?, ?, ?, ?)";
 
 /// Selects the keys that a database had at slot `?1`. During recovery, a renamed database may already have later ones.
@@ -175,7 +175,7 @@ impl Cutoffs {
             Ok(i64::MIN)
         };
         let keys_after = first_excess(&format!("{KEY_OVERHEAD_BYTES} + 2 * octet_length({ORIGINAL_KEY})"))?;
-        let results_after = first_excess("length(answer)")?;
+        let results_after = first_excess("length(result)")?;
         if keys_after > i64::MIN {
             let through = requests::slot_of(keys_after, Slot::ZERO);
             tracing::warn!(slot = %entry.slot, %through, "not enough free space to carry over the oldest idempotency keys");
@@ -193,13 +193,13 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
     let columns = KeyRow::COLUMNS;
     // An expired row bounds the timestamps of the removed ones.
     let sql = format!(
-        "SELECT {columns}, iif(slot > ?3, answer) FROM sqlite_d3b_requests \
+        "SELECT {columns}, iif(slot > ?3, result) FROM sqlite_d3b_requests \
          WHERE slot > ?2 AND (NOT {IS_FOREIGN} OR time_ms < ?4) ORDER BY slot"
     );
     let mut read = from.prepare(&sql)?;
     // Both have the same row if the replacement has had this name before.
     let upsert =
-        format!("ON CONFLICT(slot) DO UPDATE SET {REGAIN}, answer = excluded.answer WHERE time_ms = excluded.time_ms");
+        format!("ON CONFLICT(slot) DO UPDATE SET {REGAIN}, result = excluded.result WHERE time_ms = excluded.time_ms");
     let mut write = to.prepare(&format!("INSERT {INSERT} {upsert}"))?;
     let dropped = requests::dropped_result();
     let expired_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS);
@@ -403,7 +403,7 @@ pub(crate) fn store_dropped_keys(
     let sql = "/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE (name, slot) IN \
                (SELECT name, slot FROM sqlite_d3b_dropped_requests WHERE time_ms < \
                  (SELECT time_ms - ? FROM sqlite_d3b_requests \
-                  WHERE slot BETWEEN 1 AND (SELECT slot FROM sqlite_d3b_mark) ORDER BY slot DESC LIMIT 1) \
+                  WHERE slot BETWEEN 1 AND (SELECT slot FROM sqlite_d3b_checkpoint) ORDER BY slot DESC LIMIT 1) \
                 LIMIT ?)";
     catalogue.own(sql)?.execute(params![KEY_RETENTION_MS, 2 * BATCH_KEYS])?;
     insert_dropped_keys(catalogue, name, released, keys)

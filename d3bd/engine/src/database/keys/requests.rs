@@ -140,7 +140,7 @@ fn erased(slot: Slot) -> Rejection {
 
 /// Removes all stored results. The keys remain, so a retried request is still not executed twice.
 pub(crate) fn erase_results(database: &Database) -> rusqlite::Result<()> {
-    database.own("/*d3b*/UPDATE sqlite_d3b_requests SET answer = ?")?.execute([encode(&StoredResult::Erased)])?;
+    database.own("/*d3b*/UPDATE sqlite_d3b_requests SET result = ?")?.execute([encode(&StoredResult::Erased)])?;
     space::initialize(database.connection())
 }
 
@@ -271,7 +271,7 @@ struct OldRow {
 }
 
 fn oldest(database: &impl InternalSql, count: usize) -> rusqlite::Result<Vec<OldRow>> {
-    let sql = "/*d3b*/SELECT slot, time_ms, length(answer) FROM sqlite_d3b_requests ORDER BY slot LIMIT ?";
+    let sql = "/*d3b*/SELECT slot, time_ms, length(result) FROM sqlite_d3b_requests ORDER BY slot LIMIT ?";
     database.list(sql, [count], |row| Ok(OldRow { slot: row.get(0)?, used_ms: row.get(1)?, result_bytes: row.get(2)? }))
 }
 
@@ -306,7 +306,7 @@ impl StoredRequest {
 
 /// Looks up a [`scoped_key`] in the database that was created at slot `created`.
 pub(crate) fn find(database: &impl InternalSql, created: Slot, key: &str) -> rusqlite::Result<Option<StoredRequest>> {
-    let sql = "/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?";
+    let sql = "/*d3b*/SELECT slot, request, time_ms, result FROM sqlite_d3b_requests WHERE key = ?";
     database.find(sql, [key], |row| {
         let slot = slot_of(row.get(0)?, created);
         let (subject, outcome) = decode_result(row.get_ref(3)?.as_blob()?, slot)?;
@@ -331,7 +331,7 @@ pub(crate) fn store(
     if entry.has_serial || outcome.is_err() && mutant!(RejectionsNotStored) {
         return Ok(());
     }
-    let sql = "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
+    let sql = "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, result, fingerprint) \
                VALUES(?, ?, ?, ?, ?, ?, ?)";
     let result = encode_result(keyed.operation.subject(), outcome);
     let key = scoped_key_of(database, entry);
@@ -354,11 +354,11 @@ fn trim_results(database: &mut Database, quota: u64) -> rusqlite::Result<()> {
         if space.result_bytes <= quota.max(RESULT_BYTES_MIN) {
             break;
         }
-        let sql = "/*d3b*/SELECT slot, length(answer) FROM sqlite_d3b_requests \
-                   WHERE slot > ? AND length(answer) > ? ORDER BY slot LIMIT 1";
+        let sql = "/*d3b*/SELECT slot, length(result) FROM sqlite_d3b_requests \
+                   WHERE slot > ? AND length(result) > ? ORDER BY slot LIMIT 1";
         let oldest = database.find(sql, [space.results_after, SMALL_RESULT_BYTES], |row| row.try_into())?;
         let Some((slot, bytes)): Option<(i64, u64)> = oldest else { break };
-        let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET answer = ? WHERE slot = ?";
+        let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET result = ? WHERE slot = ?";
         database.own(sql)?.execute(params![encode(&StoredResult::Erased), slot])?;
         database.key_space =
             KeySpace { result_bytes: space.result_bytes.saturating_sub(bytes), results_after: slot, ..space };
@@ -380,7 +380,7 @@ pub(crate) fn release_all(database: &Database, entry: Entry<'_>) -> rusqlite::Re
     let removable_before_ms = entry.time_ms.saturating_sub(KEY_RETENTION_MS + EXPIRED_KEPT_MS);
     database.own("/*d3b*/DELETE FROM sqlite_d3b_requests WHERE time_ms < ?")?.execute([removable_before_ms])?;
     let sql = format!(
-        "/*d3b*/UPDATE sqlite_d3b_requests SET key = {ORIGINAL_KEY} || '\nslot ' || slot, answer = ?, \
+        "/*d3b*/UPDATE sqlite_d3b_requests SET key = {ORIGINAL_KEY} || '\nslot ' || slot, result = ?, \
          foreign_from = coalesce(foreign_from, ?)"
     );
     database.own(&sql)?.execute((dropped_result(), entry.slot.0)).map(drop)
@@ -388,7 +388,7 @@ pub(crate) fn release_all(database: &Database, entry: Entry<'_>) -> rusqlite::Re
 
 /// Replaces the stored outcome of an entry, in the open transaction.
 pub(crate) fn overwrite(database: &Database, entry: Entry<'_>, outcome: &Outcome) -> rusqlite::Result<()> {
-    let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET code = ?, answer = ? WHERE slot = ?";
+    let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET code = ?, result = ? WHERE slot = ?";
     let result = encode_result(entry.keyed.operation.subject(), outcome);
     database.own(sql)?.execute(params![code(outcome), result, entry.slot.0]).map(drop)
 }
@@ -418,10 +418,10 @@ fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
 /// Copies the keys of a backup's catalogue into this catalogue. Existing keys take precedence.
 pub(crate) fn restore(from: &rusqlite::Connection, to: &mut Database) -> rusqlite::Result<()> {
     to.keys_expire_at = None;
-    let sql = "SELECT CAST(slot - ? AS INTEGER), key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot";
+    let sql = "SELECT CAST(slot - ? AS INTEGER), key, request, time_ms, code, result, fingerprint FROM sqlite_d3b_requests ORDER BY slot";
     let mut select = from.prepare(sql)?;
     select.raw_bind_parameter(1, EARLIER_LOG)?;
     let sql = "/*d3b*/INSERT OR IGNORE INTO \
-               sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
+               sqlite_d3b_requests(slot, key, request, time_ms, code, result, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
     copy_rows(select, &mut *to.own(sql)?)
 }

@@ -47,7 +47,7 @@ pub(crate) struct KeySpace {
 impl KeySpace {
     /// Counts the rows of a database that has inherited or changed many of them.
     pub fn measure(database: &impl InternalSql) -> rusqlite::Result<KeySpace> {
-        let sql = "/*d3b*/SELECT count(*), coalesce(sum(length(answer)) FILTER (WHERE length(answer) > ?), 0) \
+        let sql = "/*d3b*/SELECT count(*), coalesce(sum(length(result)) FILTER (WHERE length(result) > ?), 0) \
                    FROM sqlite_d3b_requests";
         database.own(sql)?.query_row([SMALL_RESULT_BYTES], |row| {
             Ok(KeySpace { keys: row.get(0)?, result_bytes: row.get(1)?, results_after: i64::MIN })

@@ -235,7 +235,7 @@ impl Watermarks {
     /// Whether a database exists and was durable, but has no file. If so, it is reported like a regressed one.
     pub fn is_lost(&self, id: DatabaseId) -> bool {
         let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_history \
-                   WHERE id = ? AND until_slot IS NULL AND from_slot <= (SELECT max(slot, parked) FROM sqlite_d3b_mark) \
+                   WHERE id = ? AND until_slot IS NULL AND from_slot <= (SELECT max(slot, parked) FROM sqlite_d3b_checkpoint) \
                    AND NOT EXISTS(SELECT 1 FROM sqlite_d3b_parked WHERE slot = from_slot)";
         let is_missing = || matches!(self.path(id).try_exists(), Ok(false));
         let is_durable = || matches!(self.query(sql, id, |_| Ok(())), Ok(Some(())));

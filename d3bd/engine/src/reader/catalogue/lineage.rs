@@ -45,7 +45,7 @@ impl CatalogueReader {
     ///
     /// Fails if the catalogue cannot be read.
     pub fn skipped_writes(&self, after: Slot, upto: Slot) -> Result<Option<BTreeSet<Slot>>, Rejection> {
-        let sql = "/*d3b*/SELECT executed FROM sqlite_d3b_serials, sqlite_d3b_mark WHERE max(slot, parked) >= ?";
+        let sql = "/*d3b*/SELECT executed FROM sqlite_d3b_serials, sqlite_d3b_checkpoint WHERE max(slot, parked) >= ?";
         let serials = self.read(|catalogue| catalogue.find(sql, [upto.0], |row| decode::<Serials>(row, 0)))?;
         let duplicates = serials.map(|serials| serials.duplicates).filter(|it| it.is_complete_after(after));
         Ok(duplicates.map(|duplicates| duplicates.slots().collect()))

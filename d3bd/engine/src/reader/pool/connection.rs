@@ -235,7 +235,7 @@ impl ReadConnection {
     }
 
     pub(crate) fn head(&self) -> rusqlite::Result<Head> {
-        let sql = "/*d3b*/SELECT slot, named, (SELECT settings FROM sqlite_d3b_settings) FROM sqlite_d3b_state";
+        let sql = "/*d3b*/SELECT slot, named_slot, (SELECT settings FROM sqlite_d3b_settings) FROM sqlite_d3b_state";
         self.own(sql)?.query_row([], |row| {
             Ok(Head { slot: Slot(row.get(0)?), named: Slot(row.get(1)?), settings: Settings::decode(row.get_ref(2)?)? })
         })

@@ -25,7 +25,7 @@ const TEMPORARY: &str = "tmp";
 /// File name prefix of partial fetches.
 const PARTIAL: &str = "fetch-";
 /// File name suffix of corrupt blobs.
-const SET_ASIDE: &str = ".damaged";
+const SET_ASIDE: &str = ".corrupt";
 
 /// A replica's blob store. Clones share state.
 #[derive(Debug, Clone)]

@@ -15,7 +15,7 @@ const REMOVED: &str = "removed-";
 const MOVING: &str = "removed-partial";
 
 /// The files that are not moved there.
-const STAYING: [&str; 5] = ["lock", "lost+found", "rejoin", "seeds", "spare"];
+const STAYING: [&str; 5] = ["lock", "lost+found", "rejoin", "seeds", "reserve"];
 
 /// A data directory that this process has locked.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ fn finish_move(path: &Path) -> std::io::Result<PathBuf> {
 fn refuse_foreign(path: &Path) -> Result<(), LogError> {
     const OURS: &[&str] = &[
         "lock",
-        "answered",
+        "acknowledged",
         "applying",
         "applying.new",
         "databases",
@@ -111,7 +111,7 @@ fn refuse_foreign(path: &Path) -> Result<(), LogError> {
         "rejoin",
         "rejoin.new",
         "seeds",
-        "spare",
+        "reserve",
         "sqlite",
         "sqlite.tmp",
         "lost+found",
@@ -133,10 +133,10 @@ mod tests {
 
     #[test]
     fn interrupted_move_is_completed_and_keeps_every_file() {
-        for moved_first in [super::super::store::FILE, "answered"] {
+        for moved_first in [super::super::store::FILE, "acknowledged"] {
             let directory = tempfile::tempdir().unwrap();
             let path = directory.path();
-            let files = [super::super::store::FILE, "answered", "removed"];
+            let files = [super::super::store::FILE, "acknowledged", "removed"];
             files.iter().for_each(|name| std::fs::write(path.join(name), name).unwrap());
             std::fs::create_dir(path.join(MOVING)).unwrap();
             std::fs::rename(path.join(moved_first), path.join(MOVING).join(moved_first)).unwrap();

@@ -1,4 +1,4 @@
-//! `DATA/spare`, a file that reserves disk space for the log.
+//! `DATA/reserve`, a file that reserves disk space for the log.
 //!
 //! If another program fills the disk, the log truncates this file and continues, so the replica can still vote.
 //! Databases leave the released space alone and wait for more.
@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::storage::disk::DiskSpace;
 
-const NAME: &str = "spare";
+const NAME: &str = "reserve";
 /// Size of the reserve in bytes, enough for thousands of small entries.
 const BYTES: u64 = 4 << 20;
 

@@ -207,7 +207,7 @@ impl Store {
                 self.insert(std::slice::from_ref(record))?;
             }
             self.put_sealed("base", &record.slot)?;
-            self.put_sealed("ahead", snapshot_applied_max)?;
+            self.put_sealed("snapshot_applied_max", snapshot_applied_max)?;
             if newer {
                 // The log does not cover a configuration that is newer than the snapshot's slot.
                 let covered_by_log = configuration.slot <= record.slot;
@@ -471,7 +471,7 @@ fn read_meta(connection: &Connection) -> Result<LogMeta, LogError> {
         starts: get_sealed(connection, disk, "starts")?.unwrap_or_default(),
         // A log that was never compacted starts at slot 1, so a missing first record has been lost.
         base: get_sealed(connection, disk, "base")?.unwrap_or(Slot(1)),
-        snapshot_applied_max: get_sealed(connection, disk, "ahead")?.unwrap_or(Slot::ZERO),
+        snapshot_applied_max: get_sealed(connection, disk, "snapshot_applied_max")?.unwrap_or(Slot::ZERO),
     })
 }
 

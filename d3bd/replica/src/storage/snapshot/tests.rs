@@ -186,8 +186,8 @@ fn copy(from: &Path, to: &Path) {
 fn names(directory: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(directory).unwrap();
     let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    // Temporary files may still be being deleted, and `spare` exists only on large disks.
-    names.retain(|name| !["-wal", "-shm", "-sums", ".tmp", "spare"].iter().any(|end| name.ends_with(end)));
+    // Temporary files may still be being deleted, and `reserve` exists only on large disks.
+    names.retain(|name| !["-wal", "-shm", "-sums", ".tmp", "reserve"].iter().any(|end| name.ends_with(end)));
     names.sort();
     names
 }
