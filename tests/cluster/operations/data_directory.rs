@@ -1,6 +1,6 @@
-//! On-disk compatibility: every version must read the data directories of all earlier releases.
+//! On-disk compatibility: every version must read the data directories and backups of all earlier releases.
 //!
-//! `D3B_WRITE_DATA=1 cargo test --test cluster data_directory` regenerates the current version's fixture. A fixture
+//! `D3B_WRITE_DATA=1 cargo test --test cluster data_directory` regenerates the current version's fixtures. A fixture
 //! must never change after its release.
 
 use std::collections::BTreeSet;
@@ -12,6 +12,8 @@ use d3b_tests::{Cluster, ClusterOptions};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use ureq::SendBody;
+
+use crate::cli::shell::{ctl, run};
 
 /// `root:correct horse battery`, the first account.
 const ROOT: (&str, &str) = ("authorization", "Basic cm9vdDpjb3JyZWN0IGhvcnNlIGJhdHRlcnk=");
@@ -101,13 +103,32 @@ fn schemas(data: &Path) -> BTreeSet<String> {
     all
 }
 
-/// The fixtures, oldest first.
-fn releases() -> Vec<PathBuf> {
-    let files =
-        fs::read_dir(fixture("")).expect("directory I/O failed").map(|file| file.expect("file I/O failed").path());
-    let mut all: Vec<PathBuf> = files.filter(|path| path.to_string_lossy().ends_with(".tar.zst")).collect();
+/// The fixtures of one kind, oldest first.
+fn releases(kind: &str) -> Vec<PathBuf> {
+    let files = fs::read_dir(fixture("")).expect("directory I/O failed").map(|file| file.expect("file I/O failed"));
+    let is_wanted = |name: &str| name.starts_with(&format!("{kind}-")) && name.ends_with(".tar.zst");
+    let mut all: Vec<PathBuf> =
+        files.filter(|file| is_wanted(&file.file_name().to_string_lossy())).map(|file| file.path()).collect();
+    assert!(!all.is_empty(), "no {kind} fixture");
     all.sort();
     all
+}
+
+/// Records a directory as the current version's fixture, together with what clients saw.
+fn record(kind: &str, directory: &Path, seen: &Value) {
+    fs::write(directory.join("seen.json"), seen.to_string()).expect("failed to write file");
+    let path = fixture(&format!("{kind}-{}.tar.zst", env!("CARGO_PKG_VERSION")));
+    let to = zstd::Encoder::new(File::create(path).expect("file I/O failed"), 3).expect("zstd failed");
+    let mut archive = tar::Builder::new(to);
+    archive.append_dir_all("", directory).expect("failed to write archive");
+    archive.into_inner().and_then(zstd::Encoder::finish).expect("failed to write archive");
+}
+
+/// Unpacks a fixture, and returns what clients saw.
+fn unpack(release: &Path, directory: &Path) -> Value {
+    let from = zstd::Decoder::new(File::open(release).expect("failed to open fixture")).expect("zstd failed");
+    tar::Archive::new(from).unpack(directory).expect("failed to unpack archive");
+    serde_json::from_slice(&fs::read(directory.join("seen.json")).expect("file I/O failed")).expect("invalid JSON")
 }
 
 #[test]
@@ -118,21 +139,13 @@ fn reads_data_directory_of_every_release() {
     new.replica_mut(1).stop();
     let data = new.replica(1).data_dir.clone();
     if std::env::var_os("D3B_WRITE_DATA").is_some() {
-        fs::write(data.join("seen.json"), current.to_string()).expect("failed to write file");
-        let path = fixture(concat!("data-", env!("CARGO_PKG_VERSION"), ".tar.zst"));
-        let to = zstd::Encoder::new(File::create(path).expect("file I/O failed"), 3).expect("zstd failed");
-        let mut archive = tar::Builder::new(to);
-        archive.append_dir_all("", &data).expect("failed to write archive");
-        archive.into_inner().and_then(zstd::Encoder::finish).expect("failed to write archive");
+        record("data", &data, &current);
     }
-    let releases = releases();
+    let releases = releases("data");
     for release in &releases {
         let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
         let old = cluster.replica(1).data_dir.clone();
-        let from = zstd::Decoder::new(File::open(release).expect("failed to open fixture")).expect("zstd failed");
-        tar::Archive::new(from).unpack(&old).expect("failed to unpack archive");
-        let expected: Value =
-            serde_json::from_slice(&fs::read(old.join("seen.json")).expect("file I/O failed")).expect("invalid JSON");
+        let expected = unpack(release, &old);
         if Some(release) == releases.last() {
             let changed = "an on-disk format changed: bump its version and keep reading the old one";
             assert_eq!(schemas(&old), schemas(&data), "{changed}");
@@ -146,5 +159,54 @@ fn reads_data_directory_of_every_release() {
         cluster.replica_mut(1).start_ready();
         assert_eq!(visible_data(&cluster), expected, "{} after log replay", release.display());
     }
-    assert!(!releases.is_empty());
+}
+
+/// The data that a restore must bring back. Its log and change feed start over.
+fn restored_data(cluster: &Cluster) -> Value {
+    let get =
+        |path: &str| cluster.http.send("GET", &cluster.replica(1).url(path), &[ROOT], SendBody::none()).expect(200);
+    let retry = json!({"sql": "INSERT INTO t(x) VALUES('once') RETURNING *"}).to_string();
+    let headers = [ROOT, ("idempotency-key", "once")];
+    json!({
+        "retry": cluster.http.send("POST", &cluster.replica(1).url("/v1/db/shop/query"), &headers, retry).rows(),
+        "rows": get("/v1/db/shop/query?sql=SELECT%20*%20FROM%20t").rows(),
+        "media": get("/v1/db/shop/media/cat.txt").text(),
+        "accounts": get("/v1/accounts").json::<Value>()["accounts"],
+        "tokens": get("/v1/tokens").json::<Value>()["tokens"],
+    })
+}
+
+/// Records an archive, and a continuous backup whose first snapshot is empty, so that a restore replays every entry.
+fn record_backups() {
+    let directory = tempfile::tempdir().expect("failed to create temp directory");
+    let store = directory.path().join("continuous");
+    fs::create_dir(&store).expect("directory I/O failed");
+    let url = format!("file://{}", store.display());
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--backup-url", &url));
+    ctl(&cluster, 0, &["wait", "--for", "healthy"], "");
+    fill(&cluster);
+    let mut backup = cluster.d3bctl();
+    backup.env("D3B_ACCOUNT", "root").env("D3B_PASSWORD", "correct horse battery");
+    let printed = run(backup.arg("backup").arg(directory.path().join("archive.d3b")), "");
+    assert_eq!(printed.code, 0, "{printed:?}");
+    let seen = restored_data(&cluster);
+    cluster.replica_mut(1).stop();
+    record("backup", directory.path(), &seen);
+}
+
+#[test]
+fn restores_backups_of_every_release() {
+    if std::env::var_os("D3B_WRITE_DATA").is_some() {
+        record_backups();
+    }
+    for release in releases("backup") {
+        let directory = tempfile::tempdir().expect("failed to create temp directory");
+        let expected = unpack(&release, directory.path());
+        let path = directory.path().display();
+        for source in [format!("{path}/archive.d3b"), format!("file://{path}/continuous")] {
+            let cluster = Cluster::with(ClusterOptions::replicas(1));
+            ctl(&cluster, 0, &["restore", "--yes", &source], "");
+            assert_eq!(restored_data(&cluster), expected, "{source} of {}", release.display());
+        }
+    }
 }
