@@ -61,7 +61,8 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "The {{ $labels.purpose }} certificate of {{ $labels.instance }} expires in less than 14 days" }
       - alert: D3bBackupOld
-        expr: d3b_backup_age_seconds > 300
+        # A replica without a leader does not hear of the uploads.
+        expr: d3b_backup_age_seconds > 300 and on (instance) d3b_has_leader == 1
         for: 1m
         labels: { severity: critical }
         annotations: { summary: "The continuous backup is {{ $value | humanizeDuration }} behind; run d3bctl cluster status" }

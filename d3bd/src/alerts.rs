@@ -120,7 +120,9 @@ const RULES: &[Rule] = &[
     Rule {
         check: |Observed { cluster, .. }| {
             let backup = cluster.backup.as_ref()?;
-            (backup.problem.is_some() || Duration::from_millis(backup.age_ms) > LONG).then(|| backup.to_string())
+            // A replica without a leader does not hear of the uploads.
+            let is_late = cluster.leader.is_some() && Duration::from_millis(backup.age_ms) > LONG;
+            (backup.problem.is_some() || is_late).then(|| backup.to_string())
         },
         delay: SHORT,
         is_error: true,
