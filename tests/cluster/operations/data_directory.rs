@@ -8,7 +8,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use d3b_tests::build::fixture;
-use d3b_tests::{Cluster, ClusterOptions};
+use d3b_tests::sample::database_bytes;
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use ureq::SendBody;
@@ -38,6 +39,20 @@ fn fill(cluster: &Cluster) {
     replica.post(&format!("/v1/db/shop/query?transaction={id}"), &duplicate).expect_error(d3b::Code::Constraint);
     replica.post(&format!("/v1/db/shop/transactions/{id}/commit"), &json!({})).expect(200);
     replica.put("/v1/db/shop/media/cat.txt", b"purr").expect(201);
+    let change = |method, path: &str, body: &str| {
+        let response = cluster.http.send(method, &replica.url(&format!("/v1/{path}")), &[], body);
+        assert!(response.status < 300, "{path}: {}", response.text());
+    };
+    replica.put("/v1/db/draft/file", &database_bytes("CREATE TABLE t(x); INSERT INTO t VALUES(1)")).expect(201);
+    change("POST", "db/draft/script", "INSERT INTO t VALUES(2); CREATE INDEX by_x ON t(x)");
+    change("POST", "db/draft/rename", r#"{"name":"blog"}"#);
+    change("POST", "db/blog/branches", r#"{"name":"copy"}"#);
+    change("PUT", "db/blog/settings", r#"{"begin_concurrent":true}"#);
+    change("PUT", "db/blog/quota", r#"{"size":1000000}"#);
+    change("PATCH", "db/blog/limits", r#"{"rate":500}"#);
+    // It has nothing to deliver.
+    change("POST", "db/copy/sinks", r#"{"url":"http://127.0.0.1:9/"}"#);
+    change("POST", "admin/verify", "");
     let account = json!({"account": "root", "password": "correct horse battery", "role": "admin"});
     replica.post("/v1/accounts", &account).expect(201);
     let send = |method, path: &str, body: Value| {
@@ -165,29 +180,32 @@ fn reads_data_directory_of_every_release() {
 fn restored_data(cluster: &Cluster) -> Value {
     let get =
         |path: &str| cluster.http.send("GET", &cluster.replica(1).url(path), &[ROOT], SendBody::none()).expect(200);
-    let retry = json!({"sql": "INSERT INTO t(x) VALUES('once') RETURNING *"}).to_string();
-    let headers = [ROOT, ("idempotency-key", "once")];
+    let rows = |db: &str| get(&format!("/v1/db/{db}/query?sql=SELECT%20*%20FROM%20t")).rows();
+    let member = |path: &str, name: &str| get(path).json::<Value>()[name].take();
     json!({
-        "retry": cluster.http.send("POST", &cluster.replica(1).url("/v1/db/shop/query"), &headers, retry).rows(),
-        "rows": get("/v1/db/shop/query?sql=SELECT%20*%20FROM%20t").rows(),
+        "rows": [rows("shop"), rows("blog"), rows("copy")],
         "media": get("/v1/db/shop/media/cat.txt").text(),
-        "accounts": get("/v1/accounts").json::<Value>()["accounts"],
-        "tokens": get("/v1/tokens").json::<Value>()["tokens"],
+        "settings": member("/v1/db/blog/settings", "begin_concurrent"),
+        "quota": member("/v1/db/blog/quota", "size"),
+        "rate": member("/v1/db/blog/limits", "rate"),
+        "accounts": member("/v1/accounts", "accounts"),
+        "tokens": member("/v1/tokens", "tokens"),
     })
 }
 
-/// Records an archive, and a continuous backup whose first snapshot is empty, so that a restore replays every entry.
+/// Records an archive, and an encrypted continuous backup whose first snapshot is empty, so that a restore replays every entry.
 fn record_backups() {
     let directory = tempfile::tempdir().expect("failed to create temp directory");
-    let store = directory.path().join("continuous");
-    fs::create_dir(&store).expect("directory I/O failed");
-    let url = format!("file://{}", store.display());
-    let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--backup-url", &url));
-    ctl(&cluster, 0, &["wait", "--for", "healthy"], "");
+    let path = directory.path().display();
+    fs::create_dir(format!("{path}/continuous")).expect("directory I/O failed");
+    fs::write(format!("{path}/key"), "5a".repeat(32)).expect("failed to write key file");
+    let options = ClusterOptions::replicas(1).flag("--backup-url", &format!("file://{path}/continuous"));
+    let mut cluster = Cluster::with(options.flag("--backup-key-file", &format!("{path}/key")));
+    wait_until("there is a backup", || cluster.replica(1).cluster_info().backup.is_some_and(|it| it.slot.is_some()));
     fill(&cluster);
     let mut backup = cluster.d3bctl();
     backup.env("D3B_ACCOUNT", "root").env("D3B_PASSWORD", "correct horse battery");
-    let printed = run(backup.arg("backup").arg(directory.path().join("archive.d3b")), "");
+    let printed = run(backup.args(["backup", &format!("{path}/archive.d3b")]), "");
     assert_eq!(printed.code, 0, "{printed:?}");
     let seen = restored_data(&cluster);
     cluster.replica_mut(1).stop();
@@ -203,9 +221,9 @@ fn restores_backups_of_every_release() {
         let directory = tempfile::tempdir().expect("failed to create temp directory");
         let expected = unpack(&release, directory.path());
         let path = directory.path().display();
-        for source in [format!("{path}/archive.d3b"), format!("file://{path}/continuous")] {
+        for source in [format!("{path}/archive.d3b"), format!("file://{path}/continuous --key-file {path}/key")] {
             let cluster = Cluster::with(ClusterOptions::replicas(1));
-            ctl(&cluster, 0, &["restore", "--yes", &source], "");
+            ctl(&cluster, 0, &Vec::from_iter(["restore", "--yes"].into_iter().chain(source.split(' '))), "");
             assert_eq!(restored_data(&cluster), expected, "{source} of {}", release.display());
         }
     }
