@@ -224,7 +224,7 @@ impl Client {
             }
             Ok(())
         };
-        // The final comparison notices a subscriber that never gets through.
+        // Faults break connections.
         let _ = follow();
     }
 
@@ -264,6 +264,9 @@ impl Feed {
     /// Checks that no counter skips or repeats a value. Ignores headers, and a line that was cut off.
     fn apply(&mut self, line: &str) {
         let line: Value = serde_json::from_str(line).unwrap_or_default();
+        // An error is either the body of the response, or the last line of a stream.
+        let status = line["status"].as_u64().or(line["error"]["status"].as_u64());
+        assert!(status.is_none_or(|status| matches!(status, 429 | 502..=504)), "the change feed failed: {line}");
         if let (Some(slot), true) = (line["slot"].as_u64(), line["op"].is_string()) {
             let count = self.counts.entry(line["new"]["writer"].to_string()).or_default();
             *count += 1;
