@@ -239,12 +239,10 @@ impl Client {
             return;
         }
         let response = response.expect(200);
-        for message in response.json::<Vec<Value>>() {
-            let (Some(writer), Some(n)) = (message["value"]["writer"].as_str(), message["value"]["n"].as_str()) else {
-                continue;
-            };
-            let n = n.parse().expect("invalid count");
-            let before = shape.counts.insert(writer.to_owned(), n);
+        // The other messages are control messages.
+        for message in response.json::<Vec<Value>>().iter().filter(|message| message["key"].is_string()) {
+            let n = message["value"]["n"].as_u64().unwrap_or_else(|| panic!("a live query has {message}"));
+            let before = shape.counts.insert(message["value"]["writer"].to_string(), n);
             assert!(before.is_none_or(|before| before + 1 == n), "a live query has {message} after {before:?}");
         }
         let [offset, handle] = ["electric-offset", "electric-handle"].map(|name| response.header(name).expect(name));
