@@ -81,12 +81,7 @@ impl Soak {
                 let process = self.cluster.replica_mut(replica);
                 assert_eq!(process.exit_status(), None, "replica {replica} has exited");
                 let usage = usage::measure(process.pid(), &process.data_dir);
-                self.samples.extend(usage.map(|usage| Sample {
-                    minute,
-                    replica,
-                    keys: KEYS.load(Ordering::Relaxed),
-                    usage,
-                }));
+                self.samples.push(Sample { minute, replica, keys: KEYS.load(Ordering::Relaxed), usage });
             }
         }
     }

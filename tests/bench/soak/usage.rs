@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use d3b_tests::measure::Spread;
+use d3b_tests::process::{open_files, resident_memory};
 
 const MIB: f64 = 1_048_576.0;
 /// An upper bound for an idempotency key with its result. Keys are kept for longer than the test lasts.
@@ -28,13 +29,10 @@ pub struct Sample {
     pub usage: [f64; 4],
 }
 
-/// Returns `None` if the process has ended.
-pub fn measure(pid: u32, data_dir: &Path) -> Option<[f64; 4]> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let field = |name| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
-    let (resident_kib, threads): (f64, f64) = (field("VmRSS:")?, field("Threads:")?);
-    let files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count();
-    Some([resident_kib / 1_024.0, files as f64, threads, allocated(data_dir) as f64 / MIB])
+/// Returns a running replica's usage, in the order of [`RESOURCES`].
+pub fn measure(pid: u32, data_dir: &Path) -> [f64; 4] {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("process should exist").count();
+    [resident_memory(pid) as f64 / MIB, open_files(pid) as f64, threads as f64, allocated(data_dir) as f64 / MIB]
 }
 
 /// The disk space that a directory tree takes, in bytes.
