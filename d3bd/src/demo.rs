@@ -4,7 +4,7 @@ mod sightings;
 
 use std::fs::File;
 use std::io::Write as _;
-use std::net::TcpListener;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use d3b::client::{Body, ClientError, HttpClient, Method, Request};
 use d3b::tls::ClientTls;
 use rustix::process::{self, Pid, Signal};
 use serde_json::json;
+use tokio::net::TcpSocket;
 
 use sightings::Sightings;
 
@@ -83,7 +84,9 @@ pub fn run(arguments: &DemoArguments) -> Result<(), DemoError> {
     let directory =
         tempfile::Builder::new().prefix("d3b-demo-").tempdir().map_err(system("create a temporary directory"))?;
     report(&format!("starting {} replicas on loopback in {}", arguments.replicas, directory.path().display()));
-    let mut processes = start(arguments.replicas, directory.path())?;
+    let reserved: Result<Vec<_>, _> = (0..2 * arguments.replicas).map(|_| reserve_port()).collect();
+    let (ports, _reservations): (Vec<_>, Vec<_>) = reserved.map_err(system("find free ports"))?.into_iter().unzip();
+    let mut processes = start(&ports, directory.path())?;
     let result = drive(arguments, directory.path(), &mut processes, &interrupted);
     report("\nstopping");
     stop(processes);
@@ -95,15 +98,19 @@ fn report(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-/// Finds free ports. All stay bound until the last is found, so they are distinct.
-fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
-    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+/// Finds a free port. While the socket is open, the kernel gives the port to nobody else who asks for a free one, so clients of a
+/// killed replica cannot reach another program. The socket never listens. It has the wildcard address because BSD lets a
+/// replica share the port only then.
+fn reserve_port() -> std::io::Result<(u16, TcpSocket)> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
+    Ok((socket.local_addr()?.port(), socket))
 }
 
-fn start(count: u32, directory: &Path) -> Result<Vec<ReplicaProcess>, DemoError> {
-    let ports = free_ports(2 * count as usize).map_err(system("find free ports"))?;
-    let (http, peer) = ports.split_at(count as usize);
+/// Starts a replica for every two ports.
+fn start(ports: &[u16], directory: &Path) -> Result<Vec<ReplicaProcess>, DemoError> {
+    let (http, peer) = ports.split_at(ports.len() / 2);
     let replicas: Vec<String> = peer.iter().zip(1..).map(|(port, id)| format!("{id}=127.0.0.1:{port}")).collect();
     let replicas = replicas.join(",");
     let program = std::env::current_exe().map_err(system("locate the d3bd executable"))?;

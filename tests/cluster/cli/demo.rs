@@ -76,6 +76,14 @@ fn demo_survives_leader_failure_and_cleans_up() {
     assert!(report.contains("is the leader now") && report.ends_with("is still there."), "{report}");
     wait_until("more rows are inserted", || newest() >= Some(before + 2));
 
+    // No other program gets the killed replica's port. Only the reservation is in the way on this address.
+    #[cfg(target_os = "linux")]
+    for endpoint in &endpoints {
+        let address = endpoint.replace("http://127.0.0.1", "127.0.0.2").parse().expect("invalid address");
+        let bound = tokio::net::TcpSocket::new_v4().expect("failed to create socket").bind(address);
+        assert_eq!(bound.map_err(|error| error.kind()), Err(std::io::ErrorKind::AddrInUse), "{endpoint}");
+    }
+
     // Every printed curl command still works.
     for line in printed.lines().map(str::trim).filter(|line| line.starts_with("curl ")) {
         let output = std::process::Command::new("bash").args(["-c", &format!("{line} --fail-with-body")]).output();
