@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::ReplicaId;
+use d3b::api::backup::BackupStatus;
 use d3b::api::{ByteSize, ClusterInfo, ReplicaInfo};
 use d3b::sink::StoredSink;
 use d3b_replica::{Measurements, Next, Services, Worker};
@@ -119,10 +120,7 @@ const RULES: &[Rule] = &[
     },
     Rule {
         check: |Observed { cluster, .. }| {
-            let backup = cluster.backup.as_ref()?;
-            // A replica without a leader does not hear of the uploads.
-            let is_late = cluster.leader.is_some() && Duration::from_millis(backup.age_ms) > LONG;
-            (backup.problem.is_some() || is_late).then(|| backup.to_string())
+            cluster.backup.as_ref().filter(|backup| is_failing(backup, cluster.leader)).map(BackupStatus::to_string)
         },
         delay: SHORT,
         is_error: true,
@@ -171,6 +169,11 @@ fn is_forming(cluster: &ClusterInfo) -> bool {
     cluster.state == "forming" && cluster.replica != ReplicaId::UNASSIGNED.0
 }
 
+/// A replica without a leader does not hear of the uploads, so it cannot tell whether they are late.
+fn is_failing(backup: &BackupStatus, leader: Option<u32>) -> bool {
+    backup.problem.is_some() || leader.is_some() && Duration::from_millis(backup.age_ms) > LONG
+}
+
 fn unreachable(cluster: &ClusterInfo) -> String {
     let down = cluster.replicas.iter().filter(|replica| !replica.reachable && !replica.is_reader());
     let down: Vec<String> = down.map(|replica| format!("replica {} at {}", replica.id, replica.peer)).collect();
@@ -217,4 +220,18 @@ pub(crate) async fn run(services: Arc<Services>, sinks: watch::Receiver<Vec<Stor
         Ok(Next::After(POLL_INTERVAL))
     };
     Worker::new("alerts").run(step).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replica_without_a_leader_reports_backup_errors_but_not_lag() {
+        let late = BackupStatus { age_ms: 3_600_000, ..BackupStatus::default() };
+        let refused = BackupStatus { problem: Some("access denied".to_owned()), ..BackupStatus::default() };
+        let states = [BackupStatus::default(), late, refused];
+        assert_eq!(states.each_ref().map(|backup| is_failing(backup, Some(1))), [false, true, true]);
+        assert_eq!(states.each_ref().map(|backup| is_failing(backup, None)), [false, false, true]);
+    }
 }
