@@ -106,6 +106,27 @@ fn replicas_join_and_catch_up_on_nearly_full_disks() {
     crowded.measure("joining", |cluster| drop(heal(cluster)));
 }
 
+/// The whole-system test expects these messages.
+#[test]
+fn database_that_only_fits_without_the_old_files_is_fetched_after_the_snapshot() {
+    let Some(mut crowded) = Crowded::start() else { return };
+    let Crowded { cluster, disks, .. } = &mut crowded;
+    cluster.replica_mut(2).stop();
+    cluster.replica(1).delete("/v1/db/big").expect(200);
+    cluster.compact_logs("small");
+    wait_until("the file is deleted", || [0, 2].iter().all(|at| disks[*at].used() < (DISK_MIB / 2) << 20));
+    cluster.create_with("big", "t(x)");
+    (0..30).for_each(|_| add_row(cluster));
+    cluster.compact_logs("small");
+    cluster.replica_mut(2).start();
+    for message in ["does not fit next to its old copy", "its file is missing", "repaired a database from"] {
+        cluster.replica(2).wait_for_log(message);
+    }
+    heal(cluster);
+    assert_eq!(cluster.replica(2).value("big", "SELECT count(*) FROM t"), 30);
+    cluster.assert_same_everywhere();
+}
+
 /// Nothing reads the database here, so nothing else makes the engine commit.
 #[test]
 fn short_statements_that_add_large_rows_use_the_disk_up_to_its_reserve() {

@@ -20,6 +20,10 @@ const ALARMS: [&str; 5] = ["panicked", "out of service", "failed to apply entrie
 /// database with that name.
 const KEYS_LOST: &str = "its idempotency keys were lost";
 
+/// A replica leaves a database out of a snapshot that it has no space for. It then reports [`FILE_MISSING`], and repairs it.
+const OMITTED: &str = "does not fit next to its old copy";
+const FILE_MISSING: &str = "its file is missing";
+
 /// What replicas report about the test's poison entries. Any other panic in that file also fails a job, with its own message.
 const POISON_REPORTS: [&str; 3] = [
     "panicked at d3bd/engine/src/database/apply.rs",
@@ -35,6 +39,8 @@ pub struct Health {
     has_own_disks: bool,
     /// The machines that have reported a full disk.
     pub full_disks: BTreeSet<u32>,
+    /// The machines that have reported [`OMITTED`].
+    omitting: BTreeSet<u32>,
     /// The ID of the database whose writes a fault makes fail.
     pub failing: Option<String>,
     /// Whether the script has sent a poison entry.
@@ -51,8 +57,9 @@ impl Health {
     }
 
     fn is_due_to_full_disk(&self, machine: u32, text: &str) -> bool {
-        let says_so = ["disk is full", "No space left", "no storage space"].iter().any(|words| text.contains(words));
-        let follows = self.full_disks.contains(&machine) && text.contains(KEYS_LOST);
+        let says_so = ["disk is full", "No space left", "no storage space", OMITTED].iter().any(|it| text.contains(it));
+        let follows = self.full_disks.contains(&machine) && text.contains(KEYS_LOST)
+            || self.omitting.contains(&machine) && text.contains(FILE_MISSING);
         self.has_own_disks && (says_so || follows) && !text.contains("panicked")
     }
 
@@ -90,6 +97,7 @@ impl Health {
         while let Some(line) = next_line(self.logs.entry(machine).or_insert_with(open)) {
             if self.is_due_to_full_disk(machine, &line) {
                 self.full_disks.insert(machine);
+                self.omitting.extend(line.contains(OMITTED).then_some(machine));
             } else if self.isolated == Some(machine) && line.contains("ERROR no leader") {
                 continue;
             } else if line.contains("diverged") {

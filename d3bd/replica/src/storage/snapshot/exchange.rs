@@ -350,6 +350,7 @@ impl SnapshotFetcher {
             Err(TransferError::NoSpace { .. }) => tracing::warn!(
                 recurring = true,
                 db = %name,
+                database = %id,
                 "a database does not fit next to its old copy; it will be reported as missing, and fetched once that is deleted"
             ),
             Err(error) => return Err(format!("cannot fetch database {name}: {error}").into()),
