@@ -113,7 +113,7 @@ impl MediaScan {
             }
             Err(error) => {
                 self.is_incomplete = true;
-                tracing::warn!(database = %id, ?error, "failed to list the database's media files")
+                tracing::warn!(database = %id, %error, "failed to list the database's media files")
             }
             // With a summary, later scans can skip it.
             Ok(()) if !has_media && engine.readers.watermarks.get(id).is_ok_and(is_unknown) => {

@@ -599,7 +599,7 @@ impl Engine {
             connection::skip_user_schema(&copy)?;
             database::read_state(&copy, id)
         };
-        let warn = |error: &_| tracing::warn!(database = %id, ?error, "repair copy of the database is unusable");
+        let warn = |error: &_| tracing::warn!(database = %id, %error, "repair copy of the database is unusable");
         let state = copy.and_then(|copy| read(copy).inspect_err(warn).ok());
         if let (Some(copy), Some(state)) = (copy, state) {
             if let Err(error) = install::replace(&self.readers.watermarks.path(id), copy) {
