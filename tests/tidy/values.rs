@@ -7,7 +7,10 @@
 //! STATEMENTS_MAX              up to [10,000] statements    a constant, or a function without parameters
 //! hrana/stream.rs:BYTES_MAX   at most [16 MiB]             a constant whose name is not unique
 //! --keep-alive                closed after [75 s]          the default of a setting
-//! -                           a [10 MB] photo              an example, a sum, or another program's limit
+//! values.yaml@days:           valid for [730] days         the first number after a text in a file, ignoring spaces
+//! --wait*2+PAUSE              gives up after [151 s]       a sum, difference, product or quotient, rounded down
+//! ~--wait*2+PAUSE             about [150 s]                the same, to within 5%
+//! -                           a [10 MB] photo              an example, a measurement, or another program's limit
 //! ```
 //!
 //! Every size and duration outside a code block needs a line, so that a new one cannot go unchecked.
@@ -103,6 +106,7 @@ struct Definitions {
     /// Each name's files and expressions.
     constants: BTreeMap<String, Vec<(String, String)>>,
     settings: String,
+    files: Vec<SourceFile>,
 }
 
 impl Definitions {
@@ -126,11 +130,27 @@ impl Definitions {
                 settings = code;
             }
         }
-        Definitions { constants, settings }
+        Definitions { constants, settings, files: files("") }
     }
 
-    /// The value of `--FLAG`, `NAME` or `FILE:NAME`, in milliseconds or bytes if it has a unit.
+    /// The value of a source, in milliseconds or bytes if it has a unit.
     fn value(&self, source: &str) -> Result<f64, String> {
+        // Flags and paths contain `-` and `/` too, so these are operators only next to a digit or a capital letter.
+        let is_operand = |c: char| c.is_ascii_digit() || c.is_ascii_uppercase();
+        let is_operator = |&(at, sign): &(usize, &str)| {
+            "+*".contains(sign) || source[..at].ends_with(is_operand) || source[at + 1..].starts_with(is_operand)
+        };
+        let last = |signs: [char; 2]| source.rmatch_indices(signs).find(is_operator);
+        if let Some((at, sign)) = last(['+', '-']).or_else(|| last(['*', '/'])) {
+            return self
+                .evaluate("", &format!("{} {sign} {}", self.value(&source[..at])?, self.value(&source[at + 1..])?));
+        }
+        if let Ok(number) = source.parse() {
+            return Ok(number);
+        }
+        if let Some((file, text)) = source.split_once('@') {
+            return self.number_after(file, text).ok_or_else(|| format!("no {file} has a number after {text}"));
+        }
         if let Some(flag) = source.strip_prefix("--") {
             let (_, row) = self.settings.split_once(&format!("\", \"{flag}\", \"")).ok_or("no such setting")?;
             return row.split('"').nth(2).and_then(quantity).ok_or_else(|| "its default is no quantity".to_owned());
@@ -139,6 +159,15 @@ impl Definitions {
         let factors = [("SECONDS", 1e3), ("DAYS", 864e5), ("KIB", 1_024.0), ("MIB", 1_048_576.0)];
         let factor = factors.into_iter().find(|(word, _)| name.split('_').any(|part| part == *word));
         Ok(self.constant(file, name)? * factor.map_or(1.0, |(_, factor)| factor))
+    }
+
+    /// The first number after `text` in a file of any language. It may be a shift.
+    fn number_after(&self, file: &str, text: &str) -> Option<f64> {
+        let file = self.files.iter().find(|it| it.path.ends_with(file))?;
+        let code: String = file.text.split_whitespace().collect();
+        let rest = code.split_once(text)?.1.trim_start_matches(|c: char| !c.is_ascii_digit());
+        let number = rest.split(|c: char| !c.is_ascii_digit() && !"_<".contains(c)).next()?;
+        self.evaluate("", &number.replace("<<", " << ")).ok()
     }
 
     fn constant(&self, file: &str, name: &str) -> Result<f64, String> {
@@ -215,9 +244,10 @@ fn violations(page: &SourceFile, list: &str, definitions: &Definitions) -> Vec<S
             found.push(format!("the page does not say \"{phrase}\""));
         }
         covered.extend(text.match_indices(&phrase).map(|(at, _)| at + before.len()));
+        let (source, tolerance) = source.strip_prefix('~').map_or((source, 0.0), |source| (source, 0.05));
         match (source, definitions.value(source)) {
             ("-", _) => {}
-            (_, Ok(value)) if Some(value) == quantity(stated) => {}
+            (_, Ok(value)) if quantity(stated).is_some_and(|stated| (stated - value).abs() <= value * tolerance) => {}
             (_, Ok(value)) => found.push(format!("\"{phrase}\", but {source} is {value}")),
             (_, Err(error)) => found.push(format!("{source}: {error}")),
         }
@@ -255,7 +285,9 @@ fn documented_values_match_their_definitions() {
 fn finds_stale_and_unlisted_values() {
     let constant = |name: &str, expression: &str| (name.to_owned(), vec![("a.rs".to_owned(), expression.to_owned())]);
     let constants = [constant("IDLE", "Duration::from_secs(2 + 3)"), constant("BODY_KIB", "(1 << 10) * 2 as u64")];
-    let definitions = Definitions { constants: constants.into(), settings: r#""a.b", "wait", "T", "75s","#.to_owned() };
+    let settings = r#""a.b", "wait", "T", "75s","#.to_owned();
+    let files = vec![SourceFile { path: "c/d-e.h".into(), text: "#define A 1\n#define B (4 << 10)".into() }];
+    let definitions = Definitions { constants: constants.into(), settings, files };
     let list = "IDLE  expires in [five seconds]\nBODY_KIB  [2 MiB] body\n--wait  for [75 s]";
     let run = |text: &str| violations(&SourceFile { path: "p".into(), text: text.into() }, list, &definitions);
     let page = "It expires in\nfive seconds. A 2 MiB body waits for 75 s.\n```\nsleep 9s\n```\n";
@@ -268,4 +300,10 @@ fn finds_stale_and_unlisted_values() {
     let stale =
         violations(&SourceFile { path: "p".into(), text: "in a second".into() }, "IDLE in [a second]", &definitions);
     assert_eq!(stale, ["p: \"in a second\", but IDLE is 5000"]);
+    assert_eq!(definitions.value("IDLE+--wait/2*4-1000"), Ok(154_000.0));
+    assert_eq!(definitions.value("c/d-e.h@defineB/3"), Ok(1_365.0));
+    assert!(definitions.value("c/d-e.h@defineC").is_err());
+    let rounded =
+        |list: &str| violations(&SourceFile { path: "p".into(), text: "5 s".into() }, list, &definitions).len();
+    assert_eq!(["IDLE+100 [5 s]", "~IDLE+100 [5 s]", "~IDLE+500 [5 s]"].map(rounded), [1, 0, 1]);
 }

@@ -158,9 +158,12 @@ pub struct CoreSettings {
 }
 
 impl CoreSettings {
+    /// A command is large if it exceeds `inflight_bytes_max` divided by this.
+    const LARGE_COMMAND_DIVISOR: usize = 32;
+
     /// The part of `inflight_bytes_max` that a command of this size may fill. A few large ones must not keep out all others.
     pub(crate) fn inflight_limit(&self, command_bytes: usize) -> usize {
-        let is_large = command_bytes > self.inflight_bytes_max / 32;
+        let is_large = command_bytes > self.inflight_bytes_max / Self::LARGE_COMMAND_DIVISOR;
         self.inflight_bytes_max - if is_large { self.inflight_bytes_max / 4 } else { 0 }
     }
 }

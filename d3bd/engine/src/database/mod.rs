@@ -123,6 +123,9 @@ const STATEMENTS_MAX: usize = 256;
 /// A commit counts at most this many media files. If there are more, the next listing counts them.
 const MEDIA_COUNTED_MAX: u64 = 1_000;
 
+/// Divides the step limit for SQL on the catalogue, because that blocks later catalogue changes.
+const CATALOGUE_STEPS_DIVISOR: u64 = 50;
+
 /// The row of `sqlite_d3b_state`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct State {
@@ -210,8 +213,7 @@ pub(crate) enum SchemaWork {
 /// Restrictions on user SQL in the catalogue.
 pub(crate) fn catalogue_restriction() -> Restriction {
     Restriction {
-        // Kept low because the operation blocks later catalogue changes.
-        steps_max: steps_max() / 50,
+        steps_max: steps_max() / CATALOGUE_STEPS_DIVISOR,
         one_table: "users",
         whole_rows: "tables",
         denial_message: "the catalogue only allows inserting or deleting rows of tables, together with a file",

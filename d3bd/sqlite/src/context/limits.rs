@@ -189,9 +189,11 @@ const QUICK_WORK_MAX: u64 = 1 << 20;
 /// Maximum size of a quick statement's result, and of the rows that it changes, in bytes.
 const QUICK_BYTES_MAX: u64 = 64 << 10;
 
-/// What a quick statement is charged for each [`STEPS_PER_CALL`](crate::guard::STEPS_PER_CALL) steps, in bytes. It stops
-/// within 5,000 steps.
-const QUICK_CALL_WORK: u64 = QUICK_WORK_MAX.div_ceil(5);
+/// A quick statement stops within this many times [`STEPS_PER_CALL`](crate::guard::STEPS_PER_CALL) steps.
+const QUICK_CALLS_MAX: u64 = 5;
+
+/// What a quick statement is charged for each call of the progress handler, in bytes.
+const QUICK_CALL_WORK: u64 = QUICK_WORK_MAX.div_ceil(QUICK_CALLS_MAX);
 
 /// What a quick statement is charged for reading a page of its transaction's snapshot, in bytes.
 const QUICK_PAGE_WORK: u64 = 8 << 10;
