@@ -15,7 +15,7 @@ impl RawResponse {
     /// The status code of the first response, if any.
     pub fn status(&self) -> Option<u16> {
         let text = String::from_utf8_lossy(&self.bytes);
-        text.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse().ok()
+        text.strip_prefix("HTTP/1.")?.get(2..5)?.parse().ok()
     }
 
     /// The error code of the first response, if any.
