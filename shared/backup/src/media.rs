@@ -22,7 +22,7 @@ use d3b::{ApiError, BlobReference, Code, Digest, Hasher};
 
 use crate::cipher::{self, Cipher};
 use crate::repository::verified_pieces;
-use crate::store::Bucket;
+use crate::store::{Bucket, ListedObject};
 
 /// Plaintext size of an encrypted chunk. Part of the storage format.
 const PIECE_BYTES: u64 = 256 << 10;
@@ -113,7 +113,7 @@ impl MediaFolder {
     pub fn copies(&self, id: &Digest) -> Result<Vec<MediaCopy>, ApiError> {
         let folder = format!("{}/{id}", self.name);
         let mut copies = std::collections::BTreeMap::new();
-        for (name, size) in self.store.list(&folder)?.objects {
+        for ListedObject { name, size, .. } in self.store.list(&folder)?.objects {
             let (name, tombstone) = name.split_once(TOMBSTONE).map_or((&*name, None), |(of, at)| (of, Some(at)));
             let Some(Ok(time_ms)) = name.split_once('-').map(|(time, _)| time.parse()) else { continue };
             let key = format!("{folder}/{name}");

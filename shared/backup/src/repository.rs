@@ -29,7 +29,7 @@ use d3b::{ApiError, BlobReference, Code, Digest, Hasher};
 use serde::{Deserialize, Serialize};
 
 use crate::cipher::{self, Cipher};
-use crate::store::Bucket;
+use crate::store::{Bucket, ListedObject};
 
 /// Size of a file part, in bytes.
 pub const PART_BYTES: u64 = 8 << 20;
@@ -55,6 +55,8 @@ pub struct Named<const N: usize> {
     pub numbers: [u64; N],
     pub key: String,
     pub size: u64,
+    /// See [`ListedObject::modified_ms`].
+    pub modified_ms: u64,
 }
 
 /// A parsed segment name.
@@ -73,6 +75,8 @@ pub struct SegmentName {
     pub scopes: u64,
     pub key: String,
     pub size: u64,
+    /// See [`ListedObject::modified_ms`].
+    pub modified_ms: u64,
 }
 
 /// A parsed snapshot name.
@@ -178,14 +182,14 @@ pub struct SnapshotList {
     pub files: Vec<BackupFile>,
 }
 
-/// Object keys of all stored file parts, indexed by file ID and then by tag and part number.
-pub struct FileIndex(pub(crate) HashMap<[u64; 2], HashMap<(u64, u64), String>>);
+/// All stored file parts, indexed by file ID and then by tag and part number.
+pub struct FileIndex(pub(crate) HashMap<[u64; 2], HashMap<(u64, u64), Named<4>>>);
 
 impl FileIndex {
     /// Returns a checksum over the names of all parts with tags in `after + 1..=upto`.
     pub(crate) fn checksum(&self, after: u64, upto: u64) -> u64 {
         let parts = self.0.values().flatten().filter(|((tag, _), _)| after < *tag && *tag <= upto);
-        parts.fold(0, |sum, (_, key)| sum ^ numbers_of(&Digest::of(key.as_bytes()))[0])
+        parts.fold(0, |sum, (_, part)| sum ^ numbers_of(&Digest::of(part.key.as_bytes()))[0])
     }
 }
 
@@ -220,10 +224,10 @@ impl Repository {
     /// Lists the objects under a prefix in numeric order, each with a flag that says whether it is complete.
     pub(crate) fn list_all<const N: usize>(&self, folder: &str) -> Result<Vec<(Named<N>, bool)>, ApiError> {
         let folder = format!("{}/{folder}", self.cluster);
-        let parse = |(name, size): (String, u64)| {
+        let parse = |ListedObject { name, size, modified_ms }| {
             let (numbers, expected_size) = name.split_once('.')?;
             let numbers: Vec<u64> = numbers.split('-').map(|number| number.parse().ok()).collect::<Option<_>>()?;
-            let named = Named { numbers: numbers.try_into().ok()?, key: format!("{folder}/{name}"), size };
+            let named = Named { numbers: numbers.try_into().ok()?, key: format!("{folder}/{name}"), size, modified_ms };
             Some((named, expected_size.parse::<u64>().ok()? == size))
         };
         let mut all: Vec<_> = self.store.list(&folder)?.objects.into_iter().filter_map(parse).collect();
@@ -246,8 +250,9 @@ impl Repository {
     }
 
     fn segments_of(&self, run: u64) -> Result<Vec<SegmentName>, ApiError> {
-        let name = |Named { numbers: [first, last, time_ms, before, hash, files, scopes], key, size }| {
-            let name = SegmentName { first, last, time_ms, before, hash, has_files: files > 0, scopes, key, size };
+        let name = |Named { numbers: [first, last, time_ms, before, hash, files, scopes], key, size, modified_ms }| {
+            let has_files = files > 0;
+            let name = SegmentName { first, last, time_ms, before, hash, has_files, scopes, key, size, modified_ms };
             (0 < first && first <= last && last < u64::MAX).then_some(name)
         };
         Ok(self.list(&run_folder(run))?.into_iter().filter_map(name).collect())
@@ -343,8 +348,9 @@ impl Repository {
     /// Fails if the store cannot be listed.
     pub fn files(&self) -> Result<FileIndex, ApiError> {
         let mut index = FileIndex(HashMap::new());
-        for Named { numbers: [tag, high, low, part], key, .. } in self.list("files")? {
-            index.0.entry([high, low]).or_default().insert((tag, part), key);
+        for named in self.list("files")? {
+            let [tag, high, low, part] = named.numbers;
+            index.0.entry([high, low]).or_default().insert((tag, part), named);
         }
         Ok(index)
     }
@@ -356,7 +362,7 @@ impl Repository {
     /// Returns `digest-mismatch` if a part is missing.
     pub fn parts<'i>(&self, index: &'i FileIndex, file: &BackupFile) -> Result<Vec<&'i String>, ApiError> {
         let stored = index.0.get(&self.id(&file.blob));
-        let parts = (0..file.blob.size.div_ceil(PART_BYTES)).map(|part| stored?.get(&(file.tag, part)));
+        let parts = (0..file.blob.size.div_ceil(PART_BYTES)).map(|part| Some(&stored?.get(&(file.tag, part))?.key));
         parts.collect::<Option<_>>().ok_or_else(|| {
             let of = file.db.as_ref().map(|db| format!(" of database {db}")).unwrap_or_default();
             let detail = format!("backup is missing a file{of} ({} bytes, from slot {})", file.blob.size, file.tag);

@@ -93,6 +93,23 @@ struct Round<'a> {
     after: u64,
 }
 
+impl Round<'_> {
+    /// Returns a slot up to which the objects after slot `settled` have been in the store for [`SETTLE_MS`].
+    ///
+    /// The store's clock is only compared with itself, so it may be wrong or stand still. Because it may also jump, the entries
+    /// must be as old in log time.
+    fn last_aged(&self, settled: u64) -> u64 {
+        let segments = self.segments.iter().map(|it| (it.first..=it.last, it.modified_ms, it.time_ms));
+        let parts = self.files.0.values().flatten().map(|((tag, _), part)| (*tag..=*tag, part.modified_ms, 0));
+        let objects = segments.chain(parts).filter(|(slots, ..)| *slots.end() > settled);
+        let store_ms = objects.clone().map(|(_, modified_ms, _)| modified_ms).max().unwrap_or(0);
+        let recent = objects.filter(|(_, modified_ms, time_ms)| {
+            (store_ms - modified_ms).min(self.now_ms.saturating_sub(*time_ms)) < SETTLE_MS
+        });
+        recent.map(|(slots, ..)| slots.start() - 1).min().unwrap_or(settled)
+    }
+}
+
 impl RetentionTask {
     /// `settled` is the previous leader's value, or 0.
     pub fn new(keep_ms: u64, settled: u64) -> RetentionTask {
@@ -133,6 +150,10 @@ impl RetentionTask {
         let Round { repository, source, now_ms, ref snapshots, ref segments, ref files, after } = *round;
         let from = snapshots.last().map_or(shipped, |newest| newest.from);
         let had_base = self.base.is_some();
+        if self.rounds.is_empty() {
+            // Otherwise every leader would start the wait anew, and short terms would never release the log.
+            self.rounds.push_back((0, round.last_aged(self.settled).min(shipped)));
+        }
         // The store may have lost the base snapshot or a settled entry's file. Clearing the base forces all segments to
         // be re-read.
         let ((listed_after, listed_upto), checksum) =

@@ -41,8 +41,9 @@ pub fn check(store: &dyn Bucket) -> Vec<StoreCheck> {
             read(&small_key, &small).map(|()| "uploads can be retried safely".to_owned())
         }),
         report("list", || {
+            let listed = store.list(&folder)?.objects.into_iter().map(|it| (it.name, it.size));
             let expected = [("small".to_owned(), small.len() as u64)];
-            require(store.list(&folder)?.objects == expected, "a new object is not listed with the correct size")?;
+            require(listed.eq(expected), "a new object is not listed with the correct size")?;
             require(store.list("")?.folders.contains(&folder), "a new prefix is not listed")?;
             Ok("new objects and prefixes are listed immediately".to_owned())
         }),

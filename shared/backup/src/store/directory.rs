@@ -8,7 +8,7 @@ use bytes::Bytes;
 use d3b::fs::{Existing, if_exists, publish, sync_directory};
 use d3b::{ApiError, Code};
 
-use super::{Bucket, FolderListing, ObjectPieces};
+use super::{Bucket, FolderListing, ListedObject, ObjectPieces};
 
 #[derive(Debug)]
 pub(super) struct DirectoryStore(pub PathBuf);
@@ -77,7 +77,10 @@ impl Bucket for DirectoryStore {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 match if_exists(entry.metadata())? {
                     Some(found) if found.is_dir() => listing.folders.push(name),
-                    Some(found) if !name.starts_with('.') => listing.objects.push((name, found.len())),
+                    Some(found) if !name.starts_with('.') => {
+                        let modified_ms = d3b::time::milliseconds(found.modified()?);
+                        listing.objects.push(ListedObject { name, size: found.len(), modified_ms });
+                    }
                     // Left behind by a process that exited mid-write.
                     Some(found)
                         if name.starts_with(".tmp")

@@ -73,9 +73,18 @@ pub type ObjectPieces<'a> = &'a mut dyn Iterator<Item = Result<Vec<u8>, ApiError
 /// The direct children of a directory, in no particular order. Names are relative to the directory.
 #[derive(Debug, Default)]
 pub struct FolderListing {
-    /// Names and sizes in bytes.
-    pub objects: Vec<(String, u64)>,
+    pub objects: Vec<ListedObject>,
     pub folders: Vec<String>,
+}
+
+/// An object in a [`FolderListing`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedObject {
+    pub name: String,
+    /// In bytes.
+    pub size: u64,
+    /// When it was last written, in milliseconds since the Unix epoch by the store's clock.
+    pub modified_ms: u64,
 }
 
 /// Store location. Fields that are `None` fall back to the standard AWS environment variables and files.

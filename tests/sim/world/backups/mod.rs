@@ -47,6 +47,7 @@ pub fn run(seed: u64, record_trace: bool) -> Result<RunReport, RunFailure> {
     let is_plain = random.percent(10);
     let mut store = FaultyStore::default();
     store.fault_rate = if is_plain { 0 } else { *random.pick(&[2, 15, 50]) };
+    store.skew_ms = [Some(0), Some(HOUR_MS), None][seed as usize % 3];
     let sim = BackupSim(Arc::new(Mutex::new(BackupWorld {
         keep_ms: *random.pick(&[1, 6, 72]) * HOUR_MS,
         change_rate: *random.pick(&[10, 30, 100]),
@@ -288,6 +289,31 @@ impl BackupSim {
         self.check_status();
     }
 
+    fn round_after(&self, pause_ms: u64) {
+        self.world().store.pass(pause_ms);
+        self.ship(0);
+        self.run_retention(0);
+    }
+
+    /// Checks that replicas can release their log even if no term is as long as the wait, but not before it ends.
+    fn check_short_terms(&self) {
+        let Some(skew_ms) = self.world().store.skew_ms else { return };
+        let term = |length_ms| {
+            self.world().change_leader(0);
+            self.round_after(length_ms);
+            let log = &self.world().logs[0];
+            (log.settled, log.chosen())
+        };
+        let (_, first) = term(1);
+        self.world().store.skew_ms = Some(skew_ms + HOUR_MS);
+        if term(1).0 >= first {
+            self.world().fail("backup settles because the store's clock has jumped".to_owned());
+        }
+        if [SETTLE_MS / 4; 4].map(term)[3].0 < first {
+            self.world().fail("backup does not settle during frequent leader changes".to_owned());
+        }
+    }
+
     /// Checks that the slot reported in the status is restorable, and returns it.
     fn check_status(&self) -> Option<u64> {
         let world = self.world();
@@ -366,11 +392,7 @@ impl BackupSim {
             store.power_cut_ms = 0;
             *keep_ms
         };
-        let round = |pause_ms| {
-            self.world().store.pass(pause_ms);
-            self.ship(0);
-            self.run_retention(0);
-        };
+        let round = |pause_ms| self.round_after(pause_ms);
         [SETTLE_MS, 1, 1, SETTLE_MS].into_iter().for_each(round);
         let claimed = self.check_status();
         let mut world = self.world();
@@ -384,6 +406,7 @@ impl BackupSim {
         let due: Vec<u64> = due.collect();
         drop(world);
         self.check_restorable(due, "within the retention period");
+        self.check_short_terms();
         // An operator deletes the newest file long after it was uploaded.
         let newest = self.world().store.objects.keys().rfind(|key| key.contains("/files/")).cloned();
         self.world().store.doomed.extend(newest.map(|key| (key, 0)));

@@ -5,13 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use d3b::{ApiError, Code};
 use d3b_backup::retention::SETTLE_MS;
-use d3b_backup::store::FolderListing;
+use d3b_backup::store::{FolderListing, ListedObject};
 
 use d3b_tests::rng::Random;
 
 #[derive(Default)]
 pub(super) struct FaultyStore {
     pub objects: BTreeMap<String, Bytes>,
+    /// When each object was last written, by the store's own clock.
+    modified_ms: BTreeMap<String, u64>,
+    /// How far that clock is ahead. `None` if it stands still.
+    pub skew_ms: Option<u64>,
     /// Empty directories are retained, as in a file system.
     folders: BTreeSet<String>,
     pub deleted: BTreeSet<String>,
@@ -55,6 +59,7 @@ impl FaultyStore {
         if let Some(bytes) = bytes {
             self.folders.extend(key.rsplit_once('/').map(|(folder, _)| folder.to_owned()));
             self.deleted.remove(key);
+            self.modified_ms.insert(key.to_owned(), self.skew_ms.map_or(0, |skew_ms| self.now_ms + skew_ms));
             self.objects.insert(key.to_owned(), bytes);
         } else if self.objects.remove(key).is_some() {
             self.deleted.insert(key.to_owned());
@@ -90,8 +95,10 @@ impl FaultyStore {
     pub fn list(&self, random: &mut Random, folder: &str) -> FolderListing {
         let prefix = format!("{folder}/");
         let name = |key: &String| key.strip_prefix(&prefix).map(str::to_owned);
-        let objects = self.objects.range(prefix.clone()..).map_while(|(key, it)| Some((name(key)?, it.len() as u64)));
-        let mut objects: Vec<_> = objects.filter(|(name, _)| !name.contains('/')).collect();
+        let objects = self.objects.range(prefix.clone()..).map_while(|(key, bytes)| {
+            Some(ListedObject { name: name(key)?, size: bytes.len() as u64, modified_ms: self.modified_ms[key] })
+        });
+        let mut objects: Vec<_> = objects.filter(|it| !it.name.contains('/')).collect();
         objects.extend(objects.first().cloned());
         objects.sort_by_cached_key(|_| random.word());
         FolderListing { objects, folders: self.folders.iter().rev().filter_map(name).collect() }

@@ -19,7 +19,7 @@ use object_store::signer::{SignedUrlOptions, Signer as _};
 use object_store::{ObjectStoreExt as _, RetryConfig};
 use pollster::block_on;
 
-use super::{Bucket, FolderListing, ObjectPieces, StoreSettings};
+use super::{Bucket, FolderListing, ListedObject, ObjectPieces, StoreSettings};
 
 /// Maximum pages per listing. A page holds about 1,000 names.
 const PAGES_MAX: usize = 100_000;
@@ -138,7 +138,10 @@ impl Bucket for S3Store {
         while tokens.len() < PAGES_MAX && tokens.insert(page_token.clone()) {
             let options = PaginatedListOptions { delimiter: Some("/".into()), page_token, ..Default::default() };
             let page = self.run("list", &path, self.client.list_paginated(Some(&prefix), options))?;
-            listing.objects.extend(page.result.objects.iter().filter_map(|it| Some((name(&it.location)?, it.size))));
+            listing.objects.extend(page.result.objects.iter().filter_map(|it| {
+                let modified_ms = d3b::time::milliseconds(it.last_modified.into());
+                Some(ListedObject { name: name(&it.location)?, size: it.size, modified_ms })
+            }));
             listing.folders.extend(page.result.common_prefixes.iter().filter_map(name));
             page_token = page.page_token.filter(|token| !token.is_empty());
             if page_token.is_none() {
