@@ -1,11 +1,15 @@
 //! Branches, rollbacks and renames.
 
+use std::io::Write as _;
+use std::net::Shutdown;
+use std::time::Duration;
+
 use d3b::Code;
 use d3b::api::branches::LineageInfo;
 use d3b::api::{DatabaseInfo, LogEntryInfo};
 use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
-use d3b_tests::{Cluster, ClusterOptions, TestReplica, TestResponse};
+use d3b_tests::{Cluster, ClusterOptions, TestReplica, TestResponse, raw, wait_until};
 use serde_json::{Value, json};
 
 use super::continuous::{TestBucket, ctl, wait_for_backup};
@@ -404,6 +408,40 @@ fn io_error_during_a_replay_is_not_a_fingerprint_mismatch() {
     assert_eq!(rows(cluster.replica(1), "shop"), "2,3");
     commands.iter().for_each(|command| drop(ctl(&cluster, 0, command)));
     assert_eq!(["copy", "shop"].map(|db| rows(cluster.replica(1), db)), ["2", "2"]);
+}
+
+/// Otherwise a client whose timeout is too short would leave a copy on the disk with every retry.
+#[test]
+fn branch_stops_copying_when_its_client_has_gone() {
+    let bucket = TestBucket::new();
+    let options = ClusterOptions::replicas(1).flag("--backup-url", &bucket.url());
+    let Some(mut cluster) = are_met(&[needs::PRELOAD]).then(|| Cluster::prepare(options)) else { return };
+    let faults = Faults::of(cluster.replica_mut(1));
+    cluster.start_all();
+    wait_for_backup(&cluster, |backup| backup.slot.is_some());
+    cluster.create_with("shop", "t AS SELECT randomblob(3000000) AS x");
+    let replica = cluster.replica(1);
+    let is_large = |file: &std::path::Path| file.metadata().is_ok_and(|it| it.len() > 3_000_000);
+    for (name, path) in [("now", "/blobs/tmp/"), ("past", "/copies/")] {
+        let slot = insert(replica, "shop", 1);
+        let request = json!({"name": name, "slot": (name == "past").then_some(slot)});
+        let body = request.to_string();
+        let before = replica.blob_files();
+        let has_copy = || replica.blob_files().iter().any(|file| is_large(file) && !before.contains(file));
+        faults.set(FaultRule { call: SystemCall::Write, path, skip: 0, count: 0, fault: CallFault::Stall });
+        let mut socket = raw::connect(replica.address());
+        let headers = format!("Host: localhost\r\nIdempotency-Key: {name}\r\nContent-Length: {}", body.len());
+        write!(socket, "POST /v1/db/shop/branches HTTP/1.1\r\n{headers}\r\n\r\n{body}").unwrap();
+        faults.wait_for_hit();
+        socket.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(raw::read_to_end(&mut socket, Duration::from_secs(60)).code().as_deref(), Some("cancelled"));
+        faults.clear();
+        let temporary = replica.data_dir.join("blobs/tmp");
+        wait_until("the copy has ended", || !replica.blob_files().iter().any(|file| file.starts_with(&temporary)));
+        assert!(!has_copy(), "{name}");
+        keyed(&cluster, name, "/v1/db/shop/branches", &request).expect(201);
+        assert!(has_copy());
+    }
 }
 
 #[test]

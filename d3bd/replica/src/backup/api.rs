@@ -254,7 +254,7 @@ impl Restores {
         let identity = serde_json::to_vec(&(&unpacked.header, format!("{target:?}")));
         let identity = Digest::of(&identity.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?);
         let name = target.database.as_ref().map(|(_, name)| name.clone());
-        let restored = blocking(move || replay(&unpacked, &target)).await??;
+        let restored = blocking(move || replay(&unpacked, &target, &|| Ok(()))).await??;
         let RestoredFiles { manifest, reference, time_ms, owner, accounts, omitted, unverified, pins } = restored;
         let is_whole_cluster = name.is_none();
         let change = match (name, manifest.databases.first()) {

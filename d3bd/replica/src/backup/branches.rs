@@ -4,6 +4,7 @@
 //! backup. The file then travels like an upload, and media files are shared by digest. The log has no entry "copy this
 //! database", because in a snapshot the source may be ahead of that entry.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -22,18 +23,18 @@ use d3b_engine::{CheckError, DatabaseError, LiveDatabase, Readers};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::api::{Backups, OFFERS_MAX, restore_database};
-use super::replay::{RestoreTarget, replay};
-use crate::error::io_error;
+use super::replay::{CancelCheck, RestoreTarget, replay};
+use crate::error::{Abandoned, io_error};
 use crate::services::catalogue::databases::{fence_catalogue, file_id};
 use crate::services::catalogue::quotas::Quotas;
-use crate::services::reads::Reads;
+use crate::services::reads::{Reads, run_cancellable};
 use crate::services::request::client::acquire_permit;
 use crate::services::request::errors::no_database;
 use crate::services::request::options::{ReadOptions, WriteOptions};
 use crate::services::writes::{WriteResponse, Writes};
 use crate::storage::blobs::{BlobPin, BlobStore};
 use crate::storage::copies::{TempFile, copy_error};
-use crate::tasks::blocking::{blocking, on_own_thread};
+use crate::tasks::blocking::on_own_thread;
 use crate::tasks::fair_share::PermitPool;
 
 const WINDOWS_HINT: &str = "nothing was changed; d3bctl lineage DB shows the times that can be restored, in UTC";
@@ -332,24 +333,35 @@ impl Branches {
             .with_hint("nothing was changed; set backup.url on every replica to keep earlier states from then on"))
     }
 
-    /// Runs work that copies a database on a blocking thread.
+    /// Runs work that copies a database on a blocking thread. Its callback fails once nobody waits for the copy, which would
+    /// otherwise stay on the disk for the grace period, once for every retry of an impatient client.
     async fn on_copy_thread<T: Send + 'static>(
         &self,
         deadline: Instant,
-        work: impl FnOnce(&Readers, &BlobStore) -> Result<T, ApiError> + Send + 'static,
+        work: impl FnOnce(&Readers, &BlobStore, CancelCheck<'_>) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
         let permit = acquire_permit(&self.exports, Some(deadline)).await?;
         let readers = self.reads.readers.clone();
         let blobs = self.backups.blobs.clone();
-        blocking(move || (work(&readers, &blobs), permit).0).await?
+        let copied = run_cancellable(deadline, move |token| {
+            let _permit = permit;
+            let check = || if token.is_cancelled() { Err(io::Error::other(Abandoned)) } else { Ok(()) };
+            let copied = work(&readers, &blobs, &check);
+            check().map(|()| copied).map_err(|_| d3b_engine::reader::timed_out())
+        });
+        copied.await.map_err(|rejection| match rejection.code {
+            Code::RequestTimeout => Rejection { detail: "copying the database timed out".to_owned(), ..rejection }
+                .with_hint("nothing was changed; increase the timeout"),
+            _ => rejection,
+        })?
     }
 
     async fn copy_current(&self, id: DatabaseId, deadline: Instant) -> Result<DatabaseCopy, ApiError> {
-        self.on_copy_thread(deadline, move |readers, blobs| {
+        self.on_copy_thread(deadline, move |readers, blobs, check| {
             let time_ms = now_ms();
             let copy = TempFile::new(blobs);
-            let copied =
-                readers.images.copy_database(id, Slot::ZERO, &copy.0, &mut |bytes| blobs.space()?.for_file(bytes));
+            let mut pace = |bytes| check().and_then(|()| blobs.space()?.for_file(bytes));
+            let copied = readers.images.copy_database(id, Slot::ZERO, &copy.0, &mut pace);
             if let Err(DatabaseError::Corrupt(_)) = copied {
                 readers.pool.suspect(id);
             }
@@ -357,7 +369,7 @@ impl Branches {
             let media = copied.map_err(copy_error)?.ok_or_else(gone)?;
             let mut pins: Vec<BlobPin> = media.iter().map(|file| blobs.pin(&file.digest)).collect();
             d3b_engine::check_restorable(&copy.0, id).map_err(CheckError::into_rejection)?;
-            let (file, pin) = blobs.import_database(&copy.0, &mut |_| Ok(())).map_err(io_error)?;
+            let (file, pin) = blobs.import_database(&copy.0, &mut |_| check()).map_err(io_error)?;
             pins.push(pin);
             Ok(DatabaseCopy { id, file, media, time_ms, _pins: pins })
         })
@@ -393,7 +405,7 @@ impl Branches {
         let unpacked = self.backups.download(plan).await.map_err(hide_store)?;
         let target =
             RestoreTarget { point: RestorePoint::End, database: Some((name.clone(), name)), accepts_mismatch: false };
-        let restored = self.on_copy_thread(deadline, move |_, _| replay(&unpacked, &target)).await?;
+        let restored = self.on_copy_thread(deadline, move |_, _, check| replay(&unpacked, &target, check)).await?;
         let Some(only) = restored.manifest.databases.first().filter(|_| restored.unverified.is_empty()) else {
             let problem = restored.omitted.iter().chain(&restored.unverified).next().map_or("", |it| &it.problem);
             let detail = format!("database {db} cannot be restored to {}: {problem}", describe(point));

@@ -23,6 +23,9 @@ use crate::storage::blobs::BlobPin;
 use crate::storage::copies;
 use d3b_driver::entries::chosen_entry;
 
+/// Fails once nobody waits for a copy.
+pub(crate) type CancelCheck<'a> = &'a dyn Fn() -> std::io::Result<()>;
+
 /// What to restore.
 #[derive(Debug, Clone)]
 pub struct RestoreTarget {
@@ -52,27 +55,32 @@ pub(crate) struct RestoredFiles {
     pub(crate) pins: Vec<BlobPin>,
 }
 
-/// Applies the archived log up to the recovery point and writes the resulting files to the blob store. Blocks.
+/// Applies the archived log up to the recovery point and writes the resulting files to the blob store. Blocks, and
+/// stops early if `check` fails.
 ///
 /// # Errors
 ///
 /// Fails if the archive does not cover the recovery point, is missing a required file or is corrupt, or if the disk is
 /// full or faulty. A database that cannot be restored is not an error, but is listed in [`RestoredFiles::omitted`].
-pub(crate) fn replay(unpacked: &Unpacked, target: &RestoreTarget) -> Result<RestoredFiles, ApiError> {
+pub(crate) fn replay(
+    unpacked: &Unpacked,
+    target: &RestoreTarget,
+    check: CancelCheck<'_>,
+) -> Result<RestoredFiles, ApiError> {
     // A single-database restore does not have the other databases' files, which the engine would log as local
     // corruption.
     let quiet =
         target.database.as_ref().map(|_| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new()));
-    let restored = apply_log(unpacked, target);
+    let restored = apply_log(unpacked, target, check);
     drop(quiet);
     // A client that retries does not show the error until its timeout.
-    if let Some(error) = restored.as_ref().err().filter(|error| error.code.retry() != Retry::Never) {
+    if let Some(error) = restored.as_ref().err().filter(|error| error.code.retry() != Retry::Never && check().is_ok()) {
         tracing::warn!(error = error.detail, recurring = true, "cannot replay a backup");
     }
     restored
 }
 
-fn apply_log(unpacked: &Unpacked, target: &RestoreTarget) -> Result<RestoredFiles, ApiError> {
+fn apply_log(unpacked: &Unpacked, target: &RestoreTarget, check: CancelCheck<'_>) -> Result<RestoredFiles, ApiError> {
     let (slot, time_ms) = unpacked.resolve(target.point)?;
     let mut replay =
         Replay::open(&unpacked.databases(), unpacked.scope.clone(), Options::default()).map_err(unusable)?;
@@ -85,6 +93,7 @@ fn apply_log(unpacked: &Unpacked, target: &RestoreTarget) -> Result<RestoredFile
     let entries: Vec<_> = parked.iter().map(|it| chosen_entry(it, voided.contains(&it.slot))).collect();
     replay.apply_parked(&entries, unpacked).map_err(not_replayed)?;
     unpacked.read_log(slot, |records| {
+        check().map_err(io_error)?;
         let entries: Vec<_> = records.iter().map(|(it, _)| chosen_entry(it, voided.contains(&it.slot))).collect();
         let recorded = |slot| records[records.binary_search_by_key(&slot, |(it, _)| it.slot).ok()?].1;
         replay.apply(&entries, recorded, unpacked).map_err(not_replayed)
@@ -93,7 +102,7 @@ fn apply_log(unpacked: &Unpacked, target: &RestoreTarget) -> Result<RestoredFile
     if replay.engine.applied() != slot {
         return Err(corrupt("the log has gaps"));
     }
-    collect(unpacked, replay, target, time_ms)
+    collect(unpacked, replay, target, time_ms, check)
 }
 
 fn corrupt(reason: &str) -> ApiError {
@@ -238,6 +247,7 @@ fn collect(
     replay: Replay,
     target: &RestoreTarget,
     time_ms: u64,
+    check: CancelCheck<'_>,
 ) -> Result<RestoredFiles, ApiError> {
     let Unpacked { header, store, .. } = unpacked;
     let Replay { mut engine, mismatches, stops, .. } = replay;
@@ -269,7 +279,7 @@ fn collect(
     let path = unpacked.copies().join("catalogue");
     let mut images = source.images().map_err(copy_error)?;
     let (listed, image) = images.next().expect("the catalogue comes first");
-    let mut pace = |bytes| store.space()?.for_file(bytes);
+    let mut pace = |bytes| check().and_then(|()| store.space()?.for_file(bytes));
     image.and_then(|image| source.copy(&listed, image, &path, &mut pace)).map_err(copy_error)?;
     let mut pins = Vec::new();
     let mut keep = |(reference, pin): (BlobReference, BlobPin)| {
@@ -300,7 +310,7 @@ fn collect(
             (Err(error), _) => Err(error),
             (Ok(_), Some(cause)) if !target.accepts_mismatch => Err(DatabaseError::Corrupt(refusal(cause).into())),
             (Ok(image), _) => image.media().and_then(|media| {
-                Ok((media, store_database(unpacked, &source, &listed, image, staged.get(&id).copied())?))
+                Ok((media, store_database(unpacked, &source, &listed, image, staged.get(&id).copied(), check)?))
             }),
         };
         match stored.map_err(blame_backup) {
@@ -376,6 +386,7 @@ fn store_database(
     listed: &Listed,
     image: DatabaseImage,
     staged: Option<&ArchivedDatabase>,
+    check: CancelCheck<'_>,
 ) -> Result<(BlobReference, BlobPin), DatabaseError> {
     let path = unpacked.copies().join(listed.id.to_string());
     let working = unpacked.databases().join(format!("{}.sqlite3", listed.id));
@@ -385,7 +396,8 @@ fn store_database(
         drop(image);
         checksum::rename(&working, &path)?;
     } else {
-        source.copy(listed, image, &path, &mut |bytes| unpacked.store.space()?.for_file(bytes))?;
+        source
+            .copy(listed, image, &path, &mut |bytes| check().and_then(|()| unpacked.store.space()?.for_file(bytes)))?;
     }
     check_restorable(&path, listed.id).map_err(|error| match error {
         CheckError::Rejected(rejection) => DatabaseError::Corrupt(rejection.detail.into()),
@@ -395,7 +407,7 @@ fn store_database(
     })?;
     let stored = match unchanged {
         Some(staged) => (staged.file.into(), unpacked.store.pin(&staged.file.sha256)),
-        None => unpacked.store.import_database(&path, &mut |_| Ok(()))?,
+        None => unpacked.store.import_database(&path, &mut |_| check())?,
     };
     // Free the disk space early.
     checksum::discard(&path);

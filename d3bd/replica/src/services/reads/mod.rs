@@ -319,7 +319,7 @@ impl Reads {
 
 /// Runs a read on a blocking thread, and interrupts it on deadline, client disconnect or cancellation. Stops waiting if
 /// SQLite has not returned within [`CANCEL_TIMEOUT`] of the interrupt.
-async fn run_cancellable<T: Send + 'static>(
+pub(crate) async fn run_cancellable<T: Send + 'static>(
     deadline: Instant,
     read: impl FnOnce(&CancelToken) -> Result<T, Rejection> + Send + 'static,
 ) -> Result<T, Rejection> {
