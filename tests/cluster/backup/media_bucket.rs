@@ -136,6 +136,9 @@ fn existing_files_migrate_and_survive_wrong_key_and_recovery() {
     let problem = || cluster.replica(1).cluster_info().media_problem;
     assert!(d3b_tests::wait_for("the key mismatch is reported", problem).contains("a different key_file"));
     cluster.replica(1).put("/v1/db/db/media/next", &film(2)).expect_error(Code::NotReady);
+    wait_until("the file is missed", || !cluster.replica(1).cluster_info().lost_media.is_empty());
+    let advice = String::from_utf8(cluster.d3bctl().arg("status").output().unwrap().stderr).unwrap();
+    assert!(advice.contains("a different key_file") && !advice.contains("media delete"), "{advice}");
     assert_eq!(
         fs::read_dir(bucket.path()).expect("failed to list the store").count(),
         1,

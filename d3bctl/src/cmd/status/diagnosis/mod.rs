@@ -510,6 +510,10 @@ impl Diagnosis<'_> {
                     .on(endpoint)
                     .hint("give it the [media] settings of the others, and restart it")
             }
+            _ if view.media_problem.is_some() => {
+                let cause = format!("{} cannot find some media files, which may be in the bucket", replica.name());
+                Problem::read_log(cause, endpoint)
+            }
             None => Problem::new("no replica has some media files, so backups are incomplete", STATUS)
                 .hint("run it as an admin to see their names"),
             Some(LostMedia { db, file }) => {
