@@ -28,6 +28,9 @@ const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// The number of writes that stored an idempotency key, which includes commits.
 pub static KEYS: AtomicU64 = AtomicU64::new(0);
 
+/// The number of transactions that committed.
+pub static COMMITS: AtomicU64 = AtomicU64::new(0);
+
 /// The number of reads over the libsql protocol that succeeded, and that failed.
 pub static LIBSQL_READS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
@@ -159,6 +162,7 @@ impl Client {
         KEYS.fetch_add(1, Ordering::Relaxed);
         let committed = self.send("POST", &format!("{db}/transactions/{id}/commit"), None, b"");
         if committed.status == 200 {
+            COMMITS.fetch_add(1, Ordering::Relaxed);
             *count += 1;
             assert_eq!(rows, json!([[*count]]), "the counter of writer {writer} in {db}");
         } else {
@@ -185,7 +189,8 @@ impl Client {
 
     /// Replaces a media file, and creates, checks and drops a branch.
     pub fn churn(&mut self) {
-        let db = self.pick_tenant();
+        // The busy tenant is a hundred times as large, with its change feed. Its copies would hide all other use of the disk.
+        let db = tenant(1 + self.random.below(TENANTS - 1));
         let file: Vec<u8> = (0..8_192).flat_map(|_| self.random.word().to_le_bytes()).collect();
         let stored = self.change("PUT", &format!("{db}/media/photo"), &file);
         assert!(stored.status < 300, "{}", stored.text());

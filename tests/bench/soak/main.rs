@@ -23,7 +23,7 @@ use d3b_tests::{Cluster, ClusterOptions, TestReplica};
 use serde_json::json;
 use strum::VariantArray as _;
 
-use clients::{BUSY, Client, Counters, Feed, KEYS, LIBSQL_READS, Shape, TENANTS, tenant};
+use clients::{BUSY, COMMITS, Client, Counters, Feed, KEYS, LIBSQL_READS, Shape, TENANTS, tenant};
 use usage::Sample;
 
 /// Runs a mixed workload with a fault every minute, and plots what the replicas use.
@@ -214,6 +214,9 @@ fn run(soak: &mut Soak, minutes: u32, archive: &Path) -> Vec<Counters> {
             let fault = *soak.random.pick(Fault::VARIANTS);
             println!("minute {minute}: {fault:?}");
             soak.survive(fault);
+            // A transaction may fail without failing its client.
+            let commits = COMMITS.load(Ordering::Relaxed);
+            wait_until("a transaction commits", || COMMITS.load(Ordering::Relaxed) > commits);
             if minute % ARCHIVE_INTERVAL_MINUTES == 0 {
                 succeed(soak.cluster.d3bctl().args(["backup", "--yes"]).arg(archive));
                 succeed(soak.cluster.d3bctl().args(["backup", "--verify"]).arg(archive));
@@ -274,9 +277,10 @@ fn main() -> ExitCode {
     verify_backup(&backup_url, &counters);
     let writes: u64 = counters.iter().flat_map(Counters::values).sum();
     let keys = KEYS.load(Ordering::Relaxed);
+    let commits = COMMITS.load(Ordering::Relaxed);
     let backup_mib = usage::allocated(&store) >> 20;
     println!(
-        "{minutes} faults; {writes} acknowledged writes, none lost; {keys} idempotency keys; {backup_mib} MiB of backups"
+        "{minutes} faults; {writes} acknowledged writes ({commits} in transactions), none lost; {keys} idempotency keys; {backup_mib} MiB of backups"
     );
     if minutes >= STEADY_MINUTES && !growing.is_empty() {
         eprintln!("FAILED: still growing: {}", growing.join(", "));
