@@ -85,7 +85,9 @@ pub fn run(arguments: &DemoArguments) -> Result<(), DemoError> {
         tempfile::Builder::new().prefix("d3b-demo-").tempdir().map_err(system("create a temporary directory"))?;
     report(&format!("starting {} replicas on loopback in {}", arguments.replicas, directory.path().display()));
     let reserved: Result<Vec<_>, _> = (0..2 * arguments.replicas).map(|_| reserve_port()).collect();
-    let (ports, _reservations): (Vec<_>, Vec<_>) = reserved.map_err(system("find free ports"))?.into_iter().unzip();
+    let (ports, reservations): (Vec<_>, Vec<_>) = reserved.map_err(system("find free ports"))?.into_iter().unzip();
+    // Other systems may ignore connections to a reserved port instead of refusing them.
+    let _reservations = cfg!(target_os = "linux").then_some(reservations);
     let mut processes = start(&ports, directory.path())?;
     let result = drive(arguments, directory.path(), &mut processes, &interrupted);
     report("\nstopping");
@@ -99,12 +101,11 @@ fn report(text: &str) {
 }
 
 /// Finds a free port. While the socket is open, the kernel gives the port to nobody else who asks for a free one, so clients of a
-/// killed replica cannot reach another program. The socket never listens. It has the wildcard address because BSD lets a
-/// replica share the port only then.
+/// killed replica cannot reach another program. The socket never listens, so a replica can share the port.
 fn reserve_port() -> std::io::Result<(u16, TcpSocket)> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
-    socket.bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
     Ok((socket.local_addr()?.port(), socket))
 }
 
