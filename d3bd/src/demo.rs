@@ -105,7 +105,7 @@ fn report(text: &str) {
 fn reserve_port() -> std::io::Result<(u16, TcpSocket)> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
-    socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+    socket.bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
     Ok((socket.local_addr()?.port(), socket))
 }
 
