@@ -77,6 +77,7 @@ pub struct RetentionTask {
     pub corrupt: Vec<String>,
     /// Time and shipped slot of each recent round.
     rounds: VecDeque<(u64, u64)>,
+    has_started: bool,
     /// The base snapshot's log range in the last round, and the [`FileIndex::checksum`] of its files.
     listed: ((u64, u64), u64),
 }
@@ -106,7 +107,8 @@ impl Round<'_> {
         let recent = objects.filter(|(_, modified_ms, time_ms)| {
             (store_ms - modified_ms).min(self.now_ms.saturating_sub(*time_ms)) < SETTLE_MS
         });
-        recent.map(|(slots, ..)| slots.start() - 1).min().unwrap_or(settled)
+        // Segments up to `after` are not listed, and are only known to be old if a later one is.
+        recent.map(|(slots, ..)| slots.start() - 1).min().filter(|slot| *slot > self.after).unwrap_or(settled)
     }
 }
 
@@ -150,7 +152,7 @@ impl RetentionTask {
         let Round { repository, source, now_ms, ref snapshots, ref segments, ref files, after } = *round;
         let from = snapshots.last().map_or(shipped, |newest| newest.from);
         let had_base = self.base.is_some();
-        if self.rounds.is_empty() {
+        if !std::mem::replace(&mut self.has_started, true) {
             // Otherwise every leader would start the wait anew, and short terms would never release the log.
             self.rounds.push_back((0, round.last_aged(self.settled).min(shipped)));
         }

@@ -260,6 +260,7 @@ impl BackupSim {
     }
 
     fn run_retention(&self, cluster: usize) {
+        let is_first = self.world().uploaders[cluster].retention.is_none();
         let (mut retention, shipped, losses, is_shipping) = {
             let world = &mut *self.world();
             let uploader = &mut world.uploaders[cluster];
@@ -276,7 +277,11 @@ impl BackupSim {
             {
                 world.bases.extend(retention.base);
             }
-            world.logs[cluster].settled = retention.settled;
+            let settled = std::mem::replace(&mut world.logs[cluster].settled, retention.settled);
+            let inherited = &world.logs[cluster].entries[settled as usize..retention.settled as usize];
+            if is_first && inherited.iter().any(|entry| entry.time_ms + SETTLE_MS > world.store.now_ms) {
+                world.fail(format!("a new leader settles slot {} too early", retention.settled));
+            }
             let uploader = &mut world.uploaders[cluster];
             // The retention task cannot notice a lost file of a segment that is still being uploaded.
             if !is_shipping && (done.is_ok() || actor.has_put.load(Relaxed)) {
