@@ -341,9 +341,10 @@ fn collect(
     if !ids.is_empty() {
         leave_out(&path, &ids).map_err(copy_error)?;
     }
-    let catalogue = keep(store.import_database(&path, &mut |_| Ok(())).map_err(io_error)?);
+    let catalogue = keep(store.import_database(&path, &mut |_| check()).map_err(io_error)?);
     let media: Vec<BlobReference> = media.into_values().collect();
     for reference in &media {
+        check().map_err(io_error)?;
         let path = unpacked.path(&reference.digest).ok_or_else(|| {
             let detail = format!(
                 "media files that existed at slot {slot} are not in any archive, because they were deleted \
