@@ -39,8 +39,8 @@ pub struct Health {
     has_own_disks: bool,
     /// The machines that have reported a full disk.
     pub full_disks: BTreeSet<u32>,
-    /// The machines that have reported [`OMITTED`].
-    omitting: BTreeSet<u32>,
+    /// The machines that have reported [`OMITTED`], each with the database's ID.
+    omitted: BTreeSet<(u32, String)>,
     /// The ID of the database whose writes a fault makes fail.
     pub failing: Option<String>,
     /// Whether the script has sent a poison entry.
@@ -59,7 +59,7 @@ impl Health {
     fn is_due_to_full_disk(&self, machine: u32, text: &str) -> bool {
         let says_so = ["disk is full", "No space left", "no storage space", OMITTED].iter().any(|it| text.contains(it));
         let follows = self.full_disks.contains(&machine) && text.contains(KEYS_LOST)
-            || self.omitting.contains(&machine) && text.contains(FILE_MISSING);
+            || text.contains(FILE_MISSING) && self.omitted.iter().any(|(on, id)| *on == machine && text.contains(id));
         self.has_own_disks && (says_so || follows) && !text.contains("panicked")
     }
 
@@ -97,7 +97,8 @@ impl Health {
         while let Some(line) = next_line(self.logs.entry(machine).or_insert_with(open)) {
             if self.is_due_to_full_disk(machine, &line) {
                 self.full_disks.insert(machine);
-                self.omitting.extend(line.contains(OMITTED).then_some(machine));
+                let id = line.split_whitespace().find_map(|field| field.strip_prefix("database="));
+                self.omitted.extend(id.filter(|_| line.contains(OMITTED)).map(|id| (machine, id.to_owned())));
             } else if self.isolated == Some(machine) && line.contains("ERROR no leader") {
                 continue;
             } else if line.contains("diverged") {
