@@ -236,3 +236,11 @@ impl Transaction {
         self.steps.first()?.statement.time_zone.as_ref()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn overhead_is_as_documented_in_the_http_manual() {
+        assert_eq!(size_of::<super::TransactionStep>().next_multiple_of(20), 180);
+    }
+}
