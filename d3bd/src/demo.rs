@@ -101,7 +101,8 @@ fn report(text: &str) {
 }
 
 /// Finds a free port. While the socket is open, the kernel gives the port to nobody else who asks for a free one, so clients of a
-/// killed replica cannot reach another program. The socket never listens, so a replica can share the port.
+/// killed replica cannot reach another program. The socket never listens, so a replica can share the port. It has the
+/// wildcard address so that a test can tell it from a closed connection.
 fn reserve_port() -> std::io::Result<(u16, TcpSocket)> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
