@@ -99,16 +99,18 @@ impl Round<'_> {
     ///
     /// The store's clock is only compared with itself, so it may be wrong or stand still. Because it may also jump, the entries
     /// must be as old in log time.
-    fn last_aged(&self, settled: u64) -> u64 {
-        let segments = self.segments.iter().map(|it| (it.first..=it.last, it.modified_ms, it.time_ms));
-        let parts = self.files.0.values().flatten().map(|((tag, _), part)| (*tag..=*tag, part.modified_ms, 0));
-        let objects = segments.chain(parts).filter(|(slots, ..)| *slots.end() > settled);
+    fn last_aged(&self, settled: u64) -> Result<u64, ApiError> {
+        // The round's own list has only the segments that this replica can repair.
+        let segments = self.repository.segments(settled, u64::MAX)?;
+        let parts = self.files.0.values().flatten().filter(|((tag, _), _)| *tag > settled);
+        let parts = parts.map(|((tag, _), part)| (*tag, part.modified_ms, 0));
+        let objects = segments.iter().map(|it| (it.first, it.modified_ms, it.time_ms)).chain(parts);
         let store_ms = objects.clone().map(|(_, modified_ms, _)| modified_ms).max().unwrap_or(0);
         let recent = objects.filter(|(_, modified_ms, time_ms)| {
             (store_ms - modified_ms).min(self.now_ms.saturating_sub(*time_ms)) < SETTLE_MS
         });
-        // Segments up to `after` are not listed, and are only known to be old if a later one is.
-        recent.map(|(slots, ..)| slots.start() - 1).min().filter(|slot| *slot > self.after).unwrap_or(settled)
+        let first_recent = recent.map(|(slot, ..)| slot).min().unwrap_or(0);
+        Ok(segments.iter().map(|it| it.last).filter(|last| *last < first_recent).max().unwrap_or(settled))
     }
 }
 
@@ -152,9 +154,10 @@ impl RetentionTask {
         let Round { repository, source, now_ms, ref snapshots, ref segments, ref files, after } = *round;
         let from = snapshots.last().map_or(shipped, |newest| newest.from);
         let had_base = self.base.is_some();
-        if !std::mem::replace(&mut self.has_started, true) {
+        if !self.has_started {
             // Otherwise every leader would start the wait anew, and short terms would never release the log.
-            self.rounds.push_back((0, round.last_aged(self.settled).min(shipped)));
+            self.rounds.push_back((0, round.last_aged(self.settled)?.min(shipped)));
+            self.has_started = true;
         }
         // The store may have lost the base snapshot or a settled entry's file. Clearing the base forces all segments to
         // be re-read.
