@@ -69,13 +69,11 @@ fn build() -> Programs {
     Programs::within(&directory)
 }
 
-/// `target/PROFILE`. This program is either `target/PROFILE/deps/TEST` or `target/PROFILE/PROGRAM`.
+/// `target/PROFILE`, which has Cargo's lock file. How deep a test lies below it depends on Cargo's version.
 pub fn profile_directory() -> PathBuf {
     let this = std::env::current_exe().expect("a program knows its own path");
-    let directory = this.parent().expect("a program lies in a directory");
-    let directory =
-        if directory.ends_with("deps") { directory.parent().expect("`deps` has a parent") } else { directory };
-    directory.to_owned()
+    let directory = this.ancestors().find(|directory| directory.join(".cargo-lock").exists());
+    directory.expect("this program lies in Cargo's target directory").to_owned()
 }
 
 /// The root of the source tree.
