@@ -2,7 +2,7 @@
 #
 #   podman build --format docker -f packaging/Dockerfile -t d3b .
 
-FROM docker.io/library/rust:1.95-slim-trixie AS build
+FROM docker.io/library/rust:1.100-slim-trixie AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --locked --release -p d3bd -p d3bctl -p d3b-sqlite3 \

@@ -41,6 +41,7 @@ pub use operation::{
     InsertMode, KeyedOperation, MediaChange, NamedTimeZone, Operation, OperationResult, Outcome, ResultDigest,
     ResultParts, RowidRule, SettingsChange, Statement, StatementResult, Transaction, TransactionStep,
 };
+pub use util::encoding::EncodingError;
 pub use util::fair_share::Client;
 pub use util::random::random_bytes;
 pub use util::splitmix::splitmix64;

@@ -189,7 +189,7 @@ impl RegisterState {
         let value = operation.apply(self.value)?;
         let idle = operation.is_unknown() && value == self.value;
         let unobserved = self.unnoticed.is_some_and(|before| !operation.needs(before, self.value));
-        let unnoticed = Some(self.value).filter(|_| operation.is_unknown());
+        let unnoticed = operation.is_unknown().then_some(self.value);
         (!idle && !unobserved).then_some(RegisterState { value, unnoticed })
     }
 }

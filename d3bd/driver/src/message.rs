@@ -135,7 +135,7 @@ impl PeerMessage {
     /// Computes the checksum of a start message.
     #[must_use]
     pub fn checksum_of(message: &StartMessage) -> u64 {
-        xxhash_rust::xxh3::xxh3_64(&postcard::to_allocvec(message).expect("start messages are always serializable"))
+        xxhash_rust::xxh3::xxh3_64(&postcard::to_vec(message).expect("start messages are always serializable"))
     }
 }
 

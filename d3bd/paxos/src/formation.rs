@@ -213,9 +213,8 @@ impl Formation {
     /// Derives the cluster ID from the seed and the local disk ID, both of which are random.
     fn cluster_id(&self) -> ClusterId {
         let mut id = [0; 16];
-        for (half, bytes) in id.chunks_exact_mut(8).zip(self.disk.0.chunks_exact(8)) {
-            let word = u64::from_le_bytes(bytes.try_into().expect("chunks are eight bytes long"));
-            half.copy_from_slice(&mix(self.seed, &[word]).to_le_bytes());
+        for (half, bytes) in id.as_chunks_mut().0.iter_mut().zip(self.disk.0.as_chunks().0) {
+            *half = mix(self.seed, &[u64::from_le_bytes(*bytes)]).to_le_bytes();
         }
         ClusterId(id)
     }

@@ -1,7 +1,6 @@
 //! Warp filters for path and query parameters, and the query parameters that many routes share.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::future::ready;
 use std::str::FromStr;
@@ -36,9 +35,9 @@ pub(crate) fn segment<T: FromStr<Err: Display> + Send + 'static>()
     struct Segment<T>(Parsed<(T,)>);
 
     impl<T: FromStr<Err: Display>> FromStr for Segment<T> {
-        type Err = Infallible;
+        type Err = !;
 
-        fn from_str(segment: &str) -> Result<Self, Infallible> {
+        fn from_str(segment: &str) -> Result<Self, !> {
             Ok(Segment(parse_segment(segment).map(|value| (value,)).map_err(Box::new)))
         }
     }
@@ -61,8 +60,8 @@ pub(crate) fn database(path: &str) -> Result<DatabaseName> {
 /// error, replaces invalid UTF-8, and cannot detect unknown parameters when several structs share one query string.
 pub(crate) fn query<Q: QueryArgument>(
     spec: &'static QuerySpec,
-) -> impl Filter<Extract = (Parsed<(Q, Options)>,), Error = Infallible> + Copy {
-    let raw = warp::query::raw().or_else(|_| ready(Ok::<_, Infallible>((String::new(),))));
+) -> impl Filter<Extract = (Parsed<(Q, Options)>,), Error = !> + Copy {
+    let raw = warp::query::raw().or_else(|_| ready(Ok::<_, !>((String::new(),))));
     raw.map(move |query: String| {
         let options = spec.validate(&query)?;
         Ok((Q::parse(spec, &query)?, options))

@@ -72,7 +72,6 @@ async fn document(_ctx: &mut RequestContext) -> Result<Response> {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use hyper::Method;
     use hyper::header::ALLOW;
@@ -92,7 +91,7 @@ mod tests {
         };
         let filter = API.filter.clone().map(matched).recover(move |rejection| {
             let response = error::write_out(unmatched(API.routes, &rejection, &method, ""), "");
-            std::future::ready(Ok::<_, Infallible>(response))
+            std::future::ready(Ok::<_, !>(response))
         });
         let Ok(response) = warp::service(filter).call(request).await;
         let header = |name| response.headers().get(name).map(|value| value.to_str().unwrap().to_owned());

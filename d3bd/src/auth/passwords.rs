@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use argon2::password_hash::{self, PasswordHasher as _, PasswordVerifier as _, SaltString};
+use argon2::password_hash::{self, PasswordHasher as _, PasswordVerifier as _};
 use argon2::{Argon2, Params};
 use d3b::access::{Accounts, PasswordHash, Proof};
 use d3b::fair_share::network;
@@ -159,8 +159,7 @@ pub(super) fn check_length(password: &str) -> Result<()> {
 }
 
 fn hash(password: &str, salt: &[u8]) -> password_hash::Result<PasswordHash> {
-    let salt = SaltString::encode_b64(salt)?;
-    Ok(PasswordHash(Argon2::default().hash_password(password.as_bytes(), &salt)?.to_string()))
+    Ok(PasswordHash(Argon2::default().hash_password_with_salt(password.as_bytes(), salt)?.to_string()))
 }
 
 /// Verifies a password. Takes the same time for an unknown account, so that timing does not reveal account names.
@@ -170,7 +169,7 @@ fn is_correct(hash: Option<&PasswordHash>, password: &str) -> bool {
             Argon2::default().hash_password_into(password.as_bytes(), &[0; 16], &mut [0; Params::DEFAULT_OUTPUT_LEN]);
         return false;
     };
-    let hash = password_hash::PasswordHash::new(&hash.0);
+    let hash = argon2::PasswordHash::new(&hash.0);
     hash.is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
 }
 

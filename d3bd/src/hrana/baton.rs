@@ -10,8 +10,8 @@ use d3b::position::HistoryId;
 use d3b::session::Session;
 use d3b::{ApiError, Code, DatabaseName, Slot};
 use d3b_replica::TransactionId;
-use postcard::Deserializer;
 use postcard::de_flavors::{Flavor, Slice};
+use postcard::{Deserializer, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 
 use crate::{Result, bad_request};
@@ -88,7 +88,8 @@ impl Baton {
     }
 
     pub fn to_baton(&self) -> String {
-        let bytes = postcard::to_extend(&(VERSION, self), Vec::with_capacity(128)).expect("a baton is serializable");
+        let bytes = postcard::serialize_with_flavor(&(VERSION, self), Vec::with_capacity(128))
+            .expect("a baton is serializable");
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
@@ -115,22 +116,19 @@ struct BoundedInput<'de> {
 
 impl<'de> Flavor<'de> for BoundedInput<'de> {
     type Remainder = &'de [u8];
-    type Source = &'de [u8];
+    type PopError = UnexpectedEnd;
+    type FinalizeError = !;
 
-    fn pop(&mut self) -> postcard::Result<u8> {
+    fn pop(&mut self) -> Result<u8, UnexpectedEnd> {
         self.bytes.pop()
     }
 
-    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
+    fn try_take_n(&mut self, count: usize) -> Result<&'de [u8], UnexpectedEnd> {
         self.strings += 1;
-        if self.strings > STRINGS_MAX {
-            Err(postcard::Error::DeserializeBadEncoding)
-        } else {
-            self.bytes.try_take_n(count)
-        }
+        if self.strings > STRINGS_MAX { Err(UnexpectedEnd) } else { self.bytes.try_take_n(count) }
     }
 
-    fn finalize(self) -> postcard::Result<&'de [u8]> {
+    fn finalize(self) -> Result<&'de [u8], !> {
         self.bytes.finalize()
     }
 }

@@ -1,6 +1,5 @@
 //! The server's warp filter: routes a request, applies CORS, authorizes it, and runs its handler or relays it.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -34,7 +33,7 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 const UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(super) fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
-    let matched = API.filter.clone().map(Ok).or_else(|rejection| ready(Ok::<_, Infallible>((Err(rejection),))));
+    let matched = API.filter.clone().map(Ok).or_else(|rejection| ready(Ok::<_, !>((Err(rejection),))));
     let respond = move |matched, inbound: Arc<Inbound>| {
         let shared = Arc::clone(&shared);
         // Boxed because warp would otherwise move this large future several times.

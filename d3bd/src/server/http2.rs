@@ -4,7 +4,6 @@
 //! multiplexes them as streams. Each stream holds a connection permit until its response is sent, so connection limits
 //! also apply to streams.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -94,8 +93,7 @@ async fn handle_stream(
     mut request: Request<Incoming>,
     client: Arc<AcceptedClient>,
     traffic: Arc<Traffic>,
-) -> Result<Response<impl Body<Data = ResponseChunk, Error: Into<Box<dyn std::error::Error + Send + Sync>>>>, Infallible>
-{
+) -> Result<Response<impl Body<Data = ResponseChunk, Error: Into<Box<dyn std::error::Error + Send + Sync>>>>, !> {
     let is_head = request.method() == Method::HEAD;
     let permit = client.service.shared.connections.take(&client.connection.client, 1);
     let stream = Arc::new(OpenStream::new(traffic, permit));

@@ -1,6 +1,5 @@
 //! Accepts HTTP connections, enforces connection limits and timeouts, and drains connections on shutdown.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, OnceLock};
@@ -278,7 +277,7 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Arc<A
             close_after(&mut response, version);
         }
         state.end();
-        Ok::<_, Infallible>(response)
+        Ok::<_, !>(response)
     });
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -244,7 +244,7 @@ pub(super) fn offset_text(offset: &ShapeOffset, base: PositionOffset) -> String 
         ShapeOffset::Start => "-1".to_owned(),
         ShapeOffset::Now => "now".to_owned(),
         ShapeOffset::Copying { slot, after } => {
-            let after = URL_SAFE_NO_PAD.encode(postcard::to_stdvec(after).expect("values are serializable"));
+            let after = URL_SAFE_NO_PAD.encode(postcard::to_vec(after).expect("values are serializable"));
             format!("{}_{after}", base.position(*slot))
         }
         ShapeOffset::Following(slot) => format!("{}_0", base.position(*slot)),

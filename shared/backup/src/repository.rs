@@ -150,7 +150,7 @@ impl LoggedEntry {
 
     /// Encodes the entry for a log part of an archive.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(&self.recorded, self.bytes.to_vec()).expect("serializing to a Vec cannot fail")
+        postcard::serialize_with_flavor(&self.recorded, self.bytes.to_vec()).expect("serializing to a Vec cannot fail")
     }
 }
 
@@ -294,8 +294,8 @@ impl Repository {
     ///
     /// Returns `digest-mismatch` if the object is corrupt, `bad-request` for a wrong key, or an error from the store.
     pub fn read_segment(&self, name: &SegmentName) -> Result<LogSegment, ApiError> {
-        let segment: LogSegment =
-            postcard::from_bytes(&self.get(&name.key)?).map_err(|error| corrupt(&name.key, error))?;
+        let segment: LogSegment = postcard::from_bytes(&self.get(&name.key)?)
+            .map_err(|error| corrupt(&name.key, d3b::EncodingError::from(error)))?;
         let matches_name = segment.entries.len() as u64 == name.last - name.first + 1
             && segment.entries.last().map(LoggedEntry::hash) == Some(name.hash);
         if matches_name { Ok(segment) } else { Err(corrupt(&name.key, "its entries do not match its name")) }

@@ -138,7 +138,7 @@ pub(crate) fn put_segment(
     let scopes = segment.entries.iter().fold(0, |bits, entry| bits | entry.scope.bits());
     let name = [first, last, end.time_ms, hash_at(log, first - 1)?, end.hash(), files.len() as u64, scopes];
     let lost = put_files(repository, log, &files)?.iter().map(|file| file.tag).max().unwrap_or(0);
-    repository.put(&run_folder(run), &name, &postcard::to_allocvec(&segment).expect("log segment is serializable"))?;
+    repository.put(&run_folder(run), &name, &postcard::to_vec(&segment).expect("log segment is serializable"))?;
     Ok((last, lost))
 }
 

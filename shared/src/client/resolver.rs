@@ -3,8 +3,8 @@
 //! ureq's own resolver starts a thread for every request, even if it then reuses a connection, and does not use [`Builder`].
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ureq::config::Config;
@@ -22,6 +22,8 @@ const TIME_TO_LIVE: Duration = Duration::from_secs(1);
 /// Creates an agent with an empty connection pool and address cache. The cache keeps an entry for every host and port, so
 /// use the agent only with a fixed set of servers.
 pub fn new_agent(config: Config) -> ureq::Agent {
+    // ureq uses the default provider of the process. This fails only if it is already installed.
+    let _ = Arc::unwrap_or_clone(super::tls::provider()).install_default();
     ureq::Agent::with_parts(config, DefaultConnector::new(), CachingResolver::default())
 }
 

@@ -89,7 +89,7 @@ pub enum DecodeError {
     Version(u8),
     /// The bytes after the version cannot be decoded.
     #[error("malformed data: {0}")]
-    Malformed(postcard::Error),
+    Malformed(crate::EncodingError),
     /// The command has a [`Serial`], which only plain SQL may have.
     #[error("the command has a serial number but is not plain SQL")]
     Serial,
@@ -117,7 +117,7 @@ pub fn encode(command: &Command) -> Vec<u8> {
     let deduplication = serial.map_or_else(|| Deduplication::Key(key.clone(), *request), Deduplication::Serial);
     let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.push(VERSION);
-    postcard::to_io(&(earliest_ms, limits, deduplication, counters, author, origin, operation), bytes)
+    postcard::serialize_with_flavor(&(earliest_ms, limits, deduplication, counters, author, origin, operation), bytes)
         .expect("command is serializable")
 }
 
@@ -143,7 +143,7 @@ pub(super) fn decode_versioned<'a, T: Deserialize<'a>>(bytes: &'a [u8], supporte
     if version != supported {
         return Err(DecodeError::Version(version));
     }
-    let (value, rest) = postcard::take_from_bytes(body).map_err(DecodeError::Malformed)?;
+    let (value, rest) = postcard::take_from_bytes(body).map_err(|error| DecodeError::Malformed(error.into()))?;
     if rest.is_empty() { Ok(value) } else { Err(DecodeError::Trailing(rest.len())) }
 }
 

@@ -50,7 +50,7 @@ pub struct RestoredDatabase {
 impl RestoreManifest {
     /// Encodes the manifest.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![VERSION]).expect("manifest is serializable")
+        postcard::serialize_with_flavor(self, vec![VERSION]).expect("manifest is serializable")
     }
 
     /// Decodes the output of [`RestoreManifest::encode`].

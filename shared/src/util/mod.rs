@@ -2,6 +2,7 @@
 
 pub mod backoff;
 pub mod effort;
+pub(crate) mod encoding;
 pub mod fair_share;
 pub mod fs;
 pub mod pools;

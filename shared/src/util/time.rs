@@ -28,8 +28,7 @@ pub fn rfc3339(time_ms: u64) -> String {
 /// seconds. Returns `None` for anything else.
 #[must_use]
 pub fn parse(text: &str) -> Option<u64> {
-    let in_utc =
-        || Some(text.parse::<jiff::civil::DateTime>().ok()?.to_zoned(jiff::tz::TimeZone::UTC).ok()?.timestamp());
+    let in_utc = || jiff::tz::Offset::UTC.to_timestamp(text.parse().ok()?).ok();
     let in_seconds = || jiff::Timestamp::from_second(text.parse().ok()?).ok();
     let time = text.parse().ok().or_else(in_utc).or_else(in_seconds)?;
     u64::try_from(time.as_millisecond()).ok()
@@ -37,7 +36,7 @@ pub fn parse(text: &str) -> Option<u64> {
 
 /// Parses a duration such as `500ms`, `1.5s`, `1h 30m` or `30d`. A bare integer means seconds, and a day is 24 hours.
 ///
-/// Accepts [jiff's friendly format](https://docs.rs/jiff/0.2/jiff/fmt/friendly/) and ISO 8601. Returns `None` for
+/// Accepts [jiff's friendly format](https://docs.rs/jiff/1/jiff/fmt/friendly/) and ISO 8601. Returns `None` for
 /// invalid or negative durations, and for months and years, which have no fixed length.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {

@@ -54,7 +54,7 @@ impl CallId {
     /// Returns the ID of a function's first call with these arguments.
     #[must_use]
     pub fn first(function: usize, rows: &[Vec<CallValue>]) -> CallId {
-        let bytes = postcard::to_allocvec(&(function, rows)).expect("serializing to a Vec cannot fail");
+        let bytes = postcard::to_vec(&(function, rows)).expect("serializing to a Vec cannot fail");
         CallId(crate::Digest::of(&bytes).truncated())
     }
 

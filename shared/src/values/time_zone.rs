@@ -80,7 +80,7 @@ impl TimeZone {
                 let transition = Transition { start, offset: offset_at(start) };
                 let expected = history.expected();
                 let difference = (start - expected.start, transition.offset.saturating_sub(expected.offset));
-                encoded = postcard::to_extend(&difference, encoded).expect("integers are serializable");
+                encoded = postcard::serialize_with_flavor(&difference, encoded).expect("integers are serializable");
                 if encoded.len() > BYTES_MAX {
                     break;
                 }
@@ -160,7 +160,7 @@ mod tests {
     fn limits_the_size_of_rules() {
         assert_eq!(TimeZone::sample(|_| 0).unwrap(), TimeZone::default());
         assert!(TimeZone::sample(|time| (time / (4 * DAY) % 2) as i32).is_err());
-        assert!(postcard::from_bytes::<TimeZone>(&postcard::to_stdvec(&vec![0_u8; BYTES_MAX + 1]).unwrap()).is_err());
+        assert!(postcard::from_bytes::<TimeZone>(&postcard::to_vec(&vec![0_u8; BYTES_MAX + 1]).unwrap()).is_err());
     }
 
     #[test]

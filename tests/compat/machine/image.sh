@@ -15,7 +15,7 @@
 image_packages=(podman crun netavark aardvark-dns nftables)
 image_repository=$(realpath "$machine_source/../../..")
 image_debian=docker.io/library/debian:trixie-slim
-image_rust=docker.io/library/rust:1.95-slim-trixie
+image_rust=docker.io/library/rust:1.100-slim-trixie
 
 image_setup() {
   local root

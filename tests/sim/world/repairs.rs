@@ -153,7 +153,7 @@ impl<M: Machine> World<M> {
         let node = self.node(id);
         node.awaits_rebuild = true;
         node.forced = false;
-        node.quarantined = Some(reason).filter(|_| !careless);
+        node.quarantined = (!careless).then_some(reason);
         self.quarantined += u32::from(diverged);
         if !auto && self.random.percent(60) {
             let delay = self.random.between(0, 3_000_000);

@@ -72,7 +72,7 @@ impl Leadership {
         let (since, end) = *self.catching_up.get_or_insert((now, commit));
         if core.upto_durable() >= end {
             self.settled_at = self.settled_at.max(Some(since));
-            self.catching_up = Some((now, commit)).filter(|_| core.upto_durable() < commit);
+            self.catching_up = (core.upto_durable() < commit).then_some((now, commit));
         }
     }
 }

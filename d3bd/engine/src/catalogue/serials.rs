@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(verdicts, [false, false, true, false, true, false]);
         for mark in 0..=numbers.len() {
             serials.duplicates.prune(Slot(mark as u64));
-            let mut stored: Serials = postcard::from_bytes(&postcard::to_stdvec(&serials).unwrap()).unwrap();
+            let mut stored: Serials = postcard::from_bytes(&postcard::to_vec(&serials).unwrap()).unwrap();
             assert_eq!(process(&mut stored, mark), verdicts[mark..], "after slot {mark}");
         }
     }

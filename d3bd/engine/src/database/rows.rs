@@ -42,12 +42,17 @@ impl InternalSql for Connection {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("serializing to a Vec cannot fail")
+    postcard::to_vec(value).expect("serializing to a Vec cannot fail")
 }
 
 /// Decodes a column that [`encode`] wrote.
 pub(crate) fn decode<T: DeserializeOwned>(row: &Row<'_>, column: usize) -> Result<T> {
-    Ok(postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(FromSqlError::other)?)
+    Ok(postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(undecodable)?)
+}
+
+/// The error for a column that postcard cannot decode.
+pub(crate) fn undecodable(error: impl Into<d3b::EncodingError>) -> FromSqlError {
+    FromSqlError::other(error.into())
 }
 
 /// Reads an ID or a name.

@@ -40,7 +40,7 @@ pub(crate) fn change(database: &mut Database, change: &SettingsChange) -> rusqli
         begin_concurrent: change.begin_concurrent.unwrap_or(database.settings.begin_concurrent),
         time_zone: change.time_zone.as_ref().unwrap_or(&database.settings.time_zone).clone(),
     };
-    let bytes = postcard::to_stdvec(&settings).expect("settings are serializable");
+    let bytes = postcard::to_vec(&settings).expect("settings are serializable");
     database.own("/*d3b*/REPLACE INTO sqlite_d3b_settings VALUES(1, ?)")?.execute([&bytes])?;
     database.settings = settings;
     Ok((database.settings.describe().into_result(), format!("settings {}", d3b::Digest::of(&bytes))))

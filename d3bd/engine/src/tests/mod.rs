@@ -477,7 +477,7 @@ pub(crate) fn copy_directory(from: &Path, to: &Path) {
 
 /// A lab parks an entry's index in its log.
 fn parked(slot: Slot) -> crate::ParkedEntry {
-    crate::ParkedEntry { record: postcard::to_allocvec(&(slot.0 as usize - 1)).unwrap(), blobs: Vec::new() }
+    crate::ParkedEntry { record: postcard::to_vec(&(slot.0 as usize - 1)).unwrap(), blobs: Vec::new() }
 }
 
 pub(crate) fn name(text: &str) -> DatabaseName {

@@ -135,7 +135,7 @@ fn park(parts: &mut ApplierParts) -> Result<(), Fatal> {
         let missing: Vec<_> =
             files.iter().filter(|(needed, it)| !is_available(*needed, &it.digest)).map(|it| it.1).collect();
         missing.iter().for_each(|blob| prefetcher.want(*blob));
-        let record = postcard::to_allocvec(&record).expect("serialization cannot fail");
+        let record = postcard::to_vec(&record).expect("serialization cannot fail");
         missing.is_empty().then_some(ParkedEntry { record, blobs: files.iter().map(|it| it.1).collect() })
     })
 }

@@ -91,7 +91,7 @@ impl CrashMarker {
         // The bitmap does not reach further back, and a job that hangs keeps the marker's first slot from advancing.
         let acknowledged = acknowledged.max(Slot(reached.min(last).0.saturating_sub(32 * BLOCKS as u64)));
         let crash_history = crash_history.after(CrashEvidence { mark, acknowledged, boot: boot_id(), durable, last });
-        let body = postcard::to_allocvec(&(&crash_history, reached)).map_err(io::Error::other)?;
+        let body = postcard::to_vec(&(&crash_history, reached)).map_err(io::Error::other)?;
         let bytes = [&[0; MARKER_BYTES][..], &xxh3_64(&body).to_le_bytes(), &body].concat();
         // Replace the marker and the history in one rename, so that the next process cannot count the same crash twice.
         let temporary = data_dir.join(TEMPORARY);

@@ -338,7 +338,7 @@ impl Term {
         }
         // Replicas may have accepted the entry at different ballots.
         let record = Record { ballot: Ballot { round: 0, replica: ReplicaId(0) }, ..record };
-        let bytes = Bytes::from(postcard::to_allocvec(&record).expect("serialization cannot fail"));
+        let bytes = Bytes::from(postcard::to_vec(&record).expect("serialization cannot fail"));
         let recorded = self.backups.reads.readers.outcomes.recorded(record.slot);
         let scope = scope_of(&record, recorded);
         Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files, scope, recorded })

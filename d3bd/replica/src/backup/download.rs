@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use d3b::{ApiError, BlobReference, Code, Slot};
+use d3b::{ApiError, BlobReference, Code, EncodingError, Slot};
 use d3b_backup::repository::{BackupFile, LoggedEntry};
 use d3b_backup::restore::RestorePlan;
 use d3b_engine::ReplayScope;
@@ -46,10 +46,11 @@ pub(super) fn download(
 
 /// Encodes an entry that only supplies the slot and time of the restore point. It does not produce the recorded state.
 fn placeholder(entry: &LoggedEntry) -> Result<Vec<u8>, ApiError> {
-    let malformed = |error| ApiError::new(Code::DigestMismatch, format!("malformed entry in the backup: {error}"));
-    let mut record: Record = postcard::from_bytes(&entry.bytes).map_err(malformed)?;
+    let mut record: Record = postcard::from_bytes(&entry.bytes).map_err(|error| {
+        ApiError::new(Code::DigestMismatch, format!("malformed entry in the backup: {}", EncodingError::from(error)))
+    })?;
     record.entry.payload = Payload::Noop;
-    postcard::to_allocvec::<ArchivedRecord>(&(record, None)).map_err(malformed)
+    Ok(postcard::to_vec::<ArchivedRecord>(&(record, None)).expect("a record is serializable"))
 }
 
 /// Copies a file to the blob store, unless it is already there.

@@ -9,7 +9,7 @@ pub(super) type ArchivedRecord = (Record, Option<RecordedState>);
 
 /// Encodes a range of the log.
 pub(super) fn encode(records: &[ArchivedRecord]) -> Vec<u8> {
-    postcard::to_extend(records, vec![VERSION]).expect("serialization cannot fail")
+    postcard::serialize_with_flavor(records, vec![VERSION]).expect("serialization cannot fail")
 }
 
 /// Decodes the log range `first..=last` from untrusted bytes. If `is_sparse`, slots may be missing.
@@ -22,9 +22,8 @@ pub(super) fn decode(bytes: &[u8], first: u64, last: u64, is_sparse: bool) -> Re
         return Err(format!("log slots {first} to {last} are too large ({} bytes)", bytes.len()));
     }
     let records = match bytes.split_first() {
-        Some((&VERSION, body)) => {
-            postcard::from_bytes::<Vec<ArchivedRecord>>(body).map_err(|error| error.to_string())?
-        }
+        Some((&VERSION, body)) => postcard::from_bytes::<Vec<ArchivedRecord>>(body)
+            .map_err(|error| d3b::EncodingError::from(error).to_string())?,
         Some((version, _)) => return Err(format!("unsupported log version {version} (expected {VERSION})")),
         None => return Err("a log part is empty".to_owned()),
     };

@@ -31,7 +31,7 @@ impl Handshakes {
         let networks = self.unfinished.iter().map(|(address, _)| network(address.ip()));
         let counts = networks.clone().counts();
         // Ties resolve to the first element, which is the oldest.
-        let crowded = networks.position_min_by_key(|network| Reverse(counts[network]))?;
+        let crowded = networks.position_min_by_key(|network| Reverse(counts[&network]))?;
         let (address, handshake) = self.unfinished.remove(crowded)?;
         handshake.abort();
         Some(address)

@@ -100,7 +100,7 @@ fn only_deletes(operation: &Operation) -> bool {
 
 /// The size of an operation in the log, in bytes.
 fn encoded_size(operation: &Operation) -> usize {
-    let size = postcard::serialize_with_flavor(operation, postcard::ser_flavors::Size::default());
+    let size = postcard::serialized_size(operation);
     size.expect("every operation is serializable")
 }
 

@@ -220,7 +220,7 @@ impl MemoryPool {
         let fits = |held, total| Capacity::from(total_max).admits(held, size, total);
         // Checking after the addition would let a refused claim fail concurrent reads.
         let add_if = |bytes: &AtomicU64, fits: &dyn Fn(u64) -> bool| {
-            bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |old| fits(old).then(|| old + size))
+            bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, |old| fits(old).then(|| old + size))
         };
         let held = add_if(&self.clients[client.0], &|held| fits(held, self.total.load(Ordering::Relaxed)));
         let Ok(held) = held else { return false };

@@ -5,6 +5,9 @@
 //!
 //! This is a separate crate without features, so that SQLite is compiled only once per profile.
 
+// The dependency makes Cargo download the amalgamation.
+use libsqlite3_sys as _;
+
 /// The compile option that identifies a patched SQLite.
 pub const PATCH_MARKER: &std::ffi::CStr = c"D3B_PATCHES";
 

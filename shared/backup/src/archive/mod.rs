@@ -175,7 +175,8 @@ pub const LOG_VERSION: u8 = 7;
 /// Builds a log part from `count` concatenated entries. Each is a record and an optional
 /// [`RecordedState`](d3b::entry::RecordedState), encoded with postcard.
 pub(crate) fn log_part(count: u64, records: &[u8]) -> Vec<u8> {
-    [&postcard::to_extend(&count, vec![LOG_VERSION]).expect("serializing an integer cannot fail"), records].concat()
+    [&postcard::serialize_with_flavor(&count, vec![LOG_VERSION]).expect("serializing an integer cannot fail"), records]
+        .concat()
 }
 
 /// The first entry in an archive.

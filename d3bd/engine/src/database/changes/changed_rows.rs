@@ -6,6 +6,8 @@ use d3b_sqlite::reservation::Reservation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::database::rows::undecodable;
+
 /// Maximum size of the values and names captured for one entry, in bytes. Beyond that, none of its rows are captured.
 const ENTRY_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 
@@ -91,7 +93,7 @@ impl Changes {
 
 /// Decodes a value from the start of `bytes`, and advances past it.
 fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> rusqlite::Result<T> {
-    let (value, rest) = postcard::take_from_bytes(bytes).map_err(rusqlite::types::FromSqlError::other)?;
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(undecodable)?;
     *bytes = rest;
     Ok(value)
 }

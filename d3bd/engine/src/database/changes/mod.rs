@@ -127,7 +127,7 @@ impl Definitions {
 /// Stores an entry's changes and removes the oldest ones beyond the retention limit.
 pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) -> rusqlite::Result<()> {
     debug_assert!(database.keeps_changes, "a first row would enable the feed");
-    let bytes = postcard::to_allocvec(changes).expect("serializing to a Vec cannot fail");
+    let bytes = postcard::to_vec(changes).expect("serializing to a Vec cannot fail");
     let sql = "/*d3b*/SELECT total FROM sqlite_d3b_changes ORDER BY slot DESC LIMIT 1";
     let before: u64 = database.value(sql, [])?;
     let total = before + ENTRY_OVERHEAD + bytes.len() as u64;

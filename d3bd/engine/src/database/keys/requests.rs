@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::keys::space::{self, KeySpace, RESULT_BYTES_MIN, SMALL_RESULT_BYTES};
-use crate::database::rows::{InternalSql, copy_rows};
+use crate::database::rows::{InternalSql, copy_rows, undecodable};
 use crate::entry::Entry;
 use crate::mutants;
 
@@ -103,7 +103,7 @@ pub(crate) fn code(outcome: &Outcome) -> &'static str {
 fn decode_result(bytes: &[u8], slot: Slot) -> FromSqlResult<(Option<DatabaseName>, Outcome)> {
     let unsupported = || FromSqlError::Other(format!("a stored result does not have version {VERSION}").into());
     let body = bytes.strip_prefix(&[VERSION]).ok_or_else(unsupported)?;
-    Ok(match postcard::from_bytes(body).map_err(FromSqlError::other)? {
+    Ok(match postcard::from_bytes(body).map_err(undecodable)? {
         StoredResult::Outcome(db, outcome) => (Some(db), outcome),
         StoredResult::Omitted { db, bytes } => (Some(db), Err(omitted(bytes, slot))),
         StoredResult::Dropped => (None, Err(dropped(slot))),
@@ -145,7 +145,7 @@ pub(crate) fn erase_results(database: &Database) -> rusqlite::Result<()> {
 }
 
 fn encode(stored: &StoredResult) -> Vec<u8> {
-    postcard::to_extend(stored, vec![VERSION]).expect("serializing to a Vec cannot fail")
+    postcard::serialize_with_flavor(stored, vec![VERSION]).expect("serializing to a Vec cannot fail")
 }
 
 /// The placeholder result for a key that was inherited without its stored result.
@@ -161,7 +161,7 @@ pub(crate) fn name_was_unused(db: &DatabaseName) -> Rejection {
 
 pub(super) fn encode_result(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
     // Measured first, so that a large outcome is never copied. The version and the variant take one byte each.
-    let size = postcard::serialize_with_flavor(&(&db, outcome), postcard::ser_flavors::Size::default());
+    let size = postcard::serialized_size(&(&db, outcome));
     let bytes = 2 + size.expect("serializing to a Vec cannot fail");
     if bytes > STORED_RESULT_BYTES_MAX {
         return encode(&StoredResult::Omitted { db, bytes: bytes as u64 });

@@ -350,7 +350,7 @@ impl Watermarks {
             "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_watermarks(id, slot, fingerprint, summary) VALUES(?, ?, ?, ?)",
         )?;
         for (id, watermark) in synced {
-            let summary = watermark.summary.and_then(|summary| postcard::to_allocvec(&summary).ok());
+            let summary = watermark.summary.and_then(|summary| postcard::to_vec(&summary).ok());
             insert.execute(params![id.to_string(), watermark.slot.0, watermark.fingerprint, summary])?;
             let sql = if watermark.may_have_media() {
                 ADD_WITH_MEDIA

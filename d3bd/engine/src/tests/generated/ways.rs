@@ -189,7 +189,7 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, rng: &mut Rng, way: W
 pub(crate) fn apply_elsewhere(lab: &Lab, seed: u64) -> Result<Results, String> {
     let entries: Vec<(u64, Option<Vec<u8>>)> =
         lab.log.iter().map(|entry| (entry.time_ms, entry.command.clone())).collect();
-    fs::write(lab.directory.path().join("log"), postcard::to_stdvec(&entries).unwrap()).unwrap();
+    fs::write(lab.directory.path().join("log"), postcard::to_vec(&entries).unwrap()).unwrap();
     let zone = other_rng(seed, 99).one_of(&["XYZ-9:30", "ABC7", "UTC0", "Pacific/Apia"]).to_owned();
     let child = Process::new(env::var_os("D3B_FUZZ_OTHER").map_or_else(|| env::current_exe().unwrap(), PathBuf::from))
         .args(["--exact", "tests::generated::ways::elsewhere", "--nocapture"])

@@ -36,7 +36,7 @@ pub enum FrameError {
     #[error("frame checksum mismatch: the network or a machine's memory is corrupting data")]
     Checksum,
     #[error("malformed frame: {0}")]
-    Malformed(postcard::Error),
+    Malformed(d3b::EncodingError),
     #[error("frame has {0} trailing bytes")]
     Trailing(usize),
 }
@@ -52,7 +52,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 pub(super) fn encode_to<T: Serialize>(frames: &mut Vec<u8>, value: &T, version: FrameVersion) {
     let at = frames.len();
     frames.extend_from_slice(&[0, 0, 0, 0, version as u8]);
-    postcard::to_io(value, &mut *frames).expect("serialization cannot fail");
+    postcard::serialize_with_flavor(value, &mut *frames).expect("serialization cannot fail");
     if version == FrameVersion::Checked {
         frames.extend_from_slice(&xxh3_64(&frames[at + 5..]).to_le_bytes());
     }
@@ -69,7 +69,7 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FrameError> 
     } else if version != FrameVersion::Plain as u8 {
         return Err(FrameError::Version(version));
     }
-    let (value, trailing) = postcard::take_from_bytes(rest).map_err(FrameError::Malformed)?;
+    let (value, trailing) = postcard::take_from_bytes(rest).map_err(|error| FrameError::Malformed(error.into()))?;
     if trailing.is_empty() { Ok(value) } else { Err(FrameError::Trailing(trailing.len())) }
 }
 

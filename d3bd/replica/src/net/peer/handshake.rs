@@ -204,7 +204,7 @@ struct Transcript(Vec<u8>);
 impl Transcript {
     fn new(hello: &HandshakeHello, listener: &Introduction) -> Transcript {
         let fields = (hello, listener.replica, listener.process, listener.cluster, listener.nonce);
-        Transcript(postcard::to_allocvec(&fields).expect("serialization cannot fail"))
+        Transcript(postcard::to_vec(&fields).expect("serialization cannot fail"))
     }
 
     fn mac(&self, key: &ClusterKey, side: &[u8]) -> Hmac<Sha256> {

@@ -46,7 +46,7 @@ impl BackupState {
         }
         let mut records = self.log.records(slot, slot, 0).ok()?;
         records.extend(self.log.records(slot.next(), chosen, SEGMENT_BYTES).ok()?);
-        postcard::to_allocvec(&records).ok()
+        postcard::to_vec(&records).ok()
     }
 
     pub fn status(&self) -> Option<BackupStatus> {

@@ -34,11 +34,11 @@ pub(crate) async fn fingerprints_at(reads: &Reads, request: &[u8]) -> Result<Byt
         (_, latest, fingerprint) if latest == slot => Some(*fingerprint),
         _ => reads.readers.outcomes.recorded(*slot).filter(|it| it.database == *id).map(|it| it.fingerprint),
     };
-    Ok(postcard::to_allocvec(&wanted.iter().map(at).collect::<Vec<_>>()).map_err(malformed)?.into())
+    Ok(postcard::to_vec(&wanted.iter().map(at).collect::<Vec<_>>()).expect("serializing to a Vec cannot fail").into())
 }
 
-fn malformed(error: postcard::Error) -> ApiError {
-    ApiError::new(Code::Internal, format!("malformed list of fingerprints: {error}"))
+fn malformed(error: impl Into<d3b::EncodingError>) -> ApiError {
+    ApiError::new(Code::Internal, format!("malformed list of fingerprints: {}", error.into()))
 }
 
 /// Catches up, and returns the latest slot and fingerprint of those databases that are in service.
@@ -94,7 +94,7 @@ impl<'a> Comparison<'a> {
     async fn compare(&mut self, ids: Vec<DatabaseId>) -> Result<(), ApiError> {
         let own = read_states(self.reads, ids).await?;
         let wanted: Vec<_> = own.iter().map(|(id, slot, _)| (*id, *slot)).collect();
-        let request = postcard::to_allocvec(&wanted).map_err(malformed)?;
+        let request = postcard::to_vec(&wanted).expect("serializing to a Vec cannot fail");
         let call = tokio::time::timeout(TIMEOUT, self.peers.call(self.peer, PATH, request.into(), BYTES_MAX));
         let response = call.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let response = response.map_err(|error| ApiError::new(Code::NotReady, error.to_string()))?;

@@ -94,8 +94,7 @@ impl Uploads {
     pub(crate) async fn store_large(&self, operation: Operation, is_exempt: bool) -> Result<Operation, ApiError> {
         let db = operation.database();
         let earliest_ms = operation.earliest_ms();
-        let encoded =
-            blocking(move || postcard::to_io(&operation, Vec::new()).expect("every operation is serializable"));
+        let encoded = blocking(move || postcard::to_vec(&operation).expect("every operation is serializable"));
         let mut bytes = Bytes::from(encoded.await?);
         let mut upload = self.begin((!is_exempt).then_some(&db), Operation::LARGE_BYTES_MAX).await?;
         while !bytes.is_empty() {

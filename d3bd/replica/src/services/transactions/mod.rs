@@ -11,7 +11,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::BufMut as _;
 use d3b::api::TransactionMode;
 use d3b::functions::{Round, StepFunctions};
 use d3b::sql::Sql;
@@ -410,11 +409,10 @@ fn with_time_left(options: WriteOptions) -> WriteOptions {
     if now < options.deadline { options } else { WriteOptions { deadline: now + NOTIFY_TIMEOUT, ..options } }
 }
 
-/// Encodes `value`, or returns `None` as soon as it exceeds `bytes_max`.
+/// Encodes `value`, or returns `None` without allocating if it exceeds `bytes_max`.
 fn encode_within(value: &impl Serialize, bytes_max: usize) -> Option<Vec<u8>> {
-    let mut encoded = Vec::new();
-    postcard::to_io(value, (&mut encoded).limit(bytes_max).writer()).ok()?;
-    Some(encoded)
+    let size = postcard::serialized_size(value).ok().filter(|size| *size <= bytes_max)?;
+    postcard::serialize_with_flavor(value, Vec::with_capacity(size)).ok()
 }
 
 fn unexpected(reply: &TransactionReply) -> ApiError {

@@ -49,12 +49,12 @@ async fn encode(value: impl Serialize + Send + 'static) -> io::Result<Bytes> {
     if let Some(encoded) = encode_within(&value, INLINE_BYTES_MAX) {
         return Ok(encoded.into());
     }
-    blocking(move || postcard::to_allocvec(&value)).await?.map(Bytes::from).map_err(io::Error::other)
+    blocking(move || postcard::to_vec(&value)).await?.map(Bytes::from).map_err(io::Error::other)
 }
 
 async fn decode<T: DeserializeOwned + Send + 'static>(body: Bytes) -> io::Result<T> {
     let decoded = blocking_if(body.len() > INLINE_BYTES_MAX, move || postcard::from_bytes(&body));
-    decoded.await.map_err(io::Error::other)?.map_err(io::Error::other)
+    decoded.await.map_err(io::Error::other)?.map_err(|error| io::Error::other(d3b::EncodingError::from(error)))
 }
 
 pub(super) fn unreachable_host(id: &TransactionId, cause: &dyn std::fmt::Display) -> Rejection {

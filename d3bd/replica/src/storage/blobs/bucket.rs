@@ -171,7 +171,7 @@ impl MediaBucket {
     pub fn cache(self: Arc<Self>, blob: BlobReference, blobs: BlobStore) {
         let take = |space: u64| space.checked_sub(blob.size);
         if let Ok(guard) = Arc::clone(&self.filling).try_lock_owned()
-            && self.cache_space.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+            && self.cache_space.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
         {
             drop(crate::tasks::blocking::on_own_thread(move || (self.download(blob, &blobs), guard).0));
         }

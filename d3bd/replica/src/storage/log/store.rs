@@ -580,7 +580,7 @@ fn checksum(disk: DiskId, slot: Slot, ballot: Ballot, entry: &[u8]) -> u64 {
 
 fn encode_to<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
     bytes.push(ENTRY_VERSION);
-    postcard::to_io(value, bytes).expect("serialization cannot fail");
+    postcard::serialize_with_flavor(value, bytes).expect("serialization cannot fail");
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

@@ -75,7 +75,7 @@ impl Manifest {
     /// Encodes the manifest as the contents of its blob.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![VERSION]).expect("serialization cannot fail")
+        postcard::serialize_with_flavor(self, vec![VERSION]).expect("serialization cannot fail")
     }
 
     /// Decodes a manifest from untrusted bytes.

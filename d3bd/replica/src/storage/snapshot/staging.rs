@@ -181,7 +181,7 @@ impl Staging {
         }
         manifest.check().map_err(ManifestError::Inconsistent)?;
         let reused: Vec<_> = self.staged.iter().filter(|(_, it)| **it == Staged::Reused).map(|(id, _)| id).collect();
-        let reused = postcard::to_allocvec(&reused).expect("serializing to a Vec cannot fail");
+        let reused = postcard::to_vec(&reused).expect("serializing to a Vec cannot fail");
         sync_directory(&self.path.join(DATABASES))
             .and_then(|()| write_atomically(&self.path.join(MANIFEST), "new", &with_checksum(manifest.encode())))
             .and_then(|()| write_atomically(&self.path.join(REUSED), "new", &with_checksum(reused)))

@@ -1,6 +1,5 @@
 //! Compiles a regular expression. The cost of each phase is estimated, limited and charged before it runs.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 
 use regex_automata::PatternID;
@@ -122,13 +121,13 @@ impl ClassWork {
 
 impl ast::Visitor for ClassWork {
     type Output = u64;
-    type Err = Infallible;
+    type Err = !;
 
-    fn finish(self) -> Result<u64, Infallible> {
+    fn finish(self) -> Result<u64, !> {
         Ok(self.code_points)
     }
 
-    fn visit_pre(&mut self, ast: &Ast) -> Result<(), Infallible> {
+    fn visit_pre(&mut self, ast: &Ast) -> Result<(), !> {
         let has_flag = |flags: &ast::Flags| flags.flag_state(Flag::CaseInsensitive) == Some(true);
         match ast {
             Ast::Flags(set) => self.ignores_case |= has_flag(&set.flags),
@@ -140,7 +139,7 @@ impl ast::Visitor for ClassWork {
         Ok(())
     }
 
-    fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
+    fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), !> {
         match item {
             ClassSetItem::Empty(_) | ClassSetItem::Literal(_) | ClassSetItem::Union(_) => {}
             ClassSetItem::Range(range) if self.ignores_case => {
@@ -155,7 +154,7 @@ impl ast::Visitor for ClassWork {
         Ok(())
     }
 
-    fn visit_class_set_binary_op_pre(&mut self, _operation: &ClassSetBinaryOp) -> Result<(), Infallible> {
+    fn visit_class_set_binary_op_pre(&mut self, _operation: &ClassSetBinaryOp) -> Result<(), !> {
         self.add_large();
         Ok(())
     }
