@@ -29,9 +29,6 @@ jobs:
     timeout-minutes: 300
     steps:
       - uses: actions/checkout@v5
-      - uses: actions/setup-go@v6
-        with:
-          go-version: stable
       - uses: mamba-org/setup-micromamba@v2
       # The fault tests and the package tests need root for namespaces and mounts.
       # An effort above 10 adds new seeds to the fixed ones.

@@ -204,7 +204,7 @@ fn shape_token_cannot_read_history_before_its_creation() {
         let unbounded = parts[..3].join("-");
         let lowered = format!("{unbounded}-0-{}", parts[parts.len() - 1]);
         let before_any_row =
-            URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&vec![d3b::Value::Integer(0)]).expect("failed to serialize"));
+            URL_SAFE_NO_PAD.encode(postcard::to_vec(&vec![d3b::Value::Integer(0)]).expect("failed to serialize"));
         for handle in [handle, &unbounded, &lowered] {
             for past in [
                 format!("{}_0", inserted - 1),

@@ -77,7 +77,7 @@ fn frame(version: u8, body: &[u8]) -> Vec<u8> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    frame(1, &postcard::to_allocvec(value).expect("failed to serialize"))
+    frame(1, &postcard::to_vec(value).expect("failed to serialize"))
 }
 
 /// Reads one frame, or returns `None` if the replica has closed the connection.
@@ -141,7 +141,7 @@ fn perform_handshake(address: SocketAddr, hello: &ForgedHello, key: &[u8]) -> Ha
     };
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts any key length");
     mac.update(b"d3b peer handshake v1\0connects");
-    mac.update(&postcard::to_allocvec(&(hello, replica, process, cluster, nonce)).expect("failed to serialize"));
+    mac.update(&postcard::to_vec(&(hello, replica, process, cluster, nonce)).expect("failed to serialize"));
     let proof: [u8; 32] = mac.finalize().into_bytes().into();
     let proof = encode(&proof);
     send(&mut stream, &proof);
@@ -188,7 +188,7 @@ fn attack_before_handshake(address: SocketAddr, random: &mut Random) {
         }
         2 => {
             let version = random.word().to_le_bytes()[0] | 2;
-            let body = postcard::to_allocvec(&hello(2, None, random)).expect("failed to serialize");
+            let body = postcard::to_vec(&hello(2, None, random)).expect("failed to serialize");
             send(&mut connect(address), &frame(version, &body));
         }
         3 => {
@@ -248,7 +248,7 @@ fn attack_after_handshake(stream: &mut TcpStream, cluster: ClusterId, random: &m
         }
         4 => {
             let message = envelope(random, Ballot { round: 1, replica: ReplicaId(2) });
-            let body = postcard::to_allocvec(&message).expect("failed to serialize");
+            let body = postcard::to_vec(&message).expect("failed to serialize");
             send(stream, &frame(1, &[&body[..], b"more"].concat()));
         }
         5 => {

@@ -11,7 +11,7 @@ HERE = Path(__file__).resolve().parent
 CACHE = Path(os.environ.get("CARGO_TARGET_DIR", HERE / "../../../target")).resolve() / "migration-tools"
 FOLDER = Path("migrations")
 ENVIRONMENT = {
-    "PATH": os.pathsep.join([f"{CACHE}/bin", f"{CACHE}/node_modules/.bin", f"{CACHE}/node/bin", os.environ["PATH"]]),
+    "PATH": os.pathsep.join([f"{CACHE}/bin", f"{CACHE}/node_modules/.bin", os.environ["PATH"]]),
     "GOBIN": f"{CACHE}/bin",
     "CHECKPOINT_DISABLE": "1",
     "WRANGLER_SEND_METRICS": "false",
@@ -28,8 +28,6 @@ def call(*command, code=0, **options):
 
 def install_npm():
     lock = (HERE / "package-lock.json").read_text()
-    if int(call("node", "-p", "parseInt(process.versions.node)")) < 22:
-        call("micromamba", "create", "-qy", "-p", CACHE / "node", "-c", "conda-forge", "nodejs=22.22.3")
     if not (CACHE / "installed.json").exists() or (CACHE / "installed.json").read_text() != lock:
         for name in "package.json", "package-lock.json":
             shutil.copy(HERE / name, CACHE)

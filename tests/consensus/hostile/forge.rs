@@ -71,7 +71,7 @@ impl Forge {
 
     /// Returns a recorded message with a few bytes changed, if it still decodes.
     pub fn mutated(&mut self) -> Option<PeerMessage> {
-        let mut bytes = postcard::to_allocvec(&self.replay()?.message).expect("failed to serialize");
+        let mut bytes = postcard::to_vec(&self.replay()?.message).expect("failed to serialize");
         for _ in 0..self.random.between(1, 4) {
             let index = self.index(bytes.len());
             bytes[index] = match self.random.below(4) {

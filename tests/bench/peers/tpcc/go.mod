@@ -1,8 +1,8 @@
 module d3b.test/tpcc
 
-go 1.26.7
+go 1.27
 
-require github.com/jackc/pgx/v5 v5.13.0
+require github.com/jackc/pgx/v5 v5.14.1
 
 require (
 	github.com/jackc/pgpassfile v1.0.0 // indirect

@@ -1,4 +1,4 @@
-// The svix and standardwebhooks libraries verify and parse signed requests with their default settings:
+// The svix and standardwebhooks libraries verify signed requests with their default settings:
 // node client.mjs URL
 import assert from "node:assert/strict";
 import { randomBytes, randomUUID } from "node:crypto";
@@ -27,7 +27,9 @@ const rows = { "/changes": new Map(), "/debezium": new Map() };
 let longest = 0;
 const server = createServer(async (request, response) => {
   const body = await buffer(request);
-  const payload = new Svix(secret).verify(body, request.headers);
+  // Since svix 2, `verify` returns nothing.
+  new Svix(secret).verify(body, request.headers);
+  const payload = JSON.parse(body);
   assert.deepEqual(new Standard(secret).verify(body, request.headers), payload);
   assert.throws(() => new Svix(secret).verify(`${body} `, request.headers), /No matching signature/);
   assert.equal(request.headers["content-type"], "application/json");
