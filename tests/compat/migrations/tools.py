@@ -31,7 +31,8 @@ def install_npm():
     if not (CACHE / "installed.json").exists() or (CACHE / "installed.json").read_text() != lock:
         for name in "package.json", "package-lock.json":
             shutil.copy(HERE / name, CACHE)
-        call("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", cwd=CACHE)
+        # `npm ci` would also require the optional packages of other platforms, which the lock file lacks.
+        call("npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", cwd=CACHE)
         (CACHE / "installed.json").write_text(lock)
     os.symlink(CACHE / "node_modules", "node_modules")
 

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 from homeassistant import bootstrap, config_entries, core, loader, setup
 from homeassistant.components import recorder
-from homeassistant.components.recorder import history, statistics, tasks
+from homeassistant.components.recorder import history, models, statistics, tasks
 from homeassistant.helpers.recorder import async_initialize_recorder
 
 ROOM = sys.argv[1]
@@ -21,9 +21,9 @@ async def use(hass):
         await hass.async_block_till_done()
         # A purge queues itself again until it is complete.
         while True:
-            done = asyncio.Event()
+            done = hass.loop.create_future()
             instance.queue_task(tasks.SynchronizeTask(done))
-            await done.wait()
+            await asyncio.wait_for(done, 120)
             if not instance.backlog:
                 break
         return await instance.async_add_executor_job(function, hass, *arguments)
@@ -39,7 +39,8 @@ async def use(hass):
 
     metadata = {"source": "test", "statistic_id": f"test:{ROOM}", "name": None, "unit_of_measurement": "°C"}
     hours = [{"start": START + timedelta(hours=hour), "mean": hour / 3} for hour in range(48)]
-    statistics.async_add_external_statistics(hass, metadata | {"has_mean": True, "has_sum": False}, hours)
+    metadata |= {"mean_type": models.StatisticMeanType.ARITHMETIC, "has_sum": False, "unit_class": "temperature"}
+    statistics.async_add_external_statistics(hass, metadata, hours)
     print(await read(statistics.statistics_during_period, START, None, {f"test:{ROOM}"}, "day", None, {"mean"}))
 
     await hass.services.async_call("recorder", "purge_entities", {"entity_id": "sensor.door"}, blocking=True)
