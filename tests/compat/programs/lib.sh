@@ -18,10 +18,10 @@ unpack() { # unpack PACKAGE...: extracts Debian packages to $PROGRAM_CACHE/unpac
 }
 
 need_python() { # need_python PIP_ARGUMENT...: puts a virtual environment with these packages first in PATH
-  local venv
-  venv=$PROGRAM_CACHE/venv-$({ python3 -VV && echo "$@"; } | sha256sum | cut -c -16)
+  local venv python=${python:-python3}
+  venv=$PROGRAM_CACHE/venv-$({ "$python" -VV && echo "$@"; } | sha256sum | cut -c -16)
   if [ ! -e "$venv/complete" ]; then
-    python3 -m venv --clear "$venv"
+    "$python" -m venv --clear "$venv"
     "$venv/bin/pip" install -q --disable-pip-version-check "$@"
     touch "$venv/complete"
   fi
