@@ -133,7 +133,7 @@ fn fixed_seeds_with_sqlite_upgrades() {
 #[test]
 fn fixed_seeds_with_backups() {
     let run = |seed| sim::backups::run(seed, false).unwrap_or_else(|failure| panic!("{failure}"));
-    let restores: usize = (0..60).map(|seed| run(seed).completed).sum();
+    let restores: usize = (0..effort::count(60, 600)).map(|seed| run(seed).completed).sum();
     assert!(restores > 1_000, "only {restores} restores succeeded");
     (0..3).for_each(|seed| assert_eq!(run(seed), run(seed)));
 }
