@@ -45,9 +45,6 @@ for zone in original, original, "Europe/Paris", "Europe/Berlin", original:
 db.execute("COMMIT")
 show("SELECT * FROM t")
 
-# Without `tzset`, the zone stays. On a file, that depends on the build: some switch at once.
-if sys.argv[1] == "linked.db":
-    LOCAL = "SELECT datetime('2020-07-01', 'localtime')"
-    before = db.execute(LOCAL).fetchall()
-    os.environ["TZ"] = "Pacific/Chatham"
-    assert db.execute(LOCAL).fetchall() == before
+# Without `tzset`, the zone stays.
+os.environ["TZ"] = "Pacific/Chatham"
+show("SELECT datetime('2020-07-01', 'localtime')")
