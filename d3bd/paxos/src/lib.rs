@@ -141,8 +141,8 @@
 //!   them has recorded s and rejects the copy.
 //! - *With an odd number, the two groups can be disjoint.* With three replicas, the first may have announced s only to
 //!   the second, while the copy contacts only the third. A replica therefore announces its start ID to every other
-//!   member as soon as that member is reachable. At startup it also waits for all reachable members, for at most the
-//!   duration of an election.
+//!   member as soon as that member is reachable. At startup it also waits for all reachable voters and learners, for
+//!   at most an election timeout.
 //! - *One case is undetectable:* a stale copy that reaches only members that have been down since the copy was made.
 //! - A copy made after s contains s. A process therefore renews its start ID periodically, and a member's
 //!   acknowledgement includes the last slot known to have been durable on that replica.
@@ -162,7 +162,7 @@
 //! b, every acceptor in that quorum would also hold, in slot 5, either the value from b's leader or a chosen value,
 //! which b's leader also had. Either way that value would be chosen in slot 5, phase 1 would find it (P2c), and b's
 //! leader would have given slot 6 a later stamp. The new leader therefore discards everything from the first slot at
-//! which both the ballot and the stamp decrease, and places its barrier there.
+//! which the ballot decreases and the stamp does not increase, and places its barrier there.
 //!
 //! # Reconfiguration
 //!
@@ -181,7 +181,8 @@
 //!
 //! Every message carries the sender's epoch. A replica rejects requests from an older epoch, except a member's request
 //! for a read index, and responds with its own configuration ([`Message::Superseded`](message::Message::Superseded)). It
-//! serves requests from a newer epoch. Responses are valid regardless of the sender's epoch.
+//! serves requests from a newer epoch, except a leadership transfer. Responses are valid regardless of the sender's
+//! epoch.
 //!
 //! *Safety argument.* The claim is the same as above, with "quorum" now meaning a quorum of the configuration that
 //! governs the slot: if a value is chosen in a slot, every later ballot proposes either that value or nothing there. A
@@ -247,7 +248,7 @@
 //! the log base. The record at the base is kept, because the next leader continues from its log time. This is safe
 //! because every slot below the base is chosen and is reflected in the state machine.
 //!
-//! A promise then contains only records from the base onward, and reports the base. A candidate whose commit index is
+//! A promise then contains only records from the base onward, and reports the base. A candidate whose phase 1 starts
 //! below the base cannot learn the chosen values in between and would treat those slots as unused, so it **abandons its
 //! campaign**. A leader that is asked for slots below its base responds with
 //! [`Message::Behind`](message::Message::Behind) and keeps sending heartbeats, which reveal when the follower has
