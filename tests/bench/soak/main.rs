@@ -39,6 +39,9 @@ struct SoakCli {
     /// Seed for the workload and the faults; new by default
     #[arg(long)]
     seed: Option<u64>,
+    /// Directory with the d3bd and d3bctl to test [default: build them]
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
 }
 
 /// Caches, logs and change feeds fill during the first half of a run of this length.
@@ -248,7 +251,7 @@ fn run(soak: &mut Soak, minutes: u32, archive: &Path) -> Vec<Counters> {
 }
 
 fn main() -> ExitCode {
-    let SoakCli { minutes, plot, seed } = SoakCli::parse();
+    let SoakCli { minutes, plot, seed, programs } = SoakCli::parse();
     if !are_met(&[NETWORK]) {
         return ExitCode::from(2);
     }
@@ -258,6 +261,9 @@ fn main() -> ExitCode {
     let store = backups.path().join("continuous");
     std::fs::create_dir(&store).expect("failed to create directory");
     let backup_url = format!("file://{}", store.display());
+    if let Some(programs) = &programs {
+        d3b_tests::build::use_programs_in(programs);
+    }
     // Cargo needs the host's network.
     d3b_tests::build::programs();
     let network = VirtualNetwork::new(3, seed);
