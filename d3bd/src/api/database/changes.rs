@@ -11,12 +11,12 @@ use d3b::position::{History, Position};
 use d3b::sink::SinkSource;
 use d3b::{ApiError, Code, DatabaseName, DatabaseOperation, Slot, Value, ValueRef};
 use d3b_replica::{ChangedEntry, ChangesPage, ReadOptions, WriteOptions, blocking_if};
-use hyper::Method;
 use hyper::header::HeaderName;
+use hyper::{Method, StatusCode};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
-use warp::reply::Response;
+use warp::reply::{Reply as _, Response};
 
 use crate::api::context::{RequestContext, ResponseExt as _, Shared, json as json_response};
 use crate::api::parameters::client_position;
@@ -86,7 +86,8 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
     let integers = ints.unwrap_or_default();
     let as_events = ctx.accepted().any(|media_type| media_type == EVENT_STREAM);
     // A reconnecting browser sends the ID of the last event it received.
-    let from = match ctx.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty()) {
+    let last_event_id = ctx.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty());
+    let from = match last_event_id {
         None if from.is_none() && history.is_some() => return Err(bad_request("history requires from")),
         None => from.map(|from| client_position(from, history.as_deref())).transpose()?,
         Some(id) => {
@@ -106,6 +107,11 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
         }
     };
     let to = to.map(|to| history.offset.slot(Position(to)));
+    // A browser also reconnects to a stream that is complete, and only this status stops it.
+    // https://html.spec.whatwg.org/multipage/server-sent-events.html#server-sent-events-intro
+    if last_event_id.is_some() && to.is_some_and(|to| next > to) {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
     // Read once before streaming starts, so that unavailable changes result in an error status.
     services.databases.changes(db.clone(), next, deadline).await?;
     // A renamed database retains earlier changes, but the client may have been following another one under this name.
