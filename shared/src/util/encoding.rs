@@ -21,3 +21,15 @@ impl From<DeserializerError<UnexpectedEnd, !>> for EncodingError {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tells_truncated_input_from_invalid_input() {
+        let message = |bytes| EncodingError::from(postcard::from_bytes::<(bool, u8)>(bytes).unwrap_err()).to_string();
+        assert_eq!(message(&[1]), "unexpected end of input");
+        assert_eq!(message(&[2, 0]), "invalid value");
+    }
+}
