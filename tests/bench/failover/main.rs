@@ -61,9 +61,9 @@ enum LeaderLoss {
 impl LeaderLoss {
     fn name(self) -> &'static str {
         match self {
-            LeaderLoss::Kill => "leader killed",
-            LeaderLoss::Stop => "leader paused",
-            LeaderLoss::Transfer => "leadership transferred",
+            LeaderLoss::Kill => "Leader killed (SIGKILL)",
+            LeaderLoss::Stop => "Leader paused (SIGSTOP)",
+            LeaderLoss::Transfer => "Leadership transferred",
         }
     }
 }
@@ -116,11 +116,12 @@ fn main() -> ExitCode {
         report.failure(&difference);
     }
     let rows: u64 = all.inserted.values().map(|tally| tally.count).sum();
-    println!("checked {rows} acknowledged rows on every replica");
+    println!("checked {rows} acknowledged rows on every replica\n");
+    println!("| Event | Runs | Median (ms) | Range |\n|---|---|---|---|");
     for (event, gaps) in report.gaps {
         let count = gaps.len();
         let Spread { median, lowest, highest } = Spread::of(gaps);
-        println!("{}: {median:.1} ms without a write ({lowest:.1} to {highest:.1}), {count} times", event.name());
+        println!("| {} | {count} | {median:.1} | {lowest:.1} to {highest:.1} |", event.name());
     }
     if report.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

@@ -2,11 +2,13 @@
 //
 //	go run -C tests/bench/followers . -address 127.0.0.1:8055 -pid PID -followers 10000 -events
 //
-// It creates the database "followers". One subscriber in 100 reports its latency.
+// It creates the database "followers", and prints a JSON object. One subscriber in 100 reports its latency. The script
+// "run" starts a cluster, and compares several numbers of subscribers.
 package main
 
 import (
 	"bufio"
+	"encoding/json"
 	"flag"
 	"fmt"
 	"io"
@@ -143,7 +145,10 @@ func main() {
 	}
 	sort.Slice(delays, func(one, other int) bool { return delays[one] < delays[other] })
 	sort.Slice(ended, func(one, other int) bool { return ended[one].After(ended[other]) })
-	fmt.Printf("%d followers, %d writes in %v: CPU time %v; delay: median %v, longest %v; all had the last row after %v\n",
-		*followers, writes, acknowledged[writes].Sub(began).Round(time.Millisecond), used.Round(time.Millisecond),
-		delays[len(delays)/2], delays[len(delays)-1], ended[0].Sub(acknowledged[writes]))
+	json.NewEncoder(os.Stdout).Encode(map[string]float64{
+		"writing_seconds":      acknowledged[writes].Sub(began).Seconds(),
+		"cpu_seconds":          used.Seconds(),
+		"median_delay_seconds": delays[len(delays)/2].Seconds(),
+		"max_delay_seconds":    max(delays[len(delays)-1], ended[0].Sub(acknowledged[writes])).Seconds(),
+	})
 }

@@ -198,16 +198,14 @@ fn write_items(path: &Path) -> std::io::Result<()> {
 
 /// Prints medians across rounds, and d3b's throughput relative to PostgreSQL's.
 pub fn print(pairs: &[Pair]) {
-    println!(
-        "| scenario | delay | d3b per second | PostgreSQL per second | ratio | lowest to highest | d3b's conflicts |"
-    );
-    println!("|---|---|---|---|---|---|---|");
+    println!("| Workload | Delay | d3b per second | PostgreSQL per second | d3b's ratio | d3b's conflicts |");
+    println!("|---|---|---|---|---|---|");
     for Pair { scenario, delay_ms, .. } in pairs.iter().filter(|pair| pair.round == 0) {
         let own = || pairs.iter().filter(|pair| pair.scenario == *scenario);
         let spread = |value: fn(&Pair) -> f64| Spread::of(own().map(value).collect());
         let Spread { median, lowest, highest } = spread(|pair| pair.d3b / pair.postgresql);
         println!(
-            "| {scenario} | {delay_ms} ms | {:.0} | {:.0} | {median:.2} | {lowest:.2} to {highest:.2} | {:.2} % |",
+            "| {scenario} | {delay_ms} ms | {:.0} | {:.0} | {median:.2} ({lowest:.2} to {highest:.2}) | {:.2} % |",
             spread(|pair| pair.d3b).median,
             spread(|pair| pair.postgresql).median,
             spread(|pair| pair.conflict_percent).median,

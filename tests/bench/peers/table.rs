@@ -41,7 +41,7 @@ impl fmt::Display for Sample {
 /// Prints medians and ranges across rounds, and d3b's throughput relative to each system.
 pub fn print(systems: &[Box<dyn System>], scenarios: &[&Benchmark], samples: &[Sample], probe: &Probe) {
     println!(
-        "| scenario | system | per second | lowest to highest | p50 ms | p99 ms | servers' CPU us | generator's CPU us | d3b is |"
+        "| Workload | System | Per second | Range | p50 (ms) | p99 (ms) | Server CPU (µs) | Client CPU (µs) | d3b's ratio |"
     );
     println!("|---|---|---|---|---|---|---|---|---|");
     for scenario in scenarios {
@@ -59,7 +59,7 @@ pub fn print(systems: &[Box<dyn System>], scenarios: &[&Benchmark], samples: &[S
             let ratio = Spread::of(ratios.collect());
             let ratio = match system.name() {
                 "d3b" => String::new(),
-                _ => format!("{:.2} times as fast ({:.2} to {:.2})", ratio.median, ratio.lowest, ratio.highest),
+                _ => format!("{:.2} ({:.2} to {:.2})", ratio.median, ratio.lowest, ratio.highest),
             };
             println!(
                 "| {} | {} | {rate:.0} | {least:.0} to {most:.0} | {:.2} | {:.2} | {:.0} | {:.0} | {ratio} |",
