@@ -177,6 +177,7 @@ const REGRESSIONS: &[(u64, Scale, &str)] = &[
     (1_798_409_958_892_588_755, Scale::Readers, "quarantined voters asked only each other for a snapshot"),
     (1_798_399_049_413_333_027, Scale::Readers, "the only active voter was too far behind to rebuild the others"),
     (1_798_414_937_001_582_779, Scale::Long, "a stale disk granted a pre-vote to a candidate from a newer epoch"),
+    (1_799_412_431_232_295_532, Scale::Short, "the simulator waited for a file that only a partitioned replica had"),
     (293, Scale::Files, "the checker mistook a file overwritten elsewhere for a lost one"),
     (2_965, Scale::Short, "a disk still hung after it was repaired"),
     (23, Scale::Short, "a learner counted toward the majority that stores a file"),

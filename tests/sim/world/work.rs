@@ -152,8 +152,10 @@ impl<M: Machine> World<M> {
         match needs {
             // The engine resumes once the file has been fetched from a peer.
             Some(file) => {
-                let can_serve =
-                    |node: &Node<M>| node.id != id && node.is_awake() && node.disk.blobs.holds(&file.digest);
+                let can_serve = |node: &Node<M>| {
+                    let is_reachable = node.id != id && node.is_awake() && self.is_connected(id, node.id);
+                    is_reachable && node.disk.blobs.holds(&file.digest)
+                };
                 let held = self.nodes.values().any(can_serve);
                 if held {
                     self.prefetch(id, file)?;
