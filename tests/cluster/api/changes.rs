@@ -149,7 +149,8 @@ fn changes_include_rows_and_account() {
     assert!(text.ends_with("\n\n"), "{text}");
     assert!(text.contains(&format!("event: end\nid: {}@{history}\n", last + 1)), "{text}");
     let headers = [("accept", "text/event-stream"), ("last-event-id", &format!("{}@{history}", last + 1))];
-    cluster.http.send("GET", &url, &headers, ureq::SendBody::none()).expect(204);
+    let reconnected = cluster.http.send("GET", &url, &headers, ureq::SendBody::none()).expect(204);
+    assert_eq!(reconnected.header("cache-control"), Some("no-store"));
 
     let output =
         cluster.d3bctl().args(["log", "show", &(enabled_at + 2).to_string()]).output().expect("failed to run d3bctl");

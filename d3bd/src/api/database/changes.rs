@@ -110,7 +110,7 @@ async fn follow(db: DatabaseName, query: FollowQuery, ctx: &mut RequestContext) 
     // A browser also reconnects to a stream that is complete, and only this status stops it.
     // https://html.spec.whatwg.org/multipage/server-sent-events.html#server-sent-events-intro
     if last_event_id.is_some() && to.is_some_and(|to| next > to) {
-        return Ok(StatusCode::NO_CONTENT.into_response());
+        return Ok(StatusCode::NO_CONTENT.into_response().with_header("cache-control", "no-store"));
     }
     // Read once before streaming starts, so that unavailable changes result in an error status.
     services.databases.changes(db.clone(), next, deadline).await?;
