@@ -72,6 +72,10 @@ struct PeersCli {
 
 /// The default directory of `tests/bench/peers/install`.
 fn default_peers() -> PathBuf {
+    // PostgreSQL then runs as `nobody`, who cannot read root's home directory.
+    if rustix::process::geteuid().is_root() {
+        return PathBuf::from("/var/cache/d3b-peers");
+    }
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = cache.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache")));
     cache.unwrap_or_default().join("d3b-peers")
