@@ -11,13 +11,18 @@ import tempfile
 import time
 
 CLIENTS = 8
+# Below the ephemeral range, so that no outgoing connection takes a port before its replica listens.
+PORTS = iter(range(20_000, 32_768))
 CHECKPOINT = ("POST", "/v1/admin/snapshot?timeout=3000s", {})
 
 
 def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+    """Returns a port that is free now, and that this process has not returned before."""
+    for port in PORTS:
+        with socket.socket() as listener, contextlib.suppress(OSError):
+            listener.bind(("127.0.0.1", port))
+            return port
+    raise RuntimeError("no port is free")
 
 
 def wait_until(what, condition):
