@@ -169,6 +169,15 @@ impl Fingerprints {
         }
     }
 
+    /// Discards what former members have reported, and the divergences from them, which no later report could resolve.
+    pub(crate) fn retain_members(&mut self, is_member: impl Fn(&ReplicaId) -> bool) {
+        self.received.retain(|id, _| is_member(id));
+        self.agreed.retain(|id, _| is_member(id));
+        for ((database, _), _) in self.divergences.extract_if(.., |(_, id), _| !is_member(id)) {
+            self.split.remove(&database);
+        }
+    }
+
     /// Returns the latest slot for which a local fingerprint is known.
     pub(crate) fn last(&self, database: DatabaseId) -> Option<Slot> {
         self.histories.get(&database)?.last()

@@ -141,6 +141,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         if !matches!(self.local.stage, Stage::Active(_)) || self.local.is_removed() {
             return;
         }
+        if let Some(core) = self.local.core() {
+            let is_member = |id: &ReplicaId| core.configuration().members.contains_key(id);
+            self.fingerprints.chains.retain_members(is_member);
+            self.fingerprints.contents.retain_members(is_member);
+        }
         let sends_fingerprints = self.local.upgrade.is_authoritative() || mutant!(InactiveVersionOutvotes);
         if !sends_fingerprints {
             // A majority on a new SQLite version must not outvote the replica whose results clients received.
@@ -469,6 +474,22 @@ pub(crate) mod tests {
             .handle(now(20_000), Event::Read(ReadRequest { ticket: d3b::Ticket(2), deadline: Ticks(30_000) }))
             .unwrap();
         assert!(std::mem::take(&mut driver.local.effects).iter().any(reported));
+    }
+
+    #[test]
+    fn divergence_ends_when_the_other_replica_is_no_longer_a_member() {
+        let mut driver = driver(3, Repair::default());
+        let differing = [(DatabaseId::catalogue(), SLOT, [2; 16])];
+        for kind in [FingerprintKind::Chain, FingerprintKind::Content] {
+            for replica in [ReplicaId(3), ReplicaId(4)] {
+                assert_eq!(driver.fingerprints.of(kind).observe(replica, &differing).len(), 1);
+            }
+        }
+        driver.health().gossip(SLOT);
+        let others: Vec<u32> = driver.status().divergences.iter().map(|divergence| divergence.replica).collect();
+        assert_eq!(others, [3, 3]);
+        let known: Vec<ReplicaId> = driver.fingerprints.chains.known_by(DatabaseId::catalogue(), SLOT).collect();
+        assert_eq!(known, [ReplicaId(3)]);
     }
 
     #[test]

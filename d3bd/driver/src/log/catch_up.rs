@@ -78,7 +78,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     /// Skips an entry that this replica cannot apply by requesting a snapshot from a member that has applied it. Either
-    /// it is a poison entry, or no member has its file any longer. Members delete such a file once they have all
+    /// it is a poison entry, or no reachable member has its file. Members delete such a file once they have all
     /// applied the entry, but a replica that joins later still finds the entry in the log.
     pub(crate) fn skip_by_snapshot(&mut self, slot: Slot) {
         // A removed member may still be reachable, but it neither gossips nor serves snapshots.
