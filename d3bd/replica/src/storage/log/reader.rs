@@ -15,6 +15,9 @@ use super::{LogError, check, store};
 
 /// Size of the in-memory cache of recent records, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
+/// Maximum number of cached records, because a small one takes several times its size in memory. The ring buffer briefly
+/// holds one more, and its capacity is a power of two.
+const CACHE_RECORDS: usize = (1 << 16) - 1;
 /// Number of bytes of records that [`LogReader::scan`] reads at a time.
 const SCAN_BYTES: usize = 4 << 20;
 
@@ -131,7 +134,7 @@ impl Newest {
         assert_eq!(record.slot, self.last, "the cache ends at the last durable slot");
         self.bytes += record.entry.size();
         self.records.push_back(record);
-        while self.bytes > CACHE_BYTES && self.records.len() > 1 {
+        while (self.bytes > CACHE_BYTES && self.records.len() > 1) || self.records.len() > CACHE_RECORDS {
             if let Some(oldest) = self.records.pop_front() {
                 self.bytes -= oldest.entry.size();
             }
@@ -266,5 +269,21 @@ impl Clone for LogReader {
 impl Storage for LogReader {
     fn read(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, StorageError> {
         self.records(from, upto, bytes_max).map_err(|error| StorageError { message: error.to_string() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::record;
+    use super::*;
+
+    #[test]
+    fn cache_holds_a_bounded_number_of_small_records() {
+        let cache = RecordCache::new(Slot(1), Slot::ZERO);
+        let last = 2 * CACHE_RECORDS as u64;
+        cache.add((1..=last).map(|slot| record(slot, 1, 10)).collect());
+        let cached = |from| cache.read(Slot(from), Slot(last), usize::MAX).map(|records| records.len());
+        assert_eq!([cached(last / 2), cached(last / 2 + 1)], [None, Some(CACHE_RECORDS)]);
+        assert_eq!(cache.newest().records.capacity(), CACHE_RECORDS + 1);
     }
 }

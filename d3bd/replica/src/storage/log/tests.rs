@@ -32,7 +32,7 @@ fn ballot(round: u64) -> Ballot {
     Ballot { round, replica: ReplicaId(1) }
 }
 
-fn record(slot: u64, round: u64, size: usize) -> Record {
+pub(super) fn record(slot: u64, round: u64, size: usize) -> Record {
     let payload = Payload::Command(Bytes::from(vec![slot.to_le_bytes()[0]; size]));
     let stamp = Stamp { time_ms: slot, seed: round, execution: 1, budget: None };
     Record { slot: Slot(slot), ballot: ballot(round), entry: Entry { stamp, payload } }
