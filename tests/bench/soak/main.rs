@@ -288,9 +288,7 @@ fn main() -> ExitCode {
     println!(
         "{minutes} faults; {writes} acknowledged writes ({commits} in transactions), none lost; {keys} idempotency keys; {backup_mib} MiB of backups"
     );
-    if minutes >= STEADY_MINUTES && !growing.is_empty() {
-        eprintln!("FAILED: still growing: {}", growing.join(", "));
-        return ExitCode::FAILURE;
-    }
+    // A panic keeps the replicas' data and logs.
+    assert!(minutes < STEADY_MINUTES || growing.is_empty(), "still growing: {}", growing.join(", "));
     ExitCode::SUCCESS
 }
