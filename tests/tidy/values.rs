@@ -21,7 +21,7 @@ use std::ops::Range;
 use super::{SourceFile, check, files, rust};
 
 /// Pages that consist of measurements.
-const MEASURED: &[&str] = &["docs/reference/performance.md"];
+const MEASURED: &[&str] = &["docs/internals/soak-test.md", "docs/reference/performance.md"];
 
 const NUMBERS: &[&str] =
     &["zero", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve"];
