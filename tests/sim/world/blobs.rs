@@ -149,11 +149,6 @@ impl<M: Machine> World<M> {
         self.event(id, Event::CompactionDue(base))
     }
 
-    /// Whether both directions of a link work, as a transfer needs.
-    pub(super) fn is_connected(&self, one: ReplicaId, other: ReplicaId) -> bool {
-        self.network.is_up((one, other), self.time) && self.network.is_up((other, one), self.time)
-    }
-
     /// Fetches a file from any replica that has it.
     pub(super) fn prefetch(&mut self, id: ReplicaId, reference: BlobReference) -> Result<(), Violation> {
         let holders = self.nodes.values().filter(|node| node.id != id && node.disk.blobs.holds(&reference.digest));
@@ -201,7 +196,7 @@ impl<M: Machine> World<M> {
     ) -> Result<(), Violation> {
         let time = self.time;
         let flipped = self.flips_blobs && self.random.percent(30);
-        let up = self.is_connected(id, from);
+        let up = self.network.is_connected(id, from, time);
         let held = self.nodes[&from].process.is_some() && self.nodes[&from].disk.blobs.holds(&reference.digest);
         let node = self.node(id);
         let result = if !up || !held {

@@ -56,6 +56,12 @@ impl SimNetwork {
         !(flaps || isolated || self.dead.contains(&link)) && self.is_addressable(link.1)
     }
 
+    /// Whether both directions between two replicas work, as a request with a response needs.
+    #[must_use]
+    pub fn is_connected(&self, one: ReplicaId, other: ReplicaId, now: u64) -> bool {
+        self.is_up((one, other), now) && self.is_up((other, one), now)
+    }
+
     /// Whether the replica's address leads to it.
     #[must_use]
     pub fn is_addressable(&self, replica: ReplicaId) -> bool {

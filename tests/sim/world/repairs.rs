@@ -204,7 +204,7 @@ impl<M: Machine> World<M> {
         from: ReplicaId,
         after: Slot,
     ) -> Result<(), Violation> {
-        let up = self.network.is_up((id, from), self.time) && self.network.is_up((from, id), self.time);
+        let up = self.network.is_connected(id, from, self.time);
         let donor = &self.nodes[&from];
         let taints = donor.diverged;
         let can_serve = up && donor.is_awake() && !donor.awaits_rebuild && !self.nodes[&id].full;

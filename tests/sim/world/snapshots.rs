@@ -164,7 +164,7 @@ impl<M: Machine> World<M> {
     /// Completes or fails the fetch of one chunk.
     pub(super) fn piece(&mut self, id: ReplicaId, from: ReplicaId, manifest: Digest) -> Result<(), Violation> {
         let time = self.time;
-        let up = self.network.is_up((id, from), time) && self.network.is_up((from, id), time);
+        let up = self.network.is_connected(id, from, time);
         let donor = self.node(from);
         let awake = donor.is_awake();
         let offered = donor.offered.as_mut().filter(|offered| awake && up && offered.reference.digest == manifest);

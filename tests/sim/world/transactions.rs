@@ -182,7 +182,7 @@ impl<M: Machine> Transactions<'_, M> {
     fn reach(&mut self, from: ReplicaId, transaction: &SimTransaction) -> Option<Executor<'_, M>> {
         let at = transaction.id.replica();
         let World { network, time, nodes, .. } = &*self.world;
-        let is_linked = from == at || network.is_up((from, at), *time) && network.is_up((at, from), *time);
+        let is_linked = from == at || network.is_connected(from, at, *time);
         let responds = is_linked && nodes.get(&at).is_some_and(|node| node.is_awake());
         self.executor(transaction).filter(|_| responds)
     }

@@ -153,7 +153,8 @@ impl<M: Machine> World<M> {
             // The engine resumes once the file has been fetched from a peer.
             Some(file) => {
                 let can_serve = |node: &Node<M>| {
-                    let is_reachable = node.id != id && node.is_awake() && self.is_connected(id, node.id);
+                    let is_reachable =
+                        node.id != id && node.is_awake() && self.network.is_connected(id, node.id, self.time);
                     is_reachable && node.disk.blobs.holds(&file.digest)
                 };
                 let held = self.nodes.values().any(can_serve);
