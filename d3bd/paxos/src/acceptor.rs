@@ -401,7 +401,7 @@ impl<S: Storage> Acceptor<S> {
             id: self.persist_id.0,
             promised: promise_raised.then_some(self.promised),
             records: records.values().cloned().collect(),
-            configuration: configuration.clone(),
+            configuration: configuration.clone().map(Box::new),
             commit,
         };
         let Acceptor { promised, run_ballot, upto, .. } = *self;

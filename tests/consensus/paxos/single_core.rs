@@ -65,7 +65,7 @@ pub fn empty_log() -> MemoryLog {
 /// A log in which `configuration` was chosen and adopted.
 pub fn log_after(configuration: &Configuration) -> MemoryLog {
     let mut log = empty_log();
-    let configuration = Some(configuration.clone());
+    let configuration = Some(Box::new(configuration.clone()));
     log.write(&PersistBatch { id: PersistId(0), promised: None, records: Vec::new(), configuration, commit: None });
     log
 }

@@ -119,7 +119,7 @@ impl MemoryLog {
             self.promised = promised;
         }
         if let Some(configuration) = &batch.configuration {
-            self.configuration = Some((Arc::new(configuration.clone()), true));
+            self.configuration = Some((Arc::new(Configuration::clone(configuration)), true));
         }
         self.commit = batch.commit.unwrap_or(self.commit);
         for record in &batch.records {

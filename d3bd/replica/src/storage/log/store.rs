@@ -238,7 +238,7 @@ impl Store {
             self.put_sealed("promised", &promised).map_err(sqlite("writing a promise"))?;
         }
         if let Some(configuration) = &batch.configuration {
-            let adopted = Adopted { configuration: configuration.clone(), covered_by_log: true };
+            let adopted = Adopted { configuration: Configuration::clone(configuration), covered_by_log: true };
             self.put_sealed("configuration", &adopted).map_err(sqlite("writing the configuration"))?;
         }
         batch.commit.into_iter().try_for_each(|commit| self.set_commit(commit))?;
