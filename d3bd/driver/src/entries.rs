@@ -37,9 +37,7 @@ pub enum Needed {
 #[must_use]
 pub fn operation_on_files(record: &Record) -> Option<Operation> {
     match &record.entry.payload {
-        Payload::Command(bytes) if command::may_concern_files(bytes) => {
-            Some(command::decode(bytes).ok()?.keyed.operation)
-        }
+        Payload::Command(bytes) if !command::has_serial(bytes) => Some(command::decode(bytes).ok()?.keyed.operation),
         Payload::Noop | Payload::Configuration(_) | Payload::Command(_) => None,
     }
 }

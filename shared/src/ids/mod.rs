@@ -122,9 +122,16 @@ impl DiskId {
 }
 
 /// A database's internal ID, used on disk and between replicas. See [`DatabaseId::derive`].
-#[derive(Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, FromStr)]
+#[derive(Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, FromStr)]
 #[serde(transparent)]
 pub struct DatabaseId(pub Digest);
+
+/// A write looks up its database about twenty times. Half of a SHA-256 digest is distinct enough, and much cheaper to hash.
+impl std::hash::Hash for DatabaseId {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        state.write(&self.0.0[..16]);
+    }
+}
 
 impl DatabaseId {
     /// Marks an ID whose last eight bytes are a position offset. The offset travels with the ID, so it is known wherever

@@ -149,8 +149,8 @@ pub(super) fn decode_versioned<'a, T: Deserialize<'a>>(bytes: &'a [u8], supporte
 
 /// The start of an encoded [`Operation::Database`]. Other operations fail to decode as this type.
 #[derive(Deserialize)]
-enum OperationHead<Name> {
-    Database(Name, Kind),
+enum OperationHead {
+    Database(DatabaseName, Kind),
 }
 
 /// Decodes the first fields of an encoded command.
@@ -179,10 +179,10 @@ pub fn target(bytes: &[u8]) -> Option<Target> {
     }
 }
 
-/// Returns true if the encoded command may add or drop a file reference. Writes with a [`Serial`] are plain SQL and
-/// never do, so most commands need no full decode.
-pub fn may_concern_files(bytes: &[u8]) -> bool {
-    !matches!(prefix::<(u64, Option<WriteLimits>, Deduplication)>(bytes), Some((_, _, Deduplication::Serial(_))))
+/// Returns true if the encoded command has a [`Serial`], as most do. It is then plain SQL, which concerns neither files
+/// nor the catalogue. Decodes only a prefix.
+pub fn has_serial(bytes: &[u8]) -> bool {
+    matches!(prefix::<(u64, Option<WriteLimits>, Deduplication)>(bytes), Some((_, _, Deduplication::Serial(_))))
 }
 
 /// Returns the limits of an encoded command. Decodes only a prefix.
@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(decode(&encode(&after_insert)), Ok(after_insert));
         let serial = Some(Serial { number: 300, oldest: 299 });
         let bytes = encode(&Command { serial, ..signed.clone() });
-        assert!(may_concern_files(&encode(&signed)) && !may_concern_files(&bytes));
+        assert!(has_serial(&bytes) && !has_serial(&encode(&signed)));
         let numbered = decode(&bytes).unwrap();
         assert_eq!((numbered.serial, numbered.author), (serial, signed.author));
         assert_eq!(numbered.keyed.operation, signed.keyed.operation);

@@ -189,7 +189,8 @@ impl Disks {
         }
         let limits = d3b::command::limits(command);
         budget(disk.writes, disk.database, in_flight, limits)?;
-        let of_catalogue = kind().is_none().then(|| d3b::command::decode(command).ok()).flatten();
+        let is_of_catalogue = !d3b::command::has_serial(command) && kind().is_none();
+        let of_catalogue = is_of_catalogue.then(|| d3b::command::decode(command).ok()).flatten();
         if let Some(Operation::Catalogue(CatalogueOperation::Databases(_) | CatalogueOperation::Restore { .. })) =
             of_catalogue.map(|command| command.keyed.operation)
         {
