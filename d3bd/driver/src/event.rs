@@ -129,8 +129,8 @@ pub enum Event<D> {
     ChainsRead { asker: ReplicaId, found: Option<Vec<(DatabaseId, FingerprintRead)>> },
     /// The log has exceeded its size or age limit. Records below this slot are durably applied and may be compacted.
     CompactionDue(Slot),
-    /// Every entry up to this slot is durable in every local database.
-    Checkpointed(Slot),
+    /// Every entry up to `durable` is durable in every local database, and the dropped databases in `deleted` are gone.
+    Checkpointed { durable: Slot, deleted: Vec<DatabaseId> },
 }
 
 /// Why a connection to a peer could not be opened.

@@ -360,7 +360,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             }
             Event::SnapshotStaged { manifest, result } => self.snapshots().handle_snapshot_staged(manifest, result),
             Event::CompactionDue(base) => self.compact(base)?,
-            Event::Checkpointed(durable) => self.local.upgrade.record_durable(durable),
+            Event::Checkpointed { durable, deleted } => {
+                self.local.upgrade.record_durable(durable);
+                deleted.into_iter().for_each(|database| self.fingerprints.forget(database));
+            }
         }
         Ok(())
     }

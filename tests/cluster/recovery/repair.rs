@@ -293,7 +293,11 @@ fn no_quarantine_without_agreeing_majority() {
     for id in cluster.ids() {
         wait_until("the replica logs the problem", || cluster.replica(id).output().contains("no majority agrees;"));
         assert!(cluster.replica(id).is_ready());
+        wait_until("the status lists the divergence", || !cluster.replica(id).cluster_info().divergent.is_empty());
     }
+    // No later fingerprint can resolve the divergence of a dropped database.
+    cluster.replica(1).delete("/v1/db/shop").expect(200);
+    wait_healed(&cluster);
 }
 
 /// Creates a table that spans several pages.

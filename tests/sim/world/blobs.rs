@@ -30,13 +30,11 @@ impl<M: Machine> World<M> {
         let now = node.now(time);
         let Some(process) = &mut node.process else { return Ok(()) };
         if !process.paused && !node.full {
-            process.machine.checkpoint().map_err(Violation)?;
+            let deleted = process.machine.checkpoint().map_err(Violation)?;
             process.retention.synced(process.machine.resume_after());
             // This event has no effects. `World::event` would draw random numbers, and so change every regression seed's run.
-            process
-                .driver
-                .handle(now, Event::Checkpointed(process.retention.durable()))
-                .map_err(|error| error.message)?;
+            let event = Event::Checkpointed { durable: process.retention.durable(), deleted };
+            process.driver.handle(now, event).map_err(|error| error.message)?;
         }
         let paused = process.paused;
         if !paused {

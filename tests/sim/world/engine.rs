@@ -219,9 +219,9 @@ impl Machine for Real {
         false
     }
 
-    fn checkpoint(&mut self) -> Result<(), String> {
+    fn checkpoint(&mut self) -> Result<Vec<DatabaseId>, String> {
         if !self.engine.get_mut().needs_checkpoint() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         // Sometimes leave work deferred, in which case the watermark must stay below it.
         if self.below(3) > 0 {
@@ -229,7 +229,7 @@ impl Machine for Real {
         }
         self.engine.get_mut().checkpoint().map_err(|fatal| fatal.to_string())?;
         self.synced = logs(&self.directory);
-        Ok(())
+        Ok(self.engine.get_mut().take_deleted())
     }
 
     fn begin_snapshot(&mut self) -> Result<(Slot, SnapshotSource), String> {

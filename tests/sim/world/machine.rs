@@ -169,12 +169,12 @@ pub trait Machine: Sized {
     /// Whether applying this entry crashes the given replica ([`workload::POISON`]).
     fn is_poison(&self, entry: &ChosenEntry<'_>, replica: ReplicaId) -> bool;
 
-    /// Makes all applied entries durable.
+    /// Makes all applied entries durable. Returns the dropped databases that have been deleted.
     ///
     /// # Errors
     ///
     /// An error is fatal to the replica.
-    fn checkpoint(&mut self) -> Result<(), String>;
+    fn checkpoint(&mut self) -> Result<Vec<DatabaseId>, String>;
 
     /// Starts a snapshot and returns its slot. The snapshot contains every entry up to that slot, all durable, and
     /// possibly later entries applied before [`Machine::copy`].
@@ -701,9 +701,9 @@ impl Machine for Fake {
         !entry.voided && entry.slot > self.state.applied && statements.iter().any(kills)
     }
 
-    fn checkpoint(&mut self) -> Result<(), String> {
+    fn checkpoint(&mut self) -> Result<Vec<DatabaseId>, String> {
         self.synced = Rc::clone(&self.state);
-        Ok(())
+        Ok(Vec::new())
     }
 
     fn begin_snapshot(&mut self) -> Result<(Slot, ()), String> {

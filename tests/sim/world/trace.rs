@@ -30,7 +30,7 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::Rebuild { .. } => 15,
         Event::ContentRead { .. } => 16 | 1 << 8,
         Event::CompactionDue(base) => 17 | base.0 << 8,
-        Event::Checkpointed(durable) => 29 | durable.0 << 8,
+        Event::Checkpointed { durable, .. } => 29 | durable.0 << 8,
         Event::StartsPersisted(_) => 18 | 1 << 8,
         Event::FileUnavailable(slot) => 20 | slot.0 << 8,
         Event::DatabaseCorrupt { .. } => 21 | 1 << 8,
@@ -85,7 +85,7 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::StartsPersisted(_)
         | Event::FileUnavailable(_)
         | Event::Disk(_)
-        | Event::Checkpointed(_)
+        | Event::Checkpointed { .. }
         | Event::CompactionDue(_) => shortened(&format!("{event:?}")),
     }
 }

@@ -154,9 +154,11 @@ impl Fingerprints {
         self.record(database, slot, fingerprint);
     }
 
-    /// Discards a database's local fingerprints and divergences. Returns its latest slot.
+    /// Discards a database's local fingerprints and the results of comparing them. Returns its latest slot.
     pub(crate) fn forget(&mut self, database: DatabaseId) -> Option<Slot> {
         self.divergences.retain(|(known, _), _| *known != database);
+        self.split.remove(&database);
+        self.agreed.values_mut().for_each(|agreed| _ = agreed.remove(&database));
         let last = self.histories.remove(&database)?.last()?;
         self.by_slot.remove(&(last, database));
         Some(last)
@@ -238,7 +240,7 @@ impl Fingerprints {
                 if known.is_some_and(|known| known > slot) {
                     continue;
                 }
-                // The set may contain dropped databases, so it needs its own bound.
+                // The set may contain databases whose history was evicted, so it needs its own bound.
                 if agreed.len() < self.databases_max {
                     agreed.insert(database);
                 }
@@ -371,6 +373,8 @@ mod tests {
         assert_eq!(fingerprints.disputed(ME, &voters(3)).collect::<Vec<_>>(), [shop]);
         fingerprints.observe(ReplicaId(3), &[(shop, Slot(5), [1; 16])]);
         assert_eq!(fingerprints.disputed(ME, &voters(3)).count(), 0);
+        fingerprints.forget(shop);
+        assert_eq!(fingerprints.agreed(ReplicaId(3)), 0, "dropped databases must not fill the set");
     }
 
     /// Replica 1 has the fingerprint `[1; 16]`. `others` holds the other voters' fingerprints, with `0` for a voter

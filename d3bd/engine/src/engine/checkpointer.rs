@@ -39,6 +39,8 @@ pub(crate) struct Checkpointer {
     checkpoints: u64,
     /// Whether files of dropped databases may remain, or the list of fenced databases has yet to be stored.
     has_pending_cleanup: bool,
+    /// See [`Engine::take_deleted`](crate::Engine::take_deleted).
+    pub(super) deleted: Vec<DatabaseId>,
     /// Pins the files of dropped databases. Every [`crate::SnapshotSource`] and running [`crate::MediaScan`] holds a clone.
     pub(super) pin: Arc<()>,
 }
@@ -229,6 +231,7 @@ impl Checkpointer {
             scheduler.readers.watermarks.forget(*id);
             scheduler.readers.activity.forget(*id);
         }
+        self.deleted.extend(&dropped);
         sync_directory(&scheduler.directory).map_err(file_failed(slot, &scheduler.directory))?;
         // The catalogue rows are removed last, because after a crash the files can only be found through the history.
         let catalogue = &router.catalogue;

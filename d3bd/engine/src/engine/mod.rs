@@ -378,6 +378,11 @@ impl Engine {
         self.checkpointer.end(checkpoint, &mut self.router, &mut self.scheduler)
     }
 
+    /// Returns the dropped and replaced databases whose files checkpoints have deleted since the last call.
+    pub fn take_deleted(&mut self) -> Vec<DatabaseId> {
+        std::mem::take(&mut self.checkpointer.deleted)
+    }
+
     /// Runs a complete checkpoint on the calling thread.
     ///
     /// # Errors

@@ -587,7 +587,8 @@ impl Applier {
         }
         if let Some(requests) = self.checkpoints.advance(&mut self.parts, &self.waker)? {
             self.parts.retention.synced(self.parts.engine.resume_after());
-            self.parts.events.send(Event::Checkpointed(self.parts.engine.durable()));
+            let deleted = self.parts.engine.take_deleted();
+            self.parts.events.send(Event::Checkpointed { durable: self.parts.engine.durable(), deleted });
             requests.into_iter().try_for_each(|request| self.execute(request))?;
             // More requests may be waiting for the next checkpoint.
             self.waker.wake();
