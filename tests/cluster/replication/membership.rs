@@ -145,6 +145,9 @@ fn replica_behind_compacted_log_installs_snapshot() {
     assert_eq!(cluster.replica(offline).get("/v1/db/shop/media/cat").expect(200).body, b"meow");
     cluster.replica(offline).wait_for_log("installed a snapshot");
     cluster.assert_same_everywhere();
+    cluster.replica(leader).run("shop", "INSERT INTO t(x) VALUES('caught up')");
+    let is_published = |id: u32| cluster.replica(id).data_dir.join("snapshot").exists();
+    wait_until("the snapshot no longer retains the log", || !cluster.ids().into_iter().any(is_published));
     // The replica votes again: with another one down, it is needed for a quorum.
     let other = cluster.others(offline).into_iter().find(|id| *id != leader).expect("expected a third replica");
     cluster.replica_mut(other).kill();

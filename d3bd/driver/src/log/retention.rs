@@ -83,6 +83,14 @@ impl Retention {
         others.map(|member| member.applied.unwrap_or(Slot::ZERO)).min().unwrap_or(Slot(u64::MAX))
     }
 
+    /// Returns the [durable](Self::durable) slot if all other members, including read replicas, have applied it. None of
+    /// them then needs a record that this replica could compact now, or the file of an entry that is not parked.
+    #[must_use]
+    pub fn caught_up(&self, status: &DriverStatus) -> Option<Slot> {
+        let mut others = status.members.iter().filter(|member| member.id != self.me);
+        others.all(|member| member.applied >= Some(self.durable)).then_some(self.durable)
+    }
+
     /// Returns the files that must be kept even though no row references them. Returns `None` if no file may be deleted
     /// now, or if the log scan is incomplete, in which case the next call resumes it. `copied` is the first slot needed
     /// by a log copy in progress, and `published` the slot of the published snapshot.

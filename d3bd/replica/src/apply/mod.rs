@@ -601,8 +601,11 @@ impl Applier {
         let cut_due = |extra: u64| parts.log.cut_due(parts.retain.bytes.saturating_add(extra), 0);
         let now = Instant::now();
         let applied = parts.retention.applied_by_others(&parts.status.borrow());
-        if let Err(error) =
-            parts.published.expire(now).and_then(|()| parts.published.withdraw_if_costly(now, applied, cut_due))
+        let caught_up = parts.retention.caught_up(&parts.status.borrow());
+        if let Err(error) = parts
+            .published
+            .expire(now, caught_up)
+            .and_then(|()| parts.published.withdraw_if_costly(now, applied, cut_due))
         {
             tracing::warn!(%error, "failed to delete an unused snapshot");
         }

@@ -1,8 +1,8 @@
 //! The snapshot that this replica offers to lagging replicas.
 //!
-//! There is at most one. It is deleted after an hour without fetches, or earlier if no voter or learner needs it and it
-//! holds back too much of the log. Its databases are only [offered](Offer) while a replica keeps fetching. After that, it
-//! just retains the log for the replicas that have them.
+//! There is at most one. Its databases are only [offered](Offer) while a replica keeps fetching. After that, it just
+//! retains the log and its files for the replicas that have them. It is deleted once every member has caught up, after an
+//! hour without fetches, or if no voter or learner needs it and it holds back too much of the log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -152,9 +152,8 @@ impl PublishedSnapshot {
     pub fn publish(&self, taken: Taken, origin: Option<Origin>, now: Instant) -> io::Result<()> {
         let Taken { manifest, reference, pins } = taken;
         let current = CurrentSnapshot { reference, manifest: Arc::new(manifest), origin, used: now, pins };
-        let parked = current.pins.iter().map(BlobPin::digest).filter(|digest| !current.has(digest));
         let mut text = format!("{} {}\n", reference.digest, reference.size);
-        text.extend(parked.map(|digest| format!("{digest}\n")));
+        text.extend(current.parked_files().map(|digest| format!("{digest}\n")));
         let mut state = self.lock();
         write_atomically(&self.path, "new", text.as_bytes())?;
         state.current = Some(current);
@@ -208,17 +207,21 @@ impl PublishedSnapshot {
         self.lock().current.as_mut().filter(|it| it.has(digest)).into_iter().for_each(|current| current.used = now);
     }
 
-    /// Withdraws the snapshot if it has not been fetched from for [`UNUSED_MAX`], and its databases after [`OFFERED_MAX`].
+    /// Withdraws the snapshot's databases if it has not been fetched from for [`OFFERED_MAX`]. Withdraws the rest after
+    /// [`UNUSED_MAX`], or when the members have [caught up](d3b_driver::Retention::caught_up) to a later slot.
     ///
     /// # Errors
     ///
     /// Fails if the pointer file cannot be removed.
-    pub fn expire(&self, now: Instant) -> io::Result<()> {
+    pub fn expire(&self, now: Instant, caught_up: Option<Slot>) -> io::Result<()> {
         let mut state = self.lock();
         let Some(current) = &mut state.current else { return Ok(()) };
         let unused = now.saturating_duration_since(current.used);
         current.origin.take_if(|_| unused >= OFFERED_MAX);
-        if unused >= UNUSED_MAX {
+        // A receiver reports a parked entry as applied, perhaps before it has fetched the entry's file.
+        let is_passed =
+            caught_up.is_some_and(|slot| current.manifest.slot < slot) && current.parked_files().next().is_none();
+        if unused >= if is_passed { OFFERED_MAX } else { UNUSED_MAX } {
             // Remove the pointer first: the files must exist as long as it does.
             remove_file(&self.path)?;
             state.current = None;
@@ -274,6 +277,11 @@ impl PublishedSnapshot {
 impl CurrentSnapshot {
     fn has(&self, digest: &Digest) -> bool {
         [self.reference.digest, self.manifest.catalogue.digest].contains(digest)
+    }
+
+    /// The files that its parked entries need.
+    fn parked_files(&self) -> impl Iterator<Item = Digest> {
+        self.pins.iter().map(BlobPin::digest).filter(|digest| !self.has(digest))
     }
 }
 

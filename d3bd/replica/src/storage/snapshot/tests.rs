@@ -377,12 +377,26 @@ fn pins_published_snapshot_until_it_expires() {
     // It is kept for an hour after the last fetch of one of its own blobs.
     published.fetched(&current.catalogue.digest, now + hour / 2);
     published.fetched(&Digest::of(b"something else"), now + hour);
-    published.expire(now + hour).unwrap();
+    published.expire(now + hour, None).unwrap();
     assert!(published.current().is_some());
-    published.expire(now + hour + hour / 2).unwrap();
+    published.expire(now + hour + hour / 2, None).unwrap();
     assert!(published.current().is_none() && !data.join("snapshot").exists());
     blobs.collect(&|_| false, Duration::from_secs(1), later).unwrap();
     assert!(!blobs.contains(&current.catalogue.digest));
+}
+
+#[test]
+fn withdraws_unused_snapshot_when_members_have_caught_up() {
+    let source = replica(20, 14);
+    let now = Instant::now();
+    let published = PublishedSnapshot::open(source.path(), &open_blobs(source.path()), now).unwrap();
+    published.publish(take_snapshot(source.path()), None, now).unwrap();
+    let slot = published.slot().unwrap();
+    let stays = |unused, caught_up| published.expire(now + unused, caught_up).map(|()| published.slot().is_some());
+    assert!(stays(published::OFFERED_MAX, None).unwrap());
+    assert!(stays(published::OFFERED_MAX, Some(slot)).unwrap(), "a quarantined member may have reported this slot");
+    assert!(stays(published::OFFERED_MAX / 2, Some(slot.next())).unwrap(), "a replica may still be fetching");
+    assert!(!stays(published::OFFERED_MAX, Some(slot.next())).unwrap());
 }
 
 #[test]
@@ -395,7 +409,8 @@ fn files_of_parked_entries_stay_pinned_after_a_restart() {
     let now = Instant::now();
     PublishedSnapshot::open(source.path(), &blobs, now).unwrap().publish(taken, None, now).unwrap();
     let blobs = open_blobs(source.path());
-    let _published = PublishedSnapshot::open(source.path(), &blobs, now).unwrap();
+    let published = PublishedSnapshot::open(source.path(), &blobs, now).unwrap();
+    published.expire(now + published::OFFERED_MAX, Some(Slot(u64::MAX))).unwrap();
     blobs.collect(&|_| false, Duration::from_secs(1), SystemTime::now() + Duration::from_secs(3600)).unwrap();
     assert!(blobs.contains(&file.digest));
 }
