@@ -23,7 +23,8 @@ pub(super) const HANDSHAKE_MAX: usize = 4 << 10;
 pub(super) const CHUNK_BYTES: usize = 32 << 10;
 
 /// An error reading a frame.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
+#[strum(prefix = "frame-", serialize_all = "kebab-case")]
 pub enum FrameError {
     /// The connection failed or closed mid-frame.
     #[error(transparent)]

@@ -3,7 +3,6 @@
 //! Both sides authenticate with an HMAC ([RFC 2104](https://www.rfc-editor.org/rfc/rfc2104)) keyed by the cluster key,
 //! which is never sent. Each side contributes a fresh nonce to prevent replay.
 
-use std::mem::discriminant;
 use std::time::Duration;
 
 use d3b::{ClusterId, ReplicaId};
@@ -60,7 +59,8 @@ pub(super) struct VerifiedPeer {
 }
 
 /// A handshake failure.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum HandshakeError {
     #[error(transparent)]
     Frame(FrameError),
@@ -101,11 +101,11 @@ pub enum HandshakeError {
 
 impl HandshakeError {
     /// Identifies the kind of failure, without anything that the peer has chosen.
-    pub(super) fn kind(&self) -> String {
+    pub(super) fn kind(&self) -> &'static str {
         match self {
-            HandshakeError::Frame(error) => format!("frame {:?}", discriminant(error)),
-            HandshakeError::Tls(rustls::Error::InvalidCertificate(_)) => "certificate".to_owned(),
-            error => format!("{:?}", discriminant(error)),
+            HandshakeError::Frame(error) => error.into(),
+            HandshakeError::Tls(rustls::Error::InvalidCertificate(_)) => "certificate",
+            error => error.into(),
         }
     }
 

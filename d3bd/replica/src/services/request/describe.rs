@@ -159,7 +159,7 @@ pub(crate) fn excerpt(operation: &Operation, bytes_max: usize) -> String {
         let start = String::from_utf8_lossy(&bytes[..bytes.len().min(bytes_max)]);
         return d3b::truncate_bytes(&start, bytes_max).to_owned();
     }
-    let (_, change) = describe_operation(operation);
+    let (kind, change) = describe_operation(operation);
     let mut text = String::new();
     for part in operation.statements().map(|statement| &*statement.sql).chain(change.as_deref()) {
         if text.len() + 2 >= bytes_max {
@@ -168,7 +168,7 @@ pub(crate) fn excerpt(operation: &Operation, bytes_max: usize) -> String {
         text.push_str(if text.is_empty() { "" } else { "; " });
         text.push_str(d3b::truncate_bytes(part, bytes_max - text.len()));
     }
-    text
+    if text.is_empty() { d3b::truncate_bytes(kind, bytes_max).to_owned() } else { text }
 }
 
 /// Describes a record in full, excluding its state and outcome.
@@ -378,6 +378,7 @@ mod tests {
         assert_eq!(excerpt(&script, 6), "aä;a");
         let batch = d3b::Batch { statements: vec![Statement::new("END"); 1_000], ..d3b::Batch::default() };
         assert_eq!(excerpt(&on_shop(DatabaseOperation::Sql(batch)), 12), "END; END; EN");
+        assert_eq!(excerpt(&on_shop(DatabaseOperation::Sql(d3b::Batch::default())), 12), "sql");
     }
 
     #[test]
