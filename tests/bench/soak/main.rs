@@ -180,6 +180,8 @@ fn verify_backup(url: &str, counters: &[Counters]) {
 fn start_cluster(network: &VirtualNetwork, backup_url: &str) -> Cluster {
     // The default would take hours to fill.
     let options = ClusterOptions::default().flag("--log-retain-bytes", "16MiB").flag("--backup-url", backup_url);
+    // Otherwise there would be sixty copies of dropped branches, each growing with the idempotency keys of its source.
+    let options = options.flag("--blob-grace", "2min");
     let cluster = Cluster::with(options.on(network.replicas()));
     for db in (0..TENANTS).map(tenant) {
         cluster.create(&db);
