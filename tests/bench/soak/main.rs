@@ -180,7 +180,7 @@ fn verify_backup(url: &str, counters: &[Counters]) {
 fn start_cluster(network: &VirtualNetwork, backup_url: &str) -> Cluster {
     // The default would take hours to fill.
     let options = ClusterOptions::default().flag("--log-retain-bytes", "16MiB").flag("--backup-url", backup_url);
-    // Otherwise there would be sixty copies of dropped branches, each growing with the idempotency keys of its source.
+    // Keep the copies of dropped branches only while the backup needs them. Each has the idempotency keys of its source.
     let options = options.flag("--blob-grace", "2min");
     let cluster = Cluster::with(options.on(network.replicas()));
     for db in (0..TENANTS).map(tenant) {
