@@ -385,13 +385,19 @@ fn pins_published_snapshot_until_it_expires() {
     assert!(!blobs.contains(&current.catalogue.digest));
 }
 
+/// Takes and publishes a snapshot, and returns its slot.
+fn publish_snapshot(data: &Path, now: Instant) -> (PublishedSnapshot, Slot) {
+    let published = PublishedSnapshot::open(data, &open_blobs(data), now).unwrap();
+    published.publish(take_snapshot(data), None, now).unwrap();
+    let slot = published.slot().unwrap();
+    (published, slot)
+}
+
 #[test]
 fn withdraws_unused_snapshot_when_members_have_caught_up() {
     let source = replica(20, 14);
     let now = Instant::now();
-    let published = PublishedSnapshot::open(source.path(), &open_blobs(source.path()), now).unwrap();
-    published.publish(take_snapshot(source.path()), None, now).unwrap();
-    let slot = published.slot().unwrap();
+    let (published, slot) = publish_snapshot(source.path(), now);
     let stays = |unused, caught_up| published.expire(now + unused, caught_up).map(|()| published.slot().is_some());
     assert!(stays(published::OFFERED_MAX, None).unwrap());
     assert!(stays(published::OFFERED_MAX, Some(slot)).unwrap(), "a quarantined member may have reported this slot");
@@ -419,9 +425,7 @@ fn files_of_parked_entries_stay_pinned_after_a_restart() {
 fn withdraws_read_replica_snapshot_when_log_is_too_long() {
     let source = replica(20, 14);
     let now = Instant::now();
-    let published = PublishedSnapshot::open(source.path(), &open_blobs(source.path()), now).unwrap();
-    published.publish(take_snapshot(source.path()), None, now).unwrap();
-    let slot = published.slot().unwrap();
+    let (published, slot) = publish_snapshot(source.path(), now);
     let stays = |cut: Slot, applied| {
         published.withdraw_if_costly(now, applied, |_| Some(cut)).map(|()| published.slot().is_some()).unwrap()
     };
