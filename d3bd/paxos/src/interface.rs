@@ -82,7 +82,7 @@ pub struct PersistBatch {
     /// Accepted records, in slot order.
     pub records: Vec<Record>,
     /// The configuration to adopt. It is chosen, and this replica holds every slot up to it at the leader's ballot.
-    /// Boxed, because it is rare and would more than double the size of every [`Ready`].
+    /// Boxed, because it is rare and would enlarge every [`Ready`].
     pub configuration: Option<Box<Configuration>>,
     /// A new value for [`Restored::commit_durable`]. Only some batches have one, because it costs another page write.
     pub commit: Option<Slot>,
