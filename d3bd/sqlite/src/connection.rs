@@ -16,9 +16,9 @@ use crate::guard::Guard;
 use crate::limits::{READ_VALUE_BYTES_MAX, SQL_BYTES_MAX};
 use crate::{disk_space, functions, missing, vfs};
 
-/// The WAL size at which a commit runs a checkpoint, in pages, and to which the WAL is truncated when it restarts, in bytes.
-const WAL_SIZES: (u32, u32) = (8_192, 64 << 20);
-const LOW_SPACE_WAL_SIZES: (u32, u32) = (256, 1 << 20);
+/// The WAL size at which a commit runs a checkpoint, and to which the WAL is truncated when it restarts, in bytes.
+const WAL_SIZES: (u32, u32) = (32 << 20, 64 << 20);
+const LOW_SPACE_WAL_SIZES: (u32, u32) = (1 << 20, 1 << 20);
 /// Disk space is considered low below this many free bytes.
 const LOW_SPACE_BYTES: u64 = 4 << 30;
 
@@ -86,7 +86,9 @@ pub fn set_wal_mode(path: &Path) -> io::Result<()> {
 /// Fails if the file cannot be opened or is not a database.
 pub fn open_writer(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open_for_writing(path, OpenFlags::empty())?;
-    let (pages, size_limit) = if disk_space::free(path) < LOW_SPACE_BYTES { LOW_SPACE_WAL_SIZES } else { WAL_SIZES };
+    let (bytes, size_limit) = if disk_space::free(path) < LOW_SPACE_BYTES { LOW_SPACE_WAL_SIZES } else { WAL_SIZES };
+    // An uploaded database keeps its page size.
+    let pages = bytes / connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0))?;
     // Commits need no fsync: any slots that a database loses in a power failure are still in the replicated log.
     connection.execute_batch(&format!(
         "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA wal_autocheckpoint={pages}; \

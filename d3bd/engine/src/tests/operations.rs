@@ -356,6 +356,19 @@ fn checkpoint_truncates_large_wal_that_is_smaller_than_its_closed_database() {
 }
 
 #[test]
+fn wal_of_database_with_large_pages_stays_within_its_limit() {
+    let mut lab = Lab::new();
+    let blob = lab.blob(&database_file("PRAGMA page_size=65536; CREATE TABLE t(x); INSERT INTO t VALUES(0)"));
+    let (id, _) = catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
+    let log = d3b_sqlite::wal::log_path(&crate::database::path(&lab.databases(), id));
+    // Each commit adds at least two pages.
+    for _ in 0..520 {
+        results(&lab.one(sql("shop", &["UPDATE t SET x = x + 1"])));
+    }
+    assert!((1 << 20..64 << 20).contains(&log.metadata().unwrap().len()));
+}
+
+#[test]
 fn idle_databases_hold_no_file_descriptors() {
     let mut lab = Lab::new();
     for database in ["busy", "idle"] {
