@@ -440,12 +440,12 @@ fn catches_engine_mutants() {
         (Mutant::ResultsNotCompared, Scale::Short, 3),
         (Mutant::ReadsNotReplayed, Scale::Short, 3),
         (Mutant::SerialsIgnored, Scale::Short, 11),
-        (Mutant::WatermarkPassesDeferred, Scale::Short, 90),
+        (Mutant::WatermarkPassesDeferred, Scale::Short, 67),
         (Mutant::DeferredNotAwaited, Scale::Short, 0),
         (Mutant::OpenTransactionNotAwaited, Scale::Short, 0),
-        (Mutant::NamesResolvedAsOfNow, Scale::Tenants, 30),
+        (Mutant::NamesResolvedAsOfNow, Scale::Tenants, 35),
         (Mutant::KeysLostOnReplace, Scale::Tenants, 2),
-        (Mutant::BoundWriteFollowsName, Scale::Tenants, 12),
+        (Mutant::BoundWriteFollowsName, Scale::Tenants, 15),
     ] {
         let found = (first..first + 60).find_map(|seed| Some((seed, run_with_engine_mutant(mutant, scale, seed)?)));
         let (seed, violation) = found.unwrap_or_else(|| panic!("mutant {mutant:?} was not caught"));

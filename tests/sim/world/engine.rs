@@ -223,6 +223,9 @@ impl Machine for Real {
         if !self.engine.get_mut().needs_checkpoint() {
             return Ok(Vec::new());
         }
+        if self.below(8) == 0 {
+            self.engine.get_mut().scheduler.close_unused();
+        }
         // Sometimes leave work deferred, in which case the watermark must stay below it.
         if self.below(3) > 0 {
             self.readers();

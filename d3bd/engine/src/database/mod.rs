@@ -187,7 +187,8 @@ pub(crate) struct Database {
     /// The page count at the start of the open transaction.
     pages_before: u32,
     pub growth: Growth,
-    /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
+    /// Whether the WAL may end in many dead frames, of a rejected operation or an earlier burst of writes. The next commit
+    /// trims them.
     pub has_long_tail: bool,
     /// Whether the running entry may have been acknowledged before, so that it should not fail on a slower machine.
     pub is_reapplying: bool,
@@ -356,9 +357,7 @@ impl Database {
 
     /// Closes the database after a disk-full error.
     pub fn close_full(self) {
-        if let Err(error) = self.trim_log() {
-            tracing::debug!(database = %self.id, %error, "failed to trim the WAL");
-        }
+        self.trim_log();
         self.close_quickly();
     }
 
@@ -367,14 +366,19 @@ impl Database {
         if self.connection.is_autocommit() { Ok(()) } else { self.run_own("/*d3b*/ROLLBACK") }
     }
 
-    /// Rolls back the open transaction and frees the space that it used in the WAL.
-    fn trim_log(&self) -> rusqlite::Result<()> {
-        self.abort()?;
-        let frames: u64 = self.own("/*d3b*/PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))?;
-        let page: u64 = self.value("/*d3b*/PRAGMA page_size", [])?;
-        let Some(path) = self.connection.path() else { return Ok(()) };
-        wal::trim(&wal::log_path(Path::new(path)), frames, page)
-            .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))
+    /// Rolls back the open transaction, and frees the WAL's space after the last commit. A failure only wastes that space.
+    /// It takes no lock, so no other connection may commit in the meantime.
+    fn trim_log(&self) {
+        let trim = || -> Result<(), Box<dyn std::error::Error>> {
+            self.abort()?;
+            let frames: u64 = self.own("/*d3b*/PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))?;
+            let page: u64 = self.value("/*d3b*/PRAGMA page_size", [])?;
+            let Some(path) = self.connection.path() else { return Ok(()) };
+            Ok(wal::trim(&wal::log_path(Path::new(path)), frames, page)?)
+        };
+        if let Err(error) = trim() {
+            tracing::debug!(database = %self.id, %error, "failed to trim the WAL");
+        }
     }
 
     /// Returns the underlying connection, with internal permissions.
@@ -471,7 +475,10 @@ impl Database {
             let summary = size.zip(media).map(|(size, media)| Summary { size, media, bytes, media_bytes });
             watermarks.raise(self.id, self.state, summary);
         }
-        if std::mem::take(&mut self.has_long_tail) { self.trim_log() } else { Ok(()) }
+        if std::mem::take(&mut self.has_long_tail) {
+            self.trim_log();
+        }
+        Ok(())
     }
 
     /// Writes replica-local state, which belongs to no entry, in a separate transaction.

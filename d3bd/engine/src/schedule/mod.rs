@@ -299,8 +299,11 @@ impl Scheduler {
     }
 
     /// Schedules jobs that close the databases that had no job since the last call, and closes idle read connections.
+    /// The databases that stay open trim their WALs. Doing that at every restart of a WAL would slow down writes.
     pub fn close_unused(&mut self) {
         self.unused = self.unused.end..self.jobs;
+        // The catalogue has a second writer, and needs its WAL's space when the disk is full.
+        self.records.iter_mut().for_each(|(id, record)| record.is_trim_due = *id != DatabaseId::catalogue());
         self.readers.pool.close_stale();
         self.readers.overlays.idle.close_stale(&self.readers.pool.closer);
     }
@@ -374,6 +377,9 @@ impl Scheduler {
         self.running.push((id, first));
         let readers = self.readers.clone();
         let mut job = self.change(id, |record| {
+            if let Some(database) = &mut record.backlog.database {
+                database.has_long_tail |= std::mem::take(&mut record.is_trim_due);
+            }
             record.cpu = cpu;
             Job::new(id, readers, record, ending)
         });

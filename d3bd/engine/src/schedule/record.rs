@@ -60,6 +60,8 @@ pub(crate) struct DatabaseRecord {
     pub eager_until_ms: u64,
     /// Global sequence number of its last job, for LRU ordering.
     pub used: u64,
+    /// Whether its next job should trim the WAL.
+    pub is_trim_due: bool,
     /// Whether it has changed since the last publish.
     pub is_changed: bool,
 }

@@ -356,6 +356,33 @@ fn checkpoint_truncates_large_wal_that_is_smaller_than_its_closed_database() {
 }
 
 #[test]
+fn wal_of_open_database_shrinks_after_a_burst_of_writes() {
+    let mut lab = Lab::new();
+    let (id, _) = catalogue_result(&lab.one(create("shop")));
+    let log = d3b_sqlite::wal::log_path(&crate::database::path(&lab.databases(), id));
+    results(&lab.one(sql("shop", &["CREATE TABLE t(x)"])));
+    for _ in 0..8 {
+        results(&lab.one(sql("shop", &["INSERT INTO t VALUES(zeroblob(600000))"])));
+    }
+    lab.engine().checkpoint().unwrap();
+    let write_and_measure = |lab: &mut Lab| {
+        results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
+        lab.engine().checkpoint().unwrap();
+        log.metadata().unwrap().len()
+    };
+    assert!(write_and_measure(&mut lab) > 1 << 19, "the space is reused for a while");
+    // A busy database is usually in a job.
+    lab.slow = Some(id);
+    lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
+    lab.pull(1);
+    lab.engine().scheduler.close_unused();
+    lab.finish();
+    assert!(write_and_measure(&mut lab) < 1 << 16);
+    lab.restart();
+    assert_eq!(count(&mut lab), Value::Integer(11));
+}
+
+#[test]
 fn wal_of_database_with_large_pages_stays_within_its_limit() {
     let mut lab = Lab::new();
     let blob = lab.blob(&database_file("PRAGMA page_size=65536; CREATE TABLE t(x); INSERT INTO t VALUES(0)"));
