@@ -218,9 +218,7 @@ impl PublishedSnapshot {
         let Some(current) = &mut state.current else { return Ok(()) };
         let unused = now.saturating_duration_since(current.used);
         current.origin.take_if(|_| unused >= OFFERED_MAX);
-        // A receiver reports a parked entry as applied, perhaps before it has fetched the entry's file.
-        let is_passed =
-            caught_up.is_some_and(|slot| current.manifest.slot < slot) && current.parked_files().next().is_none();
+        let is_passed = caught_up.is_some_and(|slot| current.is_obsolete_at(slot));
         if unused >= if is_passed { OFFERED_MAX } else { UNUSED_MAX } {
             // Remove the pointer first: the files must exist as long as it does.
             remove_file(&self.path)?;
@@ -260,9 +258,10 @@ impl PublishedSnapshot {
     ) -> io::Result<()> {
         let mut state = self.lock();
         let is_needed = state.needed_at.is_some_and(|at| now.saturating_duration_since(at) < NEEDED_MAX);
-        let Some(CurrentSnapshot { manifest, .. }) = &state.current else { return Ok(()) };
-        let is_costly = |base| manifest.slot < base && (!is_needed || base <= applied);
-        if cut_due(manifest.bytes()).is_some_and(is_costly) {
+        let Some(current) = &state.current else { return Ok(()) };
+        let is_passed = |base| base <= applied && current.is_obsolete_at(base);
+        let is_costly = |base| if is_needed { is_passed(base) } else { current.manifest.slot < base };
+        if cut_due(current.manifest.bytes()).is_some_and(is_costly) {
             remove_file(&self.path)?;
             state.current = None;
         }
@@ -275,6 +274,12 @@ impl PublishedSnapshot {
 }
 
 impl CurrentSnapshot {
+    /// Whether a receiver that reports `applied` is done with it. A receiver reports a parked entry as applied, perhaps before
+    /// it has fetched the entry's file.
+    fn is_obsolete_at(&self, applied: Slot) -> bool {
+        self.manifest.slot < applied && self.parked_files().next().is_none()
+    }
+
     fn has(&self, digest: &Digest) -> bool {
         [self.reference.digest, self.manifest.catalogue.digest].contains(digest)
     }

@@ -417,6 +417,8 @@ fn files_of_parked_entries_stay_pinned_after_a_restart() {
     let blobs = open_blobs(source.path());
     let published = PublishedSnapshot::open(source.path(), &blobs, now).unwrap();
     published.expire(now + published::OFFERED_MAX, Some(Slot(u64::MAX))).unwrap();
+    published.needed(now);
+    published.withdraw_if_costly(now, Slot(u64::MAX), |_| Some(Slot(u64::MAX))).unwrap();
     blobs.collect(&|_| false, Duration::from_secs(1), SystemTime::now() + Duration::from_secs(3600)).unwrap();
     assert!(blobs.contains(&file.digest));
 }
