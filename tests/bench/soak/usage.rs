@@ -43,22 +43,25 @@ pub fn allocated(path: &Path) -> u64 {
 
 /// Prints each replica's median usage per quarter of the run, and returns the resources that kept growing.
 pub fn report(samples: &[Sample], minutes: f64) -> Vec<String> {
+    let medians = |replica: u32, value: &dyn Fn(&Sample) -> f64| {
+        [0, 1, 2, 3].map(|quarter| {
+            let is_included = |it: &&Sample| it.replica == replica && (it.minute * 4.0 / minutes) as usize == quarter;
+            Spread::of(samples.iter().filter(is_included).map(value).collect()).median
+        })
+    };
+    let keys = medians(1, &|it| it.keys as f64);
     let mut growing = Vec::new();
     println!("| Median per quarter | Replica | 1 | 2 | 3 | 4 |\n|---|---|---|---|---|---|");
     for (resource, name) in RESOURCES.iter().enumerate() {
+        let allowance = if resource == DISK { (keys[3] - keys[2]) * KEY_BYTES / MIB } else { 0.0 };
         for replica in 1..=3 {
-            let median = |quarter: usize, value: &dyn Fn(&Sample) -> f64| {
-                let is_included =
-                    |it: &&Sample| it.replica == replica && (it.minute * 4.0 / minutes) as usize == quarter;
-                Spread::of(samples.iter().filter(is_included).map(value).collect()).median
-            };
-            let [first, second, third, last] = [0, 1, 2, 3].map(|quarter| median(quarter, &|it| it.usage[resource]));
+            let [first, second, third, last] = medians(replica, &|it| it.usage[resource]);
             println!("| {name} | {replica} | {first:.0} | {second:.0} | {third:.0} | {last:.0} |");
-            let new_keys = median(3, &|it| it.keys as f64) - median(2, &|it| it.keys as f64);
-            let allowance = if resource == DISK { new_keys * KEY_BYTES / MIB } else { 0.0 };
             // The other replicas' processes are only minutes old.
             let shows_leaks = resource == DISK || replica == 1;
-            if shows_leaks && last > third * GROWTH_MAX + NOISE + allowance {
+            // A replica that has lost its disk refills it, up to the level of the one that never does.
+            let level = third.max(medians(1, &|it| it.usage[resource])[2]);
+            if shows_leaks && last > level * GROWTH_MAX + NOISE + allowance {
                 growing.push(format!("{name} of replica {replica}"));
             }
         }
