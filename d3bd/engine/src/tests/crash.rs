@@ -323,7 +323,7 @@ fn after_a_failed_sync_the_wal_is_checkpointed_and_truncated() {
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
     d3b_sqlite::testing::fail_next_sync();
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(2)"])));
-    let wal = d3b_sqlite::wal::log_path(&crate::database::path(&lab.databases(), id));
+    let wal = lab.wal_path(id);
     assert_eq!(wal.metadata().unwrap().len(), 0, "nothing may depend on the unsynced WAL");
     assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(2));
 }

@@ -211,6 +211,10 @@ impl Lab {
         self.directory.path().join("databases")
     }
 
+    pub fn wal_path(&self, id: DatabaseId) -> PathBuf {
+        d3b_sqlite::wal::log_path(&crate::database::path(&self.databases(), id))
+    }
+
     pub fn engine(&mut self) -> &mut Engine {
         self.engine.as_mut().expect("the engine is running")
     }

@@ -324,10 +324,7 @@ fn checkpoint_truncates_large_wal_of_closed_database() {
         lab.append(sql(database, &["CREATE TABLE t(x)", &format!("INSERT INTO t VALUES(zeroblob({bytes}))")]));
     }
     let applied = lab.catch_up(1);
-    let log_bytes = |lab: &Lab, applied: &Applied| {
-        let path = crate::database::path(&lab.databases(), applied.database.unwrap());
-        std::fs::metadata(path.with_extension("sqlite3-wal")).unwrap().len()
-    };
+    let log_bytes = |lab: &Lab, applied: &Applied| lab.wal_path(applied.database.unwrap()).metadata().unwrap().len();
     assert!(log_bytes(&lab, &applied[5]) > 0);
     let mut work = lab.engine().begin_checkpoint();
     work.run();
@@ -359,7 +356,7 @@ fn checkpoint_truncates_large_wal_that_is_smaller_than_its_closed_database() {
 fn wal_of_open_database_shrinks_after_a_burst_of_writes() {
     let mut lab = Lab::new();
     let (id, _) = catalogue_result(&lab.one(create("shop")));
-    let log = d3b_sqlite::wal::log_path(&crate::database::path(&lab.databases(), id));
+    let log = lab.wal_path(id);
     results(&lab.one(sql("shop", &["CREATE TABLE t(x)"])));
     for _ in 0..8 {
         results(&lab.one(sql("shop", &["INSERT INTO t VALUES(zeroblob(600000))"])));
@@ -387,7 +384,7 @@ fn wal_of_database_with_large_pages_stays_within_its_limit() {
     let mut lab = Lab::new();
     let blob = lab.blob(&database_file("PRAGMA page_size=65536; CREATE TABLE t(x); INSERT INTO t VALUES(0)"));
     let (id, _) = catalogue_result(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
-    let log = d3b_sqlite::wal::log_path(&crate::database::path(&lab.databases(), id));
+    let log = lab.wal_path(id);
     // Each commit adds at least two pages.
     for _ in 0..520 {
         results(&lab.one(sql("shop", &["UPDATE t SET x = x + 1"])));

@@ -304,7 +304,8 @@ fn durable_mark_waits_for_failed_sync_recovery() {
     let mut lab = three_databases();
     let mut checkpoint = lab.engine().begin_checkpoint();
     // A symlink to itself cannot be opened as a WAL.
-    let log = d3b_sqlite::wal::log_path(&crate::database::path(&lab.databases(), lab.id("a")));
+    let id = lab.id("a");
+    let log = lab.wal_path(id);
     fs::remove_file(&log).and_then(|()| std::os::unix::fs::symlink(&log, &log)).unwrap();
     checkpoint.run();
     fs::remove_file(&log).unwrap();

@@ -272,7 +272,7 @@ fn streams_are_aborted_at_the_documented_growth_of_the_wal() {
     let source = lab.engine().begin_snapshot().unwrap();
     let readers = lab.engine().readers();
     let aborted = |is_space_scarce| readers.pool.streams.enforce_limits(is_space_scarce).len();
-    let wal = d3b_sqlite::wal::log_path(&crate::database::path(&lab.databases(), busy.id));
+    let wal = lab.wal_path(busy.id);
     let grow = |bytes| {
         let wal = std::fs::File::options().write(true).open(&wal).unwrap();
         wal.set_len(wal.metadata().unwrap().len() + bytes).unwrap();
