@@ -54,13 +54,14 @@ pub fn report(samples: &[Sample], minutes: f64) -> Vec<String> {
     println!("| Median per quarter | Replica | 1 | 2 | 3 | 4 |\n|---|---|---|---|---|---|");
     for (resource, name) in RESOURCES.iter().enumerate() {
         let allowance = if resource == DISK { (keys[3] - keys[2]) * KEY_BYTES / MIB } else { 0.0 };
+        let [_, _, never_wiped, _] = medians(1, &|it| it.usage[resource]);
         for replica in 1..=3 {
             let [first, second, third, last] = medians(replica, &|it| it.usage[resource]);
             println!("| {name} | {replica} | {first:.0} | {second:.0} | {third:.0} | {last:.0} |");
             // The other replicas' processes are only minutes old.
             let shows_leaks = resource == DISK || replica == 1;
             // A replica that has lost its disk refills it, up to the level of the one that never does.
-            let level = third.max(medians(1, &|it| it.usage[resource])[2]);
+            let level = third.max(never_wiped);
             if shows_leaks && last > level * GROWTH_MAX + NOISE + allowance {
                 growing.push(format!("{name} of replica {replica}"));
             }
