@@ -123,11 +123,15 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
 
 /// More than all permits for reads and transactions together, so that long statements never leave other work without a thread.
 const BLOCKING_THREADS_MAX: usize = 1_024;
+/// An idle blocking thread exits after this time. Tokio's idle threads take turns, so the pool keeps as many threads as it
+/// gets tasks in this time. With the default of ten seconds, a light load would keep every thread of an earlier burst.
+const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_millis(100);
 
 fn multi_threaded_runtime(thread_name: &str) -> Result<tokio::runtime::Runtime, DaemonError> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(BLOCKING_THREAD_IDLE_MAX)
         .thread_name(thread_name)
         .build()
         .map_err(system_error("threads"))

@@ -120,6 +120,11 @@ pub fn open_files(pid: u32) -> usize {
     std::fs::read_dir(format!("/proc/{pid}/fd")).expect("process should exist").count()
 }
 
+/// Number of threads.
+pub fn threads(pid: u32) -> usize {
+    std::fs::read_dir(format!("/proc/{pid}/task")).expect("process should exist").count()
+}
+
 /// Reads a memory field of `/proc/PID/status`, in bytes.
 fn memory(pid: u32, what: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("process should exist");

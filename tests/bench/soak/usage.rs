@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use d3b_tests::measure::Spread;
-use d3b_tests::process::{open_files, resident_memory};
+use d3b_tests::process::{open_files, resident_memory, threads};
 
 const MIB: f64 = 1_048_576.0;
 /// An upper bound for an idempotency key with its result. Keys are kept for longer than the test lasts.
@@ -31,8 +31,7 @@ pub struct Sample {
 
 /// Returns a running replica's usage, in the order of [`RESOURCES`].
 pub fn measure(pid: u32, data_dir: &Path) -> [f64; 4] {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("process should exist").count();
-    [resident_memory(pid) as f64 / MIB, open_files(pid) as f64, threads as f64, allocated(data_dir) as f64 / MIB]
+    [resident_memory(pid) as f64 / MIB, open_files(pid) as f64, threads(pid) as f64, allocated(data_dir) as f64 / MIB]
 }
 
 /// The disk space that a directory tree takes, in bytes.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use d3b::Code;
 use d3b::api::{DatabaseList, LogPage};
+use d3b_tests::process::threads;
 use d3b_tests::raw::connect;
 use d3b_tests::replica::TestReplica;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
@@ -30,6 +31,24 @@ fn reads_running(replica: &TestReplica) -> u64 {
     let numbers = String::from_utf8(replica.get("/metrics").expect(200).body).expect("expected UTF-8 text");
     let running = numbers.lines().find_map(|line| line.strip_prefix("d3b_reads_running "));
     running.and_then(|running| running.parse().ok()).expect("missing metric")
+}
+
+#[test]
+fn threads_of_a_burst_of_reads_exit_under_light_load() {
+    const READS: usize = 40;
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment(PAUSE_VARIABLE, PAUSE));
+    cluster.create("shop");
+    let replica = cluster.replica(1);
+    let read = |timeout| replica.post(&format!("/v1/db/shop/query?timeout={timeout}"), &json!({ "sql": LASTING }));
+    let threads_max = threads(replica.pid()) + READS / 2;
+    std::thread::scope(|scope| {
+        (0..READS).for_each(|_| drop(scope.spawn(|| read("5s"))));
+        wait_until("the burst has started threads", || threads(replica.pid()) > threads_max);
+    });
+    wait_until("most of them have exited", || {
+        read("50ms");
+        threads(replica.pid()) < threads_max
+    });
 }
 
 #[test]
