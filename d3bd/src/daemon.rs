@@ -104,9 +104,9 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     let listener = d3b_replica::listen("http.listen", settings.listen)?;
     // Keep an OS-assigned port across in-process restarts.
     settings.listen = listener.local_addr().unwrap_or(settings.listen);
-    let runtime = multi_threaded_runtime("d3bd-io")?;
+    let runtime = multi_threaded_runtime("d3bd-io", IO_KEEP_ALIVE)?;
     // Consensus messages must not wait behind the work of clients.
-    let peer_runtime = multi_threaded_runtime("d3bd-peer")?;
+    let peer_runtime = multi_threaded_runtime("d3bd-peer", PEER_KEEP_ALIVE)?;
     let alive = || {
         systemd::notify(&[NotifyState::Watchdog]);
     };
@@ -125,13 +125,16 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
 const BLOCKING_THREADS_MAX: usize = 1_024;
 /// An idle blocking thread exits after this time. Tokio's idle threads take turns, so the pool keeps as many threads as it
 /// gets tasks in this time. With the default of ten seconds, a light load would keep every thread of an earlier burst.
-const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_millis(100);
+const IO_KEEP_ALIVE: Duration = Duration::from_millis(100);
+/// The same for peer traffic and checkpoints. The replica's polls come more often, so that pool always has a thread. With none,
+/// a checkpoint would stop the replica whenever clients have used up the process's threads.
+const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-fn multi_threaded_runtime(thread_name: &str) -> Result<tokio::runtime::Runtime, DaemonError> {
+fn multi_threaded_runtime(thread_name: &str, keep_alive: Duration) -> Result<tokio::runtime::Runtime, DaemonError> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .max_blocking_threads(BLOCKING_THREADS_MAX)
-        .thread_keep_alive(BLOCKING_THREAD_IDLE_MAX)
+        .thread_keep_alive(keep_alive)
         .thread_name(thread_name)
         .build()
         .map_err(system_error("threads"))
