@@ -1,6 +1,7 @@
 //! Runs blocking work, such as file I/O, off the async threads.
 
 use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use d3b::{ApiError, Code, Rejection};
 use futures_util::future::{MapErr, TryFutureExt as _};
@@ -95,10 +96,12 @@ pub(crate) fn wait_for_task<T: Send + 'static>(
 
 /// Takes a boxed closure, so that Tokio's large task code is instantiated only once.
 fn start(work: Box<dyn FnOnce() + Send>) {
-    drop(tokio::task::spawn_blocking(|| {
+    let run = || {
         lower_priority(BACKGROUND_NICENESS);
         work();
-    }));
+    };
+    // Tokio panics if its pool is empty and no thread can be started. It drops the work, so the caller gets `NoResult`.
+    drop(catch_unwind(AssertUnwindSafe(|| tokio::task::spawn_blocking(run))));
 }
 
 /// Niceness of blocking threads (see `nice(1)`), so that consensus and short requests take priority over long-running
@@ -124,7 +127,7 @@ pub(crate) fn has_low_priority() -> bool {
 /// A future for the result of [`blocking`].
 pub type BlockingTask<T> = MapErr<oneshot::Receiver<T>, fn(oneshot::error::RecvError) -> NoResult>;
 
-/// The work panicked, or never started because the process is exiting.
+/// The work panicked, or never started because the process is exiting or cannot start a thread.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("a background task ended without a result; see the replica's log")]
 pub struct NoResult;
@@ -164,5 +167,12 @@ mod tests {
         assert!(error.to_string().contains("without a result"));
         // The pool still works after a panic.
         assert_eq!(blocking(|| 8).await.ok(), Some(8));
+    }
+
+    #[test]
+    fn failure_to_start_a_thread_becomes_error() {
+        // The stack is larger than the address space.
+        let runtime = tokio::runtime::Builder::new_current_thread().thread_stack_size(1 << 60).build().unwrap();
+        runtime.block_on(async { blocking(|| 7).await }).unwrap_err();
     }
 }
