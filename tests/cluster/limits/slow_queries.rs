@@ -46,7 +46,7 @@ fn threads_of_a_burst_of_reads_exit_under_light_load() {
         wait_until("the burst has started threads", || threads(replica.pid()) > threads_max);
     });
     wait_until("most of them have exited", || {
-        read("50ms");
+        read("50ms").expect_error(Code::RequestTimeout);
         threads(replica.pid()) < threads_max
     });
 }
