@@ -16,13 +16,14 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"path/filepath"
 	"regexp"
 	"sort"
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
+	"unsafe"
 )
 
 var (
@@ -53,15 +54,15 @@ func send(method, path, body string) http.Header {
 	return answer.Header
 }
 
-// The replica's total CPU time.
-func processorTime() (sum time.Duration) {
-	for _, path := range must(filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", *pid))) {
-		var nanoseconds time.Duration
-		text, _ := os.ReadFile(path)
-		fmt.Sscan(string(text), &nanoseconds)
-		sum += nanoseconds
+// The replica's total CPU time, including that of threads that have exited.
+func processorTime() time.Duration {
+	// The clock ID that clock_getcpuclockid(3) returns on Linux.
+	clock := ^*pid<<3 | 2
+	var now syscall.Timespec
+	if _, _, errno := syscall.Syscall(syscall.SYS_CLOCK_GETTIME, uintptr(clock), uintptr(unsafe.Pointer(&now)), 0); errno != 0 {
+		log.Fatalf("cannot read the CPU time of process %d: %v", *pid, errno)
 	}
-	return sum
+	return time.Duration(now.Nano())
 }
 
 // Subscribes until the last row arrives, passing on each response chunk. One client address gets only half of the
