@@ -126,7 +126,7 @@ const BLOCKING_THREADS_MAX: usize = 1_024;
 /// An idle blocking thread exits after this time. Tokio's idle threads take turns, so the pool keeps as many threads as it
 /// gets tasks in this time. With the default of ten seconds, a light load would keep every thread of an earlier burst.
 const IO_KEEP_ALIVE: Duration = Duration::from_millis(100);
-/// The same for peer traffic and checkpoints. The replica's polls come more often, so that pool always has a thread. With none,
+/// The same for peer traffic and checkpoints. The replica's polls come more often, so that pool normally has a thread. With none,
 /// a checkpoint would stop the replica whenever clients have used up the process's threads.
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 

@@ -314,7 +314,7 @@ async fn aside(bytes: usize, encode: impl FnOnce() -> Vec<u8> + Send + 'static) 
     }
     let large = async {
         let permit = LARGE_RESULTS.acquire().await;
-        blocking(move || (encode(), permit).0).await.expect("encoding does not panic")
+        blocking(move || (encode(), permit).0).await.expect("encoding fails only if no thread can be started")
     };
     Box::pin(large).await
 }
