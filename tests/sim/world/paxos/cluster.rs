@@ -265,11 +265,12 @@ impl CoreCluster {
             })?;
             node.to_apply = *range.end();
         }
+        let used = node.campaigned.max(node.log().promised());
         if let Some(ballot) = node.ballot_as(Role::Candidate)
             && self.checks_messages
             && self.oracle.epoch_of(ballot) != Some(epoch)
         {
-            self.oracle.campaigns(ballot, epoch)?;
+            self.oracle.campaigns(ballot, epoch, used)?;
         }
         self.check_messages(&send_now)?;
         for ConfirmedRead { id: read, index } in &reads {
