@@ -3,8 +3,8 @@
 //!
 //! There are three kinds of messages. *Nonsense* could not come from a correct replica: it has a wrong cluster or
 //! sender, or an out-of-range number. *Replays* are duplicates of real messages. Neither may have any effect, so
-//! replicas must still agree. *Lies* are plausible but false. They may break agreement, but the receiver must survive
-//! them.
+//! replicas must still agree. *Lies* are plausible but false. They may break agreement, or get their sender evicted, but
+//! the receiver must survive them.
 //!
 //! The tests print their seeds. `D3B_EFFORT` raises the number of seeds, and `D3B_SEED` replays one.
 
@@ -75,7 +75,13 @@ fn survives_lies_in_every_role() {
             let ballot = cluster.nodes[&id].driver.status().ballot;
             assert!(ballot.round < Ballot::ROUND_MAX / 2, "replica {id} was pushed to ballot {ballot}");
         }
-        cluster.check_progress("after lies");
+        // A replica that has claimed slots which it lacks seems to have lost them, so rollback detection must evict it.
+        let has_overstated = |id: &ReplicaId| matches!(cluster.phase(*id), Phase::Evicted { reason } if reason.contains("it once held slot"));
+        if cluster.ids().into_iter().filter(has_overstated).count() < 2 {
+            cluster.check_progress("after lies");
+        } else {
+            println!("no quorum is left");
+        }
         assert!(roles.contains("follower"), "{roles:?}");
     });
 }
