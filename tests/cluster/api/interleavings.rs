@@ -1,5 +1,6 @@
 //! Random programs on several connections, compared statement by statement with SQLite in WAL mode.
 
+use d3b_sqlite::counters;
 use d3b_tests::Cluster;
 use d3b_tests::faults::needs::are_met;
 use d3b_tests::faults::with_seeds;
@@ -51,6 +52,19 @@ const STATE: &str = "SELECT last_insert_rowid(), changes(), total_changes(), (SE
 
 type Client<'c> = Box<dyn FnMut(&str) -> Result<Vec<Value>, String> + 'c>;
 
+/// Runs a statement on SQLite, with the differences under "Write lock" in `docs/reference/differences-from-sqlite.md`.
+fn run_reference(plain: &Connection, sql: &str) -> Result<Vec<Value>, String> {
+    if plain.is_autocommit() {
+        return run_plain(plain, sql);
+    }
+    let before = counters::of(plain);
+    let result = run_plain(plain, if sql == "BEGIN IMMEDIATE" { "BEGIN" } else { sql });
+    if result.as_ref().is_err_and(|error| error == "database is locked") {
+        counters::set(plain, before);
+    }
+    result
+}
+
 fn compare(random: &mut Random, connect: impl Fn(&Cluster) -> Client<'_>) {
     let cluster = one_replica();
     cluster.create("shop");
@@ -61,7 +75,7 @@ fn compare(random: &mut Random, connect: impl Fn(&Cluster) -> Client<'_>) {
     let mut clients = [(); CONNECTIONS].map(|()| connect(&cluster));
     let mut run = |index: usize, sql: &str| {
         println!("{index}: {sql}");
-        match (clients[index](sql), run_plain(&plain[index], sql)) {
+        match (clients[index](sql), run_reference(&plain[index], sql)) {
             (Err(found), Err(expected)) => assert!(found.contains(&expected), "expected {expected}, got {found}"),
             (found, expected) => assert_eq!(found, expected),
         }
