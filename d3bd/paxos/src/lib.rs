@@ -25,7 +25,7 @@
 //! # Terminology
 //!
 //! - **Slot**: a position in the log. **Entry**: the value in a slot.
-//! - **Ballot**: a proposal number, (round, replica). Each campaign has a unique ballot.
+//! - **Ballot**: a proposal number, (round, replica). Each campaign that sends a `Prepare` has a unique ballot.
 //! - **Quorum**: a majority of the voters. Any two quorums intersect.
 //! - **Promise**: the ballot below which a replica no longer accepts anything.
 //! - **Accepted**: written to one replica's disk for a given slot and ballot. A **record** is an entry with its slot

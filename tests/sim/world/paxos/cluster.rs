@@ -159,6 +159,11 @@ impl CoreCluster {
     pub fn start(&mut self, settings: CoreSettings, applied: Slot) -> Checked<&mut Replica<MemoryLog>> {
         let id = settings.id;
         let now = self.now(settings.id);
+        let node = self.node(id);
+        if node.disk == disk_of(id) {
+            let used = node.campaigned.max(node.log().promised());
+            self.oracle.forget_campaigns(id, used);
+        }
         let node = self.node_mut(id);
         ensure(!node.runs(), || format!("{id} is already running"))?;
         let configuration = node.log().configuration().ok_or_else(|| format!("{id} has no configuration"))?;
@@ -265,12 +270,11 @@ impl CoreCluster {
             })?;
             node.to_apply = *range.end();
         }
-        let used = node.campaigned.max(node.log().promised());
         if let Some(ballot) = node.ballot_as(Role::Candidate)
             && self.checks_messages
             && self.oracle.epoch_of(ballot) != Some(epoch)
         {
-            self.oracle.campaigns(ballot, epoch, used)?;
+            self.oracle.campaigns(ballot, epoch)?;
         }
         self.check_messages(&send_now)?;
         for ConfirmedRead { id: read, index } in &reads {

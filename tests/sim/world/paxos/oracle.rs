@@ -153,11 +153,16 @@ impl LogOracle {
         self.epochs.get(&ballot).copied()
     }
 
-    /// Records the configuration epoch in which a ballot is used for an election. `used` is the highest ballot that the candidate
-    /// has persisted or sent. A crash leaves no trace of a higher one, so it may pick that again in a later epoch.
-    pub fn campaigns(&mut self, ballot: Ballot, epoch: Epoch, used: Ballot) -> Checked {
-        let earlier = self.epochs.insert(ballot, epoch).filter(|_| ballot <= used);
-        ensure(earlier.is_none_or(|it| it == epoch), || format!("ballot {ballot} belongs to two configurations"))
+    /// Records the configuration epoch in which a ballot is used for an election.
+    pub fn campaigns(&mut self, ballot: Ballot, epoch: Epoch) -> Checked {
+        ensure(*self.epochs.entry(ballot).or_insert(epoch) == epoch, || {
+            format!("ballot {ballot} belongs to two configurations")
+        })
+    }
+
+    /// Lets a restarted replica pick ballots above `used` again, in any epoch. They were neither durable nor sent in a `Prepare`.
+    pub fn forget_campaigns(&mut self, replica: ReplicaId, used: Ballot) {
+        self.epochs.retain(|ballot, _| ballot.replica != replica || *ballot <= used);
     }
 
     /// Checks that all higher ballots keep the slot's chosen value, and that its log time is ordered with its
