@@ -329,9 +329,15 @@ impl DriverCluster {
         self.forge.near = (status.ballot.round, status.last.0);
     }
 
-    /// Asserts that a majority applies a new command in bounded time.
     #[track_caller]
     pub fn check_progress(&mut self, what: &str) {
+        if let Err(states) = self.progress() {
+            panic!("{what}: {states}");
+        }
+    }
+
+    /// Waits until a majority applies a new command. After a bounded time, fails with the state of each replica.
+    pub fn progress(&mut self) -> Result<(), String> {
         for attempt in 0..20 {
             let command = Bytes::from(format!("progress {attempt}"));
             for id in self.ids() {
@@ -340,11 +346,11 @@ impl DriverCluster {
             self.run_without_faults(2_000);
             let has = |node: &&DriverNode| node.applied.values().any(|applied| *applied == command);
             if self.nodes.values().filter(has).count() >= 2 {
-                return;
+                return Ok(());
             }
         }
         let states: Vec<_> = self.nodes.values().map(|node| node.driver.status()).collect();
-        panic!("{what}: no progress after 40 seconds: {states:#?}");
+        Err(format!("no progress after 40 seconds: {states:#?}"))
     }
 
     /// Asserts that all replicas applied the same command in each slot.

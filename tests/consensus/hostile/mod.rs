@@ -3,8 +3,8 @@
 //!
 //! There are three kinds of messages. *Nonsense* could not come from a correct replica: it has a wrong cluster or
 //! sender, or an out-of-range number. *Replays* are duplicates of real messages. Neither may have any effect, so
-//! replicas must still agree. *Lies* are plausible but false. They may break agreement, or get their sender evicted, but
-//! the receiver must survive them.
+//! replicas must still agree. *Lies* are plausible but false. They may break agreement, but the receiver must survive
+//! them. A replica that lies about its own log may be evicted, and no recovery is possible if that happens to a majority.
 //!
 //! The tests print their seeds. `D3B_EFFORT` raises the number of seeds, and `D3B_SEED` replays one.
 
@@ -22,7 +22,7 @@ use cluster::{DriverCluster, INFLIGHT_BYTES_MAX};
 use forge::Sent;
 
 /// Runs a test once per seed. `count` is the number of seeds at the lowest effort.
-fn over_seeds(count: u64, test: impl Fn(u64)) {
+fn over_seeds(count: u64, test: impl FnMut(u64)) {
     effort::seeds(count, 10 * count).for_each(test);
 }
 
@@ -57,6 +57,8 @@ fn nonsense_and_replays_have_no_effect() {
 
 #[test]
 fn survives_lies_in_every_role() {
+    let seeds = effort::count(60, 600);
+    let mut lost_quorums = 0;
     over_seeds(60, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
         let mut roles = std::collections::BTreeSet::new();
@@ -75,15 +77,19 @@ fn survives_lies_in_every_role() {
             let ballot = cluster.nodes[&id].driver.status().ballot;
             assert!(ballot.round < Ballot::ROUND_MAX / 2, "replica {id} was pushed to ballot {ballot}");
         }
-        // A replica that has claimed slots which it lacks seems to have lost them, so rollback detection must evict it.
-        let has_overstated = |id: &ReplicaId| matches!(cluster.phase(*id), Phase::Evicted { reason } if reason.contains("it once held slot"));
-        if cluster.ids().into_iter().filter(has_overstated).count() < 2 {
-            cluster.check_progress("after lies");
-        } else {
-            println!("no quorum is left");
+        if let Err(states) = cluster.progress() {
+            // A replica that has claimed slots which it lacks seems to have lost them, so rollback detection must evict it.
+            let has_overstated = |id: &ReplicaId| match cluster.phase(*id) {
+                Phase::Evicted { reason } => reason.contains("it once held slot"),
+                _ => false,
+            };
+            assert!(cluster.ids().into_iter().filter(has_overstated).count() >= 2, "after lies: {states}");
+            lost_quorums += 1;
         }
         assert!(roles.contains("follower"), "{roles:?}");
     });
+    println!("{lost_quorums} lost quorums");
+    assert!(lost_quorums <= seeds / 50, "too many evictions to be caused by lies alone");
 }
 
 #[test]
