@@ -566,7 +566,7 @@ impl Stream {
             }
         };
         match &result {
-            // SQLite has started such a statement when it finds the lock taken.
+            // SQLite has started such a statement when it finds the lock taken. The host of an open transaction keeps its own count.
             Err(error) if error.code == Code::Busy && info.is_dml() => self.state.session.counters.changes = 0,
             Err(error) => self.follow_error(error),
             Ok(_) => {}
