@@ -37,7 +37,7 @@ pub use d3b_sqlite::disk_space::{Sizes, set_disk_reserve};
 pub use d3b_sqlite::heap::CountingAllocator;
 pub use d3b_sqlite::limits::{SQL_BYTES_MAX, STACK_BYTES};
 pub use d3b_sqlite::patches::ensure_patched_sqlite;
-pub use d3b_sqlite::time_slice::{ThreadPriority, TimeSlice};
+pub use d3b_sqlite::time_slice::{ThreadPriority, TimeSlice, thread_cpu_time};
 pub use d3b_sqlite::{checksum, error::is_checksum_mismatch, error::is_full, vfs};
 pub use database::changes::changed_rows::{ChangedRow, ChangedTable, Changes};
 pub use database::fingerprint::Fingerprint;

@@ -139,6 +139,20 @@ fn short_statements_that_add_large_rows_use_the_disk_up_to_its_reserve() {
     assert!(rows > 28 && disks[0].used() < 39 << 20, "{rows} rows take {} bytes", disks[0].used());
 }
 
+/// Writes are admitted by the last poll of the free space. A pause that grew with this delay would outlast the test's wait.
+#[test]
+fn full_disk_is_noticed_after_a_delayed_poll() {
+    let Some(()) = are_met(&[needs::MOUNTS, needs::PRELOAD]).then(unshare_mounts) else { return };
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    let faults = Faults::of(cluster.replica_mut(1));
+    let disks = start_on_disks(&mut cluster, 40);
+    let fault = CallFault::Delay(4_000_000);
+    faults.set(FaultRule { call: SystemCall::OpenDirectory, path: "/databases", skip: 0, count: 1, fault });
+    faults.wait_for_hit();
+    disks[0].fill_except(3 << 20);
+    cluster.replica(1).wait_for_log("the disk is full");
+}
+
 /// Writes stop at half of the reserve, so a cluster that has filled up is in this state.
 #[test]
 fn snapshots_work_with_less_than_the_reserve() {

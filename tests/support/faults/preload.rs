@@ -21,6 +21,7 @@ pub enum SystemCall {
     Write = 2,
     Open = 4,
     Rename = 8,
+    OpenDirectory = 16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
