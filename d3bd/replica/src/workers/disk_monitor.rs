@@ -19,7 +19,8 @@ use crate::tasks::worker::{Next, Worker};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_IF_SCARCE: Duration = Duration::from_millis(10);
 /// Minimum pause after a poll, as a multiple of its CPU time. Polls are slow when there are many databases. Time in which the
-/// thread did not run must not count, because writes are admitted by the last report.
+/// thread did not run must not count, because writes are admitted by the last report. A slow file system is therefore polled
+/// almost continuously.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Spawns the monitor thread, which exits when the replica stops. Polls once before returning, so that the first write
@@ -48,7 +49,7 @@ pub(crate) fn watch(
         }
         let is_scarce = space.is_some_and(DiskSpace::is_scarce);
         let interval = if is_scarce { POLL_INTERVAL_IF_SCARCE } else { POLL_INTERVAL };
-        interval.max((thread_cpu_time() - used_before) * PAUSE_FACTOR)
+        interval.max(thread_cpu_time().saturating_sub(used_before) * PAUSE_FACTOR)
     };
     poll();
     Worker::new("disk").spawn(stop, move || Ok(Next::After(poll()))).map(drop)
