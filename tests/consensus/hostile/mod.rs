@@ -58,7 +58,7 @@ fn nonsense_and_replays_have_no_effect() {
 #[test]
 fn survives_lies_in_every_role() {
     let seeds = effort::count(60, 600);
-    let mut lost_quorums = 0;
+    let mut lost_quorums = Vec::new();
     over_seeds(60, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
         let mut roles = std::collections::BTreeSet::new();
@@ -84,12 +84,11 @@ fn survives_lies_in_every_role() {
                 _ => false,
             };
             assert!(cluster.ids().into_iter().filter(has_overstated).count() >= 2, "after lies: {states}");
-            lost_quorums += 1;
+            lost_quorums.push(seed);
         }
         assert!(roles.contains("follower"), "{roles:?}");
     });
-    println!("{lost_quorums} lost quorums");
-    assert!(lost_quorums <= seeds / 50, "too many evictions to be caused by lies alone");
+    assert!(lost_quorums.len() as u64 <= seeds / 50, "too many seeds lost their quorum: {lost_quorums:?}");
 }
 
 #[test]
