@@ -102,6 +102,37 @@ fn compare(random: &mut Random, connect: impl Fn(&Cluster) -> Client<'_>) {
     }
 }
 
+/// Shows that [`run_reference`] allows only differences that exist.
+#[test]
+fn failed_statements_differ_from_sqlite_as_documented() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(x)");
+    let plain = [(); 2].map(|()| Connection::open(cluster.directory().join("plain")).unwrap());
+    plain[0].execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t(x)").unwrap();
+    let mut streams = [(); 2].map(|()| Stream::new(&cluster, "shop"));
+    let locked = "database is locked";
+    let nested = "within a transaction";
+    // Each row has a connection, its statement, and a part of the outcome in d3b and in SQLite.
+    for (index, sql, in_d3b, in_sqlite) in [
+        (0, "PRAGMA busy_timeout = 0", "Ok", "Ok"),
+        (1, "PRAGMA busy_timeout = 0", "Ok", "Ok"),
+        (0, "INSERT INTO t VALUES(1)", "Ok", "Ok"),
+        (1, "BEGIN IMMEDIATE", "Ok", "Ok"),
+        (0, "BEGIN", "Ok", "Ok"),
+        (0, "INSERT INTO t VALUES(2)", locked, locked),
+        (0, "SELECT 'changes: ' || changes()", "changes: 1", "changes: 0"),
+        (0, "BEGIN IMMEDIATE", nested, locked),
+        (1, "ROLLBACK", "Ok", "Ok"),
+        (0, "BEGIN IMMEDIATE", nested, nested),
+        (1, "PRAGMA busy_timeout = 2000", "Ok", "Ok"),
+        (1, "INSERT INTO t VALUES(3)", "Ok", locked),
+    ] {
+        for (outcome, expected) in [(streams[index].run(sql), in_d3b), (run_plain(&plain[index], sql), in_sqlite)] {
+            assert!(format!("{outcome:?}").contains(expected), "{index}: {sql}: expected {expected}, got {outcome:?}");
+        }
+    }
+}
+
 #[test]
 fn hrana_connections_behave_like_sqlite() {
     with_seeds(|random| {
