@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use d3b_sqlite::time_slice::thread_cpu_time;
 
 use super::Run;
 use crate::failure::{Checked, Oracle, body, successful};
@@ -61,8 +61,4 @@ impl Run<'_> {
         }
         Ok(charges)
     }
-}
-
-fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("CPU time is not negative")
 }
