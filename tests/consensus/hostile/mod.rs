@@ -4,7 +4,7 @@
 //! There are three kinds of messages. *Nonsense* could not come from a correct replica: it has a wrong cluster or
 //! sender, or an out-of-range number. *Replays* are duplicates of real messages. Neither may have any effect, so
 //! replicas must still agree. *Lies* are plausible but false. They may break agreement, but the receiver must survive
-//! them. A replica that lies about its own log may be evicted, and no recovery is possible if that happens to a majority.
+//! them. A replica that lies about its own log may be evicted, and the cluster stops if that happens to a majority.
 //!
 //! The tests print their seeds. `D3B_EFFORT` raises the number of seeds, and `D3B_SEED` replays one.
 
@@ -78,7 +78,7 @@ fn survives_lies_in_every_role() {
             assert!(ballot.round < Ballot::ROUND_MAX / 2, "replica {id} was pushed to ballot {ballot}");
         }
         if let Err(states) = cluster.progress() {
-            // A replica that has claimed slots which it lacks seems to have lost them, so rollback detection must evict it.
+            // A replica that is missing slots it has reported looks rolled back, so rollback detection must evict it.
             let has_overstated = |id: &ReplicaId| match cluster.phase(*id) {
                 Phase::Evicted { reason } => reason.contains("it once held slot"),
                 _ => false,
