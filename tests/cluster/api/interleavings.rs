@@ -1,11 +1,11 @@
 //! Random programs on several connections, compared statement by statement with SQLite in WAL mode.
 
 use d3b_sqlite::counters;
-use d3b_tests::Cluster;
 use d3b_tests::faults::needs::are_met;
 use d3b_tests::faults::with_seeds;
 use d3b_tests::linked::{self, LinkedProgram};
 use d3b_tests::rng::Random;
+use d3b_tests::{Cluster, ClusterOptions};
 use rusqlite::{Connection, TransactionState};
 use serde_json::Value;
 
@@ -102,10 +102,10 @@ fn compare(random: &mut Random, connect: impl Fn(&Cluster) -> Client<'_>) {
     }
 }
 
-/// Shows that [`run_reference`] allows only differences that exist.
+/// Shows both sides of the two differences that [`run_reference`] emulates.
 #[test]
 fn failed_statements_differ_from_sqlite_as_documented() {
-    let cluster = one_replica();
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--lock-idle-timeout", "50s"));
     cluster.create_with("shop", "t(x)");
     let plain = [(); 2].map(|()| Connection::open(cluster.directory().join("plain")).unwrap());
     plain[0].execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t(x)").unwrap();
@@ -124,7 +124,6 @@ fn failed_statements_differ_from_sqlite_as_documented() {
         (0, "BEGIN IMMEDIATE", nested, locked),
         (1, "ROLLBACK", "Ok", "Ok"),
         (0, "BEGIN IMMEDIATE", nested, nested),
-        (1, "PRAGMA busy_timeout = 2000", "Ok", "Ok"),
         (1, "INSERT INTO t VALUES(3)", "Ok", locked),
     ] {
         for (outcome, expected) in [(streams[index].run(sql), in_d3b), (run_plain(&plain[index], sql), in_sqlite)] {

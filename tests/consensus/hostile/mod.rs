@@ -84,6 +84,7 @@ fn survives_lies_in_every_role() {
                 _ => false,
             };
             assert!(cluster.ids().into_iter().filter(has_overstated).count() >= 2, "after lies: {states}");
+            println!("seed {seed} lost its quorum: {states}");
             lost_quorums.push(seed);
         }
         assert!(roles.contains("follower"), "{roles:?}");
