@@ -1,6 +1,6 @@
 //! `d3b-bench`: measurement, verification and cleanup.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use d3b_tests::build::programs;
 use d3b_tests::process::ChildProcess;
@@ -22,6 +22,15 @@ fn bench(cluster: &Cluster, arguments: &[&str]) -> (i32, Value) {
         panic!("{arguments:?}: {error}: {}\n{errors}", String::from_utf8_lossy(&output.stdout))
     });
     (output.status.code().expect("process was killed by a signal"), report)
+}
+
+/// Ends a running benchmark as Ctrl-C does. Returns the exit code and the report.
+fn interrupt(mut bench: ChildProcess) -> (Option<i32>, Value) {
+    bench.signal(libc::SIGINT);
+    let report: Value =
+        serde_json::from_reader(bench.child().stdout.take().expect("missing pipe")).expect("expected a report");
+    assert_eq!(report["interrupted"], true, "{report:#}");
+    (bench.wait_for_exit().code(), report)
 }
 
 /// Runs a benchmark that must succeed.
@@ -75,18 +84,16 @@ fn survives_leader_failure_without_losing_writes() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader();
     let mut command = d3b_bench(&cluster);
-    command.args(["-o", "json", "--warm-up", "0", "--duration", "8s"]);
+    command.args(["-o", "json", "--warm-up", "0", "--duration", "10m"]);
     command.args(["--work", "keyed-insert=1,insert=1", "--clients", "6"]);
-    command.stdout(std::process::Stdio::piped());
-    let mut child = command.spawn().expect("failed to run d3b-bench");
+    let bench = ChildProcess::spawn(command.stdout(Stdio::piped()));
     wait_until("the benchmark is running", || cluster.replica(leader).cluster_info().applied > 200);
     cluster.replica_mut(leader).kill();
-    cluster.leader();
-    cluster.replica_mut(leader).start();
-    let stdout = child.stdout.take().expect("missing pipe");
-    let report: Value = serde_json::from_reader(stdout).expect("expected a report");
-    let status = child.wait().expect("failed to wait for child process");
-    assert_eq!(status.code(), Some(0), "{report:#}");
+    let resumed_at = cluster.replica(cluster.leader()).cluster_info().applied;
+    cluster.replica_mut(leader).start_ready();
+    wait_until("the benchmark continues", || cluster.replica(leader).cluster_info().applied > resumed_at + 100);
+    let (code, report) = interrupt(bench);
+    assert_eq!(code, Some(0), "{report:#}");
     assert!(report["reconnects"].as_u64() > Some(0), "{report:#}");
     // Writes with an idempotency key always end with a known outcome.
     assert_eq!(report["verification"]["problems"], Value::Array(vec![]), "{report:#}");
@@ -98,16 +105,13 @@ fn disturbed_tpcb(options: &str, disturb: impl FnOnce(&TestReplica, &str)) -> (O
     let replica = cluster.replica(1);
     let mut command = d3b_bench(&cluster);
     command.args(["-o", "json", "--work", "tpcb", "--warm-up", "0", "--duration", "10m", "--clients", "4"]);
-    let mut bench = ChildProcess::spawn(command.args(options.split(' ')).stdout(std::process::Stdio::piped()));
+    let bench = ChildProcess::spawn(command.args(options.split(' ')).stdout(Stdio::piped()));
     let db = wait_for("the database exists", || replica.databases().pop()).name;
     wait_until("transactions commit", || {
         replica.try_sql(&db, "SELECT 1 FROM history LIMIT 1 OFFSET 5", json!([])).json::<Value>()["rows"][0][0] == 1
     });
     disturb(replica, &db);
-    bench.signal(libc::SIGINT);
-    let report =
-        serde_json::from_reader(bench.child().stdout.take().expect("missing pipe")).expect("expected a report");
-    (bench.wait_for_exit().code(), report)
+    interrupt(bench)
 }
 
 #[test]
