@@ -5,6 +5,10 @@ use std::time::{Duration, Instant};
 /// Default timeout for conditions, generous enough for a busy machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Timeout for several seconds of work that a replica does at a lowered priority, such as a slow write or the snapshot of a
+/// continuous backup. Such a thread gets a ninth of the CPU time of each busy thread of the tests that run next to it.
+pub const LOW_PRIORITY_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// Poll interval.
 const INTERVAL: Duration = Duration::from_millis(20);
 

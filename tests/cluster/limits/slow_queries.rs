@@ -8,7 +8,8 @@ use d3b::api::{DatabaseList, LogPage};
 use d3b_tests::process::threads;
 use d3b_tests::raw::connect;
 use d3b_tests::replica::TestReplica;
-use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use d3b_tests::wait::{LOW_PRIORITY_TIMEOUT, wait_until_within};
+use d3b_tests::{Cluster, ClusterOptions, Http, wait_until};
 use serde_json::json;
 
 use crate::cli::shell::ctl;
@@ -173,7 +174,7 @@ fn lagging_replica_reports_unavailable_instead_of_timeout() {
     cluster.replica_mut(late).start();
     let replica = cluster.replica(late);
     wait_until("the replica has a leader", || replica.try_cluster_info().is_some_and(|info| info.leader.is_some()));
-    wait_until("the replica has caught up", || {
+    wait_until_within(LOW_PRIORITY_TIMEOUT, "the replica has caught up", || {
         let response = replica.post("/v1/db/shop/query?timeout=2s", &json!({ "sql": "SELECT 1 FROM t" }));
         assert!(matches!(response.status, 200 | 503), "{}", response.text());
         response.status == 200
@@ -206,8 +207,12 @@ fn slow_write_delays_only_its_database() {
         cluster.create_with(db, "t(x)");
     }
     let leader = cluster.replica(cluster.leader());
+    let send_to_busy = |replica: &TestReplica, sql: &str| {
+        let url = replica.url("/v1/db/busy/query?timeout=600s");
+        Http::persistent(LOW_PRIORITY_TIMEOUT).post(&url, &json!({ "sql": sql })).expect(200)
+    };
     std::thread::scope(|scope| {
-        let long = scope.spawn(|| leader.post("/v1/db/busy/query?timeout=600s", &json!({ "sql": LONG })));
+        let long = scope.spawn(|| send_to_busy(leader, LONG));
         wait_until("the long write is chosen", || {
             let newest: LogPage = leader.get("/v1/log?db=busy&limit=1").expect(200).json();
             newest.entries.iter().any(|entry| entry.sql == [LONG] && entry.state == "chosen")
@@ -225,11 +230,11 @@ fn slow_write_delays_only_its_database() {
         let listed: DatabaseList = leader.get("/v1/db").expect(200).json();
         assert_eq!(listed.databases.len(), 2);
         assert!(!long.is_finished(), "the long write should still be running");
-        // A linearizable read of the busy database waits for it.
-        let late =
-            leader.post("/v1/db/busy/query?timeout=600s", &json!({ "sql": "SELECT count(*) FROM t" })).expect(200);
-        assert_eq!(late.rows(), json!([[5]]));
-        long.join().expect("a thread panicked").expect(200);
+        // A linearizable read of the busy database waits for it. Only the leader is known to be still writing.
+        for replica in [leader].into_iter().chain(cluster.ids().into_iter().map(|id| cluster.replica(id))) {
+            assert_eq!(send_to_busy(replica, "SELECT count(*) FROM t").rows(), json!([[5]]));
+        }
+        long.join().expect("a thread panicked");
     });
     cluster.assert_same_everywhere();
 }

@@ -9,7 +9,7 @@ use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::operator::heal;
 use d3b_tests::sample::database_bytes;
-use d3b_tests::wait::back_off;
+use d3b_tests::wait::{LOW_PRIORITY_TIMEOUT, back_off, wait_until_within};
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
@@ -188,8 +188,14 @@ fn backups_and_downloads_work_on_nearly_full_disks() {
             cluster.replica_mut(id).start_ready();
         }
         let slot = cluster.replica(1).cluster_info().commit;
-        wait_until("the bucket has a backup", || {
-            cluster.replica(1).get("/v1/cluster").json::<serde_json::Value>()["backup"]["slot"].as_u64() >= Some(slot)
+        let mut problem = serde_json::Value::Null;
+        wait_until_within(LOW_PRIORITY_TIMEOUT, "the bucket has a backup", || {
+            let backup = &cluster.replica(1).get("/v1/cluster").json::<serde_json::Value>()["backup"];
+            // The replicas do not log every failed attempt.
+            if std::mem::replace(&mut problem, backup["problem"].clone()) != problem {
+                println!("the backup's problem: {problem}");
+            }
+            backup["slot"].as_u64() >= Some(slot)
         });
     });
     for source in [directory.join("all.d3b").display().to_string(), url] {
