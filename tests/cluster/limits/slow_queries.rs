@@ -206,7 +206,8 @@ fn slow_write_delays_only_its_database() {
     for db in ["busy", "shop"] {
         cluster.create_with(db, "t(x)");
     }
-    let leader = cluster.replica(cluster.leader());
+    let leader_id = cluster.leader();
+    let leader = cluster.replica(leader_id);
     let send_to_busy = |replica: &TestReplica, sql: &str| {
         let url = replica.url("/v1/db/busy/query?timeout=600s");
         Http::persistent(LOW_PRIORITY_TIMEOUT).post(&url, &json!({ "sql": sql })).expect(200)
@@ -231,8 +232,8 @@ fn slow_write_delays_only_its_database() {
         assert_eq!(listed.databases.len(), 2);
         assert!(!long.is_finished(), "the long write should still be running");
         // A linearizable read of the busy database waits for it. Only the leader is known to be still writing.
-        for replica in [leader].into_iter().chain(cluster.ids().into_iter().map(|id| cluster.replica(id))) {
-            assert_eq!(send_to_busy(replica, "SELECT count(*) FROM t").rows(), json!([[5]]));
+        for id in [leader_id].into_iter().chain(cluster.ids_except(leader_id)) {
+            assert_eq!(send_to_busy(cluster.replica(id), "SELECT count(*) FROM t").rows(), json!([[5]]));
         }
         long.join().expect("a thread panicked");
     });
