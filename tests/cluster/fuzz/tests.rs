@@ -151,6 +151,7 @@ fn writes_of_a_linked_program_survive_a_restore_and_a_rollback() {
         Step::Upload { db: db(), like: None, statements: vec!["CREATE TABLE t(x)".to_owned()] },
         Step::TimeZone { db: db(), zone: Some(TIME_ZONES[0].0.to_owned()) },
         Step::Sql(Request { statements, ..request(Route::Linked { hours: 9 }, "") }),
+        Step::Sql(request(Route::Stream { functions: Vec::new() }, "SELECT * FROM t")),
         Step::Mark { db: db() },
         Step::Rollback { db: db(), mark: 0 },
         Step::Upload { db: db(), like: Some(db()), statements: Vec::new() },
@@ -162,7 +163,7 @@ fn writes_of_a_linked_program_survive_a_restore_and_a_rollback() {
     if let Some(failure) = play(&setup, WAIT_TIMEOUT, &mut counts, |_| steps.next()) {
         panic!("{failure}");
     }
-    assert_eq!(counts.get("results: same rows"), Some(&length), "{counts:#?}");
+    assert_eq!(counts.get("results: same rows"), Some(&(length + 1)), "{counts:#?}");
     assert_eq!(counts.get("checks: rollback"), Some(&1));
 }
 

@@ -1,5 +1,6 @@
 //! A Hrana client with user-defined functions.
 
+use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine as _};
 use serde_json::{Value, json};
 
 use super::sql::Reply;
@@ -70,14 +71,17 @@ impl Stream {
 
 /// Converts a value to the encoding of the REST API.
 fn decode(value: &Value) -> Value {
-    match (value["type"].as_str(), &value["value"]) {
-        (Some("integer"), Value::String(digits)) => json!(digits.parse::<i64>().ok()),
-        (Some("float"), Value::String(infinity)) => json!({ "$real": infinity }),
-        (Some("float"), number) => json!(number.as_f64()),
-        (Some("blob"), _) => {
-            let base64 = value["base64"].as_str().unwrap_or_default();
-            json!({ "$blob": format!("{base64:=<0$}", base64.len().next_multiple_of(4)) })
-        }
-        (_, other) => other.clone(),
-    }
+    let bytes = || value["base64"].as_str().and_then(|text| BASE64_STANDARD_NO_PAD.decode(text).ok());
+    let decoded = match (value["type"].as_str(), &value["value"]) {
+        (Some("null"), _) => Some(Value::Null),
+        (Some("integer"), Value::String(digits)) => digits.parse::<i64>().ok().map(Value::from),
+        (Some("float"), Value::String(infinity)) => Some(json!({ "$real": infinity })),
+        (Some("float"), number) => number.as_f64().map(Value::from),
+        (Some("text"), Value::String(text)) => Some(json!(text)),
+        // The library's extension preserves text that is not UTF-8.
+        (Some("text"), _) => bytes().map(|bytes| json!(String::from_utf8_lossy(&bytes))),
+        (Some("blob"), _) => bytes().map(|bytes| json!({ "$blob": BASE64_STANDARD.encode(bytes) })),
+        _ => None,
+    };
+    decoded.unwrap_or_else(|| panic!("invalid Hrana value: {value}"))
 }
