@@ -122,8 +122,14 @@ impl FuzzCli {
 
     fn report(&self, name: &str, finding: Finding, replays: usize) -> std::io::Result<()> {
         let length = finding.script.steps.len();
+        // Shrinking can take hours, and a seed does not reproduce a script whose steps depended on timing.
+        self.save(name, &finding)?;
         let finding = finding.shrink(replays, self.patience());
         println!("{name}: {} of {length} steps remain:\n{finding}", finding.script.steps.len());
+        self.save(name, &finding)
+    }
+
+    fn save(&self, name: &str, finding: &Finding) -> std::io::Result<()> {
         let Some(directory) = &self.save else { return Ok(()) };
         std::fs::create_dir_all(directory)?;
         std::fs::write(directory.join(format!("{name}.jsonl")), finding.to_string())
