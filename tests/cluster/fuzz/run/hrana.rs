@@ -36,8 +36,11 @@ impl Stream {
             };
             let error = &result["error"];
             if error.is_null() {
-                let rows = elements(&result["response"]["result"]["rows"]).iter();
-                return Reply::Results(vec![rows.map(|row| elements(row).iter().map(decode).collect()).collect()]);
+                let rows = &result["response"]["result"]["rows"];
+                return match elements(rows).iter().map(|row| elements(row).iter().map(decode).collect()).collect() {
+                    Some(rows) => Reply::Results(vec![rows]),
+                    None => Reply::Error(json!({ "type": "invalid-value", "rows": rows })),
+                };
             }
             if matches!(error["problem"]["status"].as_u64(), Some(503 | 504)) {
                 return Reply::Lost(error.to_string());
@@ -69,10 +72,10 @@ impl Stream {
     }
 }
 
-/// Converts a value to the encoding of the REST API.
-fn decode(value: &Value) -> Value {
+/// Converts a value to the encoding of the REST API. Returns `None` if it is invalid.
+fn decode(value: &Value) -> Option<Value> {
     let bytes = || value["base64"].as_str().and_then(|text| BASE64_STANDARD_NO_PAD.decode(text).ok());
-    let decoded = match (value["type"].as_str(), &value["value"]) {
+    match (value["type"].as_str(), &value["value"]) {
         (Some("null"), _) => Some(Value::Null),
         (Some("integer"), Value::String(digits)) => digits.parse::<i64>().ok().map(Value::from),
         (Some("float"), Value::String(infinity)) => Some(json!({ "$real": infinity })),
@@ -82,6 +85,5 @@ fn decode(value: &Value) -> Value {
         (Some("text"), _) => bytes().map(|bytes| json!(String::from_utf8_lossy(&bytes))),
         (Some("blob"), _) => bytes().map(|bytes| json!({ "$blob": BASE64_STANDARD.encode(bytes) })),
         _ => None,
-    };
-    decoded.unwrap_or_else(|| panic!("invalid Hrana value: {value}"))
+    }
 }

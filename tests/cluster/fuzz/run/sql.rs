@@ -167,7 +167,8 @@ impl Run<'_> {
                     if request.statements.iter().any(|sql| sql.starts_with("EXPLAIN QUERY PLAN")) {
                         found.iter_mut().chain(&mut expected).for_each(remove_plan_ids);
                     }
-                    Oracle::Model.compare("a result differs", what, &found, &expected)?;
+                    let place = format!("{what} ({:?} on machine {})", request.route, request.machine);
+                    Oracle::Model.compare("a result differs", &place, &found, &expected)?;
                 }
                 self.count("results: same rows");
             }
