@@ -120,19 +120,16 @@ impl FuzzCli {
         Duration::from_secs(self.patience)
     }
 
-    fn report(&self, name: &str, finding: Finding, replays: usize) -> std::io::Result<()> {
-        let length = finding.script.steps.len();
-        // Shrinking can take hours, and a seed does not reproduce a script whose steps depended on timing.
-        self.save(name, &finding)?;
-        let finding = finding.shrink(replays, self.patience());
-        println!("{name}: {} of {length} steps remain:\n{finding}", finding.script.steps.len());
-        self.save(name, &finding)
-    }
-
-    fn save(&self, name: &str, finding: &Finding) -> std::io::Result<()> {
+    /// Prints a script, and saves it.
+    fn report(&self, name: &str, finding: &Finding) -> std::io::Result<()> {
+        println!("{name}: {} steps:\n{finding}", finding.script.steps.len());
         let Some(directory) = &self.save else { return Ok(()) };
         std::fs::create_dir_all(directory)?;
         std::fs::write(directory.join(format!("{name}.jsonl")), finding.to_string())
+    }
+
+    fn report_shrunk(&self, name: &str, finding: Finding) -> std::io::Result<()> {
+        self.report(&format!("{name}-shrunk"), &finding.shrink(self.shrink, self.patience()))
     }
 
     /// Returns the number of failures.
@@ -141,8 +138,8 @@ impl FuzzCli {
         let script = std::fs::read_to_string(path)?.parse()?;
         let Some(failure) = replay(&script, self.patience()) else { return Ok(0) };
         println!("FAILED: {failure}");
-        let name = format!("{}-shrunk", path.file_stem().unwrap_or_default().display());
-        self.report(&name, Finding { script, failure }, self.shrink).map(|()| 1)
+        let name = path.file_stem().unwrap_or_default().to_string_lossy();
+        self.report_shrunk(&name, Finding { script, failure }).map(|()| 1)
     }
 
     fn search(&self) -> std::io::Result<usize> {
@@ -166,7 +163,12 @@ impl FuzzCli {
             if let Some(finding) = finding {
                 let is_known = failures.iter().any(|known| known.is_like(&finding.failure));
                 failures.push(finding.failure.clone());
-                self.report(&format!("seed-{seed}"), finding, if is_known { 0 } else { self.shrink })?;
+                // Shrinking can take hours, and a seed does not reproduce a script whose steps depended on timing.
+                let name = format!("seed-{seed}");
+                self.report(&name, &finding)?;
+                if !is_known {
+                    self.report_shrunk(&name, finding)?;
+                }
             }
             if started.elapsed().as_secs() >= 60 * self.minutes || !(failures.is_empty() || self.keep_going) {
                 break;
