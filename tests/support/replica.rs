@@ -305,7 +305,7 @@ impl TestReplica {
         self.try_cluster_info()?.leader
     }
 
-    /// Lists all databases with a linearizable read, waiting out long-running writes.
+    /// Lists all databases with a linearizable read, which waits for running writes until the client's timeout.
     #[track_caller]
     pub fn databases(&self) -> Vec<DatabaseInfo> {
         self.get("/v1/db?level=linearizable&timeout=5m").expect(200).json::<DatabaseList>().databases

@@ -89,7 +89,7 @@ fn survives_leader_failure_without_losing_writes() {
     let bench = ChildProcess::spawn(command.stdout(Stdio::piped()));
     wait_until("the benchmark is running", || cluster.replica(leader).cluster_info().applied > 200);
     cluster.replica_mut(leader).kill();
-    let resumed_at = cluster.replica(cluster.leader()).cluster_info().applied;
+    let resumed_at = cluster.replica(cluster.leader()).cluster_info().last;
     cluster.replica_mut(leader).start_ready();
     wait_until("the benchmark continues", || cluster.replica(leader).cluster_info().applied > resumed_at + 100);
     let (code, report) = interrupt(bench);

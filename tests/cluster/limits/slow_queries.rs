@@ -232,6 +232,7 @@ fn slow_write_delays_only_its_database() {
         assert_eq!(listed.databases.len(), 2);
         assert!(!long.is_finished(), "the long write should still be running");
         // A linearizable read of the busy database waits for it. Only the leader is known to be still writing.
+        // The followers must finish too, because the final comparison has a shorter timeout.
         for id in [leader_id].into_iter().chain(cluster.ids_except(leader_id)) {
             assert_eq!(send_to_busy(cluster.replica(id), "SELECT count(*) FROM t").rows(), json!([[5]]));
         }
