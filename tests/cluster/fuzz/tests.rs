@@ -175,6 +175,8 @@ fn operator_follows_status_out_of_a_disaster() {
         Step::Disaster { mishaps: [Mishap::CorruptCatalogue, Mishap::Down, Mishap::OldCopy] },
         query("INSERT INTO t VALUES(2)"),
         Step::Disaster { mishaps: [Mishap::CorruptLog, Mishap::LostDisk, Mishap::Down] },
+        // Only the read replica survives.
+        Step::Disaster { mishaps: [Mishap::LostDisk; 3] },
     ]
     .into_iter();
     let setup = Setup { continuous_backup: true, read_replica: true, accounts: true, sink: true, ..Setup::default() };

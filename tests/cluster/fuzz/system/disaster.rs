@@ -10,7 +10,7 @@ use d3b_tests::operator::Operator;
 use super::System;
 use super::bystander::Bystander;
 use crate::failure::{Checked, Oracle, successful};
-use crate::script::{MACHINES, Mishap};
+use crate::script::{MACHINES, Mishap, READER};
 
 impl System {
     pub fn disaster(&mut self, mishaps: [Mishap; MACHINES as usize]) -> Checked {
@@ -63,6 +63,8 @@ impl System {
             self.filled.insert(machine);
         }
         self.health.epoch = None;
+        // A read replica becomes a voter if it is recovered, which it is if it has the longest log.
+        self.has_reader = self.has_reader && self.status(READER)?["recovered_from"].is_null();
         self.bystander = Some(Bystander::start(&self.client, self.cluster.endpoints(), self.patience, rows));
         self.settle("the cluster is healthy after a disaster")
     }
