@@ -266,6 +266,12 @@ fn regression_seeds() {
     }
 }
 
+/// The write of this seed fits its disk budget on all replicas but the corrupted one, which responds.
+#[test]
+fn corrupted_replica_may_report_a_full_disk_for_a_write_that_succeeds() {
+    run(1_799_550_431_892_541_136, options(MachineKind::Real)).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// Starting seeds for mutants that are slow to catch from seed 0. Outdated values only make the search slower;
 /// `--nocapture` prints the current ones.
 const FIRST_SEEDS: &[(&str, u64)] = &[
