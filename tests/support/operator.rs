@@ -53,7 +53,6 @@ impl Operator<'_> {
         let mut last_printed = None;
         loop {
             let is_late = Instant::now() >= deadline;
-            self.read_last_words();
             let status = self.d3bctl("-o json status").output().expect("failed to run d3bctl");
             let printed = String::from_utf8_lossy(&status.stderr).into_owned();
             if last_printed.replace(printed.clone()).as_ref() != Some(&printed) {
@@ -64,6 +63,8 @@ impl Operator<'_> {
             } else if is_late {
                 return Err(self.transcript);
             }
+            // A replica that has exited while `status` ran would be started again before anyone reads why.
+            self.read_last_words();
             let mut document: serde_json::Value = serde_json::from_slice(&status.stdout).expect("status prints JSON");
             let advice: Vec<Advice> = serde_json::from_value(document["problems"].take()).expect("invalid problems");
             let is_due = |it: &Advice| followed.get(it).is_none_or(|at| at.elapsed() >= REPEAT_AFTER);
