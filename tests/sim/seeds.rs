@@ -266,9 +266,9 @@ fn regression_seeds() {
     }
 }
 
-/// The write of this seed fits its disk budget on all replicas but the corrupted one, which responds.
+/// The checker believed a corrupted replica that a write had exceeded its budget.
 #[test]
-fn corrupted_replica_may_report_a_full_disk_for_a_write_that_succeeds() {
+fn regression_seed_with_engine() {
     run(1_799_550_431_892_541_136, options(MachineKind::Real)).unwrap_or_else(|failure| panic!("{failure}"));
 }
 

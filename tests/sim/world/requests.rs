@@ -326,10 +326,12 @@ impl<M: Machine> World<M> {
                     return Ok(());
                 }
                 let observed = observe(&request, &outcome);
-                // The outcome depends on the data, and that of a corrupted replica is wrong. A disk budget counts old rows too.
+                // The outcome depends on the data, and that of a corrupted replica is wrong. A write budget counts the old row, which
+                // may be larger or smaller there.
+                let has_budget = self.oracle.core.chosen().get(&slot).is_some_and(|entry| entry.stamp.budget.is_some());
                 let depends = matches!(request.action, RegisterAction::Swap { .. } | RegisterAction::Delete)
                     || request.transfer.is_some()
-                    || self.oracle.core.chosen().get(&slot).is_some_and(|entry| entry.stamp.budget.is_some());
+                    || matches!(request.register, Register::Row(_)) && has_budget;
                 let observed = if depends && self.node(id).diverged { Some(Observed::Unknown) } else { observed };
                 if outcome.is_ok() {
                     self.check_media(id, slot, &request)?;
