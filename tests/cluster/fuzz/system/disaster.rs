@@ -63,8 +63,11 @@ impl System {
             self.filled.insert(machine);
         }
         self.health.epoch = None;
-        // A read replica becomes a voter if it is recovered, which it is if it has the longest log.
-        self.has_reader = self.has_reader && self.status(READER)?["recovered_from"].is_null();
+        // A recovery makes a read replica a voter.
+        if self.has_reader && !self.status(READER)?["recovered_from"].is_null() {
+            self.has_reader = false;
+            self.cluster.replica_mut(READER).flags.retain(|flag| flag != "--reader");
+        }
         self.bystander = Some(Bystander::start(&self.client, self.cluster.endpoints(), self.patience, rows));
         self.settle("the cluster is healthy after a disaster")
     }

@@ -194,6 +194,18 @@ fn replica_that_is_cut_off_is_not_believed_about_the_backup() {
 }
 
 #[test]
+fn read_replica_is_only_recovered_if_its_log_is_longer() {
+    let mut reports = healthy();
+    (1..=4).for_each(|id| unready(&mut reports, id));
+    (2..=3).for_each(|id| view(&mut reports, id).state = "evicted".to_owned());
+    for (last, host) in [(9, "http://h1"), (10, "http://h4")] {
+        view(&mut reports, 4).last = last;
+        check(&reports, "d3bd recover", "");
+        assert_eq!(diagnose(&reports)[0].on.as_deref(), Some(host));
+    }
+}
+
+#[test]
 fn quarantined_voters_are_only_recovered_if_no_replica_can_rebuild_them() {
     let mut reports = healthy();
     (1..=4).for_each(|id| unready(&mut reports, id));
