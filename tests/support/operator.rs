@@ -60,11 +60,12 @@ impl Operator<'_> {
             }
             if status.status.success() {
                 return Ok(self.transcript);
-            } else if is_late {
-                return Err(self.transcript);
             }
             // A replica that has exited while `status` ran would be started again before anyone reads why.
             self.read_last_words();
+            if is_late {
+                return Err(self.transcript);
+            }
             let mut document: serde_json::Value = serde_json::from_slice(&status.stdout).expect("status prints JSON");
             let advice: Vec<Advice> = serde_json::from_value(document["problems"].take()).expect("invalid problems");
             let is_due = |it: &Advice| followed.get(it).is_none_or(|at| at.elapsed() >= REPEAT_AFTER);
