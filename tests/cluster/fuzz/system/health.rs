@@ -24,6 +24,9 @@ const KEYS_LOST: &str = "its idempotency keys were lost";
 const OMITTED: &str = "does not fit next to its old copy";
 const FILE_MISSING: &str = "its file is missing";
 
+/// A write error at the end of a WAL checkpoint fails the sync of the database's checksums.
+const FAILED_SYNC: &str = "fsync failed";
+
 /// What replicas report about the test's poison entries. Any other panic in that file also fails a job, with its own message.
 const POISON_REPORTS: [&str; 3] = [
     "panicked at d3bd/engine/src/database/apply.rs",
@@ -43,6 +46,8 @@ pub struct Health {
     omitted: BTreeSet<(u32, String)>,
     /// The ID of the database whose writes a fault makes fail.
     pub failing: Option<String>,
+    /// The machines that have reported [`FAILED_SYNC`] for that database. They must keep their logs until it recovers.
+    pub unsynced: BTreeSet<u32>,
     /// Whether the script has sent a poison entry.
     pub is_poisoned: bool,
     /// The machine that a partition or a pause keeps from having a leader.
@@ -99,6 +104,8 @@ impl Health {
                 self.full_disks.insert(machine);
                 let id = line.split_whitespace().find_map(|field| field.strip_prefix("database="));
                 self.omitted.extend(id.filter(|_| line.contains(OMITTED)).map(|id| (machine, id.to_owned())));
+            } else if line.contains(FAILED_SYNC) && self.is_injected(&line) {
+                self.unsynced.insert(machine);
             } else if self.isolated == Some(machine) && line.contains("ERROR no leader") {
                 continue;
             } else if line.contains("diverged") {

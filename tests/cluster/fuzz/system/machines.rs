@@ -195,7 +195,8 @@ impl System {
                 successful(system.read("POST", &system.url(machine, "/v1/admin/snapshot"), b"")?)?;
                 let response = successful(system.read("POST", &system.url(machine, "/v1/admin/compact"), b"")?)?;
                 // A continuous backup retains the last few minutes of the log.
-                if body(&response)["base"].as_u64() >= Some(applied) || system.backups.is_some() {
+                let is_retained = system.backups.is_some() || system.health.unsynced.contains(&machine);
+                if body(&response)["base"].as_u64() >= Some(applied) || is_retained {
                     return Ok(Ok(()));
                 }
                 // So does the snapshot of an earlier join, until this withdraws it.

@@ -136,6 +136,7 @@ impl System {
         self.checkpoint()?;
         self.watch()?;
         self.health.failing = None;
+        self.health.unsynced.clear();
         Ok(())
     }
 
