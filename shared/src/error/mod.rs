@@ -118,7 +118,7 @@ codes! {
     DatabaseFenced = "database-fenced", 503, 10, Elsewhere, "Database out of service on this replica";
     /// The write may or may not have taken effect. Retry with the same idempotency key to find out.
     OutcomeUnknown = "outcome-unknown", 504, 8, Later, "Outcome unknown";
-    /// The disk is full. The write was not proposed.
+    /// The disk is full, or the write needs more space than the replicas have left.
     DiskFull = "disk-full", 507, 10, Elsewhere, "Disk full";
     /// The cluster voided the operation because it was cancelled, or crashed every replica that applied it.
     Voided = "voided", 422, 1, Never, "Operation voided after a cancellation, or after failing on every replica";
