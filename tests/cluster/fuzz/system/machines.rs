@@ -194,7 +194,7 @@ impl System {
             self.wait("the log is compacted", |system| {
                 successful(system.read("POST", &system.url(machine, "/v1/admin/snapshot"), b"")?)?;
                 let response = successful(system.read("POST", &system.url(machine, "/v1/admin/compact"), b"")?)?;
-                // A continuous backup retains the last few minutes of the log.
+                // A continuous backup retains the last few minutes of the log, and a failed sync all that is not durable.
                 let is_retained = system.backups.is_some() || system.health.unsynced.contains(&machine);
                 if body(&response)["base"].as_u64() >= Some(applied) || is_retained {
                     return Ok(Ok(()));
