@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::error;
-use super::idle::{Connection, STALL_MAX};
+use super::idle::{Connection, STALL_MAX, grace_period};
 use super::service::{AcceptedClient, HEADER_BYTES_MAX};
 
 /// Maximum concurrent streams per connection. The client queues further requests.
@@ -41,7 +41,9 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: A
     let first_request = Notify::new();
     let hyper_service = service_fn(|request| {
         first_request.notify_one();
-        handle_stream(request, Arc::clone(&client), Arc::clone(&traffic))
+        // The stream counts from here on, although its task may start much later.
+        let permit = client.service.shared.connections.take(&client.connection.client, 1);
+        handle_stream(request, Arc::clone(&client), Arc::new(OpenStream::new(Arc::clone(&traffic), permit)))
     });
     let connection = http2::Builder::new(TokioExecutor::new())
         .max_concurrent_streams(STREAMS_MAX)
@@ -57,7 +59,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: A
             }
             () = client.connection.evicted() => return false,
             () = &mut closing, if !is_closing => {}
-            () = tokio::time::sleep(POLL_INTERVAL) => {
+            () = grace_period(client.socket, POLL_INTERVAL) => {
                 let TrafficCounts { streams, unread, last_progress } = *lock(&traffic.counts);
                 // hyper cannot abort a single stalled stream, so close the whole connection, but only if all of its
                 // streams are stalled.
@@ -81,7 +83,7 @@ async fn closing(client: &AcceptedClient, first_request: &Notify) {
     shared.lame_duck.child_token().cancelled().await;
     let unused = async {
         shared.drain.cancelled().await;
-        client.connection.wait_for_next_request().await;
+        client.connection.wait_for_next_request(client.socket).await;
     };
     tokio::select! {
         () = first_request.notified() => {}
@@ -92,11 +94,9 @@ async fn closing(client: &AcceptedClient, first_request: &Notify) {
 async fn handle_stream(
     mut request: Request<Incoming>,
     client: Arc<AcceptedClient>,
-    traffic: Arc<Traffic>,
+    stream: Arc<OpenStream>,
 ) -> Result<Response<impl Body<Data = ResponseChunk, Error: Into<Box<dyn std::error::Error + Send + Sync>>>>, !> {
     let is_head = request.method() == Method::HEAD;
-    let permit = client.service.shared.connections.take(&client.connection.client, 1);
-    let stream = Arc::new(OpenStream::new(traffic, permit));
     let result = match &stream.permit {
         Err(rejection) => Err(rejection.clone()),
         Ok(_) => {

@@ -2,11 +2,13 @@
 //! with the most connections, so clients that connect and send nothing cannot lock others out.
 
 use std::collections::HashMap;
+use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use d3b::Client;
+use d3b_replica::client::is_readable;
 use futures_util::FutureExt as _;
 use tokio_util::sync::CancellationToken;
 
@@ -37,6 +39,19 @@ const EVICTION_GRACE: Duration = Duration::from_millis(100);
 
 /// How long shutdown waits for a client's handshake or next request.
 pub(crate) const REQUEST_GRACE: Duration = Duration::from_secs(1);
+
+/// How often, and how many times, a [`grace_period`] is extended for unread input.
+const EXTENSION: Duration = Duration::from_millis(10);
+const EXTENSIONS_MAX: u32 = 100;
+
+/// Gives a client `duration` to send something. It also waits until the caller, which must poll `socket` in the same task, has
+/// read what has arrived: the timers of an overloaded or suspended process can fire before the runtime notices its input.
+pub(crate) async fn grace_period(socket: RawFd, duration: Duration) {
+    tokio::time::sleep(duration).await;
+    for _ in (0..EXTENSIONS_MAX).take_while(|_| is_readable(socket)) {
+        tokio::time::sleep(EXTENSION).await;
+    }
+}
 
 impl Connection {
     /// Marks the start of request handling.
@@ -73,9 +88,9 @@ impl Connection {
 
     /// Waits before closing this connection at shutdown if it was just opened or used, because a request may be on its
     /// way. A client cannot determine whether such a request was executed.
-    pub(crate) async fn wait_for_next_request(&self) {
+    pub(crate) async fn wait_for_next_request(&self, socket: RawFd) {
         if let Some(idle) = self.idle() {
-            tokio::time::sleep(REQUEST_GRACE.saturating_sub(Duration::from_millis(idle))).await;
+            grace_period(socket, REQUEST_GRACE.saturating_sub(Duration::from_millis(idle))).await;
         }
     }
 

@@ -23,7 +23,7 @@ use tokio_util::io::InspectWriter;
 use tokio_util::sync::CancellationToken;
 
 use super::http2;
-use super::idle::{Connections, LINGER, REQUEST_GRACE, STALL_MAX};
+use super::idle::{Connections, LINGER, STALL_MAX};
 use super::metrics::RequestCounters;
 use super::options::HttpOptions;
 use super::relay::Relays;
@@ -93,7 +93,7 @@ pub(crate) async fn serve(
         spare: SPARE_MAX.min(connections_max / 4),
         rejections: Arc::new(Semaphore::new(REJECTIONS_MAX)),
         connections: Connections::default(),
-        acceptor: TlsAcceptor::new(),
+        acceptor: TlsAcceptor::new(drain.clone()),
         tasks: JoinSet::new(),
     };
     loop {
@@ -117,8 +117,7 @@ pub(crate) async fn serve(
     }
     drop(relayed);
     server.close_listeners(listener, unix);
-    let deadline = tokio::time::Instant::now() + REQUEST_GRACE;
-    while let Ok(Some(client)) = tokio::time::timeout_at(deadline, server.acceptor.next()).await {
+    while let Some(client) = server.acceptor.next().await {
         server.connect_negotiated(client);
     }
     while server.tasks.join_next().await.is_some() {}
@@ -287,11 +286,13 @@ async fn serve_http1(stream: impl AsyncRead + AsyncWrite + Unpin, client: &Arc<A
         .serve_connection(TokioIo::new(stream), hyper_service);
     let closing = async {
         drain.cancelled().await;
-        state.wait_for_next_request().await;
+        state.wait_for_next_request(*socket).await;
     };
     let served = tokio::select! {
-        served = &mut connection => served,
+        biased;
         () = state.evicted() => return,
+        // This precedes `closing`, which cannot see a request that the TLS handshake has taken from the socket.
+        served = &mut connection => served,
         () = closing => {
             std::pin::Pin::new(&mut connection).graceful_shutdown();
             (&mut connection).await

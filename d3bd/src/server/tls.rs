@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,9 @@ use d3b_replica::tls::Certificates;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsStream;
+use tokio_util::sync::CancellationToken;
+
+use super::idle::{REQUEST_GRACE, grace_period};
 
 /// Maximum concurrent handshakes. Beyond that, the oldest is aborted.
 const HANDSHAKES_MAX: usize = 512;
@@ -28,11 +32,13 @@ pub(crate) enum Negotiated {
 pub(crate) struct TlsAcceptor {
     limiter: Handshakes,
     tasks: JoinSet<io::Result<Negotiated>>,
+    /// Once this is cancelled, handshakes have [`REQUEST_GRACE`] left.
+    drain: CancellationToken,
 }
 
 impl TlsAcceptor {
-    pub(crate) fn new() -> TlsAcceptor {
-        TlsAcceptor { limiter: Handshakes::new(HANDSHAKES_MAX), tasks: JoinSet::new() }
+    pub(crate) fn new(drain: CancellationToken) -> TlsAcceptor {
+        TlsAcceptor { limiter: Handshakes::new(HANDSHAKES_MAX), tasks: JoinSet::new(), drain }
     }
 
     pub(crate) fn begin(&mut self, stream: TcpStream, address: SocketAddr, certificates: &Arc<Certificates>) {
@@ -40,7 +46,19 @@ impl TlsAcceptor {
             tracing::debug!(%address, "too many concurrent TLS handshakes; aborted the oldest");
         }
         let certificates = Arc::clone(certificates);
-        let handshake = async move { tokio::time::timeout(HANDSHAKE_TIMEOUT, negotiate(stream, &certificates)).await? };
+        let drain = self.drain.clone();
+        let handshake = async move {
+            let socket = stream.as_raw_fd();
+            let closing = async {
+                drain.cancelled().await;
+                grace_period(socket, REQUEST_GRACE).await;
+            };
+            tokio::select! {
+                biased;
+                negotiated = tokio::time::timeout(HANDSHAKE_TIMEOUT, negotiate(stream, &certificates)) => negotiated?,
+                () = closing => Err(io::ErrorKind::TimedOut.into()),
+            }
+        };
         self.limiter.add(address, self.tasks.spawn(handshake));
     }
 

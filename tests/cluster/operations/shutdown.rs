@@ -1,13 +1,20 @@
 //! Graceful shutdown fails no request, even for clients that never retry.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, ErrorKind, Read, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, RwLock};
+use std::time::{Duration, Instant};
 
+use d3b::tls::ClientTls;
 use d3b_tests::raw::{connect, read_to_end};
 use d3b_tests::wait::{WAIT_TIMEOUT, back_off};
 use d3b_tests::workers::{WorkerControl, Workers};
-use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, TestReplica, wait_for, wait_until};
+use rustls::{ClientConnection, StreamOwned};
+
+use crate::security::tls::Authority;
+
+type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 const WRITE: &str = "INSERT INTO t VALUES(1)";
 
@@ -87,6 +94,76 @@ fn serves_connections_in_accept_backlog() {
     }
     drop(queued);
     assert!(replica.wait_for_exit().success());
+}
+
+/// Opens a TLS connection, but holds back the client's last handshake message, which travels with the first write.
+fn begin_handshake(replica: &TestReplica, authority: &Authority, protocol: &str) -> TlsStream {
+    let tls = ClientTls::read(Some(&authority.path("ca.crt")), None).unwrap();
+    let mut config = Arc::unwrap_or_clone(tls.config().unwrap());
+    config.alpn_protocols = vec![protocol.into()];
+    let mut client = ClientConnection::new(Arc::new(config), replica.address().ip().into()).unwrap();
+    let mut socket = connect(replica.address());
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    client.write_tls(&mut socket).unwrap();
+    while client.is_handshaking() {
+        assert_ne!(client.read_tls(&mut socket).unwrap(), 0, "the replica closed the connection");
+        client.process_new_packets().unwrap();
+    }
+    StreamOwned::new(client, socket)
+}
+
+/// When the replica resumes, its timers have expired, but it has yet to see the request.
+#[test]
+fn serves_a_request_that_arrives_while_a_draining_replica_is_stalled() {
+    const HTTP1: &[u8] = b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    // These frames are raw, because a client library would see the GOAWAY that they are meant to cross (RFC 9113, RFC 7541).
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let headers =
+        |stream| [b"\0\0\x17\x01\x05\0\0\0", &[stream][..], b"\x82\x87\x04\x08/version\x01\x09localhost"].concat();
+    let authority = Authority::new();
+    let mut options = ClusterOptions { tls: Some(authority.client()), ..ClusterOptions::replicas(1) };
+    options.flags.extend(authority.flags("tls"));
+    let mut cluster = Cluster::with(options);
+    let replica = cluster.replica_mut(1);
+    let version = replica.get("/version").expect(200).body;
+    let read_response = |stream: &mut TlsStream| {
+        let mut received = Vec::new();
+        Read::bytes(stream).map_while(Result::ok).any(|byte| {
+            received.push(byte);
+            received.ends_with(&version)
+        })
+    };
+    for (protocol, earlier, request) in [
+        ("http/1.1", None, HTTP1.to_vec()),
+        ("http/1.1", Some(HTTP1.to_vec()), HTTP1.to_vec()),
+        ("h2", Some([PREFACE, &headers(1)].concat()), headers(3)),
+    ] {
+        let mut stream = wait_for("the replica stalls before it closes the connection", || {
+            let mut stream = begin_handshake(replica, &authority, protocol);
+            if let Some(earlier) = &earlier {
+                stream.write_all(earlier).unwrap();
+                assert!(read_response(&mut stream));
+            }
+            replica.request_stop();
+            wait_until("the listener is closed", || TcpStream::connect(replica.address()).is_err());
+            replica.pause();
+            stream.sock.set_nonblocking(true).unwrap();
+            if stream.read_to_end(&mut Vec::new()).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+                stream.sock.set_nonblocking(false).unwrap();
+                return Some(stream);
+            }
+            replica.kill();
+            replica.start_ready();
+            None
+        });
+        stream.write_all(&request).unwrap();
+        let sent_at = Instant::now();
+        wait_until("the grace period is over", || sent_at.elapsed() > Duration::from_secs(1));
+        replica.resume();
+        assert!(read_response(&mut stream), "no response over {protocol}, after {earlier:?}");
+        assert!(replica.wait_for_exit().success());
+        replica.start_ready();
+    }
 }
 
 #[test]

@@ -77,7 +77,7 @@ pub(crate) async fn serve(
             }
             () = link.client.connection.evicted() => link.close(CloseCode::Again, "too many connections").await,
             () = link.ended.cancelled() => {}
-            // Requests that have already arrived are still served.
+            // Requests that have already been read are still served.
             () = shared.drain.child_token().cancelled_owned() => {}
         }
         session.finish().await;

@@ -243,8 +243,18 @@ pub fn is_closed(socket: RawFd) -> bool {
     // macOS has no POLLRDHUP. It reports POLLHUP to callers that poll for input.
     #[cfg(not(target_os = "linux"))]
     let events = libc::POLLIN;
+    ready_events(socket, events) & !libc::POLLIN != 0
+}
+
+/// Whether `socket` has unread data or an unread end of stream, which the runtime may not have noticed yet.
+#[must_use]
+pub fn is_readable(socket: RawFd) -> bool {
+    ready_events(socket, libc::POLLIN) & libc::POLLIN != 0
+}
+
+fn ready_events(socket: RawFd, events: libc::c_short) -> libc::c_short {
     let mut poll = libc::pollfd { fd: socket, events, revents: 0 };
     // SAFETY: `poll` outlives the call, which neither blocks nor modifies the socket.
     let found = unsafe { libc::poll(&raw mut poll, 1, 0) };
-    found > 0 && poll.revents & !libc::POLLIN != 0
+    if found > 0 { poll.revents } else { 0 }
 }
