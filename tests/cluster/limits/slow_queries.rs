@@ -8,7 +8,7 @@ use d3b::api::{DatabaseList, LogPage};
 use d3b_tests::process::threads;
 use d3b_tests::raw::connect;
 use d3b_tests::replica::TestReplica;
-use d3b_tests::wait::{LOW_PRIORITY_TIMEOUT, wait_until_within};
+use d3b_tests::wait::{LOW_PRIORITY_TIMEOUT, wait_for, wait_until_within};
 use d3b_tests::{Cluster, ClusterOptions, Http, wait_until};
 use serde_json::json;
 
@@ -189,13 +189,15 @@ fn large_writes_to_many_slow_databases_leave_room_for_small_ones() {
     let names: Vec<String> = (0..20).map(|number| format!("slow-{number}")).collect();
     names.iter().map(String::as_str).chain(["other"]).for_each(|db| cluster.create_with(db, "t(x)"));
     let write = json!({ "sql": format!("INSERT INTO t VALUES(({LASTING})), (?)"), "args": ["x".repeat(8_000_000)] });
-    let mut queued = 0;
-    wait_until("a large write is refused", || {
-        let response = replica.post(&format!("/v1/db/{}/query?timeout=300ms", names[queued]), &write);
-        let entries = replica.get(&format!("/v1/log?db={}", names[queued])).expect(200).text();
-        queued += usize::from(entries.contains("RECURSIVE"));
-        response.text().contains("earlier writes are waiting")
-    });
+    let is_refused = |db: &String| {
+        wait_for("a large write is queued or refused", || {
+            let response = replica.post(&format!("/v1/db/{db}/query?timeout=300ms"), &write);
+            let is_refused = response.text().contains("earlier writes are waiting");
+            let is_queued = replica.get(&format!("/v1/log?db={db}")).expect(200).text().contains("RECURSIVE");
+            (is_refused || is_queued).then_some(is_refused)
+        })
+    };
+    assert!(names.iter().any(is_refused), "no large write was refused");
     replica.run("other", "INSERT INTO t VALUES(1)");
     assert_eq!(replica.value("other", "SELECT count(*) FROM t"), 1);
 }
