@@ -228,6 +228,8 @@ pub enum Cause {
     SlowStatement,
     /// Writes to the database's files fail.
     WriteErrors,
+    /// Syncs of the database's files fail.
+    SyncErrors,
 }
 
 /// An operation on a database that competes with its writers.

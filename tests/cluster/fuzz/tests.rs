@@ -70,16 +70,29 @@ fn random_scripts_pass() {
 
 #[test]
 fn stuck_database_survives_a_backup_and_a_wipe() {
+    let meanwhile = vec![Step::Compact, Step::Restore { continuous: false }, Step::Wipe { machine: 2 }];
+    let counts = play_stuck(Cause::WriteErrors, meanwhile);
+    assert_eq!(counts.get("checks: concurrent copy"), Some(&2));
+}
+
+/// A compaction syncs the database. After that has failed, a replica may keep its log.
+#[test]
+fn failed_syncs_lose_no_write() {
+    play_stuck(Cause::SyncErrors, vec![Step::Compact, Step::Compact]);
+}
+
+/// Runs `meanwhile` during concurrent writes to a database that is stuck on all replicas.
+fn play_stuck(cause: Cause, meanwhile: Vec<Step>) -> Counts {
     let tables = ["CREATE TABLE turns AS SELECT '' AS taken", "CREATE TABLE t(id INTEGER PRIMARY KEY)"];
     let race = Race {
         db: DB.to_owned(),
         requests: vec![request(BATCH, "INSERT INTO t DEFAULT VALUES RETURNING id"); 12],
         rival: Some(Rival::Branch { name: generate::DATABASES[1].to_owned() }),
-        meanwhile: vec![Step::Compact, Step::Restore { continuous: false }, Step::Wipe { machine: 2 }],
+        meanwhile,
     };
     let mut steps = [
         Step::Upload { db: DB.to_owned(), like: None, statements: tables.map(str::to_owned).into() },
-        Step::Stuck { stall: Stall { cause: Cause::WriteErrors, machines: vec![1, 2, 3] }, race },
+        Step::Stuck { stall: Stall { cause, machines: vec![1, 2, 3] }, race },
     ]
     .into_iter();
     let mut counts = Counts::new();
@@ -87,8 +100,8 @@ fn stuck_database_survives_a_backup_and_a_wipe() {
     if let Some(failure) = play(&setup, WAIT_TIMEOUT, &mut counts, |_| steps.next()) {
         panic!("{failure}");
     }
-    assert_eq!(counts.get("checks: stuck by WriteErrors"), Some(&1));
-    assert_eq!(counts.get("checks: concurrent copy"), Some(&2));
+    assert_eq!(counts.get(&format!("checks: stuck by {cause:?}")), Some(&1));
+    counts
 }
 
 #[test]

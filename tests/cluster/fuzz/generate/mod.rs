@@ -385,8 +385,13 @@ impl<'a> Planner<'a> {
     }
 
     fn stuck(&mut self, target: &Target) -> Step {
-        let cause =
-            if self.options.is_light && self.random.percent(70) { Cause::SlowStatement } else { Cause::WriteErrors };
+        let cause = if self.options.is_light && self.random.percent(70) {
+            Cause::SlowStatement
+        } else if self.random.percent(70) {
+            Cause::WriteErrors
+        } else {
+            Cause::SyncErrors
+        };
         let spared = self.random.percent(40).then(|| self.voter());
         let machines = (1..=MACHINES).filter(|machine| Some(*machine) != spared).collect();
         // A replica that is not stalled applies the writes, so they cannot be killed.

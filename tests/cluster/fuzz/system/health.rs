@@ -24,8 +24,9 @@ const KEYS_LOST: &str = "its idempotency keys were lost";
 const OMITTED: &str = "does not fit next to its old copy";
 const FILE_MISSING: &str = "its file is missing";
 
-/// A write error at the end of a WAL checkpoint fails the sync of the database's checksums.
-const FAILED_SYNC: &str = "fsync failed";
+/// What a replica reports when a sync fails in a WAL checkpoint, or in its own. A write error can cause that too, because
+/// syncing a database first updates the header of its checksums.
+const FAILED_SYNC: [&str; 2] = ["fsync failed", "failed to sync database"];
 
 /// What replicas report about the test's poison entries. Any other panic in that file also fails a job, with its own message.
 const POISON_REPORTS: [&str; 3] = [
@@ -104,7 +105,7 @@ impl Health {
                 self.full_disks.insert(machine);
                 let id = line.split_whitespace().find_map(|field| field.strip_prefix("database="));
                 self.omitted.extend(id.filter(|_| line.contains(OMITTED)).map(|id| (machine, id.to_owned())));
-            } else if line.contains(FAILED_SYNC) && self.is_injected(&line) {
+            } else if FAILED_SYNC.iter().any(|words| line.contains(words)) && self.is_injected(&line) {
                 self.unsynced.insert(machine);
             } else if self.isolated == Some(machine) && line.contains("ERROR no leader") {
                 continue;

@@ -67,14 +67,15 @@ impl System {
                     Ok(response.and_then(|it| if is_refused(it.status) { Err(it.text()) } else { Ok(()) }))
                 })
             }
-            Cause::WriteErrors => {
+            Cause::WriteErrors | Cause::SyncErrors => {
+                let call = if stall.cause == Cause::SyncErrors { SystemCall::Sync } else { SystemCall::Write };
                 let info = body(&successful(self.get(&self.any_url(&format!("/v1/db/{db}?level=linearizable")))?)?);
                 let id = info["id"].as_str().expect("missing database ID");
                 self.health.failing = Some(id.to_owned());
                 let fault = CallFault::Fail(Errno::IO.raw_os_error());
                 for machine in &stall.machines {
                     let path = &self.cluster.replica(*machine).database_file(id).display().to_string();
-                    self.faults[machine].set(FaultRule { call: SystemCall::Write, path, skip: 0, count: 0, fault });
+                    self.faults[machine].set(FaultRule { call, path, skip: 0, count: 0, fault });
                 }
                 Ok(())
             }
@@ -90,7 +91,7 @@ impl System {
                     .send("POST", &url, None, br#"{"sql":"SELECT * FROM turns"}"#)
                     .is_ok_and(|it| it.status != 200)
             }
-            Cause::WriteErrors => self.faults[machine].hits() > 0,
+            Cause::WriteErrors | Cause::SyncErrors => self.faults[machine].hits() > 0,
         })
     }
 
@@ -118,7 +119,7 @@ impl System {
         self.heal()?;
         match stall.cause {
             Cause::SlowStatement => self.restart_with_pause(&stall.machines, ""),
-            Cause::WriteErrors => {
+            Cause::WriteErrors | Cause::SyncErrors => {
                 stall.machines.iter().for_each(|machine| self.faults[machine].clear());
                 Ok(())
             }
