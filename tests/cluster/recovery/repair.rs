@@ -125,6 +125,8 @@ fn divergent_database_is_repaired() {
         cluster.replica_mut(divergent_id).stop();
         set_counter(&cluster, divergent_id, 99);
         cluster.replica_mut(divergent_id).start_ready();
+        let undetected = cluster.replica(divergent_id).value("shop", "SELECT n FROM counter");
+        assert_eq!(undetected, 99, "consistency.md lists this limitation");
         increment(&cluster, cluster.ids_except(divergent_id)[0]);
         wait_repaired(&cluster, divergent_id);
     }
