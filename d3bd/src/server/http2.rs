@@ -54,10 +54,12 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: A
     let mut is_closing = false;
     loop {
         tokio::select! {
+            biased;
+            () = client.connection.evicted() => return false,
+            // This precedes the timer, because the response of a stream that has ended may still need to be written.
             served = &mut connection => {
                 return served.inspect_err(|error| tracing::debug!(%error, "connection closed with an error")).is_ok();
             }
-            () = client.connection.evicted() => return false,
             () = &mut closing, if !is_closing => {}
             () = grace_period(client.socket, POLL_INTERVAL) => {
                 let TrafficCounts { streams, unread, last_progress } = *lock(&traffic.counts);
