@@ -75,10 +75,10 @@ fn stuck_database_survives_a_backup_and_a_wipe() {
     assert_eq!(counts.get("checks: concurrent copy"), Some(&2));
 }
 
-/// A compaction syncs the database. After that has failed, a replica may keep its log.
+/// The first compaction after a write syncs the database. Once that has failed, a replica may keep its log.
 #[test]
 fn failed_syncs_lose_no_write() {
-    play_stuck(Cause::SyncErrors, vec![Step::Compact, Step::Compact]);
+    play_stuck(Cause::SyncErrors, vec![Step::Compact; 8]);
 }
 
 /// Runs `meanwhile` during concurrent writes to a database that is stuck on all replicas.
