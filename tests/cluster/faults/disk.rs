@@ -218,6 +218,29 @@ fn io_errors_affect_only_their_database() {
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 2);
 }
 
+/// If the syncs fail on all replicas, each repairs the database from another, and one of them must keep a copy.
+#[test]
+fn failed_sync_does_not_make_a_repair_delete_the_database() {
+    if !are_met(&[needs::PRELOAD]) {
+        return;
+    }
+    let (cluster, faults) = start();
+    cluster.create_with("shop", "t(x)");
+    let follower = cluster.follower();
+    let replica = cluster.replica(follower);
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 0);
+    let file = replica.database_file(&replica.databases()[0].id);
+    let path = &file.display().to_string();
+    let faults = faults_of(&faults, follower);
+    faults.set(FaultRule { call: SystemCall::Sync, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) });
+    cluster.replica(cluster.leader()).run("shop", "INSERT INTO t VALUES(1)");
+    replica.wait_for_log("repaired a database from");
+    wait_until("the replica has a copy of the database", || file.exists());
+    faults.clear();
+    wait_until("the database is back in service", || replica.cluster_info().out_of_service.is_empty());
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 1);
+}
+
 #[test]
 fn replacing_or_dropping_a_database_frees_a_full_disk() {
     const INSERT: &str = "INSERT INTO t VALUES(randomblob(400000)) RETURNING x";

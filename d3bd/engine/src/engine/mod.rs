@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use d3b::entry::{ChosenEntry, FailedEntry};
 use d3b::{DatabaseId, Slot, command, mutant};
-use d3b_sqlite::connection;
+use d3b_sqlite::{checksum, connection};
 use rusqlite::ffi;
 use serde::de::DeserializeOwned;
 
@@ -600,6 +600,7 @@ impl Engine {
             return Ok(None);
         }
         let read = |copy| {
+            checksum::sync(copy).map_err(DatabaseError::Io)?;
             let copy = connection::open_immutable(copy)?;
             connection::skip_user_schema(&copy)?;
             database::read_state(&copy, id)

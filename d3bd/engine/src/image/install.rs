@@ -240,10 +240,11 @@ fn install(
     sync_directory(directory).map_err(|error| InstallError::Io(directory.to_owned(), error))
 }
 
-/// Durably replaces a database's files with a finished copy on the same file system.
+/// Durably replaces a database's files with a finished copy on the same file system. The copy and its checksums must already
+/// be synced: a sync that failed here would leave neither file in place.
 pub(crate) fn replace(path: &Path, copy: &Path) -> io::Result<()> {
     remove(path)?;
-    checksum::rename(copy, path)?;
+    checksum::rename_synced(copy, path)?;
     path.parent().map_or(Ok(()), sync_directory)
 }
 

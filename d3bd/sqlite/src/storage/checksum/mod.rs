@@ -118,15 +118,23 @@ pub fn sync(database: &Path) -> io::Result<()> {
     File::open(path(database))?.sync_all()
 }
 
-/// Renames a closed database that has no WAL, and syncs its checksums. The checksum file moves first, so the new name
-/// never exists without it. The caller must sync the directory.
+/// Syncs the checksums of a closed database that has no WAL, and renames it. The caller must sync the directory.
 ///
 /// # Errors
 ///
 /// Fails on an I/O error.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    sync(from)?;
+    rename_synced(from, to)
+}
+
+/// Like [`rename`], after a [`sync`]. The checksum file moves first, so the new name never exists without it.
+///
+/// # Errors
+///
+/// Fails on an I/O error.
+pub fn rename_synced(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(path(from), path(to))?;
-    sync(to)?;
     std::fs::rename(from, to)
 }
 
